@@ -3,11 +3,12 @@
 //! An informer holds the [`Arc<Object>`]s that the client returns. In process these are the watch cache's own, so an object is in
 //! memory only once regardless of the number of informers.
 
+mod objects;
+
 use crate::{Client, Collection, CollectionUpdate, Follower, ListOptions, WatchEvent};
+use objects::Objects;
 use parking_lot::Mutex;
 use skep_api::Object;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use tokio::sync::{mpsc, watch};
@@ -28,13 +29,9 @@ impl Change {
     }
 }
 
-type Key = (Box<str>, Box<str>);
-
 #[derive(Default)]
 struct View {
-    objects: BTreeMap<Key, Arc<Object>>,
-    /// Index of the labels that were looked up: names of the objects by label, namespace and value.
-    labelled: BTreeMap<&'static str, BTreeMap<Key, BTreeSet<Box<str>>>>,
+    objects: Objects,
     subscribers: Vec<mpsc::UnboundedSender<Change>>,
     /// The revision up to which it is complete.
     reached: u64,
@@ -47,54 +44,30 @@ impl View {
     }
 
     fn put(&mut self, object: Arc<Object>) -> Option<Change> {
-        let old = self.objects.insert(key(&object), object.clone());
-        self.update_label_index(old.as_deref(), Some(&object));
+        let old = self.objects.insert(&object);
         let differs = old.as_ref().is_none_or(|old| old.revision() != object.revision());
         differs.then(|| self.publish(Change { old, new: Some(object) }))
     }
 
     fn remove(&mut self, object: &Object) -> Option<Change> {
-        let old = self.objects.remove(&key(object))?;
-        self.update_label_index(Some(&old), None);
+        let (namespace, name) = key(object);
+        let old = self.objects.remove(namespace, name)?;
         Some(self.publish(Change { old: Some(old), new: None }))
     }
 
-    /// Updates the label index after a change of an object.
-    fn update_label_index(&mut self, old: Option<&Object>, new: Option<&Object>) {
-        for (label, names) in &mut self.labelled {
-            let [old, new] = [old, new].map(|version| Some((version?, version?.meta().labels.get(*label)?)));
-            if old.map(|(_, value)| value) == new.map(|(_, value)| value) {
-                continue;
-            }
-            if let Some((object, value)) = old
-                && let Entry::Occupied(mut entry) =
-                    names.entry((object.meta().namespace.clone(), value.clone()))
-            {
-                entry.get_mut().remove(&object.meta().name);
-                if entry.get().is_empty() {
-                    entry.remove();
-                }
-            }
-            if let Some((object, value)) = new {
-                let entry = names.entry((object.meta().namespace.clone(), value.clone()));
-                entry.or_default().insert(object.meta().name.clone());
-            }
-        }
-    }
-
     /// Replaces all objects by those of a new list.
-    fn replace(&mut self, items: Vec<Arc<Object>>) -> Vec<Change> {
-        let fresh: BTreeMap<Key, Arc<Object>> = items.into_iter().map(|o| (key(&o), o)).collect();
-        let deleted: Vec<Arc<Object>> =
-            self.objects.iter().filter(|(k, _)| !fresh.contains_key(*k)).map(|(_, o)| o.clone()).collect();
+    fn replace(&mut self, mut items: Vec<Arc<Object>>) -> Vec<Change> {
+        items.sort_by(|a, b| key(a).cmp(&key(b)));
+        let is_listed = |object: &Object| items.binary_search_by(|item| key(item).cmp(&key(object))).is_ok();
+        let deleted: Vec<Arc<Object>> = self.objects.all().filter(|o| !is_listed(o)).cloned().collect();
         let mut changes: Vec<Change> = deleted.iter().filter_map(|object| self.remove(object)).collect();
-        changes.extend(fresh.into_values().filter_map(|object| self.put(object)));
+        changes.extend(items.into_iter().filter_map(|object| self.put(object)));
         changes
     }
 }
 
-fn key(object: &Object) -> Key {
-    (object.meta().namespace.clone(), object.meta().name.clone())
+fn key(object: &Object) -> (&str, &str) {
+    (&object.meta().namespace, &object.meta().name)
 }
 
 /// Called with every change by the informer's task.
@@ -160,49 +133,39 @@ impl Informer {
 
     /// The object of a namespace (empty for cluster-scoped) and name.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<Object>> {
-        self.shared.view.lock().objects.get(&(namespace.into(), name.into())).cloned()
+        self.shared.view.lock().objects.get(namespace, name).cloned()
     }
 
     /// All objects, by namespace and name.
     pub fn list(&self) -> Vec<Arc<Object>> {
-        self.shared.view.lock().objects.values().cloned().collect()
+        self.shared.view.lock().objects.all().cloned().collect()
     }
 
     /// Number of objects.
     pub fn count(&self) -> usize {
-        self.shared.view.lock().objects.len()
+        self.shared.view.lock().objects.count()
     }
 
     /// The objects of a namespace, by name.
     pub fn namespace(&self, namespace: &str) -> Vec<Arc<Object>> {
-        let view = self.shared.view.lock();
-        let start: Key = (namespace.into(), "".into());
-        view.objects.range(start..).take_while(|(k, _)| &*k.0 == namespace).map(|(_, o)| o.clone()).collect()
+        self.shared.view.lock().objects.in_namespace(namespace).cloned().collect()
     }
 
-    /// The objects of a namespace whose `label` has this value, by name. Uses an index, which the first call with a label creates.
+    /// The objects of a namespace whose `label` has this value, by name. Uses an index, which the first call creates.
     pub fn labelled(&self, namespace: &str, label: &'static str, value: &str) -> Vec<Arc<Object>> {
-        let view = &mut *self.shared.view.lock();
-        if !view.labelled.contains_key(label) {
-            let mut fresh = View { labelled: [(label, BTreeMap::new())].into(), ..View::default() };
-            view.objects.values().for_each(|object| fresh.update_label_index(None, Some(object)));
-            view.labelled.append(&mut fresh.labelled);
-        }
-        let names = view.labelled.get(label).and_then(|names| names.get(&(namespace.into(), value.into())));
-        let keys = names.into_iter().flatten().map(|name| (namespace.into(), name.clone()));
-        keys.filter_map(|key| view.objects.get(&key).cloned()).collect()
+        self.shared.view.lock().objects.labelled(namespace, label, value)
     }
 
     /// The objects that meet a condition.
     pub fn filter(&self, mut meets: impl FnMut(&Object) -> bool) -> Vec<Arc<Object>> {
-        self.shared.view.lock().objects.values().filter(|o| meets(o)).cloned().collect()
+        self.shared.view.lock().objects.all().filter(|o| meets(o)).cloned().collect()
     }
 
     /// Subscribes to all changes, after one "new" for each existing object.
     pub fn subscribe(&self) -> mpsc::UnboundedReceiver<Change> {
         let (sender, receiver) = mpsc::unbounded_channel();
         let mut view = self.shared.view.lock();
-        for object in view.objects.values() {
+        for object in view.objects.all() {
             let _ = sender.send(Change { old: None, new: Some(object.clone()) });
         }
         view.subscribers.push(sender);

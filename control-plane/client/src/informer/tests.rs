@@ -202,7 +202,7 @@ async fn the_label_index_follows_changes() {
     let found = |label: &'static str, app: &str| -> Vec<String> {
         informer.labelled("d", label, app).iter().map(|o| o.meta().name.to_string()).collect()
     };
-    assert!(found("early", "web").is_empty(), "nothing is listed yet, but the label is indexed from now on");
+    assert!(found("early", "web").is_empty(), "nothing is listed yet");
     while informer.reached() < 7 {
         tokio::task::yield_now().await;
     }
