@@ -102,6 +102,22 @@ pub fn build_binaries(layout: &Layout, profile: Profile) -> Result<()> {
     Ok(())
 }
 
+/// Builds the programs of the benchmarks. They get the flags of the release profile's binaries and the features of their libraries, because
+/// cargo would otherwise compile all libraries again for each of the two builds.
+///
+/// # Errors
+/// When cargo fails.
+pub fn build_benchmarks(layout: &Layout) -> Result<()> {
+    let mut build = cargo();
+    build
+        .current_dir(&layout.root)
+        .args(["build", "--release", "--locked", "--target-dir"])
+        .arg(&layout.target);
+    build.env("CARGO_ENCODED_RUSTFLAGS", release_flags(layout)?.join("\x1f"));
+    build.args(BINARIES.iter().flat_map(|(package, _)| ["--package", *package]));
+    passthrough(build.args(["--package", "skep-bench", "--bin", "skep-bench-*"]))
+}
+
 /// Cargo's arguments that select the binaries.
 fn selection() -> Vec<&'static str> {
     BINARIES.iter().flat_map(|(package, binary)| ["--package", *package, "--bin", *binary]).collect()

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::scratch::Scratch;
-use super::{BenchContext, Figure, Goal, results, store};
+use super::{BenchContext, Figure, Goal, results};
 use crate::at_end::AtEnd;
 use crate::builder;
 use crate::cluster::{Config, up};
@@ -41,7 +41,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     let programs = context.against.map(|folder| kubernetes::programs(folder, PROGRAMS)).transpose()?;
     prereq::ensure(&[prereq::BUILD, prereq::CERTIFICATES])?;
     builder::build_binaries(context.layout, builder::Profile::Release)?;
-    store::build(context.layout)?;
+    builder::build_benchmarks(context.layout)?;
     let scratch = Scratch::new(context.layout, "api")?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     let outcome = measure(context.layout, programs.as_deref(), &scratch.dir, &mut ours, &mut theirs);

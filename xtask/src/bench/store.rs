@@ -14,8 +14,8 @@ use anyhow::Result;
 use super::idle::mib;
 use super::scratch::Scratch;
 use super::{BenchContext, Figure, Goal, report, results};
-use crate::layout::Layout;
-use crate::run::{captured, cargo, command, passthrough};
+use crate::builder;
+use crate::run::{captured, command};
 use crate::ui::Step;
 use load::{Load, PAUSE};
 use members::Members;
@@ -44,17 +44,10 @@ const MAX_PAUSE: f64 = 200.0;
 /// Keys and values that the load leaves, in bytes: 10,000 keys such as `/bench/000000` with 1 KiB each.
 const LIVE: u64 = 10_000 * (13 + 1024);
 
-/// Builds the programs of `xtask/bench`.
-pub(super) fn build(layout: &Layout) -> Result<()> {
-    let mut build = cargo();
-    build.current_dir(&layout.root).args(["build", "--release", "--locked", "--package", "skep-bench"]);
-    passthrough(build.arg("--target-dir").arg(&layout.target))
-}
-
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let etcd = etcd::program(context)?;
     let version = etcd::version(&etcd)?;
-    build(context.layout)?;
+    builder::build_benchmarks(context.layout)?;
     let program = context.layout.target.join("release/skep-bench-store");
     let scratch = Scratch::new(context.layout, "store")?;
     let step = Step::begin("measuring a store in the target directory");

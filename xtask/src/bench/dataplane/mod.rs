@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 
 use super::api::SkepServer;
 use super::scratch::Scratch;
-use super::{BenchContext, Figure, Goal, results, store};
+use super::{BenchContext, Figure, Goal, results};
 use crate::at_end::AtEnd;
 use crate::builder;
 use crate::kernel;
@@ -41,7 +41,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
         prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, replacement::TOOLS])?;
     }
     builder::build(context.layout, builder::Profile::Release)?;
-    store::build(context.layout)?;
+    builder::build_benchmarks(context.layout)?;
     let scratch = Scratch::new(context.layout, "dataplane")?;
     measure(context.layout, against.as_deref(), &scratch.dir, figures)
 }
