@@ -36,19 +36,40 @@ pub enum Files<'a> {
     Tree(&'a Path),
 }
 
+/// What archives and registries store of an image, each under its digest.
+pub struct Blobs {
+    /// The only layer.
+    pub layer: Vec<u8>,
+    /// The configuration.
+    pub config: Vec<u8>,
+    /// The manifest, which refers to both.
+    pub manifest: Vec<u8>,
+}
+
+impl Blobs {
+    /// Encodes an image.
+    ///
+    /// # Errors
+    /// When a program's path is not absolute, and I/O errors.
+    pub fn of(image: &Image<'_>) -> Result<Self> {
+        let layer = layer(&image.files)?;
+        let config = serde_json::to_vec(&config(image, &hex(&layer)))?;
+        let manifest = serde_json::to_vec(&json!({
+            "schemaVersion": 2,
+            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
+            "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
+        }))?;
+        Ok(Blobs { layer, config, manifest })
+    }
+}
+
 /// Writes the image as an OCI archive.
 ///
 /// # Errors
-/// When a program's path is not absolute, and I/O errors.
+/// As [`Blobs::of`], and I/O errors.
 pub fn write_archive(image: &Image<'_>, to: impl Write) -> Result<()> {
-    let layer = layer(&image.files)?;
-    let config = serde_json::to_vec(&config(image, &hex(&layer)))?;
-    let manifest = serde_json::to_vec(&json!({
-        "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.manifest.v1+json",
-        "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
-        "layers": [descriptor("application/vnd.oci.image.layer.v1.tar", &layer)],
-    }))?;
+    let Blobs { layer, config, manifest } = Blobs::of(image)?;
     let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
     entry["annotations"] = json!({ "io.containerd.image.name": image.reference });
     entry["platform"] = platform();
@@ -139,7 +160,9 @@ fn descriptor(media_type: &str, blob: &[u8]) -> Value {
     json!({ "mediaType": media_type, "digest": format!("sha256:{}", hex(blob)), "size": blob.len() })
 }
 
-fn hex(bytes: &[u8]) -> String {
+/// The SHA-256 hash of a blob, as in its digest.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
     digest(&SHA256, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

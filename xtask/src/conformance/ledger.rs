@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use super::beside_kubelet::Role;
+use super::group::Group;
 use super::report::Report;
-use super::suite::Group;
 use crate::json;
 use crate::tidy::Fault;
 
@@ -23,7 +23,9 @@ pub const fn file_of(group: Group, role: Option<Role>) -> Option<&'static str> {
         (Group::Conformance, Some(Role::Services)) => Some("docs/conformance-services.json"),
         (Group::NetworkPolicy, None) => Some("docs/network-policy.json"),
         (Group::NetworkPolicy, Some(Role::Network)) => Some("docs/network-policy-network.json"),
-        (Group::NetworkPolicy, Some(Role::Services)) => None,
+        (Group::Node, None) => Some("docs/conformance-node.json"),
+        (Group::Storage, None) => Some("docs/conformance-storage.json"),
+        (Group::NetworkPolicy, Some(Role::Services)) | (Group::Node | Group::Storage, Some(_)) => None,
     }
 }
 
@@ -168,7 +170,7 @@ mod tests {
     #[test]
     fn tests_of_a_group_have_a_record_for_each_role() {
         let all: Vec<&str> = files().collect();
-        assert_eq!(all.len(), 5, "{all:?}");
+        assert_eq!(all.len(), 7, "{all:?}");
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len(), "{all:?}");
         assert_eq!(file_of(Group::NetworkPolicy, Some(Role::Services)), None);
     }

@@ -1,6 +1,7 @@
 //! `cargo xtask conformance`: runs tests of Kubernetes' own suite against a new cluster and records which of them pass.
 
 pub mod beside_kubelet;
+pub mod group;
 pub mod images;
 pub mod ledger;
 pub mod report;
@@ -20,9 +21,10 @@ use crate::prereq::Prerequisite;
 use crate::ui::Step;
 use crate::{builder, prereq};
 use beside_kubelet::Role;
+use group::Group;
 use ledger::Ledger;
 use report::Report;
-use suite::{Group, Selection, Suite};
+use suite::{Selection, Suite, Target};
 
 /// Arguments of `cargo xtask conformance`.
 #[derive(Args)]
@@ -63,9 +65,12 @@ pub struct ConformanceArgs {
     /// Number of parallel processes. Tests marked [Serial] run alone, after the others.
     #[arg(long, default_value_t = 3)]
     procs: u32,
-    /// Number of nodes, which are in network namespaces.
-    #[arg(long, default_value_t = 2)]
-    agents: u8,
+    /// Number of nodes, which are in network namespaces [default: 2; 1 for the group `storage`].
+    #[arg(long)]
+    agents: Option<u8>,
+    /// File or folder with objects that the tests need, such as the definitions and the controller of VolumeSnapshots.
+    #[arg(long, value_name = "PATH")]
+    apply: Option<PathBuf>,
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
@@ -88,9 +93,14 @@ pub struct ConformanceArgs {
 /// # Errors
 /// When the suite or the cluster cannot be started.
 pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
-    let record = ledger::file_of(args.group, args.role).context(
-        "--role services leaves network policies to the other CNI plugin, and `ptp` ignores them: use --role network",
-    )?;
+    let record = ledger::file_of(args.group, args.role).context(match args.group {
+        Group::NetworkPolicy => {
+            "--role services leaves network policies to the other CNI plugin, and `ptp` ignores them: use --role network"
+        }
+        _ => "with --role, the tests of this group would test the kubelet: omit --against and --role",
+    })?;
+    let nodes = args.group.nodes(args.agents)?;
+    args.group.machine_ready()?;
     let suite = Suite::find(&args.suite)?;
     let others = other_programs(args)?;
     let programs = image_programs(&suite, args);
@@ -124,11 +134,16 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     }
     step.done(&format!("{} tests", known.len()));
 
-    let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
+    let config = cluster::new::cluster(&dir, "conformance", Some((nodes, 1)), None)?;
     let archives = image_archives(layout, programs.as_deref(), args.images.as_deref())?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;
         images::serve(config, &archives)?;
+        if let Some(manifests) = &args.apply {
+            suite.apply(kubeconfig, manifests)?;
+        }
+        let kubelet_dir = (nodes == 1 && args.role.is_none()).then(|| config.agent_data(&config.nodes[0]));
+        let target = Target { kubeconfig, kubelet_dir: kubelet_dir.as_deref() };
         let selection = Selection {
             group: args.group,
             sig: sig.as_deref(),
@@ -136,7 +151,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
             skip: args.skip.as_deref(),
             names: listed.as_ref(),
         };
-        suite.run(kubeconfig, &reports, &selection, args.procs, args.timeout)
+        suite.run(target, &reports, &selection, args.procs, args.timeout)
     };
     let outcome = match others {
         Some((programs, role)) => {
@@ -151,6 +166,10 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let report = outcome?;
     print!("{}", report.render());
     println!("\nThe logs of the tests are in {}", reports.display());
+    if args.group == Group::Storage {
+        // The suite defines each test for each driver and kind of volume, and skips the thousands of combinations that cannot work.
+        known = report.names();
+    }
     let regresses = !args.no_ledger && record_results(layout, record, &suite.version()?, &known, &report)?;
     Ok(if report.failed() == 0 && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

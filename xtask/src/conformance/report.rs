@@ -34,6 +34,8 @@ pub struct Report {
     pub outcomes: Vec<Outcome>,
     /// Errors of setup and teardown steps.
     pub setup_errors: BTreeSet<String>,
+    /// Why selected tests skipped themselves, with the number of tests for each reason.
+    pub skipped: BTreeMap<String, usize>,
 }
 
 #[derive(Deserialize)]
@@ -52,6 +54,14 @@ struct Spec {
     /// Nanoseconds.
     run_time: f64,
     failure: Option<Failure>,
+}
+
+impl Spec {
+    /// Why it skipped itself. Tests that were not selected have no reason.
+    fn reason_for_skipping(&self) -> Option<&str> {
+        let message = self.failure.as_ref().map(|failure| failure.message.as_str());
+        message.filter(|message| self.state == "skipped" && !message.is_empty())
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -76,6 +86,10 @@ impl Report {
         let (tests, others): (Vec<Spec>, Vec<Spec>) = specs.partition(|spec| spec.leaf_node_type == "It");
         let setup_errors =
             others.into_iter().filter_map(|spec| spec.failure).map(|failure| failure.message).collect();
+        let mut skipped = BTreeMap::new();
+        for reason in tests.iter().filter_map(Spec::reason_for_skipping) {
+            *skipped.entry(shortened(reason)).or_default() += 1;
+        }
         let mut outcomes: Vec<Outcome> = tests
             .into_iter()
             .filter(|spec| !matches!(&*spec.state, "skipped" | "pending" | ""))
@@ -93,7 +107,7 @@ impl Report {
             })
             .collect();
         outcomes.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Report { outcomes, setup_errors })
+        Ok(Report { outcomes, setup_errors, skipped })
     }
 
     /// The names of all tests.
@@ -108,7 +122,7 @@ impl Report {
         self.outcomes.iter().filter(|outcome| !outcome.passed).count() + self.setup_errors.len()
     }
 
-    /// Tables of results by SIG, of the slowest tests, and of failures.
+    /// Tables of results by SIG, of the slowest tests, of reasons for skipping, and of failures.
     #[must_use]
     pub fn render(&self) -> String {
         let mut sigs: BTreeMap<&str, (usize, usize, f64)> = BTreeMap::new();
@@ -130,22 +144,27 @@ impl Report {
         }
         text.push('\n');
         text.push_str(&table.render());
+        if !self.skipped.is_empty() {
+            let mut table = Table::new(&["SKIPPED", "REASON"]);
+            for (reason, tests) in &self.skipped {
+                table.row([tests.to_string(), reason.clone()]);
+            }
+            text.push('\n');
+            text.push_str(&table.render());
+        }
         for outcome in self.outcomes.iter().filter(|outcome| !outcome.passed) {
-            let message: String = outcome
-                .message
-                .split_whitespace()
-                .collect::<Vec<_>>()
-                .join(" ")
-                .chars()
-                .take(MESSAGE)
-                .collect();
-            text.push_str(&format!("\nFAILED {}\n  {message}\n", outcome.name));
+            text.push_str(&format!("\nFAILED {}\n  {}\n", outcome.name, shortened(&outcome.message)));
         }
         for message in &self.setup_errors {
             text.push_str(&format!("\nFAILED before or after the tests: {message}\n"));
         }
         text
     }
+}
+
+/// A message on one line, with at most [`MESSAGE`] characters.
+fn shortened(message: &str) -> String {
+    message.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MESSAGE).collect()
 }
 
 /// `sig-node` of `[sig-node] Pods …`.
@@ -164,6 +183,8 @@ mod tests {
         {"ContainerHierarchyTexts": ["[sig-auth] A"], "LeafNodeType": "It", "LeafNodeText": "b [Conformance]",
          "State": "failed", "RunTime": 2000000000, "Failure": {"Message": "expected\n\t1"}},
         {"ContainerHierarchyTexts": ["[sig-auth] A"], "LeafNodeType": "It", "LeafNodeText": "c", "State": "skipped", "RunTime": 0},
+        {"ContainerHierarchyTexts": ["[sig-auth] A"], "LeafNodeType": "It", "LeafNodeText": "d", "State": "skipped", "RunTime": 0,
+         "Failure": {"Message": "needs\nSSH"}},
         {"LeafNodeType": "AfterSuite", "LeafNodeText": "", "State": "failed", "RunTime": 0, "Failure": {"Message": "no node"}}
     ]}]"#;
 
@@ -177,5 +198,12 @@ mod tests {
         assert!(text.contains("FAILED [sig-auth] A b [Conformance]\n  expected 1\n"), "{text}");
         assert!(text.ends_with("FAILED before or after the tests: no node\n"), "{text}");
         assert!(text.contains("1.5   [sig-node] Pods run [Conformance]"), "{text}");
+    }
+
+    #[test]
+    fn tests_that_skip_themselves_are_counted_by_reason() {
+        let report = Report::parse(REPORT.as_bytes()).unwrap();
+        assert_eq!(report.skipped, BTreeMap::from([("needs SSH".to_owned(), 1)]));
+        assert!(report.render().contains("1   needs SSH\n"), "{}", report.render());
     }
 }

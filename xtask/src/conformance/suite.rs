@@ -7,43 +7,28 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use clap::ValueEnum;
 
+use super::group::Group;
 use super::report::Report;
 use crate::at_end::AtEnd;
 use crate::proc::Process;
 use crate::run::{captured, command, text, which};
 use crate::ui::Step;
 
-/// Tests that are run and recorded together.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub enum Group {
-    /// The conformance tests.
-    #[default]
-    Conformance,
-    /// The tests of network policies, which are not part of conformance. Three need SCTP in the kernel: `--skip SCTPConnectivity`
-    /// leaves them out.
-    NetworkPolicy,
-}
-
-impl Group {
-    /// All groups.
-    pub const ALL: [Self; 2] = [Self::Conformance, Self::NetworkPolicy];
-
-    /// A regular expression that matches a part of the names of its tests, and of no others.
-    const fn mark(self) -> &'static str {
-        match self {
-            Self::Conformance => r"\[Conformance\]",
-            Self::NetworkPolicy => r"\[sig-network\] Netpol",
-        }
-    }
-}
-
 /// The suite and the programs that it needs.
 pub struct Suite {
     program: PathBuf,
     ginkgo: Option<PathBuf>,
     kubectl: PathBuf,
+}
+
+/// The cluster that is tested.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    /// Kubeconfig of its administrator.
+    pub kubeconfig: &'a Path,
+    /// What `/var/lib/kubelet` is on its nodes, if that is the same directory on all.
+    pub kubelet_dir: Option<&'a Path>,
 }
 
 /// Which tests to run.
@@ -110,13 +95,26 @@ impl Suite {
         Ok(Report::read(&file)?.names())
     }
 
+    /// Creates the objects of a file or folder in a cluster.
+    ///
+    /// # Errors
+    /// When kubectl fails.
+    pub fn apply(&self, kubeconfig: &Path, manifests: &Path) -> Result<()> {
+        let step = Step::begin(format!("applying {}", manifests.display()));
+        let mut apply = self.environment(command(&self.kubectl));
+        apply.arg("--kubeconfig").arg(kubeconfig);
+        let objects = text(apply.args(["apply", "--server-side", "--recursive", "-f"]).arg(manifests))?;
+        step.done(&format!("{} objects", objects.lines().count()));
+        Ok(())
+    }
+
     /// Runs the selected tests against a cluster.
     ///
     /// # Errors
     /// When the suite cannot be started or writes no report. Failed tests are not an error.
     pub fn run(
         &self,
-        kubeconfig: &Path,
+        target: Target<'_>,
         reports: &Path,
         selection: &Selection<'_>,
         procs: u32,
@@ -151,7 +149,8 @@ impl Suite {
         if self.ginkgo.is_some() {
             run.arg(&self.program).arg("--");
         }
-        run.arg(format!("--kubeconfig={}", kubeconfig.display()));
+        run.arg(format!("--kubeconfig={}", target.kubeconfig.display()));
+        run.args(target.kubelet_dir.map(|dir| format!("--kubelet-root-dir={}", dir.display())));
         run.arg(format!("--kubectl-path={}", self.kubectl.display()));
         run.arg(format!("--report-dir={}", reports.display()));
         run.args(["--provider=skeleton", "--disable-log-dump", "--allowed-not-ready-nodes=0"]);
@@ -200,8 +199,8 @@ impl Selection<'_> {
     /// The regular expression for ginkgo, which matches it against the full name.
     fn focus(&self) -> String {
         let mark = self.group.mark();
-        // The name begins with the SIG, and so does the mark of network policies.
-        let sig = self.sig.filter(|_| self.group == Group::Conformance);
+        // The name begins with the SIG, which may be a part of the mark.
+        let sig = self.sig.filter(|_| self.group.has_several_sigs());
         let sig = sig.map(|sig| escape(&format!("[{sig}]")) + ".*").unwrap_or_default();
         match (self.names, self.focus) {
             (Some(names), _) => names.iter().map(|name| escape(name)).collect::<Vec<_>>().join("|"),

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use super::table::Content;
+use crate::oci::{self, Blobs, Files, Image};
 use crate::run::{captured, command, text};
 
 /// Folders of all images with a userland.
@@ -141,7 +142,23 @@ impl<'a> Rootfs<'a> {
                 openssl.args(["/CN=localhost", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]);
                 captured(openssl.arg("-keyout").arg(key).arg("-out").arg(certificate)).map(drop)
             }
+            Content::Repository(folder, tag) => self.repository(folder, tag),
         }
+    }
+
+    /// Adds a pause image, with the paths at which `agnhost fake-registry-server` looks for its parts.
+    fn repository(&self, folder: &str, tag: &str) -> Result<()> {
+        let program = self.sources.program("pause");
+        let program = fs::read(&program).with_context(|| format!("{}", program.display()))?;
+        let files = Files::Program("/pause", &program);
+        let image = Image { reference: "", files, entrypoint: &["/pause"], cmd: &[], user: "", path: "/" };
+        let Blobs { layer, config, manifest } = Blobs::of(&image)?;
+        for (kind, blob) in [("blobs", &layer), ("blobs", &config), ("manifests", &manifest)] {
+            let hash = oci::hex(blob);
+            fs::write(self.inside(&format!("{folder}/{kind}/sha256/{}/{hash}/data", &hash[..2]))?, blob)?;
+        }
+        let digest = format!("sha256:{}", oci::hex(&manifest));
+        Ok(fs::write(self.inside(&format!("{folder}/manifests/{tag}"))?, digest)?)
     }
 
     fn link(&self, path: &str, target: &str) -> Result<()> {

@@ -1,4 +1,4 @@
-//! Contents of the images that the suite of Kubernetes 1.36 uses (its `test/utils/image/manifest.go`), as data.
+//! Contents of the images that the suite of Kubernetes 1.36 uses (its `test/utils/image/manifest.go` and the manifests of CSI drivers), as data.
 //!
 //! The suite's own programs come from a folder, all others from packages of the distribution. The paths are those that the tests
 //! expect of the original images, which are based on Alpine or BusyBox.
@@ -39,6 +39,8 @@ pub(super) enum Content {
     Empty(&'static str),
     /// A certificate for `localhost`: paths of certificate and key.
     Certificate(&'static str, &'static str),
+    /// A pause image for the registry of `agnhost`: folder of the repository, and tag.
+    Repository(&'static str, &'static str),
 }
 
 /// Packages for [`Content::Package`], with those of their libraries.
@@ -90,7 +92,7 @@ pub(super) const PACKAGES: &[&str] = &[
 /// Registry and folder of most images.
 pub(super) const REGISTRY: &str = "registry.k8s.io/e2e-test-images/";
 
-use Content::{Certificate, Empty, Folder, Link, Machine, Package, Program, Text};
+use Content::{Certificate, Empty, Folder, Link, Machine, Package, Program, Repository, Text};
 
 const fn image(repository: &'static str, tags: &'static [&'static str]) -> ImageSpec {
     ImageSpec { repository, tags, userland: true, content: &[], entrypoint: &[], cmd: &[], user: "" }
@@ -105,6 +107,8 @@ const AGNHOST: &[Content] = &[
     Package("usr/bin/curl", "/usr/bin/curl"),
     Package("usr/bin/iperf", "/usr/bin/iperf"),
     Package("usr/bin/ipcs", "/usr/bin/ipcs"),
+    // That of BusyBox runs its own applets instead of the node's programs.
+    Package("usr/bin/nsenter", "/usr/bin/nsenter"),
     Package("bin/ss", "/usr/sbin/ss"),
     Package("bin/ip", "/usr/sbin/ip"),
     Package("bin/nc.openbsd", "/usr/bin/nc"),
@@ -113,7 +117,7 @@ const AGNHOST: &[Content] = &[
     Link("/bin/nc", "/usr/bin/nc"),
     Link("/bin/ip", "/usr/sbin/ip"),
     Empty("/uploads"),
-    Empty("/var/registry"),
+    Repository("/var/registry/pause", "testing"),
     Empty("/home/user-defined-in-image"),
     Certificate("/localhost.crt", "/localhost.key"),
     Text(
@@ -131,6 +135,18 @@ user nobody nogroup; worker_processes 1; pid /run/nginx.pid; error_log /dev/stde
 events { worker_connections 256; }
 http { include mime.types; access_log /dev/stdout; server { listen 80; location / { root /usr/share/nginx/html; index index.html; } } }
 ";
+
+/// The image of a CSI driver's sidecar, which has one program and nothing else.
+macro_rules! sidecar {
+    ($program:literal, $tag:literal) => {
+        ImageSpec {
+            userland: false,
+            content: &[Program(concat!("csi/", $program), concat!("/", $program), 0o755)],
+            entrypoint: &[concat!("/", $program)],
+            ..image(concat!("registry.k8s.io/sig-storage/", $program), &[$tag])
+        }
+    };
+}
 
 /// The images.
 pub(super) const IMAGES: &[ImageSpec] = &[
@@ -276,4 +292,28 @@ pub(super) const IMAGES: &[ImageSpec] = &[
         cmd: &["sh"],
         ..image("ipc-utils", &["1.4"])
     },
+    ImageSpec {
+        // The driver uses options that the applets of BusyBox lack.
+        content: &[
+            Program("csi/hostpathplugin", "/hostpathplugin", 0o755),
+            Package("usr/bin/fallocate", "/usr/bin/fallocate"),
+            Package("bin/findmnt", "/usr/bin/findmnt"),
+            Package("usr/bin/socat", "/usr/bin/socat"),
+            Machine("/bin/cp", "/usr/bin/cp"),
+            Machine("/bin/dd", "/usr/bin/dd"),
+            Machine("/bin/mount", "/usr/bin/mount"),
+            Machine("/bin/tar", "/usr/bin/tar"),
+            Machine("/bin/umount", "/usr/bin/umount"),
+            Machine("/sbin/losetup", "/usr/sbin/losetup"),
+        ],
+        entrypoint: &["/hostpathplugin"],
+        ..image("registry.k8s.io/sig-storage/hostpathplugin", &["v1.17.1"])
+    },
+    sidecar!("csi-attacher", "v4.11.0"),
+    sidecar!("csi-node-driver-registrar", "v2.16.0"),
+    sidecar!("csi-provisioner", "v6.1.1"),
+    sidecar!("csi-resizer", "v2.1.0"),
+    sidecar!("csi-snapshotter", "v8.5.0"),
+    sidecar!("livenessprobe", "v2.18.0"),
+    sidecar!("snapshot-controller", "v8.5.0"),
 ];
