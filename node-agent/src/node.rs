@@ -34,7 +34,7 @@ use skep_pods::server::Server;
 use skep_pods::shutdown::ShutdownWatcher;
 use skep_pods::static_pods::Manifests;
 use skep_pods::user_namespaces::UserNamespaces;
-use skep_pods::volumes::{Volumes, create_pods_directory};
+use skep_pods::volumes::{Volumes, create_pods_directory, make_shared};
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -60,6 +60,9 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let flags = &agent.flags;
     create_pods_directory(&flags.data_dir)
         .context("cannot create the directory of the pods in --data-dir")?;
+    if let Err(error) = make_shared(&flags.data_dir) {
+        tracing::warn!(%error, "cannot make --data-dir a shared mount: CSI drivers will not start on this node");
+    }
     let node = Arc::new(node_config(&agent, reserved));
     let rt = Runtime::new(&flags.container_runtime_endpoint)?;
     let api = Api::new(agent.client.clone(), &flags.node_name);

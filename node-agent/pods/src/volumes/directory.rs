@@ -135,13 +135,13 @@ pub(super) fn mounts_below(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// All mounts, one in a line.
-fn all_mounts() -> String {
+pub(super) fn all_mounts() -> String {
     // Like the paths of all system calls, it is about the namespace of this thread.
     std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default()
 }
 
 /// The mount point in a line of [`all_mounts`].
-fn mount_point(line: &str) -> Option<PathBuf> {
+pub(super) fn mount_point(line: &str) -> Option<PathBuf> {
     line.split_whitespace().nth(4).map(|path| unescape(path).into())
 }
 
