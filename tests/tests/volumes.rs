@@ -1,7 +1,7 @@
 //! Pods with PersistentVolumeClaims: local volumes that Skep makes itself, and volumes made by hand.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -125,16 +125,24 @@ fn check_tables(cluster: &TestCluster, volume: &Value) -> Result<()> {
     Ok(())
 }
 
+/// A volume to which only the group in its annotation can write.
+const BY_GROUP: &str = "by-group";
+
 /// Creates a volume of the first node in this directory, a claim for it, and two pods that use it: one may only read.
 fn create_by_hand(cluster: &TestCluster, kind: &str, name: &str, directory: &Path) -> Result<()> {
     fs::create_dir_all(directory)?;
-    let volume = json!({
+    let mut volume = json!({
         "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
         "spec": {
             "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
             "nodeAffinity": on_first_node(cluster)?, kind: {"path": directory},
         },
     });
+    if name == BY_GROUP {
+        chown(directory, None, Some(3000))?;
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o2770))?;
+        volume["metadata"]["annotations"] = json!({"pv.beta.kubernetes.io/gid": "3000"});
+    }
     cluster.create(VOLUMES, &volume)?;
     let mut claim = objects::claim(name, "ReadWriteOnce");
     claim["spec"]["volumeName"] = json!(name);
@@ -142,7 +150,7 @@ fn create_by_hand(cluster: &TestCluster, kind: &str, name: &str, directory: &Pat
     cluster.create(CLAIMS, &claim)?;
 
     let mut writer = pod_with(&format!("writer-{name}"), name);
-    if kind == "local" {
+    if kind == "local" || name == BY_GROUP {
         writer["spec"]["securityContext"] = json!({"runAsUser": 1000, "fsGroup": 2000});
     }
     writer["spec"]["containers"][0]["volumeMounts"] = json!([
@@ -157,7 +165,11 @@ fn create_by_hand(cluster: &TestCluster, kind: &str, name: &str, directory: &Pat
 
 fn volumes_made_by_hand_obey_their_pods(cluster: &TestCluster) -> Result<()> {
     // As with a kubelet, `fsGroup` does not apply to `hostPath`.
-    let volumes = [("hostPath", "by-path", (0, 0)), ("local", "by-node", (1000, 2000))];
+    let volumes = [
+        ("hostPath", "by-path", (0, 0)),
+        ("hostPath", BY_GROUP, (1000, 3000)),
+        ("local", "by-node", (1000, 2000)),
+    ];
     let directory = |name: &str| cluster.config.dir.join(name);
     for (kind, name, _) in volumes {
         create_by_hand(cluster, kind, name, &directory(name))?;

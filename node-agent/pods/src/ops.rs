@@ -239,6 +239,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
         env: assigned.env().chain(vars).collect(),
         mounts,
         devices,
+        volume_groups: cx.volumes.groups(uid),
         target,
         users,
         has_own_cpus: cx.assignments.has_own_cpus(uid, &c.name),

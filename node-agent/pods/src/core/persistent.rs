@@ -134,6 +134,8 @@ pub struct PersistentVolume {
     pub is_exclusive: bool,
     /// Whether the agent enlarges it itself: a volume of type `local` that an administrator made.
     pub has_variable_size: bool,
+    /// A group that the containers of its pods are members of.
+    pub group: Option<u32>,
 }
 
 /// Fields of a PersistentVolume's spec that are not a source.
@@ -164,6 +166,9 @@ pub fn type_of(v: &Volume) -> String {
 /// Annotation of a volume with its provisioner.
 const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
+/// Annotation of a volume with the group that may use its files.
+const GROUP: &str = "pv.beta.kubernetes.io/gid";
+
 /// Directory of a pod's local volumes.
 const LOCAL: &str = "kubernetes.io~local-volume";
 
@@ -193,6 +198,7 @@ impl PersistentVolume {
             is_exclusive: strings(volume.pointer("/spec/accessModes")) == ["ReadWriteOncePod"],
             has_variable_size: volume.pointer("/spec/local").is_some_and(Value::is_object)
                 && volume["metadata"]["annotations"][PROVISIONED_BY] != local_volumes::PROVISIONER,
+            group: volume["metadata"]["annotations"][GROUP].as_str().and_then(|id| id.parse().ok()),
         };
         if read.is_block && !matches!(read.source, Source::Local { .. } | Source::Csi(_)) {
             return Err(format!(
@@ -271,6 +277,9 @@ pub struct ClaimedVolume {
     /// Whether the agent enlarges it itself when its claim requests more.
     #[serde(default)]
     pub has_variable_size: bool,
+    /// A group that the pod's containers are members of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<u32>,
     /// What its CSI driver has to undo; `None` for other types.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub csi: Option<CsiRecord>,

@@ -161,6 +161,11 @@ fn security(
     }
     let mut groups = of_pod.and_then(|s| s.supplemental_groups.clone()).unwrap_or_default();
     groups.extend(of_pod.and_then(|s| s.fs_group));
+    for group in parts.volume_groups.iter().copied().map(i64::from) {
+        if !groups.contains(&group) {
+            groups.push(group);
+        }
+    }
     let caps = own.and_then(|s| s.capabilities.as_ref());
     let is_masked = !privileged && own.and_then(|s| s.proc_mount.as_deref()) != Some("Unmasked");
     let paths = |list: &[&str]| -> Vec<String> {
@@ -215,6 +220,8 @@ pub struct Parts {
     pub mounts: Vec<cri::Mount>,
     /// Block devices.
     pub devices: Vec<cri::Device>,
+    /// Groups that the pod's PersistentVolumes ask for.
+    pub volume_groups: Vec<u32>,
     /// Container whose process namespace an ephemeral container joins.
     pub target: Option<String>,
     /// Users and groups of a pod with a user namespace.

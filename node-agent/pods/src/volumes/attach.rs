@@ -169,6 +169,7 @@ mod tests {
             is_block: false,
             is_exclusive: false,
             has_variable_size: true,
+            group: None,
         }
     }
 

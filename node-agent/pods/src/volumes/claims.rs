@@ -39,6 +39,11 @@ impl Volumes {
         self.claims.is_used(persistent_volume)
     }
 
+    /// The groups that the PersistentVolumes of a pod ask for.
+    pub fn groups(&self, uid: &str) -> Vec<u32> {
+        self.claims.of_pod(uid).into_iter().filter_map(|(_, claimed)| claimed.group).collect()
+    }
+
     /// Makes a claim's volume available to the pod. Does nothing if that was done before, by this process or an earlier one.
     pub(super) async fn set_up_claim(
         &self,
@@ -88,6 +93,7 @@ impl Volumes {
             is_block: volume.is_block,
             read_only: reference.read_only,
             has_variable_size: volume.has_variable_size,
+            group: volume.group,
             ..ClaimedVolume::default()
         }
     }

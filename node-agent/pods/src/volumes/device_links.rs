@@ -44,6 +44,7 @@ mod tests {
                 is_block: true,
                 is_exclusive: false,
                 has_variable_size: false,
+                group: None,
             };
             let link = dir.path().join(format!("volumeDevices/kubernetes.io~{kind}/pv"));
             for device in ["/dev/sdb", "/dev/sdc"] {

@@ -351,6 +351,7 @@ fn pod_spec_is_converted_to_sandbox_and_container_configuration() {
         attempt: 3,
         image: "sha".into(),
         env: vec![("A".into(), "x".into())],
+        volume_groups: vec![9, 12, 12],
         ..spec::Parts::default()
     };
     let k = spec::config(&p, c, parts, &node()).unwrap();
@@ -359,7 +360,7 @@ fn pod_spec_is_converted_to_sandbox_and_container_configuration() {
     let sc = k.linux.unwrap().security_context.unwrap();
     assert!(sc.no_new_privs && sc.readonly_rootfs && !sc.masked_paths.is_empty());
     assert_eq!(sc.run_as_user.unwrap().value, 7);
-    assert_eq!(sc.supplemental_groups, [9]);
+    assert_eq!(sc.supplemental_groups, [9, 12]);
     assert_eq!(sc.seccomp.unwrap().profile_type, 0);
     assert_eq!(k.mounts.last().unwrap().container_path, "/dev/termination-log");
 }
