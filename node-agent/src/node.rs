@@ -50,7 +50,10 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let garbage_collection = image_settings::garbage_collection(&flags)?;
     let pulls = image_settings::pulls(&flags.images)?;
     let inventory = flags.assignment.inventory().map_err(anyhow::Error::msg)?;
-    let reserved = flags.pods.reserved(skep_pods::node::capacity()).map_err(anyhow::Error::msg)?;
+    let reserved = flags
+        .pods
+        .reserved(skep_pods::node::capacity(), skep_pods::node::pid_capacity())
+        .map_err(anyhow::Error::msg)?;
     let pressure = NodePressure::default();
     let (shutdown, is_shutting_down) = watch::channel(false);
     let (client, servers) = api_client(&flags)?;

@@ -31,8 +31,8 @@ pub(crate) struct PodFlags {
     /// Longest delay before a crashing container is restarted, from 1s to 5m.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = backoff::longest)]
     max_container_restart_period: SignedDuration,
-    /// Resources for the system, such as cpu=200m,memory=512Mi,ephemeral-storage=1Gi: pods cannot request them. --reserved-cpus
-    /// replaces the amount of CPU.
+    /// Resources for the system, such as cpu=200m,memory=512Mi,ephemeral-storage=1Gi,pid=1000: pods cannot request them.
+    /// --reserved-cpus replaces the amount of CPU.
     #[arg(long, value_name = "RESOURCE=AMOUNT,…")]
     system_reserved: Option<Reserved>,
     /// Resources for the programs of the cluster, in addition to --system-reserved.
@@ -53,12 +53,14 @@ impl PodFlags {
         }
     }
 
-    /// What pods cannot request on a machine with so much memory, in bytes, and so many processors.
-    pub(crate) fn reserved(&self, (memory, cores): (i64, i64)) -> Result<Reserved, String> {
+    /// What pods cannot request on a machine with so much memory, in bytes, and so many processors and process ids.
+    pub(crate) fn reserved(&self, (memory, cores): (i64, i64), pids: i64) -> Result<Reserved, String> {
         let all = self.system_reserved.unwrap_or_default().plus(self.kube_reserved.unwrap_or_default());
-        for (name, reserved, capacity) in
-            [("memory", all.memory, memory), ("cpu", all.cpu_milli, cores.saturating_mul(1000))]
-        {
+        for (name, reserved, capacity) in [
+            ("memory", all.memory, memory),
+            ("cpu", all.cpu_milli, cores.saturating_mul(1000)),
+            ("pid", all.pids, pids),
+        ] {
             if reserved > capacity {
                 return Err(format!(
                     "--system-reserved and --kube-reserved keep more {name} than this machine has: reserve less"
@@ -108,10 +110,12 @@ mod tests {
 
     #[test]
     fn machine_must_have_what_is_reserved() {
-        let flags = parse(&["--system-reserved=cpu=500m,memory=1Gi", "--kube-reserved=memory=1Gi"]).unwrap();
-        let all = flags.reserved((2 << 30, 1)).unwrap();
+        let flags =
+            parse(&["--system-reserved=cpu=500m,memory=1Gi", "--kube-reserved=memory=1Gi,pid=100"]).unwrap();
+        let all = flags.reserved((2 << 30, 1), 100).unwrap();
         assert_eq!((all.cpu_milli, all.memory), (500, 2 << 30));
-        assert!(flags.reserved((1 << 30, 1)).unwrap_err().contains("more memory than"));
-        assert!(flags.reserved((2 << 30, 0)).unwrap_err().contains("more cpu than"));
+        assert!(flags.reserved((1 << 30, 1), 100).unwrap_err().contains("more memory than"));
+        assert!(flags.reserved((2 << 30, 0), 100).unwrap_err().contains("more cpu than"));
+        assert!(flags.reserved((2 << 30, 1), 99).unwrap_err().contains("more pid than"));
     }
 }

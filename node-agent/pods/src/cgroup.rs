@@ -177,7 +177,7 @@ impl Cgroups {
         let file = self.root("pids").map(|root| root.join(path.trim_start_matches('/')).join("pids.max"));
         let file = file.filter(|file| file.exists()).ok_or_else(|| {
             io::Error::other(
-                "--pod-max-pids needs the cgroup controller pids, which this machine does not have; enable it in the kernel, or omit the flag",
+                "reserving process ids or --pod-max-pids needs the cgroup controller pids, which this machine does not have; enable it in the kernel, or omit the setting",
             )
         })?;
         write(&file, &max.to_string())

@@ -423,7 +423,11 @@ impl Pods {
         let all = [(Qos::Guaranteed, cgroups::of_all_pods(&node, self.cx.assignments.reserved().0))];
         let write = move || {
             let mut settings = all.iter().chain(&weights);
-            settings.try_for_each(|(class, k)| cgroups.ensure(&qos_cgroup(&node, *class), Some(k)))
+            settings.try_for_each(|(class, k)| cgroups.ensure(&qos_cgroup(&node, *class), Some(k)))?;
+            let pids = crate::node::pid_capacity().saturating_sub(node.reserved.pids);
+            let limited = cgroups.limit_pids(&qos_cgroup(&node, Qos::Guaranteed), pids);
+            // Without a reservation this only removes an earlier one, and the machine need not have the controller.
+            if node.reserved.pids > 0 { limited } else { Ok(()) }
         };
         let done = tokio::task::spawn_blocking(write).await.unwrap_or_else(|e| Err(std::io::Error::other(e)));
         if let Err(error) = &done {

@@ -105,6 +105,11 @@ pub fn capacity() -> (i64, i64) {
     (i64::try_from(memory).unwrap_or(i64::MAX), i64::try_from(cores).unwrap_or(1))
 }
 
+/// How many processes and threads the machine can have.
+pub fn pid_capacity() -> i64 {
+    crate::eviction::pids().and_then(|level| i64::try_from(level.capacity).ok()).unwrap_or(i64::MAX)
+}
+
 /// Huge pages that the kernel has: size in KiB, and number.
 pub fn available_huge_pages() -> Vec<(u64, u64)> {
     const DIR: &str = "/sys/kernel/mm/hugepages";

@@ -14,6 +14,8 @@ pub struct Reserved {
     pub memory: i64,
     /// Bytes on the disk that pods use.
     pub disk: i64,
+    /// Process ids.
+    pub pids: i64,
 }
 
 impl Reserved {
@@ -29,6 +31,7 @@ impl Reserved {
             cpu_milli: self.cpu_milli.saturating_add(more.cpu_milli),
             memory: self.memory.saturating_add(more.memory),
             disk: self.disk.saturating_add(more.disk),
+            pids: self.pids.saturating_add(more.pids),
         }
     }
 }
@@ -36,13 +39,13 @@ impl Reserved {
 impl FromStr for Reserved {
     type Err = String;
 
-    /// Reads `cpu=200m,memory=512Mi,ephemeral-storage=1Gi`.
+    /// Reads `cpu=200m,memory=512Mi,ephemeral-storage=1Gi,pid=1000`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut out = Self::default();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             let bad = || {
                 format!(
-                    "invalid reservation {part:?}; use cpu, memory or ephemeral-storage with an amount, such as memory=512Mi"
+                    "invalid reservation {part:?}; use cpu, memory, ephemeral-storage or pid with an amount, such as memory=512Mi"
                 )
             };
             let (name, amount) = part.split_once('=').ok_or_else(bad)?;
@@ -51,10 +54,7 @@ impl FromStr for Reserved {
                 "cpu" => (&mut out.cpu_milli, milli(&amount)),
                 "memory" => (&mut out.memory, units(&amount)),
                 "ephemeral-storage" => (&mut out.disk, units(&amount)),
-                "pid" => {
-                    let why = "process ids cannot be reserved; limit those of each pod with --pod-max-pids";
-                    return Err(why.to_owned());
-                }
+                "pid" => (&mut out.pids, units(&amount)),
                 _ => return Err(bad()),
             };
             *field = value.filter(|value| *value >= 0).ok_or_else(bad)?;
@@ -69,14 +69,13 @@ mod tests {
 
     #[test]
     fn parses_amounts_by_resource() {
-        let some: Reserved = "cpu=200m, memory=512Mi,ephemeral-storage=1Gi".parse().unwrap();
-        assert_eq!(some, Reserved { cpu_milli: 200, memory: 512 << 20, disk: 1 << 30 });
+        let some: Reserved = "cpu=200m, memory=512Mi,ephemeral-storage=1Gi,pid=1k".parse().unwrap();
+        assert_eq!(some, Reserved { cpu_milli: 200, memory: 512 << 20, disk: 1 << 30, pids: 1000 });
         assert_eq!(some.plus("cpu=1".parse().unwrap()).cpu_milli, 1200);
         assert_eq!((some.cpu(0), some.cpu(2)), (200, 2000));
         assert_eq!("".parse(), Ok(Reserved::default()));
         for bad in ["memory", "memory=", "memory=-1", "cpu=a lot", "pods=3"] {
             assert!(bad.parse::<Reserved>().unwrap_err().contains("such as memory=512Mi"), "{bad}");
         }
-        assert!("pid=1000".parse::<Reserved>().unwrap_err().contains("--pod-max-pids"));
     }
 }
