@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use nix::errno::Errno;
 use nix::mount::umount;
 use serde::{Deserialize, Serialize};
 
@@ -145,7 +146,11 @@ impl Undo {
         for at in undo.mounted.iter().rev() {
             // Unmounting bpffs would destroy the pins of other programs.
             let used = at.ends_with("bpf") && holds_pins(at);
-            if !used && let Err(error) = umount(at) {
+            // Somebody may have unmounted it already.
+            if !used
+                && let Err(error) = umount(at)
+                && error != Errno::EINVAL
+            {
                 left.push(format!("cannot unmount {}: {error}", at.display()));
             }
         }
