@@ -20,6 +20,15 @@ pub fn pod(name: &str, arguments: &[&str], restart: &str) -> Value {
     })
 }
 
+/// A pod that fails when it is evicted. Pods whose containers exit with 0 succeed, also then.
+#[must_use]
+pub fn failing_pod(name: &str, arguments: &[&str], restart: &str) -> Value {
+    let mut pod = pod(name, arguments, restart);
+    pod["spec"]["os"] = json!({"name": "linux"});
+    pod["spec"]["containers"][0]["lifecycle"] = json!({"stopSignal": "SIGKILL"});
+    pod
+}
+
 /// A Deployment of demo servers with a readiness probe every second. Tests can switch the readiness with a request.
 #[must_use]
 pub fn deployment(name: &str, replicas: usize) -> Value {

@@ -19,17 +19,9 @@ fn failure(cluster: &TestCluster, name: &str) -> Result<(String, String)> {
     Ok((text("reason"), text("message")))
 }
 
-/// A pod that fails when it is evicted. Pods whose containers exit with 0 succeed, also then.
-fn failing(name: &str, arguments: &[&str], restart: &str) -> Value {
-    let mut pod = objects::pod(name, arguments, restart);
-    pod["spec"]["os"] = json!({"name": "linux"});
-    pod["spec"]["containers"][0]["lifecycle"] = json!({"stopSignal": "SIGKILL"});
-    pod
-}
-
 /// A pod with room for 10 MiB on disk, in all and in the volume `/scratch`.
 fn limited(name: &str, memory: &str) -> Value {
-    let mut pod = failing(name, &["sleep"], "Never");
+    let mut pod = objects::failing_pod(name, &["sleep"], "Never");
     let container = &mut pod["spec"]["containers"][0];
     container["volumeMounts"] = json!([{"name": "scratch", "mountPath": "/scratch"}]);
     container["resources"] = json!({"requests": {"memory": memory}, "limits": {"ephemeral-storage": "10Mi"}});
@@ -50,7 +42,7 @@ fn pods_above_their_limits_and_requests_are_evicted_first() -> Result<()> {
     let mut critical = server("critical");
     critical["spec"]["priorityClassName"] = json!("system-node-critical");
     let limited = [limited("layer", "250Mi"), limited("volume", "250Mi"), limited("modest", "200Mi")];
-    let greedy = failing("greedy", &["serve", "--port", "8080"], "Always");
+    let greedy = objects::failing_pod("greedy", &["serve", "--port", "8080"], "Always");
     for pod in limited.iter().chain([&greedy, &critical]) {
         cluster.create(PODS, pod)?;
     }

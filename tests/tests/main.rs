@@ -26,6 +26,7 @@ mod nodes;
 mod paging;
 mod pods;
 mod policies;
+mod pressure;
 mod server_kill;
 mod servers;
 mod service_mesh;

@@ -226,8 +226,8 @@ mod tests {
     /// Beginnings of the names of tests that compare the machine before and after a cluster.
     const ALONE: &str = "containerd|down|dual_stack|networks|nodes|servers";
     /// Those of tests whose nodes are in network namespaces. The tests of the operator have such nodes, too.
-    const IN_NAMESPACES: &str = "beside_kubelet|csi|helm|isolation|kubectl|matrix|network_policy::policies|server_kill\
-        |services::load|services::rolling|static_pods|trace|volumes";
+    const IN_NAMESPACES: &str = "beside_kubelet|csi|helm|isolation|kubectl|matrix|network_policy::policies|pressure\
+        |server_kill|services::load|services::rolling|static_pods|trace|volumes";
 
     #[test]
     fn nextest_runs_only_clusters_together_that_do_not_disturb_each_other() {

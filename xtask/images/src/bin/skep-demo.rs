@@ -2,6 +2,7 @@
 
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
@@ -30,6 +31,7 @@ skep-demo: a server that responds with the name of its pod, and clients for test
   skep-demo log [--count 10] [--every-ms 100]                     print numbered lines
   skep-demo shell                                                 run a few commands interactively
   skep-demo fill FILE [--mib 10]                                  write a file of this size in MiB
+  skep-demo hold DIRECTORY [--mib 0] [--files 0] [--threads 0]    use space and inodes there, and process ids, until SIGTERM
   skep-demo sleep                                                 wait for SIGTERM
   skep-demo exit [CODE]                                           exit at once
 ";
@@ -107,12 +109,12 @@ fn run(mode: &str, args: &Args) -> Result<ExitCode, String> {
         }
         "fill" => {
             let path = args.words.first().ok_or("the argument FILE is missing")?;
-            let mut file = std::fs::File::create(path).map_err(text)?;
-            let mebibyte = vec![1u8; 1 << 20];
-            for _ in 0..args.get("mib", 10u32)? {
-                file.write_all(&mebibyte).map_err(text)?;
-            }
-            file.sync_all().map_err(text)?;
+            fill(Path::new(path), args.get("mib", 10)?).map_err(text)?;
+        }
+        "hold" => {
+            hold(args)?;
+            println!("holding");
+            let _ = ended.join();
         }
         "sleep" => {
             let _ = ended.join();
@@ -126,6 +128,28 @@ fn run(mode: &str, args: &Args) -> Result<ExitCode, String> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn fill(path: &Path, mebibytes: u32) -> io::Result<()> {
+    let mut file = std::fs::File::create(path)?;
+    let mebibyte = vec![1u8; 1 << 20];
+    for _ in 0..mebibytes {
+        file.write_all(&mebibyte)?;
+    }
+    file.sync_all()
+}
+
+/// Takes resources of the node, which the process keeps until it ends.
+fn hold(args: &Args) -> Result<(), String> {
+    let directory = Path::new(args.words.first().ok_or("the argument DIRECTORY is missing")?);
+    fill(&directory.join("data"), args.get("mib", 0)?).map_err(text)?;
+    for number in 0..args.get("files", 0u32)? {
+        std::fs::write(directory.join(number.to_string()), "").map_err(text)?;
+    }
+    for _ in 0..args.get("threads", 0u32)? {
+        thread::Builder::new().stack_size(64 << 10).spawn(|| thread::sleep(Duration::MAX)).map_err(text)?;
+    }
+    Ok(())
 }
 
 fn target(args: &Args) -> Result<std::net::SocketAddr, String> {
