@@ -41,19 +41,16 @@ impl Group {
         matches!(self, Self::Conformance | Self::Node)
     }
 
-    /// The number of nodes of its cluster.
+    /// Checks that its tests can run on so many nodes.
     ///
     /// # Errors
-    /// When its tests cannot run on the `requested` number.
-    pub fn nodes(self, requested: Option<u8>) -> Result<u8> {
-        if self != Self::Storage {
-            return Ok(requested.unwrap_or(2));
-        }
+    /// When they cannot.
+    pub fn check_nodes(self, nodes: u8) -> Result<()> {
         ensure!(
-            requested.is_none_or(|nodes| nodes == 1),
+            self != Self::Storage || nodes == 1,
             "--group storage needs one node, because the suite expects the agent's directory at the same path on all: omit --agents"
         );
-        Ok(1)
+        Ok(())
     }
 
     /// Checks that its tests find their node's files where they look for them.
@@ -68,19 +65,5 @@ impl Group {
              run the command in a shell that was started with `unshare --pid --fork --mount-proc`"
         );
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn storage_tests_get_one_node_only() {
-        assert_eq!(Group::Storage.nodes(None).unwrap(), 1);
-        assert_eq!(Group::Storage.nodes(Some(1)).unwrap(), 1);
-        assert!(Group::Storage.nodes(Some(2)).unwrap_err().to_string().ends_with("omit --agents"));
-        assert_eq!(Group::Node.nodes(None).unwrap(), 2);
-        assert_eq!(Group::NetworkPolicy.nodes(Some(3)).unwrap(), 3);
     }
 }

@@ -65,9 +65,9 @@ pub struct ConformanceArgs {
     /// Number of parallel processes. Tests marked [Serial] run alone, after the others.
     #[arg(long, default_value_t = 3)]
     procs: u32,
-    /// Number of nodes, which are in network namespaces [default: 2; 1 for the group `storage`].
-    #[arg(long)]
-    agents: Option<u8>,
+    /// Number of nodes, which are in network namespaces. The group `storage` has one.
+    #[arg(long, default_value_t = 2, default_value_if("group", "storage", "1"))]
+    agents: u8,
     /// File or folder with objects that the tests need, such as the definitions and the controller of VolumeSnapshots.
     #[arg(long, value_name = "PATH")]
     apply: Option<PathBuf>,
@@ -99,7 +99,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         }
         _ => "with --role, the tests of this group would test the kubelet: omit --against and --role",
     })?;
-    let nodes = args.group.nodes(args.agents)?;
+    args.group.check_nodes(args.agents)?;
     args.group.machine_ready()?;
     let suite = Suite::find(&args.suite)?;
     let others = other_programs(args)?;
@@ -134,7 +134,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     }
     step.done(&format!("{} tests", known.len()));
 
-    let config = cluster::new::cluster(&dir, "conformance", Some((nodes, 1)), None)?;
+    let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
     let archives = image_archives(layout, programs.as_deref(), args.images.as_deref())?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;
@@ -142,7 +142,8 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         if let Some(manifests) = &args.apply {
             suite.apply(kubeconfig, manifests)?;
         }
-        let kubelet_dir = (nodes == 1 && args.role.is_none()).then(|| config.agent_data(&config.nodes[0]));
+        let kubelet_dir =
+            (args.agents == 1 && args.role.is_none()).then(|| config.agent_data(&config.nodes[0]));
         let target = Target { kubeconfig, kubelet_dir: kubelet_dir.as_deref() };
         let selection = Selection {
             group: args.group,
@@ -274,6 +275,19 @@ mod tests {
     fn args(line: &str) -> ConformanceArgs {
         let words = ["conformance", "--suite", "e2e.test"].into_iter().chain(line.split_whitespace());
         Line::parse_from(words).args
+    }
+
+    #[test]
+    fn storage_tests_get_one_node_only() {
+        let nodes = |line: &str| {
+            let args = args(line);
+            args.group.check_nodes(args.agents).map(|()| args.agents).map_err(|error| error.to_string())
+        };
+        assert_eq!(
+            (nodes("--group storage"), nodes("--group node"), nodes("--agents 3")),
+            (Ok(1), Ok(2), Ok(3))
+        );
+        assert!(nodes("--group storage --agents 2").unwrap_err().ends_with("omit --agents"));
     }
 
     #[test]
