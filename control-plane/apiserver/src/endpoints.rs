@@ -98,9 +98,9 @@ impl Handler for Paths {
             return Err(Status::method_not_allowed());
         }
         let headers = request.headers();
-        if matches!(parts.first(), Some(&("apis" | "openapi"))) {
+        if matches!(parts.first(), None | Some(&("apis" | "openapi"))) {
             // Without a quorum, the documents describe what this server knows.
-            let _ = crate::custom::catch_up(&self.endpoints.caches).await;
+            crate::custom::catch_up::all(&self.endpoints.caches).await;
         }
         let table = &self.endpoints.caches.table();
         let found = match *parts.as_slice() {

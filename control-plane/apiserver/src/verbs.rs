@@ -1,6 +1,7 @@
 //! The verbs of the API, shared by the HTTP handlers and the in-process client. Requests must already be authorized.
 
 use crate::bodies;
+use crate::custom::catch_up;
 use crate::hooks::{ActionRequest, Operation};
 use crate::registry::{Call, Configuration, Deleted, PatchBody, ReadVersion, ScaleChange, Written};
 use crate::request::{RequestInfo, UserInfo};
@@ -25,6 +26,16 @@ fn scale_kind<'a>(call: &Call<'a>, verb: &str) -> Result<Option<&'a GroupVersion
 }
 
 impl ApiServer {
+    /// As [`Self::resource_of`], but also if its CustomResourceDefinition was written a moment ago.
+    pub(crate) async fn current_resource_of(&self, info: &RequestInfo) -> Result<Arc<Resource>, Status> {
+        match self.resource_of(info) {
+            Ok(row) if row.custom.is_none() => return Ok(row),
+            Ok(row) => catch_up::of_row(&self.registry.caches, &row).await,
+            Err(_) => _ = catch_up::all(&self.registry.caches).await,
+        }
+        self.resource_of(info)
+    }
+
     /// The resource of a request; an error if path or verb are not served.
     pub(crate) fn resource_of(&self, info: &RequestInfo) -> Result<Arc<Resource>, Status> {
         let row = self.registry.caches.row(&info.group, &info.version, &info.resource);

@@ -49,7 +49,8 @@ pub struct Caches {
     feeding: Mutex<()>,
     reached: watch::Sender<u64>,
     progress: Mutex<Option<ProgressHandle>>,
-    /// Revision of the last definition of a custom resource that the table includes.
+    /// Revision of the last definition of a custom resource that the table includes. The largest one while nothing follows the
+    /// definitions, so that no request waits for that.
     defined: watch::Sender<u64>,
 }
 
@@ -80,7 +81,7 @@ impl Caches {
             feeding: Mutex::default(),
             reached: watch::channel(0).0,
             progress: Mutex::default(),
-            defined: watch::channel(0).0,
+            defined: watch::channel(u64::MAX).0,
         });
         let watcher = this.load()?;
         tokio::spawn(feed::follow(Arc::downgrade(&this), watcher));

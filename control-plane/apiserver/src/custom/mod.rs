@@ -2,9 +2,10 @@
 //! they are deleted.
 //!
 //! Every server updates its resource table after each change of the definitions. The leader also updates their status, after its
-//! table, so a definition is `Established` only once its resources are served. Another server may be a moment behind; requests for
-//! resources that it does not know wait for it (`catch_up`).
+//! table, so a definition is `Established` only once its resources are served. A table may be a moment behind the definitions;
+//! requests wait for it ([`catch_up`]).
 
+pub(crate) mod catch_up;
 mod conditions;
 mod convert;
 mod finalize;
@@ -34,8 +35,6 @@ use std::time::Duration;
 
 /// Delay before a retry.
 const RETRY: Duration = Duration::from_millis(500);
-/// How long a request waits until this server has the definitions of the others.
-const CATCH_UP: Duration = Duration::from_secs(1);
 
 /// The resource of definitions.
 fn definitions() -> GroupResource {
@@ -121,20 +120,6 @@ impl Definitions {
         let (finalizing, settled) = (Arc::default(), Mutex::default());
         StatusController { resources, client, server, term, finalizing, settled }
     }
-}
-
-/// Waits until the resource table includes the definitions that any server has acknowledged. Returns false if that takes too long, and
-/// for a single server, which is never behind another.
-pub(crate) async fn catch_up(caches: &Caches) -> bool {
-    if caches.store().members().len() < 2 {
-        return false;
-    }
-    let served = async {
-        caches.fresh().await.ok()?;
-        let last = caches.changed(&definitions());
-        caches.defined().subscribe().wait_for(|defined| *defined >= last).await.ok().map(drop)
-    };
-    matches!(tokio::time::timeout(CATCH_UP, served).await, Ok(Some(())))
 }
 
 /// The table with a strategy for CustomResourceDefinitions that compiles their rules.

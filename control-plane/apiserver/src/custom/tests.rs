@@ -2,6 +2,7 @@
 
 mod conversion;
 mod definitions;
+mod delays;
 mod objects;
 
 use crate::request::UserInfo;

@@ -161,12 +161,7 @@ impl ApiServer {
         accepted_formats: &AcceptedFormats,
         audit: Option<&Recorder>,
     ) -> Result<Response<Body>, Status> {
-        let mut row = self.resource_of(info);
-        if row.is_err() && crate::custom::catch_up(&self.registry.caches).await {
-            // Another server may have defined the resource a moment ago.
-            row = self.resource_of(info);
-        }
-        let row = row?;
+        let row = self.current_resource_of(info).await?;
         if let Some(audit) = audit.filter(|_| !row.warnings.is_empty()) {
             audit.annotate(vec![("k8s.io/deprecated".into(), "true".into())]);
         }
