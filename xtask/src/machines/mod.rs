@@ -40,8 +40,8 @@ const fn check(step: &'static str, about: &'static str, seconds: u64) -> Check {
     Check { step, about, seconds }
 }
 
-/// The life of a cluster on one machine.
-const SINGLE_NODE: &[Check] = &[
+/// A cluster on one machine is created and used.
+const INSTALLATION: &[Check] = &[
     check("install", "installing the package, which starts nothing", 120),
     check("images", "adding an image archive and the mirror of a registry", 30),
     check("init", "skep init", 240),
@@ -51,10 +51,18 @@ const SINGLE_NODE: &[Check] = &[
     check("udev", "udev leaves the pods' interfaces alone", 60),
     check("networkd", "a restart of systemd-networkd", 60),
     check("connectivity", "pods are reached as before", 120),
+];
+
+/// It survives an upgrade and a reboot. That takes four minutes under emulation, so it is among the long tests.
+const MAINTENANCE: &[Check] = &[
     check("upgrade", "an upgrade touches no container", 240),
     REBOOT,
     check("rebooted", "pods run again", 360),
     check("connectivity", "pods are reached as before", 120),
+];
+
+/// It is removed.
+const REMOVAL: &[Check] = &[
     check("reset", "skep reset leaves nothing behind", 180),
     check("purge", "removing the package leaves nothing behind", 90),
 ];
@@ -63,7 +71,7 @@ const SINGLE_NODE: &[Check] = &[
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// and on three machines that form one cluster.
+/// also through an upgrade and a reboot, and on three machines that form one cluster.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
@@ -90,7 +98,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     // The machines wait much of the time, so the tests take less time in parallel.
     let mut failures: Vec<String> = thread::scope(|scope| {
         let test = |(suite, image): &(&Suite, Image)| {
-            single_node(layout, &emulator, image, suite, &files)
+            single_node(layout, &emulator, image, suite, &files, long)
                 .map_err(|error| format!("{}: {error:#}", suite.title))
         };
         let threads: Vec<_> = images.iter().map(|image| scope.spawn(move || test(image))).collect();
@@ -114,9 +122,10 @@ fn single_node(
     image: &Image,
     suite: &Suite,
     files: &Path,
+    long: bool,
 ) -> Result<()> {
     let mut machine = Machine::start(layout, emulator, image, suite.name, None, files)?;
-    for check in SINGLE_NODE {
+    for check in [INSTALLATION, if long { MAINTENANCE } else { &[] }, REMOVAL].into_iter().flatten() {
         run(&mut machine, check, &[])?;
     }
     machine.discard()
