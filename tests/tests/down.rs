@@ -1,8 +1,11 @@
 //! `down` removes a cluster completely, whatever its state, and `up` keeps running processes.
 
-use anyhow::Result;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
 use skep_tests::{Snapshot, TestCluster};
-use xtask::cluster::{processes, up};
+use xtask::cluster::{map, processes, up};
+use xtask::proc::Process;
 
 #[test]
 fn second_up_restarts_no_process_and_down_removes_everything() -> Result<()> {
@@ -11,8 +14,13 @@ fn second_up_restarts_no_process_and_down_removes_everything() -> Result<()> {
     cluster.serve("web", 2)?;
     let first = cluster.processes()?;
     assert!(first.iter().all(Option::is_some), "{first:?}");
+    let address = map::serve(&cluster.config, &cluster.layout)?;
     up::up(&cluster.config, &cluster.layout)?;
     assert_eq!(cluster.processes()?, first);
+    assert_eq!(map::serve(&cluster.config, &cluster.layout)?, address);
+    let socket = address.trim_start_matches("http://").trim_end_matches('/').parse()?;
+    assert_eq!(skep_images::load::get(socket, "/", Duration::from_secs(30))?.status, 200);
+    let map = Process::read(&cluster.config.pid_file(map::PROCESS))?.context("the map has no pid file")?;
     let added = before.added(&Snapshot::take());
     for kind in ["process", "pin", "cgroup", "mount", "interface", "network namespace", "eBPF program"] {
         assert!(
@@ -21,6 +29,7 @@ fn second_up_restarts_no_process_and_down_removes_everything() -> Result<()> {
         );
     }
     assert_eq!(cluster.stop(), Vec::<String>::new());
+    assert!(!map.alive());
     assert_eq!(before.added_since(), Vec::<String>::new());
     Ok(())
 }

@@ -288,8 +288,10 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
         "the cluster is incomplete: `cargo xtask up{option}` continues its start, `cargo xtask down{option}` removes it"
     );
     let api = at_end::or_else(|| up::up(&config, layout), move || eprintln!("{hint}"))?;
+    let mut map = None;
     if !args.no_demo {
         println!("\n{}", demo::demo(&config, layout, &api)?.render());
+        map = Some(crate::cluster::map::serve(&config, layout)?);
     }
     println!(
         "\nThe cluster is running. To use it:\n\n  export KUBECONFIG={} PATH={}:$PATH\n  kubectl get nodes",
@@ -308,7 +310,7 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
     if !has_kubectl {
         println!("\nThere is no kubectl on PATH: {}.", kubectl::HINT);
     }
-    println!("\n{}", traffic::commands(has_kubectl));
+    println!("\n{}", traffic::commands(map.as_deref(), has_kubectl));
     Ok(ExitCode::SUCCESS)
 }
 

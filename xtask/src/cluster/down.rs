@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use super::config::{CONFIGURATION, Config, Node};
 use super::program::{CONTAINERD, programs};
 use super::undo::Undo;
-use super::{ClusterProcess, lan, lock, up};
+use super::{ClusterProcess, lan, lock, map, up};
 use crate::at_end::AtEnd;
 use crate::kernel;
 use crate::proc::{self, Process};
@@ -122,7 +122,7 @@ fn remove_dir(path: &Path, left: &mut Vec<String>) {
     }
 }
 
-/// The cluster's daemons and containerd's shims, found by pid file and command line.
+/// The cluster's daemons, its map and containerd's shims, found by pid file and command line.
 fn roots(config: &Config) -> BTreeSet<i32> {
     let of_nodes = config.nodes.iter().flat_map(|node| {
         let toml = config.node_dir(node).join("containerd.toml");
@@ -135,7 +135,8 @@ fn roots(config: &Config) -> BTreeSet<i32> {
         ]
     });
     let of_servers = config.all_servers().map(|server| config.server_dir(&server));
-    let paths: BTreeSet<String> = of_servers.chain(of_nodes).map(|path| path.display().to_string()).collect();
+    let paths = of_servers.chain(of_nodes).chain([config.kubeconfig()]);
+    let paths: BTreeSet<String> = paths.map(|path| path.display().to_string()).collect();
     let recorded = super::processes(config)
         .into_iter()
         .filter_map(|process| Process::read(&config.pid_file(&process.name)).ok().flatten())
@@ -155,6 +156,7 @@ fn is_ours(words: &[String], paths: &BTreeSet<String>) -> bool {
     let known = program == up::SERVER
         || programs().any(|ours| ours.name == program)
         || program.starts_with("containerd-shim")
+        || program == map::PROGRAM
         || program == "skep-cni";
     known && words.iter().skip(1).any(|word| paths.contains(word.strip_prefix("unix://").unwrap_or(word)))
 }

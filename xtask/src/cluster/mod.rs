@@ -11,6 +11,7 @@ pub mod down;
 pub mod join;
 pub mod lan;
 mod lock;
+pub mod map;
 pub mod new;
 pub mod node_exec;
 pub mod program;

@@ -40,12 +40,14 @@ pub fn pods(config: &Config, namespace: &str) -> Result<BTreeMap<String, Pod>> {
     Ok(pods)
 }
 
-/// How to see who talks to whom. The plugin also works without kubectl.
+/// How to see who talks to whom; `map` is the address of the map, if it is served. The plugin also works without kubectl.
 #[must_use]
-pub fn commands(has_kubectl: bool) -> String {
+pub fn commands(map: Option<&str>, has_kubectl: bool) -> String {
     let plugin = if has_kubectl { "kubectl skep" } else { "kubectl-skep" };
+    let map = map.map_or_else(|| format!("{plugin} map"), str::to_owned);
+    let (flows, width) = (format!("{plugin} flows"), map.len().max(plugin.len() + " flows".len()));
     format!(
-        "To see who talks to whom:\n\n  {plugin} map      # in the browser\n  {plugin} flows    # each connection as it happens"
+        "To see who talks to whom:\n\n  {map:width$}    # the map, in a browser\n  {flows:width$}    # each connection as it happens"
     )
 }
 
@@ -55,9 +57,15 @@ mod tests {
 
     #[test]
     fn traffic_can_be_seen_without_kubectl() {
-        assert!(commands(true).contains("\n  kubectl skep map "));
-        assert!(
-            commands(false).contains("\n  kubectl-skep map ") && !commands(false).contains("kubectl skep")
-        );
+        assert!(commands(None, true).contains("\n  kubectl skep map "));
+        let without = commands(None, false);
+        assert!(without.contains("\n  kubectl-skep map ") && !without.contains("kubectl skep"));
+    }
+
+    #[test]
+    fn address_of_a_served_map_replaces_its_command() {
+        let text = commands(Some("http://127.0.0.1:40123/"), true);
+        assert!(text.contains("\n  http://127.0.0.1:40123/ ") && text.contains("\n  kubectl skep flows "));
+        assert!(!text.contains("skep map"));
     }
 }
