@@ -102,8 +102,9 @@ fn start_released_agent(sandbox: &Sandbox, veths: [u32; 2]) {
             (known.key_size(), known.value_size(), known.map_flags()),
             "{name} has the entries that version 0.1.0 knows"
         );
-        // That version accepts larger maps, which machines with many processors have.
-        let may_be_larger = known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
+        // That version accepts larger maps: the conntrack table, and the LRU maps of machines with many processors.
+        let may_be_larger =
+            name == "CONNTRACK" || known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
         let sizes = (found.max_entries(), known.max_entries());
         assert!(sizes.0 == sizes.1 || may_be_larger && sizes.0 > sizes.1, "{name}: {sizes:?}");
         assert_eq!(found.map_type().unwrap() as u32, known.map_type(), "{name}");
