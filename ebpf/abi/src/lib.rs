@@ -6,7 +6,7 @@
 //! - they are `#[repr(C)]` without implicit padding (padding is a named field that is always zero);
 //! - addresses and ports are in **network byte order**, as in packets and socket addresses; numbers are in machine
 //!   order;
-//! - their layout, and the sizes of maps, have the version [`LAYOUT`]. Changing one of them raises it, and pins of
+//! - their layout, and the sizes of most maps, have the version [`LAYOUT`]. Changing one of them raises it, and pins of
 //!   another layout are in another directory: the agent converts those of older layouts (its `layouts.rs` says how),
 //!   but refuses newer ones, so that users cannot downgrade. So prefer what an older agent can share: new maps, and
 //!   fields that keep their meaning.

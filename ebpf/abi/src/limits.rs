@@ -24,8 +24,9 @@ pub const UDP_REVERSE: u32 = 16_384;
 pub const UDP_STICKY: u32 = 8_192;
 /// `TCP_PEERS`: connections whose `getpeername` shows the Service; a power of two.
 pub const TCP_PEERS: u32 = 32_768;
-/// `CONNTRACK`: two entries a connection; 2 MiB empty, about 26 MiB full.
-pub const CONNTRACK: u32 = 131_072;
+/// `CONNTRACK`: two entries a connection for DNAT, and two for SNAT; 4 MiB empty, about 52 MiB full. Programs and agents
+/// work with any size, so it does not belong to the layout: a table of version 0.1.0 has half of this, and stays pinned.
+pub const CONNTRACK: u32 = 262_144;
 /// `FRAGMENTS`: datagrams with later fragments, one or two entries each.
 pub const FRAGMENTS: u32 = 4_096;
 /// `ENDPOINTS`: addresses of pods on this node.

@@ -9,6 +9,9 @@ pub const ATTEMPTS: u32 = 16;
 /// The attempts in the node's main range. If they fail, the others use [`MORE_PORTS`], which are most of the ports.
 const MAIN_ATTEMPTS: u32 = ATTEMPTS / 4;
 
+/// 2^32 divided by the golden ratio, whose multiples are far apart from one another.
+const GOLDEN_RATIO: u32 = 0x9e37_79b9;
+
 /// A second range, for busy destinations ([`flags::MORE_SNAT_PORTS`]): 7000 to 29999, between those of the API server and
 /// the NodePorts. Servers on the node may use these ports, too: their clients do not connect from the address and port of
 /// a server that a pod is connected to.
@@ -67,8 +70,9 @@ impl Ports {
             return source_port;
         }
         // The distance between the candidates is random as well: with the same one for all connections, they would follow
-        // one another along used ports.
-        let word = random.wrapping_mul(2 * attempt + 1);
+        // one another along used ports. It also grows with each attempt, or a word near 0 or 2^31 would give one port only.
+        let word =
+            random.wrapping_mul(2 * attempt + 1).wrapping_add(GOLDEN_RATIO.wrapping_mul(attempt * attempt));
         if attempt < MAIN_ATTEMPTS { self.main.pick(word) } else { self.more.pick(word) }
     }
 }
@@ -125,6 +129,18 @@ mod tests {
         assert!(Ports::of(&config(5, 4, 0)).is_none());
         assert!(Ports::of(&config(0, 0, 0)).is_none(), "no configuration, no port");
         assert_eq!(Ports::of(&config(65_535, 65_535, 0)).unwrap().candidate(1, u32::MAX, 15), 65_535);
+    }
+
+    #[test]
+    fn no_random_word_tries_the_same_port_again_and_again() {
+        let ports = Ports::of(&config(61_000, 65_535, flags::MORE_SNAT_PORTS)).unwrap();
+        // Those with which candidates come in pairs, and others.
+        let repeating = (0..64).map(|step| GOLDEN_RATIO.wrapping_mul(step).wrapping_neg() / 2);
+        for random in repeating.chain((0..=u32::MAX).step_by(1 << 18)) {
+            let later = (MAIN_ATTEMPTS..ATTEMPTS).map(|attempt| ports.candidate(1, random, attempt));
+            let different = later.collect::<std::collections::BTreeSet<_>>().len();
+            assert!(different >= 6, "{different} ports for {random:#x}");
+        }
     }
 
     /// As the programs allocate ports. A client sends its first packet seven times (`net.ipv4.tcp_syn_retries`).

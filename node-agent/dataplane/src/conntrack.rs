@@ -45,44 +45,52 @@ pub(crate) struct ConntrackCleaner {
     at: Option<batch::Cursor>,
     /// Entries kept so far in this pass.
     kept: u64,
-    /// Entries kept by the last complete pass.
-    entries: u64,
-    /// Whether the table was nearly full when the pass began.
+    /// Entries removed so far in this pass.
+    removed: u64,
+    /// Whether the table has been nearly full in this pass.
     is_nearly_full: bool,
 }
 
 impl ConntrackCleaner {
     pub(crate) const fn new() -> Self {
-        Self { at: None, kept: 0, entries: 0, is_nearly_full: false }
+        Self { at: None, kept: 0, removed: 0, is_nearly_full: false }
     }
 
     /// Checks the next entries, and removes those that have expired at `now`, or give way to others in a nearly full
     /// table.
     pub(crate) fn run(&mut self, pins: &Pins, now: u32) -> Result<ConntrackCleanup> {
         let mut cleanup = ConntrackCleanup::default();
-        let limit = u64::from(limits::CONNTRACK);
         let Some((fd, mut table)) = open(pins)? else {
-            return Ok(ConntrackCleanup { pause: pause(0, limit), look: look_interval(0, limit), ..cleanup });
+            let limit = u64::from(limits::CONNTRACK);
+            return Ok(ConntrackCleanup {
+                pause: pause(0, 0, limit),
+                look: look_interval(0, limit),
+                ..cleanup
+            });
         };
+        let limit = size(&fd)?;
         while cleanup.checked < MAX_CHECKED {
             let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), self.at, batch::SIZE)
                 .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
             cleanup.checked += found.len();
-            if self.at.is_none() {
-                self.is_nearly_full = is_nearly_full(estimate(found.len(), next, limits::CONNTRACK), limit);
-            }
+            // It can fill up during a pass. The last batch may be too small for an estimate.
+            self.is_nearly_full |=
+                found.len() >= SAMPLE && is_nearly_full(estimate(found.len(), self.at, next, limit), limit);
             let removal = if self.is_nearly_full { Removal::NearlyFull } else { Removal::Expired };
             for (key, entry) in &found {
                 match remove_if_due(&mut table, key, entry, now, removal)? {
-                    Some(removed) => cleanup.removed += removed,
+                    Some(removed) => {
+                        cleanup.removed += removed;
+                        self.removed += removed as u64;
+                    }
                     None => self.kept += 1,
                 }
             }
             self.at = next;
             if next.is_none() {
-                self.entries = std::mem::take(&mut self.kept);
-                cleanup.pause = pause(self.entries, limit);
-                cleanup.look = look_interval(self.entries, limit);
+                cleanup.pause = pause(self.kept, self.removed, limit);
+                cleanup.look = look_interval(self.kept, limit);
+                *self = Self::new();
                 return Ok(cleanup);
             }
         }
@@ -118,13 +126,18 @@ fn open(pins: &Pins) -> Result<Option<(OwnedFd, Table)>> {
     Ok(Some((fd, table)))
 }
 
+/// The number of entries for which the table has room. An earlier version may have pinned a smaller one than this one would.
+fn size(table: &OwnedFd) -> Result<u64> {
+    Ok(sys::map_def(table.as_fd()).map_err(syscall("BPF_OBJ_GET_INFO_BY_FD", MAP))?.max_entries.into())
+}
+
 /// Delay before the next call; none if the table is nearly full, estimated from a small part of it.
 pub(crate) fn look(pins: &Pins) -> Result<Option<Duration>> {
-    let limit = u64::from(limits::CONNTRACK);
-    let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(look_interval(0, limit)) };
+    let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(look_interval(0, limits::CONNTRACK.into())) };
+    let limit = size(&fd)?;
     let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), None, SAMPLE)
         .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
-    Ok(look_interval(estimate(found.len(), next, limits::CONNTRACK), limit))
+    Ok(look_interval(estimate(found.len(), None, next, limit), limit))
 }
 
 /// Removes an entry if it is due, together with that of the other direction if that is due, too. Returns the number of

@@ -129,22 +129,25 @@ pub(crate) fn verdict<E>(
     })
 }
 
-/// Whether new connections may soon be refused by a table with `entries` of `limit` entries.
+/// Whether new connections may soon be refused by a table with `entries` of `limit` entries. The rest lasts a busy node port
+/// for most of a second, in which the agent has to notice it and to pass through the table.
 pub(crate) const fn is_nearly_full(entries: u64, limit: u64) -> bool {
-    entries >= limit / 8 * 7
+    entries >= limit / 4 * 3
 }
 
 /// Delay before the next pass through a table with `entries` of `limit` entries: shorter for a fuller table. Little
-/// expires within ten seconds, so shorter delays only help if space is needed.
-pub(crate) fn pause(entries: u64, limit: u64) -> Duration {
+/// expires within ten seconds, so shorter delays only help if space is needed. The shortest is for a table that is still nearly
+/// full although the last pass has `removed` much: it is filled by short connections, of which more are due at once.
+pub(crate) fn pause(entries: u64, removed: u64, limit: u64) -> Duration {
     match entries {
+        n if is_nearly_full(n, limit) && removed >= limit / 32 => Duration::from_millis(50),
         n if is_nearly_full(n, limit) => Duration::from_millis(500),
         n if n < limit / 2 => Duration::from_secs(10),
         _ => Duration::from_secs(3),
     }
 }
 
-/// Delay before the fill level of the table is read again; none if it is nearly full. Many clients of a busy node port can add 40,000
+/// Delay before the fill level of the table is read again; none if it is nearly full. Many clients of a busy node port can add 80,000
 /// entries a second.
 pub(crate) fn look_interval(entries: u64, limit: u64) -> Option<Duration> {
     match entries {
@@ -154,12 +157,13 @@ pub(crate) fn look_interval(entries: u64, limit: u64) -> Option<Duration> {
     }
 }
 
-/// The approximate number of entries in a hash table for `limit` entries, of which the first buckets have `found`.
-/// `next` is the first bucket after those; none if they are all. The kernel spreads entries evenly, and has as many
+/// The approximate number of entries in a hash table for `limit` entries, of which the buckets from `first` up to `next`
+/// have `found`. Without these, they begin and end with the table. The kernel spreads entries evenly, and has as many
 /// buckets as the next power of two.
-pub(crate) fn estimate(found: usize, next: Option<u32>, limit: u32) -> u64 {
-    let (found, buckets) = (found as u64, u64::from(limit.next_power_of_two()));
-    next.map(u64::from).filter(|read| *read != 0).map_or(found, |read| found * buckets / read)
+pub(crate) fn estimate(found: usize, first: Option<u32>, next: Option<u32>, limit: u64) -> u64 {
+    let buckets = limit.next_power_of_two();
+    let read = next.map_or(buckets, u64::from).saturating_sub(first.map_or(0, u64::from));
+    (found as u64 * buckets).checked_div(read).unwrap_or(found as u64)
 }
 
 #[cfg(test)]
@@ -316,30 +320,34 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_estimated_from_the_first_buckets() {
-        assert_eq!(estimate(70, None, 100), 70);
-        assert_eq!(estimate(70, Some(64), 100), 140);
-        assert_eq!(estimate(1000, Some(1000), 131_072), 131_072);
-        assert!(is_nearly_full(estimate(1000, Some(1100), 131_072), 131_072));
-        assert!(!is_nearly_full(estimate(1000, Some(1200), 131_072), 131_072));
+    fn entries_are_estimated_from_some_buckets() {
+        assert_eq!(estimate(70, None, None, 100), 70);
+        assert_eq!(estimate(70, None, Some(64), 100), 140);
+        assert_eq!(estimate(35, Some(32), Some(64), 100), 140);
+        assert_eq!(estimate(35, Some(96), None, 100), 140);
+        assert_eq!(estimate(1000, None, Some(1000), 131_072), 131_072);
+        assert!(is_nearly_full(estimate(1000, None, Some(1300), 131_072), 131_072));
+        assert!(!is_nearly_full(estimate(1000, None, Some(1400), 131_072), 131_072));
     }
 
     #[test]
     fn fuller_tables_are_checked_more_often() {
-        let pauses: BTreeMap<u64, Duration> = (0..=100).map(|n| (n, pause(n, 100))).collect();
+        let pauses: BTreeMap<u64, Duration> = (0..=100).map(|n| (n, pause(n, 0, 100))).collect();
         assert!(pauses.values().is_sorted_by(|a, b| a >= b), "{pauses:?}");
         assert_eq!(pauses[&100], Duration::from_millis(500));
+        assert!(pause(100, 10, 100) < pauses[&100], "short connections fill it");
+        assert_eq!(pause(60, 10, 100), pauses[&60]);
     }
 
-    /// Ten minutes in which clients open and close 20,000 connections a second through a node port, none with the address and port of
-    /// another one.
+    /// Ten minutes in which clients open and close 20,000 connections a second through a node port to endpoints on other nodes, none
+    /// with the address and port of another one.
     #[test]
     fn short_connections_never_fill_the_table() {
         const LIMIT: u64 = skep_abi::limits::CONNTRACK as u64;
         const STEP: u64 = 10;
         /// How long a removal takes, in milliseconds.
-        const REMOVAL: u64 = 130;
-        let added = 2 * 20_000 * STEP / 1000;
+        const REMOVAL: u64 = 260;
+        let added = 4 * 20_000 * STEP / 1000;
         let closed = state::REPLIED | state::FIN | state::CLOSED;
         let after = |start: u64, pause: Duration| start + pause.as_millis() as u64;
         // Numbers of entries by the second in which they were last used.
@@ -363,7 +371,7 @@ mod tests {
                     |used: u32| decide_by(removal, &of_service(closed, used), second)[0] == Verdict::Keep;
                 table.retain(|used, _| is_kept(*used));
                 let kept: u64 = table.values().sum();
-                removal_at = after(now + REMOVAL, pause(kept, LIMIT));
+                removal_at = after(now + REMOVAL, pause(kept, entries - kept, LIMIT));
                 let interval = look_interval(kept, LIMIT);
                 look_at = interval.map_or(removal_at, |interval| after(now + REMOVAL, interval));
             }

@@ -9,8 +9,8 @@ use aya::maps::MapInfo;
 use aya_obj::generated::bpf_map_type;
 use common::node::{DROP, NEXT, Node, REDIRECT, V4, run};
 use common::packet::{Ip, Packet};
-use common::sandboxed;
 use common::table::{Entry, Key, Table, connections};
+use common::{Sandbox, sandboxed};
 use skep_abi::conntrack::state;
 use skep_abi::{Addr, CtEntry, CtKey, CtKind, limits, proto};
 use skep_dataplane::{DropReason, Endpoint, PortSpec, Protocol, ServiceSpec, ServiceView, Shortage, Status};
@@ -114,32 +114,44 @@ fn full_conntrack_table_keeps_active_connections() {
 /// Anyone can send the first packet of a connection from a forged address.
 #[test]
 fn connections_that_nobody_acknowledges_make_room_in_a_full_table() {
-    sandboxed(|sandbox| {
-        let (node, p) = (Node::new(sandbox), &V4);
-        let sent = |flags| {
-            let packet = Packet::tcp(Ip::new(p.pod_a, p.outside), 40_000, 443, flags);
-            run(sandbox, "skep_to_net", node.uplink, &packet).1
-        };
-        let answer = sent(SYN).answer();
-        assert_eq!(run(sandbox, "skep_from_net", node.uplink, &answer).1.dst(), p.pod_a);
-        let port = sent(ACK).ports().0;
-        let mut table = connections(sandbox);
-        let now = table.iter().map(|entry| entry.unwrap().1.0.last_seen).max().unwrap();
-        let forged =
-            CtEntry { state: state::OPENING | state::REPLIED, last_seen: now - 3, ..CtEntry::default() };
+    sandboxed(|sandbox| flood(sandbox, limits::CONNTRACK as usize));
+}
 
-        assert_eq!(fill(&mut table, forged, 1000), 1000);
-        assert!(node.dataplane.look_at_connections().unwrap().is_some());
-        assert_eq!(node.dataplane.remove_expired_connections().unwrap().removed, 0, "there is room");
-        fill(&mut table, forged, usize::MAX);
-        assert_eq!(node.dataplane.look_at_connections().unwrap(), None);
-        // More calls than a pass through the table needs.
-        for _ in 0..20 {
-            node.dataplane.remove_expired_connections().unwrap();
-        }
-        assert_eq!(table.keys().count(), 2);
-        assert_eq!(sent(ACK).ports().0, port, "the established connection continues");
+#[test]
+fn smaller_table_of_version_0_1_0_is_kept_and_makes_room_as_well() {
+    sandboxed(|sandbox| {
+        let size = crate::released::pin_conntrack_table(sandbox);
+        assert!(size < limits::CONNTRACK as usize);
+        flood(sandbox, size);
     });
+}
+
+/// Fills a table of this size with forged connections beside an established one, and checks that only they are removed.
+fn flood(sandbox: &Sandbox, size: usize) {
+    let (node, p) = (Node::new(sandbox), &V4);
+    let sent = |flags| {
+        let packet = Packet::tcp(Ip::new(p.pod_a, p.outside), 40_000, 443, flags);
+        run(sandbox, "skep_to_net", node.uplink, &packet).1
+    };
+    let answer = sent(SYN).answer();
+    assert_eq!(run(sandbox, "skep_from_net", node.uplink, &answer).1.dst(), p.pod_a);
+    let port = sent(ACK).ports().0;
+    let mut table = connections(sandbox);
+    let now = table.iter().map(|entry| entry.unwrap().1.0.last_seen).max().unwrap();
+    let forged = CtEntry { state: state::OPENING | state::REPLIED, last_seen: now - 3, ..CtEntry::default() };
+
+    assert_eq!(fill(&mut table, forged, 1000), 1000);
+    assert!(node.dataplane.look_at_connections().unwrap().is_some());
+    assert_eq!(node.dataplane.remove_expired_connections().unwrap().removed, 0, "there is room");
+    fill(&mut table, forged, usize::MAX);
+    assert_eq!(table.keys().count(), size);
+    assert_eq!(node.dataplane.look_at_connections().unwrap(), None);
+    // More calls than a pass through the table needs.
+    for _ in 0..40 {
+        node.dataplane.remove_expired_connections().unwrap();
+    }
+    assert_eq!(table.keys().count(), 2);
+    assert_eq!(sent(ACK).ports().0, port, "the established connection continues");
 }
 
 #[test]
