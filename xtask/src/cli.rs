@@ -137,7 +137,7 @@ enum Task {
         /// The etcd that `store` is compared with [default: the one in --against, or on PATH, or else that of Debian].
         #[arg(long, value_name = "PATH")]
         etcd: Option<PathBuf>,
-        /// Minimum time for which `store` keeps Skep's members under load, first one member and then three.
+        /// Duration of the load of `node-port`, and the least time for which `store` keeps Skep's members under load, first one member and then three.
         #[arg(long, value_name = "MINUTES", value_parser = minutes, default_value = "1")]
         churn: Duration,
     },

@@ -78,7 +78,7 @@ pub struct BenchContext<'a> {
     pub against: Option<&'a Path>,
     /// The etcd to compare the store with.
     pub etcd: Option<&'a Path>,
-    /// Minimum time for which Skep's store is under load with one member, and with three.
+    /// Duration of a lasting load: of a node port, or at least of Skep's store with one member, and with three.
     pub churn: Duration,
 }
 
@@ -111,6 +111,11 @@ const BENCHES: &[Bench] = &[
         name: "idle",
         about: "memory and CPU time of server and agent five minutes after `up`, while the demo runs",
         run: idle::run,
+    },
+    Bench {
+        name: "node-port",
+        about: "20,000 new connections a second through a node port to endpoints on other nodes, for --churn MINUTES",
+        run: dataplane::node_port::run,
     },
     Bench {
         name: "pods",

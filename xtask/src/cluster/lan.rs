@@ -34,7 +34,7 @@ const BRIDGE: &str = "lan";
 /// End of the machine's veth pair in the namespace of the bridges.
 const MACHINE: &str = "machine";
 /// A node's interface.
-const UPLINK: &str = "eth0";
+pub(crate) const UPLINK: &str = "eth0";
 
 /// The machine's interface to the nodes of this cluster. Interface names have at most 15 characters.
 fn machine_interface(config: &Config) -> String {

@@ -6,6 +6,7 @@
 
 mod netns;
 mod node;
+mod node_port;
 mod proxy;
 mod reach;
 mod rules;
@@ -45,6 +46,7 @@ fn run_command() -> Result<()> {
     match words.next().as_deref() {
         Some("server") => return worker::server(&words.next().unwrap_or_default()),
         Some("client") => return worker::client(&words.next().unwrap_or_default()),
+        Some("node-port") => return node_port::run(&words.collect::<Vec<_>>()),
         Some("reach") => {
             let (service, backends) = (words.next().context(USAGE)?, words.next().context(USAGE)?);
             return reach::run(&service, backends.parse().context(USAGE)?);

@@ -27,9 +27,9 @@ use crate::proc::{Process, until};
 use crate::run::command;
 use crate::ui::Step;
 
-const SERVICES: &str = "/api/v1/namespaces/default/services";
-const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-const BPFFS: &str = "/sys/fs/bpf";
+pub(super) const SERVICES: &str = "/api/v1/namespaces/default/services";
+pub(super) const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+pub(super) const BPFFS: &str = "/sys/fs/bpf";
 /// Number of Services when delays are compared with goals.
 const FEW: usize = 100;
 /// Number of Services when memory is measured.
@@ -85,7 +85,7 @@ pub(super) fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-fn mib(bytes: u64) -> f64 {
+pub(super) fn mib(bytes: u64) -> f64 {
     bytes as f64 / 1_048_576.0
 }
 
@@ -112,7 +112,7 @@ impl<'a> Cluster<'a> {
 }
 
 impl Cluster<'_> {
-    fn agent(&self) -> Result<Process> {
+    pub(super) fn agent(&self) -> Result<Process> {
         let name = process_name(AGENT.name, self.config.node("1")?);
         Process::read(&self.config.pid_file(&name))?.context("the agent has no pid file")
     }
@@ -130,13 +130,18 @@ impl Cluster<'_> {
         start(&AGENT, &self.config, self.config.node("1")?, self.layout)
     }
 
-    /// Number of entries in the map of Services, and memory of all maps.
-    fn maps(&self) -> Result<(u64, u64)> {
-        let status = skep_dataplane::status_from_pins(
+    /// The dataplane of the first node.
+    pub(super) fn status(&self) -> Result<skep_dataplane::Status> {
+        Ok(skep_dataplane::status_from_pins(
             Path::new(BPFFS),
             &self.config.name,
             &self.config.node("1")?.name,
-        )?;
+        )?)
+    }
+
+    /// Number of entries in the map of Services, and memory of all maps.
+    fn maps(&self) -> Result<(u64, u64)> {
+        let status = self.status()?;
         let entries = status.maps.iter().find(|map| map.name == "SERVICES").map_or(0, |map| map.entries);
         Ok((entries, status.map_bytes()))
     }

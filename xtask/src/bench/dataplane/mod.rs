@@ -3,6 +3,7 @@
 
 mod agent;
 mod changes;
+pub(super) mod node_port;
 mod policies;
 mod replacement;
 
