@@ -18,7 +18,7 @@ use crate::prereq;
 use crate::run::{captured, cargo, passthrough};
 
 /// Packages and their binaries.
-const BINARIES: &[(&str, &str)] = &[
+pub(crate) const BINARIES: &[(&str, &str)] = &[
     ("skep", "skep"),
     ("skep-server", "skep-server"),
     ("skep-agent", "skep-agent"),
@@ -27,7 +27,7 @@ const BINARIES: &[(&str, &str)] = &[
 ];
 /// Statically linked packages and their binaries: they run in images without a C library, and the CNI plugin also on machines that got
 /// it from the agent's image.
-const STATIC: &[(&str, &str)] =
+pub(crate) const STATIC: &[(&str, &str)] =
     &[("skep-images", "skep-pause"), ("skep-images", "skep-demo"), ("skep-cni", "skep-cni")];
 
 /// How cargo compiles the binaries.

@@ -20,3 +20,15 @@ impl fmt::Display for CannotRun {
 }
 
 impl std::error::Error for CannotRun {}
+
+/// Why a check had nothing to compare with. Unlike [`CannotRun`], that is no failure with `CI=true`: nothing that is installed helps.
+#[derive(Debug)]
+pub struct NotChecked(pub String);
+
+impl fmt::Display for NotChecked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for NotChecked {}

@@ -95,10 +95,14 @@ enum Task {
         /// For tests: programs of the dev profile, and no compression.
         #[arg(long)]
         dev: bool,
+        /// Sign SHA256SUMS, the digests of all packages, with this key of GnuPG: a fingerprint or a user ID.
+        #[arg(long, value_name = "KEY")]
+        sign: Option<String>,
     },
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
-    /// Run the gate. Its groups are fmt, tidy, deny, clippy, machines, unit, bpf, api, e2e, and with --long also kernels.
+    /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, machines, unit, bpf, api, e2e, and with --long also
+    /// kernels.
     Test {
         /// Run only these groups.
         groups: Vec<String>,
@@ -222,9 +226,10 @@ fn run(task: Task) -> Result<ExitCode> {
             package::embedded::refresh(&layout.root, &layout.bin().join("skep-ebpf.o"))?;
             eprintln!("ok  everything is in {}", layout.bin().display());
         }
-        Task::Package { dev } => {
+        Task::Package { dev, sign } => {
+            let key = sign.map(package::SigningKey::named).transpose()?;
             let profile = if dev { builder::Profile::Dev } else { builder::Profile::Release };
-            for file in package::all(&layout, profile)? {
+            for file in package::all(&layout, profile, key.as_ref())? {
                 println!("{}", file.display());
             }
         }

@@ -1,5 +1,6 @@
 //! `cargo xtask test`: the gate. It runs groups of checks; each passes, fails, or reports why it cannot run on this machine.
 
+mod advisories;
 mod background;
 pub mod databases;
 mod groups;
@@ -9,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Result, bail};
 
-use crate::cannot_run::CannotRun;
+use crate::cannot_run::{CannotRun, NotChecked};
 use crate::kernels::fetch::Emulator;
 use crate::kernels::verifier;
 use crate::layout::Layout;
@@ -75,6 +76,12 @@ pub const GROUPS: &[Group] = &[
         groups::rules,
     ),
     group("deny", "licences and sources of dependencies", Schedule::First, groups::deny),
+    group(
+        "advisories",
+        "known vulnerabilities of dependencies",
+        Schedule::First,
+        groups::known_vulnerabilities,
+    ),
     group("clippy", "compilation of everything with lints, warnings denied", Schedule::First, groups::clippy),
     group(
         "machines",
@@ -210,6 +217,7 @@ impl Report {
     fn add(&mut self, group: &Group, begun: Instant, result: Result<()>) {
         let (result, detail) = match result {
             Ok(()) => ("passed", String::new()),
+            Err(why) if why.is::<NotChecked>() => ("not checked", why.to_string()),
             Err(why) if why.is::<CannotRun>() => {
                 if self.ci {
                     self.failed.push(group.name);
@@ -239,6 +247,16 @@ mod tests {
     fn an_unknown_group_is_refused_before_anything_runs() {
         let error = test(&Layout::find(), &["units".to_owned()], false, false).unwrap_err().to_string();
         assert!(error.contains("units") && error.contains("e2e"), "{error}");
+    }
+
+    #[test]
+    fn a_missing_database_is_reported_but_fails_no_run() {
+        let table = Table::new(&["GROUP", "RESULT", "SECONDS", ""]);
+        let mut report = Report { table, failed: Vec::new(), reasons: Vec::new(), ci: true };
+        report.add(&GROUPS[0], Instant::now(), Err(NotChecked("no database".to_owned()).into()));
+        assert!(report.failed.is_empty() && report.table.render().contains("no database"));
+        report.add(&GROUPS[0], Instant::now(), Err(CannotRun("no root".to_owned()).into()));
+        assert_eq!(report.failed.len(), 1);
     }
 
     #[test]

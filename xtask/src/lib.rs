@@ -24,6 +24,7 @@ pub mod kubernetes;
 pub mod layout;
 pub mod lints;
 pub mod load;
+mod lock_file;
 pub mod machines;
 pub mod oci;
 pub mod package;

@@ -88,8 +88,23 @@ pub const OTHER_PLUGIN: &[Prerequisite] = &[Prerequisite {
     is_present: || which("iptables").is_some(),
 }];
 
+/// For signatures of packages.
+pub const GPG: Prerequisite = Prerequisite {
+    name: "gpg",
+    why: "packages are signed with it",
+    package: "gnupg",
+    is_present: || which("gpg").is_some() && which("gpg-agent").is_some(),
+};
+
 /// For unit tests and end-to-end tests.
 pub const TEST: &[Prerequisite] = &[
+    GPG,
+    Prerequisite {
+        name: "git",
+        why: "the database of advisories is a repository",
+        package: "git",
+        is_present: || which("git").is_some(),
+    },
     OPENSSL,
     Prerequisite {
         name: "iptables-save",

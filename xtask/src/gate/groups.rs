@@ -125,6 +125,10 @@ pub(super) fn deny(gate: &Gate) -> Result<()> {
     passthrough(deny.args(["--offline", "check", "licenses", "bans", "sources"]))
 }
 
+pub(super) fn known_vulnerabilities(gate: &Gate) -> Result<()> {
+    no_faults(&super::advisories::check(&gate.layout)?)
+}
+
 pub(super) fn unit(gate: &Gate) -> Result<()> {
     // Some tests run programs such as `nft` in network namespaces of their own.
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 
 use super::embedded::without_dwarf;
-use super::man;
 use super::paths::Prefixes;
+use super::{man, sbom};
 use crate::builder::Profile;
 use crate::cluster::containerd;
 use crate::layout::Layout;
@@ -30,6 +30,8 @@ const FILES: &[(&str, &str)] = &[
 ];
 /// Files that users edit; an upgrade keeps their changes.
 pub(super) const SETTINGS: &[&str] = &["/etc/skep/config.yaml"];
+/// The software bill of materials.
+pub(super) const SBOM: &str = "usr/share/doc/skep/sbom.cdx.json";
 /// Shells that `skep completion` supports, with the path of each one's file.
 const COMPLETIONS: &[(&str, &str)] = &[
     ("bash", "usr/share/bash-completion/completions/skep"),
@@ -63,6 +65,7 @@ pub(super) fn stage(layout: &Layout, profile: Profile, root: &Path) -> Result<()
     let images = place(root, "usr/lib/skep/images/x")?.with_file_name("");
     containerd::image_archives(layout, &images)?;
     write(root, "usr/share/doc/skep/copyright", &fs::read(layout.root.join("LICENSE"))?)?;
+    write(root, SBOM, &sbom::document(layout)?)?;
     let skep = root.join("usr/bin/skep");
     for (shell, to) in COMPLETIONS {
         write(root, to, &captured(command(&skep).args(["completion", shell]))?.stdout)?;

@@ -6,6 +6,8 @@ mod deb;
 pub mod embedded;
 mod man;
 pub mod paths;
+mod sbom;
+mod signature;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,6 +22,7 @@ use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
 use crate::run::{captured, cargo, command, text};
 use crate::ui::Step;
+pub use signature::SigningKey;
 
 /// From `authors` in the workspace's Cargo.toml.
 const MAINTAINER: &str = env!("CARGO_PKG_AUTHORS");
@@ -103,11 +106,11 @@ pub fn image(layout: &Layout, profile: Profile) -> Result<PathBuf> {
     Ok(image)
 }
 
-/// Builds all formats and returns their files.
+/// Builds all formats, and signs them with `key`. Returns their files, with the SBOM, the digests and the signature.
 ///
 /// # Errors
 /// When a build fails, and I/O errors.
-pub fn all(layout: &Layout, profile: Profile) -> Result<Vec<PathBuf>> {
+pub fn all(layout: &Layout, profile: Profile, key: Option<&SigningKey>) -> Result<Vec<PathBuf>> {
     builder::build(layout, profile)?;
     let step = Step::begin("writing all formats");
     let package = Package::new(layout, profile, None);
@@ -121,8 +124,13 @@ pub fn all(layout: &Layout, profile: Profile) -> Result<Vec<PathBuf>> {
     let rpm = name(&format!("-1.{arch}.rpm"));
     write_rpm(&package, layout, &folder.join("tree"), &rpm)?;
     let image = write_image(&package, layout)?;
+    let sbom = name(".cdx.json");
+    fs::copy(folder.join("tree").join(contents::SBOM), &sbom)
+        .with_context(|| format!("{}", sbom.display()))?;
     step.done("");
-    Ok(vec![deb, rpm, tarball, image])
+    let mut files = vec![deb, rpm, tarball, image, sbom];
+    files.extend(signature::write(&folder, &files, key)?);
+    Ok(files)
 }
 
 /// Adds the libraries to the staged files, and writes them as an image.
