@@ -18,8 +18,10 @@ fn second_up_restarts_no_process_and_down_removes_everything() -> Result<()> {
     up::up(&cluster.config, &cluster.layout)?;
     assert_eq!(cluster.processes()?, first);
     assert_eq!(map::serve(&cluster.config, &cluster.layout)?, address);
-    let socket = address.trim_start_matches("http://").trim_end_matches('/').parse()?;
-    assert_eq!(skep_images::load::get(socket, "/", Duration::from_secs(30))?.status, 200);
+    let (socket, page) = address.trim_start_matches("http://").split_once('/').context(address.clone())?;
+    for (path, status) in [(format!("/{page}"), 200), ("/traffic".to_owned(), 403)] {
+        assert_eq!(skep_images::load::get(socket.parse()?, &path, Duration::from_secs(30))?.status, status);
+    }
     let map = Process::read(&cluster.config.pid_file(map::PROCESS))?.context("the map has no pid file")?;
     let added = before.added(&Snapshot::take());
     for kind in ["process", "pin", "cgroup", "mount", "interface", "network namespace", "eBPF program"] {

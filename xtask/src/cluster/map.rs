@@ -1,6 +1,7 @@
 //! The service map of the demo: `kubectl skep map` runs in the background until the cluster is removed.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result};
 
@@ -25,8 +26,10 @@ pub fn serve(config: &Config, layout: &Layout) -> Result<String> {
     let process = match running(PROCESS, Some(PROGRAM), config, layout)? {
         Some(process) => process,
         None => {
-            // It has the address of an earlier process.
-            fs::write(&log, "").with_context(|| format!("{}", log.display()))?;
+            // It has the address of an earlier process. The next one's has a token, which is not for other users.
+            fs::write(&log, "")
+                .and_then(|()| fs::set_permissions(&log, fs::Permissions::from_mode(0o600)))
+                .with_context(|| format!("{}", log.display()))?;
             let mut map = command(layout.bin().join(PROGRAM));
             map.arg("map").arg("--kubeconfig").arg(config.kubeconfig());
             map.env("KUBECACHEDIR", config.dir.join("cache"));

@@ -43,7 +43,8 @@ pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("cannot open port {port} of 127.0.0.1; choose another one with --port"))?;
-    let url = page(listener.local_addr()?, &options.namespaces);
+    let token = serve::token()?;
+    let url = page(listener.local_addr()?, &token, &options.namespaces);
     let pods = pods::watch(client).await;
     writeln!(std::io::stdout(), "The map is at {url} until you press Ctrl-C.")?;
     if options.open {
@@ -51,16 +52,16 @@ pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
     }
     let cluster = Arc::new(Cluster::new(pods));
     tokio::select! {
-        () = serve::serve(listener, cluster.clone()) => Ok(()),
+        () = serve::serve(listener, token, cluster.clone()) => Ok(()),
         () = cluster.observe(client) => Ok(()),
         pressed = tokio::signal::ctrl_c() => Ok(pressed?),
     }
 }
 
 /// The address of the page, which has the state of its controls.
-fn page(at: SocketAddr, namespaces: &[String]) -> String {
+fn page(at: SocketAddr, token: &str, namespaces: &[String]) -> String {
     let state = if namespaces.is_empty() { "" } else { "#namespaces=" };
-    format!("http://{at}/{state}{}", namespaces.join(","))
+    format!("http://{at}/{token}/{state}{}", namespaces.join(","))
 }
 
 /// Opens a page in the user's browser.
@@ -90,10 +91,10 @@ mod tests {
         let page_of = |line: &str| {
             let flags = Flags::try_parse_from(line.split(' ')).unwrap();
             let crate::Command::Map(options) = flags.command else { panic!("{line}") };
-            page((Ipv4Addr::LOCALHOST, 80).into(), &options.namespaces)
+            page((Ipv4Addr::LOCALHOST, 80).into(), "t", &options.namespaces)
         };
-        assert_eq!(page_of("x map"), "http://127.0.0.1:80/");
-        assert_eq!(page_of("x -n shop map"), "http://127.0.0.1:80/#namespaces=shop");
-        assert_eq!(page_of("x map -n shop -n front"), "http://127.0.0.1:80/#namespaces=shop,front");
+        assert_eq!(page_of("x map"), "http://127.0.0.1:80/t/");
+        assert_eq!(page_of("x -n shop map"), "http://127.0.0.1:80/t/#namespaces=shop");
+        assert_eq!(page_of("x map -n shop -n front"), "http://127.0.0.1:80/t/#namespaces=shop,front");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The traffic of a cluster is not for everybody. The port is only open on the loopback interface. Pages of other sites, which the
 //! same browser shows, cannot read it: the browser keeps them from other origins' responses, and a name of theirs that leads to
-//! 127.0.0.1 is in the header `Host`.
+//! 127.0.0.1 is in the header `Host`. Other users of the machine do not know the token with which all paths begin.
 
 use super::cluster::Cluster;
 use bytes::Bytes;
@@ -14,6 +14,8 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use ring::digest::{SHA256, digest};
+use ring::rand::{SystemRandom, generate};
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -55,26 +57,33 @@ const HEADERS: &[(&str, &str)] = &[
     ("x-content-type-options", "nosniff"),
 ];
 
+/// A new random token.
+pub(super) fn token() -> anyhow::Result<Arc<str>> {
+    let random =
+        generate(&SystemRandom::new()).map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?;
+    Ok(format!("{:032x}", u128::from_ne_bytes(random.expose())).into())
+}
+
 /// Serves for ever.
-pub(super) async fn serve(listener: TcpListener, cluster: Arc<Cluster>) {
+pub(super) async fn serve(listener: TcpListener, token: Arc<str>, cluster: Arc<Cluster>) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        let cluster = cluster.clone();
+        let (token, cluster) = (token.clone(), cluster.clone());
         tokio::spawn(async move {
             let service = service_fn(move |request: Request<Incoming>| {
-                let cluster = cluster.clone();
-                async move { Ok::<_, Infallible>(respond(request, &cluster).await) }
+                let (token, cluster) = (token.clone(), cluster.clone());
+                async move { Ok::<_, Infallible>(respond(request, &token, &cluster).await) }
             });
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
-async fn respond(request: Request<Incoming>, cluster: &Cluster) -> Answer {
-    if let Some(answer) = file_or_refusal(&request) {
+async fn respond(request: Request<Incoming>, token: &str, cluster: &Cluster) -> Answer {
+    if let Some(answer) = file_or_refusal(&request, token) {
         return answer;
     }
     let selected = selected_vertex(request.uri().query().unwrap_or_default());
@@ -85,7 +94,7 @@ async fn respond(request: Request<Incoming>, cluster: &Cluster) -> Answer {
 }
 
 /// The response, unless the request is a valid one for the data.
-fn file_or_refusal<B>(request: &Request<B>) -> Option<Answer> {
+fn file_or_refusal<B>(request: &Request<B>, token: &str) -> Option<Answer> {
     if !is_for_this_machine(request) {
         let why = "This page is only served at 127.0.0.1 and localhost.\n";
         return Some(text(StatusCode::FORBIDDEN, why));
@@ -95,7 +104,10 @@ fn file_or_refusal<B>(request: &Request<B>) -> Option<Answer> {
         refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
         return Some(refusal);
     }
-    let path = request.uri().path();
+    let Some(path) = below(token, request.uri().path()) else {
+        let why = "Open the whole address that `kubectl skep map` has printed. It changes with each start.\n";
+        return Some(text(StatusCode::FORBIDDEN, why));
+    };
     if path == DATA {
         return None;
     }
@@ -104,6 +116,14 @@ fn file_or_refusal<B>(request: &Request<B>) -> Option<Answer> {
         || text(StatusCode::NOT_FOUND, "404 page not found\n"),
         |(_, media_type, content)| answer(StatusCode::OK, media_type, *content),
     ))
+}
+
+/// The rest of a path that begins with the token.
+fn below<'a>(token: &str, path: &'a str) -> Option<&'a str> {
+    let (first, rest) = path.strip_prefix('/')?.split_at_checked(token.len())?;
+    // The time to compare digests does not tell how much of a guess is right.
+    let [sent, own] = [first, token].map(|text| digest(&SHA256, text.as_bytes()));
+    (sent.as_ref() == own.as_ref() && rest.starts_with('/')).then_some(rest)
 }
 
 /// Whether the client has used a name of the loopback interface.
@@ -157,11 +177,11 @@ mod tests {
     use super::*;
 
     fn request(method: Method, host: &str, path: &str) -> Request<()> {
-        Request::builder().method(method).uri(path).header(HOST, host).body(()).unwrap()
+        Request::builder().method(method).uri(format!("/token{path}")).header(HOST, host).body(()).unwrap()
     }
 
     fn status(method: Method, host: &str, path: &str) -> Option<u16> {
-        file_or_refusal(&request(method, host, path)).map(|answer| answer.status().as_u16())
+        file_or_refusal(&request(method, host, path), "token").map(|answer| answer.status().as_u16())
     }
 
     #[test]
@@ -181,11 +201,28 @@ mod tests {
     }
 
     #[test]
+    fn nothing_is_served_without_the_token() {
+        let (own, other) = (token().unwrap(), token().unwrap());
+        for path in FILES.iter().map(|(path, ..)| *path).chain([DATA]) {
+            let is_refused = |before: &str| {
+                let request =
+                    Request::get(format!("{before}{path}")).header(HOST, "localhost").body(()).unwrap();
+                file_or_refusal(&request, &own).is_some_and(|answer| answer.status() == StatusCode::FORBIDDEN)
+            };
+            assert!(!is_refused(&format!("/{own}")), "{path}");
+            for wrong in [String::new(), format!("/{other}"), format!("/{own}0"), format!("/{}", &own[..31])]
+            {
+                assert!(is_refused(&wrong), "{wrong}{path}");
+            }
+        }
+    }
+
+    #[test]
     fn only_the_files_of_the_page_are_served() {
         assert_eq!(status(Method::GET, "localhost", "/../main.rs"), Some(404));
         assert_eq!(status(Method::POST, "localhost", "/traffic"), Some(405));
         for (path, ..) in FILES {
-            let file = file_or_refusal(&request(Method::HEAD, "localhost", path)).unwrap();
+            let file = file_or_refusal(&request(Method::HEAD, "localhost", path), "token").unwrap();
             let policy = file.headers()["content-security-policy"].to_str().unwrap();
             assert!(policy.starts_with("default-src 'none'") && !policy.contains("unsafe"), "{path}");
             assert!(!file.headers().contains_key("access-control-allow-origin"), "{path}");
