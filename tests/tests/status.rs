@@ -98,10 +98,13 @@ fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluste
     assert!(refused.code != Some(0) && refused.stderr.contains("forbidden"), "{refused:?}");
     let refused = skep(cluster, &account, &["status", "node-1"])?;
     assert!(refused.code != Some(0) && refused.stdout.contains("forbidden"), "{refused:?}");
-    let role = ["create", "clusterrole", "looks", "--verb=get,list", "--resource=nodes,nodes/proxy"];
-    cluster.kubectl(&role)?;
-    let binding =
-        ["create", "clusterrolebinding", "looks", "--clusterrole=looks", "--serviceaccount=default:default"];
+    let binding = [
+        "create",
+        "clusterrolebinding",
+        "looks",
+        "--clusterrole=skep:traffic-viewer",
+        "--serviceaccount=default:default",
+    ];
     cluster.kubectl(&binding)?;
     cluster.wait("the new role to be effective", || {
         skep(cluster, &account, &["status"])

@@ -2,6 +2,7 @@
 //! transaction, and handlers of paths and subresources that generic code cannot serve.
 
 pub use crate::auth::CertificateIdentity;
+pub use crate::gate::AuthorizedRequest;
 use crate::request::{RequestInfo, UserInfo};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -113,6 +114,11 @@ pub enum Decision {
 pub trait Authorizer: Send + Sync + 'static {
     /// Decides whether a user may send a request.
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Decision;
+
+    /// Whether a rule allows the user a request for a path by an entry that begins with `prefix`, and not just by a wider wildcard.
+    fn names_path(&self, _user: &UserInfo, _info: &RequestInfo, _prefix: &str) -> bool {
+        false
+    }
 
     /// Appends the metrics of authorization.
     fn expose(&self, _out: &mut Exposition) {}
@@ -257,16 +263,6 @@ pub trait TxnHook: Send + Sync + 'static {
     ) -> Result<TxnExtras, Status>;
 }
 
-/// An authenticated and authorized request.
-pub struct AuthorizedRequest {
-    /// The user.
-    pub user: UserInfo,
-    /// Attributes of the request.
-    pub info: RequestInfo,
-    /// The request; hyper's upgrade is among its extensions.
-    pub request: http::Request<Body>,
-}
-
 /// Handles a path or a subresource at the HTTP level.
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
@@ -402,7 +398,7 @@ impl Handlers {
     }
 
     /// The handler of a non-resource path.
-    pub fn path_handler(&self, path: &str) -> Option<&Arc<dyn Handler>> {
+    pub(crate) fn path_handler(&self, path: &str) -> Option<&Arc<dyn Handler>> {
         self.exact
             .get(path)
             .or_else(|| self.exact.get(path.trim_end_matches('/')))
@@ -410,7 +406,7 @@ impl Handlers {
     }
 
     /// The handler of a subresource.
-    pub fn connect_handler(&self, info: &RequestInfo) -> Option<&Arc<dyn Handler>> {
+    pub(crate) fn connect_handler(&self, info: &RequestInfo) -> Option<&Arc<dyn Handler>> {
         self.connect.get(&subresource_key(&info.group, &info.resource, &info.subresource))
     }
 

@@ -1,6 +1,7 @@
 //! The in-process client: a fixed user, the same authorization and verbs as over HTTP, and shared objects instead of JSON.
 
 use crate::bodies;
+use crate::gate::Permit;
 use crate::http::options;
 use crate::registry::{
     self, Call, Configuration, Deleted, ListQuery, PatchBody, ReadVersion, Selection, Token, Watch,
@@ -10,10 +11,11 @@ use crate::request::{RequestInfo, UserInfo};
 use crate::server::ApiServer;
 use async_trait::async_trait;
 use futures::StreamExt;
+use http::Method;
 use serde_json::Value;
 use skep_api::patch::PatchType;
 use skep_api::schema::FieldValidation;
-use skep_api::{Object, Resource, Status};
+use skep_api::{Object, Status};
 use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchEvent, WatchOptions,
     WatchStream, WriteOptions,
@@ -56,31 +58,17 @@ impl ApiServer {
 }
 
 impl LocalClient {
-    /// Authorizes a request as if it came over HTTP; returns its resource.
-    async fn authorize_request(
-        &self,
-        method: &str,
-        path: &str,
-        query: &str,
-    ) -> Result<(RequestInfo, Arc<Resource>), Status> {
-        let info = RequestInfo::parse(method, path, query);
-        self.server.authorize_request(&self.user, &info).await?;
-        let row = self.server.resource_of(&info)?;
-        Ok((info, row))
+    /// Passes the gate, as a request over HTTP does.
+    async fn admit(&self, method: Method, path: &str, query: &str) -> Result<Permit<'_>, Status> {
+        self.server.admit_local(&self.user, method, path, query).await
     }
 
-    fn call<'a>(&'a self, info: &'a RequestInfo, row: &'a Arc<Resource>, dry_run: bool) -> Call<'a> {
-        let call = Call::of(&self.user, info, row, dry_run, component(&self.user.name));
-        Call { term: self.term, ..call }
+    fn call<'a>(&'a self, permit: &'a Permit<'_>, dry_run: bool) -> Call<'a> {
+        Call { term: self.term, ..Call::of(permit, dry_run, component(&self.user.name)) }
     }
 
-    fn write_call<'a>(
-        &'a self,
-        info: &'a RequestInfo,
-        row: &'a Arc<Resource>,
-        options: &'a WriteOptions,
-    ) -> Call<'a> {
-        let call = self.call(info, row, options.dry_run);
+    fn write_call<'a>(&'a self, permit: &'a Permit<'_>, options: &'a WriteOptions) -> Call<'a> {
+        let call = self.call(permit, options.dry_run);
         Call { manager: options.field_manager.as_deref().unwrap_or(call.manager), ..call }
     }
 }
@@ -104,15 +92,15 @@ fn log_warnings(warnings: &[String], info: &RequestInfo) {
 #[async_trait]
 impl Client for LocalClient {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
-        let (info, row) = self.authorize_request("GET", &target.path(), "").await?;
-        let call = self.call(&info, &row, false);
+        let permit = self.admit(Method::GET, &target.path(), "").await?;
+        let call = self.call(&permit, false);
         self.server.get_object(&call, call.latest()).await
     }
 
     async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
-        let (info, row) = self.authorize_request("GET", &collection.path(), "").await?;
-        let query = list_query(&self.call(&info, &row, false), &info, options)?;
-        let listing = self.server.registry.list(&row, &query).await?;
+        let permit = self.admit(Method::GET, &collection.path(), "").await?;
+        let query = list_query(&self.call(&permit, false), permit.info(), options)?;
+        let listing = self.server.registry.list(permit.row(), &query).await?;
         Ok(ObjectList {
             items: listing.items,
             revision: listing.revision,
@@ -121,7 +109,7 @@ impl Client for LocalClient {
     }
 
     async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        let (info, row) = self.authorize_request("GET", &collection.path(), "watch=true").await?;
+        let permit = self.admit(Method::GET, &collection.path(), "watch=true").await?;
         let begin = match (options.revision, options.send_initial_events) {
             (None, _) if self.term.is_some() => {
                 WatchStart::NotOlderThan(self.server.registry.caches.store().revision())
@@ -134,14 +122,14 @@ impl Client for LocalClient {
         let timeout =
             options.timeout_seconds.map_or_else(options::watch_timeout, |s| Duration::from_secs(s.into()));
         let query = WatchQuery {
-            namespace: info.namespace.clone(),
-            selection: Selection::parse(&row, &options.label_selector, &options.field_selector)?,
+            namespace: permit.info().namespace.clone(),
+            selection: Selection::parse(permit.row(), &options.label_selector, &options.field_selector)?,
             begin,
             mark_initial_end: options.send_initial_events,
             bookmarks: options.bookmarks,
             timeout,
         };
-        let watch = self.server.registry.watch(&row, query).await?;
+        let watch = self.server.registry.watch(permit.row(), query).await?;
         let events =
             Events { watch, pending: VecDeque::new(), stop: self.server.stopping.subscribe(), failed: false };
         Ok(futures::stream::unfold(events, |mut events| async move {
@@ -156,8 +144,8 @@ impl Client for LocalClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
-        let (info, row) = self.authorize_request("POST", &collection.path(), "").await?;
-        self.post(&info, &row, body, options).await
+        let permit = self.admit(Method::POST, &collection.path(), "").await?;
+        self.post(&permit, body, options).await
     }
 
     async fn create_subresource(
@@ -166,8 +154,8 @@ impl Client for LocalClient {
         body: Value,
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
-        let (info, row) = self.authorize_request("POST", &target.path(), "").await?;
-        self.post(&info, &row, body, options).await
+        let permit = self.admit(Method::POST, &target.path(), "").await?;
+        self.post(&permit, body, options).await
     }
 
     async fn update(
@@ -176,11 +164,12 @@ impl Client for LocalClient {
         mut body: Value,
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
-        let (info, row) = self.authorize_request("PUT", &target.path(), "").await?;
-        let call = self.write_call(&info, &row, options);
-        let mut warnings = bodies::check(&row, call.subresource, &mut body, &[], FieldValidation::Ignore)?;
-        let written = self.server.update_object(&call, &info, body, &mut warnings).await?;
-        log_warnings(&warnings, &info);
+        let permit = self.admit(Method::PUT, &target.path(), "").await?;
+        let call = self.write_call(&permit, options);
+        let mut warnings =
+            bodies::check(permit.row(), call.subresource, &mut body, &[], FieldValidation::Ignore)?;
+        let written = self.server.update_object(&call, permit.info(), body, &mut warnings).await?;
+        log_warnings(&warnings, permit.info());
         Ok(written.object)
     }
 
@@ -190,9 +179,9 @@ impl Client for LocalClient {
         patch: &Patch,
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
-        let (info, row) = self.authorize_request("PATCH", &target.path(), "").await?;
+        let permit = self.admit(Method::PATCH, &target.path(), "").await?;
         let media_type = patch.content_type();
-        let call = self.write_call(&info, &row, options);
+        let call = self.write_call(&permit, options);
         let mut warnings = Vec::new();
         let ignore = FieldValidation::Ignore;
         if media_type == PatchType::APPLY {
@@ -205,25 +194,25 @@ impl Client for LocalClient {
                 validation: ignore,
                 force: options.force,
             };
-            let written = self.server.apply_object(&call, &info, config, &mut warnings).await?;
-            log_warnings(&warnings, &info);
+            let written = self.server.apply_object(&call, permit.info(), config, &mut warnings).await?;
+            log_warnings(&warnings, permit.info());
             return Ok(written.object);
         }
         let sent = PatchBody { tree: patch.body(), duplicates: &[], validation: ignore };
         let kind = PatchType::parse(media_type)
-            .filter(|_| row.patches().contains(&media_type))
-            .ok_or_else(|| Status::unsupported_media_type(row.patches()))?;
+            .filter(|_| call.row.patches().contains(&media_type))
+            .ok_or_else(|| Status::unsupported_media_type(call.row.patches()))?;
         let written = self.server.patch_object(&call, kind, sent, &mut warnings).await?;
-        log_warnings(&warnings, &info);
+        log_warnings(&warnings, permit.info());
         Ok(written.object)
     }
 
     async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        let (info, row) = self.authorize_request("DELETE", &target.path(), "").await?;
-        let call = self.call(&info, &row, options.dry_run);
+        let permit = self.admit(Method::DELETE, &target.path(), "").await?;
+        let call = self.call(&permit, options.dry_run);
         let mut warnings = Vec::new();
         let deleted = self.server.delete_object(&call, options, &mut warnings).await?;
-        log_warnings(&warnings, &info);
+        log_warnings(&warnings, permit.info());
         Ok(match deleted {
             Deleted::Gone(_) => None,
             Deleted::Stays(object) => Some(object),
@@ -236,9 +225,9 @@ impl Client for LocalClient {
         selectors: &ListOptions,
         options: &DeleteOptions,
     ) -> Result<(), Status> {
-        let (info, row) = self.authorize_request("DELETE", &collection.path(), "").await?;
-        let call = self.call(&info, &row, options.dry_run);
-        let query = list_query(&call, &info, selectors)?;
+        let permit = self.admit(Method::DELETE, &collection.path(), "").await?;
+        let call = self.call(&permit, options.dry_run);
+        let query = list_query(&call, permit.info(), selectors)?;
         self.server.registry.delete_collection(&call, &query, options, &mut Vec::new()).await?;
         Ok(())
     }
@@ -247,13 +236,13 @@ impl Client for LocalClient {
 impl LocalClient {
     async fn post(
         &self,
-        info: &RequestInfo,
-        row: &Arc<Resource>,
+        permit: &Permit<'_>,
         mut body: Value,
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
-        let call = self.write_call(info, row, options);
-        let mut warnings = bodies::check(row, call.subresource, &mut body, &[], FieldValidation::Ignore)?;
+        let (call, info) = (self.write_call(permit, options), permit.info());
+        let mut warnings =
+            bodies::check(call.row, call.subresource, &mut body, &[], FieldValidation::Ignore)?;
         let object = match self.server.perform_action(&call, info, &body, &mut warnings).await? {
             Some(result) => Object::from_value(result, 0, &[]).map(Arc::new).map_err(Status::internal)?,
             None => self.server.create_object(&call, body, &mut warnings).await?.object,

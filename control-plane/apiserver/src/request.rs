@@ -58,25 +58,45 @@ pub struct RequestInfo {
     pub rest: String,
     /// The field selector of a list, watch or deletecollection, or empty.
     pub fields: String,
+    /// How the path gives these attributes.
+    pub spelling: Spelling,
+}
+
+/// What tells paths with equal attributes apart; a resource has only some of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Spelling {
+    /// Whether the path has an empty segment that no attribute shows.
+    pub has_gap: bool,
+    /// Whether the verb is a segment of the path: `watch` or `proxy`.
+    pub has_verb: bool,
+    /// Whether the resource follows `namespaces/NAME`.
+    pub is_below_namespace: bool,
+    /// Whether the path has the name, and not a field selector.
+    pub has_name: bool,
 }
 
 impl RequestInfo {
-    /// Parses method, path (segments are percent-decoded) and query.
+    /// Parses method, path and query. As upstream, the path is decoded first, and its empty segments count.
     pub fn parse(method: &str, path: &str, query: &str) -> Self {
         let mut info =
             RequestInfo { verb: method.to_lowercase(), path: path.to_owned(), ..RequestInfo::default() };
-        let decoded: Vec<String> = path.split('/').filter(|s| !s.is_empty()).map(decode).collect();
-        let mut parts: &[String] = &decoded;
-        match parts {
-            [prefix, rest @ ..] if prefix == "api" && rest.len() >= 2 => parts = rest,
-            [prefix, group, rest @ ..] if prefix == "apis" && rest.len() >= 2 => {
-                info.group.clone_from(group);
-                parts = rest;
+        let decoded = decode(path);
+        let segments: Vec<&str> = decoded.trim_matches('/').split('/').collect();
+        info.spelling.has_gap = decoded.starts_with("//");
+        let mut parts = match segments.as_slice() {
+            ["api", rest @ ..] if rest.len() >= 2 => rest,
+            ["apis", group, rest @ ..] if rest.len() >= 2 => {
+                info.group = (*group).to_owned();
+                info.spelling.has_gap |= group.is_empty();
+                rest
             }
-            _ => return info,
-        }
+            _ => {
+                info.spelling.has_gap |= segments.len() > 1 && segments.contains(&"");
+                return info;
+            }
+        };
         info.is_resource = true;
-        info.version.clone_from(&parts[0]);
+        info.version = parts[0].to_owned();
         parts = &parts[1..];
         info.verb = match method {
             "POST" => "create",
@@ -87,20 +107,24 @@ impl RequestInfo {
             _ => "",
         }
         .to_owned();
-        if parts[0] == "watch" && parts.len() > 1 {
-            info.verb = "watch".into();
+        if matches!(parts[0], "watch" | "proxy") && parts.len() > 1 {
+            (info.verb, info.spelling.has_verb) = (parts[0].to_owned(), true);
             parts = &parts[1..];
         }
         if parts[0] == "namespaces" && parts.len() > 1 {
-            info.namespace.clone_from(&parts[1]);
-            if parts.len() > 2 && !matches!(parts[2].as_str(), "status" | "finalize") {
+            info.namespace = parts[1].to_owned();
+            if parts.len() > 2 && !matches!(parts[2], "status" | "finalize") {
+                info.spelling.is_below_namespace = true;
                 parts = &parts[2..];
             }
         }
-        info.resource.clone_from(&parts[0]);
-        info.name = parts.get(1).cloned().unwrap_or_default();
-        info.subresource = parts.get(2).cloned().unwrap_or_default();
-        info.rest = parts.get(3..).unwrap_or_default().join("/");
+        let part = |at: usize| parts.get(at).copied().unwrap_or_default().to_owned();
+        (info.resource, info.name) = (part(0), part(1));
+        info.spelling.has_name = !info.name.is_empty();
+        if info.verb != "proxy" {
+            info.subresource = part(2);
+            info.rest = parts.get(3..).unwrap_or_default().join("/");
+        }
         if info.name.is_empty() {
             match info.verb.as_str() {
                 "get" => {
@@ -225,6 +249,10 @@ mod tests {
                 "deletecollection//v1/d/pods//",
             ),
             ("GET", "/api/v1/nodes/n/proxy/a/b", "", "get//v1//nodes/proxy/n"),
+            ("GET", "/api/v1/proxy/nodes/n/a/b", "", "proxy//v1//nodes//n"),
+            ("GET", "/api/v1/namespaces/d/pods/a%2Flog", "", "get//v1/d/pods/log/a"),
+            ("GET", "/api/v1/namespaces//pods/", "", "list//v1//pods//"),
+            ("GET", "/api/v1//pods", "", "get//v1////pods"),
             ("GET", "/api/v1/pods", "fieldSelector=metadata.name%3Da&watch=1", "watch//v1//pods//a"),
         ] {
             let i = RequestInfo::parse(method, path, query);
@@ -251,6 +279,6 @@ mod tests {
         assert_eq!(decode("a%2Fb%zz%4"), "a/b%zz%4");
         assert_eq!(param("a=1&b=x+y%2C", "b").as_deref(), Some("x y,"));
         assert_eq!(params("c=a&c=b", "c"), ["a", "b"]);
-        assert_eq!(RequestInfo::parse("GET", "/api/v1/namespaces/d/pods/a%2Fb", "").name, "a/b");
+        assert_eq!(RequestInfo::parse("GET", "/api/v1/namespaces/d/pods/a%3Ab", "").name, "a:b");
     }
 }

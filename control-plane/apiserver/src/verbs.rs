@@ -1,14 +1,14 @@
-//! The verbs of the API, shared by the HTTP handlers and the in-process client. Requests must already be authorized.
+//! The verbs of the API, shared by the HTTP handlers and the in-process client. A [`Call`] needs a permit of the gate.
 
 use crate::bodies;
-use crate::custom::catch_up;
+use crate::gate::Permit;
 use crate::hooks::{ActionRequest, Operation};
 use crate::registry::{Call, Configuration, Deleted, PatchBody, ReadVersion, ScaleChange, Written};
-use crate::request::{RequestInfo, UserInfo};
+use crate::request::RequestInfo;
 use crate::server::ApiServer;
 use serde_json::Value;
 use skep_api::patch::PatchType;
-use skep_api::{GroupVersionKind, Object, Resource, Status};
+use skep_api::{GroupVersionKind, Object, Status};
 use skep_client::DeleteOptions;
 use std::sync::Arc;
 
@@ -26,56 +26,6 @@ fn scale_kind<'a>(call: &Call<'a>, verb: &str) -> Result<Option<&'a GroupVersion
 }
 
 impl ApiServer {
-    /// As [`Self::resource_of`], but also if its CustomResourceDefinition was written a moment ago.
-    pub(crate) async fn current_resource_of(&self, info: &RequestInfo) -> Result<Arc<Resource>, Status> {
-        match self.resource_of(info) {
-            Ok(row) if row.custom.is_none() => return Ok(row),
-            Ok(row) => catch_up::of_row(&self.registry.caches, &row).await,
-            Err(_) => _ = catch_up::all(&self.registry.caches).await,
-        }
-        self.resource_of(info)
-    }
-
-    /// The resource of a request; an error if path or verb are not served.
-    pub(crate) fn resource_of(&self, info: &RequestInfo) -> Result<Arc<Resource>, Status> {
-        let row = self.registry.caches.row(&info.group, &info.version, &info.resource);
-        let row = row.ok_or_else(|| {
-            let unavailable =
-                crate::apiservices::aggregated_unavailable(&self.registry.caches, &info.group, &info.version);
-            unavailable.unwrap_or_else(Status::unknown_path)
-        })?;
-        let named_by_namespace = info.namespace == info.name && !row.namespaced();
-        if !row.namespaced() && !info.namespace.is_empty() && !named_by_namespace {
-            return Err(Status::unknown_path());
-        }
-        let verbs = if info.subresource.is_empty() {
-            row.verbs
-        } else {
-            row.subresource(&info.subresource)
-                .ok_or_else(|| match row.custom {
-                    None => Status::unknown_path(),
-                    Some(_) => Status::not_found(&row.group_resource(), &info.name),
-                })?
-                .verbs
-        };
-        if !verbs.contains(&info.verb.as_str()) {
-            return Err(Status::method_not_allowed());
-        }
-        let may_span_namespaces = matches!(info.verb.as_str(), "list" | "watch");
-        if row.namespaced() && info.namespace.is_empty() && !may_span_namespaces {
-            // Upstream answers 405 on the path of all objects of a built-in kind, and 404 on others.
-            let exists = row.custom.is_none() && row.verbs.contains(&"list") && info.name.is_empty();
-            return Err(if exists { Status::method_not_allowed() } else { Status::unknown_path() });
-        }
-        if info.verb == "create" && info.subresource.is_empty() && !info.name.is_empty() {
-            return Err(Status::method_not_allowed());
-        }
-        if matches!(info.verb.as_str(), "update" | "patch" | "delete") && info.name.is_empty() {
-            return Err(Status::method_not_allowed());
-        }
-        Ok(row)
-    }
-
     /// Reads an object or its Scale.
     pub(crate) async fn get_object(
         &self,
@@ -122,18 +72,15 @@ impl ApiServer {
     /// Admission of a connection to a subresource; `options` are those of the connection, without kind.
     pub(crate) async fn admit_connection(
         &self,
-        user: &UserInfo,
-        info: &RequestInfo,
+        permit: &Permit<'_>,
         mut options: Value,
         warnings: &mut Vec<String>,
     ) -> Result<(), Status> {
-        let row = self.registry.caches.row(&info.group, &info.version, &info.resource);
-        let row = row.ok_or_else(Status::unknown_path)?;
-        if let Some(gvk) = bodies::subresource_kind(&row, &info.subresource) {
+        let call = Call::of(permit, false, "");
+        if let Some(gvk) = bodies::subresource_kind(call.row, call.subresource) {
             options["apiVersion"] = gvk.api_version().into();
             options["kind"] = gvk.kind.as_ref().into();
         }
-        let call = Call::of(user, info, &row, false, "");
         let request = call.write(Operation::Connect, call.name);
         self.registry.admission.admit(&request, &mut options, None, warnings).await?;
         self.registry.admission.validate(&request, Some(&options), None, warnings).await

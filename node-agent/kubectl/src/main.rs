@@ -4,6 +4,7 @@ mod agents;
 mod connection;
 mod flows;
 mod map;
+mod metrics_token;
 mod output;
 mod pods;
 mod ranges;
@@ -39,8 +40,8 @@ struct Flags {
 enum Command {
     /// Show the state of the dataplane on each node, and its problems.
     ///
-    /// The state consists of eBPF programs, map usage and the last synchronization. Requires the right to get nodes/proxy and, unless
-    /// nodes are named, to list nodes.
+    /// The state consists of eBPF programs, map usage and the last synchronization. Requires the right to get nodes/traffic and, unless
+    /// nodes are named, to list nodes. In clusters of other distributions, all commands need nodes/proxy instead of nodes/traffic.
     Status {
         /// Names of nodes; default: all.
         nodes: Vec<String>,
@@ -51,19 +52,19 @@ enum Command {
     /// Show connections, dropped packets and DNS queries as they happen.
     ///
     /// Writes a line for each TCP connection, dropped packet and DNS query of a pod, until Ctrl-C is pressed. Times are UTC. On a
-    /// terminal, long names of pods are shortened. Requires the right to get nodes/proxy and, unless nodes are named, to list nodes;
+    /// terminal, long names of pods are shortened. Requires the right to get nodes/traffic and, unless nodes are named, to list nodes;
     /// with the right to list pods, more names are shown.
     Flows(flows::Options),
     /// Show in the browser who talks to whom.
     ///
     /// The page has workloads and Services with their connections per second, times to connect, round-trip times and errors. It is
-    /// served on 127.0.0.1 until Ctrl-C is pressed. Requires the rights to list nodes and to get nodes/proxy; with the right to list
+    /// served on 127.0.0.1 until Ctrl-C is pressed. Requires the rights to list nodes and to get nodes/traffic; with the right to list
     /// pods, more names are shown.
     Map(map::Options),
     /// Show why a connection works or fails.
     ///
     /// Each line is a step of its first packet, with the Service, policy, route or process that decides. Sends no packet to the server.
-    /// Exits with code 1 if the connection fails. Requires the rights to get nodes/proxy, pods and services, and to list pods and
+    /// Exits with code 1 if the connection fails. Requires the rights to get nodes/traffic, pods and services, and to list pods and
     /// endpointslices.
     Trace(trace::Options),
 }

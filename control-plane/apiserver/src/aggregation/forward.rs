@@ -5,11 +5,12 @@ use super::connection::ConnectionError;
 use super::identity;
 use super::registration::{Backend, Registration};
 use crate::dial::{incoming, unreachable};
-use crate::hooks::{Body, full};
+use crate::hooks::{AuthorizedRequest, Body, Handler, full};
 use crate::proxy;
 use crate::request::{RequestInfo, UserInfo};
+use async_trait::async_trait;
 use http::header::{CONNECTION, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use skep_api::Status;
 use skep_streams::upgrade::is_upgrade;
@@ -55,9 +56,10 @@ impl Route {
         version_path(&info.path)
     }
 
-    /// Whether a request may take any time: watches, upgrades, logs and proxies.
-    pub(crate) fn is_long_running(info: &RequestInfo, headers: &HeaderMap) -> bool {
-        info.verb == "watch" || LONG_RUNNING.contains(&info.subresource.as_str()) || is_upgrade(headers)
+    /// Whether a request may take any time: watches, logs, proxies and streams. Another one that asks for an upgrade has a seat and a time
+    /// limit until the answer.
+    pub(crate) fn is_long_running(info: &RequestInfo) -> bool {
+        info.is_resource && (info.verb == "watch" || LONG_RUNNING.contains(&info.subresource.as_str()))
     }
 
     /// Sends a request as `user` and returns the server's response.
@@ -81,16 +83,13 @@ impl Route {
             why => unreachable(why),
         })
     }
+}
 
-    /// Forwards an authorized request.
-    ///
-    /// # Errors
-    /// 400 if the request cannot be forwarded.
-    pub(crate) async fn forward(
-        self,
-        user: &UserInfo,
-        request: Request<Body>,
-    ) -> Result<Response<Body>, Status> {
+#[async_trait]
+impl Handler for Route {
+    /// Forwards a request; 400 if that is impossible.
+    async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
+        let (user, request) = (&authorized.user, authorized.request);
         let path = request.uri().path().to_owned();
         let line = request.uri().path_and_query().map_or("/", |line| line.as_str()).to_owned();
         if is_upgrade(request.headers()) {
@@ -184,15 +183,10 @@ mod tests {
 
     #[test]
     fn requests_without_a_natural_end_have_no_time_limit() {
-        let long = |path: &str, query: &str, headers: &HeaderMap| {
-            Route::is_long_running(&RequestInfo::parse("GET", path, query), headers)
-        };
-        let none = HeaderMap::new();
-        assert!(long("/apis/g/v1/a", "watch=true", &none));
-        assert!(long("/apis/g/v1/a/b/log", "", &none));
-        assert!(!long("/apis/g/v1/a", "", &none));
-        let mut upgrade = HeaderMap::new();
-        upgrade.insert("connection", HeaderValue::from_static("Upgrade"));
-        assert!(long("/apis/g/v1/a/b/anything", "", &upgrade));
+        let long = |path: &str, query: &str| Route::is_long_running(&RequestInfo::parse("GET", path, query));
+        assert!(long("/apis/g/v1/a", "watch=true"));
+        assert!(long("/apis/g/v1/a/b/log", ""));
+        assert!(!long("/apis/g/v1/a", ""));
+        assert!(!long("/apis/g/v1/a/b/anything", ""));
     }
 }

@@ -4,7 +4,7 @@ use super::peers::OpenApi3;
 use super::{Aggregator, Peers};
 use crate::documents::{Document, accepted, form};
 use crate::endpoints::text_response;
-use crate::hooks::{AuthorizedRequest, Body};
+use crate::hooks::{AuthorizedRequest, Body, Handler};
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
@@ -18,9 +18,9 @@ impl Aggregator {
         self: &Arc<Self>,
         peers: &Peers,
         version: &GroupVersion,
-        authorized: AuthorizedRequest,
+        mut authorized: AuthorizedRequest,
     ) -> Result<Response<Body>, Status> {
-        let AuthorizedRequest { user, info, mut request } = authorized;
+        let AuthorizedRequest { info, request, .. } = &mut authorized;
         if !matches!(info.verb.as_str(), "get" | "head") {
             return Err(Status::method_not_allowed());
         }
@@ -29,7 +29,7 @@ impl Aggregator {
                 let route = self.route_to(&version.group, &version.version);
                 // Without the hash: if it is outdated, the server would redirect, which is not permitted.
                 *request.uri_mut() = info.path.parse().map_err(Status::internal)?;
-                route.ok_or_else(Status::unknown_path)?.forward(&user, request).await
+                route.ok_or_else(Status::unknown_path)?.handle(authorized).await
             }
             Some(OpenApi3::Converted(_, json)) => respond(json, request.headers()),
             _ => Err(Status::unknown_path()),

@@ -70,7 +70,9 @@ impl RecordedClient {
             return Ok(());
         };
         // Lists of aggregated servers are recorded without their body.
-        let Ok(row) = self.server.resource_of(&RequestInfo::parse("GET", path, "")) else { return Ok(()) };
+        let info = RequestInfo::parse("GET", path, "");
+        let row = self.server.registry.caches.row(&info.group, &info.version, &info.resource);
+        let Some(row) = row else { return Ok(()) };
         let listing = Listing {
             items: list.items.clone(),
             revision: list.revision,

@@ -2,6 +2,7 @@
 
 use super::Shared;
 use super::config::Batch;
+use crate::throttle::Throttle;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -126,28 +127,6 @@ fn split(batch: Vec<Vec<u8>>, limit: Option<usize>) -> Vec<Vec<Vec<u8>>> {
     }
     parts.push(part);
     parts
-}
-
-/// A token bucket.
-struct Throttle {
-    rate: f64,
-    burst: f64,
-    tokens: f64,
-    last: Instant,
-}
-
-impl Throttle {
-    fn new(rate: f64, burst: u32, now: Instant) -> Self {
-        Throttle { rate, burst: burst.into(), tokens: burst.into(), last: now }
-    }
-
-    /// Takes a token; returns how long to wait for it.
-    fn delay(&mut self, now: Instant) -> Duration {
-        let new = now.duration_since(self.last).as_secs_f64() * self.rate;
-        self.last = now;
-        self.tokens = (self.tokens + new).min(self.burst) - 1.0;
-        Duration::try_from_secs_f64(-self.tokens / self.rate).unwrap_or_default()
-    }
 }
 
 #[cfg(test)]

@@ -54,6 +54,13 @@ impl Authorizer for Rbac {
         }
     }
 
+    fn names_path(&self, user: &UserInfo, info: &RequestInfo, prefix: &str) -> bool {
+        self.rules_for(user, "").0.into_iter().any(|mut rule| {
+            rule.non_resource_urls.retain(|url| url.starts_with(prefix));
+            rule.allows(&Access::from(info))
+        })
+    }
+
     fn expose(&self, out: &mut Exposition) {
         if let Some(chain) = &self.chain {
             chain.expose(out);

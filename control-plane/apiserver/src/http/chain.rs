@@ -1,13 +1,12 @@
-//! The request chain: authentication, audit log, priority and fairness, authorization, handler, response, logging.
+//! The request chain: authentication, audit log, priority and fairness, the gate, handler, response, logging.
 
 use super::accept::AcceptedFormats;
 use super::{options, response, watch};
 use crate::admission::AuditAnnotations;
-use crate::aggregation::Route;
-use crate::audit::{AUDIT_ID, Incoming, RequestAudit};
-use crate::authz::forbidden;
+use crate::audit::{AUDIT_ID, Incoming, Recorder, RequestAudit};
 use crate::flowcontrol::{Classification, Seat};
-use crate::hooks::{AuthorizedRequest, Body, CertificateIdentity, Decision, Handler};
+use crate::gate::{Admitted, Handover, Permit, Resolved};
+use crate::hooks::{Body, CertificateIdentity};
 use crate::request::{RequestInfo, UserInfo};
 use crate::server::ApiServer;
 use crate::webhook::{self, Waits, waited_since};
@@ -18,7 +17,7 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use skep_api::Status;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -31,6 +30,10 @@ pub(crate) struct Peer {
     pub(super) certificate: CertificateIdentity,
     /// Number of running watches on the connection.
     pub(super) watches: AtomicUsize,
+    /// Whether the client has shown valid credentials.
+    pub(super) is_known: AtomicBool,
+    /// Whether the client was allowed a request that may take any time.
+    pub(super) has_streamed: AtomicBool,
 }
 
 /// What is known about a request while it is handled.
@@ -51,17 +54,14 @@ impl<'a> Exchange<'a> {
     fn incoming(&self, headers: &'a HeaderMap, long_running: bool) -> Incoming<'a> {
         Incoming { info: self.info, query: self.query, headers, address: self.peer.address, long_running }
     }
+
+    fn recorder(&self) -> Option<&'a Recorder> {
+        self.audit.recorder().map(Arc::as_ref)
+    }
 }
 
 fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
     headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default()
-}
-
-fn allowed(decision: Decision, user: &UserInfo, info: &RequestInfo) -> Result<(), Status> {
-    match decision {
-        Decision::Allow(_) => Ok(()),
-        Decision::Deny(why) => Err(forbidden(user, info, &why)),
-    }
 }
 
 /// Ends a request that takes too long. `work` is boxed, since every function that it is passed to would have a copy of its own.
@@ -154,22 +154,18 @@ impl ApiServer {
         mut request: Request<Body>,
         exchange: &Exchange<'_>,
     ) -> Result<Response<Body>, Status> {
-        let info = exchange.info;
-        let route = self.aggregator.get().and_then(|aggregator| aggregator.route(info));
-        if let Some(route) = route {
-            return self.forward(route, request, exchange).boxed().await;
+        let resolved = self.resolve(request.method().clone(), exchange.info.clone());
+        if resolved.is_connection() {
+            return self.connect(resolved, request, exchange).boxed().await;
         }
-        if info.is_resource
-            && let Some(handler) = self.registry.handlers.connect_handler(info)
-        {
-            return self.connect(&**handler, request, exchange).boxed().await;
-        }
-        if info.verb == "watch" {
+        if exchange.info.is_resource && exchange.info.verb == "watch" {
             let handshake = watch::handshake(&mut request);
             let incoming = exchange.incoming(request.headers(), true);
-            let (user, seat) = self.admit_user(&incoming, self.limits.timeout, exchange).await?;
+            let (user, seat) = self.seat(&incoming, self.limits.timeout, exchange).await?;
+            let admitted = self.admit(resolved, &user, exchange.recorder()).await?;
             let handshake = handshake?;
-            let response = seat.hold(self.serve_resource(request, &user, exchange).boxed().await?);
+            exchange.peer.has_streamed.store(true, Ordering::Relaxed);
+            let response = seat.hold(self.serve_admitted(admitted, request, exchange).boxed().await?);
             let recorder = exchange.audit.recorder().cloned();
             return Ok(match handshake {
                 Some(handshake) => watch::over_websocket(handshake, recorder, response),
@@ -179,15 +175,9 @@ impl ApiServer {
         let timeout = self.deadline(request.headers(), exchange)?;
         let work = async {
             let incoming = exchange.incoming(request.headers(), false);
-            let (user, seat) = self.admit_user(&incoming, timeout, exchange).await?;
-            let response = if info.is_resource {
-                self.serve_resource(request, &user, exchange).await?
-            } else {
-                let handler = self.registry.handlers.path_handler(&info.path);
-                let handler = handler.ok_or_else(Status::unknown_path)?;
-                handler.handle(AuthorizedRequest { user, info: RequestInfo::clone(info), request }).await?
-            };
-            Ok(seat.hold(response))
+            let (user, seat) = self.seat(&incoming, timeout, exchange).await?;
+            let admitted = self.admit(resolved, &user, exchange.recorder()).await?;
+            Ok(seat.hold(self.serve_admitted(admitted, request, exchange).await?))
         };
         within(timeout, &exchange.waits, work.boxed()).await
     }
@@ -201,73 +191,61 @@ impl ApiServer {
         })
     }
 
-    /// Forwards a request to an aggregated API server.
-    async fn forward(
-        &self,
-        route: Route,
+    /// Handles a request that has no time limit and needs no seat.
+    async fn connect(
+        self: &Arc<Self>,
+        resolved: Resolved,
         mut request: Request<Body>,
         exchange: &Exchange<'_>,
     ) -> Result<Response<Body>, Status> {
-        if Route::is_long_running(exchange.info, request.headers()) {
-            let user = self.admit_long_running(&mut request, exchange).await?;
-            return route.forward(&user, request).await;
+        let user = self.identify(&exchange.incoming(request.headers(), true), exchange).await?;
+        let admitted = self.admit(resolved, &user, exchange.recorder()).await?;
+        exchange.peer.has_streamed.store(true, Ordering::Relaxed);
+        // An upgraded connection keeps the recorder until its end.
+        if let Some(recorder) = exchange.audit.recorder() {
+            request.extensions_mut().insert(recorder.clone());
         }
-        let timeout = self.deadline(request.headers(), exchange)?;
-        let work = async {
-            let incoming = exchange.incoming(request.headers(), false);
-            let (user, seat) = self.admit_user(&incoming, timeout, exchange).await?;
-            Ok(seat.hold(route.forward(&user, request).await?))
-        };
-        within(timeout, &exchange.waits, work.boxed()).await
+        self.serve_admitted(admitted, request, exchange).await
     }
 
-    /// Handles a connection to a subresource. It has no time limit and needs no seat.
-    async fn connect(
-        &self,
-        handler: &dyn Handler,
-        mut request: Request<Body>,
+    /// Handles a request that has passed the gate.
+    async fn serve_admitted(
+        self: &Arc<Self>,
+        admitted: Admitted<'_>,
+        request: Request<Body>,
         exchange: &Exchange<'_>,
     ) -> Result<Response<Body>, Status> {
-        let Exchange { info, query, .. } = *exchange;
-        let user = self.admit_long_running(&mut request, exchange).await?;
+        match admitted {
+            Admitted::Objects(permit) => {
+                self.handle_resource(request, &permit, exchange.accepted_formats, exchange.recorder()).await
+            }
+            Admitted::Connection(permit, handover) => {
+                self.serve_connection(&permit, handover, request, exchange.query).boxed().await
+            }
+            Admitted::Handler(handover) => handover.handle(request).boxed().await,
+        }
+    }
+
+    /// Handles a connection to a subresource.
+    async fn serve_connection(
+        &self,
+        permit: &Permit<'_>,
+        handover: Handover<'_>,
+        mut request: Request<Body>,
+        query: &str,
+    ) -> Result<Response<Body>, Status> {
         let mut warnings = Vec::new();
-        if let Some(options) = handler.connection(info, query) {
-            self.admit_connection(&user, info, options, &mut warnings).await?;
+        if let Some(options) = handover.handler().connection(permit.info(), query) {
+            self.admit_connection(permit, options, &mut warnings).await?;
         }
         self.authenticator.remove_identity(request.headers_mut());
-        let authorized = AuthorizedRequest { user, info: RequestInfo::clone(info), request };
-        let mut response = handler.handle(authorized).await?;
+        let mut response = handover.handle(request).await?;
         response::warn(&mut response, &warnings);
         Ok(response)
     }
 
-    /// Handles a request for a resource that this server has.
-    async fn serve_resource(
-        self: &Arc<Self>,
-        request: Request<Body>,
-        user: &UserInfo,
-        exchange: &Exchange<'_>,
-    ) -> Result<Response<Body>, Status> {
-        let recorder = exchange.audit.recorder().map(Arc::as_ref);
-        self.handle_resource(request, user, exchange.info, exchange.accepted_formats, recorder).await
-    }
-
-    /// Authenticates and authorizes a request that may take any time, and gives it the recorder, to be kept until its end.
-    async fn admit_long_running(
-        &self,
-        request: &mut Request<Body>,
-        exchange: &Exchange<'_>,
-    ) -> Result<UserInfo, Status> {
-        let user = self.identify(&exchange.incoming(request.headers(), true), exchange).await?;
-        self.authorize(&user, exchange).await?;
-        if let Some(recorder) = exchange.audit.recorder() {
-            request.extensions_mut().insert(recorder.clone());
-        }
-        Ok(user)
-    }
-
-    /// Authenticates a request, waits for its seats and authorizes it. It may wait for a quarter of its time.
-    async fn admit_user(
+    /// Authenticates a request and waits for its seats. It may wait for a quarter of its time.
+    async fn seat(
         &self,
         incoming: &Incoming<'_>,
         timeout: Duration,
@@ -278,9 +256,7 @@ impl ApiServer {
         let began = Instant::now();
         let seat = self.flow_control.enter(&user, info, query, timeout / 4, &exchange.classification).await;
         waited_since(began);
-        let seat = seat?;
-        self.authorize(&user, exchange).await?;
-        Ok((user, seat))
+        Ok((user, seat?))
     }
 
     /// Waits for the authenticator. Seats are only known with the user, so checks that wait for an issuer or a webhook have a limit of
@@ -307,26 +283,15 @@ impl ApiServer {
             }
         }
         let own = own?;
+        if !peer.is_known.load(Ordering::Relaxed) && own.in_group("system:authenticated") {
+            peer.is_known.store(true, Ordering::Relaxed);
+        }
         let impersonated = self.checked(self.authenticator.impersonate(&own, headers, info)).await?;
         let Some(impersonated) = impersonated else { return Ok(own) };
         if let Some(recorder) = audit.recorder() {
             recorder.impersonated(&impersonated);
         }
         Ok(impersonated.user)
-    }
-
-    /// Authorizes a request and records the decision.
-    async fn authorize(&self, user: &UserInfo, exchange: &Exchange<'_>) -> Result<(), Status> {
-        let decision = self.authorizer.authorize(user, exchange.info).await;
-        if let Some(recorder) = exchange.audit.recorder() {
-            recorder.decided(&decision);
-        }
-        allowed(decision, user, exchange.info)
-    }
-
-    /// Authorizes a request; 403 if it is denied.
-    pub(crate) async fn authorize_request(&self, user: &UserInfo, info: &RequestInfo) -> Result<(), Status> {
-        allowed(self.authorizer.authorize(user, info).await, user, info)
     }
 }
 

@@ -198,10 +198,8 @@ fn scope(info: &RequestInfo) -> &'static str {
 
 #[async_trait]
 impl Handler for Metrics {
-    async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
-        if authorized.info.verb != "get" {
-            return Err(Status::new(skep_api::Reason::MethodNotAllowed, "only GET is served here"));
-        }
+    /// Every method reads, as upstream.
+    async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let mut response = Response::new(full(self.text()));
         let kind = HeaderValue::from_static(CONTENT_TYPE);
         response.headers_mut().insert(http::header::CONTENT_TYPE, kind);

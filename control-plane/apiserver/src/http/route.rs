@@ -7,13 +7,14 @@ use super::response::{self, Shape};
 use super::{body, options, watch};
 use crate::audit::Recorder;
 use crate::bodies;
+use crate::gate::Permit;
 use crate::hooks::{Body, Origin};
 use crate::registry::{Call, Configuration, Deleted, Listing, PatchBody, Written};
-use crate::request::{RequestInfo, UserInfo, param};
+use crate::request::{RequestInfo, param};
 use crate::server::ApiServer;
 use crate::table::IncludeObject;
 use futures::FutureExt;
-use http::{HeaderMap, Method, Request, Response};
+use http::{HeaderMap, Request, Response};
 use serde_json::{Value, json};
 use skep_api::patch::PatchType;
 use skep_api::schema::FieldValidation;
@@ -23,7 +24,7 @@ use std::sync::Arc;
 /// A resource request and the negotiated response format.
 struct RequestContext<'a> {
     row: &'a Arc<Resource>,
-    user: &'a UserInfo,
+    permit: &'a Permit<'a>,
     info: &'a RequestInfo,
     query: &'a str,
     accept: Accept,
@@ -40,7 +41,7 @@ impl RequestContext<'_> {
     }
 
     fn call<'a>(&'a self, dry_run: bool, manager: &'a str) -> Call<'a> {
-        let call = Call::of(self.user, self.info, self.row, dry_run, manager);
+        let call = Call::of(self.permit, dry_run, manager);
         Call { origin: Origin::Client(self.query), ..call }
     }
 
@@ -156,16 +157,15 @@ impl ApiServer {
     pub(super) async fn handle_resource(
         self: &Arc<Self>,
         request: Request<Body>,
-        user: &UserInfo,
-        info: &RequestInfo,
+        permit: &Permit<'_>,
         accepted_formats: &AcceptedFormats,
         audit: Option<&Recorder>,
     ) -> Result<Response<Body>, Status> {
-        let row = self.current_resource_of(info).await?;
+        let row = permit.row();
         if let Some(audit) = audit.filter(|_| !row.warnings.is_empty()) {
             audit.annotate(vec![("k8s.io/deprecated".into(), "true".into())]);
         }
-        let mut response = match self.dispatch(&row, request, user, info, accepted_formats, audit).await {
+        let mut response = match self.dispatch(permit, request, accepted_formats, audit).await {
             // Errors also include warnings.
             Err(status) if !row.warnings.is_empty() => {
                 if let Some(audit) = audit {
@@ -181,23 +181,19 @@ impl ApiServer {
 
     async fn dispatch(
         self: &Arc<Self>,
-        row: &Arc<Resource>,
+        permit: &Permit<'_>,
         request: Request<Body>,
-        user: &UserInfo,
-        info: &RequestInfo,
         accepted_formats: &AcceptedFormats,
         audit: Option<&Recorder>,
     ) -> Result<Response<Body>, Status> {
+        let (row, info) = (permit.row(), permit.info());
         let (parts, sent) = request.into_parts();
-        if matches!(parts.method, Method::HEAD | Method::OPTIONS) {
-            return Err(Status::method_not_allowed());
-        }
         let query = parts.uri.query().unwrap_or_default();
         let accept = negotiate(row, info, accepted_formats)?;
         let include = if accept.form == Form::Table { included(query)? } else { IncludeObject::default() };
         let cx = RequestContext {
             row,
-            user,
+            permit,
             info,
             query,
             accept,

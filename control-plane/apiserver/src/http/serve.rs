@@ -3,7 +3,7 @@
 use super::chain::Peer;
 use super::coalesce::coalesce;
 use crate::flowcontrol::FlowControl;
-use crate::hooks::BodyError;
+use crate::hooks::{BodyError, CertificateIdentity};
 use crate::server::ApiServer;
 use futures::future::BoxFuture;
 use http::Request;
@@ -15,8 +15,9 @@ use hyper_util::server::conn::auto::Builder;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -27,8 +28,12 @@ const HANDSHAKE: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for requests in flight when the server stops.
 const IN_FLIGHT_CHECK: Duration = Duration::from_millis(20);
-/// Maximum number of concurrent streams on an HTTP/2 connection.
+/// Maximum number of concurrent streams on an HTTP/2 connection with a client certificate: agents have all their watches on one.
 const STREAMS: u32 = 1000;
+/// The same on other connections, as upstream.
+const STREAMS_WITHOUT_CERTIFICATE: u32 = 100;
+/// How long a connection accepts requests while its client has shown no valid credentials.
+const UNKNOWN_CLIENT: Duration = Duration::from_secs(32);
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING: Duration = Duration::from_secs(30);
 /// Maximum size of the headers of an HTTP/2 request, as upstream: a proxy that impersonates a user sends one for each group.
@@ -37,7 +42,7 @@ const HEADERS_SIZE: u32 = 1 << 20;
 const HEADERS: usize = 1200;
 
 /// The settings of HTTP connections.
-fn builder() -> Builder<TokioExecutor> {
+fn builder(streams: u32) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -47,7 +52,7 @@ fn builder() -> Builder<TokioExecutor> {
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS)
+        .max_concurrent_streams(streams)
         .max_header_list_size(HEADERS_SIZE)
         .keep_alive_interval(PING)
         .keep_alive_timeout(PING);
@@ -99,8 +104,23 @@ impl ApiServer {
         };
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let certificate = self.authenticator.certificate_identity(certificates);
-        let peer = Arc::new(Peer { address, certificate, watches: AtomicUsize::new(0) });
+        self.serve_http(stream, Peer { address, certificate, ..Peer::default() }).await;
+    }
+
+    /// Serves the requests of a connection. One whose client stays unknown is closed, and dropped if its requests do not end in time.
+    async fn serve_http(
+        self: Arc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        peer: Peer,
+    ) {
+        let has_certificate =
+            !matches!(peer.certificate, CertificateIdentity::Absent | CertificateIdentity::Invalid);
+        peer.is_known.store(has_certificate, Ordering::Relaxed);
+        let peer = Arc::new(peer);
         let watching = peer.clone();
+        let is_unknown = || !watching.is_known.load(Ordering::Relaxed);
+        let close = tokio::time::sleep(UNKNOWN_CLIENT);
+        let abort = tokio::time::sleep(UNKNOWN_CLIENT + self.limits.timeout);
         let mut stopping = self.stopping.subscribe();
         let service = service_fn(move |request: Request<Incoming>| {
             let (server, peer) = (self.clone(), peer.clone());
@@ -110,10 +130,10 @@ impl ApiServer {
             async move { Ok::<_, Infallible>(answer.await) }
         });
         let (stream, mut flusher) = coalesce(stream);
-        let builder = builder();
+        let builder = builder(if has_certificate { STREAMS } else { STREAMS_WITHOUT_CERTIFICATE });
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-        tokio::pin!(connection);
-        let mut shutting_down = false;
+        tokio::pin!(connection, close, abort);
+        let (mut shutting_down, mut is_trusted) = (false, has_certificate);
         loop {
             tokio::select! {
                 done = poll_fn(|cx| {
@@ -128,6 +148,19 @@ impl ApiServer {
                 _ = stopping.wait_for(|stop| *stop), if !shutting_down => {
                     shutting_down = true;
                     connection.as_mut().graceful_shutdown();
+                }
+                () = &mut close, if !is_trusted && !shutting_down => match is_unknown() {
+                    true => {
+                        shutting_down = true;
+                        connection.as_mut().graceful_shutdown();
+                    }
+                    false => is_trusted = true,
+                },
+                () = &mut abort, if !is_trusted => {
+                    if is_unknown() && !watching.has_streamed.load(Ordering::Relaxed) {
+                        return tracing::debug!("dropping the connection of a client without credentials");
+                    }
+                    is_trusted = true;
                 }
             }
         }
@@ -154,6 +187,7 @@ mod tests {
     use http_body_util::Full;
     use hyper::client::conn::{http1, http2};
     use skep_api::Status;
+    use tokio::io::AsyncWriteExt;
     use tokio::sync::Notify;
 
     /// Answers when it is notified.
@@ -186,6 +220,42 @@ mod tests {
         assert_eq!(response.code, 200);
     }
 
+    #[tokio::test]
+    async fn only_clients_with_credentials_keep_their_connections() {
+        let site = test_server_with(Limits::default(), Handlers::default()).await;
+        let connect = || {
+            let (near, far) = tokio::io::duplex(1 << 16);
+            (near, tokio::spawn(site.server.clone().serve_http(far, Peer::default())))
+        };
+        let client = async || {
+            let (near, served) = connect();
+            let (sender, connection) =
+                http2::handshake(TokioExecutor::new(), TokioIo::new(near)).await.unwrap();
+            tokio::spawn(connection);
+            (sender, served)
+        };
+        let request = |user: &str| {
+            Request::get("http://localhost/metrics")
+                .header("user", user)
+                .body(Full::<Bytes>::default())
+                .unwrap()
+        };
+        let (mut slow, slow_served) = connect();
+        slow.write_all(b"GET /metrics HTTP/1.1\r\nhost: h\r\n").await.unwrap();
+        let (_silent, silent_served) = connect();
+        let ((mut stranger, stranger_served), (mut known, _)) = (client().await, client().await);
+        assert_eq!(stranger.send_request(request("stranger")).await.unwrap().status(), 401);
+        assert_eq!(known.send_request(request("admin")).await.unwrap().status(), 200);
+
+        tokio::time::pause();
+        tokio::time::advance(UNKNOWN_CLIENT + Limits::default().timeout).await;
+        tokio::time::resume();
+        for served in [slow_served, silent_served, stranger_served] {
+            served.await.unwrap();
+        }
+        assert_eq!(known.send_request(request("admin")).await.unwrap().status(), 200);
+    }
+
     /// A connection to a server that responds with the number of groups in the request.
     fn connect() -> TokioIo<tokio::io::DuplexStream> {
         let (near, far) = tokio::io::duplex(1 << 16);
@@ -194,7 +264,7 @@ mod tests {
             async move { Ok::<_, Infallible>(Response::new(full(groups.to_string()))) }
         });
         tokio::spawn(async move {
-            let builder = builder();
+            let builder = builder(STREAMS);
             let _ = builder.serve_connection_with_upgrades(TokioIo::new(far), service).await;
         });
         TokioIo::new(near)

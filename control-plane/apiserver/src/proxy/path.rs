@@ -5,7 +5,7 @@ use crate::request::decode;
 /// The path of a proxied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route {
-    /// The path up to and including `proxy`, as sent by the client.
+    /// The path up to and including `proxy`, encoded.
     pub(super) prefix: String,
     /// The rest, decoded, without `.`, `..` and empty segments; starts with a slash or is empty. A trailing slash is kept.
     pub(super) inner: String,
@@ -14,12 +14,13 @@ pub(super) struct Route {
 impl Route {
     /// Splits after this many segments: 7 for a namespaced object, 5 for a cluster-scoped one.
     pub(super) fn cut(path: &str, segments: usize) -> Route {
+        // The segments are those that were authorized.
+        let path = decode(path);
         let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
         let at = segments.min(parts.len());
         let (lead, rest) = parts.split_at(at);
-        let prefix = format!("/{}", lead.join("/"));
-        let decoded: Vec<String> = rest.iter().map(|part| decode(part)).collect();
-        let mut inner = if rest.is_empty() { String::new() } else { clean(&decoded.join("/")) };
+        let prefix = encode(&format!("/{}", lead.join("/")));
+        let mut inner = if rest.is_empty() { String::new() } else { clean(&rest.join("/")) };
         if path.ends_with('/') && !inner.ends_with('/') {
             inner.push('/');
         }
@@ -73,6 +74,7 @@ mod tests {
             ("/api/v1/nodes/n:10250/proxy/logs/", 5, "/api/v1/nodes/n:10250/proxy", "/logs/", "/logs/"),
             ("/api/v1/namespaces/d/pods/p/proxy/a/b", 7, "/api/v1/namespaces/d/pods/p/proxy", "/a/b", "/a/b"),
             ("/api/v1/nodes/n/proxy/a//b/../c/.", 5, "/api/v1/nodes/n/proxy", "/a/c", "/a/c"),
+            ("/api/v1/nodes/n%2Fproxy/a/b", 5, "/api/v1/nodes/n/proxy", "/a/b", "/a/b"),
             ("/api/v1/nodes/n/proxy/../../x", 5, "/api/v1/nodes/n/proxy", "/x", "/x"),
             ("/api/v1/nodes/n/proxy/%2e%2e/a%20b%3F", 5, "/api/v1/nodes/n/proxy", "/a b?", "/a%20b%3F"),
             ("/api/v1/nodes/n/proxy/a:b@c,d!", 5, "/api/v1/nodes/n/proxy", "/a:b@c,d!", "/a:b@c,d%21"),

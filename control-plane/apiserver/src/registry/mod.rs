@@ -29,8 +29,9 @@ pub use watch::{Watch, WatchEvent, WatchQuery, WatchStart};
 pub use write::{Change, Written, schema_of};
 
 use crate::cache::Caches;
+use crate::gate::Permit;
 use crate::hooks::{Admission, Handlers, Origin};
-use crate::request::{RequestInfo, UserInfo};
+use crate::request::UserInfo;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::Expression;
 use skep_api::{FieldError, Resource, Status};
@@ -80,13 +81,8 @@ pub struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// The call of a request; for cluster-scoped objects the namespace is empty, whatever the path contains.
-    pub fn of(
-        user: &'a UserInfo,
-        info: &'a RequestInfo,
-        row: &'a Arc<Resource>,
-        dry_run: bool,
-        manager: &'a str,
-    ) -> Self {
+    pub(crate) fn of(permit: &'a Permit<'_>, dry_run: bool, manager: &'a str) -> Self {
+        let (user, info, row) = (permit.user(), permit.info(), permit.row());
         let namespace = if row.namespaced() { info.namespace.as_str() } else { "" };
         let (subresource, name, origin) = (&info.subresource, &info.name, Origin::Client(""));
         Call { user, row, subresource, namespace, name, dry_run, manager, origin, term: None }

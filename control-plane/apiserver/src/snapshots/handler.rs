@@ -35,7 +35,7 @@ fn status(error: SnapshotError) -> Status {
 #[async_trait]
 impl Handler for SnapshotHandler {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
-        let AuthorizedRequest { user, info, request } = authorized;
+        let AuthorizedRequest { user, info, request, .. } = authorized;
         if info.path.trim_end_matches('/') != PATH {
             return Err(Status::unknown_path());
         }

@@ -1,0 +1,222 @@
+//! The gate that every request passes, over HTTP and in this process.
+//!
+//! [`ApiServer::resolve`] finds what serves a request, and [`ApiServer::admit`] authorizes it. Only that returns a [`Permit`], which the
+//! verbs on objects need, and only a [`Handover`] makes the [`AuthorizedRequest`] that a [`Handler`] needs. Their fields are private to this
+//! module.
+
+mod rights;
+mod routes;
+#[cfg(test)]
+mod tests;
+
+use crate::aggregation::Route;
+use crate::audit::Recorder;
+use crate::authz::forbidden;
+use crate::custom::catch_up;
+use crate::hooks::{Body, Decision, Handler};
+use crate::request::{RequestInfo, UserInfo};
+use crate::server::ApiServer;
+use http::{Method, Request, Response};
+use skep_api::{Resource, Status};
+use std::sync::Arc;
+
+/// What serves a request.
+enum Endpoint {
+    /// The verbs on the objects of a resource.
+    Objects(Arc<Resource>),
+    /// The handler of a subresource such as `exec`.
+    Connection(Arc<Resource>, Arc<dyn Handler>),
+    /// The handler of a path without a resource.
+    Path(Arc<dyn Handler>),
+    /// An aggregated API server.
+    Aggregated(Route),
+}
+
+/// A request that is resolved, but not yet authorized. Only those who may send it learn that nothing serves it.
+pub(crate) struct Resolved {
+    method: Method,
+    info: Arc<RequestInfo>,
+    endpoint: Result<Endpoint, Status>,
+}
+
+impl Resolved {
+    /// Whether the request needs no seat and has no time limit. What a client asks for in headers has no part in this.
+    pub(crate) fn is_connection(&self) -> bool {
+        match self.endpoint {
+            Ok(Endpoint::Connection(..)) => true,
+            Ok(Endpoint::Aggregated(_)) => Route::is_long_running(&self.info),
+            _ => false,
+        }
+    }
+}
+
+/// A request that has passed the gate.
+pub(crate) enum Admitted<'a> {
+    /// For the objects of a resource.
+    Objects(Permit<'a>),
+    /// For a connection to a subresource, which admission must see first.
+    Connection(Permit<'a>, Handover<'a>),
+    /// For a path without a resource, or for an aggregated API server.
+    Handler(Handover<'a>),
+}
+
+/// The proof that a user may send a request, and that the resource has its scope, subresource and verb.
+pub(crate) struct Permit<'a> {
+    user: &'a UserInfo,
+    info: Arc<RequestInfo>,
+    row: Arc<Resource>,
+}
+
+impl Permit<'_> {
+    /// The user.
+    pub(crate) fn user(&self) -> &UserInfo {
+        self.user
+    }
+
+    /// Attributes of the request.
+    pub(crate) fn info(&self) -> &RequestInfo {
+        &self.info
+    }
+
+    /// Row of the resource.
+    pub(crate) fn row(&self) -> &Arc<Resource> {
+        &self.row
+    }
+}
+
+/// The right to call the handler of an authorized request.
+pub(crate) struct Handover<'a> {
+    user: &'a UserInfo,
+    info: Arc<RequestInfo>,
+    handler: Arc<dyn Handler>,
+}
+
+impl Handover<'_> {
+    /// The handler.
+    pub(crate) fn handler(&self) -> &dyn Handler {
+        &*self.handler
+    }
+
+    /// Calls the handler.
+    pub(crate) async fn handle(self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        let (user, info) = (self.user.clone(), RequestInfo::clone(&self.info));
+        self.handler.handle(AuthorizedRequest { user, info, request, _admitted: Seal }).await
+    }
+}
+
+/// Keeps other modules from making an [`AuthorizedRequest`].
+struct Seal;
+
+/// An authenticated and authorized request whose path and method are served.
+pub struct AuthorizedRequest {
+    /// The user.
+    pub user: UserInfo,
+    /// Attributes of the request.
+    pub info: RequestInfo,
+    /// The request; hyper's upgrade is among its extensions.
+    pub request: Request<Body>,
+    _admitted: Seal,
+}
+
+impl ApiServer {
+    /// Finds what serves a request.
+    pub(crate) fn resolve(&self, method: Method, info: Arc<RequestInfo>) -> Resolved {
+        let endpoint = match self.aggregator.get().and_then(|aggregator| aggregator.route(&info)) {
+            Some(route) if !info.spelling.has_gap => Ok(Endpoint::Aggregated(route)),
+            _ => self.own_endpoint(&method, &info),
+        };
+        Resolved { method, info, endpoint }
+    }
+
+    /// What serves a request in this server.
+    fn own_endpoint(&self, method: &Method, info: &RequestInfo) -> Result<Endpoint, Status> {
+        let (caches, handlers) = (&self.registry.caches, &self.registry.handlers);
+        // A second spelling of a path would be unknown to proxies that filter by path.
+        if info.spelling.has_gap {
+            return Err(Status::unknown_path());
+        }
+        if !info.is_resource {
+            let handler = handlers.path_handler(&info.path).ok_or_else(Status::unknown_path)?;
+            return Ok(Endpoint::Path(handler.clone()));
+        }
+        let row = caches.row(&info.group, &info.version, &info.resource).ok_or_else(|| {
+            let unavailable = crate::apiservices::aggregated_unavailable(caches, &info.group, &info.version);
+            unavailable.unwrap_or_else(Status::unknown_path)
+        })?;
+        routes::check(&row, method, info)?;
+        Ok(match handlers.connect_handler(info) {
+            Some(handler) => Endpoint::Connection(row, handler.clone()),
+            None => Endpoint::Objects(row),
+        })
+    }
+
+    /// Authorizes a request, and records the decision.
+    ///
+    /// # Errors
+    /// 403 if the user may not send it; otherwise 404 or 405 if nothing serves it.
+    pub(crate) async fn admit<'a>(
+        &self,
+        resolved: Resolved,
+        user: &'a UserInfo,
+        recorder: Option<&Recorder>,
+    ) -> Result<Admitted<'a>, Status> {
+        let Resolved { method, info, mut endpoint } = resolved;
+        let decision = rights::decide(&*self.authorizer, user, &info).await;
+        if let Some(recorder) = recorder {
+            recorder.decided(&decision);
+        }
+        allowed(decision, user, &info)?;
+        if self.await_definition(&info, &endpoint).await {
+            endpoint = self.own_endpoint(&method, &info);
+        }
+        let permit = |row| Permit { user, info: info.clone(), row };
+        let handover = |handler| Handover { user, info: info.clone(), handler };
+        Ok(match endpoint? {
+            Endpoint::Objects(row) => Admitted::Objects(permit(row)),
+            Endpoint::Connection(row, handler) => Admitted::Connection(permit(row), handover(handler)),
+            Endpoint::Path(handler) => Admitted::Handler(handover(handler)),
+            Endpoint::Aggregated(route) => Admitted::Handler(handover(Arc::new(route))),
+        })
+    }
+
+    /// Waits for a CustomResourceDefinition that was written a moment ago; returns false if no definition can concern the request.
+    async fn await_definition(&self, info: &RequestInfo, endpoint: &Result<Endpoint, Status>) -> bool {
+        match endpoint {
+            Ok(Endpoint::Objects(row)) if row.custom.is_some() => {
+                catch_up::of_row(&self.registry.caches, row).await;
+            }
+            Err(_) if info.is_resource => _ = catch_up::all(&self.registry.caches).await,
+            _ => return false,
+        }
+        true
+    }
+
+    /// The gate for clients in this process, which only ask for objects. They follow the table themselves, so they do not wait for it.
+    pub(crate) async fn admit_local<'a>(
+        &self,
+        user: &'a UserInfo,
+        method: Method,
+        path: &str,
+        query: &str,
+    ) -> Result<Permit<'a>, Status> {
+        let info = Arc::new(RequestInfo::parse(method.as_str(), path, query));
+        let endpoint = self.own_endpoint(&method, &info);
+        self.authorize_request(user, &info).await?;
+        match endpoint? {
+            Endpoint::Objects(row) => Ok(Permit { user, info, row }),
+            _ => Err(Status::method_not_allowed()),
+        }
+    }
+
+    /// Authorizes a request, or what it does besides its verb; 403 if that is denied.
+    pub(crate) async fn authorize_request(&self, user: &UserInfo, info: &RequestInfo) -> Result<(), Status> {
+        allowed(rights::decide(&*self.authorizer, user, info).await, user, info)
+    }
+}
+
+fn allowed(decision: Decision, user: &UserInfo, info: &RequestInfo) -> Result<(), Status> {
+    match decision {
+        Decision::Allow(_) => Ok(()),
+        Decision::Deny(why) => Err(forbidden(user, info, &why)),
+    }
+}
