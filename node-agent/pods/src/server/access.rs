@@ -11,8 +11,10 @@ use skep_api::Status;
 use skep_client::{Collection, WriteOptions};
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Common name of the API server's client certificate.
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
@@ -27,6 +29,10 @@ const ALLOWED_CACHE_TIME: Duration = Duration::from_secs(300);
 const DENIED_CACHE_TIME: Duration = Duration::from_secs(30);
 /// Maximum number of entries per cache.
 const CACHE_ENTRIES: usize = 1024;
+/// Maximum number of TokenReviews that one client address causes, and the time in which they count.
+const REVIEWS: (u32, Duration) = (50, Duration::from_secs(10));
+/// The paths that the right to get `nodes/traffic` allows.
+const TRAFFIC_PATHS: [&str; 4] = ["/skep/edges", "/skep/flows", "/skep/status", "/skep/trace"];
 
 /// User of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -77,6 +83,8 @@ pub enum Refusal {
     Unauthorized,
     /// Not authorized, with a message.
     Forbidden(String),
+    /// The client has sent too many tokens that are not known.
+    TooManyTokens,
     /// The API server did not answer the review.
     Unknown(String),
 }
@@ -100,6 +108,7 @@ fn required_permission(method: &str, path: &str) -> (&'static str, Vec<&'static 
         "metrics" => vec!["metrics"],
         "logs" => vec!["log"],
         "checkpoint" => vec!["checkpoint"],
+        _ if TRAFFIC_PATHS.contains(&path) => vec!["traffic", "proxy"],
         _ => vec!["proxy"],
     };
     (verb, subresources)
@@ -178,25 +187,45 @@ impl<K: Eq + Hash, V: Clone> ExpiringCache<K, V> {
     }
 }
 
+impl<K: Eq + Hash> ExpiringCache<K, u32> {
+    /// Adds one to an entry, which expires `time` after its first; returns the sum.
+    fn count(&self, key: K, time: Duration) -> u32 {
+        if let Some((sum, _)) = self.0.lock().get_mut(&key).filter(|(_, until)| Instant::now() < *until) {
+            *sum = sum.saturating_add(1);
+            return *sum;
+        }
+        self.put(key, 1, time);
+        1
+    }
+}
+
 /// Authenticates and authorizes requests.
 pub struct Access {
     reviews: Arc<dyn Reviews>,
     /// By the token's SHA-256 digest.
     tokens: ExpiringCache<Vec<u8>, User>,
     permissions: ExpiringCache<(User, &'static str, &'static str), bool>,
+    /// The number of recent TokenReviews by client.
+    reviewed: ExpiringCache<IpAddr, u32>,
 }
 
 impl Access {
     /// An instance that sends its reviews to `reviews`.
     pub fn new(reviews: Arc<dyn Reviews>) -> Self {
-        Access { reviews, tokens: ExpiringCache::new(), permissions: ExpiringCache::new() }
+        Access {
+            reviews,
+            tokens: ExpiringCache::new(),
+            permissions: ExpiringCache::new(),
+            reviewed: ExpiringCache::new(),
+        }
     }
 
-    /// Checks a request. `certificate`: the verified client certificate; `token`: the bearer token.
+    /// Checks a request. `certificate`: the verified client certificate; `token`: the bearer token, and the address that
+    /// it comes from.
     pub async fn check(
         &self,
         certificate: Option<&[u8]>,
-        token: Option<&str>,
+        token: Option<(&str, IpAddr)>,
         method: &str,
         path: &str,
     ) -> Result<(), Refusal> {
@@ -218,10 +247,13 @@ impl Access {
         )))
     }
 
-    async fn user_of_token(&self, token: &str) -> Result<User, Refusal> {
+    async fn user_of_token(&self, (token, client): (&str, IpAddr)) -> Result<User, Refusal> {
         let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes()).as_ref().to_vec();
         if let Some(user) = self.tokens.get(&digest) {
             return Ok(user);
+        }
+        if self.reviewed.count(client, REVIEWS.1) > REVIEWS.0 {
+            return Err(Refusal::TooManyTokens);
         }
         let review = self.reviews.token(token).await;
         let user = review.map_err(|why| Refusal::Unknown(why.message))?.ok_or(Refusal::Unauthorized)?;
@@ -250,6 +282,8 @@ impl Access {
 mod tests {
     use super::*;
     use std::sync::atomic::{AtomicUsize, Ordering};
+
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
     /// Accepts one token; its user may `get` metrics and healthz.
     #[derive(Default)]
@@ -286,8 +320,10 @@ mod tests {
             ("/checkpoint/d/p/c", "checkpoint"),
             ("/exec/d/p/c", "proxy"),
             ("/containerLogs/d/p/c", "proxy"),
-            ("/skep/status", "proxy"),
-            ("/skep/flows", "proxy"),
+            ("/skep/status", "traffic proxy"),
+            ("/skep/flows", "traffic proxy"),
+            ("/skep/flows/../dial", "proxy"),
+            ("/skep/dial/10.0.0.1/80", "proxy"),
             ("/", "proxy"),
         ] {
             assert_eq!(required_permission("GET", path), ("get", want.split(' ').collect()), "{path}");
@@ -327,7 +363,7 @@ mod tests {
         };
         assert_eq!(check(3000, None).await, Ok(()));
         assert_eq!(check(2020, None).await, Err(Refusal::Unauthorized));
-        assert_eq!(check(2020, Some("good")).await, Ok(()));
+        assert_eq!(check(2020, Some(("good", CLIENT))).await, Ok(()));
     }
 
     #[tokio::test]
@@ -351,7 +387,9 @@ mod tests {
     async fn token_reviews_are_cached() {
         let reviews = Arc::new(FakeReviews::default());
         let access = Access::new(reviews.clone());
-        let ask = |token: Option<&'static str>, path: &'static str| access.check(None, token, "GET", path);
+        let ask = |token: Option<&'static str>, path: &'static str| {
+            access.check(None, token.zip(Some(CLIENT)), "GET", path)
+        };
         assert_eq!(ask(None, "/metrics").await, Err(Refusal::Unauthorized));
         assert_eq!(ask(Some("bad"), "/metrics").await, Err(Refusal::Unauthorized));
         assert_eq!(ask(Some("broken"), "/metrics").await, Err(Refusal::Unknown("not now".into())));
@@ -367,7 +405,23 @@ mod tests {
         assert_eq!(ask(Some("good"), "/healthz").await, Ok(()));
         let why = "Forbidden (user=scraper, verb=get, resource=nodes, subresource(s)=[pods proxy])";
         assert_eq!(ask(Some("good"), "/pods").await, Err(Refusal::Forbidden(why.into())));
-        assert!(access.check(None, Some("good"), "POST", "/metrics").await.is_err());
+        assert!(access.check(None, Some(("good", CLIENT)), "POST", "/metrics").await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wrong_tokens_cause_few_reviews_and_keep_no_other_client_out() {
+        let reviews = Arc::new(FakeReviews::default());
+        let access = Access::new(reviews.clone());
+        let ask =
+            async |token: &str, client| access.check(None, Some((token, client)), "GET", "/metrics").await;
+        for n in 0..10 * REVIEWS.0 {
+            let refusal = if n < REVIEWS.0 { Refusal::Unauthorized } else { Refusal::TooManyTokens };
+            assert_eq!(ask(&n.to_string(), CLIENT).await, Err(refusal));
+        }
+        assert_eq!(reviews.0.load(Ordering::Relaxed), REVIEWS.0 as usize);
+        assert_eq!(ask("good", [192, 0, 2, 2].into()).await, Ok(()));
+        tokio::time::advance(REVIEWS.1).await;
+        assert_eq!(ask("bad", CLIENT).await, Err(Refusal::Unauthorized));
     }
 
     #[test]

@@ -38,7 +38,7 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_cri::v1 as cri;
 use query::Query;
 use rates::Rates;
@@ -54,6 +54,8 @@ use traffic::InterfaceTraffic;
 
 /// How long CPU usage is measured for a response if it is not known from earlier requests.
 const MEASUREMENT: Duration = Duration::from_secs(1);
+/// How long a client without a certificate may take to begin its next request and send the headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(32);
 
 /// Response body.
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -144,7 +146,7 @@ impl Server {
     async fn run(self, listener: TcpListener, tls: Arc<Tls>) {
         tokio::spawn(tls.clone().follow());
         loop {
-            let Ok((stream, _)) = listener.accept().await else {
+            let Ok((stream, client)) = listener.accept().await else {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
                 continue;
             };
@@ -157,11 +159,14 @@ impl Server {
                 let Ok(Ok(stream)) = handshake else { return };
                 let peer = stream.get_ref().1.peer_certificates().and_then(|c| c.first());
                 let certificate: Option<Arc<[u8]>> = peer.map(|c| c.as_ref().into());
+                let timeout = certificate.is_none().then_some(HEADER_TIMEOUT);
                 let service = hyper::service::service_fn(move |r| {
                     let (this, certificate) = (this.clone(), certificate.clone());
-                    async move { Ok::<_, Infallible>(this.admit(r, certificate.as_deref()).await) }
+                    async move { Ok::<_, Infallible>(this.admit(r, certificate.as_deref(), client.ip()).await) }
                 });
                 let _ = hyper::server::conn::http1::Builder::new()
+                    .timer(TokioTimer::new())
+                    .header_read_timeout(timeout)
                     .serve_connection(TokioIo::new(stream), service)
                     .with_upgrades()
                     .await;
@@ -170,14 +175,23 @@ impl Server {
     }
 
     /// Authenticates, authorizes and answers a request.
-    async fn admit(&self, r: Request<Incoming>, certificate: Option<&[u8]>) -> Response<Body> {
+    async fn admit(
+        &self,
+        r: Request<Incoming>,
+        certificate: Option<&[u8]>,
+        client: IpAddr,
+    ) -> Response<Body> {
         let header = r.headers().get(header::AUTHORIZATION).and_then(|v| v.to_str().ok()).unwrap_or_default();
         let token = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        let token = token.map(|(_, token)| token.trim()).filter(|token| !token.is_empty());
+        let token = token.map(|(_, token)| (token.trim(), client)).filter(|(token, _)| !token.is_empty());
         match self.access.check(certificate, token, r.method().as_str(), r.uri().path()).await {
             Ok(()) => self.answer(r).await,
             Err(Refusal::Unauthorized) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
             Err(Refusal::Forbidden(why)) => text(StatusCode::FORBIDDEN, &format!("{why}\n")),
+            Err(Refusal::TooManyTokens) => text(
+                StatusCode::TOO_MANY_REQUESTS,
+                "too many unknown tokens from this address: try again in ten seconds\n",
+            ),
             Err(Refusal::Unknown(why)) => {
                 tracing::warn!(%why, "cannot authenticate or authorize request");
                 text(StatusCode::INTERNAL_SERVER_ERROR, "Internal Error\n")
