@@ -65,7 +65,8 @@ pub(crate) async fn api_server(
     .register(&mut handlers);
 
     let cel = Arc::new(skep_cel::Rules);
-    let built_in = Arc::new(BuiltIn::new(caches.clone(), rbac.clone()));
+    let built_in =
+        Arc::new(BuiltIn::new(caches.clone(), rbac.clone()).with_settings(flags.admission.settings()));
     let admission =
         AdmissionWebhooks::new(built_in, caches.clone(), rbac.clone(), cel.clone(), dialer.clone())
             .with_aggregator(aggregator.clone());

@@ -1,5 +1,6 @@
 //! The command line of skep-server.
 
+use crate::admission::AdmissionFlags;
 use crate::audit::AuditFlags;
 use crate::commands::Command;
 use crate::encryption::EncryptionFlags;
@@ -114,6 +115,11 @@ pub(crate) struct Serve {
     /// Additional DNS name or IP address in the serving certificate (repeatable)
     #[arg(long = "tls-san", value_name = "NAME", value_delimiter = ',', value_parser = certificate_name)]
     pub(crate) tls_sans: Vec<String>,
+    /// The setting hardening for machines that join the cluster; it does not harden this server
+    #[arg(long, value_name = "LEVEL", value_parser = ["off", "basic", "cis"])]
+    pub(crate) joining_hardening: Option<String>,
+    #[command(flatten)]
+    pub(crate) admission: AdmissionFlags,
     #[command(flatten)]
     pub(crate) identity: Identity,
     #[command(flatten)]

@@ -1,5 +1,6 @@
 //! Flags of authentication and authorization, with the names of kube-apiserver's.
 
+use crate::admission::{List, names};
 use crate::flags::trimmed;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
@@ -20,6 +21,10 @@ pub(crate) struct Identity {
     /// seconds
     #[arg(long, value_name = "FILE")]
     pub(crate) authentication_config: Option<PathBuf>,
+    /// The only paths for requests without credentials, unless --authentication-config decides on those; empty for none. Default: all
+    /// that roles allow
+    #[arg(long, value_name = "LIST", value_parser = names)]
+    anonymous_paths: Option<List<String>>,
     /// URL of an OpenID Connect issuer whose ID tokens are accepted; needs --oidc-client-id
     #[arg(long, value_name = "URL")]
     pub(crate) oidc_issuer_url: Option<String>,
@@ -139,6 +144,7 @@ impl Identity {
             oidc: self.oidc()?,
             webhook: self.authentication_token_webhook_config_file.as_ref().map(webhook),
             front_proxy: self.front_proxy()?,
+            anonymous_paths: self.anonymous_paths.as_deref().map(<[String]>::to_vec),
         };
         authn.with_settings(&settings, compiler()).context("invalid authentication configuration")
     }

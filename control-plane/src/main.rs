@@ -1,5 +1,6 @@
 //! skep-server: parses the command line, then starts the control plane or runs an offline command.
 
+mod admission;
 mod api;
 mod audit;
 mod authority;

@@ -83,6 +83,7 @@ impl Network {
             BTreeMap::from(shared::by_flag(flags).map(|(name, value)| (name.to_owned(), value)));
         let dns = self.cluster_dns.as_ref().map(|dns| dns.address.to_string());
         settings.insert("cluster-dns".to_owned(), dns.unwrap_or_default());
+        settings.extend(flags.joining_hardening.clone().map(|level| ("hardening".to_owned(), level)));
         settings.insert("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
         settings
     }

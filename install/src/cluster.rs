@@ -22,6 +22,9 @@ pub struct Cluster {
     pub cluster_dns_port: u16,
     /// Domain of the cluster.
     pub cluster_domain: String,
+    /// The setting `hardening` of machines that do not have it themselves; none in clusters of earlier versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hardening: Option<String>,
 }
 
 impl Cluster {
@@ -50,6 +53,7 @@ impl Cluster {
             cluster_dns,
             cluster_dns_port: text("cluster-dns-port", "10053").parse()?,
             cluster_domain: text("cluster-domain", "cluster.local"),
+            hardening: None,
         })
     }
 
@@ -66,6 +70,7 @@ impl Cluster {
             cluster_dns: data.get("cluster-dns").cloned().unwrap_or_default(),
             cluster_dns_port: text("cluster-dns-port")?.parse().context("cluster-dns-port")?,
             cluster_domain: text("cluster-domain")?,
+            hardening: data.get(crate::hardening::KEY).cloned(),
         })
     }
 

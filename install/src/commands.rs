@@ -1,6 +1,7 @@
 //! Command lines of the daemons.
 
 use crate::cluster::{Cluster, Node};
+use crate::hardening;
 use crate::paths::NodeFiles;
 use crate::settings::{Daemon, Settings};
 use std::ffi::OsString;
@@ -28,7 +29,10 @@ impl Arguments {
 pub fn server(data: &Path, settings: &Settings) -> Vec<OsString> {
     let mut arguments = Arguments::default();
     arguments.flag("--data-dir", data);
-    let mut arguments = arguments.settings(settings, Daemon::Server);
+    if let Some(level) = settings.text(hardening::KEY) {
+        arguments.flag("--joining-hardening", level);
+    }
+    let mut arguments = arguments.settings(&hardening::expand(settings, Some(data)), Daemon::Server);
     arguments.extend(settings.values("server-args").iter().map(OsString::from));
     arguments
 }
@@ -78,7 +82,7 @@ pub fn agent(cluster: &Cluster, node: &Node, files: &NodeFiles, settings: &Setti
     for dir in &files.images {
         arguments.flag("--image-dir", dir);
     }
-    arguments.settings(settings, Daemon::Agent)
+    arguments.settings(&hardening::expand(settings, None), Daemon::Agent)
 }
 
 /// Where the agent reaches the health and metrics of the DNS server on its machine.

@@ -6,6 +6,7 @@ pub mod cluster;
 pub mod commands;
 pub mod containerd;
 pub mod files;
+pub mod hardening;
 pub mod paths;
 pub mod proxy;
 pub mod registries;

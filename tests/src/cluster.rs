@@ -130,6 +130,15 @@ impl TestCluster {
         Self::start_planned(new::with_servers(config, servers)?, layout)
     }
 
+    /// Starts a cluster with one node in a network namespace, and with this level of the setting `hardening`.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_hardened(level: &str) -> Result<Self> {
+        let (config, layout) = Self::plan_in_namespaces(1, 1, &[])?;
+        Self::start_planned(Config { hardening: Some(level.to_owned()), ..config }, layout)
+    }
+
     fn start_in_namespaces(agents: u8, networks: u8, agent_args: &[&str]) -> Result<Self> {
         let (config, layout) = Self::plan_in_namespaces(agents, networks, agent_args)?;
         Self::start_planned(config, layout)

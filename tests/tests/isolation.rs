@@ -4,7 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
+use http::Method;
 use serde_json::{Value, json};
+use skep_client::{Config, Credentials, HttpClient};
 use skep_tests::{TestCluster, objects};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -90,5 +92,48 @@ fn pods_without_their_isolation_do_not_run() -> Result<()> {
     let words = "forbidden sysctl: \"kernel.msgmax\" not allowlisted";
     wait_rejected(&cluster, "refused", "SysctlForbidden", words)?;
     assert_eq!(cluster.stop(), Vec::<String>::new());
+    Ok(())
+}
+
+/// The code of a request without credentials.
+fn anonymous(cluster: &TestCluster, path: &str) -> Result<u16> {
+    let mut config = Config::from_file(&cluster.config.kubeconfig())?;
+    (config.credentials, config.files) = (Credentials::Anonymous, Vec::new());
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let answer = HttpClient::new(&config, "test")?.send(Method::GET, path, "", Default::default()).await;
+        Ok(answer.map_or_else(|status| status.code, |response| response.status().as_u16()))
+    })
+}
+
+#[test]
+fn a_hardened_cluster_runs_restricted_pods_alone_and_records_requests() -> Result<()> {
+    let cluster = TestCluster::start_hardened("cis")?;
+    let refusal =
+        |object: &Value| cluster.apply(object).err().map(|error| format!("{error:#}")).unwrap_or_default();
+    let why = refusal(&server("plain", &json!({})));
+    assert!(why.contains("violates PodSecurity \"restricted:latest\""), "{why}");
+    let mut service = objects::service("taken");
+    service["spec"]["externalIPs"] = json!(["192.0.2.1"]);
+    let why = refusal(&service);
+    assert!(why.contains("external-ip-ranges"), "{why}");
+    for (path, code) in
+        [("/readyz", 200), ("/api/v1/namespaces/kube-public/configmaps/cluster-info", 200), ("/version", 401)]
+    {
+        assert_eq!(anonymous(&cluster, path)?, code, "{path}");
+    }
+
+    let user = json!({"runAsNonRoot": true, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}});
+    let mut pod = server("restricted", &json!({"securityContext": user}));
+    pod["spec"]["containers"][0]["securityContext"] =
+        json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
+    cluster.create(PODS, &pod)?;
+    cluster.wait_pod_ready("restricted")?;
+    let agent = cluster.api.get("/api/v1/nodes/node-1/proxy/configz")?.success()?["kubeletconfig"].take();
+    assert_eq!((&agent["seccompDefault"], &agent["podPidsLimit"]), (&json!(true), &json!(16384)));
+
+    cluster.kubectl(&["create", "secret", "generic", "recorded", "--from-literal=password=unrecorded"])?;
+    let log = fs::read_to_string(cluster.config.server_dir(&cluster.config.server(1)).join("audit.log"))?;
+    assert!(log.contains("\"name\":\"recorded\""), "the request is not in the audit log");
+    assert!(!log.contains("dW5yZWNvcmRlZA"), "the audit log has the Secret");
     Ok(())
 }

@@ -6,7 +6,7 @@ use super::check::Part;
 use super::record::{Record, Role};
 use super::{address, check, kubeconfigs, programs, run, servers, status, system_files, token, units};
 use crate::settings::value::is_dns_name;
-use crate::{Cluster, Node, Paths, Settings, files};
+use crate::{Cluster, Node, Paths, Settings, files, hardening};
 use anyhow::{Context, Result, bail};
 use http::Method;
 use serde_json::json;
@@ -53,7 +53,8 @@ pub(super) fn init(paths: &Paths, flags: Settings) -> Result<()> {
         }
         Some(_) => {}
     }
-    let cluster = Cluster::from_settings(&settings)?;
+    let cluster =
+        Cluster { hardening: Some(hardening::BASIC.to_owned()), ..Cluster::from_settings(&settings)? };
     let dual_stack = cluster.cluster_cidr.contains(',');
     let ips = before.as_ref().map_or(&[][..], |record| &record.node.ips[..]);
     let node = Node {

@@ -73,6 +73,9 @@ enum Command {
         /// Check whether this machine can join as a server
         #[arg(long, requires = "join")]
         server: bool,
+        /// Report the controls of the CIS Kubernetes Benchmark instead; with the setting `hardening: cis` they are always reported
+        #[arg(long, conflicts_with = "join")]
+        cis: bool,
     },
     /// List the settings of /etc/skep/config.yaml
     Config,
@@ -103,7 +106,7 @@ pub fn main() -> ExitCode {
         Command::Status => status::status(&paths),
         Command::Reset(options) => reset::reset(&paths, options),
         Command::SupportBundle { output } => bundle::bundle(&paths, output.as_deref()),
-        Command::Check { join, server } => check::command(&paths, join, server),
+        Command::Check { join, server, cis } => check::command(&paths, join, server, cis),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());
             Ok(())

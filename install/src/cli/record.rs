@@ -1,6 +1,7 @@
 //! The record of this machine's role in its cluster: written by `skep init` and `skep join`, read by `skep run`.
 
 use crate::cluster::{Cluster, Node};
+use crate::hardening;
 use crate::paths::Paths;
 use crate::settings::Settings;
 use anyhow::{Context, Result, bail};
@@ -80,6 +81,18 @@ impl Record {
         self.role == Role::Server && self.joined.is_none()
     }
 
+    /// Reads the settings of this machine, whose default of `hardening` is the cluster's.
+    pub(super) fn settings(&self, paths: &Paths) -> Result<Settings> {
+        let mut settings = Settings::default();
+        if let Some(level) = &self.cluster.hardening {
+            settings
+                .set(hardening::KEY, [level])
+                .context("the cluster has a level of hardening that this version does not know")?;
+        }
+        settings.extend(Settings::read(&paths.config())?);
+        Ok(settings)
+    }
+
     /// The cluster's settings for the daemons.
     pub(super) fn cluster(&self, settings: &Settings) -> Result<Cluster> {
         let cluster =
@@ -127,6 +140,20 @@ mod tests {
         let read: Record = serde_json::from_value(first.clone()).unwrap();
         assert!(read.is_founder());
         assert_eq!(serde_json::to_value(&read).unwrap(), first, "an older version can read it again");
+    }
+
+    #[test]
+    fn only_new_clusters_are_hardened_without_a_setting() {
+        let dir = std::env::temp_dir().join(format!("skep-record-{}", std::process::id()));
+        let paths = Paths::below(&dir);
+        let mut record: Record = serde_json::from_value(record(&json!({}))).unwrap();
+        let level = |record: &Record| record.settings(&paths).unwrap().text(hardening::KEY);
+        assert_eq!(level(&record), None);
+        record.cluster.hardening = Some(hardening::BASIC.into());
+        assert_eq!(level(&record).as_deref(), Some("basic"));
+        crate::files::replace(&paths.config(), b"hardening: off\n", 0o644).unwrap();
+        assert_eq!(level(&record).as_deref(), Some("off"));
+        std::fs::remove_dir_all(dir).unwrap();
     }
 
     #[test]

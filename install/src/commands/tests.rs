@@ -77,7 +77,7 @@ fn every_flag_of_the_daemons_is_a_setting_or_on_its_command_line() {
         if source == "control-plane/src/flags.rs" {
             // The setting `server-args` takes those that have no setting of their own.
             let given = names(&arguments);
-            let apiserver = ["audit", "encryption", "identity", "snapshot"]
+            let apiserver = ["admission", "audit", "encryption", "identity", "snapshot"]
                 .map(|name| format!("control-plane/src/{name}.rs"));
             expected
                 .extend(apiserver.iter().flat_map(|file| flags_of(file)).filter(|flag| given.contains(flag)));

@@ -157,6 +157,43 @@ pub const KEYS: &[Key] = &[
         &[],
         "Further flags of skep-server, such as --oidc-issuer-url=https://login.example.com",
     ),
+    key(
+        "hardening",
+        Kind::Choice(&["off", "basic", "cis"]),
+        Scope::Machine,
+        &[],
+        "Stricter defaults of other settings; cis meets the CIS Kubernetes Benchmark (default: that of the cluster when the machine joined; basic in a new one)",
+    ),
+    server(
+        "enable-admission-plugins",
+        Kind::JoinedOrNone,
+        "Admission plugins besides those that are always on, such as AlwaysPullImages",
+    ),
+    server(
+        "external-ip-ranges",
+        Kind::JoinedOrNone,
+        "CIDRs from which Services may take new externalIPs (default: none; with hardening off, any address)",
+    ),
+    server(
+        "pod-security-default",
+        Kind::Choice(&["privileged", "baseline", "restricted"]),
+        "Pod Security level of namespaces without a label for it (default: privileged)",
+    ),
+    server(
+        "pod-security-exempt-namespaces",
+        Kind::JoinedOrNone,
+        "Namespaces to which pod-security-default does not apply (default: kube-system)",
+    ),
+    server(
+        "anonymous-paths",
+        Kind::JoinedOrNone,
+        "The only paths for requests without credentials (default: all that roles allow)",
+    ),
+    server(
+        "service-account-extend-token-expiration",
+        SWITCH,
+        "Whether the tokens of pods are valid for a year, for programs that do not read them again (default: true)",
+    ),
     server("authentication-config", Kind::File, "File with an AuthenticationConfiguration"),
     server("authorization-config", Kind::File, "File with an AuthorizationConfiguration"),
     server("encryption-provider-config", Kind::File, "File with an EncryptionConfiguration"),
@@ -231,6 +268,11 @@ pub const KEYS: &[Key] = &[
         "seccomp-default",
         SWITCH,
         "Whether containers without a seccomp profile get that of the container runtime (default: false)",
+    ),
+    agent(
+        "allow-any-source",
+        Kind::Choice(&["all-namespaces", "labelled-namespaces"]),
+        "Where the annotation skep.dev/allow-any-source of pods counts (default: labelled-namespaces; with hardening off, all-namespaces)",
     ),
     agent("cpu-cfs-quota", SWITCH, "Whether CPU limits throttle containers (default: true)"),
     agent(

@@ -42,6 +42,7 @@ pub fn command_line(config: &Config, node: &Node, layout: &Layout) -> Result<Com
     let files = daemons::files(config, node, layout)?;
     fs::create_dir_all(&files.agent_data)?;
     let mut settings = node.settings()?;
+    settings.extend(config.hardening_settings()?);
     for (setting, folder) in [("local-volumes-dir", "volumes"), ("pod-manifest-path", "manifests")] {
         settings.set(setting, [config.node_dir(node).join(folder).display().to_string()])?;
     }

@@ -44,6 +44,9 @@ pub struct Config {
     /// Additional arguments of all agents.
     #[serde(default)]
     pub agent_args: Vec<String>,
+    /// The setting `hardening` of all daemons.
+    #[serde(default)]
+    pub hardening: Option<String>,
     /// Additional arguments of all DNS servers.
     #[serde(default)]
     pub dns_args: Vec<String>,
@@ -159,6 +162,7 @@ impl Config {
             networks: 1,
             nodes: vec![Node::numbered(1, ip, ip6)],
             agent_args: Vec::new(),
+            hardening: None,
             dns_args: Vec::new(),
             servers: one(),
             peer_port: peer_port(),

@@ -1,7 +1,7 @@
 //! Settings and paths for the command lines of a cluster's daemons. Installed machines use the same functions with other values.
 
 use anyhow::Result;
-use skep::{Cluster, NodeFiles, Settings};
+use skep::{Cluster, NodeFiles, Settings, hardening};
 
 use super::config::{Config, Node};
 use super::program::cgroup_root;
@@ -16,12 +16,28 @@ impl Config {
         Ok(Cluster { name: self.name.clone(), ..Cluster::from_settings(&self.server_settings()?)? })
     }
 
+    /// The level of hardening, as far as a cluster without a registry can have it.
+    ///
+    /// # Errors
+    /// When the level is invalid.
+    pub fn hardening_settings(&self) -> Result<Settings> {
+        let mut settings = Settings::default();
+        if let Some(level) = &self.hardening {
+            settings.set(hardening::KEY, [level])?;
+        }
+        if hardening::is_cis(&settings) {
+            // Without AlwaysPullImages, since the images are imported.
+            settings.set("enable-admission-plugins", ["EventRateLimit"])?;
+        }
+        Ok(settings)
+    }
+
     /// The settings of its (first) server.
     ///
     /// # Errors
     /// When an address or a range is invalid.
     pub fn server_settings(&self) -> Result<Settings> {
-        let mut settings = Settings::default();
+        let mut settings = self.hardening_settings()?;
         settings.set("secure-port", [self.secure_port.to_string()])?;
         settings.set("advertise-address", [self.server_ip.to_string()])?;
         settings.set("tls-san", ["127.0.0.1", "localhost"])?;
@@ -111,6 +127,7 @@ mod tests {
             networks: 1,
             nodes: Vec::new(),
             agent_args: Vec::new(),
+            hardening: None,
             dns_args: Vec::new(),
             servers: 1,
             peer_port: 6444,

@@ -121,6 +121,11 @@ impl Config {
 pub fn command_line(config: &Config, server: &Server, layout: &Layout) -> Result<Command> {
     let mut settings = config.server_settings()?;
     settings.set("advertise-address", [server.ip.to_string()])?;
+    if skep::hardening::is_cis(&settings) {
+        settings
+            .set("audit-log-path", [config.server_dir(server).join("audit.log").display().to_string()])?;
+    }
+    skep::hardening::prepare_server(&settings, &config.server_dir(server))?;
     let mut program = command(layout.bin().join(SERVER));
     program.args(skep::commands::server(&config.server_dir(server), &settings));
     if config.servers > 1 {

@@ -71,6 +71,9 @@ pub struct ConformanceArgs {
     /// File or folder with objects that the tests need, such as the definitions and the controller of VolumeSnapshots.
     #[arg(long, value_name = "PATH")]
     apply: Option<PathBuf>,
+    /// The setting `hardening` of the cluster. `cis` leaves out AlwaysPullImages, since the images are imported.
+    #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = ["off", "basic", "cis"], conflicts_with = "against")]
+    hardening: String,
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
@@ -135,6 +138,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     step.done(&format!("{} tests", known.len()));
 
     let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
+    let config = Config { hardening: args.against.is_none().then(|| args.hardening.clone()), ..config };
     let archives = image_archives(layout, programs.as_deref(), args.images.as_deref())?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;

@@ -3,9 +3,9 @@
 //! The plugins are, in upstream's order: NamespaceLifecycle, LimitRanger, ServiceAccount, NodeRestriction,
 //! TaintNodesByCondition, PodSecurity, Priority, DefaultTolerationSeconds, DefaultStorageClass, StorageObjectInUseProtection,
 //! PersistentVolumeClaimResize, RuntimeClass, CertificateApproval, CertificateSigning, CertificateSubjectRestriction,
-//! DefaultIngressClass, PodTopologyLabels, OwnerReferencesPermissionEnforcement, NodeDeclaredFeatureValidator, PodResizeValidator,
-//! ResourceQuota. They also contain the privilege escalation checks for roles and bindings, for the parameters of policies and for the
-//! devices of claims, which upstream has in their storage.
+//! DefaultIngressClass, PodTopologyLabels, NodeDeclaredFeatureValidator, PodResizeValidator, ResourceQuota, and each
+//! [`OptionalPlugin`] that is on. They also contain the privilege escalation checks for roles and bindings, for the parameters of policies
+//! and for the devices of claims, which upstream has in their storage.
 
 mod annotations;
 mod certificates;
@@ -13,6 +13,9 @@ mod classes;
 mod compilation;
 mod devices;
 mod escalation;
+mod event_rate;
+mod external_ips;
+mod image_pulls;
 mod limits;
 mod namespace;
 mod node;
@@ -25,6 +28,7 @@ mod quota;
 mod resize;
 mod runtime;
 mod service_account;
+mod settings;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -34,12 +38,14 @@ mod webhooks;
 
 pub use annotations::AuditAnnotations;
 pub(crate) use annotations::{PATCHES, annotate};
+pub use settings::{OptionalPlugin, Settings};
 pub use webhooks::AdmissionWebhooks;
 
 use crate::authz::Rbac;
 use crate::cache::Caches;
 use crate::hooks::{Admission, Operation, TxnExtras, WriteRequest};
 use async_trait::async_trait;
+use event_rate::EventRate;
 use serde_json::Value;
 use skep_api::{Object, Status};
 use std::sync::Arc;
@@ -49,6 +55,8 @@ use std::time::Duration;
 pub struct BuiltIn {
     caches: Arc<Caches>,
     authorizer: Arc<Rbac>,
+    settings: Settings,
+    event_rate: EventRate,
 }
 
 /// Attempts to find a namespace's `default` service account, and the pause between them: a pod may be created before it.
@@ -58,7 +66,17 @@ impl BuiltIn {
     /// Looks up namespaces, service accounts and classes in `caches`, and asks `authorizer` when a write needs further
     /// permissions.
     pub fn new(caches: Arc<Caches>, authorizer: Arc<Rbac>) -> Self {
-        BuiltIn { caches, authorizer }
+        BuiltIn { caches, authorizer, settings: Settings::default(), event_rate: EventRate::default() }
+    }
+
+    /// The plugins with these settings.
+    #[must_use]
+    pub fn with_settings(self, settings: Settings) -> Self {
+        BuiltIn { settings, ..self }
+    }
+
+    fn has(&self, plugin: OptionalPlugin) -> bool {
+        self.settings.plugins.contains(&plugin)
     }
 
     /// The latest version of an object of a built-in kind.
@@ -143,6 +161,9 @@ impl Admission for BuiltIn {
         }
         self.restrict(request, Some(new), old)?;
         node::taint(request, new);
+        if self.has(OptionalPlugin::AlwaysPullImages) && image_pulls::applies_to(request, new, old) {
+            image_pulls::admit(new);
+        }
         if priority::applies_to(request) {
             let class = match priority::class_name(new) {
                 Some(name) => self.find(priority::GROUP, "priorityclasses", "", &name)?,
@@ -203,10 +224,19 @@ impl Admission for BuiltIn {
         }
         if let Some(at) = podsecurity::applies_to(request) {
             let namespace = self.find("", "namespaces", "", request.namespace)?;
-            podsecurity::check(request, at, new, old, namespace.as_deref(), warnings)?;
+            podsecurity::check(request, at, new, old, namespace.as_deref(), &self.settings, warnings)?;
         }
         let pods = || self.all("", "pods", Some(request.name));
-        podsecurity::check_namespace(request, new, old, pods, warnings)?;
+        podsecurity::check_namespace(request, new, old, pods, &self.settings, warnings)?;
+        if self.has(OptionalPlugin::AlwaysPullImages) && image_pulls::applies_to(request, new, old) {
+            image_pulls::check(request, new)?;
+        }
+        if self.has(OptionalPlugin::EventRateLimit) {
+            self.event_rate.check(request)?;
+        }
+        if let Some(ranges) = self.settings.external_ips() {
+            external_ips::check(request, new, old, ranges)?;
+        }
         if runtime::applies_to(request) {
             runtime::check(request, new, self.runtime_class(new)?.as_deref())?;
         }
@@ -228,7 +258,10 @@ impl Admission for BuiltIn {
         let table = self.caches.table();
         let find = |resource: &str, name: &str| self.find(webhooks::configuration::GROUP, resource, "", name);
         policies::authorization::check(request, new, old, &table, &self.authorizer, &find)?;
-        owners::check(request, new, old, &table, &self.authorizer)
+        if self.has(OptionalPlugin::OwnerReferencesPermissionEnforcement) {
+            owners::check(request, new, old, &table, &self.authorizer)?;
+        }
+        Ok(())
     }
 
     async fn charge(

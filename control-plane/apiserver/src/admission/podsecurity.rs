@@ -1,13 +1,13 @@
 //! PodSecurity: enforces the pod security levels in a namespace's labels. Violations of `enforce` are rejected (pods only),
-//! violations of `warn` produce warnings, and those of `audit` annotations in the audit log (pods and workloads). There are no
-//! exemptions.
+//! violations of `warn` produce warnings, and those of `audit` annotations in the audit log (pods and workloads). Without a label
+//! for `enforce`, the default level of the cluster applies.
 
 use super::annotations::annotate;
-use super::{forbidden, is, text};
+use super::{Settings, forbidden, is, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
 use skep_api::podsecurity::{self, Level, LevelVersion, Policy};
-use skep_api::{Object, Status};
+use skep_api::{FieldError, Object, Status};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
@@ -48,6 +48,19 @@ pub(super) fn applies_to(request: &WriteRequest<'_>) -> Option<&'static str> {
 const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
 const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 
+/// The label with the enforced level of a namespace.
+const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+
+/// The policy of a namespace with these labels, and the errors of invalid ones.
+fn policy_of(labels: &BTreeMap<Box<str>, Box<str>>, default: Option<Level>) -> (Policy, Vec<FieldError>) {
+    let Some(default) = default.filter(|_| !labels.contains_key(ENFORCE)) else {
+        return Policy::of_labels(labels);
+    };
+    let mut labels = labels.clone();
+    labels.insert(ENFORCE.into(), default.to_string().into());
+    Policy::of_labels(&labels)
+}
+
 /// Checks a pod or a pod template against the levels of its namespace.
 pub(super) fn check(
     request: &WriteRequest<'_>,
@@ -55,12 +68,13 @@ pub(super) fn check(
     new: &Value,
     old: Option<&Object>,
     namespace: Option<&Object>,
+    settings: &Settings,
     warnings: &mut Vec<String>,
 ) -> Result<(), Status> {
     let Some(namespace) = namespace else {
         return Err(Status::internal(format!("failed to lookup namespace {:?}", request.namespace)));
     };
-    let (policy, _) = Policy::of_labels(&namespace.meta().labels);
+    let (policy, _) = policy_of(&namespace.meta().labels, settings.pod_security(request.namespace));
     let pod = at.is_empty();
     if pod && policy.is_unrestricted() {
         annotate(ENFORCED.to_owned(), || policy.enforce.to_string());
@@ -100,6 +114,7 @@ pub(super) fn check_namespace(
     new: &Value,
     old: Option<&Object>,
     pods: impl FnOnce() -> Vec<Arc<Object>>,
+    settings: &Settings,
     warnings: &mut Vec<String>,
 ) -> Result<(), Status> {
     if request.operation == Operation::Delete || !is(request, "", "namespaces") {
@@ -112,8 +127,9 @@ pub(super) fn check_namespace(
         .flatten()
         .filter_map(|(key, value)| Some((key.as_str().into(), value.as_str()?.into())))
         .collect();
-    let (policy, errors) = Policy::of_labels(&labels);
-    let before = old.map(|old| Policy::of_labels(&old.meta().labels));
+    let default = settings.pod_security(request.name);
+    let (policy, errors) = policy_of(&labels, default);
+    let before = old.map(|old| policy_of(&old.meta().labels, default));
     // Existing errors may stay.
     if !errors.is_empty() && before.as_ref().is_none_or(|(_, old)| *old != errors) {
         return Err(Status::invalid(&request.resource.gvk, request.name, &errors));

@@ -56,8 +56,20 @@ impl Cidr {
             return None;
         }
         let (value, width) = number(base);
-        let host_bits = (1u128 << (width - u32::from(bits))) - 1;
+        let host_bits = u128::MAX.checked_shr(128 - width + u32::from(bits)).unwrap_or(0);
         (value & host_bits == 0).then_some(Cidr { base, bits })
+    }
+
+    /// Parses a CIDR of any size, for [`Cidr::covers`].
+    pub fn any(text: &str) -> Option<Self> {
+        Cidr::parse(text, 0..=32, 0..=128)
+    }
+
+    /// Whether an address has the prefix, be it usable or not.
+    pub fn covers(&self, ip: IpAddr) -> bool {
+        let ((base, width), (value, _)) = (number(self.base), number(ip));
+        let prefix = (base ^ value).checked_shr(width - u32::from(self.bits));
+        ip.is_ipv4() == self.base.is_ipv4() && prefix.unwrap_or(0) == 0
     }
 
     /// Number of usable addresses: all except the network address and, for IPv4, the broadcast address.

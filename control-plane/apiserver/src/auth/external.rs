@@ -27,6 +27,8 @@ pub struct Settings {
     pub webhook: Option<TokenWebhookSettings>,
     /// Trusted front proxies.
     pub front_proxy: Option<FrontProxySettings>,
+    /// The only paths for requests without credentials, unless the file decides on those; none for all paths.
+    pub anonymous_paths: Option<Vec<String>>,
 }
 
 impl Settings {
@@ -36,6 +38,7 @@ impl Settings {
             && self.oidc.is_none()
             && self.webhook.is_none()
             && self.front_proxy.is_none()
+            && self.anonymous_paths.is_none()
     }
 }
 
@@ -47,6 +50,7 @@ pub(super) struct ExternalUsers {
     compiler: Arc<dyn IdentityCompiler>,
     file: Option<ConfigurationFile>,
     anonymous: Option<Anonymous>,
+    anonymous_paths: Option<Vec<String>>,
     webhook: Option<TokenWebhook>,
     /// Trusted front proxies.
     pub(super) front_proxy: Option<FrontProxy>,
@@ -92,6 +96,7 @@ impl ExternalUsers {
             compiler,
             file,
             anonymous: configuration.anonymous,
+            anonymous_paths: settings.anonymous_paths.clone(),
             webhook: settings.webhook.as_ref().map(TokenWebhook::open).transpose()?,
             front_proxy: settings.front_proxy.as_ref().map(FrontProxy::new).transpose()?,
             calls: Calls::new(&["jwt_issuer_hash", "result"]),
@@ -120,9 +125,11 @@ impl ExternalUsers {
 
     /// Whether a request without credentials for this path is allowed.
     pub(super) fn allows_anonymous(&self, path: &str) -> bool {
-        self.anonymous.as_ref().is_none_or(|anonymous| {
-            anonymous.enabled && (anonymous.paths.is_empty() || anonymous.paths.iter().any(|one| one == path))
-        })
+        let has_it = |paths: &Vec<String>| paths.iter().any(|one| one == path);
+        match &self.anonymous {
+            Some(anonymous) => anonymous.enabled && (anonymous.paths.is_empty() || has_it(&anonymous.paths)),
+            None => self.anonymous_paths.as_ref().is_none_or(has_it),
+        }
     }
 
     /// The user of a token that is not the cluster's own, and its audiences; none if nobody knows it.

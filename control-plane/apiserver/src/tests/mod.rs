@@ -6,6 +6,7 @@ mod devices;
 mod differential;
 mod evictions;
 mod forms;
+mod hardening;
 pub(crate) mod https;
 mod joining;
 mod live;

@@ -1,7 +1,8 @@
 //! Authorization and admission on a server with the real implementations.
 
 use super::Answer;
-use crate::admission::BuiltIn;
+use super::hardening::plugin;
+use crate::admission::{BuiltIn, OptionalPlugin, Settings};
 use crate::authz::Rbac;
 use crate::bootstrap;
 use crate::cache::Caches;
@@ -87,6 +88,21 @@ pub(crate) async fn secure_with(
 }
 
 impl SecureServer {
+    /// The server after a restart with these settings of admission.
+    pub(crate) fn with_admission(self, settings: Settings) -> Self {
+        let (caches, handlers) = (self.server.registry.caches.clone(), self.server.registry.handlers.clone());
+        let rbac = Arc::new(Rbac::new(caches.clone()));
+        let server = ApiServer::new(Parts {
+            admission: Arc::new(BuiltIn::new(caches.clone(), rbac.clone()).with_settings(settings)),
+            caches,
+            authenticator: Arc::new(HeaderAuthenticator),
+            authorizer: rbac,
+            handlers,
+            limits: Limits::default(),
+        });
+        SecureServer { server, ..self }
+    }
+
     /// Runs the bootstrap of a server that listens on this port.
     pub(crate) async fn bootstrap(&self, port: u16) {
         let client: Arc<dyn Client> = self.server.local_client(UserInfo::new("root", &["system:masters"]));
@@ -484,7 +500,7 @@ async fn node_can_only_write_its_own_objects() {
 }
 
 #[tokio::test]
-async fn owner_references_require_permissions() {
+async fn owner_references_require_permissions_with_the_plugin() {
     let test_server = secure().await;
     let verbs = json!(["create", "update", "patch", "get"]);
     let own = json!([{"apiGroups": [""], "resources": ["configmaps"], "verbs": verbs}]);
@@ -497,6 +513,9 @@ async fn owner_references_require_permissions() {
     blocking["blockOwnerDeletion"] = true.into();
     let mut unknown = blocking.clone();
     unknown["kind"] = "Robot".into();
+    assert_eq!(test_server.write("jane", "POST", maps, owned("off", blocking.clone())).await.0, 201);
+    let test_server =
+        test_server.with_admission(plugin(OptionalPlugin::OwnerReferencesPermissionEnforcement));
     assert_eq!(test_server.write("jane", "POST", maps, owned("a", owner.clone())).await.0, 201);
     assert_eq!(
         test_server.write("jane", "POST", maps, owned("b", blocking.clone())).await,

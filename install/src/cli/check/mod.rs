@@ -1,6 +1,7 @@
 //! Preflight checks: what a machine needs before it can be a node. All checks run, and each problem is one sentence with its remedy.
 
 mod addresses;
+mod benchmark;
 mod files;
 mod firewall;
 mod machine;
@@ -8,10 +9,12 @@ mod others;
 mod ports;
 mod ranges;
 
+pub(super) use benchmark::restrict_files;
+
 use super::record::{Record, Role};
 use super::servers::member;
 use super::{address, init, terminal};
-use crate::{Cluster, Paths, Settings};
+use crate::{Cluster, Paths, Settings, hardening};
 use anyhow::{Result, bail};
 
 /// What a machine is in its cluster, or is to become.
@@ -139,18 +142,24 @@ pub(super) fn report(problems: &[Problem]) -> Result<()> {
     }
 }
 
-/// `skep check`; with `join` for a machine that joins a cluster, and with `server` for one that becomes a further server of it.
-pub(super) fn command(paths: &Paths, join: bool, server: bool) -> Result<()> {
+/// `skep check`; with `join` for a machine that joins a cluster, and with `server` for one that becomes a further server of it. With
+/// `cis`, or on a machine of that level, it also reports the controls of the benchmark.
+pub(super) fn command(paths: &Paths, join: bool, server: bool, cis: bool) -> Result<()> {
     let settings = Settings::read(&paths.config())?;
-    let part = match Record::read(paths).ok().flatten() {
+    let record = if cis { Some(Record::existing(paths)?) } else { Record::read(paths).ok().flatten() };
+    let part = match &record {
         _ if server => Part::Server,
         _ if join => Part::Node,
-        Some(record) => Part::of(paths, &record),
+        Some(record) => Part::of(paths, record),
         None => Part::FirstServer,
     };
-    report(&run(paths, &settings, part))?;
-    println!("This machine can be a {}.", if server { "server and a node" } else { "node" });
-    Ok(())
+    if !cis {
+        report(&run(paths, &settings, part))?;
+        println!("This machine can be a {}.", if server { "server and a node" } else { "node" });
+    }
+    let Some(record) = record.filter(|_| !join) else { return Ok(()) };
+    let settings = record.settings(paths)?;
+    if cis || hardening::is_cis(&settings) { benchmark::report(paths, &settings, &record) } else { Ok(()) }
 }
 
 /// Other software on the machine that keeps a running node from working.

@@ -5,9 +5,9 @@ pub(super) mod containerd;
 use super::init::server_url;
 use super::record::{Record, Role};
 use super::servers::{member, peer_address};
-use super::{address, forwarding, kubeconfigs, programs};
+use super::{address, check, forwarding, kubeconfigs, programs};
 use crate::cluster::Node;
-use crate::{Paths, Settings, commands, files};
+use crate::{Paths, Settings, commands, files, hardening};
 use anyhow::{Context, Result, bail};
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -30,8 +30,8 @@ pub(super) enum Program {
 
 /// Replaces this process by the program; returns only when that fails.
 pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
-    let settings = Settings::read(&paths.config())?;
     let mut record = Record::existing(paths)?;
+    let settings = record.settings(paths)?;
     let cluster = record.cluster(&settings)?;
     let dual_stack = cluster.cluster_cidr.contains(',');
     record.node.ips = address::of_node(paths, &settings, record.role, &record.node.ips, dual_stack)?;
@@ -53,6 +53,7 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
         }
         Program::Server => {
             files::private_dir(&paths.data())?;
+            hardening::prepare_server(&settings, &paths.data())?;
             let mut settings = with_address(settings, node)?;
             if let Err(error) = announce_server(paths, server_url(&settings, node)?) {
                 eprintln!(
@@ -77,6 +78,11 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
             std::fs::create_dir_all(&node_files.agent_data)
                 .with_context(|| format!("cannot create {}", node_files.agent_data.display()))?;
             forwarding::save(paths)?;
+            if hardening::is_cis(&settings)
+                && let Err(error) = check::restrict_files(paths, record.role)
+            {
+                eprintln!("{error:#}; `skep check` shows what fails");
+            }
             if record.role == Role::Server {
                 link_admin(paths)?;
             }
