@@ -58,14 +58,16 @@ new_root() {
 }
 
 systemctl() {
-    local word unit pid
+    local word unit pid capabilities
     for word in "$@"; do
         [[ $word == skep-* ]] || continue
         unit=$word pid=$(cat "/run/$word.pid" 2>/dev/null || true)
         case " $* " in
         *" enable "*)
             [ -z "$pid" ] || continue
-            eval "exec setsid $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$unit.service")" >"/run/$unit.log" 2>&1 </dev/null &
+            capabilities=$(sed -n '/^CapabilityBoundingSet=/ { s/.*=//; s/ *CAP_/,+/g; p }' "/etc/systemd/system/$unit.service")
+            eval "exec setsid ${capabilities:+setpriv --no-new-privs --bounding-set=-all${capabilities,,}} \
+                $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$unit.service")" >"/run/$unit.log" 2>&1 </dev/null &
             echo $! >"/run/$unit.pid"
             ;;
         *" disable "*)
@@ -81,6 +83,19 @@ systemctl() {
     done
 }
 
+# The DNS server gets its names from the API server as a user without capabilities, which can read none of the other credentials.
+dns_is_confined() {
+    local user=65534 pid
+    ! command -v systemd-sysusers >/dev/null || user=$(id -u skep-dns) || return
+    for _ in {1..600}; do
+        [ ! -e /var/lib/skep/dns/names.json ] || break
+        sleep 0.1
+    done
+    pid=$(cat /run/skep-dns.pid)
+    [ "$(stat -c %u /var/lib/skep/dns/names.json)" = "$user" ] && grep -q $'^CapPrm:\t0*$' "/proc/$pid/status" &&
+        ! find /var/lib/skep/node -type f -perm /044 ! -name '*.crt' ! -name dns.kubeconfig | grep .
+}
+
 node() {
     export PATH=/run/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
     ip link set lo up
@@ -91,6 +106,7 @@ node() {
     ip route add default via 192.0.2.1
     skep init --node-name node || { tail -n 30 /run/*.log && exit 1; }
     skep status
+    dns_is_confined || { tail -n 30 /run/skep-dns.log && exit 1; }
     skep reset --force
     ! find /etc/skep /etc/systemd/system /var/lib/skep /var/lib/kubelet -mindepth 1 | grep .
 }

@@ -1,4 +1,5 @@
-//! Requests to the node's DNS server, at the address of its health and metrics.
+//! Requests to the node's DNS server, at the address of its health and metrics. While it does not run, any user can open its port,
+//! and must not learn the names in policies or tell their addresses.
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
@@ -9,17 +10,23 @@ use hyper::header::HOST;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use std::net::SocketAddr;
+use skep_local_peer::TrustedServer;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::TcpStream;
 
 /// Sends a request. The connection lasts as long as both results.
 pub(crate) async fn send(
-    at: SocketAddr,
+    mut at: SocketAddr,
     method: Method,
     path: &str,
     body: Bytes,
 ) -> anyhow::Result<(SendRequest<Full<Bytes>>, Incoming)> {
+    if at.ip().is_unspecified() {
+        at.set_ip(if at.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    let server = TrustedServer::at(at)?;
     let stream = TcpStream::connect(at).await?;
+    server.check(stream.local_addr()?)?;
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     let request = Request::builder().method(method).uri(path).header(HOST, at.to_string());

@@ -126,6 +126,9 @@ impl<'a> KubeletNode<'a> {
             format!(",dns.enabled=true,dns.port={},clusterCIDR={}", config.dns_port, config.cluster_cidr);
         // Without the names that the former server has left on disk.
         let data = config.node_dir(node).join("chart-dns");
+        // As an emptyDir, for the server's user.
+        fs::create_dir_all(&data)?;
+        fs::set_permissions(&data, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
         let objects = chart(&cluster.layout, "dns", &values)?
             .replace(SERVICE_ACCOUNT, &self.account()?.display().to_string())
             .replace("=/data", &format!("={}", data.display()))

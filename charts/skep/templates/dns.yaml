@@ -63,6 +63,7 @@ spec:
         args:
         - --kubeconfig=/var/run/secrets/kubernetes.io/serviceaccount
         - --data-dir=/data
+        - --user=65532:65532
         - --bind-address=$(NODE_IP)
         - --port={{ .Values.dns.port }}
         - --cluster-domain={{ .Values.dns.clusterDomain }}
@@ -76,6 +77,14 @@ spec:
         - name: NODE_IP
           valueFrom: {fieldRef: {fieldPath: status.hostIP}}
         {{- include "skep.apiServerEnv" . | nindent 8 }}
+        # Root opens the ports, by which the agent knows this server. Then it changes its user, which ends these capabilities.
+        securityContext:
+          allowPrivilegeEscalation: false
+          readOnlyRootFilesystem: true
+          seccompProfile: {type: RuntimeDefault}
+          capabilities:
+            drop: [ALL]
+            add: [NET_BIND_SERVICE, SETGID, SETUID]
         readinessProbe:
           httpGet: {host: 127.0.0.1, path: /readyz, port: 9153}
         volumeMounts:

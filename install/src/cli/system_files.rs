@@ -1,5 +1,6 @@
-//! Files that the package has beside its programs: units, the example of settings, configurations of network managers. `cargo install`
-//! brings programs alone: then `skep init` and `skep join` write these files, and `skep reset` removes them.
+//! Files that the package has beside its programs: units, the example of settings, the DNS server's user, configurations of network
+//! managers. `cargo install` brings programs alone: then `skep init` and `skep join` write these files, and `skep reset` removes
+//! them.
 
 use super::programs::output;
 use crate::{Paths, files};
@@ -28,6 +29,7 @@ const FILES: &[(&str, &str)] = &[
     ),
     ("/etc/systemd/system/skep-dns.service", include_str!("../../../packaging/systemd/skep-dns.service")),
     ("/etc/systemd/system/skep-agent.service", include_str!("../../../packaging/systemd/skep-agent.service")),
+    ("/etc/sysusers.d/skep.conf", include_str!("../../../packaging/sysusers.conf")),
     ("/etc/systemd/networkd.conf.d/10-skep.conf", include_str!("../../../packaging/networkd.conf")),
     ("/etc/NetworkManager/conf.d/10-skep.conf", include_str!("../../../packaging/networkmanager.conf")),
 ];
@@ -57,6 +59,10 @@ pub(super) fn write(paths: &Paths, program: &Path) -> Result<()> {
     }
     if changed {
         reload(paths);
+        if paths.is_machine() {
+            // If this fails, `skep run dns` says what to do.
+            let _ = output(paths, "systemd-sysusers", &["skep.conf"]);
+        }
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! Command-line flags of skep-dns.
 
 use crate::core::{Domain, resolv};
+use crate::user::User;
 use anyhow::ensure;
 use clap::Parser;
 use hickory_proto::rr::Name;
@@ -49,6 +50,10 @@ pub struct Flags {
     /// Size of the cache for upstream responses, in MiB
     #[arg(long, value_name = "MIB", default_value_t = 8)]
     pub cache_mib: usize,
+    /// User and group to run as, without capabilities, after root has opened the ports. They need to read --kubeconfig and
+    /// --resolv-conf, and to write in --data-dir
+    #[arg(long, value_name = "UID:GID")]
+    pub user: Option<User>,
     /// Log more (-v: debug, -vv: trace)
     #[arg(short, long, action = clap::ArgAction::Count)]
     pub verbose: u8,
@@ -108,6 +113,9 @@ mod tests {
         assert_eq!(two.iter().map(SocketAddr::port).collect::<Vec<_>>(), [53, 5353]);
         assert!(with(&["--upstream", "dns.example"]).unwrap_err().contains("invalid address"));
         assert!(with(&["--cluster-cidr", "pods"]).unwrap_err().contains("invalid CIDR range"));
+        for user in ["dns", "7", "0:7", "7:0", "4294967295:7"] {
+            assert!(with(&["--user", user]).unwrap_err().contains("other than root"), "{user}");
+        }
         assert!(with(&["--cluster-domain", "a..b"]).unwrap_err().contains("invalid domain"));
         assert!(with(&["--stub-domains", "a=1.2.3.4,b"]).unwrap_err().contains("invalid stub domain \"b\""));
     }

@@ -1,19 +1,21 @@
 //! Forwards queries to upstream servers, with a cache.
 
 use crate::core::cache::{self, Cache, Key};
+use crate::core::cost;
 use crate::metrics::Metrics;
+use crate::shares::{Share, Shares};
 use crate::upstream::Upstreams;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::Name;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 /// Timeout of one upstream server.
@@ -24,9 +26,9 @@ const TCP_TIMEOUT: Duration = Duration::from_millis(1000);
 const TOTAL_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Minimum number of attempts per query.
 const TRIES: usize = 3;
-/// Maximum number of queries in flight.
+/// Queries in flight, as [`Shares`].
 const AT_ONCE: usize = 1000;
-/// Maximum number of clients that wait for them.
+/// Queries of clients that wait for them, likewise.
 const MAX_WAITING: usize = 10_000;
 /// EDNS payload size: the largest one that avoids fragmentation.
 const PAYLOAD: u16 = 1232;
@@ -65,8 +67,8 @@ pub struct Forwarder {
     stub_domains: BTreeMap<Name, Upstreams>,
     cache: Mutex<Cache>,
     began: Instant,
-    slots: Semaphore,
-    waiting: Semaphore,
+    slots: Shares,
+    waiting: Shares,
     /// Queries in flight.
     in_flight: Mutex<HashMap<Question, SharedAnswer>>,
     /// Local ports of queries in flight: a query received from one of them is in a forwarding loop.
@@ -78,7 +80,7 @@ pub struct Forwarder {
 type Question = (Key, QueryFlags);
 
 /// The answer to a query in flight, for all clients that ask the same.
-type SharedAnswer = Arc<OnceCell<Result<Message, ForwardError>>>;
+type SharedAnswer = Arc<OnceCell<Result<Arc<Message>, ForwardError>>>;
 
 /// A client that waits for an answer.
 struct WaitingClient<'a> {
@@ -135,8 +137,8 @@ impl Forwarder {
             stub_domains: BTreeMap::new(),
             cache: Mutex::new(Cache::new(cache)),
             began: Instant::now(),
-            slots: Semaphore::new(AT_ONCE),
-            waiting: Semaphore::new(MAX_WAITING),
+            slots: Shares::new(AT_ONCE),
+            waiting: Shares::new(MAX_WAITING),
             in_flight: Mutex::default(),
             ports: Mutex::default(),
             metrics,
@@ -181,18 +183,18 @@ impl Forwarder {
     }
 
     /// Sends a query to the upstream servers and caches the response. Clients that ask the same meanwhile get the same response: a popular
-    /// name whose servers do not answer must not use up the queries that may be in flight.
+    /// name whose servers do not answer must not use up the queries that may be in flight. The response comes with the client's share of
+    /// those that wait.
     ///
     /// # Errors
-    /// No server responds in time.
-    pub async fn ask(&self, query: &Query, flags: QueryFlags) -> Result<Message, ForwardError> {
-        let Ok(_place) = self.waiting.try_acquire() else {
-            self.metrics.count(&self.metrics.overloaded);
-            return Err(ForwardError::Overloaded);
-        };
-        let client = WaitingClient::new(&self.in_flight, (Self::key(query, flags), flags));
-        // In a box, which most clients do not need.
-        let answer = client.answer.get_or_init(|| Box::pin(self.forward(query, flags))).await.clone();
+    /// No server responds in time, or the client has too many queries in flight.
+    pub(crate) async fn ask(
+        &self,
+        client: IpAddr,
+        query: &Query,
+        flags: QueryFlags,
+    ) -> Result<(Arc<Message>, Share), ForwardError> {
+        let answer = self.shared_answer(client, query, flags).await;
         match &answer {
             Err(ForwardError::Overloaded) => self.metrics.count(&self.metrics.overloaded),
             Err(_) => {
@@ -204,11 +206,27 @@ impl Forwarder {
         answer
     }
 
-    async fn forward(&self, query: &Query, flags: QueryFlags) -> Result<Message, ForwardError> {
-        let _slot = self.slots.try_acquire().map_err(|_| ForwardError::Overloaded)?;
+    async fn shared_answer(
+        &self,
+        client: IpAddr,
+        query: &Query,
+        flags: QueryFlags,
+    ) -> Result<(Arc<Message>, Share), ForwardError> {
+        let share = self.waiting.take(client).ok_or(ForwardError::Overloaded)?;
+        let waiting = WaitingClient::new(&self.in_flight, (Self::key(query, flags), flags));
+        let forward = || async move {
+            // This error is the client's own: another one with the same question sends the query instead.
+            let _slot = self.slots.take(client).ok_or(ForwardError::Overloaded)?;
+            // In a box, which most clients do not need.
+            Ok::<_, ForwardError>(Box::pin(self.forward(query, flags)).await)
+        };
+        Ok((waiting.answer.get_or_try_init(forward).await?.clone()?, share))
+    }
+
+    async fn forward(&self, query: &Query, flags: QueryFlags) -> Result<Arc<Message>, ForwardError> {
         let answer = self.ask_in_turn(query, flags).await?;
         self.cache_response(query, flags, &answer);
-        Ok(answer)
+        Ok(Arc::new(answer))
     }
 
     fn cache_response(&self, query: &Query, flags: QueryFlags, message: &Message) {
@@ -300,7 +318,8 @@ impl Forwarder {
         }
         let bytes = request.to_vec().map_err(|_| invalid("cannot encode the query"))?;
         let answers = |bytes: &[u8]| {
-            let message = Message::from_vec(bytes).ok().or_else(|| header_of_truncated(bytes))?;
+            let decoded = cost::is_cheap(bytes).then(|| Message::from_vec(bytes).ok()).flatten();
+            let message = decoded.or_else(|| header_of_truncated(bytes))?;
             let meta = &message.metadata;
             let same = message
                 .queries

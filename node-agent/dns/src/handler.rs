@@ -2,6 +2,7 @@
 
 use crate::access::Access;
 use crate::clients::Exchange;
+use crate::core::cost::{self, HEADER};
 use crate::core::{Answer, Domain, Reply, answer, resolv, rotate};
 use crate::domains::PolicyDomains;
 use crate::forward::{Forwarder, QueryFlags};
@@ -10,13 +11,13 @@ use crate::view::View;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-/// Length of the header.
-const HEADER: usize = 12;
+/// Length of the shortest record.
+const SHORTEST_RECORD: usize = 11;
 /// Maximum size of UDP responses to clients without EDNS (RFC 1035).
 const SMALLEST: u16 = 512;
 /// Maximum size of UDP responses.
@@ -108,6 +109,11 @@ fn header_only(request: &[u8], code: ResponseCode) -> Vec<u8> {
 }
 
 impl Handler {
+    /// The address of a client; none if it is refused.
+    pub(crate) fn client(&self, peer: SocketAddr) -> Option<IpAddr> {
+        self.access.allows(peer).then(|| resolv::plain(peer).ip())
+    }
+
     /// Decides what to do with a message.
     pub fn decide(&self, request: &[u8], peer: SocketAddr, transport: Transport) -> Action {
         let began = Instant::now();
@@ -130,8 +136,7 @@ impl Handler {
         if OpCode::from_u8(request[2] >> 3 & 0xf) != OpCode::Query {
             return refuse(ResponseCode::NotImp);
         }
-        // Exactly one question: more have no defined meaning.
-        if request[4..6] != [0, 1] {
+        if !cost::is_plain_query(request) {
             return refuse(ResponseCode::FormErr);
         }
         let Ok(message) = Message::from_vec(request) else { return refuse(ResponseCode::FormErr) };
@@ -226,11 +231,17 @@ impl Handler {
 
     /// Forwards a query and returns the response.
     pub async fn finish(&self, pending: Pending) -> Vec<u8> {
-        let found = self.forwarder.ask(&pending.query, pending.context.flags).await;
-        if let Err(failure) = &found {
-            tracing::debug!(name = %pending.query.name(), %failure, "query failed");
-        }
-        self.release(self.join(pending, found.ok())).await
+        let Pending { context, query, .. } = &pending;
+        let response = match self.forwarder.ask(context.client.ip(), query, context.flags).await {
+            Ok((found, share)) => {
+                share.in_turn(|| self.join(pending, Some(Arc::unwrap_or_clone(found)))).await
+            }
+            Err(failure) => {
+                tracing::debug!(name = %query.name(), %failure, "query failed");
+                self.join(pending, None)
+            }
+        };
+        self.release(response).await
     }
 
     /// Returns a response when the client can connect to its addresses, or after a short time.
@@ -319,6 +330,10 @@ fn within(message: &Message, limit: u16) -> Option<Vec<u8>> {
 /// Encodes a message in at most `limit` bytes. The additional section is dropped first, which does not count as
 /// truncation (RFC 2181, section 9); then as many answers as necessary, with the TC flag.
 fn encode(mut message: Message, limit: u16) -> Vec<u8> {
+    // Records that cannot fit are not encoded again and again. One more than can fit stays, so that the message is still too long.
+    for section in [&mut message.answers, &mut message.authorities, &mut message.additionals] {
+        section.truncate(usize::from(limit) / SHORTEST_RECORD + 1);
+    }
     if let Some(bytes) = within(&message, limit) {
         return bytes;
     }

@@ -1,5 +1,5 @@
 //! HTTP endpoints for health, readiness and metrics, and for the node's agent: responses by client, a live stream of single ones, and the
-//! addresses of names in network policies.
+//! addresses of names in network policies. Those for the agent are only for root on this machine.
 
 use crate::handler::Handler;
 use crate::view::Source;
@@ -9,8 +9,8 @@ use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body as _, Bytes, Frame, Incoming};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use skep_local_peer::is_trusted_client;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +22,8 @@ use tokio::time::{sleep, timeout};
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request: thousands of names and clients.
 const MAX_REQUEST: usize = 4 << 20;
+/// The paths that tell or change something about pods.
+const FOR_AGENT: [&str; 3] = ["/clients", "/queries", "/domains"];
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -57,14 +59,11 @@ fn text(status: StatusCode, text: String) -> Response<Body> {
 }
 
 fn forbidden() -> Response<Body> {
-    text(StatusCode::FORBIDDEN, "only programs on this node may read queries of pods\n".to_owned())
+    text(StatusCode::FORBIDDEN, "only root on this node may use this path\n".to_owned())
 }
 
 /// Responds to the node's agent when pods get addresses for names in their network policies.
-async fn domains(request: Request<Incoming>, client: IpAddr, handler: &Handler) -> Response<Body> {
-    if !handler.access.is_own(client.to_canonical()) {
-        return forbidden();
-    }
+async fn domains(request: Request<Incoming>, handler: &Handler) -> Response<Body> {
     let body = match Limited::new(request.into_body(), MAX_REQUEST).collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => return text(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}\n")),
@@ -78,11 +77,7 @@ async fn domains(request: Request<Incoming>, client: IpAddr, handler: &Handler) 
     }
 }
 
-fn respond(path: &str, client: IpAddr, handler: &Handler) -> Response<Body> {
-    let tells_names = matches!(path, "/clients" | "/queries");
-    if tells_names && !handler.access.is_own(client.to_canonical()) {
-        return forbidden();
-    }
+fn respond(path: &str, handler: &Handler) -> Response<Body> {
     if path != "/queries" {
         let (status, body) = page(path, handler);
         return text(status, body);
@@ -105,13 +100,15 @@ pub(crate) async fn serve(listener: TcpListener, handler: Arc<Handler>) {
         };
         let handler = handler.clone();
         tokio::spawn(async move {
-            let (handler, client) = (&*handler, client.ip());
+            let (handler, local) = (&*handler, stream.local_addr().ok());
+            let is_trusted =
+                move || local.is_some_and(|local| is_trusted_client(local, client).unwrap_or(false));
             let has_stream = &AtomicBool::new(false);
             let service = hyper::service::service_fn(move |request: Request<Incoming>| async move {
-                let answer = if request.uri().path() == "/domains" {
-                    domains(request, client, handler).await
-                } else {
-                    respond(request.uri().path(), client, handler)
+                let answer = match request.uri().path() {
+                    path if FOR_AGENT.contains(&path) && !is_trusted() => forbidden(),
+                    "/domains" => domains(request, handler).await,
+                    path => respond(path, handler),
                 };
                 // Only a stream has no known length. It lasts until the client leaves.
                 if answer.body().size_hint().exact().is_none() {
@@ -145,7 +142,7 @@ mod tests {
     use hickory_proto::rr::{Name, RecordType};
     use skep_observe::{DnsReport, DomainRequest, DomainWatch, FlowEvent, ResolvedDomains};
     use std::collections::BTreeSet;
-    use std::net::{Ipv4Addr, SocketAddr};
+    use std::net::{IpAddr, Ipv4Addr, SocketAddr};
     use std::path::Path;
     use std::sync::atomic::AtomicUsize;
     use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -258,16 +255,5 @@ mod tests {
         let resolved: ResolvedDomains = serde_json::from_str(body).unwrap();
         let [domain] = &resolved.domains[..] else { panic!("{text}") };
         assert_eq!((&*domain.name, &domain.addresses[..]), (name, &[IpAddr::from([10, 244, 0, 9])][..]));
-    }
-
-    #[tokio::test]
-    async fn other_machines_cannot_read_queries() {
-        let (_, handler) = start().await;
-        let status = |path, client: [u8; 4]| respond(path, client.into(), &handler).status();
-        for path in ["/clients", "/queries"] {
-            assert_eq!(status(path, [192, 0, 2, 5]), StatusCode::FORBIDDEN, "{path}");
-            assert_eq!(status(path, [127, 0, 0, 1]), StatusCode::OK, "{path}");
-        }
-        assert_eq!(status("/healthz", [192, 0, 2, 5]), StatusCode::OK);
     }
 }

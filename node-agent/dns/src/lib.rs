@@ -14,7 +14,9 @@ pub mod handler;
 mod http;
 pub mod metrics;
 pub mod serve;
+mod shares;
 pub mod upstream;
+pub mod user;
 pub mod view;
 
 use access::Access;
@@ -31,7 +33,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
 use upstream::{UpstreamSource, Upstreams};
+use user::Files;
 use view::View;
 
 /// Runs the server until SIGTERM or SIGINT.
@@ -44,28 +48,44 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
     let stub_domains = flags.servers_of_stub_domains()?;
     std::fs::create_dir_all(&flags.data_dir)
         .with_context(|| format!("--data-dir {}", flags.data_dir.display()))?;
-    let config = Config::from_file(&flags.kubeconfig).context("invalid --kubeconfig")?;
-    let client = HttpClient::new(&config, "skep-dns").context("cannot create API client")?;
     let at: Vec<SocketAddr> =
         flags.bind_addresses.iter().map(|ip| SocketAddr::new(*ip, flags.port)).collect();
-    // The addresses are those of the node, so they distinguish its client from others.
-    let servers = KnownServers::open(client.clone(), &format!("{at:?}"), &flags.data_dir).only_watches();
-    let client: Arc<dyn Client> = Arc::new(client);
-    let slices = Informer::all(client.clone(), Collection::of("discovery.k8s.io", "v1", "endpointslices"));
-    tokio::spawn(servers.follow(slices.clone()));
-
+    let mut sockets = Vec::new();
+    for at in &at {
+        let listen_error = || format!("cannot listen on {at}; is the port in use? (--bind-address, --port)");
+        let udp = UdpSocket::bind(at).await.with_context(listen_error)?;
+        serve::enlarge_buffer(&udp);
+        sockets.push((udp, TcpListener::bind(at).await.with_context(listen_error)?));
+    }
+    // As root, by which the agent knows that no other user has taken the port.
+    let http = SocketAddr::new(flags.http_address, flags.http_port);
+    let listener = TcpListener::bind(http)
+        .await
+        .with_context(|| format!("cannot listen on {http} (--http-address, --http-port)"))?;
     let source = match flags.upstreams.is_empty() {
         true => UpstreamSource::File(flags.resolv_conf.clone()),
         false => UpstreamSource::List(flags.upstreams.clone()),
     };
-    let metrics = Arc::new(Metrics::default());
     let upstreams = Upstreams::new(source, at.clone());
+    // Reads the file, which may be for root alone.
+    upstreams.in_order();
+    let files = Files::of(flags.user, &flags.kubeconfig, &flags.data_dir)?;
+
+    let config = Config::from_file(&files.kubeconfig).context("invalid --kubeconfig")?;
+    let client = HttpClient::new(&config, "skep-dns").context("cannot create API client")?;
+    // The addresses are those of the node, so they distinguish its client from others.
+    let servers = KnownServers::open(client.clone(), &format!("{at:?}"), &files.data_dir).only_watches();
+    let client: Arc<dyn Client> = Arc::new(client);
+    let slices = Informer::all(client.clone(), Collection::of("discovery.k8s.io", "v1", "endpointslices"));
+    tokio::spawn(servers.follow(slices.clone()));
+
+    let metrics = Arc::new(Metrics::default());
     let stub_domains: BTreeMap<_, _> = stub_domains
         .into_iter()
         .map(|(zone, servers)| (zone, Upstreams::new(UpstreamSource::List(servers), at.clone())))
         .collect();
-    let view = Arc::new(View::open(&flags.data_dir));
-    let policy_domains = Arc::new(PolicyDomains::open(&flags.data_dir));
+    let view = Arc::new(View::open(&files.data_dir));
+    let policy_domains = Arc::new(PolicyDomains::open(&files.data_dir));
     tokio::spawn(policy_domains.clone().keep());
     let handler = Arc::new(Handler {
         access: Access::new(flags.cluster_cidrs.clone()),
@@ -77,23 +97,19 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         metrics,
         turn: AtomicUsize::new(0),
     });
-    for at in &at {
-        let listen_error = || format!("cannot listen on {at}; is the port in use? (--bind-address, --port)");
-        let serve_udp = UdpSocket::bind(at).await.with_context(listen_error)?;
-        let serve_tcp = TcpListener::bind(at).await.with_context(listen_error)?;
-        tokio::spawn(serve::serve_udp(serve_udp, handler.clone()));
-        tokio::spawn(serve::serve_tcp(serve_tcp, handler.clone()));
+    let mut datagrams = JoinSet::new();
+    for (udp, tcp) in sockets {
+        datagrams.spawn(serve::serve_udp(udp, handler.clone()));
+        tokio::spawn(serve::serve_tcp(tcp, handler.clone()));
     }
-    let http = SocketAddr::new(flags.http_address, flags.http_port);
-    let listener = TcpListener::bind(http)
-        .await
-        .with_context(|| format!("cannot listen on {http} (--http-address, --http-port)"))?;
     tokio::spawn(http::serve(listener, handler));
     tokio::spawn(view.clone().keep());
     tracing::info!(?at, source = ?view.source(), "DNS server started");
 
     tokio::select! {
         () = view.clone().follow(client, slices) => anyhow::bail!("the watch of the API server has ended"),
+        Some(Ok(Err(error))) = datagrams.join_next() => return Err(error).context("cannot serve UDP"),
+        error = files.lost() => return Err(error),
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }

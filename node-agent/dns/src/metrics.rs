@@ -63,6 +63,8 @@ pub struct Metrics {
     pub unanswered: AtomicU64,
     /// Queries dropped because too many were in flight.
     pub overloaded: AtomicU64,
+    /// Datagrams and connections that were dropped unread.
+    pub dropped: AtomicU64,
     /// Queries that an upstream server sent back.
     pub loops: AtomicU64,
     /// Responses by client, for `/clients` and `/queries`.
@@ -138,6 +140,11 @@ impl Metrics {
                 "skep_dns_forward_overloaded_total",
                 "Queries dropped because too many were in flight.",
                 &self.overloaded,
+            ),
+            (
+                "skep_dns_dropped_total",
+                "Datagrams and connections of clients that had used up their share, and connections of strangers.",
+                &self.dropped,
             ),
             (
                 "skep_dns_forward_loops_total",

@@ -8,7 +8,9 @@ use common::{FakeUpstream, addresses, over_tcp, over_udp, zone};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use skep_dns::view::View;
+use skep_observe::{DomainRequest, DomainWatch};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -63,7 +65,13 @@ fn start(dir: &Path, upstreams: &[&str]) -> (Running, SocketAddr, SocketAddr) {
 }
 
 async fn get(at: SocketAddr, path: &str) -> std::io::Result<String> {
+    get_as(None, at, path).await
+}
+
+/// With a socket that belongs to a user.
+async fn get_as(user: Option<u32>, at: SocketAddr, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(at).await?;
+    fchown(&stream, user, None)?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut text = String::new();
@@ -125,4 +133,57 @@ async fn stub_domains_need_no_other_server() {
     wait_until_started(http).await;
     assert_eq!(addresses(&over_udp(at, "a.example", RecordType::A).await), ["192.0.2.1"]);
     assert_eq!(over_udp(at, "a.test", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
+}
+
+#[tokio::test]
+async fn with_a_user_it_has_no_capabilities_and_tells_only_root_about_pods() {
+    if !nix::unistd::geteuid().is_root() {
+        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
+        return eprintln!("NOT RUN: this test needs root");
+    }
+    // As on an installed machine, the user cannot enter the directory above its own.
+    let closed = tempfile::tempdir().unwrap();
+    let dir = closed.path().join("node");
+    let data = dir.join("data");
+    std::fs::create_dir_all(&data).unwrap();
+    std::fs::set_permissions(closed.path(), std::fs::Permissions::from_mode(0o700)).unwrap();
+    let view = View::open(&data);
+    view.publish(zone());
+    view.save().unwrap();
+    chown(&data, Some(4321), None).unwrap();
+    let (program, at, http) = start(&dir, &["--upstream", "127.0.0.1:9", "--user", "4321:4322"]);
+    wait_until_started(http).await;
+    let web = "web.default.svc.cluster.local";
+    assert_eq!(addresses(&over_udp(at, web, RecordType::A).await), ["10.96.0.7"]);
+    for thread in std::fs::read_dir(format!("/proc/{}/task", program.0.id())).unwrap() {
+        let status = std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap();
+        let none = "\t0000000000000000\n";
+        for line in
+            ["Uid:\t4321\t4321\t4321\t4321\n", "Gid:\t4322\t4322\t4322\t4322\n", &format!("CapPrm:{none}")]
+        {
+            assert!(status.contains(line), "{line}{status}");
+        }
+    }
+
+    skep_local_peer::TrustedServer::at(http).expect("the agent talks to it");
+    for (path, for_root, for_others) in
+        [("/clients", "200", "403"), ("/domains", "400", "403"), ("/metrics", "200", "200")]
+    {
+        assert_eq!(&get(http, path).await.unwrap()[9..12], for_root, "{path}");
+        assert_eq!(&get_as(Some(1234), http, path).await.unwrap()[9..12], for_others, "{path}");
+    }
+    assert_eq!(&get_as(Some(1234), http, "/queries").await.unwrap()[9..12], "403");
+
+    // Names in policies are written to disk.
+    let watch = DomainWatch { patterns: ["a.example".into()].into(), ..DomainWatch::default() };
+    let body = serde_json::to_string(&DomainRequest { watch, applied: None }).unwrap();
+    let request =
+        format!("POST /domains HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let mut stream = TcpStream::connect(http).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let begun = Instant::now();
+    while !std::fs::metadata(data.join("domains.json")).is_ok_and(|file| file.uid() == 4321) {
+        assert!(begun.elapsed() < common::TIMEOUT, "the user writes nothing");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
 }

@@ -139,7 +139,7 @@ impl Shared {
                 Err(error) => {
                     let problem = format!(
                         "pods cannot reach new addresses of the names in their network policies, because the DNS server at {server} does \
-                         not tell them: {error:#}; check that skep-dns runs, in the same version as the agent"
+                         not tell them: {error:#}; check that skep-dns runs, was started by root, and has the same version as the agent"
                     );
                     if !std::mem::replace(&mut has_failed, true) {
                         tracing::warn!("{problem}");

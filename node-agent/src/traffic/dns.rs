@@ -114,6 +114,20 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn another_user_at_the_port_is_not_asked() {
+        if !nix::unistd::geteuid().is_root() {
+            assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
+            return eprintln!("NOT RUN: this test needs root");
+        }
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        std::os::unix::fs::fchown(&listener, Some(1234), None).unwrap();
+        let server = DnsServer { address: listener.local_addr().ok() };
+        let respond = |_| async { plain_http::answer(StatusCode::OK, "application/json", "[]") };
+        tokio::spawn(plain_http::serve(listener, respond));
+        assert!(server.clients().await.is_none());
+    }
+
+    #[tokio::test]
     async fn queries_are_passed_on_although_lines_are_split() {
         let parts = ["{\"kind\": \"dns\", \"at\"", ": \"1\"}\n{\"at\": \"2\"}\n{\"a", "t\": \"3\"}\n"];
         let server = serve("[]", &parts).await;

@@ -47,6 +47,7 @@ const INSTALLATION: &[Check] = &[
     check("init", "skep init", 240),
     check("pods", "pods with probes, from the archive and the mirror", 240),
     check("connectivity", "the machine and pods reach pods by address, Service and name", 120),
+    check("dns", "the DNS server has a user of its own, without capabilities", 60),
     check("node", "logs and name servers of pods", 60),
     check("udev", "udev leaves the pods' interfaces alone", 60),
     check("networkd", "a restart of systemd-networkd", 60),

@@ -25,6 +25,7 @@ const FILES: &[(&str, &str)] = &[
     ("systemd/skep-server.service", "usr/lib/systemd/system/skep-server.service"),
     ("systemd/skep-dns.service", "usr/lib/systemd/system/skep-dns.service"),
     ("systemd/skep-agent.service", "usr/lib/systemd/system/skep-agent.service"),
+    ("sysusers.conf", "usr/lib/sysusers.d/skep.conf"),
     ("networkd.conf", "usr/lib/systemd/networkd.conf.d/10-skep.conf"),
     ("networkmanager.conf", "usr/lib/NetworkManager/conf.d/10-skep.conf"),
 ];

@@ -43,6 +43,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-observe", &["skep-abi", "skep-dataplane", "skep-metrics"]),
     ("skep-policy", &["skep-abi", "skep-api", "skep-dataplane"]),
     ("skep-import", &[]),
+    ("skep-local-peer", &[]),
     (
         "skep-agent",
         &[
@@ -51,6 +52,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-client",
             "skep-dataplane",
             "skep-import",
+            "skep-local-peer",
             "skep-metrics",
             "skep-observe",
             "skep-pods",
@@ -59,7 +61,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("skep-kubectl", &["skep-client", "skep-observe"]),
     ("skep-cni", &[]),
-    ("skep-dns", &["skep-api", "skep-client", "skep-metrics", "skep-observe"]),
+    ("skep-dns", &["skep-api", "skep-client", "skep-local-peer", "skep-metrics", "skep-observe"]),
     ("skep", &["skep-client", "skep-dataplane", "skep-streams"]),
     ("skep-bench", &["skep-abi", "skep-client", "skep-dataplane", "skep-peers", "skep-store"]),
     ("skep-features", &[]),

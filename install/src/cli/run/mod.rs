@@ -1,6 +1,7 @@
 //! `skep run`: prepares a program's files and command line, and replaces itself by the program (exec).
 
 pub(super) mod containerd;
+mod dns_user;
 
 use super::init::server_url;
 use super::record::{Record, Role};
@@ -72,7 +73,13 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
             while !kubeconfig.exists() {
                 std::thread::sleep(Duration::from_millis(200));
             }
-            exec_daemon(paths, "skep-dns", &commands::dns(&cluster, node, &node_files, &settings))
+            let mut arguments = commands::dns(&cluster, node, &node_files, &settings);
+            if nix::unistd::geteuid().is_root() {
+                let (user, group) = dns_user::find();
+                dns_user::give_files((user, group), &node_files.dns_data, &kubeconfig)?;
+                arguments.push(format!("--user={user}:{group}").into());
+            }
+            exec_daemon(paths, "skep-dns", &arguments)
         }
         Program::Agent => {
             std::fs::create_dir_all(&node_files.agent_data)

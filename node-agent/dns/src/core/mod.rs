@@ -5,8 +5,10 @@
 pub mod addresses;
 pub mod answer;
 pub mod cache;
+pub mod cost;
 pub mod name;
 pub mod objects;
+pub mod queues;
 pub mod resolv;
 pub mod zone;
 

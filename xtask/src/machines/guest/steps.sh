@@ -74,6 +74,7 @@ leftovers() {
     sort -u /test/now | comm -13 /test/before - >/test/added
     grep -vE /test/added \
         -e '^file /(var/(cache|lib/(apt|dpkg|systemd)|log/(apt|journal|dpkg.log)|tmp)|tmp|root/.kube|run/(systemd|log|udev))(/|$)' \
+        -e '^file /etc/((passwd|group|g?shadow|sub[ug]id)-|\.pwd\.lock)$' \
         -e '^(cgroup|process) .*(binfmt_misc|registry|steps|systemd|udev)' || true
 }
 
@@ -133,6 +134,15 @@ step_connectivity() {
         [[ ${answers[index]-} == ${expected[index]} ]] ||
             fail "a pod's request '${requests[index]}': expected ${expected[index]} and got ${answers[index]-nothing}"
     done
+}
+
+# The DNS server is a user of its own without capabilities, and tells other users nothing about pods.
+step_dns() {
+    local status clients=(curl --silent --output /dev/null --write-out '%{http_code}' --max-time 30 http://127.0.0.1:9153/clients)
+    status=$(cat "/proc/$(systemctl show --property=MainPID --value skep-dns)/status")
+    [[ $status == *$'\nUid:\t'$(id -u skep-dns)$'\t'* && $status == *$'\nCapPrm:\t0000000000000000\n'* ]] || fail "skep-dns has $status"
+    same "the clients of skep-dns for root" 200 "${clients[@]}"
+    same "the clients of skep-dns for others" 403 setpriv --reuid=65534 --regid=65534 --clear-groups "${clients[@]}"
 }
 
 # What tools on a node expect: logs, the machine's name servers.
@@ -201,6 +211,7 @@ step_reset() {
 
 step_purge() {
     apt-get -qq purge --yes skep
+    ! getent passwd skep-dns || fail "is left behind by the package"
     leftovers >/test/leftovers
     [ ! -s /test/leftovers ] || fail "The package leaves behind:"$'\n'"$(cat /test/leftovers)"
 }

@@ -1,0 +1,200 @@
+//! Who is at the other end of a TCP connection within this machine. The agent and the DNS server check each other with it: any user can
+//! connect to a port of the loopback interface, or open one that is free.
+//!
+//! The kernel tells the owner of a socket by netlink (`linux/inet_diag.h`, `man 7 sock_diag`). That needs no capability, and takes the same
+//! short time however many sockets there are.
+
+use nix::errno::Errno;
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd as _;
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const TCP_LISTEN: u8 = 10;
+/// Length of `struct nlmsghdr`.
+const HEADER: usize = 16;
+/// Length of that with `struct inet_diag_req_v2`.
+const REQUEST: u32 = 72;
+
+/// A TCP socket of this network namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Socket {
+    listens: bool,
+    /// The user who has opened it; none if no process has it any more, or yet.
+    owner: Option<u32>,
+    /// Unique until reboot.
+    cookie: [u32; 2],
+}
+
+impl Socket {
+    /// The socket that gets the packets from `remote` to `local`: a connected one, or else one that listens.
+    fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Self>> {
+        let (family, kind) = (AddressFamily::Netlink, SockType::Raw);
+        let netlink = socket(family, kind, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?;
+        send(netlink.as_raw_fd(), &request(local, remote), MsgFlags::empty())?;
+        // The kernel has answered when `send` returns.
+        let mut answer = [0; 1024];
+        recv(netlink.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
+        let word = |at: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| answer[HEADER + at + byte]));
+        if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+            return match Errno::from_raw(word(0).cast_signed().wrapping_neg()) {
+                Errno::ENOENT => Ok(None),
+                error => Err(error.into()),
+            };
+        }
+        // In `struct inet_diag_msg`. A socket without a file may seem to be root's.
+        let (state, cookie, user, inode) = (answer[HEADER + 1], [word(44), word(48)], word(64), word(68));
+        Ok(Some(Socket { listens: state == TCP_LISTEN, owner: (inode != 0).then_some(user), cookie }))
+    }
+
+    /// The other end of a connection, if that is in this network namespace.
+    fn other_end(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<Self>> {
+        Ok(Self::find(peer, local)?.filter(|socket| !socket.listens))
+    }
+
+    /// Whether root has opened it, or the user of this process.
+    fn is_trusted(self) -> bool {
+        self.owner.is_some_and(|owner| owner == 0 || owner == nix::unistd::geteuid().as_raw())
+    }
+}
+
+fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+    let bytes = |address: SocketAddr| match address.ip().to_canonical() {
+        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let family = if local.ip().to_canonical().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    [
+        &REQUEST.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
+        &[0; 8], // sequence and port ID
+        &[family as u8, SockProtocol::Tcp as u8, 0, 0],
+        &[0xff; 4], // all states
+        &local.port().to_be_bytes(),
+        &remote.port().to_be_bytes(),
+        &bytes(local),
+        &bytes(remote),
+        &[0; 4],    // any interface
+        &[0xff; 8], // any cookie
+    ]
+    .concat()
+}
+
+/// Whether the client of an accepted connection with these addresses is on this machine, and is root or the user of this process.
+///
+/// # Errors
+/// When the kernel cannot be asked.
+pub fn is_trusted_client(local: SocketAddr, peer: SocketAddr) -> io::Result<bool> {
+    Ok(Socket::other_end(local, peer)?.is_some_and(Socket::is_trusted))
+}
+
+/// A port of this machine that root or the user of this process has opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TrustedServer {
+    at: SocketAddr,
+    listener: Socket,
+}
+
+impl TrustedServer {
+    /// The server at an address. Call it before connecting, and [`Self::check`] afterwards.
+    ///
+    /// # Errors
+    /// When there is none, or it is another user's.
+    pub fn at(at: SocketAddr) -> io::Result<Self> {
+        let nobody: IpAddr = match at.ip().to_canonical() {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        match Socket::find(at, SocketAddr::new(nobody, 0))? {
+            Some(listener) if listener.is_trusted() => Ok(TrustedServer { at, listener }),
+            Some(Socket { owner: Some(user), .. }) => {
+                Err(io::Error::other(format!("the port was opened by the user {user}, not by root")))
+            }
+            _ => Err(io::Error::other("nothing listens there, or the kernel lacks the module tcp_diag")),
+        }
+    }
+
+    /// Checks that a new connection from `local` has reached this server: the port had no other owner meanwhile, and the connection was not
+    /// translated to another address.
+    ///
+    /// # Errors
+    /// When that is not certain.
+    pub fn check(self, local: SocketAddr) -> io::Result<()> {
+        if Socket::other_end(local, self.at)?.is_none() || Self::at(self.at)? != self {
+            return Err(io::Error::other("the connection may have reached another program"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::unistd::{Uid, fchown, geteuid};
+    use std::net::{TcpListener, TcpStream};
+    use std::os::fd::AsFd;
+
+    /// A server that listens at one address, and the address under which it is reached.
+    fn servers() -> impl Iterator<Item = (TcpListener, SocketAddr)> {
+        let pairs = [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::ffff:127.0.0.1", "127.0.0.1")];
+        pairs.into_iter().filter_map(|(bound, reached)| {
+            // Not all machines have IPv6.
+            let listener = TcpListener::bind((bound, 0));
+            assert!(listener.is_ok() || bound.contains(':'));
+            let port = listener.as_ref().ok()?.local_addr().unwrap().port();
+            Some((listener.ok()?, SocketAddr::new(reached.parse().unwrap(), port)))
+        })
+    }
+
+    fn trusts(accepted: &TcpStream, peer: SocketAddr) -> bool {
+        is_trusted_client(accepted.local_addr().unwrap(), peer).unwrap()
+    }
+
+    #[test]
+    fn only_open_connections_within_the_machine_are_trusted() {
+        for (listener, at) in servers() {
+            let server = TrustedServer::at(at).unwrap();
+            let client = TcpStream::connect(at).unwrap();
+            let (accepted, peer) = listener.accept().unwrap();
+            let local = client.local_addr().unwrap();
+            server.check(local).unwrap();
+            assert!(trusts(&accepted, peer), "{at}");
+            assert!(server.check(SocketAddr::new(local.ip(), 1)).is_err(), "it has reached something else");
+            assert!(!trusts(&accepted, at), "a client elsewhere has the port of a server here");
+            drop(client);
+            assert!(!trusts(&accepted, peer), "{at}: a closed socket has no owner");
+        }
+    }
+
+    #[test]
+    fn a_port_that_was_opened_again_is_another_server() {
+        for (listener, at) in servers() {
+            let server = TrustedServer::at(at).unwrap();
+            drop(listener);
+            assert!(TrustedServer::at(at).is_err());
+            let _second = TcpListener::bind(at).unwrap();
+            let client = TcpStream::connect(at).unwrap();
+            assert!(server.check(client.local_addr().unwrap()).is_err(), "{at}");
+        }
+    }
+
+    #[test]
+    fn sockets_of_other_users_are_not_trusted() {
+        if !geteuid().is_root() {
+            assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
+            return eprintln!("NOT RUN: this test needs root");
+        }
+        let give_away = |socket: &dyn AsFd| fchown(socket.as_fd(), Some(Uid::from_raw(1234)), None).unwrap();
+        for (listener, at) in servers() {
+            let client = TcpStream::connect(at).unwrap();
+            let (accepted, peer) = listener.accept().unwrap();
+            give_away(&client);
+            assert!(!trusts(&accepted, peer), "{at}");
+            give_away(&listener);
+            assert!(TrustedServer::at(at).unwrap_err().to_string().contains("user 1234"), "{at}");
+        }
+    }
+}
