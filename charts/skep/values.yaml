@@ -20,9 +20,12 @@ serviceCIDR: ""
 # answers only clients in this range.
 clusterCIDR: 10.244.0.0/16
 
-# Metrics and the data of `kubectl skep`, over HTTP and without authentication: they also tell which workloads talk to each other, and which
-# names they look up. With 127.0.0.1:10246 only programs on the node can read them.
+# Metrics and the data of `kubectl skep`, over HTTP: they also tell which workloads talk to each other, and which names they look up. With
+# 127.0.0.1:10246 only programs on the node can read them.
 metricsBindAddress: 0.0.0.0:10246
+# Whether that port needs the token in the Secret RELEASE-metrics-token. If unset, it does in a new installation, and an upgrade changes
+# nothing.
+metricsToken: null
 
 # More flags of skep-agent, such as --lb-mode=dsr.
 extraArgs: []

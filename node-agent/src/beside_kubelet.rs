@@ -4,6 +4,7 @@
 mod drain;
 mod node_address;
 mod skep_node;
+mod token;
 
 use crate::agent::{Agent, api_client, network_config, pod_networks};
 use crate::flags::{Flags, NodeIps};
@@ -69,8 +70,12 @@ pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Resul
         tracer: Arc::new(Tracer::new(&agent, pod_network)),
     };
     let listener = listen(flags, &agent.status).await;
-    let role = flags.role();
-    let server = plain_http::serve(listener, move |path| respond(reporter.clone(), role, path));
+    let (role, role_flags) = (flags.role(), flags.role.clone());
+    let server = plain_http::serve_guarded(
+        listener,
+        move |request| token::refusal(&role_flags, request),
+        move |path| respond(reporter.clone(), role, path),
+    );
     let reported = || NodeIps::of_node(&agent.informers.nodes.get("", &flags.node_name)?.value());
     tokio::select! {
         () = server => Ok(()),

@@ -23,8 +23,8 @@ use tokio::net::TcpListener;
 /// Response to a request.
 pub(crate) type Answer = Response<Body>;
 
-/// Responds to requests for a path.
-type Responder = Arc<dyn Fn(String) -> BoxFuture<'static, Answer> + Send + Sync>;
+/// Responds to requests.
+type Responder = Arc<dyn Fn(&Request<Incoming>) -> BoxFuture<'static, Answer> + Send + Sync>;
 
 /// Delay before the next attempt to open a port. kube-proxy has the same health port until it is removed.
 const RETRY: Duration = Duration::from_secs(1);
@@ -107,7 +107,25 @@ pub(crate) fn serve<R>(
 where
     R: Future<Output = Answer> + Send + 'static,
 {
-    Box::pin(accept(listener, Arc::new(move |path| Box::pin(respond(path)))))
+    serve_guarded(listener, |_| None, respond)
+}
+
+/// As [`serve`], for the requests for which `refusal` has no response.
+pub(crate) fn serve_guarded<R>(
+    listener: TcpListener,
+    refusal: impl Fn(&Request<Incoming>) -> Option<Answer> + Send + Sync + 'static,
+    respond: impl Fn(String) -> R + Send + Sync + 'static,
+) -> BoxFuture<'static, ()>
+where
+    R: Future<Output = Answer> + Send + 'static,
+{
+    let respond = move |request: &Request<Incoming>| -> BoxFuture<'static, Answer> {
+        match refusal(request) {
+            Some(refusal) => Box::pin(std::future::ready(refusal)),
+            None => Box::pin(respond(path_of(request.uri()))),
+        }
+    };
+    Box::pin(accept(listener, Arc::new(respond)))
 }
 
 async fn accept(listener: TcpListener, respond: Responder) {
@@ -121,7 +139,7 @@ async fn accept(listener: TcpListener, respond: Responder) {
         tasks::spawn(async move {
             let has_stream = &AtomicBool::new(false);
             let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-                let response = respond(path_of(request.uri()));
+                let response = respond(&request);
                 async move {
                     let response = response.await;
                     // Only a stream has no known length.

@@ -3,6 +3,7 @@
 use crate::flags::Ranges;
 use skep_dataplane::{Ipv4Cidr, Ipv6Cidr};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::str::FromStr;
 
 /// The agent's part on its node.
@@ -27,6 +28,10 @@ pub(crate) struct RoleFlags {
     /// With the roles network and services: address for metrics, readiness and "kubectl skep status", over HTTP.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:10246")]
     pub(crate) metrics_bind_address: SocketAddr,
+    /// With the roles network and services: file with a token that requests to --metrics-bind-address need, except those for /readyz;
+    /// read for each request. Default: no token is needed.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) metrics_token_file: Option<PathBuf>,
     /// With the roles network and services: the DaemonSet that runs the agent. When it has been deleted, the agent removes everything
     /// that it made on the node before it exits.
     #[arg(long, value_name = "NAMESPACE/NAME")]

@@ -2,6 +2,7 @@
 //! whose agent changes nothing where Skep's agent runs the pods.
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use skep_tests::TestCluster;
 use skep_tests::connectivity::demo_on;
 use xtask::cluster::containerd::DEMO_IMAGE;
 use xtask::cluster::program::{cgroup_root, on_node};
+use xtask::kernel;
 use xtask::proc::daemon;
 use xtask::run::command;
 
@@ -108,7 +110,17 @@ fn manage_own_chart(helm: &Helm<'_>) -> Result<()> {
     let release = ["skep", &*chart, "--namespace=kube-system", "--set=nodeSelector.none=none"];
     let wait = ["--wait", "--timeout=60s"];
     helm.run(&[&["install"][..], &release[..], &wait[..]].concat())?;
-    helm.run(&[&["upgrade"][..], &release[..], &wait[..], &["--set=role=network"][..]].concat())?;
+    let token = || {
+        let secret = helm.cluster.api.get("/api/v1/namespaces/kube-system/secrets/skep-metrics-token");
+        secret.and_then(|response| response.success()).ok().map(|secret| secret["data"]["token"].clone())
+    };
+    let first = token().context("the metrics port of a new installation needs no token")?;
+    for (value, expected) in
+        [("role=network", Some(first)), ("metricsToken=false", None), ("role=network", None)]
+    {
+        helm.run(&[&["upgrade"][..], &release[..], &["--set", value][..]].concat())?;
+        assert_eq!(token(), expected, "{value}");
+    }
 
     let upgrade = helm.output(&[&["upgrade"][..], &release[..], &["--set=dns.enabled=true"][..]].concat())?;
     let errors = String::from_utf8_lossy(&upgrade.stderr);
@@ -136,6 +148,9 @@ fn own_chart_changes_nothing_until_a_kubelet_replaces_the_agent_of_the_node() ->
     agent.arg("--kubeconfig").arg(config.kubeconfig()).arg("--data-dir").arg(&data);
     agent.arg(format!("--cluster-name={}", config.name));
     agent.arg(format!("--service-cluster-ip-range={}", config.service_cidrs()));
+    let token = config.node_dir(node).join("metrics-token");
+    fs::write(&token, "right")?;
+    agent.arg("--daemonset=kube-system/chart").arg("--metrics-token-file").arg(&token);
     agent.args(cgroup_root(config, node)?.map(|root| format!("--cgroup-root={}", root.display())));
     daemon(&on_node(config, node, &agent), &log)?;
     let answer = |path: &str| demo_on(&cluster, 1, &format!("get 127.0.0.1:10246 {path}"));
@@ -151,10 +166,13 @@ fn own_chart_changes_nothing_until_a_kubelet_replaces_the_agent_of_the_node() ->
     let lease = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}", node.name);
     let renewal = json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}});
     cluster.api.merge(&format!("{lease}?fieldManager=kubelet"), &renewal)?.success()?;
-    cluster
-        .wait("the other agent to serve Services", || {
-            answer("/readyz").is_ok()
-                && answer("/skep/status").is_ok_and(|status| status.contains(&*node.name))
-        })
-        .with_context(messages)
+    let is_refused = |path: &str| {
+        let target = (Ipv4Addr::LOCALHOST, 10246).into();
+        let get = || skep_images::load::get(target, path, Duration::from_secs(5));
+        matches!(kernel::in_netns(config.netns(node).as_deref(), get), Ok(Ok(it)) if it.status == 403)
+    };
+    let serves = || is_refused("/skep/status") && answer("/readyz").is_ok();
+    cluster.wait("the other agent to serve Services", serves).with_context(messages)?;
+    assert!(["/metrics", "/skep/edges", "/skep/flows"].into_iter().all(is_refused));
+    Ok(())
 }

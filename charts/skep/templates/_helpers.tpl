@@ -63,6 +63,18 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 {{- end }}
 
+{{/* Not empty if the metrics port needs a token. By default an upgrade does not change that, because Prometheus would lose the metrics. */}}
+{{- define "skep.needsToken" -}}
+{{- if kindIs "bool" .Values.metricsToken -}}
+  {{- if .Values.metricsToken }}true{{ end -}}
+{{- else if .Release.IsInstall -}}
+  true
+{{- else -}}
+  {{- $agent := lookup "apps/v1" "DaemonSet" .Release.Namespace (include "skep.name" .) -}}
+  {{- if or (not $agent) (contains "--metrics-token-file" (toJson $agent.spec)) }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
 {{- define "skep.apiServerEnv" -}}
 {{- $server := include "skep.apiServer" . | fromJson -}}
 - name: KUBERNETES_SERVICE_HOST

@@ -57,6 +57,9 @@ spec:
         - --dns-http-address=127.0.0.1:9153
         {{- end }}
         - --metrics-bind-address={{ .Values.metricsBindAddress }}
+        {{- if include "skep.needsToken" . }}
+        - --metrics-token-file=/etc/skep/metrics/token
+        {{- end }}
         {{- range .Values.extraArgs }}
         - {{ . | quote }}
         {{- end }}
@@ -83,7 +86,13 @@ spec:
         - {name: cni-conf, mountPath: {{ .Values.cni.confDir }}}
         - {name: cni-bin, mountPath: {{ .Values.cni.binDir }}}
         {{- end }}
+        {{- if include "skep.needsToken" . }}
+        - {name: token, mountPath: /etc/skep/metrics, readOnly: true}
+        {{- end }}
       volumes:
+      {{- if include "skep.needsToken" . }}
+      - {name: token, secret: {secretName: {{ include "skep.name" . }}-metrics-token}}
+      {{- end }}
       - {name: bpf, hostPath: {path: /sys/fs/bpf}}
       - {name: cgroup, hostPath: {path: /sys/fs/cgroup}}
       - {name: run, hostPath: {path: /run}}

@@ -1,5 +1,6 @@
 //! Requests to the agents of nodes, through the API server.
 
+use crate::metrics_token::with_token;
 use crate::ranges::Range;
 use bytes::Bytes;
 use http::{Method, Response};
@@ -92,8 +93,12 @@ fn late(limit: Duration) -> Failure {
 async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<Incoming>, Failure> {
     match get(client, node, path).await {
         Err(failure) if failure.message.starts_with("404 page not found") => {
-            let own_port = format!("{node}:{PORT_BESIDE_KUBELET}");
-            get(client, &own_port, path).await.map_err(|failure| {
+            let own_port = &format!("{node}:{PORT_BESIDE_KUBELET}");
+            let request = |client| async move { get(&client, own_port, path).await };
+            with_token(client, request).await.map_err(|failure| {
+                if failure.is_forbidden {
+                    return failure;
+                }
                 let message = format!(
                     "cannot reach Skep's agent on this node: {}; install the Helm chart, and set metricsBindAddress to an address that the API \
                      server can reach; if the agent is older than this program, upgrade it",

@@ -11,6 +11,7 @@ mod domains;
 mod event_limit;
 #[cfg(feature = "kernel")]
 mod http;
+pub mod metrics_token;
 #[cfg(feature = "kernel")]
 mod node_metrics;
 #[cfg(feature = "kernel")]

@@ -5,7 +5,7 @@ use super::session::{Session, Sessions};
 use super::{NEEDS_QUORUM, collect, read_error};
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
-use http::{HeaderMap, Method, Request, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::client::legacy;
@@ -21,6 +21,7 @@ pub(super) struct Message<'a> {
     pub(super) content_type: &'a str,
     pub(super) body: Bytes,
     pub(super) user_agent: &'a str,
+    pub(super) header: Option<&'a (HeaderName, HeaderValue)>,
 }
 
 /// A request that is being sent.
@@ -103,13 +104,16 @@ impl<'a> Exchange<'a> {
     }
 
     fn request(&self, server: &str, headers: &HeaderMap) -> Result<Request<Full<Bytes>>, AttemptError> {
-        let Message { method, path, content_type, body, user_agent } = &self.message;
+        let Message { method, path, content_type, body, user_agent, header } = &self.message;
         let uri = format!("{server}{path}");
         let mut request = Request::builder()
             .method(method.clone())
             .uri(&uri)
             .header(ACCEPT, "application/json")
             .header(USER_AGENT, *user_agent);
+        if let Some((name, value)) = header {
+            request = request.header(name, value);
+        }
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, *content_type);
         }

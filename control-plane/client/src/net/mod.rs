@@ -38,7 +38,7 @@ use exchange::{Exchange, Message};
 use failover::Failure;
 use futures::StreamExt;
 use futures::future::BoxFuture;
-use http::{Method, Response};
+use http::{HeaderName, HeaderValue, Method, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
 use session::{Sessions, Timing};
@@ -60,6 +60,7 @@ const PAGE_SIZE: usize = 2_000;
 pub struct HttpClient {
     sessions: Arc<Sessions>,
     user_agent: Arc<str>,
+    header: Option<(HeaderName, HeaderValue)>,
     max_response: usize,
     timeout: Duration,
 }
@@ -77,13 +78,19 @@ impl HttpClient {
     fn with_timing(config: &Config, user_agent: &str, timing: Timing) -> Result<Self, ConfigError> {
         let sessions = Arc::new(Sessions::new(config, timing)?);
         let (user_agent, timeout) = (user_agent.into(), config.timeout);
-        Ok(HttpClient { sessions, user_agent, max_response: MAX_RESPONSE, timeout })
+        Ok(HttpClient { sessions, user_agent, header: None, max_response: MAX_RESPONSE, timeout })
     }
 
     /// Refuses responses with more than this number of bytes, for servers that have no reason to send large ones.
     #[must_use]
     pub fn with_max_response(self, max_response: usize) -> Self {
         HttpClient { max_response, ..self }
+    }
+
+    /// Sends another header with all requests, for a server behind the API server's proxy.
+    #[must_use]
+    pub fn with_header(self, name: HeaderName, value: HeaderValue) -> Self {
+        HttpClient { header: Some((name, value)), ..self }
     }
 
     /// How long a request may take, or the beginning of an answer without an end. [`HttpClient::send`] leaves this limit to its caller.
@@ -128,7 +135,8 @@ impl HttpClient {
     ) -> Result<Exchange<'a>, Status> {
         let session = self.sessions.log_in().await;
         let session = session.map_err(|error| Status::new(Reason::Unauthorized, error.to_string()))?;
-        let message = Message { method, path, content_type, body, user_agent: &self.user_agent };
+        let (user_agent, header) = (&*self.user_agent, self.header.as_ref());
+        let message = Message { method, path, content_type, body, user_agent, header };
         Ok(Exchange::new(&self.sessions, session, message, self.max_response))
     }
 
