@@ -272,6 +272,7 @@ impl Evictor {
             PodUsage {
                 containers: containers.collect(),
                 volumes: files.volumes,
+                other: files.other,
                 memory,
                 processes: processes.and_then(|text| text.trim().parse().ok()).unwrap_or(0),
             }

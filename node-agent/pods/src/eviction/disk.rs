@@ -1,6 +1,6 @@
-//! Measures the volumes and logs of pods: one pod after the other, on a thread of its own, and each at most once a minute.
+//! Measures the directories and logs of pods: one pod after the other, on a thread of its own, and each at most once a minute.
 
-use crate::core::eviction::DiskUsage;
+use crate::core::eviction::{DiskUsage, sum};
 use crate::core::sandbox::{Node, id};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
@@ -21,6 +21,8 @@ const MAX_OPEN: usize = 64;
 /// Directories of volumes whose contents count as ephemeral storage of the pod.
 const EPHEMERAL: [&str; 3] =
     ["kubernetes.io~empty-dir", "kubernetes.io~configmap", "kubernetes.io~downward-api"];
+/// The parts of a pod's directory in which volumes are mounted. One of the node's own file system would look like the pod's files.
+const OF_VOLUMES: [&str; 2] = ["volumes", "volume-subpaths"];
 
 /// Disk usage of a pod's files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub(crate) struct PodFiles {
     pub(crate) volumes: BTreeMap<String, DiskUsage>,
     /// By name of the container.
     pub(crate) logs: BTreeMap<String, DiskUsage>,
+    /// The rest of the pod's directory. Containers can write to its `/etc/hosts` and termination messages.
+    pub(crate) other: DiskUsage,
 }
 
 type FilesByPod = HashMap<String, (Instant, PodFiles)>;
@@ -93,17 +97,20 @@ fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> {
 
 fn pod_files(node: &Node, pod: &Pod) -> PodFiles {
     let (namespace, name, uid) = id(pod);
-    let below = |folder: PathBuf| {
+    let below = |folder: PathBuf, except: &[&str]| {
         let device = device(&folder);
         let measure = move |entry: DirEntry| {
-            Some((entry.file_name().into_string().ok()?, tree(&entry.path(), device?)))
+            let name =
+                entry.file_name().into_string().ok().filter(|name| !except.contains(&name.as_str()))?;
+            Some((name, tree(&entry.path(), device?)))
         };
         entries(&folder).filter_map(measure).collect::<BTreeMap<String, DiskUsage>>()
     };
     let volumes = node.pod_dir(uid).join("volumes");
     PodFiles {
-        volumes: EPHEMERAL.into_iter().flat_map(|kind| below(volumes.join(kind))).collect(),
-        logs: below(node.pod_logs(namespace, name, uid)),
+        volumes: EPHEMERAL.into_iter().flat_map(|kind| below(volumes.join(kind), &[])).collect(),
+        logs: below(node.pod_logs(namespace, name, uid), &[]),
+        other: sum(below(node.pod_dir(uid), &OF_VOLUMES).into_values()),
     }
 }
 
@@ -192,12 +199,16 @@ mod tests {
         write(&node.pod_dir("u").join("volumes/kubernetes.io~empty-dir/v/file"), 64);
         write(&node.pod_dir("u").join("volumes/kubernetes.io~secret/s/file"), 64);
         write(&node.pod_logs("d", "p", "u").join("c/0.log"), 32);
+        write(&node.pod_dir("u").join("etc-hosts"), 200);
+        write(&node.termination_file("u", "c", 0), 400);
+        write(&node.pod_dir("u").join("volume-subpaths/v/c/0/file"), 800);
         let mut meter = Meter::default();
         meter.measure(&node, std::slice::from_ref(&pod)).await;
         while !meter.is_idle().await {}
         let files = meter.files("u").unwrap();
         assert_eq!(files.volumes.keys().collect::<Vec<_>>(), ["v"]);
         assert!(files.volumes["v"].bytes >= 64 << 10 && files.logs["c"].bytes >= 32 << 10, "{files:?}");
+        assert!((600 << 10..664 << 10).contains(&files.other.bytes), "{files:?}");
         meter.measure(&node, &[]).await;
         assert_eq!(meter.files("u"), None);
     }

@@ -73,6 +73,8 @@ pub struct PodStats {
     pub volumes: Vec<VolumeUsage>,
     /// Disk usage of the volumes that end with it, by name, if it was asked for. That of a volume in memory is 0.
     pub ephemeral: BTreeMap<String, DiskUsage>,
+    /// Usage of the other files in its directory.
+    pub other_files: DiskUsage,
 }
 
 /// Statistics of a system container of the kubelet API: the agent, the container runtime, or all pods.
@@ -248,6 +250,7 @@ fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> 
             traffic: None,
             volumes: Vec::new(),
             ephemeral: BTreeMap::new(),
+            other_files: DiskUsage::default(),
         });
     }
     out.pods.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));

@@ -188,7 +188,8 @@ pub(super) fn add(
             inodes += c.inodes + count;
             processes += cgroups.read("pids", &cgroup, "cgroup.procs").map_or(0, |text| text.lines().count());
         }
-        part["ephemeral-storage"] = used(&disk, bytes, inodes);
+        part["ephemeral-storage"] =
+            used(&disk, bytes + pod.other_files.bytes, inodes + pod.other_files.inodes);
         part["process_stats"] = json!({"process_count": processes});
     }
 }

@@ -16,7 +16,8 @@ pub(super) async fn add_ephemeral(stats: &mut Stats, pods: &Pods, meter: &mut Me
     let all: Vec<Arc<Pod>> = pods.list().into_iter().map(|snapshot| snapshot.pod).collect();
     meter.measure(&pods.context().node, &all).await;
     for pod in &mut stats.pods {
-        pod.ephemeral = meter.files(&pod.uid).map(|files| files.volumes).unwrap_or_default();
+        let files = meter.files(&pod.uid).unwrap_or_default();
+        (pod.ephemeral, pod.other_files) = (files.volumes, files.other);
     }
 }
 

@@ -264,7 +264,9 @@ impl Volumes {
         std::fs::create_dir_all(&dir)?;
         let at = dir.join("etc-hosts");
         let text = hosts_file(pod, &self.node, ips);
-        if std::fs::read_to_string(&at).is_ok_and(|have| have == text) {
+        // Containers can make the file larger than the agent's memory.
+        let has_length = std::fs::metadata(&at).is_ok_and(|file| file.len() == text.len() as u64);
+        if has_length && std::fs::read_to_string(&at).is_ok_and(|have| have == text) {
             return Ok(());
         }
         std::fs::write(&at, text)
@@ -273,7 +275,7 @@ impl Volumes {
     /// Unmounts and removes everything of a pod except its logs; persistent volumes keep their data. Idempotent. Errors of CSI drivers
     /// have the kind `Other`, or `WouldBlock` while the next attempt has to wait.
     pub async fn tear_down(&self, uid: &str) -> io::Result<()> {
-        self.tokens.lock().retain(|(u, _, _), _| u != uid);
+        self.tokens.lock().held.retain(|(u, _, _), _| u != uid);
         let dir = self.node.pod_dir(uid);
         let of_pod = dir.clone();
         blocking(move || sub_path::release_all(&of_pod)).await?;

@@ -140,6 +140,8 @@ pub struct PodUsage {
     pub containers: Vec<ContainerUsage>,
     /// Ephemeral volumes on the node's disk, by name.
     pub volumes: BTreeMap<String, DiskUsage>,
+    /// Other files in the pod's directory, such as its `/etc/hosts`.
+    pub other: DiskUsage,
     /// Working set in bytes.
     pub memory: u64,
     /// Number of processes and threads.
@@ -152,9 +154,9 @@ impl PodUsage {
         sum(self.containers.iter().map(|c| c.layer))
     }
 
-    /// Logs and volumes.
+    /// Logs, volumes and other files.
     fn files(&self) -> DiskUsage {
-        sum(self.containers.iter().map(|c| c.logs).chain(self.volumes.values().copied()))
+        sum(self.containers.iter().map(|c| c.logs).chain(self.volumes.values().copied()).chain([self.other]))
     }
 
     /// Everything on disk.
@@ -163,7 +165,8 @@ impl PodUsage {
     }
 }
 
-fn sum(parts: impl IntoIterator<Item = DiskUsage>) -> DiskUsage {
+/// The total of several parts.
+pub fn sum(parts: impl IntoIterator<Item = DiskUsage>) -> DiskUsage {
     let mut out = DiskUsage::default();
     parts.into_iter().for_each(|part| out += part);
     out

@@ -105,6 +105,8 @@ mod tests {
         assert_eq!(signal([0, 0, 0, 22], false), Some("ephemeralpodfs.limit"));
         assert_eq!(signal([6, 5, 0, 0], false), Some("ephemeralcontainerfs.limit"));
         assert_eq!(signal([6, 5, 0, 0], true), None, "the layer is on another file system");
+        let hosts = PodUsage { other: mib(31), ..PodUsage::default() };
+        assert_eq!(exceeded(&pod(), &hosts, true).map(|excess| excess.signal), Some("ephemeralpodfs.limit"));
         let message = |sizes| exceeded(&pod(), &usage(sizes), false).unwrap().message;
         assert_eq!(message([0, 0, 6, 0]), "Usage of EmptyDir volume \"v\" exceeds the limit \"5Mi\". ");
         assert!(message([0, 0, 0, 22]).ends_with("total limit of containers 30Mi. "));
