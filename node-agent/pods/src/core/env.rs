@@ -57,7 +57,22 @@ pub enum EnvError {
     /// The field path or resource name is not supported.
     #[error("{0}")]
     Unsupported(String),
+    /// The variables are too large together.
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
 }
+
+/// Size of a [`Budget`] in MiB. Linux starts no program with more than 6 MiB of variables and arguments.
+const BUDGET_MIB: usize = 8;
+/// Memory for a variable beside its name and value.
+const VARIABLE_OVERHEAD: usize = 64;
+
+/// What has exceeded its [`Budget`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{0} would exceed the limit of {BUDGET_MIB} MiB after expansion: use fewer or shorter variables and $(NAME) references"
+)]
+pub struct TooLarge(&'static str);
 
 /// The fields of a Service that become environment variables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,39 +109,55 @@ pub struct Sources {
     pub allocatable: Quantities,
 }
 
-/// Expands `$(NAME)`. `$$` stands for `$`; unknown names are left unchanged.
-pub fn expand(input: &str, vars: &BTreeMap<String, String>) -> String {
-    let mut out = String::with_capacity(input.len());
-    let mut rest = input;
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        let after = &rest[at + 1..];
-        if let Some(tail) = after.strip_prefix('$') {
-            out.push('$');
-            rest = tail;
-        } else if let Some(tail) = after.strip_prefix('(') {
-            if let Some(end) = tail.find(')') {
-                let name = &tail[..end];
-                match vars.get(name) {
-                    Some(v) => out.push_str(v),
-                    None => {
-                        out.push_str("$(");
-                        out.push_str(name);
-                        out.push(')');
-                    }
-                }
-                rest = &tail[end + 1..];
-            } else {
-                out.push_str("$(");
-                rest = tail;
-            }
-        } else {
-            out.push('$');
-            rest = after;
-        }
+/// The bytes that expansions may still produce. References multiply: each variable can be twice as long as the one before.
+#[derive(Debug, Clone)]
+pub struct Budget {
+    subject: &'static str,
+    left: usize,
+}
+
+impl Budget {
+    /// A whole budget for something that errors name, such as "the command".
+    pub fn of(subject: &'static str) -> Self {
+        Budget { subject, left: BUDGET_MIB << 20 }
     }
-    out.push_str(rest);
-    out
+
+    fn spend(&mut self, bytes: usize) -> Result<(), TooLarge> {
+        self.left = self.left.checked_sub(bytes).ok_or(TooLarge(self.subject))?;
+        Ok(())
+    }
+
+    /// Expands `$(NAME)` with the first of `vars` that has the name. `$$` stands for `$`; unknown names are left unchanged.
+    pub fn expand(&mut self, input: &str, vars: &[&BTreeMap<String, String>]) -> Result<String, TooLarge> {
+        let mut out = String::new();
+        let mut add = |text: &str| self.spend(text.len()).map(|()| out.push_str(text));
+        // Known in advance, so that the rest is not searched again for each reference without an end.
+        let unclosed = input.rfind(')').map_or(input.len(), |last| input.len() - last - 1);
+        let mut rest = input;
+        while let Some((before, after)) = rest.split_once('$') {
+            add(before)?;
+            let reference = after.strip_prefix('(').filter(|tail| tail.len() > unclosed);
+            if let Some((name, tail)) = reference.and_then(|tail| tail.split_once(')')) {
+                let unchanged = &rest[before.len()..rest.len() - tail.len()];
+                add(vars.iter().find_map(|vars| vars.get(name)).map_or(unchanged, String::as_str))?;
+                rest = tail;
+            } else {
+                add("$")?;
+                rest = after.strip_prefix('$').unwrap_or(after);
+            }
+        }
+        add(rest)?;
+        Ok(out)
+    }
+
+    /// Expands the words of a command.
+    pub fn expand_all(
+        &mut self,
+        words: &[String],
+        vars: &BTreeMap<String, String>,
+    ) -> Result<Vec<String>, TooLarge> {
+        words.iter().map(|word| self.expand(word, &[vars])).collect()
+    }
 }
 
 fn upper(name: &str) -> String {
@@ -273,10 +304,14 @@ pub fn build(pod: &Pod, c: &Container, src: &Sources) -> Result<Vec<(String, Str
     let mut service = service_env(&src.services, &namespace, service_namespace(pod).is_some());
     let mut order: Vec<String> = Vec::new();
     let mut vars: BTreeMap<String, String> = BTreeMap::new();
-    let put = |order: &mut Vec<String>, vars: &mut BTreeMap<String, String>, k: String, v: String| {
+    let mut budget = Budget::of("the environment variables");
+    // Values from other objects count, too: many variables can have the same large one.
+    let mut put = |budget: &mut Budget, vars: &mut BTreeMap<String, String>, k: String, v: String| {
+        budget.spend(k.len() + v.len() + VARIABLE_OVERHEAD)?;
         if vars.insert(k.clone(), v).is_none() {
             order.push(k);
         }
+        Ok::<_, TooLarge>(())
     };
     for from in c.env_from.iter().flatten() {
         let prefix = from.prefix.clone().unwrap_or_default();
@@ -291,7 +326,7 @@ pub fn build(pod: &Pod, c: &Container, src: &Sources) -> Result<Vec<(String, Str
             None => return Err(EnvError::Missing { kind, name }),
             Some(map) => {
                 for (k, v) in map {
-                    put(&mut order, &mut vars, format!("{prefix}{k}"), text(k, v)?);
+                    put(&mut budget, &mut vars, format!("{prefix}{k}"), text(k, v)?)?;
                 }
             }
         }
@@ -337,14 +372,11 @@ pub fn build(pod: &Pod, c: &Container, src: &Sources) -> Result<Vec<(String, Str
                     }
                 }
             }
-            (None, Some(v)) => {
-                let mut known = service.clone();
-                known.extend(vars.clone());
-                expand(v, &known)
-            }
+            // With a copy of the budget, because the value is counted below.
+            (None, Some(v)) => budget.clone().expand(v, &[&vars, &service])?,
             (None, None) => String::new(),
         };
-        put(&mut order, &mut vars, e.name.clone(), value);
+        put(&mut budget, &mut vars, e.name.clone(), value)?;
     }
     service.retain(|k, _| !vars.contains_key(k));
     let mut out: Vec<(String, String)> = service.into_iter().collect();

@@ -1,6 +1,6 @@
 //! Thresholds and timing of probes. Source: kubelet `prober/worker.go`.
 
-use super::env::expand;
+use super::env::{Budget, TooLarge};
 use super::observed::Outcome;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Probe};
@@ -30,11 +30,11 @@ impl Kind {
 
 /// The command of an exec probe. `$(NAME)` is expanded to literal values in the container's `env`; variables
 /// with another source are empty.
-pub fn command(words: &[String], c: &Container) -> Vec<String> {
+pub fn command(words: &[String], c: &Container) -> Result<Vec<String>, TooLarge> {
     let variables = c.env.iter().flatten();
     let values: BTreeMap<String, String> =
         variables.map(|v| (v.name.clone(), v.value.clone().unwrap_or_default())).collect();
-    words.iter().map(|word| expand(word, &values)).collect()
+    Budget::of("the command").expand_all(words, &values)
 }
 
 /// Reason and message of the event about a result. A success has one only if it comes with a warning. `is_unknown`: the probe could
@@ -160,7 +160,9 @@ mod tests {
         let words = ["pg_isready", "-U", "$(PGUSER)", "$(SECRET)", "$(OTHER)", "$$(PGUSER)", "$PGUSER"];
         let words: Vec<String> = words.into_iter().map(str::to_owned).collect();
         let expanded = ["pg_isready", "-U", "app", "", "$(OTHER)", "$(PGUSER)", "$PGUSER"];
-        assert_eq!(command(&words, &container), expanded);
+        assert_eq!(command(&words, &container).unwrap(), expanded);
+        let large = serde_json::json!({"name": "c", "env": [{"name": "A", "value": "a".repeat(1 << 20)}]});
+        assert!(command(&vec!["$(A)".to_owned(); 9], &serde_json::from_value(large).unwrap()).is_err());
     }
 
     #[test]

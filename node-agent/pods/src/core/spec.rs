@@ -1,6 +1,6 @@
 //! Configuration of containers. Source: kubelet `generateContainerConfig`, `security_context.go`.
 
-use super::env::expand;
+use super::env::{Budget, TooLarge};
 use super::huge_pages::limits;
 use super::resources::{kernel, oom_score, with_pod_limits};
 use super::sandbox::{Node, groups_policy, id, labels, linux_resources, namespaces, seccomp, selinux};
@@ -62,6 +62,9 @@ pub enum ConfigError {
     /// The AppArmor profile is invalid.
     #[error("Cannot enforce AppArmor: {0}")]
     AppArmor(String),
+    /// The command is too large.
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
 }
 
 /// Converts an ephemeral container to a container.
@@ -241,7 +244,9 @@ pub fn config(
     let empty = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&empty);
     let vars: BTreeMap<String, String> = parts.env.iter().cloned().collect();
-    let words = |list: Option<&Vec<String>>| list.into_iter().flatten().map(|w| expand(w, &vars)).collect();
+    let mut budget = Budget::of("the command and its arguments");
+    let mut words =
+        |list: &Option<Vec<String>>| budget.expand_all(list.as_deref().unwrap_or_default(), &vars);
     let mut all = labels(pod);
     all.insert(NAME_LABEL.into(), c.name.clone());
     let limited = with_pod_limits(spec, c);
@@ -280,8 +285,8 @@ pub fn config(
             user_specified_image: c.image.clone().unwrap_or_default(),
             ..cri::ImageSpec::default()
         }),
-        command: words(c.command.as_ref()),
-        args: words(c.args.as_ref()),
+        command: words(&c.command)?,
+        args: words(&c.args)?,
         working_dir: c.working_dir.clone().unwrap_or_default(),
         envs: parts.env.into_iter().map(|(key, value)| cri::KeyValue { key, value }).collect(),
         mounts,

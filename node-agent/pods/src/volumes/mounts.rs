@@ -26,6 +26,7 @@ impl Volumes {
         let volumes = pod.spec.as_ref().and_then(|s| s.volumes.as_ref()).unwrap_or(&empty);
         let mut out = Vec::new();
         let mut hosts = true;
+        let mut budget = env::Budget::of("the subPathExpr of the volumeMounts");
         for (index, m) in c.volume_mounts.iter().flatten().enumerate() {
             let v = volumes
                 .iter()
@@ -33,7 +34,9 @@ impl Volumes {
                 .ok_or_else(|| VolumeError::Mount(format!("no volume with the name {:?}", m.name)))?;
             let sub = match (&m.sub_path, &m.sub_path_expr) {
                 (Some(s), _) if !s.is_empty() => Some(s.clone()),
-                (_, Some(e)) if !e.is_empty() => Some(env::expand(e, vars)),
+                (_, Some(e)) if !e.is_empty() => {
+                    Some(budget.expand(e, &[vars]).map_err(|e| VolumeError::Mount(e.to_string()))?)
+                }
                 _ => None,
             };
             hosts &= m.mount_path != "/etc/hosts";

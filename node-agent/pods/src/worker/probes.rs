@@ -153,7 +153,14 @@ impl ProbeRunner {
     /// Runs the probe once; returns its result if a threshold was reached.
     async fn execute(&self, p: &Probe, t: &Timing, count: &mut Counter) -> Option<Outcome> {
         let words = p.exec.as_ref().and_then(|e| e.command.as_deref()).unwrap_or_default();
-        let command = probe::command(words, &self.container);
+        let command = match probe::command(words, &self.container) {
+            Ok(command) => command,
+            Err(error) => {
+                let (reason, message) = probe::event(self.kind, Outcome::Failure, true, &error.to_string())?;
+                self.cx.api.warning(&self.pod, Some(&self.container.name), reason, message);
+                return None;
+            }
+        };
         let h = if p.exec.is_some() {
             Handler::Exec(&command)
         } else if let Some(a) = &p.http_get {

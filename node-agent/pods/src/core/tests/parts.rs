@@ -81,9 +81,11 @@ fn expands_variable_references() {
         ("$(A", "$(A"),
         ("a$$b", "a$b"),
         ("$($(A))", "$($(A))"),
+        ("$(A)$($$ $(", "1$($ $("),
+        ("$()$$$(B)", "$()$2"),
     ];
     for (from, to) in rows {
-        assert_eq!(env::expand(from, &vars), to, "{from}");
+        assert_eq!(env::Budget::of("it").expand(from, &[&vars]).unwrap(), to, "{from}");
     }
 }
 
@@ -118,6 +120,31 @@ fn sources() -> Sources {
 fn environment(c: Value, links: bool) -> Result<BTreeMap<String, String>, env::EnvError> {
     let p = pod(json!({"enableServiceLinks": links, "containers": [c]}));
     env::build(&p, &p.spec.as_ref().unwrap().containers[0], &sources()).map(|v| v.into_iter().collect())
+}
+
+#[test]
+fn environments_that_multiply_their_size_are_refused() {
+    let doubled = |count: usize| {
+        let next = (0..count).map(|_| json!({"name": "A", "value": "$(A)$(A)"}));
+        let variables: Vec<Value> = [json!({"name": "A", "value": "a"})].into_iter().chain(next).collect();
+        environment(json!({"name": "c", "env": variables}), false)
+    };
+    assert_eq!(doubled(20).unwrap()["A"].len(), 1 << 20);
+    let error = doubled(24).map(drop).unwrap_err().to_string();
+    assert!(error.starts_with("the environment variables would exceed the limit of 8 MiB"), "{error}");
+
+    let large = BTreeMap::from([("k".to_owned(), vec![b'v'; 1 << 20])]);
+    let sources = Sources { config_maps: BTreeMap::from([("cm".into(), large)]), ..Sources::default() };
+    for (field, item) in [
+        ("envFrom", json!({"configMapRef": {"name": "cm"}})),
+        ("env", json!({"name": "A", "valueFrom": {"configMapKeyRef": {"name": "cm", "key": "k"}}})),
+    ] {
+        let fits = |count: usize| {
+            let p = pod(json!({"containers": [{"name": "c", field: vec![item.clone(); count]}]}));
+            env::build(&p, &p.spec.as_ref().unwrap().containers[0], &sources).is_ok()
+        };
+        assert!(fits(7) && !fits(8), "{field}");
+    }
 }
 
 #[test]
