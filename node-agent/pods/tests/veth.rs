@@ -13,7 +13,7 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, MulticastGroup, RouteMessageBuilder};
 use serde_json::{Value, json};
-use skep_pods::network::ipam::{Ranges, Record};
+use skep_pods::network::ipam::{Ipam, Ranges, Record};
 use skep_pods::network::monitor::Monitor;
 use skep_pods::network::veth::{self, Sources};
 use skep_pods::network::{Attachment, Config, Dataplane, Network};
@@ -405,4 +405,37 @@ fn a_pod_without_policies_in_force_is_tried_again_later() {
 
 fn is_entry_of(entry: &NeighbourMessage, ip: Ipv4Addr) -> bool {
     entry.attributes.contains(&NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)))
+}
+
+#[test]
+fn host_accepts_no_router_advertisements_from_new_or_adopted_pods() {
+    for has_ipv6 in [false, true] {
+        isolated(async move |_| {
+            let (pod, dir) = (PodNamespace::new(), tempfile::tempdir().unwrap());
+            let mut ipam = Ipam::open(&dir.path().join("network")).unwrap();
+            let ranges = ["10.244.0.0/24", "fd00:10:244::/64"].into_iter().take(1 + usize::from(has_ipv6));
+            ipam.set_ranges(Ranges::of(ranges).unwrap());
+            let wanted = Record { ip6: None, ..record(&pod) };
+            let pod_record = ipam.allocate(wanted).unwrap().save().unwrap();
+            assert_eq!(pod_record.ip6.is_some(), has_ipv6);
+            let files = ["accept_ra", "disable_ipv6"]
+                .map(|name| format!("/proc/sys/net/ipv6/conf/{}/{name}", pod_record.host_ifname));
+            let settings = || files.clone().map(|file| std::fs::read_to_string(file).unwrap());
+            let expected = ["0\n", if has_ipv6 { "0\n" } else { "1\n" }];
+            veth::create(&pod_record, None, None).await.unwrap();
+            assert_eq!(settings(), expected);
+            // The kernel's defaults, as older agents have left them.
+            std::fs::write(&files[0], "1").and_then(|()| std::fs::write(&files[1], "0")).unwrap();
+            let config = Config {
+                data_dir: dir.path().to_owned(),
+                socket: dir.path().join("cni.sock"),
+                conf_dir: dir.path().join("net.d"),
+                bin_dir: dir.path().join("bin"),
+                node: Sources::default(),
+                uplink: None,
+            };
+            assert!(Network::open(config, Arc::new(NoPrograms)).unwrap().adopt().await);
+            assert_eq!(settings(), expected);
+        });
+    }
 }

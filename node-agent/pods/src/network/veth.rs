@@ -63,13 +63,32 @@ pub fn has_ipv6() -> bool {
 /// veth pair has no other hosts, and all neighbours are known.
 fn configure_ipv6(interface: &str, forwards: bool) -> io::Result<()> {
     let forwarding = if forwards { "1" } else { "0" };
-    for (name, value) in [
+    let settings = [
         ("disable_ipv6", "0"),
         ("accept_dad", "0"),
         ("accept_ra", "0"),
         ("autoconf", "0"),
         ("forwarding", forwarding),
-    ] {
+    ];
+    set_ipv6(interface, &settings)
+}
+
+/// Configures IPv6 on the host end, so that the pod cannot become the host's router by an advertisement. For a pod without an IPv6
+/// address it is disabled, which also removes the routes and addresses that the host has learned there. Idempotent.
+pub(super) fn configure_host_ipv6(interface: &str, pod_has_ipv6: bool) -> io::Result<()> {
+    if pod_has_ipv6 {
+        return configure_ipv6(interface, true);
+    }
+    // Both, because a change of `net.ipv6.conf.all.disable_ipv6` enables IPv6 again.
+    match set_ipv6(interface, &[("accept_ra", "0"), ("disable_ipv6", "1")]) {
+        // The kernel has no IPv6, or none at this MTU.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done,
+    }
+}
+
+fn set_ipv6(interface: &str, settings: &[(&str, &str)]) -> io::Result<()> {
+    for (name, value) in settings {
         let at = format!("/proc/sys/net/ipv6/conf/{interface}/{name}");
         std::fs::write(&at, value).map_err(|e| io::Error::new(e.kind(), format!("{at}: {e}")))?;
     }
@@ -164,10 +183,8 @@ pub async fn create(record: &Record, uplink: Option<&str>, mtu: Option<u32>) -> 
     let host_index = host.header.index;
     let (pod_record, gateway) = (record.clone(), host_mac.clone());
     inside(record, async move || pod_end(&pod_record, &gateway).await).await?;
-    if record.ip6.is_some() {
-        // Before the link is up, so that its link-local address is usable immediately.
-        configure_ipv6(&record.host_ifname, true)?;
-    }
+    // Before the link is up, so that its link-local address is usable immediately.
+    configure_host_ipv6(&record.host_ifname, record.ip6.is_some())?;
     Ok(VethPair { host_index, host_mac, pod_mac })
 }
 
