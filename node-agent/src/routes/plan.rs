@@ -36,6 +36,8 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeView {
     name: String,
+    /// When it was created, in RFC 3339 and UTC, so that the texts have the order of the times.
+    created: Option<String>,
     ips: Vec<IpAddr>,
     pods: Vec<Net>,
     /// Port of its agent.
@@ -60,6 +62,7 @@ impl NodeView {
         let port = object["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
         Self {
             name: object["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+            created: object["metadata"]["creationTimestamp"].as_str().map(str::to_owned),
             ips,
             pods,
             port: port.and_then(|port| port.try_into().ok()),
@@ -175,11 +178,11 @@ impl RoutePlan {
     }
 }
 
-/// Whether a range overlaps with one of the routes. As these do not overlap with each other, it is enough to look
+/// Whether a range overlaps with one of those that are taken. As these do not overlap with each other, it is enough to look
 /// at the two next to it.
-fn overlaps(routes: &BTreeMap<Net, NextHop>, net: &Net) -> bool {
-    let (before, after) = (routes.range(..=*net).next_back(), routes.range(*net..).next());
-    before.is_some_and(|(taken, _)| taken.covers(net)) || after.is_some_and(|(taken, _)| net.covers(taken))
+fn overlaps(taken: &BTreeSet<Net>, net: &Net) -> bool {
+    let (before, after) = (taken.range(..=*net).next_back(), taken.range(*net..).next());
+    before.is_some_and(|taken| taken.covers(net)) || after.is_some_and(|taken| net.covers(taken))
 }
 
 /// Why a node's pods get no route when the agent does not know their range.
@@ -187,14 +190,18 @@ const OUTSIDE: &str =
     "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to the range of all pods";
 
 /// Plans the routes of the node `own`. Pod CIDRs outside the cluster's range get none. If pod CIDRs overlap,
-/// this node's own has precedence, then the first by node name.
+/// this node's own has precedence, then that of the oldest node, also while it cannot be reached: a node
+/// may choose its name and its range, but not its age.
 pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], settings: &Settings) -> RoutePlan {
     let cluster = &settings.cluster;
     let mut out = RoutePlan::default();
     let own_ips = nodes.iter().find(|node| node.name == own).map(|node| node.ips.as_slice());
     let own_ips = own_ips.unwrap_or_default();
     let mut sorted: Vec<&NodeView> = nodes.iter().collect();
-    sorted.sort_by_key(|node| (node.name != own, node.name.as_str()));
+    sorted.sort_by_key(|node| {
+        (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
+    });
+    let mut taken = BTreeSet::new();
     for node in sorted {
         for &net in &node.pods {
             if !cluster.iter().any(|all| all.covers(&net)) {
@@ -204,10 +211,11 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
                 }
                 continue;
             }
-            if overlaps(&out.routes, &net) {
+            if overlaps(&taken, &net) {
                 out.unreachable.insert(node.name.clone(), "its pod CIDR overlaps with that of another node");
                 continue;
             }
+            taken.insert(net);
             if node.name == own {
                 out.own.ip = node.ipv4();
                 out.own.ranges.push(net);

@@ -166,6 +166,26 @@ fn invalid_and_overlapping_pod_cidrs_get_no_route() {
 }
 
 #[test]
+fn the_oldest_node_keeps_its_pod_cidr() {
+    let since = |year: u32, node: NodeView| NodeView {
+        created: NodeView::of(&json!({"metadata": {"creationTimestamp": format!("{year}-01-01T00:00:00Z")}}))
+            .created,
+        ..node
+    };
+    let old = since(2025, node("m", "10.0.0.2", "10.244.2.0/24"));
+    for name in ["b", "z"] {
+        for pods in ["10.244.2.0/24", "10.244.2.128/25", "10.244.0.0/20"] {
+            let new = since(2026, node(name, "10.0.0.3", pods));
+            let found = plan_of(&[new.clone(), old.clone()]);
+            assert_eq!(found.routes, BTreeMap::from([(net("10.244.2.0/24"), through("10.0.0.2", 2))]));
+            assert_eq!(found.unreachable[name], "its pod CIDR overlaps with that of another node");
+            let without_address = NodeView { ips: Vec::new(), ..old.clone() };
+            assert_eq!(plan_of(&[new, without_address]).routes, BTreeMap::new(), "{name} {pods}");
+        }
+    }
+}
+
+#[test]
 fn changes_contain_only_differences() {
     let b = through("10.0.0.2", 2);
     let present = BTreeMap::from([
@@ -260,15 +280,15 @@ fn peers_are_the_other_nodes_with_a_port() {
 
 #[test]
 fn overlaps_are_found_among_the_neighbours() {
-    let (mut routes, mut state) = (BTreeMap::new(), 7u32);
+    let (mut routes, mut state) = (BTreeSet::new(), 7u32);
     for _ in 0..20_000 {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let ip = IpAddr::from([10, 0, 0, (state >> 16) as u8]);
         let range = Net::of(ip, 24 + (state >> 28) as u8 % 9).unwrap();
-        let expected = routes.keys().any(|taken: &Net| taken.covers(&range) || range.covers(taken));
+        let expected = routes.iter().any(|taken: &Net| taken.covers(&range) || range.covers(taken));
         assert_eq!(overlaps(&routes, &range), expected, "{range:?} {routes:?}");
         if !expected {
-            routes.insert(range, NextHop::Unreachable);
+            routes.insert(range);
         } else if routes.len() > 20 {
             routes.clear();
         }
