@@ -38,6 +38,21 @@ pub struct Config {
     pub tunnel_addr6: Addr,
 }
 
+impl Config {
+    /// The UDP port of the tunnel on all nodes, in machine order; zero if the programs do not check who sends to it.
+    #[inline(always)]
+    pub const fn tunnel_port(&self) -> u16 {
+        (self.flags >> flags::TUNNEL_PORT.trailing_zeros()) as u16
+    }
+
+    /// The same configuration with another [`Config::tunnel_port`].
+    #[must_use]
+    pub const fn with_tunnel_port(self, port: u16) -> Self {
+        let bits = (port as u32) << flags::TUNNEL_PORT.trailing_zeros();
+        Self { flags: self.flags & !flags::TUNNEL_PORT | bits, ..self }
+    }
+}
+
 /// Bits of [`Config::flags`].
 pub mod flags {
     /// Packets between pods of this node are redirected to the receiver (`bpf_redirect_peer`) instead of passing the
@@ -61,6 +76,10 @@ pub mod flags {
     pub const WATCHED: u32 = 128;
     /// SNAT also uses [`crate::snat::MORE_PORTS`]: the kernel gives none of them to the node's own connections.
     pub const MORE_SNAT_PORTS: u32 = 256;
+    /// The tunnel accepts packets only from addresses in `NODES`, and pods send to its port only at other pods.
+    pub const TUNNEL_FOR_NODES: u32 = 512;
+    /// The bits with [`super::Config::tunnel_port`].
+    pub const TUNNEL_PORT: u32 = 0xffff << 16;
 }
 
 /// Value of `UPLINKS`, whose key is the index of an interface to networks outside the cluster. Packets on interfaces

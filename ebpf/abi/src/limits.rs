@@ -10,6 +10,8 @@ pub const SERVICES: u32 = 98_304;
 pub const SLOTS: u32 = 262_144;
 /// `BACKENDS`.
 pub const BACKENDS: u32 = 262_144;
+/// `LOCAL_BACKENDS`: those of them that are pods of this node.
+pub const LOCAL_BACKENDS: u32 = 16_384;
 /// `AFFINITY`: (Service port, client) pairs.
 pub const AFFINITY: u32 = 16_384;
 /// `RANGES`: source ranges of Services that have them.

@@ -25,6 +25,13 @@ pub const fn is_vlan(ethertype: u32) -> bool {
     matches!(ethertype, C_TAG | S_TAG)
 }
 
+/// The number of bytes that the length field of an IP header (network byte order) stands for. Zero is more than the field can
+/// hold, as in jumbograms and large buffers of segmentation offload: receivers take the whole buffer then, or nothing.
+#[inline(always)]
+pub const fn length(field: u16) -> u32 {
+    u16::from_be(field).wrapping_sub(1) as u32 + 1
+}
+
 /// The first 20 bytes of an IPv4 header (RFC 791), as they are in a packet.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,6 +70,13 @@ impl Ipv4Header {
     #[inline(always)]
     pub const fn is_later_fragment(&self) -> bool {
         u16::from_be(self.frag) & 0x1fff != 0
+    }
+
+    /// Whether this is a fragment that begins at the ninth byte of a TCP or SCTP header: it could replace the flags or the chunk
+    /// type that the first fragment has shown (RFC 1858, 3.2).
+    #[inline(always)]
+    pub const fn overlaps_header(&self) -> bool {
+        u16::from_be(self.frag) & 0x1fff == 1 && proto::has_handshake(self.proto)
     }
 
     /// Whether fragments follow this packet.
@@ -229,6 +243,14 @@ mod tests {
         assert!(!at(0x2000).is_later_fragment() && at(0x2000).has_more_fragments());
         assert!(at(0x2005).is_later_fragment() && at(0x0005).is_later_fragment());
         assert!(!at(0x0005).has_more_fragments());
+        let overlaps = |frag, proto| Ipv4Header { proto, ..at(frag) }.overlaps_header();
+        assert!(overlaps(0x2001, proto::TCP) && overlaps(0x0001, proto::SCTP));
+        assert!(!overlaps(0x0001, proto::UDP) && !overlaps(0x2000, proto::TCP) && !overlaps(2, proto::TCP));
+    }
+
+    #[test]
+    fn length_zero_exceeds_the_field() {
+        assert_eq!([1, 1500, u16::MAX, 0].map(|bytes| length(bytes.to_be())), [1, 1500, 65_535, 65_536]);
     }
 
     #[test]

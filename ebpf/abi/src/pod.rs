@@ -12,8 +12,8 @@ pub struct LocalEndpoint {
     pub flags: u32,
     /// MAC address of the pod's side, which frames to the pod get; all zero, as from older agents, leaves theirs.
     pub mac: [u16; 3],
-    /// Always zero.
-    pub reserved: u16,
+    /// The ID that the pod's network namespace has in the node's, plus one; zero if it is not known, as from older agents.
+    pub namespace: u16,
 }
 
 /// Bits of [`LocalEndpoint::flags`].
@@ -107,11 +107,13 @@ pub enum DropReason {
     Policy = 9,
     /// A pod sent it from an address that is not its own.
     SourceAddress = 10,
+    /// It was sent to the UDP port of the tunnel by a pod, or by a machine that may not use the tunnel.
+    TunnelSender = 11,
 }
 
 impl DropReason {
     /// All reasons, ordered by number.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::NoBackend,
         Self::NoPort,
         Self::Malformed,
@@ -122,6 +124,7 @@ impl DropReason {
         Self::Fragmented,
         Self::Policy,
         Self::SourceAddress,
+        Self::TunnelSender,
     ];
 
     /// The reason with this number in a [`DropKey`].
@@ -138,6 +141,7 @@ impl DropReason {
             8 => Some(Self::Fragmented),
             9 => Some(Self::Policy),
             10 => Some(Self::SourceAddress),
+            11 => Some(Self::TunnelSender),
             _ => None,
         }
     }
@@ -155,6 +159,7 @@ impl DropReason {
             Self::Fragmented => "fragmented",
             Self::Policy => "policy",
             Self::SourceAddress => "source_address",
+            Self::TunnelSender => "tunnel_sender",
         }
     }
 }

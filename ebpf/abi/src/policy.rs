@@ -208,7 +208,7 @@ impl FlowKey {
 
     /// The side that opened the connection of a packet without a flow: the table has lost it, or no policy applied to
     /// the pod when it began. If the packet does not show the side, the ports do, unless both or neither are in the
-    /// range for clients.
+    /// range for clients. The sender chooses its port, so this is no proof that the other side has opened anything.
     #[inline(always)]
     pub const fn likely_opener(&self, position: Position, sender: Opener) -> Option<Opener> {
         if !matches!(position, Position::Later) {

@@ -133,6 +133,14 @@ pub struct Backend {
     pub reserved: u32,
 }
 
+impl Backend {
+    /// The key in `LOCAL_BACKENDS`, whose value is the backend's key in `BACKENDS`.
+    #[inline(always)]
+    pub const fn local_key(addr: Addr, port: u16, service: u32) -> Self {
+        Self { addr, port, flags: 0, service, reserved: 0 }
+    }
+}
+
 /// Bits of [`Backend::flags`].
 pub mod backend_flags {
     /// The backend runs on this node.

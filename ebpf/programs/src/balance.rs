@@ -4,10 +4,11 @@ use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
 use aya_ebpf::helpers::bpf_get_prandom_u32;
 use aya_ebpf::maps::lpm_trie::Key;
 use skep_abi::addr::V4_MAPPED_WORD;
+use skep_abi::policy::is_on_link;
 use skep_abi::service::{Origin, backend_flags, client_hash, flags, select};
 use skep_abi::{Addr, Affinity, AffinityKey, Backend, Range, Service, ServiceKey, SlotKey};
 
-use crate::maps::{AFFINITY, BACKENDS, NODE_ADDRS, RANGES, SERVICES, SLOTS};
+use crate::maps::{AFFINITY, BACKENDS, LOCAL_BACKENDS, NODE_ADDRS, NODES, RANGES, SERVICES, SLOTS};
 use crate::skb;
 
 /// Result of looking up an address.
@@ -54,6 +55,19 @@ pub(crate) fn is_node_addr(addr: &Addr) -> bool {
     unsafe { NODE_ADDRS.get(addr) }.is_some()
 }
 
+/// Whether a Node object has this address, so that all nodes know it.
+#[inline(always)]
+fn is_listed_node(addr: &Addr) -> bool {
+    // SAFETY: the value is not read.
+    unsafe { NODES.get(addr) }.is_some()
+}
+
+/// Whether this node or another one has this address.
+#[inline(always)]
+pub(crate) fn is_any_node(addr: &Addr) -> bool {
+    is_listed_node(addr) || is_node_addr(addr)
+}
+
 /// How often a Service is read when its slots were removed between two lookups. The agent removes the old generation only after
 /// the Service refers to the new one, so a third attempt is needed only when two updates follow each other at once.
 const READS: u32 = 3;
@@ -69,12 +83,32 @@ fn node_port_key(mut key: ServiceKey) -> ServiceKey {
     key
 }
 
-/// Whether this is a front end: a Service's own address, or a NodePort on any node. `port` is in network byte order.
+/// [`Service::id`] of a front end that all nodes know: a Service's own address, or a NodePort at an address of a Node
+/// object. Zero for all others. `port` is in network byte order.
+#[inline(never)]
+pub(crate) fn shared_front_end(addr: &Addr, port: u16, protocol: u8) -> u32 {
+    // The unspecified address is the key of NodePorts, but no client connects to it.
+    if is_on_link(addr) {
+        return 0;
+    }
+    let mut key = ServiceKey::new(*addr, port, protocol);
+    // SAFETY: as in `service_at`.
+    let mut found = unsafe { SERVICES.get(&key) };
+    if found.is_none() && is_listed_node(addr) {
+        key = node_port_key(key);
+        // SAFETY: as above.
+        found = unsafe { SERVICES.get(&key) };
+    }
+    found.map_or(0, |service| service.id)
+}
+
+/// Whether a pod of this node is a backend of a Service, with this port (network byte order).
 #[inline(always)]
-pub(crate) fn is_front_end(addr: &Addr, port: u16, protocol: u8) -> bool {
-    let key = ServiceKey::new(*addr, port, protocol);
-    // SAFETY: the values are not read.
-    unsafe { SERVICES.get(key).is_some() || SERVICES.get(node_port_key(key)).is_some() }
+pub(crate) fn is_local_backend(service: u32, addr: &Addr, port: u16) -> bool {
+    // SAFETY: as in `service_at`.
+    let id = unsafe { LOCAL_BACKENDS.get(Backend::local_key(*addr, port, service)) };
+    // Older agents leave that map as it is.
+    id.is_some_and(|id| backend(*id, service).is_some())
 }
 
 /// Whether a Service has this address, whatever its ports.

@@ -19,8 +19,8 @@ use crate::{dnat, fragment, skb, snat};
 /// to [`Packet::new_addr`]. `reply` is the conntrack entry of the replies.
 ///
 /// SNAT is still used when the client is the backend's node itself, which drops packets with its own source address;
-/// for connections that began with SNAT, or whose source port was changed; and when the first packet has no room for
-/// the option.
+/// for connections that began with SNAT, or whose source port was changed; for an address of this node that the
+/// other one does not know; and when the first packet has no room for the option.
 #[inline(never)]
 pub(crate) fn forward_without_snat<F: Family>(
     ctx: &TcContext,
@@ -37,6 +37,7 @@ pub(crate) fn forward_without_snat<F: Family>(
             || !packet.opens()
             || reply.other_port != 0
             || snat::existing_port(packet, skb::now()) != 0
+            || balance::shared_front_end(&reply.addr, reply.port, packet.tuple.proto) == 0
         {
             return 0;
         }
@@ -78,14 +79,17 @@ pub(crate) fn accept<F: Family>(ctx: &TcContext, config: &Config, packet: &mut P
     tracked
 }
 
-/// Whether a packet to a pod of this node carries the option, with the address of a Service: anyone can send such an
-/// option.
+/// Whether a packet to a pod of this node carries the option, with an address of a Service that has this pod as a
+/// backend. Anyone can send such an option, and gets replies from no other address than by connecting to the Service.
 #[inline(never)]
 fn has_option<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
     // SAFETY: the value is not read.
     let is_here = unsafe { ENDPOINTS.get(&packet.tuple.dst) }.is_some();
-    let has_option = is_here && F::read_dsr_option(ctx, packet);
-    u32::from(has_option && balance::is_front_end(&packet.new_addr, packet.new_port, packet.tuple.proto))
+    if !is_here || !F::read_dsr_option(ctx, packet) {
+        return 0;
+    }
+    let service = balance::shared_front_end(&packet.new_addr, packet.new_port, packet.tuple.proto);
+    u32::from(balance::is_local_backend(service, &packet.tuple.dst, packet.tuple.dport))
 }
 
 /// Tracks the connection as if this node had received it from the client and selected this pod. Returns 1.

@@ -8,11 +8,11 @@ use skep_abi::{Addr, DropReason, EventKind};
 use crate::skb::{self, DROP};
 use crate::{balance, count, edge, event, record};
 
-/// Drops a packet whose addresses the program cannot read. It is only counted.
+/// Drops a packet whose addresses the program has not read. It is only counted.
 #[inline(never)]
-pub(crate) fn unreadable(ctx: &TcContext, ifindex: u32, direction: u8) -> i32 {
-    count::dropped(ifindex, direction, DropReason::Malformed, skb::len(ctx));
-    record!(ctx, "dropped at interface {}, unreadable", ifindex);
+pub(crate) fn unread(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropReason) -> i32 {
+    count::dropped(ifindex, direction, reason, skb::len(ctx));
+    record!(ctx, "dropped unread at interface {}, reason {}", ifindex, reason as u8);
     DROP
 }
 

@@ -2,11 +2,18 @@
 
 use aya_ebpf::helpers::bpf_skb_load_bytes;
 use aya_ebpf::programs::{TcContext, XdpContext};
+use skep_abi::packet::length;
 
 /// A packet that can be read.
 pub(crate) trait Frame {
     /// Its protocol as `__sk_buff.protocol` has it: the EtherType, in network byte order.
     fn ethertype(&self) -> u32;
+
+    /// The number of bytes that the length field of its IP header (network byte order) stands for.
+    #[inline(always)]
+    fn length(&self, field: u16) -> u32 {
+        u32::from(u16::from_be(field))
+    }
 
     /// Bytes of the packet; an error if it is too short.
     fn load<T: Copy>(&self, offset: usize) -> Result<T, i64>;
@@ -19,6 +26,13 @@ impl Frame for TcContext {
     #[inline(always)]
     fn ethertype(&self) -> u32 {
         self.skb.protocol()
+    }
+
+    /// Only with segmentation offload can a buffer be longer than the field says.
+    #[inline(always)]
+    fn length(&self, field: u16) -> u32 {
+        // SAFETY: the context is valid for the program's run.
+        if unsafe { (*self.skb.skb).gso_size } == 0 { u32::from(u16::from_be(field)) } else { length(field) }
     }
 
     #[inline(always)]

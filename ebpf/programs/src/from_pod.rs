@@ -19,7 +19,7 @@ use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
 use crate::route::MacAddr;
 use crate::skb::NEXT;
-use crate::{balance, count, dnat, drops, edge, forward, policy, record, skb, snat};
+use crate::{balance, count, dnat, drops, edge, forward, policy, record, skb, snat, tunnel};
 
 /// Ingress of the host's side of a pod's veth pair.
 #[classifier]
@@ -42,7 +42,7 @@ fn skep_from_pod(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn unreadable(ctx: &TcContext, config: &Config, ifindex: u32) -> i32 {
     let has_policies = config.flags & flags::POLICIES != 0;
-    if has_policies { drops::unreadable(ctx, ifindex, DIR_TX) } else { NEXT }
+    if has_policies { drops::unread(ctx, ifindex, DIR_TX, DropReason::Malformed) } else { NEXT }
 }
 
 #[inline(always)]
@@ -71,6 +71,9 @@ fn deliver<F: Family>(
     let may_be_service =
         per_packet && !F::is_pod(config, &packet.tuple.dst) && F::is_unicast_host(&packet.tuple.dst);
     let has_dnat = may_be_service && to_backend::<F>(ctx, config, packet).unpack()? != 0;
+    if tunnel::is_entered_by::<F>(ctx, config, packet) {
+        return Err(DropReason::TunnelSender);
+    }
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let endpoint = unsafe { ENDPOINTS.get(&packet.tuple.dst) };
     if packet.source_flags != 0 {

@@ -18,7 +18,7 @@ fn quoted<F: Family>(ctx: &TcContext, packet: &Packet) -> Option<&'static mut Pa
     if !F::is_error(kind) {
         return None;
     }
-    skb::quoted::<F>(ctx, packet.l4 + 8)
+    skb::quoted::<F>(ctx, packet)
 }
 
 /// Copies the translation from the conntrack entry for replies to the quoted packet; false if there is none of this

@@ -83,10 +83,10 @@ impl Family for V4 {
         packet.tuple.dst = Addr::v4(ip.dst);
         packet.tuple.proto = ip.proto;
         packet.l4 = match ip.header_len() {
-            Some(len) => packet.l3 + len,
-            None => 0,
+            Some(len) if !ip.overlaps_header() => packet.l3 + len,
+            _ => 0,
         };
-        packet.end = packet.l3 + u32::from(u16::from_be(ip.total_len));
+        packet.end = packet.l3 + ctx.length(ip.total_len);
         packet.set_fragment(u32::from(ip.id), ip.proto, ip.has_more_fragments(), ip.is_later_fragment());
         true
     }

@@ -19,7 +19,7 @@ use crate::family::Family;
 use crate::frame::{Frame, store};
 use crate::maps::ANSWER;
 use crate::packet::{End, Packet};
-use crate::skb::{adjust_room, resize};
+use crate::skb::{adjust_room, load_at_l4, resize};
 
 /// IPv6.
 pub(crate) enum V6 {}
@@ -88,7 +88,7 @@ impl Family for V6 {
         }
         packet.tuple.proto = first[6];
         packet.l4 = packet.l3 + HEADER_LEN;
-        packet.end = packet.l4 + u32::from(u16::from_be_bytes([first[4], first[5]]));
+        packet.end = packet.l4 + ctx.length(u16::from_ne_bytes([first[4], first[5]]));
         !packet.tuple.src.is_v4() && !packet.tuple.dst.is_v4()
     }
 
@@ -250,7 +250,7 @@ fn walk(ctx: &impl Frame, packet: &mut Packet) -> u32 {
         if step == Step::Protocol {
             return 1;
         }
-        let Ok(start) = ctx.load::<ExtensionStart>(packet.l4 as usize) else { return 0 };
+        let Some(start) = load_at_l4::<ExtensionStart>(ctx, packet, 0) else { return 0 };
         match step {
             Step::Fragment => {
                 let (more, later) = (start.has_more_fragments(), start.is_later_fragment());

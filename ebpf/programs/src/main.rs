@@ -51,6 +51,7 @@ mod stream;
 mod to_net;
 mod to_pod;
 mod tunnel;
+mod untracked;
 
 /// Writes a log record in objects built with the feature `log`; expands to nothing otherwise.
 #[cfg(feature = "log")]

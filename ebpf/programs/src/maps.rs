@@ -55,6 +55,10 @@ pub(crate) static BACKENDS: HashMap<u32, Backend> =
     HashMap::with_max_entries(limits::BACKENDS, BPF_F_NO_PREALLOC);
 
 #[map]
+pub(crate) static LOCAL_BACKENDS: HashMap<Backend, u32> =
+    HashMap::with_max_entries(limits::LOCAL_BACKENDS, BPF_F_NO_PREALLOC);
+
+#[map]
 pub(crate) static NODE_ADDRS: HashMap<Addr, NodeAddr> =
     HashMap::with_max_entries(limits::NODE_ADDRS, BPF_F_NO_PREALLOC);
 

@@ -91,6 +91,13 @@ impl Packet {
         self.tuple.pad = 0;
     }
 
+    /// Whether the packet has this many bytes from [`Packet::l4`] on. What follows its end is not part of it: the receiver
+    /// discards that, and continues a first fragment with the next one.
+    #[inline(always)]
+    pub(crate) fn has(&self, bytes: u32) -> bool {
+        self.l4 + bytes <= self.end
+    }
+
     /// Whether it has ports; false for later fragments, and for protocols without ports.
     #[inline(always)]
     pub(crate) fn has_ports(&self) -> bool {

@@ -17,7 +17,7 @@ use crate::maps::{
     config,
 };
 use crate::packet::{Packed, Packet, source_flags};
-use crate::skb;
+use crate::{skb, untracked};
 
 /// Checks the source address of a packet from the pod of an interface, and sets [`Packet::source_flags`].
 #[inline(always)]
@@ -62,8 +62,9 @@ fn is_of_same_pod(addr: &Addr, ifindex: u32) -> bool {
     netns != 0 && netns == netns_cookie(endpoint.ifindex)
 }
 
+/// Cookie of the network namespace of an interface's pod; zero if it is not known.
 #[inline(always)]
-fn netns_cookie(ifindex: u32) -> u64 {
+pub(crate) fn netns_cookie(ifindex: u32) -> u64 {
     // SAFETY: as above.
     unsafe { PODS.get(ifindex) }.map_or(0, |pod| pod.netns_cookie)
 }
@@ -102,12 +103,18 @@ pub(crate) fn check<F: Family>(ctx: &TcContext, packet: &mut Packet, ifindex: u3
     }
     // Other machines can send packets from the node's address, too.
     let may_be_node = sender == Opener::Pod || received_on == 0;
-    check_connection(packet, ifindex, sender, u32::from(may_be_node))
+    check_connection(ctx, packet, ifindex, sender, u32::from(may_be_node))
 }
 
 /// [`check`] for both IP versions.
 #[inline(never)]
-fn check_connection(packet: &Packet, ifindex: u32, sender: Opener, may_be_node: u32) -> Packed {
+fn check_connection(
+    ctx: &TcContext,
+    packet: &Packet,
+    ifindex: u32,
+    sender: Opener,
+    may_be_node: u32,
+) -> Packed {
     let tuple = &packet.tuple;
     if packet.is_later_fragment() || !packet.has_ports() && is_exempt(tuple) {
         return Packed::ok(0);
@@ -142,6 +149,10 @@ fn check_connection(packet: &Packet, ifindex: u32, sender: Opener, may_be_node: 
             // An existing flow stays: it tells whose rules apply to the next packets.
             return Packed::err(DropReason::Policy);
         }
+    }
+    // The packet claims to be a reply, but its sender chooses ports and flags.
+    if known.is_none() && opener != sender && untracked::is_reply(ctx, packet, ifindex, sender) == 0 {
+        return Packed::err(DropReason::Policy);
     }
     // SAFETY: as above.
     let known = known.map(|flow| unsafe { *flow });

@@ -100,7 +100,16 @@ fn read<F: Family>(ctx: &impl Frame, l3: u32, slot: Slot) -> Option<&'static mut
     F::read_addresses(ctx, packet).then_some(packet)
 }
 
-/// Parses up to the layer 4 header; false for a malformed packet.
+/// Bytes at an offset from [`Packet::l4`]; `None` if the packet or its buffer ends before they do.
+#[inline(always)]
+pub(crate) fn load_at_l4<T: Copy>(ctx: &impl Frame, packet: &Packet, offset: u32) -> Option<T> {
+    if !packet.has(offset + size_of::<T>() as u32) {
+        return None;
+    }
+    ctx.load(packet.l4 as usize + offset as usize).ok()
+}
+
+/// Parses up to the layer 4 header; false for a malformed packet, also for a first fragment without that whole header.
 #[inline(always)]
 pub(crate) fn transport<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
     if packet.parsed == parsed::ADDRESSES {
@@ -111,16 +120,17 @@ pub(crate) fn transport<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> boo
 
 #[inline(always)]
 fn read_transport<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
-    if !F::read_headers(ctx, packet) || !read_ports::<F>(ctx, packet) {
+    if !F::read_headers(ctx, packet) || !packet.has(0) || !read_ports::<F>(ctx, packet) {
         return false;
     }
     if packet.has_ports() && packet.tuple.proto == proto::TCP {
         // The last eight bytes of a TCP header without options: a shorter one has no room for a checksum.
-        let Ok(rest) = ctx.load::<[u8; 8]>(packet.l4 as usize + 12) else { return false };
+        let Some(rest) = load_at_l4::<[u8; 8]>(ctx, packet, 12) else { return false };
         packet.tcp_flags = rest[1];
     }
     if packet.has_ports() && packet.tuple.proto == proto::SCTP {
-        let Ok(kind) = ctx.load::<u8>((packet.l4 + sctp::CHUNK) as usize) else { return false };
+        // The chunk's whole header: of a first fragment, receivers keep only multiples of eight bytes.
+        let Some([kind, ..]) = load_at_l4::<[u8; 4]>(ctx, packet, sctp::CHUNK) else { return false };
         packet.tcp_flags = sctp::as_tcp_flags(kind);
     }
     true
@@ -134,14 +144,16 @@ fn read_ports<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
     {
         return true;
     }
-    let Ok(l4) = ctx.load::<L4Start>(packet.l4 as usize) else { return false };
+    let Some(l4) = load_at_l4::<L4Start>(ctx, packet, 0) else { return false };
     packet.has_ports = u8::from(packet.tuple.read_ports(&l4));
     true
 }
 
-/// Parses the packet that an ICMP error quotes, whose IP header is at `l3`; `None` for one without ports.
+/// Parses the packet that an ICMP error quotes; `None` for one without ports.
 #[inline(always)]
-pub(crate) fn quoted<F: Family>(ctx: &TcContext, l3: u32) -> Option<&'static mut Packet> {
-    let packet = read::<F>(ctx, l3, Slot::Quoted)?;
+pub(crate) fn quoted<F: Family>(ctx: &TcContext, error: &Packet) -> Option<&'static mut Packet> {
+    let packet = read::<F>(ctx, error.l4 + 8, Slot::Quoted)?;
+    // The quotation ends with the error, whatever length its header says.
+    packet.end = error.end;
     (F::read_headers(ctx, packet) && read_ports::<F>(ctx, packet) && packet.has_ports()).then_some(packet)
 }

@@ -1,18 +1,23 @@
 //! Packets on the VXLAN interface to nodes on other networks. Pods keep their addresses; all other sources, such as
 //! clients of a NodePort, get SNAT to the node's tunnel address, so that replies return through the tunnel.
+//!
+//! Whoever can send to the tunnel's UDP port chooses the source addresses inside, so pods must not. Their packets are dropped
+//! where they arrive with a pod's address, and at the pod's interface if SNAT would make them look like a node's.
 
+use aya_ebpf::helpers::bpf_skb_get_tunnel_key;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::packet::ETH_LEN;
 use skep_abi::pod::{DIR_RX, DIR_TX};
-use skep_abi::{Config, DropReason};
+use skep_abi::{Addr, Config, DropReason, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::config;
+use crate::packet::Packet;
 use crate::skb::{self, NEXT};
-use crate::{dnat, drops, forward, record, snat};
+use crate::{balance, dnat, drops, forward, record, snat};
 
 /// Egress of the VXLAN interface.
 #[classifier]
@@ -32,12 +37,48 @@ fn skep_to_tunnel(ctx: TcContext) -> i32 {
 fn skep_from_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "from_tunnel: {} bytes", skb::len(&ctx));
     let Some(config) = config() else { return NEXT };
+    if config.tunnel_port() != 0 && !has_valid_sender(&ctx, config) {
+        return drops::unread(&ctx, skb::ifindex(&ctx), DIR_RX, DropReason::TunnelSender);
+    }
     let result = match ctx.skb.protocol() {
         V4::ETHERTYPE => from_tunnel::<V4>(&ctx, config),
         V6::ETHERTYPE => from_tunnel::<V6>(&ctx, config),
         _ => Ok(NEXT),
     };
     verdict(&ctx, DIR_RX, result)
+}
+
+/// Whether the source of the outer IP header may use the tunnel. Nodes send over IPv4 only.
+#[inline(always)]
+fn has_valid_sender(ctx: &TcContext, config: &Config) -> bool {
+    // The first fields of `struct bpf_tunnel_key`: the network identifier, and the IPv4 source in machine order.
+    let mut key = [0_u32; 2];
+    // SAFETY: the helper writes as many bytes as it is given; it accepts this size for IPv4, and fails for IPv6.
+    let failed = unsafe { bpf_skb_get_tunnel_key(ctx.skb.skb, key.as_mut_ptr().cast(), 8, 0) } != 0;
+    let sender = Addr::v4(key[1].to_be());
+    if failed || V4::is_pod(config, &sender) || !V4::is_unicast_host(&sender) {
+        return false;
+    }
+    config.flags & flags::TUNNEL_FOR_NODES == 0 || balance::is_any_node(&sender)
+}
+
+/// Whether a packet of a pod could reach the tunnel of a node from another address than the pod's.
+#[inline(always)]
+pub(crate) fn is_entered_by<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> bool {
+    F::ETHERTYPE == V4::ETHERTYPE
+        && packet.tuple.proto == proto::UDP
+        && is_for_tunnel(ctx, config, packet) != 0
+}
+
+#[inline(never)]
+fn is_for_tunnel(ctx: &TcContext, config: &Config, packet: &mut Packet) -> u32 {
+    let port = config.tunnel_port();
+    if port == 0 || V4::is_pod(config, &packet.tuple.dst) || !skb::transport::<V4>(ctx, packet) {
+        return 0;
+    }
+    // A node may have addresses that its Node object does not list.
+    let is_strict = config.flags & flags::TUNNEL_FOR_NODES != 0;
+    u32::from(packet.tuple.dport == port.to_be() && (is_strict || balance::is_any_node(&packet.tuple.dst)))
 }
 
 #[inline(always)]

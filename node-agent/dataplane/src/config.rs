@@ -188,6 +188,29 @@ pub struct Tunnel {
     pub addresses: Vec<IpAddr>,
 }
 
+/// Who may send to the UDP port of the tunnel, and so choose the source addresses of packets to pods.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TunnelSenders {
+    /// All machines, since nodes may send from addresses that their Node objects do not list. Pods may not send to that port
+    /// at the known addresses of nodes.
+    #[default]
+    Any,
+    /// Only the addresses of nodes ([`crate::Dataplane::sync_nodes`]). Pods may send to that port only at other pods.
+    Nodes,
+}
+
+impl FromStr for TunnelSenders {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        match text {
+            "any" => Ok(Self::Any),
+            "nodes" => Ok(Self::Nodes),
+            _ => Err(Error::Invalid(format!("{text:?} is neither any nor nodes"))),
+        }
+    }
+}
+
 /// How programs are attached to interfaces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TcMode {

@@ -15,10 +15,11 @@ use nix::fcntl::Flock;
 use parking_lot::Mutex;
 use skep_abi::config::flags;
 
-use crate::config::{Config, Tunnel, Uplink, Uplinks};
+use crate::config::{Config, Tunnel, TunnelSenders, Uplink, Uplinks};
 use crate::connected::{self, PodNamespaces};
 use crate::conntrack::ConntrackCleaner;
 use crate::error::Result;
+use crate::local_backends::LocalBackends;
 use crate::map_counts::MapCounts;
 use crate::maps::Maps;
 use crate::model::ServiceView;
@@ -57,6 +58,7 @@ struct Inner {
     /// A copy of the Service maps; only this process writes them.
     services: Services,
     new_addresses: NewAddresses,
+    local_backends: LocalBackends,
     policies: Policies,
     /// Those that [`Dataplane::add_namespace`] was called with.
     namespaces: PodNamespaces,
@@ -81,9 +83,10 @@ impl Dataplane {
             // An older agent may have filled the map. The first update makes room.
             tracing::warn!(%error, "cannot store all addresses of Services; continuing with the next update");
         }
+        let local_backends = LocalBackends::open(&pins, &maps, services.tables())?;
         let policies = Policies::open(&pins)?;
         let namespaces = PodNamespaces::new();
-        let inner = Mutex::new(Inner { maps, services, new_addresses, policies, namespaces });
+        let inner = Mutex::new(Inner { maps, services, new_addresses, local_backends, policies, namespaces });
         let conntrack = Mutex::new(ConntrackCleaner::new());
         Ok(Self {
             config,
@@ -197,6 +200,20 @@ impl Dataplane {
     /// When the kernel refuses.
     pub fn sync_tunnel(&self, tunnel: &Tunnel) -> Result<()> {
         load::sync_tunnel(&self.pins, &self.config, &mut self.inner.lock().maps, tunnel)
+    }
+
+    /// Sets the UDP port of the tunnel, and who may send to it. Call it also on a node without a tunnel, whose pods could reach
+    /// those of others. The setting is kept over restarts.
+    ///
+    /// # Errors
+    /// When a map cannot be changed.
+    pub fn restrict_tunnel(&self, port: u16, senders: TunnelSenders) -> Result<()> {
+        let maps = &mut self.inner.lock().maps;
+        let found = maps.config()?;
+        if found.tunnel_port() != port {
+            maps.set_config(found.with_tunnel_port(port))?;
+        }
+        load::set_flag(maps, flags::TUNNEL_FOR_NODES, senders == TunnelSenders::Nodes)
     }
 
     /// Whether there is a VXLAN interface to nodes on other networks.
@@ -347,6 +364,7 @@ impl Inner {
     /// Applies the writes in order, and counts them.
     fn write_all(&mut self, writes: &[Write], done: &mut usize) -> Result<()> {
         for write in writes {
+            self.local_backends.apply(&self.maps, self.services.tables(), write)?;
             self.maps.apply(write)?;
             let unused = self.new_addresses.record(self.services.tables(), write);
             self.services.apply(write);

@@ -265,6 +265,7 @@ pub fn service_spec(
         created: digits(service.metadata.creation_timestamp.as_deref().unwrap_or_default()),
         cluster_ips,
         external_ips,
+        withheld: Vec::new(),
         load_balancer_ips: service.load_balancer_ips(),
         source_ranges: service.source_ranges(),
         ports: exact(service.ports().filter_map(|p| port(p, slices, node))),

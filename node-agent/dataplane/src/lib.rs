@@ -27,6 +27,7 @@ mod http;
 pub mod k8s;
 mod layouts;
 mod load;
+mod local_backends;
 mod maglev;
 mod map_counts;
 mod map_sizes;
@@ -36,6 +37,7 @@ mod model;
 mod namespaces;
 mod net;
 mod open_connections;
+mod peer_namespace;
 mod pins;
 mod pods;
 mod policies;
@@ -61,7 +63,9 @@ pub mod trace;
 pub mod trial;
 mod uplinks;
 
-pub use config::{Config, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, Uplink, Uplinks, XdpMode};
+pub use config::{
+    Config, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks, XdpMode,
+};
 pub use conntrack::ConntrackCleanup;
 pub use dataplane::{Dataplane, counters_from_pins, remove_all, status_from_pins, uplinks_from_pins};
 pub use drain::Drain;

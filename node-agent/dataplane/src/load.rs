@@ -19,7 +19,7 @@ use crate::map_sizes::lru_maps;
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
-use crate::{edges, net, programs, uplinks};
+use crate::{edges, net, pods, programs, uplinks};
 
 /// Loads or adopts programs, maps and links of the node, and returns its maps.
 pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
@@ -57,7 +57,8 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         uplink_l2_len: found.uplink_l2_len,
         ..net::kernel_config(config)
     };
-    desired.flags |= found.flags & (flags::BYPASS_FORWARD | flags::POLICIES);
+    let kept = flags::BYPASS_FORWARD | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
+    desired.flags |= found.flags & kept;
     if report.maps_created == 0 {
         // The maps that it refers to are complete: older agents, which do not write them, clear the flag.
         desired.flags |= found.flags & flags::ONLY_PODS;
@@ -73,7 +74,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
     }
     node_links(pins, config, tunnel.ifindex, &mut report)?;
     uplinks::sync(pins, config, &mut maps, &config.uplinks, &mut report)?;
-    pod_links(pins, config, &maps)?;
+    pod_links(pins, config, &mut maps)?;
     if let Some(handover) = &mut handover {
         handover.copy_last_entries(pins)?;
     }
@@ -222,11 +223,13 @@ fn node_links(pins: &Pins, config: &Config, tunnel: u32, report: &mut OpenReport
 
 /// Updates the links of existing pods to the new programs. Pods whose interface is gone are detached later by the
 /// agent.
-fn pod_links(pins: &Pins, config: &Config, maps: &Maps) -> Result<()> {
-    for (ifindex, _) in maps.pods()? {
+fn pod_links(pins: &Pins, config: &Config, maps: &mut Maps) -> Result<()> {
+    for (ifindex, record) in maps.pods()? {
         if net::interface_name(ifindex).is_none() {
             continue;
         }
+        // First, since older agents do not write it, and these programs need it for open connections.
+        pods::set_namespace(maps, ifindex, &record)?;
         if let Err(error) = attach_pod_hooks(pins, config, ifindex, false) {
             // The interface may have been removed in the meantime.
             if net::interface_name(ifindex).is_some() {

@@ -165,6 +165,8 @@ pub struct ServiceSpec {
     pub cluster_ips: Vec<IpAddr>,
     /// External addresses that are routed to the nodes (`externalIPs`).
     pub external_ips: Vec<IpAddr>,
+    /// Ports at those addresses that the Service does not get, because a machine of the cluster needs them.
+    pub withheld: Vec<(IpAddr, u16, Protocol)>,
     /// Addresses of load balancers that do not translate the destination (`ipMode: VIP`).
     pub load_balancer_ips: Vec<IpAddr>,
     /// Clients that may connect to those (`loadBalancerSourceRanges`); all if empty.

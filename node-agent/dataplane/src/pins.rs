@@ -20,6 +20,7 @@ pub(crate) const MAPS: &[&str] = &[
     "SERVICES",
     "SLOTS",
     "BACKENDS",
+    "LOCAL_BACKENDS",
     "NODE_ADDRS",
     "UPLINKS",
     "TUNNEL",

@@ -10,9 +10,9 @@ use skep_abi::{Addr, DropReason, LocalEndpoint, PodRecord};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::maps::Maps;
-use crate::pins::Pins;
+use crate::pins::{Pins, syscall};
 use crate::report::{AttachedPod, Counters, Drops, PodAttachment, PodTraffic};
-use crate::{load, net, policies, socket_scope};
+use crate::{load, net, peer_namespace, policies, socket_scope};
 
 /// See [`crate::Dataplane::attach_pod`].
 pub(crate) fn attach(pins: &Pins, config: &Config, maps: &mut Maps, pod: &PodAttachment) -> Result<bool> {
@@ -41,10 +41,12 @@ pub(crate) fn attach(pins: &Pins, config: &Config, maps: &mut Maps, pod: &PodAtt
     }
     let done = policies::begin(pins, maps, pod.ifindex, !same_pod).and_then(|flags| {
         let existed = load::attach_pod_hooks(pins, config, pod.ifindex, true)?;
+        let namespace = namespace(pod.ifindex)?;
         // Last, since packets are redirected to the interface as soon as these entries exist.
         for addr in addresses(&desired) {
             if maps.endpoint(addr)?.is_none_or(|e| e.ifindex != pod.ifindex) {
-                let endpoint = LocalEndpoint { ifindex: pod.ifindex, flags, ..LocalEndpoint::default() };
+                let endpoint =
+                    LocalEndpoint { ifindex: pod.ifindex, flags, namespace, ..LocalEndpoint::default() };
                 maps.set_endpoint(addr, endpoint)?;
             }
         }
@@ -84,6 +86,18 @@ pub(crate) fn set_mac(maps: &mut Maps, ifindex: u32, mac: [u8; 6]) -> Result<()>
     let [a, b, c, d, e, f] = mac;
     let mac = [[a, b], [c, d], [e, f]].map(u16::from_ne_bytes);
     update(maps, ifindex, &record, |endpoint| LocalEndpoint { mac, ..endpoint }).map(drop)
+}
+
+/// [`LocalEndpoint::namespace`] for the pod of an interface.
+fn namespace(ifindex: u32) -> Result<u16> {
+    let id = peer_namespace::id(ifindex).map_err(syscall("RTM_GETLINK", format!("interface {ifindex}")))?;
+    Ok(id.and_then(|id| u16::try_from(id + 1).ok()).unwrap_or(0))
+}
+
+/// Writes [`LocalEndpoint::namespace`] for the addresses of a pod.
+pub(crate) fn set_namespace(maps: &mut Maps, ifindex: u32, record: &PodRecord) -> Result<()> {
+    let namespace = namespace(ifindex)?;
+    update(maps, ifindex, record, |endpoint| LocalEndpoint { namespace, ..endpoint }).map(drop)
 }
 
 /// Sets or clears one of [`endpoint_flags`] for the addresses of a pod; returns whether that changed any.

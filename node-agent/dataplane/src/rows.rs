@@ -61,35 +61,65 @@ pub struct Conflict {
     pub(crate) claim: String,
 }
 
-/// The backend sets of a view. If two Services claim a front end, the first by namespace and name gets it, and Services
-/// take precedence over host ports; the others are returned as conflicts.
+/// The backend sets of a view. If two Services claim a front end, the one with the better [`Rank`] gets it, then the first
+/// by namespace and name, and Services take precedence over host ports; the others are returned as conflicts.
 #[must_use]
 pub fn sets(view: &ServiceView) -> (Vec<Set>, Vec<Conflict>) {
     let mut services: Vec<_> = view.services.iter().collect();
     services.sort_by_key(|s| (&s.namespace, &s.name));
     let mut claims = Claims::default();
-    let mut sets = Vec::new();
+    let mut claimed = Vec::new();
     for service in services {
         for port in &service.ports {
-            for v4 in [true, false] {
-                let mut set = of_port(service, port, v4);
-                claims.take(&mut set, (&service.namespace, &service.name), port.protocol);
-                if !set.fronts.is_empty() {
-                    sets.push(set);
-                }
-            }
+            let both = [true, false].map(|v4| (service, port.protocol, of_port(service, port, v4)));
+            claimed.extend(both.into_iter().filter(|(_, _, set)| !set.fronts.is_empty()));
         }
     }
+    for rank in [Rank::Allocated, Rank::LoadBalancer, Rank::External] {
+        for (service, protocol, set) in &mut claimed {
+            claims.take(set, (&service.namespace, &service.name), *protocol, |key| {
+                Rank::of(service, key) == rank
+            });
+        }
+    }
+    let mut sets: Vec<Set> =
+        claimed.into_iter().map(|(_, _, set)| set).filter(|set| !set.fronts.is_empty()).collect();
     let mut host_ports: Vec<_> = view.host_ports.iter().collect();
     host_ports.sort();
     for port in host_ports {
         let mut set = of_host_port(port);
-        claims.take(&mut set, (&port.namespace, &port.name), port.protocol);
+        claims.take(&mut set, (&port.namespace, &port.name), port.protocol, |_| true);
         if !set.fronts.is_empty() {
             sets.push(set);
         }
     }
     (sets, claims.conflicts)
+}
+
+/// Who has given a front end to a Service, in the order of precedence.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rank {
+    /// The API server: a ClusterIP or NodePort.
+    Allocated,
+    /// A load balancer controller.
+    LoadBalancer,
+    /// Whoever wrote the Service.
+    External,
+}
+
+impl Rank {
+    fn of(service: &ServiceSpec, key: &ServiceKey) -> Self {
+        let ip = IpAddr::from(key.addr);
+        if service.cluster_ips.contains(&ip) {
+            Self::Allocated
+        } else if service.load_balancer_ips.contains(&ip) {
+            Self::LoadBalancer
+        } else if ip.is_unspecified() {
+            Self::Allocated
+        } else {
+            Self::External
+        }
+    }
 }
 
 /// The front ends that are taken.
@@ -100,10 +130,19 @@ struct Claims {
 }
 
 impl Claims {
-    /// Removes front ends from a set that are taken already.
-    fn take(&mut self, set: &mut Set, (namespace, name): (&str, &str), protocol: Protocol) {
+    /// Takes the front ends of a set that are due, and removes those of them that are taken already.
+    fn take(
+        &mut self,
+        set: &mut Set,
+        (namespace, name): (&str, &str),
+        protocol: Protocol,
+        is_due: impl Fn(&ServiceKey) -> bool,
+    ) {
         let mut own = BTreeSet::new();
         set.fronts.retain(|(key, _)| {
+            if !is_due(key) {
+                return true;
+            }
             if !own.insert(*key) {
                 return false; // the Service lists the address twice
             }
@@ -144,7 +183,11 @@ fn of_port(service: &ServiceSpec, port: &PortSpec, v4: bool) -> Set {
     };
     cluster_ips.into_iter().for_each(|ip| front(ip, port.port, internal));
     of_family(&service.load_balancer_ips).into_iter().for_each(|ip| front(ip, port.port, load_balancer));
-    of_family(&service.external_ips).into_iter().for_each(|ip| front(ip, port.port, external));
+    let is_free = |ip: &IpAddr| !service.withheld.contains(&(*ip, port.port, port.protocol));
+    of_family(&service.external_ips)
+        .into_iter()
+        .filter(is_free)
+        .for_each(|ip| front(ip, port.port, external));
     if let Some(number) = port.node_port {
         front(unspecified(v4), number, external);
     }

@@ -48,6 +48,38 @@ fn conflicting_front_ends_are_reported() {
 }
 
 #[test]
+fn external_addresses_yield_to_those_that_the_cluster_has_assigned() {
+    let (cluster_ip, balancer) = (IpAddr::from([10, 96, 0, 1]), IpAddr::from([203, 0, 113, 1]));
+    let owner = ServiceSpec { load_balancer_ips: vec![balancer], ..service(vec![endpoint(1, true)]) };
+    for namespace in ["a", "z"] {
+        let rival = ServiceSpec {
+            namespace: namespace.into(),
+            cluster_ips: vec![IpAddr::from([10, 96, 0, 2])],
+            ..service(vec![endpoint(9, true)])
+        };
+        for (rival, lost) in [
+            (ServiceSpec { external_ips: vec![cluster_ip], ..rival.clone() }, cluster_ip),
+            (ServiceSpec { external_ips: vec![balancer], ..rival.clone() }, balancer),
+            (ServiceSpec { load_balancer_ips: vec![cluster_ip], ..rival.clone() }, cluster_ip),
+        ] {
+            let (sets, conflicts) = sets_of(vec![rival, owner.clone()]);
+            assert_eq!(conflicts, [format!("{namespace}/web {lost}:80 Tcp")]);
+            let kept = sets.iter().find(|set| last_octets(set) == [1]).unwrap();
+            assert_eq!(fronts(kept), [(cluster_ip.to_string(), 80, 0), (balancer.to_string(), 80, 0)]);
+        }
+    }
+}
+
+#[test]
+fn withheld_ports_are_no_front_ends() {
+    let [node, other] = [1, 2].map(|last| IpAddr::from([192, 0, 2, last]));
+    let withheld = vec![(node, 80, Protocol::Tcp), (other, 80, Protocol::Udp), (other, 81, Protocol::Tcp)];
+    let web = ServiceSpec { external_ips: vec![node, other], withheld, ..service(vec![endpoint(1, true)]) };
+    let (sets, _) = sets_of(vec![web]);
+    assert_eq!(fronts(&sets[0]), [("10.96.0.1".to_owned(), 80, 0), (other.to_string(), 80, 0)]);
+}
+
+#[test]
 fn addresses_of_a_port_share_a_set_with_their_own_policies() {
     let mut web = service(vec![endpoint(1, true)]);
     web.external_ips = vec![IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 1])];

@@ -20,12 +20,12 @@ const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
-const NLM_F_REQUEST: u16 = 1;
+pub(crate) const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
 
 /// `struct nlmsghdr`.
-const HEADER: usize = 16;
+pub(crate) const HEADER: usize = 16;
 /// `struct inet_diag_sockid`: ports, addresses, interface, cookie.
 const ID: usize = 48;
 /// Offset of the ID in a request (after family, protocol, extensions and states) and in an answer (after family, state,
@@ -108,7 +108,7 @@ enum Message {
 }
 
 /// Takes the next message from a buffer: its type, and what follows the header. `None` at the end, and for a truncated one.
-fn next_message<'a>(buffer: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
+pub(crate) fn next_message<'a>(buffer: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
     let bytes = std::mem::take(buffer);
     let (header, _) = bytes.split_first_chunk::<HEADER>()?;
     let length = u32::from_ne_bytes([header[0], header[1], header[2], header[3]]) as usize;

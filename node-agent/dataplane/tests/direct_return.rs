@@ -10,8 +10,9 @@ use common::driver::{PASS, ROUTER, SEND, arrive, routed};
 use common::exposed::{NODE_PORT, ends, exposed, inbound, outbound, sync};
 use common::node::{DROP, Node, Plan, both, run};
 use common::packet::{IcmpError, Ip, Packet};
+use common::policies::entries;
 use common::table::{Key, connections};
-use common::{Sandbox, wire};
+use common::{Sandbox, pool, wire};
 use skep_abi::conntrack::{idle_timeout, state};
 use skep_abi::{CtKey, CtKind, proto};
 use skep_dataplane::{Config, Dataplane, DropReason, LbMode};
@@ -106,6 +107,9 @@ fn snat_is_used_where_direct_return_is_impossible() {
         sync(&node, exposed(p, &[p.neighbor]));
         assert_snat(&syn(p.outside, 50_000), "the endpoint is not a pod");
         sync(&node, exposed(p, &[p.elsewhere]));
+        node.dataplane.sync_nodes(&[p.neighbor].into()).unwrap();
+        assert_snat(&syn(p.outside, 50_006), "other nodes do not know this address");
+        node.dataplane.sync_nodes(&[p.node, p.neighbor].into()).unwrap();
         let also = Packet::tcp(Ip::new(p.outside, p.balancer), 50_001, 80, SYN);
         assert_eq!(through(sandbox, &node, &syn(p.outside, 50_001)).src(), p.outside);
         assert_snat(&also, "the client uses the same port with another front end");
@@ -237,9 +241,12 @@ fn forged_option_cannot_spoof_other_addresses() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);
         sync(&node, exposed(p, &[p.pod_b]));
+        let nobody = if p.bits == 32 { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
         let [syn, datagram, _] = first(p, p.pod_b, 8080, 50_000);
         for packet in [syn, datagram] {
-            for (asked, port) in [(p.balancer, 81), (p.outside, 443)] {
+            for (asked, port) in
+                [(p.balancer, 81), (p.outside, 443), (p.router, NODE_PORT), (nobody, NODE_PORT)]
+            {
                 let forged = packet.clone().with_dsr_option(asked, port);
                 assert_eq!(inbound(sandbox, &node, &forged), forged, "the pod ignores the option");
                 assert_eq!(outbound(sandbox, &node, &packet.answer()).src(), p.pod_b);
@@ -248,5 +255,32 @@ fn forged_option_cannot_spoof_other_addresses() {
         let remote =
             Packet::tcp(Ip::new(p.outside, p.elsewhere), 50_001, 8080, SYN).with_dsr_option(p.balancer, 80);
         assert_eq!(inbound(sandbox, &node, &remote), remote, "the pod is on another node");
+    });
+}
+
+#[test]
+fn only_backends_of_the_service_reply_with_its_address() {
+    both(|sandbox, p| {
+        let Node { dataplane, uplink, far: _far, .. } = Node::new(sandbox);
+        let serve = |dataplane: &Dataplane, backend| {
+            dataplane.sync_services(&[exposed(p, &[backend])].into_iter().collect()).unwrap();
+        };
+        let mut sports = 50_000..;
+        let mut is_accepted = |pod, port| {
+            let syn = Packet::tcp(Ip::new(p.outside, pod), sports.next().unwrap(), port, SYN);
+            run(sandbox, "skep_from_net", uplink, &syn.clone().with_dsr_option(p.balancer, 80));
+            run(sandbox, "skep_to_net", uplink, &syn.answer()).1.src() == p.balancer
+        };
+        serve(&dataplane, p.pod_b);
+        assert!(is_accepted(p.pod_b, 8080) && !is_accepted(p.pod_b, 8081) && !is_accepted(p.pod_a, 8080));
+        serve(&dataplane, p.pod_a);
+        assert!(is_accepted(p.pod_a, 8080) && !is_accepted(p.pod_b, 8080));
+        assert_eq!(entries(&dataplane, "LOCAL_BACKENDS"), 3, "one for each protocol");
+        // As after an upgrade from an agent that does not write this map.
+        drop(dataplane);
+        pool::empty(&sandbox.map("LOCAL_BACKENDS"));
+        let _dataplane =
+            Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
+        assert!(is_accepted(p.pod_a, 8080) && !is_accepted(p.pod_b, 8080));
     });
 }

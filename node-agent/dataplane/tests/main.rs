@@ -11,6 +11,7 @@ mod exposed;
 mod full;
 mod handover;
 mod ipv6;
+mod isolation;
 #[path = "model/main.rs"]
 mod model;
 mod namespaces;

@@ -13,7 +13,7 @@ use common::packet::{IcmpError, Ip, Packet};
 use common::policies::{
     Policies, Rule, all, deny, drops, enforce, forget_connections, ports, received, sent,
 };
-use common::sandboxed;
+use common::{preloaded, sandboxed};
 use skep_abi::policy::ANY_CLASS;
 use skep_dataplane::DropReason;
 
@@ -103,7 +103,7 @@ fn replies_pass_and_new_connections_with_the_same_ports_do_not() {
 }
 
 #[test]
-fn tcp_connections_survive_the_eviction_of_their_record() {
+fn only_the_client_restores_the_record_of_a_connection_without_a_socket() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);
         let policies = Policies::of(&node.dataplane)
@@ -116,12 +116,34 @@ fn tcp_connections_survive_the_eviction_of_their_record() {
         assert!(sent(sandbox, node.a, &client) && received(sandbox, node.b, &server));
         for _ in 0..2 {
             forget_connections(sandbox);
-            assert!(received(sandbox, node.a, &tcp(p.outside, p.pod_a, 443, CLIENT, ACK)));
-            assert!(sent(sandbox, node.b, &tcp(p.pod_b, p.outside, 80, CLIENT, ACK)));
-            forget_connections(sandbox);
+            let replies = || {
+                let to_client = received(sandbox, node.a, &tcp(p.outside, p.pod_a, 443, CLIENT, ACK));
+                [to_client, sent(sandbox, node.b, &tcp(p.pod_b, p.outside, 80, CLIENT, ACK))]
+            };
+            assert_eq!(replies(), [false; 2], "anybody can send these");
             assert!(sent(sandbox, node.a, &tcp(p.pod_a, p.outside, CLIENT, 443, ACK)));
             assert!(received(sandbox, node.b, &tcp(p.outside, p.pod_b, CLIENT, 80, ACK)));
+            assert_eq!(replies(), [true; 2]);
         }
+    });
+}
+
+#[test]
+fn unreadable_packets_do_not_reach_isolated_pods() {
+    preloaded(|sandbox| {
+        let node = Node::new(sandbox);
+        enforce(&node.dataplane, &Policies::of(&node.dataplane).pod(node.b, Some(&[]), None));
+        let mapped = "::ffff:192.0.2.10".parse().unwrap();
+        for (ifindex, pod, passes) in [(node.a, V6.pod_a, true), (node.b, V6.pod_b, false)] {
+            let datagram = |src, dst| Packet::udp(Ip::new(src, dst), CLIENT, 53, true);
+            let mut other_version = datagram(V6.outside, pod);
+            other_version.0[14] = 0x40;
+            for packet in [datagram(mapped, pod), datagram(V6.outside, mapped), other_version] {
+                assert_eq!(received(sandbox, ifindex, &packet), passes, "{packet:x?}");
+            }
+            assert!(received(sandbox, ifindex, &Packet::arp()));
+        }
+        assert_eq!(node.drops_of(node.b), [DropReason::Malformed]);
     });
 }
 

@@ -8,11 +8,15 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
+use aya::maps::{HashMap, Map, MapData};
 use common::node::{NEXT, Node, REDIRECT, V4, V6, both, pod, run, v4, v6};
 use common::packet::{Ip, Packet};
-use common::policies::{Policies, Rule, all, drops, enforce, entries, ports, received, sent};
+use common::policies::{
+    Policies, Rule, all, drops, enforce, entries, forget_connections, ports, received, sent,
+};
 use common::world::{self, WAIT, ask, tcp_server};
-use common::{Netns, sandboxed, wire};
+use common::{Netns, Sandbox, sandboxed, wire};
+use skep_abi::policy::ANY_CLASS;
 use skep_abi::{Addr, limits};
 use skep_dataplane::{Config, Dataplane, DropReason, PolicyTables, Protocol, TcMode};
 
@@ -249,6 +253,67 @@ fn sockets_of_isolated_pods_reach_what_rules_allow() {
         allow(&[ports(FRIEND, TCP, 8080..=9090)]);
         stream.read_exact(&mut received).unwrap();
         assert_eq!(&received, b"more", "it was sent again when it was allowed again");
+    });
+}
+
+/// Opens a connection from a namespace to a listener; returns the client's end and the server's.
+fn connect(from: &Netns, to: (IpAddr, u16), listener: &TcpListener) -> [TcpStream; 2] {
+    let client = from.run(move || TcpStream::connect_timeout(&to.into(), WAIT.unwrap()).unwrap());
+    let ends = [client, listener.accept().unwrap().0];
+    ends.iter().for_each(|end| end.set_read_timeout(WAIT).unwrap());
+    ends
+}
+
+/// Leaves the entries of pods' addresses as agents write them that do not know the IDs of namespaces.
+fn forget_namespaces(sandbox: &Sandbox) {
+    let map = Map::HashMap(MapData::from_pin(sandbox.map("ENDPOINTS")).unwrap());
+    let mut map: HashMap<_, [u8; 16], [u8; 16]> = map.try_into().unwrap();
+    for (key, mut value) in map.iter().map(Result::unwrap).collect::<Vec<_>>() {
+        value[14..].fill(0);
+        map.insert(key, value, 0).unwrap();
+    }
+}
+
+#[test]
+fn connections_without_a_record_continue_whichever_side_sends_first() {
+    world::both(|sandbox, p| {
+        let node = world::node(sandbox, p, TcMode::Probe);
+        node.dataplane.sync_services(&world::service(p, Protocol::Tcp, &[p.pods[1]])).unwrap();
+        let listen = |netns: &Netns, at: (IpAddr, u16)| netns.run(move || TcpListener::bind(at).unwrap());
+        let (in_pod, outside) =
+            (listen(&node.pods[1], (p.pods[1], 8080)), listen(&node.world, (p.world, 443)));
+        let connections = [
+            ("between pods", connect(&node.pods[0], (p.pods[1], 8080), &in_pod)),
+            ("through a Service", connect(&node.pods[0], (p.vip, 80), &in_pod)),
+            ("to the outside", connect(&node.pods[0], (p.world, 443), &outside)),
+            ("from the outside", connect(&node.world, (p.node, world::NODE_PORT), &in_pod)),
+        ];
+        let check = |when: &str| {
+            for (what, ends) in &connections {
+                for (mut from, mut to) in [(&ends[1], &ends[0]), (&ends[0], &ends[1])] {
+                    forget_connections(sandbox);
+                    from.write_all(b"?").unwrap();
+                    to.read_exact(&mut [0]).unwrap_or_else(|error| panic!("{what}, {when}: {error}"));
+                }
+            }
+        };
+        let [client, server] = node.veths;
+        let policies = Policies::of(&node.dataplane).pod(client, Some(&[]), Some(&[all(ANY_CLASS)])).pod(
+            server,
+            Some(&[ports(ANY_CLASS, TCP, 8080..=8080)]),
+            Some(&[]),
+        );
+        enforce(&node.dataplane, &policies);
+        check("older than the policies");
+        node.dataplane.set_rate_limited(client, true).unwrap();
+        check("through the network stack");
+        drop(node.dataplane);
+        check("without an agent");
+        forget_namespaces(sandbox);
+        let dataplane =
+            Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
+        check("after an upgrade");
+        assert_eq!(drops(&dataplane, DropReason::Policy), 0);
     });
 }
 

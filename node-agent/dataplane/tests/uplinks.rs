@@ -9,11 +9,13 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream, UdpSocket};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use common::node::{NEXT, REDIRECT, run};
+use common::node::{DROP, NEXT, REDIRECT, run};
 use common::packet::{Ip, Packet};
+use common::policies::drops;
 use common::world::{NODE_PORT, Node, Plan, V4, WAIT, ask, both, far_pod, node, service, tcp_server};
-use common::{Netns, wire};
+use common::{Netns, preloaded, wire};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::socket::{
@@ -24,7 +26,9 @@ use nix::unistd::Pid;
 use rtnetlink::packet_route::route::RouteIpTunnel;
 use rtnetlink::{LinkMessageBuilder, LinkVxlan, RouteMessageBuilder};
 use skep_dataplane::firewall::{Machine, Rules};
-use skep_dataplane::{Protocol, TcMode, Tunnel, Uplinks, uplinks_from_pins};
+use skep_dataplane::{
+    Config, Dataplane, DropReason, Protocol, TcMode, Tunnel, TunnelSenders, Uplinks, uplinks_from_pins,
+};
 
 /// The node's address on a second network, and that of another machine there.
 fn second(p: &Plan) -> [IpAddr; 2] {
@@ -284,5 +288,69 @@ fn bypass_uses_the_tunnel_up_to_its_mtu() {
             let packet = Packet::with_extensions(Ip::new(p.pods[0], p.far_pod), &[], 17, &datagram).seal(6);
             assert_eq!(run(sandbox, "skep_from_pod", node.veths[0], &packet).0, verdict, "{len}");
         }
+    });
+}
+
+#[test]
+fn only_permitted_senders_reach_pods_through_the_tunnel() {
+    preloaded(|sandbox| {
+        let (p, node) = (&V4, node(sandbox, &V4, TcMode::Probe));
+        let (own, outer) =
+            (IpAddr::from([10, 244, 0, 1]), [10, 1].map(|last| Ipv4Addr::new(192, 0, 2, last)));
+        let ifindex = add_tunnel(own, outer, (IpAddr::from([10, 244, 9, 0]), 24));
+        node.dataplane.sync_tunnel(&Tunnel { ifindex, addresses: vec![own] }).unwrap();
+        node.dataplane.sync_addresses().unwrap();
+        let bind = |netns: &Netns, port: u16| {
+            let socket = netns.run(move || UdpSocket::bind((p.any, port)).unwrap());
+            socket.set_broadcast(true).and_then(|()| socket.set_read_timeout(WAIT)).unwrap();
+            socket
+        };
+        let (pod, receiver, world) =
+            (bind(&node.pods[0], 4789), bind(&node.pods[1], 53), bind(&node.world, 4789));
+        let mut inner = Packet::udp(Ip::new(p.far_pod, p.pods[1]), 40_000, 53, true);
+        inner.0[..6].copy_from_slice(&[2, 0x53, 192, 0, 2, 10]);
+        let forged = [&[8, 0, 0, 0, 0, 0, 83, 0], &inner.0[..]].concat();
+        let dropped = || drops(&node.dataplane, DropReason::TunnelSender);
+        // Whether the datagram arrives at the socket, instead of being dropped.
+        let arrives = |from: &UdpSocket, to: IpAddr, at: &UdpSocket| {
+            let (before, began) = (dropped(), Instant::now());
+            at.set_nonblocking(true).unwrap();
+            from.send_to(&forged, (to, 4789)).unwrap();
+            while at.recv(&mut [0; 100]).is_err() {
+                if dropped() > before {
+                    return false;
+                }
+                assert!(began.elapsed() < WAIT.unwrap(), "the datagram to {to} is lost");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            true
+        };
+        let of_node = [p.node, own, IpAddr::from([192, 0, 2, 255]), IpAddr::from([255; 4])];
+        assert!(of_node.iter().all(|to| arrives(&pod, *to, &receiver)), "without a restriction");
+        let other_pod = bind(&node.pods[1], 4789);
+        for (senders, is_node, enters, leaves) in [
+            (TunnelSenders::Any, false, true, true),
+            (TunnelSenders::Any, true, true, false),
+            (TunnelSenders::Nodes, false, false, false),
+            (TunnelSenders::Nodes, true, true, false),
+        ] {
+            println!("{senders:?}; the other machine is a node: {is_node}");
+            node.dataplane.restrict_tunnel(4789, senders).unwrap();
+            node.dataplane.sync_nodes(&is_node.then_some(p.world).into_iter().collect()).unwrap();
+            for to in of_node {
+                assert!(!arrives(&pod, to, &receiver), "{to}");
+            }
+            assert_eq!(arrives(&world, p.node, &receiver), enters);
+            assert_eq!(arrives(&pod, p.world, &world), leaves);
+            assert!(arrives(&pod, p.pods[1], &other_pod), "pods may have tunnels of their own");
+        }
+        drop(node.dataplane);
+        let _next = Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
+        let outside = Packet::udp(Ip::new(p.pods[0], IpAddr::from([192, 0, 2, 7])), 40_000, 4789, true);
+        assert_eq!(
+            run(sandbox, "skep_from_pod", node.veths[0], &outside).0,
+            DROP,
+            "the next agent keeps the setting"
+        );
     });
 }

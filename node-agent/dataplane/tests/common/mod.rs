@@ -11,6 +11,7 @@ pub mod node;
 pub mod packet;
 pub mod policies;
 pub mod pool;
+pub mod random;
 pub mod table;
 pub mod wire;
 pub mod world;

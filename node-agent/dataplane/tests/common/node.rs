@@ -15,7 +15,7 @@ use super::{Netns, Sandbox, preloaded, wire};
 #[derive(Debug)]
 pub struct Plan {
     pub node: IpAddr,
-    /// A machine on the node's network.
+    /// Another node on the node's network.
     pub neighbor: IpAddr,
     pub outside: IpAddr,
     /// A network that contains [`Plan::outside`].
@@ -126,6 +126,7 @@ impl Node {
         for (ifindex, addr, name) in [(a, [V4.pod_a, V6.pod_a], "a"), (b, [V4.pod_b, V6.pod_b], "b")] {
             assert!(!dataplane.attach_pod(&pod(ifindex, &addr, name)).unwrap());
         }
+        dataplane.sync_nodes(&[V4.node, V4.neighbor, V6.node, V6.neighbor].into()).unwrap();
         Self { dataplane, a, b, uplink, far }
     }
 

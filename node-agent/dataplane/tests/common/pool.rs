@@ -76,7 +76,7 @@ fn detach(at: &Path) {
 }
 
 /// Removes all entries of a map. Those of an array become zero.
-fn empty(at: &Path) {
+pub fn empty(at: &Path) {
     let map = MapData::from_pin(at).unwrap();
     let info = map.info().unwrap();
     let fd = u64::from(map.fd().as_fd().as_raw_fd() as u32);

@@ -119,7 +119,12 @@ impl Headers {
         if !v4 && bytes[at] >> 4 != 6 || mapped(src) || mapped(dst) {
             return None;
         }
-        let layer4 = if v4 { v4_layer4(bytes, at) } else { v6_layer4(bytes, at) };
+        // What follows the end of the outer packet is no part of it, or of one that it quotes.
+        let (counted_from, field) = if v4 { (ETH, ETH + 2) } else { (ETH + 40, ETH + 4) };
+        let end = counted_from + usize::from(word(bytes, field));
+        let within = &bytes[..end.min(bytes.len())];
+        let layer4 = if v4 { v4_layer4(bytes, at) } else { v6_layer4(bytes, at, within) };
+        let (layer4, bytes) = (layer4.filter(|layer4| layer4.0 <= end), within);
         let upper = layer4.and_then(|layer4| upper(bytes, layer4, (src, dst), quoted));
         Some(Self { at, src, dst, upper })
     }
@@ -140,7 +145,8 @@ fn v4_layer4(bytes: &[u8], at: usize) -> Option<Layer4> {
     let (frag, protocol) = (word(bytes, at + 6), bytes[at + 9]);
     let piece = piece(frag & 0x1fff != 0, frag & 0x2000 != 0);
     let l4 = at + usize::from(bytes[at] & 15) * 4;
-    (0x45..=0x4f).contains(&bytes[at]).then_some((
+    let overlaps = frag & 0x1fff == 1 && protocol == TCP; // RFC 1858
+    ((0x45..=0x4f).contains(&bytes[at]) && !overlaps).then_some((
         l4,
         protocol,
         piece,
@@ -148,8 +154,8 @@ fn v4_layer4(bytes: &[u8], at: usize) -> Option<Layer4> {
     ))
 }
 
-fn v6_layer4(bytes: &[u8], at: usize) -> Option<Layer4> {
-    let (mut next, mut l4) = (bytes[at + 6], at + 40);
+fn v6_layer4(frame: &[u8], at: usize, bytes: &[u8]) -> Option<Layer4> {
+    let (mut next, mut l4) = (frame[at + 6], at + 40);
     let (mut part, mut datagram) = (Piece::Whole, (0, next));
     for count in 0.. {
         let length = match next {

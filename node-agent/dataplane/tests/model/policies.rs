@@ -10,12 +10,12 @@ use skep_abi::policy::ANY_CLASS;
 use skep_dataplane::Network;
 
 use super::headers::{End, TCP, UDP};
-use super::random::Random;
 use super::services::contains_ip;
 use crate::common::Sandbox;
 use crate::common::node::{DROP, NEXT, Node, Plan, REDIRECT, both, run};
 use crate::common::packet::{IcmpError, Ip, Packet};
 use crate::common::policies::{Policies, Rule, all, deny, enforce, forget_connections, ports};
+use crate::common::random::Random;
 
 /// Number of events in a sequence.
 const LENGTH: usize = 80;
@@ -208,7 +208,10 @@ impl Model {
         // The identifier of an echo is not a port.
         let port = if [TCP, UDP, SCTP].contains(&probe.protocol) { port } else { 0 };
         let from_node = !by_pod && peer.0 == self.plan.node;
-        let allowed = from_node || self.rules.allow(rules.as_deref(), peer.0, probe.protocol, port);
+        // These pods have no sockets that could show that a connection without an entry exists.
+        let exists = known.is_some() || by_pod == is_sender;
+        let allowed =
+            exists && (from_node || self.rules.allow(rules.as_deref(), peer.0, probe.protocol, port));
         if allowed {
             self.flows.insert(key, by_pod);
         } else if let Some(known) = self.flows.remove(&key) {

@@ -10,31 +10,7 @@ use super::rules::Program;
 use crate::common::node::Plan;
 use crate::common::packet::extension::{fragment, options, routing};
 use crate::common::packet::{IcmpError, Ip, Packet};
-
-/// Pseudo-random numbers (splitmix64).
-pub struct Random(pub u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
-    }
-
-    pub fn percent(&mut self, percent: usize) -> bool {
-        self.below(100) < percent
-    }
-
-    pub fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())]
-    }
-}
+use crate::common::random::Random;
 
 /// An event on a node.
 #[derive(Clone, Debug)]
@@ -207,7 +183,10 @@ fn new_packet(r: &mut Random, p: &Plan, id: u32) -> Event {
     if whole && program == Program::FromNet && pods.contains(&dst) && r.percent(40) {
         // Forwarded here by another node with direct server return.
         let port = r.pick(&[30_080, 80, 81]) + n;
-        return Event::New(program, packet.with_dsr_option(r.pick(&[p.neighbor, p.balancer, p.vip]), port));
+        return Event::New(
+            program,
+            packet.with_dsr_option(r.pick(&[p.neighbor, p.balancer, p.vip, p.router]), port),
+        );
     }
     Event::New(program, packet)
 }
@@ -228,7 +207,7 @@ fn packet(r: &mut Random, src: IpAddr, dst: IpAddr, dport: u16, id: u32) -> Pack
             0..45 => {
                 let mut packet = Packet::tcp(ip, sport, dport, r.pick(&FLAGS));
                 let l4 = packet.l4();
-                packet.0[l4 + 4..l4 + 12].copy_from_slice(&r.next().to_be_bytes());
+                packet.0[l4 + 4..l4 + 12].copy_from_slice(&r.word().to_be_bytes());
                 packet.0[l4 + 12] = r.pick(&[0x50, 0x50, 0x60, 0xf0]);
                 packet.0[l4 + 16..l4 + 18].fill(0);
                 packet.seal(16)
@@ -254,7 +233,7 @@ fn packet(r: &mut Random, src: IpAddr, dst: IpAddr, dport: u16, id: u32) -> Pack
         let least = 14 + if src.is_ipv4() { 20 } else { 40 }; // the kernel's minimum length
         packet.0.truncate(least + r.below(packet.0.len() - least));
     } else if r.percent(1) {
-        packet.0[14] = r.next() as u8;
+        packet.0[14] = r.word() as u8;
     }
     packet
 }

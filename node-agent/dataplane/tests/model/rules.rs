@@ -299,7 +299,8 @@ impl Node {
             return Ok(false);
         };
         let Flow { protocol, dst: pod, .. } = upper.flow;
-        if self.local_pod(pod.0).is_none() || !self.services.is_front_end(protocol, service) {
+        let nodes = [self.plan.node, self.plan.neighbor];
+        if self.local_pod(pod.0).is_none() || !self.services.leads_to(protocol, service, &nodes, pod) {
             return Ok(false);
         }
         let flow = Flow { dst: service, ..upper.flow };

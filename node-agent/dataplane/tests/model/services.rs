@@ -108,13 +108,16 @@ impl Services {
         self.find(flow, false).is_some()
     }
 
-    /// Whether this is a front end: a Service's own address, or a NodePort on any node.
-    pub fn is_front_end(&self, protocol: u8, (ip, port): End) -> bool {
+    /// Whether this is a front end, a Service's own address or a NodePort on one of these nodes, that leads to the endpoint.
+    pub fn leads_to(&self, protocol: u8, (ip, port): End, nodes: &[IpAddr], endpoint: End) -> bool {
         self.view.services.iter().any(|service| {
             let all = [&service.cluster_ips, &service.load_balancer_ips, &service.external_ips];
             let own = all.iter().any(|ips| ips.contains(&ip));
             let mut ports = service.ports.iter().filter(|p| p.protocol.number() == protocol);
-            ports.any(|p| own && p.port == port || p.node_port == Some(port))
+            ports.any(|p| {
+                (own && p.port == port || nodes.contains(&ip) && p.node_port == Some(port))
+                    && p.endpoints.iter().any(|e| (e.addr, e.port) == endpoint)
+            })
         })
     }
 
