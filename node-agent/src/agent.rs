@@ -85,7 +85,7 @@ impl Agent {
         tasks::spawn(uplink::follow(settings, dataplane.clone(), status.clone(), publish_uplinks));
         tasks::spawn(host::keep_forwarding(has_ipv6, uplinks.clone(), status.clone()));
         let events = NodeEvents::new(client.clone(), &flags.node_name);
-        let policies = Policies::default();
+        let policies = Policies::new(flags.allow_any_source);
         let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
         let settings = traffic::Settings {
             node: flags.node_name.clone(),
@@ -144,6 +144,8 @@ impl Agent {
     /// of what the host has for the network.
     pub(crate) async fn open_network(&self) -> anyhow::Result<Network> {
         let flags = &self.flags;
+        let restricted = self.dataplane.0.restrict_tunnel(flags.tunnel_port, flags.tunnel_senders);
+        restricted.context("cannot keep pods from sending into the VXLAN tunnel")?;
         let node = Sources { v4: Some(self.node_ip.v4), v6: self.node_ip.v6 };
         let config = network_config(flags, node, self.uplinks.borrow().main_name());
         let policies = self.policies.clone();

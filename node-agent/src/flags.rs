@@ -1,12 +1,13 @@
 //! Command-line flags of the agent.
 
 use crate::pod_flags::PodFlags;
+use crate::policies::AnySource;
 use crate::role::{Role, RoleFlags, empty_pod_ranges};
 use crate::routes::TunnelMode;
 use clap::Parser;
 use jiff::SignedDuration;
 use serde_json::Value;
-use skep_dataplane::{Ipv4Cidr, Ipv6Cidr, LbMode, XdpMode};
+use skep_dataplane::{Ipv4Cidr, Ipv6Cidr, LbMode, TunnelSenders, XdpMode};
 use skep_pods::assignments::{cpu_topology, numa};
 use skep_pods::core::alignment::{Alignment, Distances, Scope};
 use skep_pods::core::assignment::Inventory;
@@ -172,6 +173,14 @@ pub(crate) struct Flags {
     /// UDP port of the VXLAN tunnel; must be the same on all nodes. Docker Swarm and some CNI plugins use the default port, too.
     #[arg(long, default_value_t = 4789, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) tunnel_port: u16,
+    /// Who may send packets into the VXLAN tunnel: "any" machine; "nodes", only from the addresses in Node objects, and then pods
+    /// cannot send to --tunnel-port outside the cluster either. Pods never may.
+    #[arg(long, value_name = "WHO", default_value = "any")]
+    pub(crate) tunnel_senders: TunnelSenders,
+    /// Where the annotation skep.dev/allow-any-source lets pods send from addresses of others: in "all-namespaces"; in
+    /// "labelled-namespaces", those with the label skep.dev/allow-any-source=true.
+    #[arg(long, value_name = "WHERE", value_enum, default_value_t)]
+    pub(crate) allow_any_source: AnySource,
     /// MTU of the network between nodes; default: the MTU of the interfaces.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65535))]
     pub(crate) mtu: Option<u32>,

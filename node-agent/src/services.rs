@@ -3,6 +3,7 @@
 
 mod host_ports;
 mod lookup;
+mod reserved;
 mod shortage;
 
 use crate::capacity::NodeEvents;
@@ -11,6 +12,7 @@ use crate::health_checks::HealthChecks;
 use crate::status::{AgentStatus, CompletedSync, Subject};
 use host_ports::PodPorts;
 use jiff::Timestamp;
+use reserved::Machines;
 use skep_api::Object;
 use skep_client::{Change, Client, Collection, Informer};
 use skep_dataplane::k8s::{self, EndpointSlice, NodeTopology, SERVICE_NAME_LABEL, Service};
@@ -84,6 +86,10 @@ struct Specs {
     stale: BTreeSet<Key>,
     /// Highest revision of the EndpointSlices that have changed since the maps were last complete.
     newest: u64,
+    /// Whether a Service has `externalIPs`, so that the addresses of all nodes matter.
+    has_external_ips: bool,
+    /// The machines, with the Service of the API servers that they were read from; none after a change of a node.
+    machines: Option<(Option<Arc<ServiceSpec>>, Machines)>,
 }
 
 impl Specs {
@@ -115,6 +121,19 @@ impl Specs {
             }
         }
         changed
+    }
+
+    /// Withholds the reserved ports of machines from Services with `externalIPs`; returns whether any result differs.
+    fn withhold(&mut self, nodes: &Informer) -> bool {
+        self.has_external_ips = self.known.values().any(|spec| !spec.external_ips.is_empty());
+        if !self.has_external_ips {
+            return false;
+        }
+        let api = self.known.get(&("default".into(), "kubernetes".into())).cloned();
+        self.machines.take_if(|(known, _)| *known != api);
+        let (_, machines) =
+            self.machines.get_or_insert_with(|| (api.clone(), Machines::find(nodes, api.as_deref())));
+        self.known.values_mut().fold(false, |changed, spec| machines.withhold(spec) | changed)
     }
 }
 
@@ -160,12 +179,16 @@ pub(crate) async fn follow(
         while let Ok(change) = pods.try_recv() {
             ports.changed(&change);
         }
-        while nodes.try_recv().is_ok() {}
+        while nodes.try_recv().is_ok() {
+            specs.machines = None;
+        }
         let was = std::mem::replace(&mut zone, informers.zone(&node));
         if was != zone {
             specs.stale.extend(informers.services.list().iter().map(|service| key(service)));
         }
-        if specs.read(&informers, NodeTopology { name: &node, zone: &zone }) {
+        if specs.read(&informers, NodeTopology { name: &node, zone: &zone })
+            | specs.withhold(&informers.nodes)
+        {
             view.services = specs.known.values().cloned().collect();
         }
         if has_host_ports {
@@ -198,7 +221,10 @@ pub(crate) async fn follow(
         // The other nodes report every few minutes that they are alive.
         let node_changed = async {
             while let Some(change) = nodes.recv().await {
-                if change.latest().is_some_and(|changed| *changed.meta().name == *node) {
+                specs.machines = None;
+                if specs.has_external_ips
+                    || change.latest().is_some_and(|changed| *changed.meta().name == *node)
+                {
                     return true;
                 }
             }
@@ -223,6 +249,7 @@ async fn sync(
     status: &AgentStatus,
     events: &NodeEvents,
 ) -> Result<(), String> {
+    let withheld: Vec<String> = view.services.iter().flat_map(|service| reserved::explain(service)).collect();
     let (dataplane, view) = (dataplane.clone(), view.clone());
     let began = Instant::now();
     let report = tokio::task::spawn_blocking(move || dataplane.0.sync_services(&view)).await;
@@ -242,7 +269,7 @@ async fn sync(
     }
     status.set_problems(Subject::Services, missing);
     let claimed = |conflict| format!("address conflict: {conflict} is already used by another Service");
-    status.set_problems(Subject::Conflicts, report.conflicts.iter().map(claimed).collect());
+    status.set_problems(Subject::Conflicts, report.conflicts.iter().map(claimed).chain(withheld).collect());
     status.synced(CompletedSync { at: Timestamp::now(), took: began.elapsed(), report });
     Ok(())
 }

@@ -10,6 +10,10 @@ use serde_json::Value;
 /// off. The node changes it only while it exists.
 pub const PORTS: &str = "skep.dev/load-balancer-ports";
 
+/// Ports that no Service gets at a node's address, even while nobody listens there: SSH, the API server, other servers, the agent
+/// with its health check, and the tunnel. Who repairs a node must reach it.
+pub const RESERVED: &[&str] = &["22/TCP", "6443/TCP", "6444/TCP", "10250/TCP", "10256/TCP", "4789/UDP"];
+
 /// The label of Services that another program than the nodes' dataplane serves.
 const OTHER_PROXY: &str = "service.kubernetes.io/service-proxy-name";
 const FREE: &str = "free";

@@ -3,9 +3,11 @@
 
 mod plan;
 
+pub(crate) use plan::addresses;
+
 use crate::services::Informers;
 use crate::trace::sockets::server;
-use plan::{PortStates, addresses, answers};
+use plan::{PortStates, answers};
 use serde_json::{Value, json};
 use skep_api::Object;
 use skep_api::load_balancer::{PORTS, port_name, ports_of, read_ports, render_ports, uses_default};

@@ -58,7 +58,7 @@ impl PortStates {
 }
 
 /// The addresses of a Node object.
-pub(super) fn addresses(node: &Value) -> BTreeSet<IpAddr> {
+pub(crate) fn addresses(node: &Value) -> BTreeSet<IpAddr> {
     let all = node.pointer("/status/addresses").and_then(Value::as_array);
     all.into_iter().flatten().filter_map(|address| address["address"].as_str()?.parse().ok()).collect()
 }

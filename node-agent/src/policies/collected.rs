@@ -89,6 +89,11 @@ impl<T> Collected<T> {
         self.values.iter().map(|(name, value)| (&**name, value))
     }
 
+    /// The value of a cluster-scoped object.
+    pub(super) fn by_name(&self, name: &str) -> Option<&T> {
+        self.values.get(name)
+    }
+
     /// The value of an object.
     pub(super) fn get(&self, namespace: &str, name: &str) -> Option<&T> {
         self.values.get(format!("{namespace}/{name}").as_str())

@@ -18,6 +18,7 @@ mod tests;
 
 pub(crate) use decision::Decision;
 pub(crate) use isolating::IsolatingPolicies;
+pub(crate) use pods::AnySource;
 pub(crate) use resolve::{DOMAIN_FILE, DomainSettings};
 
 use crate::dataplane::DataplaneHandle;
@@ -73,6 +74,13 @@ impl Default for Shared {
 }
 
 impl Policies {
+    /// Without any policy yet. `any_source` says where pods may ask to send from any address.
+    pub(crate) fn new(any_source: AnySource) -> Self {
+        let policies = Self::default();
+        policies.0.state.lock().any_source = any_source;
+        policies
+    }
+
     /// Spawns the tasks that keep the dataplane up to date. `node` are the addresses of this node.
     pub(crate) fn spawn(
         &self,

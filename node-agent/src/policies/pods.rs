@@ -3,18 +3,37 @@
 use serde::Deserialize;
 use skep_api::{Object, ObjectError};
 use skep_dataplane::{PodAttachment, Protocol};
-use skep_policy::{NamedPort, Pod};
+use skep_policy::{Labels, NamedPort, Pod};
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The annotation that lets a pod send packets from addresses of others, as routers and VPN gateways do.
+/// The annotation that lets a pod send packets from addresses of others, as routers and VPN gateways do, and the label of namespaces
+/// in which it counts.
 const ANY_SOURCE: &str = "skep.dev/allow-any-source";
 /// The annotation of the API object of a static pod, with the UID that the kubelet and the container runtime know.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Minimum number of shared values before unused ones are searched for.
 const MIN_SHARED: usize = 64;
+
+/// Where pods may ask to send from any address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum AnySource {
+    /// In all namespaces.
+    #[default]
+    AllNamespaces,
+    /// In namespaces whose label allows it.
+    LabelledNamespaces,
+}
+
+impl AnySource {
+    /// Whether it is allowed in a namespace with these labels, if they are known.
+    pub(super) fn is_allowed(self, labels: Option<&Labels>) -> bool {
+        self == Self::AllNamespaces
+            || labels.and_then(|labels| labels.get(ANY_SOURCE)).is_some_and(|value| **value == *"true")
+    }
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

@@ -3,7 +3,7 @@
 use super::collected::Collected;
 use super::domains::DomainAddresses;
 use super::objects::{dns_servers, names_pods};
-use super::pods::{OwnPod, Peer, SharedPods, by_address};
+use super::pods::{AnySource, OwnPod, Peer, SharedPods, by_address};
 use skep_api::{Object, Status};
 use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;
@@ -121,6 +121,8 @@ pub(super) struct State {
     shared: SharedPods,
     /// Why sources are not up to date.
     failures: BTreeMap<Source, Status>,
+    /// Where pods may ask to send from any address.
+    pub(super) any_source: AnySource,
     /// How often an interface was attached or detached.
     pub(super) interface_changes: u64,
     /// Whether there are no policies, and the dataplane allows everything.
@@ -237,7 +239,11 @@ impl State {
             let ifindex = attachment.ifindex;
             let own = self.own.get(&attachment.namespace, &attachment.name);
             let pod = match own.filter(|own| own.has(&attachment)) {
-                Some(own) => LocalPod { ifindex, pod: Some(own.pod.clone()), any_source: own.any_source },
+                Some(own) => {
+                    let labels = self.namespaces.by_name(&attachment.namespace).map(|labels| &**labels);
+                    let any_source = own.any_source && self.any_source.is_allowed(labels);
+                    LocalPod { ifindex, pod: Some(own.pod.clone()), any_source }
+                }
                 None => before
                     .iter()
                     .find(|known| known.attachment == attachment)

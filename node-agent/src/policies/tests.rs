@@ -163,6 +163,29 @@ async fn pods_are_isolated_from_the_first_policy_to_the_last() {
 }
 
 #[tokio::test]
+async fn pods_send_from_any_address_only_where_that_is_allowed() {
+    const KEY: &str = "skep.dev/allow-any-source";
+    let node = Node::start(|api| {
+        let mut vpn = pod("vpn", "u1", "n1", None);
+        vpn["metadata"]["annotations"] = json!({KEY: "true"});
+        api.put("pods", vpn);
+        api.put("pods", pod("web", "u2", "n1", None));
+        api.put("networkpolicies", policy("deny", &[]));
+    });
+    node.attach(7, "vpn", "u1");
+    node.attach(8, "web", "u2");
+    node.maps.until_isolated(8).await;
+    let allowed = |contents: &Contents| [7, 8].map(|ifindex| contents.tables.pods[&ifindex].flags != 0);
+    assert_eq!(allowed(&node.maps.0.borrow()), [true, false], "by default in all namespaces");
+    node.policies.0.state.lock().any_source = AnySource::LabelledNamespaces;
+    for (labels, expected) in [(json!({}), false), (json!({KEY: "true"}), true), (json!({KEY: "no"}), false)]
+    {
+        node.api.put("namespaces", json!({"metadata": {"name": "d", "labels": labels}}));
+        node.maps.until(|contents| allowed(contents) == [expected, false]).await;
+    }
+}
+
+#[tokio::test]
 async fn a_replaced_policy_does_not_wait_for_new_lists() {
     let node = Node::start(|api| {
         api.put("pods", pod("web", "u1", "n1", None));

@@ -118,7 +118,13 @@ pub(super) fn contradiction(
 ) -> Option<String> {
     let is_expected = match (translation.choice, verdict) {
         // Policies apply to the backend, after the translation.
-        (_, TestVerdict::Drop { reason: DropReason::Policy | DropReason::SourceAddress, .. }) => true,
+        (
+            _,
+            TestVerdict::Drop {
+                reason: DropReason::Policy | DropReason::SourceAddress | DropReason::TunnelSender,
+                ..
+            },
+        ) => true,
         (Choice::Refusal(expected), TestVerdict::Drop { reason, .. }) => expected == *reason,
         (Choice::Refusal(_), TestVerdict::Pass(_)) | (_, TestVerdict::Drop { .. }) => false,
         (_, TestVerdict::Pass(backend)) => translation.backends.contains(backend),

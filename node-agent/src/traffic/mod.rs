@@ -77,6 +77,8 @@ pub(crate) struct Traffic(Arc<Shared>);
 struct Shared {
     source: Arc<dyn ConnectionSource>,
     names: Mutex<Names>,
+    /// Addresses of nodes as the programs know them, which leave connections of other nodes to these.
+    nodes: Mutex<Option<BTreeSet<IpAddr>>>,
     /// None until the names of the cluster are known.
     readings: Mutex<Option<Readings>>,
     /// The last response of `/skep/edges`, which all its readers share, and its time. It has some megabytes if the map is full.
@@ -94,8 +96,6 @@ struct Readings {
     dns: DnsSums,
     /// Names of the Services in the edges, by number.
     services: HashMap<u32, Arc<ServiceName>>,
-    /// Addresses of nodes as the programs know them, which leave connections of other nodes to these.
-    nodes: Option<BTreeSet<IpAddr>>,
     last: Option<Clocks>,
     /// Why the last reading lacks the traffic of open connections.
     problem: Option<anyhow::Error>,
@@ -162,6 +162,7 @@ impl Shared {
         Shared {
             source,
             names: Mutex::new(Names::new(pods)),
+            nodes: Mutex::default(),
             readings: Mutex::default(),
             response: tokio::sync::Mutex::default(),
             flows: Flows::new(node),
@@ -181,12 +182,20 @@ impl Shared {
         Ok(show(readings))
     }
 
-    fn refresh(&self, readings: &mut Readings) -> anyhow::Result<()> {
+    /// Writes the addresses of nodes to the maps, if they have changed.
+    fn sync_nodes(&self) -> anyhow::Result<()> {
+        let mut written = self.nodes.lock();
         let nodes = self.names.lock().node_addresses();
-        if readings.nodes.as_ref() != Some(&nodes) {
+        if written.as_ref() != Some(&nodes) {
+            *written = None;
             self.source.sync_nodes(&nodes)?;
-            readings.nodes = Some(nodes);
+            *written = Some(nodes);
         }
+        Ok(())
+    }
+
+    fn refresh(&self, readings: &mut Readings) -> anyhow::Result<()> {
+        self.sync_nodes()?;
         let entries = self.source.edges()?;
         // Afterwards, so that no connection is counted twice when it ends.
         let open = self.source.open_connections(&entries);
@@ -299,11 +308,16 @@ impl Shared {
         while let Ok(change) = services.try_recv() {
             self.names.lock().service_changed(&change);
         }
+        // At once, because the tunnel and direct server return accept only known nodes. The regular readings report a failure.
+        let _ = self.sync_nodes();
         tasks::spawn(self.clone().read_regularly(status));
         loop {
             tokio::select! {
                 Some(change) = pods.recv() => self.names.lock().pod_changed(&change),
-                Some(change) = nodes.recv() => self.names.lock().node_changed(&change),
+                Some(change) = nodes.recv() => {
+                    self.names.lock().node_changed(&change);
+                    let _ = self.sync_nodes();
+                }
                 Some(change) = slices.recv() => self.names.lock().slice_changed(&change),
                 Some(change) = services.recv() => self.names.lock().service_changed(&change),
                 else => return,

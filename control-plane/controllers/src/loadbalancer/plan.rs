@@ -7,14 +7,12 @@
 use super::LoadBalancer;
 use super::model::{Cluster, Ingress, Node, Service};
 use crate::runtime::Key;
+use skep_api::load_balancer::RESERVED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Ports that no Service gets at a node's address, even while nobody listens there: SSH, the API server, other servers, the agent
-/// with its health check, and the tunnel. Who repairs a node must reach it.
-const RESERVED: &[&str] = &["22/TCP", "6443/TCP", "6444/TCP", "10250/TCP", "10256/TCP", "4789/UDP"];
 /// How long a new Service may be without addresses before that is reported.
 const PATIENCE: Duration = Duration::from_secs(60);
 
