@@ -27,6 +27,7 @@ const OF_CIS: &[(&str, &str)] = &[
     ("pod-security-default", "restricted"),
     ("seccomp-default", "true"),
     ("service-account-extend-token-expiration", "false"),
+    ("tunnel-senders", "nodes"),
 ];
 
 /// The audit policy of `cis`.
@@ -63,7 +64,7 @@ pub fn expand(settings: &Settings, data: Option<&Path>) -> Settings {
     let mut expanded = Settings::default();
     for (name, value) in implied.into_iter().filter(|(name, _)| !is_argument(name)) {
         // A test keeps the tables valid.
-        let _ = expanded.set(name, [value]);
+        let _ = expanded.set(name, Some(value).filter(|value| !value.is_empty()));
     }
     expanded.extend(settings.clone());
     expanded

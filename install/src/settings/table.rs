@@ -305,6 +305,11 @@ pub const KEYS: &[Key] = &[
     ),
     agent("tunnel-port", PORT, "UDP port of the tunnel (default: 4789); the same on all nodes"),
     agent(
+        "tunnel-senders",
+        Kind::Choice(&["any", "nodes"]),
+        "Who may send packets into the tunnel: any machine, or only the addresses in Node objects (default: any)",
+    ),
+    agent(
         "mtu",
         Kind::Number(576, 65535),
         "Longest packet that the network between nodes carries (default: that of the interfaces)",
