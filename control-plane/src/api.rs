@@ -14,6 +14,7 @@ use skep_apiserver::cache::Caches;
 use skep_apiserver::dial::Dialer;
 use skep_apiserver::endpoints::Endpoints;
 use skep_apiserver::pki::ServerCertificates;
+use skep_apiserver::rotation::{self, Rotation};
 use skep_apiserver::servers::{self, Servers};
 use skep_apiserver::snapshots::{self, SnapshotHandler};
 use skep_apiserver::tokenuse::TokenUses;
@@ -24,9 +25,9 @@ use std::sync::atomic::AtomicBool;
 /// The API server with all its handlers, not yet listening, and what works beside it.
 pub(crate) async fn api_server(
     setup: &Setup,
-    certificates: &ServerCertificates,
+    certificates: &Arc<ServerCertificates>,
     health: &Health,
-) -> anyhow::Result<Background> {
+) -> anyhow::Result<(Background, Arc<Rotation>)> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
     let caches = Caches::start(store.clone(), ResourceTable::builtin()).await?;
@@ -38,15 +39,19 @@ pub(crate) async fn api_server(
     let dialer = Dialer::new(tls::agent_client(certificates.kubelet_client(), keyring.pki.ca_pem())?)?;
 
     let aggregator = Aggregator::new(caches.clone(), dialer.clone(), certificates);
-    let servers = servers(setup, &dialer);
+    let servers = servers(setup);
+    let rotation =
+        Rotation::new(caches.clone(), certificates.clone(), keys.clone(), authn.clone(), dialer.clone());
 
     let mut handlers = Handlers::default();
     let services = Services::new(caches.clone(), network.service_ranges);
     handlers.txn_hook("", "services", Arc::new(services));
-    let tokens = TokenRequests { keys: keys.clone(), caches: caches.clone() };
+    let extends_expiration = identity.service_account_extend_token_expiration;
+    let tokens = TokenRequests { keys: keys.clone(), caches: caches.clone(), extends_expiration };
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));
     handlers.source("", "componentstatuses", Arc::new(health.clone()));
     handlers.prefix(servers::PATH, servers.clone());
+    handlers.path(rotation::PATH, Arc::new(rotation.clone()));
     let data = flags.encryption.settings(&flags.data_dir);
     let snapshots = SnapshotHandler { store: store.clone(), settings: data };
     handlers.prefix(snapshots::PATH, Arc::new(snapshots));
@@ -65,8 +70,8 @@ pub(crate) async fn api_server(
     .register(&mut handlers);
 
     let cel = Arc::new(skep_cel::Rules);
-    let built_in =
-        Arc::new(BuiltIn::new(caches.clone(), rbac.clone()).with_settings(flags.admission.settings()));
+    let built_in = BuiltIn::new(caches.clone(), rbac.clone()).with_settings(flags.admission.settings());
+    let built_in = Arc::new(built_in.allocating_pod_ranges(flags.controllers.allocates_pod_ranges()));
     let admission =
         AdmissionWebhooks::new(built_in, caches.clone(), rbac.clone(), cel.clone(), dialer.clone())
             .with_aggregator(aggregator.clone());
@@ -84,11 +89,11 @@ pub(crate) async fn api_server(
     aggregator.attach(&server);
     servers.attach(&server);
     let definitions = custom::start(&server, cel, dialer).await?;
-    Ok(Background { server, aggregator, definitions, token_uses, servers })
+    Ok((Background { server, aggregator, definitions, token_uses, servers }, rotation))
 }
 
 /// The servers of the cluster: this one lists them, and gives further ones the keys and settings that they need.
-fn servers(setup: &Setup, dialer: &Dialer) -> Arc<Servers> {
+fn servers(setup: &Setup) -> Arc<Servers> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let mut settings = network.shared_settings(flags);
     if flags.encryption.has_configuration() {
@@ -96,7 +101,6 @@ fn servers(setup: &Setup, dialer: &Dialer) -> Arc<Servers> {
     }
     Arc::new(Servers {
         store: store.clone(),
-        dialer: dialer.clone(),
         pki: keyring.pki.clone(),
         api: setup.address,
         settings,

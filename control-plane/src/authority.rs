@@ -4,11 +4,12 @@ use anyhow::Context;
 use skep_api::kinds::certificates::Request;
 use skep_apiserver::auth::jwt::{Keys, LEGACY_ISSUER, LegacyClaims};
 use skep_apiserver::pki::Pki;
+use skep_apiserver::rotation::Rotation;
 use skep_controllers::{AccountToken, Authority};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The cluster's CA and the key of service account tokens.
+/// The cluster's CA, as it is at the start, and the keys of service account tokens.
 #[derive(Debug)]
 pub(crate) struct Keyring {
     /// Signs certificates.
@@ -25,12 +26,18 @@ impl Keyring {
         } else {
             Pki::open_or_create(dir, jiff::Timestamp::now())?
         };
+        pki.write_copies()?;
         let keys = Keys::from_pkcs8(&pki.service_account_key()?)?;
+        keys.replace(&pki.service_account_keys()?)?;
         Ok(Keyring { pki: Arc::new(pki), keys: Arc::new(keys) })
     }
 }
 
-impl Authority for Keyring {
+/// Signs with the keys that are in use.
+#[derive(Debug)]
+pub(crate) struct Signer(pub(crate) Arc<Rotation>);
+
+impl Authority for Signer {
     fn token(&self, token: &AccountToken<'_>) -> Result<String, String> {
         let claims = LegacyClaims {
             iss: LEGACY_ISSUER.into(),
@@ -40,7 +47,7 @@ impl Authority for Keyring {
             uid: token.uid.into(),
             sub: format!("system:serviceaccount:{}:{}", token.namespace, token.account),
         };
-        self.keys.sign(&claims).map_err(|error| error.to_string())
+        self.0.keys.sign(&claims).map_err(|error| error.to_string())
     }
 
     fn certificate(
@@ -49,6 +56,11 @@ impl Authority for Keyring {
         usages: &[&str],
         seconds: Option<i64>,
     ) -> Result<String, String> {
-        self.pki.certify(request, usages, seconds, jiff::Timestamp::now()).map_err(|error| error.to_string())
+        let pki = self.0.certificates.pki();
+        pki.certify(request, usages, seconds, jiff::Timestamp::now()).map_err(|error| error.to_string())
+    }
+
+    fn server_names(&self) -> Vec<String> {
+        self.0.server_names()
     }
 }

@@ -3,7 +3,8 @@
 use crate::admission::{List, names};
 use crate::flags::trimmed;
 use anyhow::{Context, bail, ensure};
-use clap::Args;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args};
 use skep_api::expressions::identity::IdentityCompiler;
 use skep_apiserver::auth::{self, Authn, FrontProxySettings, OidcSettings, TokenWebhookSettings};
 use skep_apiserver::authz::{self, AuthorizationWebhookSettings, Rbac};
@@ -79,6 +80,10 @@ pub(crate) struct Identity {
     /// Prefixes of the headers of front proxies with extra fields, usually X-Remote-Extra-
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) requestheader_extra_headers_prefix: Vec<String>,
+    /// Let the tokens of pods stay valid for a year instead of an hour, for programs that never read their token again
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set,
+        value_parser = BoolishValueParser::new())]
+    pub(crate) service_account_extend_token_expiration: bool,
     /// File with an AuthorizationConfiguration: the authorizers Node, RBAC and Webhook in their order; changes apply within seconds
     #[arg(long, value_name = "FILE")]
     pub(crate) authorization_config: Option<PathBuf>,

@@ -1,15 +1,16 @@
 //! What the leader of the cluster does: scheduler, controllers, and the actors of the API server.
 //!
 //! In each term in which this server leads, they run in a runtime of their own, which ends with the term. A single server leads from its
-//! start to its end.
+//! start to its end. They publish the CAs that they find at their start, so they start again when a rotation changes these.
 
-use crate::authority::Keyring;
+use crate::authority::Signer;
 use crate::flags::Serve;
 use crate::health::Health;
 use crate::network::Network;
 use skep_apiserver::aggregation::{AggregatedResource, Aggregator};
 use skep_apiserver::background::{Background, administrator};
 use skep_apiserver::cache::Caches;
+use skep_apiserver::rotation::Rotation;
 use skep_apiserver::{UserInfo, bootstrap, discovery};
 use skep_client::election::{self, Candidate};
 use skep_client::{Client, Collection};
@@ -54,7 +55,7 @@ pub(crate) struct Leader {
     pub(crate) background: Background,
     pub(crate) flags: Serve,
     pub(crate) network: Network,
-    pub(crate) keyring: Arc<Keyring>,
+    pub(crate) rotation: Arc<Rotation>,
     /// Port of the API.
     pub(crate) port: u16,
     pub(crate) health: Health,
@@ -66,6 +67,7 @@ impl Leader {
         let this = Arc::new(self);
         let store = this.background.server.registry().caches().store().clone();
         let mut leadership = store.leadership();
+        let mut authorities = this.rotation.certificates.authorities();
         loop {
             let elected = leadership.wait_for(|now| now.term.is_some()).await.map(|now| now.term);
             // Otherwise the store has stopped.
@@ -73,6 +75,7 @@ impl Leader {
             if store.members().len() > 1 {
                 tracing::info!("this server leads the cluster now");
             }
+            authorities.mark_unchanged();
             let runtime = match TermRuntime::start(this.clone().act(term)) {
                 Ok(runtime) => runtime,
                 Err(error) => {
@@ -81,7 +84,10 @@ impl Leader {
                     continue;
                 }
             };
-            let is_over = term_ends(&mut leadership, store.member_id(), term).await;
+            let is_over = tokio::select! {
+                is_over = term_ends(&mut leadership, store.member_id(), term) => is_over,
+                Ok(()) = authorities.changed() => false,
+            };
             drop(runtime);
             if is_over {
                 tracing::info!("this server does not lead the cluster any more");
@@ -91,13 +97,13 @@ impl Leader {
 
     /// Creates the cluster's initial objects, then starts the scheduler and the controllers.
     async fn act(self: Arc<Self>, term: Term) {
-        let Leader { background, flags, network, keyring, port, health } = &*self;
+        let Leader { background, flags, network, rotation, port, health } = &*self;
         let initial = bootstrap::Config {
             advertise: network.advertise,
             port: *port,
             service_ip: network.service_ip(),
             service_ranges: network.service_ranges.iter().map(|range| range.to_string()).collect(),
-            ca_pem: keyring.pki.ca_pem().to_owned(),
+            ca_pem: rotation.certificates.pki().ca_pem().to_owned(),
             settings: network.shared_settings(flags),
         };
         let root_ca = initial.ca_pem.clone();
@@ -128,7 +134,7 @@ impl Leader {
             load_balancer: flags.load_balancer,
             local_volumes: flags.local_volumes,
             root_ca,
-            authority: keyring.clone(),
+            authority: Arc::new(Signer(rotation.clone())),
             resources: managed_resources(caches, aggregator.clone()),
             selection: flags.controllers.clone(),
             policy_checker: PolicyChecker::new(move |policy| {

@@ -107,7 +107,7 @@ struct Server {
     serving: JoinHandle<()>,
     stop: watch::Sender<bool>,
     leader: JoinHandle<()>,
-    /// Health checks, renewal of certificates, and regular snapshots.
+    /// Health checks, renewal and rotation of certificates, and regular snapshots.
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -121,9 +121,9 @@ impl Server {
         let certificates = Arc::new(ServerCertificates::open(pki, names, admin_kubeconfig, now)?);
         let tls = tls::server(certificates.serving(), &client_cas)?;
         let health = Health::default();
-        let background = api_server(&setup, &certificates, &health).await?;
+        let (background, rotation) = api_server(&setup, &certificates, &health).await?;
 
-        let Setup { flags, network, listener, keyring, audit, store, peer, .. } = setup;
+        let Setup { flags, network, listener, audit, store, peer, .. } = setup;
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(background.server.clone().serve(listener, tls, wait_until_true(stopped)));
         tracing::info!(advertise = %address.ip(), port = address.port(), "serving");
@@ -140,11 +140,12 @@ impl Server {
             tasks.push(tokio::spawn(health.clone().follow_bootstrap(caches)));
         }
         tasks.push(tokio::spawn(certificates.run()));
+        tasks.push(tokio::spawn(rotation.clone().run()));
         let data = flags.encryption.settings(&flags.data_dir);
         tasks.extend(flags.snapshots.start(&background.server, data));
         let (caches, servers) = (background.server.registry().caches().clone(), background.servers.clone());
         let port = address.port();
-        let leader = Leader { background, flags, network, keyring, port, health: health.clone() };
+        let leader = Leader { background, flags, network, rotation, port, health: health.clone() };
         let leader = tokio::spawn(leader.run());
         Ok(Server { store, caches, servers, health, audit, serving, stop, leader, tasks })
     }

@@ -50,6 +50,10 @@ impl Authority for Signer {
     ) -> Result<String, String> {
         self.0.certify(request, usages, seconds, Timestamp::now()).map_err(|why| why.to_string())
     }
+
+    fn server_names(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 struct Cluster {
@@ -217,6 +221,43 @@ async fn certificates_of_nodes_are_renewed_automatically() {
     assert_eq!(user(&issued).name, "system:node:n1");
     // Requested before the serving certificate was issued, but for another node.
     assert_eq!(view.get("", "other").unwrap().value()["status"], json!({}));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_token_does_not_give_the_identity_of_a_ready_node() {
+    let cluster = start_cluster().await;
+    let root = cluster.client("root", &["system:masters"]);
+    let view = Informer::all(root.clone(), requests());
+    add_node(&root, "n1").await;
+    let groups = ["system:bootstrappers:kubeadm:default-node-token", "system:authenticated"];
+    let machine = cluster.client("system:bootstrap:abcdef", &groups);
+    for (name, expected) in [("n2", "Approved"), ("n1", "Denied")] {
+        let subject = format!("system:node:{name}");
+        let body =
+            request(name, "kube-apiserver-client-kubelet", (&subject, "system:nodes"), &[], "client auth");
+        create(&machine, &requests(), body).await.unwrap();
+        let decided = wait_for(&view, name, |tree| tree["status"]["conditions"][0].is_object()).await;
+        assert_eq!(decided["status"]["conditions"][0]["type"], expected, "{decided}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_does_not_choose_its_pod_ranges() {
+    let cluster = start_cluster().await;
+    let node = cluster.client("system:node:n1", &["system:nodes", "system:authenticated"]);
+    let nodes = Collection::core("nodes");
+    let view = Informer::all(cluster.client("root", &["system:masters"]), nodes.clone());
+    for spec in [json!({"podCIDR": "10.244.7.0/24"}), json!({"podCIDRs": ["10.244.7.0/24"]})] {
+        let refused =
+            create(&node, &nodes, json!({"metadata": {"name": "n1"}, "spec": spec})).await.unwrap_err();
+        assert!(refused.code == 403 && refused.message.contains("the cluster allocates them"), "{refused}");
+    }
+    create(&node, &nodes, json!({"metadata": {"name": "n1"}})).await.unwrap();
+    wait_for(&view, "n1", |tree| tree["spec"]["podCIDR"].is_string()).await;
+    let patch =
+        async |body| node.patch(&nodes.object("n1"), &Patch::Merge(body), &WriteOptions::default()).await;
+    patch(json!({"metadata": {"annotations": {"a": "b"}}})).await.unwrap();
+    assert_eq!(patch(json!({"spec": {"podCIDR": "10.244.7.0/24"}})).await.unwrap_err().code, 403);
 }
 
 /// A ready node without an agent.

@@ -274,7 +274,9 @@ fn machines_join_with_the_command_that_init_prints() {
     ] {
         let kubeconfig = machine.root.join("var/lib/skep/node/kubeconfig");
         expire_certificate(&kubeconfig);
-        assert!(run(machine, command).succeeded().contains(expected));
+        let off = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+        call(&admin, Method::PATCH, "/api/v1/nodes/two/status", Some(&off)).unwrap();
+        assert!(while_ready(&kubeconfig, "two", || run(machine, command)).succeeded().contains(expected));
         call(&kubeconfig, Method::GET, "/api/v1/nodes", None).unwrap();
     }
 

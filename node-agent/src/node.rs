@@ -103,6 +103,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let services = agent.informers.services.clone();
     let (nodes, name) = (agent.informers.nodes.clone(), flags.node_name.clone());
     let volumes = Volumes::new(api.clone(), node.clone());
+    certificates.spawn_rotation(agent.client.clone(), &nodes, &tls, volumes.clone());
     let directory = flags.local_volumes().context("invalid --local-volumes-dir")?;
     let local_volumes = LocalVolumeWorker::new(api.clone(), volumes.clone(), directory, &node.data_dir);
     local_volumes.spawn(nodes.clone());

@@ -27,6 +27,7 @@ mod paging;
 mod pods;
 mod policies;
 mod pressure;
+mod rotation;
 mod server_kill;
 mod servers;
 mod service_mesh;

@@ -23,6 +23,7 @@
 //! | last uses of tokens | `tokenuse` | every server | knows only those that it has seen; all write the same value |
 //! | address of the API | `servers` | every server | is its own |
 //! | renewal of certificates | `pki` | every server | are its own |
+//! | rotated keys, the administrator's kubeconfig | `rotation` | every server | are its own files |
 
 use crate::aggregation::Aggregator;
 use crate::custom::Definitions;

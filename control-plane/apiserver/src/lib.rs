@@ -8,6 +8,7 @@
 //! [`ApiServer::new`]; then `ApiServer::serve(listener, tls, stop)` for the network and `ApiServer::local_client(user)` for
 //! clients in this process, which pass the same handler chain.
 
+pub mod administrators;
 pub mod admission;
 pub mod aggregation;
 pub mod alloc;
@@ -43,6 +44,7 @@ pub mod registry;
 pub mod request;
 pub mod resource_metrics;
 pub mod reviews;
+pub mod rotation;
 pub mod server;
 pub mod servers;
 pub mod snapshots;

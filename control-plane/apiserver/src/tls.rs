@@ -103,7 +103,18 @@ impl ResolvesClientCert for CurrentCertificate {
 
 /// Verifies that a client certificate was issued by this CA for clients, and has not expired.
 pub(crate) fn client_verifier(ca_pem: &str) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(ca_pem)?), provider());
+    verifier_with(roots(ca_pem)?)
+}
+
+/// As [`client_verifier`], for a single CA.
+pub(crate) fn verifier_of(ca: CertificateDer<'_>) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let mut roots = RootCertStore::empty();
+    roots.add(ca)?;
+    verifier_with(roots)
+}
+
+fn verifier_with(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     Ok(verifier.allow_unauthenticated().build()?)
 }
 

@@ -9,6 +9,7 @@ pub mod events;
 pub mod follow;
 pub mod informer;
 pub mod net;
+pub mod node_keys;
 pub mod options;
 pub mod queue;
 pub mod release;
@@ -32,6 +33,9 @@ use futures::stream::BoxStream;
 use serde_json::Value;
 use skep_api::{Object, Status};
 use std::sync::Arc;
+
+/// After this time, all new requests of a client use its changed kubeconfig.
+pub const KUBECONFIG_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The result of a list request: a consistent view of a collection, or a page of it.
 #[derive(Clone, Debug, Default)]

@@ -26,6 +26,9 @@ pub trait Authority: fmt::Debug + Send + Sync {
     /// at most one year.
     fn certificate(&self, request: &Request, usages: &[&str], seconds: Option<i64>)
     -> Result<String, String>;
+
+    /// The names and addresses in the serving certificates of all API servers.
+    fn server_names(&self) -> Vec<String>;
 }
 
 /// The strings of the list at `pointer`.

@@ -146,6 +146,12 @@ impl Selection {
         self.named.iter().find(|(named, _)| *named == name).map_or(self.all, |(_, runs)| *runs)
     }
 
+    /// Whether the controller runs that gives nodes their pod ranges.
+    #[must_use]
+    pub fn allocates_pod_ranges(&self) -> bool {
+        self.includes("node-ipam-controller")
+    }
+
     /// Whether a controller runs that kube-controller-manager has as well, so that only one of the two programs may act.
     #[must_use]
     pub fn needs_lease(&self) -> bool {

@@ -40,7 +40,7 @@ impl std::fmt::Debug for GrpcTransport {
 }
 
 impl GrpcTransport {
-    /// A transport without connections. New connections use the current identity; existing ones continue when it is renewed.
+    /// A transport without connections. When the identity changes, messages go over new connections; those under way are completed.
     ///
     /// Must be called within a tokio runtime, which then runs the connections.
     ///
@@ -57,6 +57,9 @@ impl GrpcTransport {
     /// The connection to a peer; a new one if there is none, or if it has ended or failed.
     fn connection(&self, address: &str) -> ConnectionState {
         let mut connections = self.connections.lock();
+        if self.tls.lock().update() {
+            connections.clear();
+        }
         if let Some(state) = connections.get(address).filter(|state| is_usable(state)) {
             return state.clone();
         }

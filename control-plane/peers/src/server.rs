@@ -27,6 +27,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// Timeout of TLS handshakes.
 const HANDSHAKE: Duration = Duration::from_secs(10);
+/// How long a connection lasts after its CA was replaced, so that requests under way get their answers.
+const LINGER: Duration = Duration::from_secs(1);
 /// Delay before connections are accepted again after an error.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 /// How many bytes of one request a peer may send before they are processed.
@@ -67,7 +69,7 @@ impl Service for PeerService {
 }
 
 /// Serves the messages of peers on `listener` until `stop` completes; then all connections end at once. New connections use the
-/// current identity; existing ones continue when it is renewed.
+/// current identity; existing ones continue when it is renewed, unless their CA is not trusted any more.
 ///
 /// When a peer stops waiting for an answer, the future that makes the answer is dropped.
 ///
@@ -88,7 +90,7 @@ pub(crate) async fn run(
     service: impl Service,
     stop: impl Future<Output = ()> + Send,
 ) -> Result<(), PeerError> {
-    let mut tls = CurrentConfig::new(identity, tls::server)?;
+    let mut tls = CurrentConfig::new(identity.clone(), tls::server)?;
     let mut connections = JoinSet::new();
     tokio::pin!(stop);
     loop {
@@ -97,7 +99,7 @@ pub(crate) async fn run(
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    connections.spawn(connection(stream, tls.get(), service.clone()));
+                    connections.spawn(connection(stream, tls.get(), identity.clone(), service.clone()));
                 }
                 Err(error) => {
                     // Probably out of file descriptors.
@@ -112,7 +114,12 @@ pub(crate) async fn run(
     Ok(())
 }
 
-async fn connection(stream: TcpStream, tls: Arc<ServerConfig>, service: impl Service) {
+async fn connection(
+    stream: TcpStream,
+    tls: Arc<ServerConfig>,
+    identity: watch::Receiver<Arc<Identity>>,
+    service: impl Service,
+) {
     if let Err(error) = configure(&stream) {
         return tracing::debug!(%error, "connection of a peer ended");
     }
@@ -120,6 +127,11 @@ async fn connection(stream: TcpStream, tls: Arc<ServerConfig>, service: impl Ser
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake with a peer failed"),
         Err(_) => return tracing::debug!("TLS handshake with a peer timed out"),
+    };
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+    let distrusted = async {
+        tls::distrusted(identity, chain).await;
+        tokio::time::sleep(LINGER).await;
     };
     let service = service.connection();
     let answering = service.clone();
@@ -135,8 +147,13 @@ async fn connection(stream: TcpStream, tls: Arc<ServerConfig>, service: impl Ser
         .initial_stream_window_size(REQUEST_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME);
-    if let Err(error) = builder.serve_connection(TokioIo::new(stream), answers).await {
-        tracing::debug!(%error, "connection of a peer ended");
+    tokio::select! {
+        served = builder.serve_connection(TokioIo::new(stream), answers) => {
+            if let Err(error) = served {
+                tracing::debug!(%error, "connection of a peer ended");
+            }
+        }
+        () = distrusted => tracing::info!("closed the connection of a peer whose CA has been replaced"),
     }
     service.disconnected();
 }

@@ -346,3 +346,19 @@ async fn renewal_of_certificates_loses_no_call() {
     };
     tokio::join!(calls, renews);
 }
+
+#[tokio::test]
+async fn an_open_connection_ends_when_its_ca_is_replaced() {
+    let (old, new) = (Authority::new("old"), Authority::new("new"));
+    let (rotation, identity) = watch::channel(Arc::new(old.issue(SERVER_NAME)));
+    let server = Server::start("127.0.0.1:0", identity, Echo::default()).await;
+    let transport = GrpcTransport::new(old.peer()).unwrap();
+    call(&transport, &server.address, "a").await.unwrap();
+    rotation.send_replace(Arc::new(new.issue(SERVER_NAME)));
+    let refused = async {
+        while call(&transport, &server.address, "b").await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), refused).await.unwrap();
+}

@@ -7,7 +7,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -32,7 +32,13 @@ impl<C> CurrentConfig<C> {
 
     /// The configuration for a new connection.
     pub(crate) fn get(&mut self) -> Arc<C> {
-        let current = self.identity.borrow().clone();
+        self.update();
+        self.config.clone()
+    }
+
+    /// Reads the identity. Returns whether there is a new configuration.
+    pub(crate) fn update(&mut self) -> bool {
+        let (current, before) = (self.identity.borrow().clone(), self.config.clone());
         if !Arc::ptr_eq(&current, &self.last) {
             match (self.build)(&current) {
                 Ok(config) => self.config = config,
@@ -42,7 +48,7 @@ impl<C> CurrentConfig<C> {
             }
             self.last = current;
         }
-        self.config.clone()
+        !Arc::ptr_eq(&before, &self.config)
     }
 }
 
@@ -77,6 +83,24 @@ pub(crate) fn client(identity: &Identity) -> Result<Arc<ClientConfig>, PeerError
     config.resumption = Resumption::disabled();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
+}
+
+/// Completes when the CA of a peer with these certificates is not trusted any more.
+pub(crate) async fn distrusted(
+    mut identity: watch::Receiver<Arc<Identity>>,
+    chain: Vec<CertificateDer<'static>>,
+) {
+    let is_trusted = |identity: &Identity| {
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots(identity).ok()?, provider()).build().ok()?;
+        let (own, others) = chain.split_first()?;
+        Some(verifier.verify_client_cert(own, others, UnixTime::now()).is_ok())
+    };
+    // An invalid identity is not used.
+    let has_ended = identity.wait_for(|identity| is_trusted(identity) == Some(false)).await.is_ok();
+    if !has_ended {
+        std::future::pending::<()>().await;
+    }
 }
 
 /// For connections from peers.

@@ -1,8 +1,9 @@
-//! The offline commands of skep-server.
+//! The commands of skep-server.
 
 mod encryption;
 mod join;
 mod recover;
+mod rotate;
 mod snapshot;
 
 use anyhow::Context;
@@ -11,13 +12,15 @@ use skep_apiserver::pki::{self, Pki};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Offline commands: they read the data directory and need no running server.
+/// Commands that read the data directory. Only `rotate` needs a running server.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Show or change the encryption of objects on disk
     Encryption(encryption::EncryptionCommand),
     /// Make, check or restore a snapshot of the cluster
     Snapshot(snapshot::SnapshotCommand),
+    /// Replace the CAs, the key of service account tokens or the administrator's kubeconfig of the running cluster
+    Rotate(rotate::RotateCommand),
     /// Let the last of several servers go on alone, after the others were lost
     Recover(recover::RecoverCommand),
     /// Prepare an empty data directory, so that the next start joins an existing cluster as one more server
@@ -73,6 +76,7 @@ impl Command {
                     .with_context(|| format!("node {node_name}"))
             }
             Command::Snapshot(command) => command.run(),
+            Command::Rotate(command) => command.run(),
             Command::Recover(command) => command.run(),
             Command::Encryption(command) => command.run(),
             Command::Join(command) => command.run(),

@@ -23,7 +23,7 @@ const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 /// Certificate requests of this group's members are approved automatically.
 const GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
 /// Members of this group may read the keys of the cluster.
-const SERVERS_GROUP: &str = "system:bootstrappers:skep:servers";
+const SERVERS_GROUP: &str = skep_client::node_keys::SERVER_TOKENS;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {

@@ -135,7 +135,22 @@ pub(super) fn client_certificate(kubeconfig: &Path) -> anyhow::Result<Option<Cer
 
 /// The current context of a kubeconfig, with another user and certificate.
 pub(super) fn with_user(kubeconfig: &Path, user: &str, identity: &Identity) -> anyhow::Result<String> {
-    let authority = Config::from_file(kubeconfig)?.certificate_authority;
+    let mut tree = current_context(kubeconfig, &Config::from_file(kubeconfig)?.certificate_authority)?;
+    tree["contexts"][0]["context"]["user"] = user.into();
+    tree["users"] = json!([{"name": user, "user": {
+        "client-certificate-data": STANDARD.encode(&identity.certificate),
+        "client-key-data": STANDARD.encode(&identity.key),
+    }}]);
+    Ok(String::from_utf8(skep_api::yaml::document(&tree))?)
+}
+
+/// The current context of a kubeconfig, with other CAs.
+pub(super) fn with_authority(kubeconfig: &Path, authority: &[u8]) -> anyhow::Result<String> {
+    Ok(String::from_utf8(skep_api::yaml::document(&current_context(kubeconfig, authority)?))?)
+}
+
+/// A kubeconfig without its other contexts and clusters, and with these CAs.
+fn current_context(kubeconfig: &Path, authority: &[u8]) -> anyhow::Result<Value> {
     let text = text::read(kubeconfig)?;
     let tree = text::parse::<Value>(&text);
     let mut tree = tree.map_err(|why| anyhow!("{} is not a kubeconfig: {why}", kubeconfig.display()))?;
@@ -144,10 +159,9 @@ pub(super) fn with_user(kubeconfig: &Path, user: &str, identity: &Identity) -> a
         let list = list.as_array();
         list.and_then(|list| list.iter().find(|entry| entry["name"] == *name)).cloned()
     };
-    let mut context = named(&tree["contexts"], &current).context("the kubeconfig has no current context")?;
+    let context = named(&tree["contexts"], &current).context("the kubeconfig has no current context")?;
     let mut cluster = named(&tree["clusters"], &context["context"]["cluster"])
         .context("the current context of the kubeconfig has no cluster")?;
-    context["context"]["user"] = user.into();
     // A relative path would be resolved against the directory of the new file.
     cluster["cluster"]["certificate-authority-data"] = STANDARD.encode(authority).into();
     if let Some(cluster) = cluster["cluster"].as_object_mut() {
@@ -155,11 +169,7 @@ pub(super) fn with_user(kubeconfig: &Path, user: &str, identity: &Identity) -> a
     }
     tree["contexts"] = json!([context]);
     tree["clusters"] = json!([cluster]);
-    tree["users"] = json!([{"name": user, "user": {
-        "client-certificate-data": STANDARD.encode(&identity.certificate),
-        "client-key-data": STANDARD.encode(&identity.key),
-    }}]);
-    Ok(String::from_utf8(skep_api::yaml::document(&tree))?)
+    Ok(tree)
 }
 
 #[cfg(test)]

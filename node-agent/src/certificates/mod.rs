@@ -5,6 +5,8 @@
 mod files;
 mod plan;
 mod request;
+mod rotation;
+mod trust;
 
 use crate::flags::Flags;
 use crate::tasks;
@@ -39,6 +41,8 @@ pub(crate) struct Certificates {
     kubeconfig: PathBuf,
     dns_kubeconfig: Option<PathBuf>,
     serving: Paths,
+    /// Held while a file is read and replaced.
+    writing: Mutex<()>,
     metrics: Mutex<[CertificateMetrics; 3]>,
 }
 
@@ -61,6 +65,7 @@ impl Certificates {
                 key: file(&flags.tls_private_key_file, "--tls-private-key-file")?,
                 client_authority: file(&flags.client_ca_file, "--client-ca-file")?,
             },
+            writing: Mutex::default(),
             metrics: Mutex::default(),
         };
         this.warn_if_expired();
@@ -166,17 +171,29 @@ impl Certificates {
             }
             Decision::Renew(why) => why,
         };
+        self.renew(kind, &template, &why, requests).await?;
+        Ok(true)
+    }
+
+    async fn renew(
+        &self,
+        kind: Kind,
+        template: &Template,
+        why: &str,
+        requests: &dyn Requests,
+    ) -> anyhow::Result<()> {
         tracing::info!(?kind, why, "requesting a certificate");
-        let identity = request::obtain(requests, &template).await?;
+        let identity = request::obtain(requests, template).await?;
         let certificate =
             Certificate::from_pem(identity.certificate.as_bytes()).map_err(anyhow::Error::msg)?;
         self.write(kind, &template.common_name, &identity)?;
         self.update_metrics(kind, |metrics| metrics.expires = Some(certificate.expires));
         tracing::info!(?kind, until = %certificate.end(), "certificate renewed");
-        Ok(true)
+        Ok(())
     }
 
     fn write(&self, kind: Kind, user: &str, identity: &Identity) -> anyhow::Result<()> {
+        let _alone = self.writing.lock();
         let to = match kind {
             Kind::Serving => {
                 return files::replace_pair(&self.serving.certificate, &self.serving.key, identity);
@@ -270,6 +287,7 @@ mod tests {
                 key: dir.join("tls.key"),
                 client_authority: dir.join("ca.crt"),
             },
+            writing: Mutex::default(),
             metrics: Mutex::default(),
         }
     }

@@ -104,6 +104,7 @@ pub(crate) struct Certificate {
     pub(super) public_key: Vec<u8>,
     /// A byte that differs between certificates, for jitter.
     pub(super) salt: u8,
+    pub(super) der: Vec<u8>,
 }
 
 impl Certificate {
@@ -131,6 +132,7 @@ impl Certificate {
             expires: it.validity().not_after.timestamp(),
             public_key: it.public_key().subject_public_key.data.to_vec(),
             salt: der.last().copied().unwrap_or_default(),
+            der: der.to_vec(),
         })
     }
 
@@ -203,7 +205,15 @@ mod tests {
         names.add("n1");
         names.add("10.0.0.1");
         let common_name = "system:node:n1".to_owned();
-        Certificate { common_name, names, starts: 0, expires: 90 * DAY, public_key: Vec::new(), salt }
+        Certificate {
+            common_name,
+            names,
+            starts: 0,
+            expires: 90 * DAY,
+            public_key: Vec::new(),
+            salt,
+            der: Vec::new(),
+        }
     }
 
     #[test]

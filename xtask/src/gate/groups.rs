@@ -228,7 +228,7 @@ mod tests {
     use crate::run::text;
 
     /// Beginnings of the names of tests that compare the machine before and after a cluster.
-    const ALONE: &str = "containerd|down|dual_stack|networks|nodes|servers";
+    const ALONE: &str = "containerd|down|dual_stack|networks|nodes|rotation|servers";
     /// Those of tests whose nodes are in network namespaces. The tests of the operator have such nodes, too.
     const IN_NAMESPACES: &str = "beside_kubelet|csi|helm|isolation|kubectl|matrix|network_policy::policies|pressure\
         |server_kill|services::load|services::rolling|static_pods|trace|volumes";

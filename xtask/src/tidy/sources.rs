@@ -30,6 +30,7 @@ const PURE: &[&str] = &[
     "control-plane/apiserver/src/flowcontrol/limiter/",
     "control-plane/apiserver/src/resource_metrics/summary.rs",
     "control-plane/cel/src/",
+    "node-agent/src/certificates/trust.rs",
     "control-plane/client/src/net/choice.rs",
     "control-plane/client/src/net/failover.rs",
     "control-plane/store/src/codec/",

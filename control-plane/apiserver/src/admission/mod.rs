@@ -57,6 +57,7 @@ pub struct BuiltIn {
     authorizer: Arc<Rbac>,
     settings: Settings,
     event_rate: EventRate,
+    allocates_pod_ranges: bool,
 }
 
 /// Attempts to find a namespace's `default` service account, and the pause between them: a pod may be created before it.
@@ -66,7 +67,8 @@ impl BuiltIn {
     /// Looks up namespaces, service accounts and classes in `caches`, and asks `authorizer` when a write needs further
     /// permissions.
     pub fn new(caches: Arc<Caches>, authorizer: Arc<Rbac>) -> Self {
-        BuiltIn { caches, authorizer, settings: Settings::default(), event_rate: EventRate::default() }
+        let (settings, event_rate) = Default::default();
+        BuiltIn { caches, authorizer, settings, event_rate, allocates_pod_ranges: true }
     }
 
     /// The plugins with these settings.
@@ -77,6 +79,12 @@ impl BuiltIn {
 
     fn has(&self, plugin: OptionalPlugin) -> bool {
         self.settings.plugins.contains(&plugin)
+    }
+
+    /// Says whether the cluster gives nodes their pod ranges. If it does not, nodes may choose them.
+    #[must_use]
+    pub fn allocating_pod_ranges(self, allocates_pod_ranges: bool) -> Self {
+        BuiltIn { allocates_pod_ranges, ..self }
     }
 
     /// The latest version of an object of a built-in kind.
@@ -116,7 +124,11 @@ impl BuiltIn {
         let find = |group: &str, resource: &str, namespace: &str, name: &str| {
             self.find(group, resource, namespace, name)
         };
-        let lookup = noderestriction::Lookup { find: &find, authorizer: &self.authorizer };
+        let lookup = noderestriction::Lookup {
+            find: &find,
+            authorizer: &self.authorizer,
+            allocates_pod_ranges: self.allocates_pod_ranges,
+        };
         noderestriction::restrict(request, new, old, &lookup)
     }
 

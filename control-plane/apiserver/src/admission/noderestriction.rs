@@ -23,6 +23,8 @@ pub(super) struct Lookup<'a> {
     pub(super) find: &'a Find<'a>,
     /// Checks further permissions.
     pub(super) authorizer: &'a Rbac,
+    /// Whether the cluster gives nodes their pod ranges.
+    pub(super) allocates_pod_ranges: bool,
 }
 
 /// Labels in the `kubernetes.io` and `k8s.io` domains that an agent may set on its node.
@@ -199,6 +201,7 @@ impl Check<'_> {
         if name != node {
             return self.refuse(format!("node {node:?} is not allowed to modify node {name:?}"));
         }
+        self.pod_ranges()?;
         let source = "/spec/configSource";
         let has_source = self.new.pointer(source).is_some_and(|s| !s.is_null());
         match (self.request.operation, self.old) {
@@ -237,6 +240,24 @@ impl Check<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// A node that chose its pod ranges would get the packets for the pods of others.
+    fn pod_ranges(&self) -> Result<(), Status> {
+        let ranges = |node: &Value| -> BTreeSet<String> {
+            let listed = node["spec"]["podCIDRs"].as_array().into_iter().flatten();
+            let all = listed.chain([&node["spec"]["podCIDR"]]).filter_map(Value::as_str);
+            all.filter(|range| !range.is_empty()).map(str::to_owned).collect()
+        };
+        let chosen = ranges(self.new);
+        let is_given = || chosen.is_subset(&self.old.map(|old| ranges(&old.value())).unwrap_or_default());
+        if !self.lookup.allocates_pod_ranges || self.request.subresource == "status" || is_given() {
+            return Ok(());
+        }
+        self.refuse(format!(
+            "node {:?} is not allowed to set podCIDR or podCIDRs: leave them out, the cluster allocates them",
+            self.node
+        ))
     }
 
     fn claim(&self) -> Result<(), Status> {

@@ -28,7 +28,7 @@ pub(crate) use registration::Backend;
 use crate::availability;
 use crate::cache::{CachedIndex, Caches};
 use crate::dial::{Dialer, Services};
-use crate::pki::ServerCertificates;
+use crate::pki::{Authorities, ServerCertificates};
 use crate::request::{RequestInfo, UserInfo};
 use crate::server::ApiServer;
 use connection::{Connections, OwnRequest};
@@ -36,7 +36,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use peers::VersionDocuments;
 use registration::{Registration, Registrations};
-use serde_json::Value;
 use skep_api::GroupVersion;
 use skep_client::Client;
 use skep_store::Term;
@@ -56,8 +55,8 @@ pub struct Aggregator {
     connections: Connections,
     peers: watch::Sender<Arc<Peers>>,
     resources: watch::Sender<Vec<AggregatedResource>>,
-    /// Data of the ConfigMap for aggregated servers.
-    authentication: Value,
+    /// The CAs in the ConfigMap for aggregated servers.
+    authorities: watch::Receiver<Authorities>,
 }
 
 impl Aggregator {
@@ -69,7 +68,7 @@ impl Aggregator {
             connections: Connections::new(services, dialer, certificates.front_proxy_client()),
             peers: watch::channel(Arc::default()).0,
             resources: watch::channel(Vec::new()).0,
-            authentication: authentication::data(certificates.ca_pem(), certificates.front_proxy_ca_pem()),
+            authorities: certificates.authorities(),
         };
         this.update(None);
         Arc::new(this)
@@ -83,8 +82,9 @@ impl Aggregator {
     /// Checks the aggregated servers, and maintains the ConfigMap with which they authenticate this server, until the future is
     /// dropped. `client` needs full permissions.
     pub async fn maintain(self: Arc<Self>, client: Arc<dyn Client>) {
+        let Authorities { cluster, front_proxy } = self.authorities.borrow().clone();
         tokio::join!(
-            authentication::run(client.clone(), self.authentication.clone()),
+            authentication::run(client.clone(), authentication::data(&cluster, &front_proxy)),
             availability::run(client, self.clone()),
         );
     }

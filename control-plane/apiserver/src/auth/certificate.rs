@@ -2,8 +2,11 @@
 
 use super::metrics::digest_label;
 use crate::request::UserInfo;
+use crate::tls::{self, TlsError};
 use jiff::Timestamp;
-use rustls_pki_types::CertificateDer;
+use rustls::server::danger::ClientCertVerifier;
+use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
+use std::sync::Arc;
 
 /// Identity from the client certificate of a connection.
 #[derive(Clone, Debug, Default)]
@@ -11,12 +14,14 @@ pub enum CertificateIdentity {
     /// The client sent no certificate.
     #[default]
     Absent,
-    /// This user, until the certificate expires.
+    /// This user, until the certificate expires or its CA is replaced.
     User {
         /// The user.
         user: UserInfo,
         /// When the certificate expires.
         expires: Timestamp,
+        /// The CA that has issued it.
+        issuer: CertificateDer<'static>,
     },
     /// A front proxy, which names users in headers until the certificate expires.
     FrontProxy {
@@ -27,6 +32,38 @@ pub enum CertificateIdentity {
     },
     /// The certificate is invalid or names no user.
     Invalid,
+}
+
+/// The CAs of client certificates, the newest first.
+#[derive(Default)]
+pub(super) struct ClientAuthorities(Vec<(CertificateDer<'static>, Arc<dyn ClientCertVerifier>)>);
+
+impl ClientAuthorities {
+    pub(super) fn new(ca_pem: &str) -> Result<Self, TlsError> {
+        let one = |der: Result<CertificateDer<'static>, _>| {
+            let der = der?;
+            let verifier = tls::verifier_of(der.clone())?;
+            Ok::<_, TlsError>((der, verifier))
+        };
+        CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map(one).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// The newest CA to which a certificate leads. By a cross-certificate it may lead to an older one, too.
+    pub(super) fn issuer(
+        &self,
+        own: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+    ) -> Option<CertificateDer<'static>> {
+        let found = self.0.iter().find(|(_, verifier)| {
+            let result = verifier.verify_client_cert(own, chain, UnixTime::now());
+            result.inspect_err(|error| tracing::debug!(%error, "client certificate rejected")).is_ok()
+        });
+        found.map(|(der, _)| der.clone())
+    }
+
+    pub(super) fn contains(&self, issuer: &CertificateDer<'_>) -> bool {
+        self.0.iter().any(|(der, _)| der == issuer)
+    }
 }
 
 /// The user that a certificate names; none without a common name.

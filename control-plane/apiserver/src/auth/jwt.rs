@@ -2,6 +2,7 @@
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
+use parking_lot::RwLock;
 use ring::rand::SystemRandom;
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair, UnparsedPublicKey,
@@ -146,16 +147,17 @@ pub enum Token {
     Legacy(LegacyClaims),
 }
 
-/// The key that signs service account tokens.
-pub struct Keys {
+/// The keys of service account tokens: the first one signs, and during a rotation a second one is accepted.
+pub struct Keys(RwLock<Vec<Key>>);
+
+struct Key {
     pair: EcdsaKeyPair,
-    random: SystemRandom,
     id: String,
 }
 
 impl std::fmt::Debug for Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keys").field("id", &self.id).finish_non_exhaustive()
+        f.debug_list().entries(self.0.read().iter().map(|key| &key.id)).finish()
     }
 }
 
@@ -170,25 +172,54 @@ const SPKI_PREFIX: [u8; 26] = [
     0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
 ];
 
-impl Keys {
-    /// Reads a PKCS#8 key.
-    pub fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
+impl Key {
+    fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, der, &random)
             .map_err(|e| KeyError(e.to_string()))?;
         // Upstream's key id: the digest of the public key as SubjectPublicKeyInfo.
         let spki = [&SPKI_PREFIX, pair.public_key().as_ref()].concat();
         let id = URL_SAFE_NO_PAD.encode(ring::digest::digest(&ring::digest::SHA256, &spki));
-        Ok(Keys { pair, random, id })
+        Ok(Key { pair, id })
+    }
+
+    fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key().as_ref());
+        public.verify(message, signature).is_ok()
+    }
+
+    fn jwk(&self) -> Value {
+        let point = self.pair.public_key().as_ref();
+        let coordinate = |range: std::ops::Range<usize>| point.get(range).map(|b| URL_SAFE_NO_PAD.encode(b));
+        json!({
+            "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
+            "x": coordinate(1..33), "y": coordinate(33..65),
+        })
+    }
+}
+
+impl Keys {
+    /// Reads a PKCS#8 key.
+    pub fn from_pkcs8(der: &[u8]) -> Result<Self, KeyError> {
+        Ok(Keys(RwLock::new(vec![Key::from_pkcs8(der)?])))
+    }
+
+    /// Replaces the keys by these, in PKCS#8.
+    pub fn replace(&self, keys: &[Vec<u8>]) -> Result<(), KeyError> {
+        let keys = keys.iter().map(|der| Key::from_pkcs8(der)).collect::<Result<_, _>>()?;
+        *self.0.write() = keys;
+        Ok(())
     }
 
     /// Signs claims.
     pub fn sign(&self, claims: &impl Serialize) -> Result<String, KeyError> {
-        let header = json!({"alg": "ES256", "kid": self.id}).to_string();
+        let keys = self.0.read();
+        let key = keys.first().ok_or_else(|| KeyError("there is none".to_owned()))?;
+        let header = json!({"alg": "ES256", "kid": key.id}).to_string();
         let payload = serde_json::to_vec(claims).map_err(|e| KeyError(e.to_string()))?;
         let mut token = format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(payload));
         let signature =
-            self.pair.sign(&self.random, token.as_bytes()).map_err(|e| KeyError(e.to_string()))?;
+            key.pair.sign(&SystemRandom::new(), token.as_bytes()).map_err(|e| KeyError(e.to_string()))?;
         token.push('.');
         URL_SAFE_NO_PAD.encode_string(signature.as_ref(), &mut token);
         Ok(token)
@@ -207,9 +238,10 @@ impl Keys {
         if header.alg != "ES256" {
             return Err(TokenError::Algorithm(header.alg));
         }
-        UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key().as_ref())
-            .verify(signed.as_bytes(), &bytes(signature)?)
-            .map_err(|_| TokenError::Signature)?;
+        let signature = bytes(signature)?;
+        if !self.0.read().iter().any(|key| key.has_signed(signed.as_bytes(), &signature)) {
+            return Err(TokenError::Signature);
+        }
         #[derive(Deserialize)]
         struct Issued {
             #[serde(default)]
@@ -233,14 +265,9 @@ impl Keys {
         }
     }
 
-    /// The public key as a JSON Web Key Set (`/openid/v1/jwks`).
+    /// The public keys as a JSON Web Key Set (`/openid/v1/jwks`).
     pub fn jwks(&self) -> Value {
-        let point = self.pair.public_key().as_ref();
-        let coordinate = |range: std::ops::Range<usize>| point.get(range).map(|b| URL_SAFE_NO_PAD.encode(b));
-        json!({"keys": [{
-            "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256",
-            "x": coordinate(1..33), "y": coordinate(33..65),
-        }]})
+        json!({"keys": self.0.read().iter().map(Key::jwk).collect::<Vec<_>>()})
     }
 }
 

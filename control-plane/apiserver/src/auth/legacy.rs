@@ -9,6 +9,14 @@ use skep_api::Object;
 use skep_api::kinds::token_secret::INVALID_SINCE;
 use std::sync::Arc;
 
+/// The annotation of a Secret with the digest of the token that a rotation has replaced. That token is valid as long as its key is.
+pub(crate) const FORMER_TOKEN: &str = "skep.dev/former-token";
+
+/// The value of [`FORMER_TOKEN`] for a token.
+pub(crate) fn token_digest(token: &str) -> String {
+    super::metrics::digest_label(token.as_bytes())
+}
+
 /// The Secret of a token, if it still contains the token and the account still exists with the same UID. `find` gets resource,
 /// namespace and name.
 pub(super) fn check(
@@ -25,7 +33,8 @@ pub(super) fn check(
     let tree = secret.value();
     let kept = tree.pointer("/data/token").and_then(Value::as_str).unwrap_or_default();
     let kept = STANDARD.decode(kept).unwrap_or_default();
-    if !super::same_secret(&kept, token.as_bytes()) {
+    let is_former = || tree["metadata"]["annotations"][FORMER_TOKEN] == token_digest(token);
+    if !super::same_secret(&kept, token.as_bytes()) && !is_former() {
         return Err("Token does not match server's copy".into());
     }
     let account = find("serviceaccounts", namespace, name)

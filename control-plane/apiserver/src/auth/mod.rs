@@ -11,7 +11,7 @@ mod external;
 mod frontproxy;
 mod impersonate;
 pub mod jwt;
-mod legacy;
+pub(crate) mod legacy;
 pub(crate) mod metrics;
 mod oidc;
 pub(crate) mod recent;
@@ -33,12 +33,13 @@ use crate::admission::annotate;
 use crate::authz::Rbac;
 use crate::cache::Caches;
 use crate::hooks::{Authenticator, ImpersonatedUser};
+use crate::pki::{KUBELET_CLIENT, MASTERS};
 use crate::request::{RequestInfo, UserInfo};
-use crate::tls::{self, TlsError};
+use crate::tls::TlsError;
 use crate::tokenuse::TokenUses;
 use crate::websocket;
 use async_trait::async_trait;
-use certificate::expiry;
+use certificate::{ClientAuthorities, expiry};
 use external::ExternalUsers;
 use frontproxy::FrontProxy;
 use http::HeaderMap;
@@ -46,8 +47,8 @@ use http::header::AUTHORIZATION;
 use impersonate::LastModes;
 use jiff::Timestamp;
 use jwt::{Claims, Keys, Token};
-use rustls::server::danger::ClientCertVerifier;
-use rustls_pki_types::{CertificateDer, UnixTime};
+use parking_lot::RwLock;
+use rustls_pki_types::CertificateDer;
 use skep_api::expressions::identity::IdentityCompiler;
 use skep_api::{Meta, Object, Status};
 use skep_metrics::Exposition;
@@ -60,9 +61,9 @@ pub struct Authn {
     caches: Arc<Caches>,
     authorizer: Arc<Rbac>,
     last_modes: LastModes,
-    /// Verifies client certificates; without it, none is valid.
-    clients: Option<Arc<dyn ClientCertVerifier>>,
-    /// The CA of client certificates in PEM; may be empty.
+    /// Verify client certificates.
+    clients: RwLock<ClientAuthorities>,
+    /// The CA of client certificates at the start, in PEM; may be empty.
     client_ca: String,
     /// Knows users that the cluster itself does not know.
     external: Option<Arc<ExternalUsers>>,
@@ -82,7 +83,7 @@ impl Authn {
             caches,
             authorizer,
             last_modes: LastModes::default(),
-            clients: None,
+            clients: RwLock::default(),
             client_ca: String::new(),
             external: None,
             token_uses: TokenUses::default(),
@@ -100,7 +101,15 @@ impl Authn {
     /// # Errors
     /// If the CA is invalid.
     pub fn with_client_ca(self, ca_pem: &str) -> Result<Self, TlsError> {
-        Ok(Authn { clients: Some(tls::client_verifier(ca_pem)?), client_ca: ca_pem.to_owned(), ..self })
+        self.set_client_ca(ca_pem)?;
+        Ok(Authn { client_ca: ca_pem.to_owned(), ..self })
+    }
+
+    /// Accepts client certificates of these CAs and of no others, also on connections that are open.
+    pub(crate) fn set_client_ca(&self, ca_pem: &str) -> Result<(), TlsError> {
+        let authorities = ClientAuthorities::new(ca_pem)?;
+        *self.clients.write() = authorities;
+        Ok(())
     }
 
     /// Also authenticates users as the settings say; after [`Authn::with_client_ca`]. Needs a runtime, in which configuration files and keys are read again.
@@ -186,13 +195,10 @@ impl Authn {
 impl Authenticator for Authn {
     fn certificate_identity(&self, certificates: &[CertificateDer<'_>]) -> CertificateIdentity {
         let Some((own, issuers)) = certificates.split_first() else { return CertificateIdentity::Absent };
-        let is_valid = self.clients.as_ref().is_some_and(|clients| {
-            let result = clients.verify_client_cert(own, issuers, UnixTime::now());
-            result.inspect_err(|error| tracing::debug!(%error, "client certificate rejected")).is_ok()
-        });
+        let issuer = self.clients.read().issuer(own, issuers);
         let expires = expiry(own);
-        let identity = match (certificate_user(own), expires) {
-            (Some(user), Some(expires)) if is_valid => CertificateIdentity::User { user, expires },
+        let identity = match (certificate_user(own), expires, issuer) {
+            (Some(user), Some(expires), Some(issuer)) => CertificateIdentity::User { user, expires, issuer },
             _ => CertificateIdentity::Invalid,
         };
         match expires.filter(|_| self.front_proxy().is_some_and(|proxy| proxy.trusts(certificates))) {
@@ -216,6 +222,7 @@ impl Authenticator for Authn {
         path: &str,
     ) -> Result<UserInfo, Status> {
         match self.presented_user(headers, certificate_identity).await? {
+            Some(user) if is_for_agents(&user, path) => Err(Status::unauthorized()),
             Some(user) => Ok(user),
             None if self.external.as_ref().is_none_or(|external| external.allows_anonymous(path)) => {
                 Ok(anonymous())
@@ -269,8 +276,9 @@ impl Authn {
             }
             identity = own;
         }
-        if let CertificateIdentity::User { user, expires } = identity
+        if let CertificateIdentity::User { user, expires, issuer } = identity
             && is_current(expires)
+            && self.clients.read().contains(issuer)
         {
             return Ok(Some(user.clone()));
         }
@@ -287,6 +295,13 @@ impl Authn {
             }
         }
     }
+}
+
+/// Whether a user is only for connections to agents, whose addresses nodes choose. Servers of earlier releases have a group in that
+/// certificate, and pass requests about the servers on to the leader with it.
+fn is_for_agents(user: &UserInfo, path: &str) -> bool {
+    let is_forwarded = || path.strip_prefix(crate::servers::PATH).is_some_and(|rest| !rest.contains("keys"));
+    user.name == KUBELET_CLIENT && !(user.in_group(MASTERS) && is_forwarded())
 }
 
 /// Adds the group of all authenticated users, unless the user is in it or is anonymous.

@@ -63,10 +63,25 @@ fn find(test_server: &TestServer, resource: &str, namespace: &str, name: &str) -
 
 fn request(test_server: &TestServer, spec: Value) -> Result<(Value, Claims), Status> {
     let account = find(test_server, "serviceaccounts", "d", "bot").unwrap();
-    token::prepare(json!({"spec": spec}), &account, now(), |resource, namespace, name| {
+    token::prepare(json!({"spec": spec}), &account, true, now(), |resource, namespace, name| {
         find(test_server, resource, namespace, name)
             .ok_or_else(|| Status::not_found(&GroupResource::new("", resource.to_owned()), name))
     })
+}
+
+#[test]
+fn tokens_of_pods_last_a_year_unless_that_is_turned_off() {
+    let objects = test_server();
+    let account = find(&objects, "serviceaccounts", "d", "bot").unwrap();
+    let mut spec = bound_to("Pod", "p");
+    spec["expirationSeconds"] = 3607.into();
+    for (extends, lifetime) in [(true, 365 * 24 * 3600), (false, 3607)] {
+        let lookup = |resource: &str, namespace: &str, name: &str| {
+            find(&objects, resource, namespace, name).ok_or_else(Status::unknown_path)
+        };
+        let (_, claims) = token::prepare(json!({"spec": spec}), &account, extends, now(), lookup).unwrap();
+        assert_eq!((claims.exp - claims.iat, claims.bound.warnafter.is_some()), (lifetime, extends));
+    }
 }
 
 fn bound_to(kind: &str, name: &str) -> Value {

@@ -25,6 +25,8 @@ pub struct TokenRequests {
     pub keys: Arc<Keys>,
     /// Caches for looking up bound objects.
     pub caches: Arc<Caches>,
+    /// Whether the usual tokens of pods stay valid for a year, for clients that never read them again.
+    pub extends_expiration: bool,
 }
 
 fn gvk() -> GroupVersionKind {
@@ -42,7 +44,8 @@ impl Action for TokenRequests {
                 .ok_or_else(|| Status::not_found(&row.group_resource(), name))
         };
         let account = find("serviceaccounts", namespace, name)?;
-        let (body, claims) = prepare(request.body, &account, Timestamp::now(), find)?;
+        let (body, claims) =
+            prepare(request.body, &account, self.extends_expiration, Timestamp::now(), find)?;
         if request.dry_run {
             return Ok(body);
         }
@@ -66,6 +69,7 @@ fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
 pub(super) fn prepare(
     mut body: Value,
     account: &Object,
+    extends_expiration: bool,
     now: Timestamp,
     find: impl Fn(&str, &str, &str) -> Result<Arc<Object>, Status>,
 ) -> Result<(Value, Claims), Status> {
@@ -115,7 +119,7 @@ pub(super) fn prepare(
         bind(&mut bound, target, account, find)?;
     }
     let mut lifetime = seconds;
-    if bound.pod.is_some() && seconds == PROJECTED && audiences == [ISSUER] {
+    if extends_expiration && bound.pod.is_some() && seconds == PROJECTED && audiences == [ISSUER] {
         lifetime = EXTENDED;
         bound.warnafter = Some(now.as_second() + seconds);
     }

@@ -354,7 +354,7 @@ fn every_default_binding_names_a_default_role() {
             );
         }
     }
-    assert!(bindings == 71 && all.len() == 159, "{bindings} bindings of {} objects", all.len());
+    assert!(bindings == 72 && all.len() == 161, "{bindings} bindings of {} objects", all.len());
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod tests;
 
 pub(crate) use flow_control::maintain as maintain_flow_control;
 
+use crate::administrators;
 use crate::authz::defaults;
 use crate::cache::{Caches, store_key};
 use futures::{TryStreamExt, stream};
@@ -62,6 +63,7 @@ pub async fn run(client: &Arc<dyn Client>, config: &Config) -> Result<(), Status
             }
         })
         .await?;
+    ensure(client, &administrators::bindings(), administrators::new_binding(), |_| None).await?;
     let classes = Collection::of("scheduling.k8s.io", "v1", "priorityclasses");
     for class in objects::priority_classes() {
         ensure(client, &classes, class, |_| None).await?;

@@ -19,6 +19,7 @@ pub use target::{
     ProxyName, Security, Target, agent, backend_failure, may_be_dialled, node, pod, unreachable,
 };
 
+use crate::auth::certificate_user;
 use crate::hooks::{Body, BodyError, full};
 use bytes::Bytes;
 use http::header::{CONNECTION, HOST, UPGRADE};
@@ -27,14 +28,17 @@ use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
+use parking_lot::RwLock;
 use pool::Pool;
 use rustls_pki_types::ServerName;
+use skep_api::Status;
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -63,6 +67,9 @@ pub enum DialError {
         /// The error.
         why: io::Error,
     },
+    /// The address is one to which a node must not send the server.
+    #[error("address not allowed")]
+    Address,
     /// The TLS handshake failed.
     #[error("tls: {why}")]
     Tls {
@@ -72,6 +79,16 @@ pub enum DialError {
     /// The connection failed before the response.
     #[error("{0}")]
     Http(#[from] hyper::Error),
+}
+
+impl DialError {
+    /// The answer to a client: 400 for an address that is not allowed, otherwise that of `failure`.
+    pub(crate) fn status(self, failure: impl FnOnce(Self) -> Status) -> Status {
+        match self {
+            DialError::Address => Status::bad_request(self.to_string()),
+            other => failure(other),
+        }
+    }
 }
 
 fn go_message(why: &io::Error) -> String {
@@ -91,7 +108,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// Connects to targets.
 #[derive(Clone)]
 pub struct Dialer {
-    agents: TlsConnector,
+    agents: Arc<RwLock<TlsConnector>>,
     unverified: TlsConnector,
     pool: Arc<Pool>,
 }
@@ -103,7 +120,12 @@ impl Dialer {
     /// When TLS cannot be configured at all.
     pub fn new(agents: Arc<rustls::ClientConfig>) -> Result<Self, rustls::Error> {
         let unverified = skep_streams::tls::unverified()?.into();
-        Ok(Dialer { agents: agents.into(), unverified, pool: Arc::default() })
+        Ok(Dialer { agents: Arc::new(RwLock::new(agents.into())), unverified, pool: Arc::default() })
+    }
+
+    /// Replaces the TLS configuration for new connections to node agents, in all clones.
+    pub(crate) fn set_agents(&self, agents: Arc<rustls::ClientConfig>) {
+        *self.agents.write() = agents.into();
     }
 
     /// Sends a request and returns the response; there is no time limit for its body or upgrade. The request's URI is a path, and
@@ -156,7 +178,7 @@ impl Dialer {
         };
         let stream = match relayed {
             Some(stream) => stream,
-            None => Box::new(tcp(&target.host, target.port).await?),
+            None => Box::new(permitted_tcp(target).await?),
         };
         self.secure(target, stream).await
     }
@@ -171,7 +193,7 @@ impl Dialer {
             .header(UPGRADE, "tcp")
             .body(full(Bytes::new()))
             .map_err(|why| failed(io::Error::other(why)))?;
-        let stream = self.secure(agent, Box::new(tcp(&agent.host, agent.port).await?)).await?;
+        let stream = self.secure(agent, Box::new(permitted_tcp(agent).await?)).await?;
         let mut answer = exchange(stream, request).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(Some(Box::new(TokioIo::new(hyper::upgrade::on(&mut answer).await?))));
@@ -195,21 +217,48 @@ impl Dialer {
 
     async fn secure(&self, target: &Target, stream: Box<dyn Stream>) -> Result<Box<dyn Stream>, DialError> {
         let tls = match target.security {
-            Security::Plain => return Ok(stream),
-            Security::Unverified => &self.unverified,
-            Security::Agent => &self.agents,
+            Security::Plain | Security::Node { secure: false } => return Ok(stream),
+            Security::Unverified | Security::Node { secure: true } => self.unverified.clone(),
+            Security::Agent(_) | Security::Server => self.agents.read().clone(),
         };
         let name = ServerName::try_from(target.host.clone())
             .map_err(|why| DialError::Tls { why: io::Error::other(why) })?;
-        Ok(Box::new(tls_handshake(tls, name, stream).await?))
+        let stream = tls_handshake(&tls, name, stream).await?;
+        if let Security::Agent(node) = &target.security {
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+            let found = chain.first().and_then(certificate_user).map(|user| user.name).unwrap_or_default();
+            if found.strip_prefix("system:node:") != Some(node.as_str()) {
+                let why = format!(
+                    "the certificate at {} is that of {found:?}, not of system:node:{node}: check the address and port in the status of \
+                     the Node",
+                    target.authority()
+                );
+                return Err(DialError::Tls { why: io::Error::other(why) });
+            }
+        }
+        Ok(Box::new(stream))
     }
 }
 
+/// Connects to a target if all addresses of its host are permitted. A name is resolved once, so the checked addresses are those used.
+async fn permitted_tcp(target: &Target) -> Result<TcpStream, DialError> {
+    let refused = |why: io::Error| DialError::Connect { authority: target.authority(), why };
+    let found = with_timeout(tokio::net::lookup_host((target.host.as_str(), target.port))).await;
+    let addresses: Vec<SocketAddr> = found.map_err(refused)?.collect();
+    if !addresses.iter().all(|address| target.security.permits(address.ip())) {
+        return Err(DialError::Address);
+    }
+    open_tcp(addresses.as_slice()).await.map_err(refused)
+}
+
 pub(crate) async fn tcp(host: &str, port: u16) -> Result<TcpStream, DialError> {
-    let refused = |why: io::Error| DialError::Connect { authority: authority(host, port), why };
-    let stream = with_timeout(TcpStream::connect((host, port))).await.map_err(refused)?;
-    stream.set_nodelay(true).map_err(refused)?;
-    SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE).map_err(refused)?;
+    open_tcp((host, port)).await.map_err(|why| DialError::Connect { authority: authority(host, port), why })
+}
+
+async fn open_tcp(to: impl ToSocketAddrs) -> io::Result<TcpStream> {
+    let stream = with_timeout(TcpStream::connect(to)).await?;
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
     Ok(stream)
 }
 

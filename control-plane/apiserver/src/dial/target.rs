@@ -5,14 +5,21 @@ use skep_api::{Reason, Status};
 use std::net::IpAddr;
 
 /// Transport security of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Security {
     /// Plain HTTP.
     Plain,
     /// TLS without certificate verification: pods have no certificate of a known CA.
     Unverified,
-    /// Mutual TLS with certificates of the cluster CA, for node agents.
-    Agent,
+    /// Mutual TLS with certificates of the cluster CA, for the agent of this node. Its certificate must name the node.
+    Agent(String),
+    /// Mutual TLS with certificates of the cluster CA, for another API server.
+    Server,
+    /// A port of a node other than its agent's.
+    Node {
+        /// Whether it has TLS, which is not verified.
+        secure: bool,
+    },
 }
 
 /// A connection target.
@@ -119,6 +126,18 @@ pub fn may_be_dialled(address: IpAddr) -> bool {
     }
 }
 
+impl Security {
+    /// Whether a connection may go to an address. A node reports its addresses itself; only its agent, which proves its name, may be on
+    /// this machine's loopback interface.
+    pub(super) fn permits(&self, address: IpAddr) -> bool {
+        match self {
+            Security::Agent(_) => address.is_loopback() || may_be_dialled(address),
+            Security::Node { .. } => may_be_dialled(address),
+            Security::Plain | Security::Unverified | Security::Server => true,
+        }
+    }
+}
+
 fn not_allowed() -> Status {
     Status::bad_request("address not allowed")
 }
@@ -148,13 +167,13 @@ pub fn agent(node: &Value) -> Result<Target, Status> {
         let found = list(node, "/status/addresses").find(|a| text(a, "/type") == kind);
         found.map(|a| text(a, "/address")).filter(|a| !a.is_empty())
     };
+    let name = text(node, "/metadata/name");
     let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(of).ok_or_else(|| {
-        let name = text(node, "/metadata/name");
         Status::internal(format!("no preferred addresses found; node {name:?} has not reported any"))
     })?;
     let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
     let port = port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0).unwrap_or(AGENT_PORT);
-    Ok(Target { host: host.to_owned(), port, security: Security::Agent, relay: None })
+    Ok(Target { host: host.to_owned(), port, security: Security::Agent(name.to_owned()), relay: None })
 }
 
 /// The agent that relays to a pod, given its node; none for host-network pods, which are routable.
@@ -169,7 +188,7 @@ pub fn node(node: &Value, requested: &ProxyName<'_>) -> Result<Target, Status> {
     if requested.port.is_empty() || requested.port == agent.port.to_string() {
         return Ok(agent);
     }
-    Ok(Target { port: requested.number()?, security: requested.security(), ..agent })
+    Ok(Target { port: requested.number()?, security: Security::Node { secure: requested.secure }, ..agent })
 }
 
 /// 500 for a failed connection to a backend, with upstream's message.
@@ -252,10 +271,10 @@ mod tests {
             let target = node(&it, &ProxyName::parse(id, "node").unwrap()).unwrap();
             (target.authority(), target.security)
         };
-        assert_eq!(to("n"), ("10.0.0.1:10351".into(), Security::Agent));
-        assert_eq!(to("n:10351"), ("10.0.0.1:10351".into(), Security::Agent));
-        assert_eq!(to("n:9100"), ("10.0.0.1:9100".into(), Security::Plain));
-        assert_eq!(to("https:n:9100"), ("10.0.0.1:9100".into(), Security::Unverified));
+        assert_eq!(to("n"), ("10.0.0.1:10351".into(), Security::Agent("n".into())));
+        assert_eq!(to("n:10351"), ("10.0.0.1:10351".into(), Security::Agent("n".into())));
+        assert_eq!(to("n:9100"), ("10.0.0.1:9100".into(), Security::Node { secure: false }));
+        assert_eq!(to("https:n:9100"), ("10.0.0.1:9100".into(), Security::Node { secure: true }));
         let host = json!({"status": {"addresses": [{"type": "Hostname", "address": "h"}]}});
         assert_eq!(agent(&host).unwrap().authority(), "h:10250");
         assert_eq!(relay(&json!({"spec": {"hostNetwork": false}}), &it), agent(&it).ok().map(Box::new));

@@ -69,7 +69,7 @@ async fn text(answer: Response<Incoming>) -> String {
 async fn server_authenticates_to_agents_only() {
     let (_dir, ca) = pki();
     let (port, dialer) = (start(&ca).await, Dialer::new(config(&ca)).unwrap());
-    let answer = dialer.send(&target(port, Security::Agent), request()).await.unwrap();
+    let answer = dialer.send(&target(port, Security::Agent("n1".into())), request()).await.unwrap();
     assert_eq!(text(answer).await, "known");
     let answer = dialer.send(&target(port, Security::Unverified), request()).await.unwrap();
     assert_eq!(text(answer).await, "stranger");
@@ -79,10 +79,46 @@ async fn server_authenticates_to_agents_only() {
 async fn agent_with_a_certificate_of_another_ca_is_rejected() {
     let ((_one, ours), (_two, theirs)) = (pki(), pki());
     let (port, dialer) = (start(&theirs).await, Dialer::new(config(&ours)).unwrap());
-    let why = dialer.send(&target(port, Security::Agent), request()).await.unwrap_err();
+    let why = dialer.send(&target(port, Security::Agent("n1".into())), request()).await.unwrap_err();
     assert!(matches!(why, DialError::Tls { .. }), "{why}");
     let answer = dialer.send(&target(port, Security::Unverified), request()).await.unwrap();
     assert_eq!(answer.status(), 200);
+}
+
+#[tokio::test]
+async fn only_the_agent_of_the_named_node_gets_a_request() {
+    let (_dir, ca) = pki();
+    let (port, dialer) = (start(&ca).await, Dialer::new(config(&ca)).unwrap());
+    let other = target(port, Security::Agent("n2".into()));
+    let relayed = Target { relay: Some(Box::new(other.clone())), ..target(port, Security::Plain) };
+    for to in [other, relayed] {
+        let why = dialer.send(&to, request()).await.unwrap_err().to_string();
+        assert!(why.contains("is that of \"system:node:n1\", not of system:node:n2"), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn a_node_cannot_lead_the_server_to_other_ports_of_its_own_machine() {
+    let server = plain(|_| async { Ok(Response::new(full("reached"))) }).await;
+    for host in ["127.0.0.1", "localhost"] {
+        let to = Target { host: host.into(), security: Security::Node { secure: false }, ..server.clone() };
+        let refused = dialer().send(&to, request()).await.unwrap_err().status(unreachable);
+        assert_eq!((refused.code, refused.message.as_str()), (400, "address not allowed"), "{host}");
+    }
+}
+
+#[test]
+fn agents_have_routable_or_loopback_addresses() {
+    let agent = Security::Agent("n1".into());
+    for (address, expected) in [
+        ("10.0.0.1", true),
+        ("127.0.0.1", true),
+        ("169.254.0.1", false),
+        ("fe80::1", false),
+        ("0.0.0.0", false),
+    ] {
+        assert_eq!(agent.permits(address.parse().unwrap()), expected, "{address}");
+    }
 }
 
 /// The agent of a node with one pod, whose address is 127.0.0.1 and which listens on port 80.

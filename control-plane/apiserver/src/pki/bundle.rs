@@ -1,7 +1,7 @@
 //! The files that all servers of a cluster have in common.
 
 use super::files::{make_dir, read, write_file};
-use super::{FRONT_PROXY_CA, PEER_CA, Pki, PkiError, issue};
+use super::{FRONT_PROXY_CA, PEER_CA, Pki, PkiError, RotatedKeys, issue, rotated};
 use jiff::Timestamp;
 use rcgen::KeyPair;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,13 @@ impl Pki {
             };
             files.insert(name.to_owned(), text);
         }
+        // After the others, which a rotation writes last.
+        let keys = RotatedKeys::read(&self.dir)?;
+        if keys.version > 0 {
+            let copies = keys.copies()?.into_iter().filter(|(name, ..)| FILES.contains(&name.as_str()));
+            files.extend(copies.map(|(name, text, _)| (name, text)));
+            files.insert(rotated::FILE.to_owned(), keys.text());
+        }
         Ok(PkiBundle(files))
     }
 }
@@ -59,6 +66,9 @@ impl PkiBundle {
                 return Err(PkiError::OtherCluster(path));
             }
         }
+        if let Some(text) = self.0.get(rotated::FILE) {
+            write_file(&dir.join(rotated::FILE), text.as_bytes(), 0o600)?;
+        }
         for name in FILES {
             write_file(&dir.join(name), self.text(name)?.as_bytes(), 0o600)?;
         }
@@ -72,6 +82,9 @@ impl PkiBundle {
 
     /// Checks that every file is there and every key is valid and belongs to its certificate.
     fn check(&self) -> Result<(), PkiError> {
+        if let Some(Err(why)) = self.0.get(rotated::FILE).map(|text| RotatedKeys::parse(text.as_bytes())) {
+            return Err(PkiError::InvalidBundle(format!("{}: {why}", rotated::FILE)));
+        }
         for name in FILES {
             let text = self.text(name)?;
             let Some(stem) = name.strip_suffix(".key") else { continue };

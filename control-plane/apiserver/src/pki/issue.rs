@@ -36,6 +36,12 @@ impl std::fmt::Debug for Identity {
     }
 }
 
+impl From<Identity> for skep_client::Credentials {
+    fn from(identity: Identity) -> Self {
+        Self::Certificate { certificate: identity.cert_pem.into_bytes(), key: identity.key_pem.into_bytes() }
+    }
+}
+
 /// Subject alternative names of a serving certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServingNames {
@@ -60,12 +66,21 @@ impl ServingNames {
         self.ips.insert(ip);
         self
     }
+
+    /// All names and addresses.
+    pub fn texts(&self) -> Vec<String> {
+        self.dns.iter().cloned().chain(self.ips.iter().map(IpAddr::to_string)).collect()
+    }
 }
 
-/// The certificate of a CA, in PEM, and its key.
+/// A CA that signs. Certificates are in PEM.
 pub(super) struct Authority {
     pub(super) pem: String,
     pub(super) key: KeyPair,
+    /// Its cross-certificate from the CA before it, which follows each certificate that it issues; may be empty.
+    pub(super) cross: String,
+    /// The CAs that are trusted for its purpose, the newest first: two during a rotation.
+    pub(super) trusted: String,
 }
 
 /// Purpose of a leaf certificate.
@@ -141,8 +156,7 @@ pub(super) fn ca_params(name: &str, now: Timestamp) -> Result<CertificateParams,
 }
 
 pub(super) fn issue_leaf(
-    ca_pem: &str,
-    ca_key: &KeyPair,
+    authority: &Authority,
     request: &Request,
     now: Timestamp,
 ) -> Result<Identity, PkiError> {
@@ -167,9 +181,9 @@ pub(super) fn issue_leaf(
     params.extended_key_usages = request.purpose.extended();
     params.use_authority_key_identifier_extension = true;
     set_validity(&mut params, now, LEAF_DAYS);
-    let ca = Issuer::from_ca_cert_pem(ca_pem, ManyOrganizations(ca_key))?;
+    let ca = Issuer::from_ca_cert_pem(&authority.pem, ManyOrganizations(&authority.key))?;
     let der = organizations(params.signed_by(&key, &ca)?.der().to_vec());
-    Ok(Identity { cert_pem: pem(&der), key_pem: key.serialize_pem() })
+    Ok(Identity { cert_pem: pem(&der) + &authority.cross, key_pem: key.serialize_pem() })
 }
 
 /// Signs certificates with several organizations, one per group of a user. rcgen supports only one value per attribute type, so
@@ -240,7 +254,7 @@ pub(super) fn validity(identity: &Identity) -> Option<(i64, i64)> {
     Some((validity.not_before.timestamp(), validity.not_after.timestamp()))
 }
 
-/// Whether an existing certificate has the requested names, matches its key and the CA, is valid already, and is not due for renewal.
+/// Whether an existing certificate has the requested subject and names, matches its key and the CA, is valid already, and is not due for renewal.
 pub(super) fn is_current(found: &Identity, request: &Request, ca_pem: &str, now: Timestamp) -> bool {
     matches_request(found, request, ca_pem, now).unwrap_or(false)
 }
@@ -265,8 +279,12 @@ fn matches_request(found: &Identity, request: &Request, ca_pem: &str, now: Times
     // The clock was ahead when it was issued. Before the beginning of the CA, the clock is behind now instead.
     let begins = |certificate: &X509Certificate<'_>| certificate.validity().not_before.timestamp();
     let is_early = (begins(&ca)..begins(&cert)).contains(&now.as_second());
+    let subject = crate::auth::certificate_user(&der)?;
+    let expected: Vec<&str> = request.organizations.iter().map(String::as_str).collect();
     Some(
-        now < super::renewal::due(found)
+        subject.name == request.common_name
+            && subject.groups == crate::UserInfo::new("", &expected).groups
+            && now < super::renewal::due(found)
             && !is_early
             && names == request.names
             && cert.public_key().subject_public_key.data.as_ref() == key.public_key_raw()

@@ -3,13 +3,15 @@
 use super::files::{make_dir, read, write_file};
 use super::issue::{Request, is_current};
 use super::{Identity, Pki, PkiError, ServingNames};
+use crate::auth::certificate_user;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::net::IpAddr;
 use std::path::Path;
 
-/// User and group of the administrator's kubeconfig.
-const ADMIN: (&str, &str) = ("kubernetes-admin", "system:masters");
+/// User of the administrator's kubeconfig.
+const ADMIN: &str = "kubernetes-admin";
 
 /// A kubeconfig with embedded certificates.
 fn render(ca_pem: &str, server: &str, user: &str, identity: &Identity) -> String {
@@ -45,31 +47,34 @@ pub fn kubeconfig(
     Ok(render(pki.ca_pem(), server, user, &pki.client(user, groups, now)?))
 }
 
-/// Whether the certificate of an administrator's kubeconfig can still be used.
-pub(super) fn is_current_admin(pki: &Pki, found: &Identity, now: Timestamp) -> bool {
-    let (user, group) = ADMIN;
-    Request::client(user, &[group.to_owned()])
-        .is_ok_and(|request| is_current(found, &request, pki.ca_pem(), now))
+/// The group of the certificate in the administrator's kubeconfig; none if the file cannot be read.
+pub(crate) fn administrator_group(path: &Path) -> Option<String> {
+    let identity = embedded(&read(path).ok()??)?;
+    let der = CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).ok()?;
+    certificate_user(&der)?.groups.into_iter().next()
 }
 
-/// Writes a kubeconfig for group `system:masters` to `path`, unless that has a current one. Returns its certificate.
+/// Writes the administrator's kubeconfig for `group` to `path`, unless that has a current one. Returns whether it was written.
 pub(super) fn admin_kubeconfig(
     pki: &Pki,
     server: &str,
     path: &Path,
+    group: String,
     now: Timestamp,
-) -> Result<Identity, PkiError> {
-    let (user, group) = ADMIN;
-    let text = |identity: &Identity| render(pki.ca_pem(), server, user, identity);
+) -> Result<bool, PkiError> {
+    let groups = [group];
+    let request = Request::client(ADMIN, &groups)?;
     // A file that cannot be read is replaced.
     let before = read(path).ok().flatten().unwrap_or_default();
-    let found = embedded(&before).filter(|found| text(found) == before && is_current_admin(pki, found, now));
-    if let Some(found) = found {
-        return Ok(found);
+    let identity = match embedded(&before).filter(|found| is_current(found, &request, &pki.ca.pem, now)) {
+        Some(found) => found,
+        None => pki.client(ADMIN, &groups, now)?,
+    };
+    let text = render(pki.ca_pem(), server, ADMIN, &identity);
+    if text != before {
+        write_file(path, text.as_bytes(), 0o600)?;
     }
-    let made = pki.client(user, &[group.to_owned()], now)?;
-    write_file(path, text(&made).as_bytes(), 0o600)?;
-    Ok(made)
+    Ok(text != before)
 }
 
 /// Writes the credentials of a node to `out`: for the agent `kubeconfig` (user `system:node:NAME`, group `system:nodes`), the

@@ -2,16 +2,17 @@
 //!
 //! | file | content | replaced |
 //! |---|---|---|
-//! | `ca.key`, `ca.crt` | the cluster CA: signs every client and serving certificate | never |
+//! | `ca.key`, `ca.crt` | the cluster CA: signs every client and serving certificate | by a rotation |
 //! | `apiserver.key`, `.crt` | serving certificate | at two thirds of its lifetime, and at a start with other names or another CA |
 //! | `apiserver-kubelet-client.key`, `.crt` | client certificate for node agents | at two thirds of its lifetime |
-//! | `front-proxy-ca.key`, `.crt` | the front-proxy CA: signs only the next certificate | never |
+//! | `front-proxy-ca.key`, `.crt` | the front-proxy CA: signs only the next certificate | by a rotation |
 //! | `front-proxy-client.key`, `.crt` | client certificate for aggregated API servers | at two thirds of its lifetime |
-//! | `sa.key`, `sa.pub` | signs service-account tokens | never |
-//! | `peer-ca.key`, `.crt` | the peer CA: signs only the next certificate, of each server | never |
+//! | `sa.key`, `sa.pub` | signs service-account tokens | by a rotation |
+//! | `peer-ca.key`, `.crt` | the peer CA: signs only the next certificate, of each server | by a rotation |
 //! | `peer.key`, `.crt` | certificate for connections between servers, for both ends | at two thirds of its lifetime |
+//! | `rotation.json` | all CAs and keys that were ever rotated ([`RotatedKeys`]); their files above are then copies | at each step of a rotation |
 //!
-//! The last two rows exist only in clusters with several servers. All servers have the same CAs and the same `sa.key`
+//! The files for peers exist only in clusters with several servers. All servers have the same CAs and the same `sa.key`
 //! ([`PkiBundle`]); the other files are each server's own.
 //!
 //! A certificate that is not valid yet, because the clock was ahead when it was issued, is replaced, too.
@@ -24,14 +25,17 @@ pub(crate) mod files;
 mod issue;
 mod kubeconfig;
 mod renewal;
+mod rotated;
 mod sign;
 #[cfg(test)]
 mod tests;
 
 pub use bundle::PkiBundle;
 pub use issue::{Identity, ServingNames};
+pub(crate) use kubeconfig::administrator_group;
 pub use kubeconfig::{kubeconfig, node_credentials};
-pub use renewal::{RenewalError, ServerCertificates};
+pub use renewal::{Authorities, RenewalError, ServerCertificates};
+pub use rotated::{RotatedKeys, Stage, Step, Subject};
 
 use files::{read, read_pair, write_file};
 use issue::{Authority, Purpose, Request, ca_params, issue_leaf};
@@ -39,8 +43,10 @@ use jiff::Timestamp;
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair, PKCS_ECDSA_P256_SHA256};
 use std::path::{Path, PathBuf};
 
-/// User and group of the API server at node agents.
-pub const KUBELET_CLIENT: (&str, &str) = ("kube-apiserver-kubelet-client", "system:masters");
+/// User of the API server at node agents. It has no group, and the API server itself does not accept it.
+pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
+/// The group whose members may do everything, whatever roles there are.
+pub(crate) const MASTERS: &str = "system:masters";
 /// Common name of the API server's certificate for aggregated API servers.
 pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 /// Common name of the cluster CA.
@@ -115,11 +121,11 @@ fn remedy(error: &std::io::Error) -> &'static str {
     }
 }
 
-/// The cluster CA and its directory.
+/// The cluster CA and its directory, as they were when they were opened.
 pub struct Pki {
     dir: PathBuf,
-    ca_pem: String,
-    ca_key: KeyPair,
+    ca: Authority,
+    rotated: RotatedKeys,
 }
 
 impl std::fmt::Debug for Pki {
@@ -138,59 +144,67 @@ impl Pki {
 
     /// Opens the existing CA in `dir`.
     pub fn open(dir: &Path) -> Result<Pki, PkiError> {
-        let authority = open_authority(dir, "ca")?.ok_or_else(|| PkiError::NoCa(dir.to_owned()))?;
-        Ok(Pki { dir: dir.to_owned(), ca_pem: authority.pem, ca_key: authority.key })
+        let rotated = RotatedKeys::read(dir)?;
+        Ok(Pki { dir: dir.to_owned(), ca: open_authority(dir, &rotated, "ca")?, rotated })
     }
 
-    /// The CA certificate, in PEM.
+    /// Opens the directory again, in which a rotation may have replaced keys.
+    pub fn reopen(&self) -> Result<Pki, PkiError> {
+        Pki::open(&self.dir)
+    }
+
+    /// The certificate of the CA, in PEM; during a rotation, the new and the old one.
     pub fn ca_pem(&self) -> &str {
-        &self.ca_pem
+        &self.ca.trusted
     }
 
     /// The serving certificate for `names`: the existing one if it can still be used, otherwise a new one.
     pub fn serving(&self, names: &ServingNames, now: Timestamp) -> Result<Identity, PkiError> {
         let request = Request::serving("kube-apiserver", names)?;
-        self.load_or_issue("apiserver", &request, (&self.ca_pem, &self.ca_key), now)
+        self.load_or_issue("apiserver", &request, &self.ca, now)
     }
 
     /// The client certificate for node agents.
     pub fn kubelet_client(&self, now: Timestamp) -> Result<Identity, PkiError> {
-        let (user, group) = KUBELET_CLIENT;
-        let request = Request::client(user, &[group.to_owned()])?;
-        self.load_or_issue("apiserver-kubelet-client", &request, (&self.ca_pem, &self.ca_key), now)
+        let request = Request::client(KUBELET_CLIENT, &[])?;
+        self.load_or_issue("apiserver-kubelet-client", &request, &self.ca, now)
     }
 
     /// The certificate of the front-proxy CA, in PEM; the CA is created if missing. A client with a certificate of this CA may name
     /// the user of its requests.
     pub fn front_proxy_ca_pem(&self, now: Timestamp) -> Result<String, PkiError> {
-        Ok(self.own_authority(FRONT_PROXY_CA, now)?.pem)
+        Ok(self.own_authority(FRONT_PROXY_CA, now)?.trusted)
     }
 
     /// The client certificate for aggregated API servers.
     pub fn front_proxy_client(&self, now: Timestamp) -> Result<Identity, PkiError> {
         let authority = self.own_authority(FRONT_PROXY_CA, now)?;
         let request = Request::client(FRONT_PROXY_CLIENT, &[])?;
-        self.load_or_issue(FRONT_PROXY_CLIENT, &request, (&authority.pem, &authority.key), now)
+        self.load_or_issue(FRONT_PROXY_CLIENT, &request, &authority, now)
     }
 
     /// The certificate for connections between servers, with the peer CA, which is created if missing.
     pub fn peer(&self, now: Timestamp) -> Result<skep_peers::Identity, PkiError> {
         let authority = self.own_authority(PEER_CA, now)?;
         let request = Request::peer(skep_peers::SERVER_NAME)?;
-        let Identity { cert_pem, key_pem } =
-            self.load_or_issue("peer", &request, (&authority.pem, &authority.key), now)?;
-        Ok(skep_peers::Identity { cert_pem, key_pem, ca_pem: authority.pem })
+        let Identity { cert_pem, key_pem } = self.load_or_issue("peer", &request, &authority, now)?;
+        Ok(skep_peers::Identity { cert_pem, key_pem, ca_pem: authority.trusted })
     }
 
     /// A CA for a purpose of its own, which is created if missing. `name` is its common name and the stem of its files.
     fn own_authority(&self, name: &str, now: Timestamp) -> Result<Authority, PkiError> {
         create_authority(&self.dir, name, name, now)?;
-        open_authority(&self.dir, name)?.ok_or_else(|| PkiError::NoCa(self.dir.clone()))
+        open_authority(&self.dir, &self.rotated, name)
     }
 
     /// Issues a client certificate without storing it.
     pub fn client(&self, user: &str, groups: &[String], now: Timestamp) -> Result<Identity, PkiError> {
-        issue_leaf(&self.ca_pem, &self.ca_key, &Request::client(user, groups)?, now)
+        issue_leaf(&self.ca, &Request::client(user, groups)?, now)
+    }
+
+    /// Issues a certificate that permits everything, for skep-server's own requests. It cannot be revoked, so it is never stored.
+    pub(crate) fn superuser(&self, now: Timestamp) -> Result<Identity, PkiError> {
+        self.client("skep-server", &[MASTERS.to_owned()], now)
     }
 
     /// Issues a serving certificate without storing it.
@@ -200,11 +214,14 @@ impl Pki {
         names: &ServingNames,
         now: Timestamp,
     ) -> Result<Identity, PkiError> {
-        issue_leaf(&self.ca_pem, &self.ca_key, &Request::serving(common_name, names)?, now)
+        issue_leaf(&self.ca, &Request::serving(common_name, names)?, now)
     }
 
     /// The key that signs service account tokens, as PKCS#8 DER.
     pub fn service_account_key(&self) -> Result<Vec<u8>, PkiError> {
+        if let Some(key) = self.rotated_token_keys()?.into_iter().next() {
+            return Ok(key);
+        }
         let path = self.dir.join("sa.key");
         if read(&path)?.is_none() {
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
@@ -218,22 +235,28 @@ impl Pki {
         Ok(key.serialize_der())
     }
 
+    /// All keys whose tokens are accepted, as PKCS#8 DER. The first one signs.
+    pub fn service_account_keys(&self) -> Result<Vec<Vec<u8>>, PkiError> {
+        let rotated = self.rotated_token_keys()?;
+        if rotated.is_empty() { Ok(vec![self.service_account_key()?]) } else { Ok(rotated) }
+    }
+
     /// The stored certificate if it can still be used, otherwise a new one of `authority`.
     fn load_or_issue(
         &self,
         stem: &str,
         request: &Request,
-        authority: (&str, &KeyPair),
+        authority: &Authority,
         now: Timestamp,
     ) -> Result<Identity, PkiError> {
         let (key_path, crt_path) =
             (self.dir.join(format!("{stem}.key")), self.dir.join(format!("{stem}.crt")));
         if let Some(found) = read_pair(&crt_path, &key_path)?
-            && issue::is_current(&found, request, authority.0, now)
+            && issue::is_current(&found, request, &authority.pem, now)
         {
             return Ok(found);
         }
-        let made = issue_leaf(authority.0, authority.1, request, now)?;
+        let made = issue_leaf(authority, request, now)?;
         write_file(&key_path, made.key_pem.as_bytes(), 0o600)?;
         write_file(&crt_path, made.cert_pem.as_bytes(), 0o644)?;
         Ok(made)
@@ -259,16 +282,19 @@ fn create_authority(dir: &Path, stem: &str, name: &str, now: Timestamp) -> Resul
     Ok(())
 }
 
-/// Opens the CA `STEM.key` and `STEM.crt`; none without the certificate.
-fn open_authority(dir: &Path, stem: &str) -> Result<Option<Authority>, PkiError> {
+/// Opens the CA `STEM.key` and `STEM.crt`, or the one that a rotation has put in its place.
+fn open_authority(dir: &Path, rotated: &RotatedKeys, stem: &str) -> Result<Authority, PkiError> {
     let path = dir.join(format!("{stem}.crt"));
-    let Some(pem) = read(&path)? else { return Ok(None) };
+    let Some(pem) = read(&path)? else { return Err(PkiError::NoCa(dir.to_owned())) };
+    if let Some(authority) = rotated.authority(stem)? {
+        return Ok(authority);
+    }
     let key = load_key(&dir.join(format!("{stem}.key")))?;
     if !issue::matches_key(&pem, &key) {
         let why = format!("it does not match {stem}.key; restore both from the same backup");
         return Err(PkiError::Unusable { path, why });
     }
-    Ok(Some(Authority { pem, key }))
+    Ok(Authority { trusted: pem.clone(), pem, key, cross: String::new() })
 }
 
 fn load_key(path: &Path) -> Result<KeyPair, PkiError> {

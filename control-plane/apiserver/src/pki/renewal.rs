@@ -1,7 +1,7 @@
 //! Certificate rotation on the server: renews its own certificates at runtime.
 
-use super::kubeconfig::{admin_kubeconfig, is_current_admin};
-use super::{Identity, Pki, PkiError, ServingNames, issue};
+use super::kubeconfig::{admin_kubeconfig, administrator_group};
+use super::{Identity, Pki, PkiError, RotatedKeys, ServingNames, issue};
 use crate::tls::{CurrentCertificate, TlsError};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -24,15 +24,32 @@ pub enum RenewalError {
     Tls(#[from] TlsError),
 }
 
+/// The CAs that the cluster publishes, in PEM: two of each during a rotation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Authorities {
+    /// Of servers and clients.
+    pub cluster: String,
+    /// Of the front proxy.
+    pub front_proxy: String,
+}
+
+impl Authorities {
+    fn of(pki: &Pki, now: Timestamp) -> Result<Self, PkiError> {
+        Ok(Authorities { cluster: pki.ca_pem().to_owned(), front_proxy: pki.front_proxy_ca_pem(now)? })
+    }
+}
+
 /// The serving certificate, the client certificates for node agents and for aggregated API servers, the administrator's
 /// kubeconfig, and, in clusters with several servers, the certificate for connections between them.
 pub struct ServerCertificates {
-    pki: Arc<Pki>,
+    pki: Mutex<Arc<Pki>>,
+    /// Held while certificates are renewed.
+    renewing: Mutex<()>,
     names: ServingNames,
     serving: Arc<CurrentCertificate>,
     kubelet_client: Arc<CurrentCertificate>,
     front_proxy_client: Arc<CurrentCertificate>,
-    front_proxy_ca_pem: String,
+    authorities: watch::Sender<Authorities>,
     admin: Admin,
     /// None until somebody subscribes.
     peer: Mutex<Option<watch::Sender<Arc<skep_peers::Identity>>>>,
@@ -41,12 +58,22 @@ pub struct ServerCertificates {
 struct Admin {
     path: PathBuf,
     server: String,
-    /// Its certificate; none if the file could not be written.
-    identity: Mutex<Option<Identity>>,
+    /// The group that is bound to `cluster-admin`; until it is known, the file keeps its group.
+    group: Mutex<Option<String>>,
+}
+
+impl Admin {
+    fn renew(&self, pki: &Pki, now: Timestamp) -> Result<bool, RenewalError> {
+        let group = self.group.lock();
+        match group.clone().or_else(|| administrator_group(&self.path)) {
+            Some(name) => Ok(admin_kubeconfig(pki, &self.server, &self.path, name, now)?),
+            None => Ok(false),
+        }
+    }
 }
 
 impl ServerCertificates {
-    /// Loads or issues the certificates, and writes the administrator's kubeconfig to `admin`, for the URL `server`, unless it is current.
+    /// Loads or issues the certificates, and renews the administrator's kubeconfig `admin`, for the URL `server`, if it exists.
     ///
     /// # Errors
     /// If a file cannot be read or written. If only the kubeconfig cannot be replaced, the old one stays.
@@ -56,25 +83,23 @@ impl ServerCertificates {
         (admin, server): (PathBuf, String),
         now: Timestamp,
     ) -> Result<Self, RenewalError> {
-        let identity = match admin_kubeconfig(&pki, &server, &admin, now) {
-            Err(error) if admin.exists() => {
-                tracing::warn!(
-                    %error,
-                    "cannot replace the outdated admin.kubeconfig; retrying every hour: make the data directory writable, or free disk space"
-                );
-                None
-            }
-            written => Some(written?),
-        };
+        let admin = Admin { path: admin, server, group: Mutex::default() };
+        if let Err(error) = admin.renew(&pki, now) {
+            tracing::warn!(
+                %error,
+                "cannot replace the outdated admin.kubeconfig; retrying every hour: make the data directory writable, or free disk space"
+            );
+        }
         Ok(ServerCertificates {
             serving: CurrentCertificate::new(&pki.serving(&names, now)?)?,
             kubelet_client: CurrentCertificate::new(&pki.kubelet_client(now)?)?,
             front_proxy_client: CurrentCertificate::new(&pki.front_proxy_client(now)?)?,
-            front_proxy_ca_pem: pki.front_proxy_ca_pem(now)?,
-            admin: Admin { path: admin, server, identity: Mutex::new(identity) },
+            authorities: watch::Sender::new(Authorities::of(&pki, now)?),
+            admin,
             peer: Mutex::default(),
             names,
-            pki,
+            renewing: Mutex::default(),
+            pki: Mutex::new(pki),
         })
     }
 
@@ -93,14 +118,41 @@ impl ServerCertificates {
         self.front_proxy_client.clone()
     }
 
-    /// The certificate of the cluster CA, in PEM.
-    pub fn ca_pem(&self) -> &str {
-        self.pki.ca_pem()
+    /// The CAs and keys in use.
+    pub fn pki(&self) -> Arc<Pki> {
+        self.pki.lock().clone()
     }
 
-    /// The certificate of the front-proxy CA, in PEM.
-    pub fn front_proxy_ca_pem(&self) -> &str {
-        &self.front_proxy_ca_pem
+    /// The names and addresses in the serving certificate.
+    pub fn names(&self) -> &ServingNames {
+        &self.names
+    }
+
+    /// The CAs, now and after each change.
+    pub fn authorities(&self) -> watch::Receiver<Authorities> {
+        self.authorities.subscribe()
+    }
+
+    /// Writes the administrator's kubeconfig for this group, now and at each renewal.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn set_administrators(&self, group: String, now: Timestamp) -> Result<bool, RenewalError> {
+        *self.admin.group.lock() = Some(group);
+        let _alone = self.renewing.lock();
+        self.admin.renew(&self.pki(), now)
+    }
+
+    /// Stores the keys of a later step of a rotation, and replaces the certificates of a CA that does not sign any more. After an error it
+    /// can be repeated.
+    pub(crate) fn adopt(&self, keys: &RotatedKeys, now: Timestamp) -> Result<Arc<Pki>, RenewalError> {
+        let pki = Arc::new(self.pki().adopt(keys)?);
+        *self.pki.lock() = pki.clone();
+        let authorities = Authorities::of(&pki, now)?;
+        self.authorities
+            .send_if_modified(|known| std::mem::replace(known, authorities.clone()) != authorities);
+        self.renew(now).into_iter().try_for_each(|(_, renewed)| renewed.map(drop))?;
+        Ok(pki)
     }
 
     /// The certificate for connections between servers, now and after each renewal. It is created for the first subscriber, so
@@ -113,27 +165,26 @@ impl ServerCertificates {
         if let Some(sender) = &*peer {
             return Ok(sender.subscribe());
         }
-        let (sender, receiver) = watch::channel(Arc::new(self.pki.peer(now)?));
+        let (sender, receiver) = watch::channel(Arc::new(self.pki().peer(now)?));
         *peer = Some(sender);
         Ok(receiver)
     }
 
     /// Renews certificates that are due. Returns for each whether it was renewed.
     pub fn renew(&self, now: Timestamp) -> Vec<(&'static str, Result<bool, RenewalError>)> {
+        let _alone = self.renewing.lock();
+        let pki = self.pki();
         let replace = |current: &CurrentCertificate, made: Result<Identity, PkiError>| {
             Ok::<_, RenewalError>(current.replace(&made?)?)
         };
         let mut renewed = vec![
-            ("serving certificate", replace(&self.serving, self.pki.serving(&self.names, now))),
-            (
-                "client certificate for node agents",
-                replace(&self.kubelet_client, self.pki.kubelet_client(now)),
-            ),
+            ("serving certificate", replace(&self.serving, pki.serving(&self.names, now))),
+            ("client certificate for node agents", replace(&self.kubelet_client, pki.kubelet_client(now))),
             (
                 "client certificate for aggregated API servers",
-                replace(&self.front_proxy_client, self.pki.front_proxy_client(now)),
+                replace(&self.front_proxy_client, pki.front_proxy_client(now)),
             ),
-            ("certificate of admin.kubeconfig", self.renew_admin(now)),
+            ("certificate of admin.kubeconfig", self.admin.renew(&pki, now)),
         ];
         if let Some(sender) = &*self.peer.lock() {
             renewed.push(("certificate for other servers", self.renew_peer(sender, now)));
@@ -146,7 +197,7 @@ impl ServerCertificates {
         sender: &watch::Sender<Arc<skep_peers::Identity>>,
         now: Timestamp,
     ) -> Result<bool, RenewalError> {
-        let identity = self.pki.peer(now)?;
+        let identity = self.pki().peer(now)?;
         Ok(sender.send_if_modified(|current| {
             let differs = **current != identity;
             if differs {
@@ -154,15 +205,6 @@ impl ServerCertificates {
             }
             differs
         }))
-    }
-
-    fn renew_admin(&self, now: Timestamp) -> Result<bool, RenewalError> {
-        let mut identity = self.admin.identity.lock();
-        if identity.as_ref().is_some_and(|current| is_current_admin(&self.pki, current, now)) {
-            return Ok(false);
-        }
-        *identity = Some(admin_kubeconfig(&self.pki, &self.admin.server, &self.admin.path, now)?);
-        Ok(true)
     }
 
     /// Renews certificates periodically until it is dropped.
@@ -223,7 +265,7 @@ mod tests {
 
     impl Ends {
         fn new(own: &ServerCertificates) -> Self {
-            let authority = own.pki.ca_pem();
+            let authority = &own.pki().ca_pem().to_owned();
             let client = tls::agent_client(own.kubelet_client(), authority).unwrap();
             Ends(tls::server(own.serving(), authority).unwrap().into(), client.into())
         }
@@ -253,6 +295,7 @@ mod tests {
         let admin = dir.path().join("admin.kubeconfig");
         let server = "https://127.0.0.1:6443".to_owned();
         let own = ServerCertificates::open(pki, names, (admin.clone(), server), start).unwrap();
+        own.set_administrators("admins".to_owned(), start).unwrap();
         let files = || std::fs::read(&admin).unwrap();
         let ends = Ends::new(&own);
         let (first, kubeconfig) = (ends.shown().await, files());
@@ -275,6 +318,7 @@ mod tests {
         names.add("127.0.0.1");
         let admin = (dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());
         let own = ServerCertificates::open(pki, names, admin, now).unwrap();
+        own.set_administrators("admins".to_owned(), now).unwrap();
         let ends = Ends::new(&own);
         let before = ends.shown().await;
         std::fs::remove_dir_all(dir.path()).unwrap();
@@ -293,7 +337,7 @@ mod tests {
         };
         let text = || std::fs::read_to_string(&file).unwrap();
         let (former, present) = ("https://192.0.2.1:6443", "https://192.0.2.2:6443");
-        start(former, now);
+        start(former, now).set_administrators("admins".to_owned(), now).unwrap();
         let first = text();
         start(former, now);
         assert_eq!(text(), first, "it is current");
@@ -315,11 +359,33 @@ mod tests {
     }
 
     #[test]
+    fn certificates_of_an_earlier_release_lose_the_group_that_permits_everything() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
+        let pki = Arc::new(Pki::open_or_create(dir.path(), now).unwrap());
+        let (file, server) = (dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443");
+        let masters = ["system:masters".to_owned()];
+        let kubeconfig = crate::pki::kubeconfig(&pki, "kubernetes-admin", &masters, server, now).unwrap();
+        std::fs::write(&file, &kubeconfig).unwrap();
+        let old = pki.client(crate::pki::KUBELET_CLIENT, &masters, now).unwrap();
+        std::fs::write(dir.path().join("apiserver-kubelet-client.crt"), old.cert_pem).unwrap();
+        std::fs::write(dir.path().join("apiserver-kubelet-client.key"), old.key_pem).unwrap();
+
+        let admin = (file.clone(), server.to_owned());
+        let own = ServerCertificates::open(pki, ServingNames::default(), admin, now).unwrap();
+        let user = crate::auth::certificate_user(&own.kubelet_client().current().cert[0]).unwrap();
+        assert!(!user.in_group(&masters[0]), "{user:?}");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), kubeconfig, "no other group is bound yet");
+        own.set_administrators("admins".to_owned(), now).unwrap();
+        assert_eq!(administrator_group(&file).unwrap(), "admins");
+    }
+
+    #[test]
     fn the_certificate_between_servers_exists_only_for_subscribers_and_is_renewed() {
         let (dir, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
         let pki = Arc::new(Pki::open_or_create(&dir.path().join("pki"), now).unwrap());
         let admin = (dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());
         let own = ServerCertificates::open(pki, ServingNames::default(), admin, now).unwrap();
+        own.set_administrators("admins".to_owned(), now).unwrap();
         assert_eq!(own.renew(now).len(), 4);
         assert!(!dir.path().join("pki/peer-ca.key").exists());
 

@@ -82,11 +82,11 @@ impl Pki {
         if !request.signed {
             return Err(PkiError::Refused("the request is not signed with its own key"));
         }
-        if *self.ca_key.algorithm() != rcgen::PKCS_ECDSA_P256_SHA256 {
+        if *self.ca.key.algorithm() != rcgen::PKCS_ECDSA_P256_SHA256 {
             return Err(file("ca.key", "it is not an ECDSA P-256 key"));
         }
         let der =
-            CertificateDer::from_pem_slice(self.ca_pem.as_bytes()).map_err(|_| unusable("it is not PEM"))?;
+            CertificateDer::from_pem_slice(self.ca.pem.as_bytes()).map_err(|_| unusable("it is not PEM"))?;
         let (_, ca) =
             x509_parser::parse_x509_certificate(&der).map_err(|_| unusable("it is not a certificate"))?;
         let ca_ends = ca.validity().not_after.timestamp();
@@ -120,7 +120,7 @@ impl Pki {
                 });
             });
         });
-        let signature = self.ca_key.sign(&body)?;
+        let signature = self.ca.key.sign(&body)?;
         let whole = yasna::construct_der(|writer| {
             writer.write_sequence(|writer| {
                 writer.next().write_der(&body);
@@ -128,7 +128,7 @@ impl Pki {
                 writer.next().write_bitvec_bytes(&signature, signature.len() * 8);
             });
         });
-        Ok(super::issue::pem(&whole))
+        Ok(super::issue::pem(&whole) + &self.ca.cross)
     }
 }
 

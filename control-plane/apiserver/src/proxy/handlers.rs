@@ -2,7 +2,7 @@
 
 use super::path::Route;
 use crate::cache::Caches;
-use crate::dial::{Dialer, ProxyName, Services, Target, may_be_dialled, node, pod};
+use crate::dial::{Dialer, ProxyName, Services, Target, node, pod};
 use crate::hooks::{AuthorizedRequest, Body, Handler, Handlers};
 use crate::request::{RequestInfo, param};
 use async_trait::async_trait;
@@ -63,9 +63,7 @@ impl Proxy {
             ProxyKind::Services => self.services.target(&info.namespace, &info.name),
             ProxyKind::Nodes => {
                 let requested = ProxyName::parse(&info.name, "node")?;
-                let target = node(&self.find("nodes", "", requested.name).await?, &requested)?;
-                check_address(&target).await?;
-                Ok(target)
+                node(&self.find("nodes", "", requested.name).await?, &requested)
             }
         }
     }
@@ -77,20 +75,6 @@ pub(crate) fn reject_dry_run(request: &Request<Body>) -> Result<(), Status> {
         Some(_) => Err(Status::bad_request("dryRun is not supported")),
         None => Ok(()),
     }
-}
-
-/// 400 for a node whose address must not be proxied to.
-async fn check_address(target: &Target) -> Result<(), Status> {
-    let refused = |why: &dyn std::fmt::Display| Status::bad_request(why.to_string());
-    let found = tokio::net::lookup_host((target.host.as_str(), target.port)).await;
-    let mut count = 0;
-    for address in found.map_err(|why| refused(&why))? {
-        count += 1;
-        if !may_be_dialled(address.ip()) {
-            return Err(refused(&"address not allowed"));
-        }
-    }
-    if count == 0 { Err(refused(&"no addresses for hostname")) } else { Ok(()) }
 }
 
 #[async_trait]

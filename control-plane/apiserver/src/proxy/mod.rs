@@ -77,7 +77,10 @@ async fn forward(
     } else {
         format!("{}{}", route.prefix, route.line())
     };
-    let answer = dialer.send(target, forwarded_request(request, &line, &uri)?).await.map_err(unreachable)?;
+    let answer = dialer
+        .send(target, forwarded_request(request, &line, &uri)?)
+        .await
+        .map_err(|why| why.status(unreachable))?;
     Ok(rewrite_links(incoming(answer), &method, links))
 }
 
@@ -223,7 +226,7 @@ pub(crate) async fn upgrade(
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let forwarded = upgrade_request(&request, line)?;
-    let answer = dialer.send(target, forwarded).await.map_err(backend_failure)?;
+    let answer = dialer.send(target, forwarded).await.map_err(|why| why.status(backend_failure))?;
     switch_protocols(request, answer)
 }
 

@@ -35,10 +35,10 @@ struct TestAgent {
 
 impl TestAgent {
     /// Starts an agent that returns this summary, or never answers without one.
-    async fn start(ca: &Pki, summary: Option<Value>) -> TestAgent {
+    async fn start(ca: &Pki, node: &str, summary: Option<Value>) -> TestAgent {
         let mut names = ServingNames::default();
         names.add("127.0.0.1");
-        let identity = ca.server("system:node:n", &names, Timestamp::now()).unwrap();
+        let identity = ca.server(&format!("system:node:{node}"), &names, Timestamp::now()).unwrap();
         let certificate = tls::CurrentCertificate::new(&identity).unwrap();
         let acceptor = TlsAcceptor::from(tls::server(certificate, ca.ca_pem()).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -152,7 +152,7 @@ const API: &str = "/apis/metrics.k8s.io/v1beta1";
 #[tokio::test]
 async fn metrics_come_from_the_agent_of_the_node() {
     let (_dir, ca, dialer) = authority();
-    let agent = TestAgent::start(&ca, Some(summary())).await;
+    let agent = TestAgent::start(&ca, "n", Some(summary())).await;
     let server = serve(&agent, dialer).await;
     assert_eq!(agent.asked(), 0, "nobody has read metrics yet");
 
@@ -177,7 +177,7 @@ async fn metrics_come_from_the_agent_of_the_node() {
 #[tokio::test]
 async fn lists_are_restricted_by_namespace_and_selectors() {
     let (_dir, ca, dialer) = authority();
-    let agent = TestAgent::start(&ca, Some(summary())).await;
+    let agent = TestAgent::start(&ca, "n", Some(summary())).await;
     let server = serve(&agent, dialer).await;
     for (path, want) in [
         ("/pods", 1),
@@ -208,7 +208,7 @@ async fn lists_are_restricted_by_namespace_and_selectors() {
 #[tokio::test]
 async fn tables_have_the_columns_of_metrics_server() {
     let (_dir, ca, dialer) = authority();
-    let agent = TestAgent::start(&ca, Some(summary())).await;
+    let agent = TestAgent::start(&ca, "n", Some(summary())).await;
     let server = serve(&agent, dialer).await;
     let accept = "application/json;as=Table;v=v1;g=meta.k8s.io";
     let request = Request::builder().uri(format!("{API}/namespaces/d/pods")).header("accept", accept);
@@ -228,7 +228,10 @@ async fn tables_have_the_columns_of_metrics_server() {
 #[tokio::test]
 async fn node_that_does_not_answer_is_left_out_and_not_waited_for_again() {
     let (_dir, ca, dialer) = authority();
-    let (healthy, silent) = (TestAgent::start(&ca, Some(summary())).await, TestAgent::start(&ca, None).await);
+    let (healthy, silent) = (
+        TestAgent::start(&ca, "healthy", Some(summary())).await,
+        TestAgent::start(&ca, "silent", None).await,
+    );
     let agents = Arc::new(Agents::new(dialer));
     for _ in 0..2 {
         let usage = agents.read(vec![silent.node("silent"), healthy.node("healthy")]).await;
@@ -240,7 +243,7 @@ async fn node_that_does_not_answer_is_left_out_and_not_waited_for_again() {
 #[tokio::test]
 async fn concurrent_requests_ask_an_agent_once() {
     let (_dir, ca, dialer) = authority();
-    let agent = TestAgent::start(&ca, Some(summary())).await;
+    let agent = TestAgent::start(&ca, "n", Some(summary())).await;
     let agents = Arc::new(Agents::new(dialer));
     let readings = (0..8).map(|_| agents.read(vec![agent.node("n")]));
     for usage in futures::future::join_all(readings).await {

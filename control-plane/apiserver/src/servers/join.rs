@@ -226,11 +226,7 @@ impl PendingJoin {
         address: SocketAddr,
         api: SocketAddr,
     ) -> Result<(), JoinError> {
-        let identity = pki.client(AGENT, &["system:masters".to_owned()], Timestamp::now())?;
-        let credentials = Credentials::Certificate {
-            certificate: identity.cert_pem.into_bytes(),
-            key: identity.key_pem.into_bytes(),
-        };
+        let credentials = Credentials::from(pki.superuser(Timestamp::now())?);
         let path = format!("{PATH}/{}", id_text(store.member_id()));
         let Record { api, version, .. } = Record::new(api);
         let body = json!({"address": address, "api": api, "version": version});

@@ -20,7 +20,6 @@ mod paths;
 mod tests;
 
 use crate::cache::store_status;
-use crate::dial::Dialer;
 use crate::pki::{Pki, PkiBundle};
 use crate::server::ApiServer;
 use bytes::Bytes;
@@ -100,7 +99,7 @@ pub struct ClusterKeys {
 }
 
 /// The number of a server as text.
-fn id_text(id: MemberId) -> String {
+pub(crate) fn id_text(id: MemberId) -> String {
     format!("{id:016x}")
 }
 
@@ -114,9 +113,7 @@ fn parse_id(text: &str) -> Option<MemberId> {
 pub struct Servers {
     /// The store.
     pub store: Store,
-    /// Connects to other servers.
-    pub dialer: Dialer,
-    /// Has the keys for new servers.
+    /// Its directory has the keys for new servers, and for connections to the leader.
     pub pki: Arc<Pki>,
     /// Address of this server's API.
     pub api: SocketAddr,

@@ -2,11 +2,12 @@
 
 use super::{ClusterKeys, PATH, Record, Server, Servers, id_text, parse_id};
 use crate::cache::store_status;
-use crate::dial::{Security, Target, incoming};
+use crate::dial::{Dialer, Security, Target, incoming};
 use crate::hooks::{AuthorizedRequest, Body, Handler, full};
 use crate::http::accept::Accept;
 use crate::http::{body, response};
 use crate::request::{is_true, param};
+use crate::tls::{self, CurrentCertificate};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
@@ -159,6 +160,17 @@ impl Servers {
         Ok(answer(&json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"})))
     }
 
+    /// A dialer with a new certificate of an administrator, of the CA that signs now.
+    async fn administrator_dialer(&self) -> Result<Dialer, Status> {
+        let pki = self.pki.clone();
+        // Reads files.
+        let pki = tokio::task::spawn_blocking(move || pki.reopen()).await;
+        let pki = pki.map_err(Status::internal)?.map_err(Status::internal)?;
+        let identity = pki.superuser(Timestamp::now()).map_err(Status::internal)?;
+        let config = CurrentCertificate::new(&identity).and_then(|own| tls::agent_client(own, pki.ca_pem()));
+        Dialer::new(config.map_err(Status::internal)?).map_err(Status::internal)
+    }
+
     /// Passes a request on to the leader. This server has authorized it, and sends it as an administrator.
     async fn forward(
         &self,
@@ -171,7 +183,7 @@ impl Servers {
             return Err(Status::unavailable("another server has just become the leader: try again"));
         };
         let host = address.ip().to_string();
-        let target = Target { host, port: address.port(), security: Security::Agent, relay: None };
+        let target = Target { host, port: address.port(), security: Security::Server, relay: None };
         let request = Request::builder()
             .method(parts.method.clone())
             .uri(parts.uri.path_and_query().map_or(PATH, PathAndQuery::as_str))
@@ -180,7 +192,7 @@ impl Servers {
             .header(FORWARDED, "true")
             .body(full(sent))
             .map_err(Status::internal)?;
-        let answer = self.dialer.send(&target, request).await.map_err(|why| {
+        let answer = self.administrator_dialer().await?.send(&target, request).await.map_err(|why| {
             Status::unavailable(format!("the leader at {address} does not answer: {why}; try again"))
         })?;
         let mut answer = incoming(answer);

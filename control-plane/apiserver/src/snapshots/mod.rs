@@ -34,7 +34,6 @@ pub use schedule::{SnapshotSchedule, newest};
 use crate::encryption::EncryptionError;
 use crate::pki::PkiError;
 use skep_api::Status;
-use skep_client::ConfigError;
 use skep_store::StoreError;
 use skep_streams::pin::PinError;
 use std::io;
@@ -98,9 +97,6 @@ pub enum SnapshotError {
     /// The header cannot be written.
     #[error("cannot write the header of the snapshot: {0}")]
     Header(#[from] serde_json::Error),
-    /// The credentials for the running server cannot be used.
-    #[error(transparent)]
-    Client(#[from] ConfigError),
     /// The CAs and keys of the cluster cannot be used.
     #[error(transparent)]
     Pki(#[from] PkiError),

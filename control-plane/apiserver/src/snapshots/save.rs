@@ -2,12 +2,12 @@
 
 use super::file::{Header, check, content};
 use super::{PATH, SnapshotError, SnapshotInfo, blocking, failed};
+use crate::administrators::LocalServer;
 use crate::encryption::{Settings, backup};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use http::Method;
 use http_body_util::BodyExt;
-use skep_client::{Config, HttpClient};
 use skep_store::{ChunkStream, DataDir, DataFormat, Store, StoreError};
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -53,8 +53,8 @@ async fn of_directory(settings: &Settings) -> Result<ChunkStream, SnapshotError>
 
 /// The content of a snapshot that the running server sends.
 async fn of_api(data_dir: &Path) -> Result<ChunkStream, SnapshotError> {
-    let config = Config::from_file(&data_dir.join("admin.kubeconfig"))?;
-    let client = HttpClient::new(&config, "skep-server")?;
+    let connected = LocalServer::new(data_dir, None).and_then(|server| server.connect());
+    let (_, client) = connected.map_err(SnapshotError::Refused)?;
     let answer = client.send(Method::GET, PATH, "", Bytes::new()).await.map_err(SnapshotError::Refused)?;
     Ok(Box::pin(answer.into_body().into_data_stream().map_err(|why| why.to_string())))
 }

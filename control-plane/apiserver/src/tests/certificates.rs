@@ -13,6 +13,7 @@ use crate::{Handlers, tls};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
 use jiff::{SignedDuration, Timestamp};
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -50,13 +51,16 @@ async fn requests_with_an_invalid_client_certificate_are_unauthorized() {
 
     let status = async |identity: Identity| {
         let client = tls::agent_client(tls::CurrentCertificate::new(&identity).unwrap(), ca.ca_pem());
-        let target = Target { host: "127.0.0.1".into(), port, security: Security::Agent, relay: None };
+        let target = Target { host: "127.0.0.1".into(), port, security: Security::Server, relay: None };
         let request =
             Request::builder().uri("/api/v1/namespaces").header("host", "x").body(full("")).unwrap();
         Dialer::new(client.unwrap()).unwrap().send(&target, request).await.unwrap().status().as_u16()
     };
     let admin = |ca: &Pki, issued| ca.client("ann", &["system:masters".to_owned()], issued).unwrap();
     assert_eq!(status(admin(&ca, now)).await, 200);
+    assert_eq!(status(ca.kubelet_client(now).unwrap()).await, 401, "for agents");
+    let released = ca.client(crate::pki::KUBELET_CLIENT, &["system:masters".to_owned()], now).unwrap();
+    assert_eq!(status(released).await, 401, "for agents, of an earlier release");
     assert_eq!(status(admin(&other, now)).await, 401, "of another CA");
     let year = SignedDuration::from_hours(24 * 366);
     assert_eq!(status(admin(&ca, now - year)).await, 401, "expired");
@@ -69,10 +73,16 @@ async fn client_certificate_that_expires_during_the_connection_becomes_invalid()
     let secret = json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token", "stringData": data});
     test_server.make("/api/v1/namespaces/kube-system/secrets", secret).await;
     let dir = tempfile::tempdir().unwrap();
-    let authn = authenticator(&test_server, &Pki::open_or_create(dir.path(), now).unwrap());
+    let ca = Pki::open_or_create(dir.path(), now).unwrap();
+    let authn = authenticator(&test_server, &ca);
 
     let hour = SignedDuration::from_hours(1);
-    let until = |expires| CertificateIdentity::User { user: UserInfo::new("ann", &[]), expires };
+    let issuer = CertificateDer::from_pem_slice(ca.ca_pem().as_bytes()).unwrap();
+    let until = |expires| CertificateIdentity::User {
+        user: UserInfo::new("ann", &[]),
+        expires,
+        issuer: issuer.clone(),
+    };
     let (none, mut token) = (HeaderMap::new(), HeaderMap::new());
     token.insert(AUTHORIZATION, "Bearer abcdef.0123456789abcdef".parse().unwrap());
     for (identity, headers, expected) in [

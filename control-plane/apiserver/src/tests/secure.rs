@@ -66,7 +66,7 @@ pub(crate) async fn secure_with(
     let keys = Arc::new(crate::auth::jwt::Keys::from_pkcs8(&key).unwrap());
     let authn = Arc::new(crate::auth::Authn::new(keys.clone(), caches.clone(), rbac.clone()));
     let mut handlers = Handlers::default();
-    let tokens = crate::auth::token::TokenRequests { keys, caches: caches.clone() };
+    let tokens = crate::auth::token::TokenRequests { keys, caches: caches.clone(), extends_expiration: true };
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));
     let range = "10.96.0.0/16".parse().unwrap();
     handlers.txn_hook("", "services", Arc::new(crate::alloc::Services::new(caches.clone(), range)));

@@ -45,7 +45,7 @@ pub(super) struct Timing {
 impl Default for Timing {
     fn default() -> Self {
         Timing {
-            read_interval: Duration::from_secs(10),
+            read_interval: crate::KUBECONFIG_INTERVAL,
             connect: Duration::from_secs(1),
             ping: Duration::from_millis(500),
             pong: Duration::from_secs(5),

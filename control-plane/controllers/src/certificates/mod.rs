@@ -123,7 +123,11 @@ impl Worker {
         }
         for review in plan::reviews(&tree, &csr) {
             if self.allowed(&tree, &review).await? {
-                plan::add_condition(&mut tree, "Approved", "AutoApproved", review.message);
+                let node = nodes::joining_node(&tree, &csr).and_then(|name| self.nodes.get("", name));
+                match node.and_then(|node| nodes::name_in_use(&tree, &node.value())) {
+                    Some((reason, message)) => plan::add_condition(&mut tree, "Denied", reason, &message),
+                    None => plan::add_condition(&mut tree, "Approved", "AutoApproved", review.message),
+                }
                 return self.write(key, "approval", tree).await;
             }
         }
@@ -161,6 +165,7 @@ impl Worker {
         ForeignAddresses {
             service: service.into_iter().flatten().filter_map(parse).collect(),
             servers: servers.flatten().filter_map(|a| a["ip"].as_str()).filter_map(parse).collect(),
+            server_names: self.authority.server_names().iter().map(|name| nodes::normalize(name)).collect(),
             nodes: owners.collect(),
         }
     }

@@ -1,9 +1,11 @@
 //! Node certificates that are approved automatically: the serving certificate of the agent and the client certificate of its DNS
-//! server. Pure functions.
+//! server; and which names a machine with a bootstrap token cannot have. Pure functions.
 
 use crate::authority::texts;
 use serde_json::Value;
 use skep_api::kinds::certificates::{Request, signers};
+use skep_api::kinds::is_ready;
+use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -23,8 +25,61 @@ pub(super) struct ForeignAddresses {
     pub(super) service: Vec<IpAddr>,
     /// Addresses of the API servers.
     pub(super) servers: Vec<IpAddr>,
+    /// Names and addresses in the certificates of the API servers, as written by [`normalize`].
+    pub(super) server_names: Vec<String>,
     /// Other nodes by their requested names and addresses, as written by [`normalize`].
     pub(super) nodes: HashMap<String, String>,
+}
+
+impl ForeignAddresses {
+    /// Whether a name is one of a Service, which may be a webhook or an aggregated API server.
+    fn is_of_service(&self, name: &str) -> bool {
+        let domains = self.server_names.iter().filter_map(|own| own.strip_prefix(SERVER.1));
+        domains.filter(|domain| domain.starts_with(".svc.")).chain([".svc"]).any(|end| name.ends_with(end))
+    }
+
+    /// Whether clients may reach an API server by this name or address.
+    fn is_of_server(&self, address: &str) -> bool {
+        let is_ip = |ip: IpAddr| ip.to_canonical().is_loopback() || self.servers.contains(&ip.to_canonical());
+        address == "localhost"
+            || address.parse().is_ok_and(is_ip)
+            || self.server_names.iter().any(|own| own == address)
+    }
+}
+
+fn runs_server(node: &Value) -> bool {
+    node["metadata"]["labels"].get(CONTROL_PLANE).is_some()
+}
+
+/// The node whose client certificate a machine requests with a bootstrap token.
+pub(super) fn joining_node<'a>(request: &Value, csr: &'a Request) -> Option<&'a str> {
+    let has_token = request["spec"]["username"].as_str()?.starts_with("system:bootstrap:");
+    csr.common_name.strip_prefix(USER).filter(|_| has_token)
+}
+
+/// Reason and message of the denial, if a bootstrap token must not give the identity of this existing Node. That of a server's machine
+/// includes certificates for the server's addresses, so it takes a token for servers.
+pub(super) fn name_in_use(request: &Value, node: &Value) -> Option<(&'static str, String)> {
+    let name = node["metadata"]["name"].as_str().unwrap_or_default();
+    let remedy = format!(
+        "choose another name with --node-name, or delete that node with `kubectl delete node {name}`"
+    );
+    if runs_server(node) && !texts(request, "/spec/groups").contains(&SERVER_TOKENS) {
+        let message =
+            format!("node {name} is the machine of a server, and the token is not one for servers: {remedy}");
+        return Some(("NodeOfServer", message));
+    }
+    if !is_ready(node) {
+        return None;
+    }
+    let machine = request["metadata"]["annotations"][MACHINE_ID].as_str().filter(|id| !id.is_empty());
+    if machine.is_some_and(|id| node["status"]["nodeInfo"]["machineID"] != id) {
+        return Some(("NodeNameInUse", format!("another machine is node {name} and is Ready: {remedy}")));
+    }
+    let message = format!(
+        "node {name} is Ready: if its agent has just been stopped, try again in a minute; otherwise {remedy}"
+    );
+    Some((STILL_READY, message))
 }
 
 /// The canonical form of a DNS name or IP address, for comparisons.
@@ -85,6 +140,14 @@ fn serving(
     if addresses.is_empty() {
         return Err(format!("the Node {node} has no addresses yet"));
     }
+    let runs_server = object.is_some_and(runs_server);
+    let no_server = |address: &str| match foreign.is_of_server(address) && !runs_server {
+        true => Err(format!(
+            "{address} is the API server's: if Node {node} is the same machine, label it with \
+             `kubectl label node {node} {CONTROL_PLANE}=`"
+        )),
+        false => Ok(()),
+    };
     for name in csr.dns.iter().map(|name| normalize(name)) {
         if name.contains('*') {
             return Err(format!("wildcard name {name} is not allowed"));
@@ -92,26 +155,23 @@ fn serving(
         if name.strip_prefix(SERVER.1).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')) {
             return Err(format!("{name} is a name of the API server: join this machine under another name"));
         }
+        if foreign.is_of_service(&name) {
+            return Err(format!("{name} is a name of a Service: join this machine under another name"));
+        }
         // A node may be named `kubernetes`, but must not list that name as another node's address.
         let listed = name != SERVER.0 && addresses.contains(&name);
         if name != normalize(node) && !listed {
             return Err(format!("DNS name {name} is not a name of Node {node}"));
         }
+        no_server(&name)?;
         no_other_node(&name, foreign)?;
     }
-    let labels = object.and_then(|object| object.pointer("/metadata/labels"));
-    let runs_server = labels.is_some_and(|labels| labels.get(CONTROL_PLANE).is_some());
     for ip in &csr.ips {
         let text = ip.to_string();
         if foreign.service.contains(ip) || !addresses.contains(&text) {
             return Err(format!("IP address {ip} is not an address of Node {node}"));
         }
-        if foreign.servers.contains(ip) && !runs_server {
-            return Err(format!(
-                "IP address {ip} is the API server's: if Node {node} is the same machine, label it with \
-                 `kubectl label node {node} {CONTROL_PLANE}=`"
-            ));
-        }
+        no_server(&text)?;
         no_other_node(&text, foreign)?;
     }
     Ok(())
@@ -169,6 +229,9 @@ mod tests {
         ForeignAddresses {
             service: vec!["10.96.0.1".parse().unwrap()],
             servers: vec!["10.0.0.9".parse().unwrap()],
+            server_names: ["api.example.com", "192.0.2.7", "kubernetes.default.svc.cluster.local"]
+                .map(String::from)
+                .into(),
             nodes: HashMap::from([("10.0.0.8".into(), "n8".into()), ("n8".into(), "n8".into())]),
         }
     }
@@ -252,6 +315,52 @@ mod tests {
         object["metadata"]["labels"] = json!({CONTROL_PLANE: ""});
         let own = csr("system:node:n1", &["system:nodes"], &["n1"], &["10.0.0.9"]);
         assert!(serving_of(&own, Some(&object)).is_ok());
+    }
+
+    #[test]
+    fn no_name_by_which_clients_reach_a_server_or_a_service_is_for_a_plain_node() {
+        for (address, is_for_servers) in [
+            ("api.example.com", true),
+            ("API.example.com.", true),
+            ("192.0.2.7", true),
+            ("localhost", true),
+            ("127.0.0.1", true),
+            ("::1", true),
+            ("hook.tools.svc", false),
+            ("hook.tools.svc.cluster.local", false),
+        ] {
+            let mut object = node("n1");
+            object["status"]["addresses"] = json!([{"type": "Hostname", "address": address}]);
+            let listed = [address];
+            let (names, ips): (&[&str], &[&str]) =
+                if address.parse::<IpAddr>().is_ok() { (&[], &listed) } else { (&listed, &[]) };
+            let own = csr("system:node:n1", &["system:nodes"], names, ips);
+            assert!(serving_of(&own, Some(&object)).is_err(), "{address}");
+            object["metadata"]["labels"] = json!({CONTROL_PLANE: ""});
+            assert_eq!(serving_of(&own, Some(&object)).is_ok(), is_for_servers, "{address}");
+        }
+    }
+
+    #[test]
+    fn a_token_gives_no_identity_that_is_in_use() {
+        for (ready, labels, group, machine, expected) in [
+            ("True", json!({}), "nodes", "m2", Some("NodeNameInUse")),
+            ("True", json!({}), "nodes", "m1", Some(STILL_READY)),
+            ("True", json!({}), "nodes", "", Some(STILL_READY)),
+            ("Unknown", json!({}), "nodes", "m2", None),
+            ("Unknown", json!({CONTROL_PLANE: ""}), "nodes", "m1", Some("NodeOfServer")),
+            ("Unknown", json!({CONTROL_PLANE: ""}), SERVER_TOKENS, "m1", None),
+            ("True", json!({CONTROL_PLANE: ""}), SERVER_TOKENS, "m2", Some("NodeNameInUse")),
+        ] {
+            let status =
+                json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": {"machineID": "m1"}});
+            let node = json!({"metadata": {"name": "n1", "labels": labels}, "status": status});
+            let request =
+                json!({"metadata": {"annotations": {MACHINE_ID: machine}}, "spec": {"groups": [group]}});
+            let denial = name_in_use(&request, &node);
+            assert_eq!(denial.as_ref().map(|denial| denial.0), expected, "{node} {request}");
+            assert!(denial.is_none_or(|denial| denial.1.contains("kubectl delete node n1")));
+        }
     }
 
     #[test]

@@ -64,12 +64,15 @@ pub(super) fn join(paths: &Paths, target: &Target, flags: Settings) -> Result<()
     }
     record.cluster(&settings)?;
 
-    let former_server = Config::from_file(&credentials.join("kubeconfig")).ok().map(|config| config.server);
-    let is_known = before.as_ref().is_some_and(|old| old.node.name == name)
-        && former_server.as_ref() == Some(&record.server);
+    let former = Config::from_file(&credentials.join("kubeconfig")).ok();
+    let former_server = former.as_ref().map(|config| config.server.clone());
+    let has_name = before.as_ref().is_some_and(|old| old.node.name == name);
+    let is_known = has_name && former_server.as_ref() == Some(&record.server);
     let identity = if expired || !is_known {
         eprintln!("Requesting the certificate of node {name}");
-        Some(request_identity(paths, &contact, &api, &name)?)
+        // A token does not give the identity of a node that is Ready.
+        let own = former.filter(|_| has_name && !expired).map(|config| contact.client(config.credentials));
+        Some(request_identity(paths, &contact, own.transpose()?.as_ref().unwrap_or(&api), &name)?)
     } else {
         None
     };
@@ -165,11 +168,11 @@ fn new_record(
 
 /// Requests the certificate of this machine's node, unless another machine is the node of that name.
 fn request_identity(paths: &Paths, contact: &Contact, api: &Api, name: &str) -> Result<Identity> {
-    let identity = certificate::of_node(api, name)?;
-    let (certificate, key) = (identity.certificate.clone().into_bytes(), identity.key.clone().into_bytes());
-    let as_node = contact.client(Credentials::Certificate { certificate, key })?;
     let read = |path: &str| std::fs::read_to_string(paths.at(path)).unwrap_or_default().trim().to_owned();
     let machine = Machine { id: read("/etc/machine-id"), uuid: read("/sys/class/dmi/id/product_uuid") };
+    let identity = certificate::of_node(api, name, &machine.id)?;
+    let (certificate, key) = (identity.certificate.clone().into_bytes(), identity.key.clone().into_bytes());
+    let as_node = contact.client(Credentials::Certificate { certificate, key })?;
     check_name_is_free(&as_node, name, &machine)?;
     Ok(identity)
 }

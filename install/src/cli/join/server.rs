@@ -56,7 +56,8 @@ pub(super) fn check_cluster(paths: &Paths, ca: &[u8]) -> Result<()> {
     let expected = pin::of_pem(ca)?;
     for file in [paths.node().credentials.join("ca.crt"), paths.data().join("pki/ca.crt")] {
         let Ok(found) = std::fs::read(&file) else { continue };
-        if !pin::of_pem(&found).is_ok_and(|found| found == expected) {
+        // During a rotation, one side may know more CAs.
+        if !pin::of_pem(&found).is_ok_and(|found| found.iter().any(|pin| expected.contains(pin))) {
             bail!("{} is of another cluster: leave that one with `skep reset` first", file.display());
         }
     }

@@ -10,16 +10,33 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
 use std::collections::{BTreeMap, HashMap};
 
-/// Service account tokens by pod uid, volume and audience.
-pub(super) type Tokens = HashMap<(String, String, String), Token>;
+/// The service account tokens of the node's pods.
+#[derive(Default)]
+pub(super) struct Tokens {
+    /// By pod uid, volume and audience.
+    pub(super) held: HashMap<(String, String, String), Token>,
+    /// Tokens that were requested before this time are renewed.
+    since: Timestamp,
+}
 
 pub(super) struct Token {
     token: String,
     issued: Timestamp,
     expires: Timestamp,
+    /// Whether the next refresh of its volume asks for it.
+    is_refreshed: bool,
 }
 
 impl Volumes {
+    /// Has all tokens renewed at the next refresh of their volumes. Returns when those in files are.
+    pub async fn renew_tokens(&self) {
+        let since = Timestamp::now();
+        self.tokens.lock().since = since;
+        while self.tokens.lock().held.values().any(|token| token.is_refreshed && token.issued < since) {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        }
+    }
+
     /// The files of a volume.
     pub(super) async fn payload(&self, pod: &Pod, v: &Volume, ips: &[String]) -> Result<Payload, String> {
         let (ns, _, _) = id(pod);
@@ -106,7 +123,8 @@ impl Volumes {
         let (_, _, uid) = id(pod);
         let key = (uid.to_owned(), volume.to_owned(), audience.unwrap_or_default().to_owned());
         let now = Timestamp::now();
-        if let Some(t) = self.tokens.lock().get(&key) {
+        let since = self.tokens.lock().since;
+        if let Some(t) = self.tokens.lock().held.get(&key).filter(|t| t.issued >= since) {
             let life = t.expires.duration_since(t.issued);
             let age = now.duration_since(t.issued);
             if age.as_secs() < life.as_secs() * 4 / 5 && age < SignedDuration::from_hours(24) {
@@ -115,11 +133,20 @@ impl Volumes {
         }
         match self.api.token(pod, audience, seconds).await {
             Ok((token, expires)) => {
-                self.tokens.lock().insert(key, Token { token: token.clone(), issued: now, expires });
+                let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+                let is_refreshed = volumes.any(|v| v.name == volume && v.projected.is_some());
+                self.tokens
+                    .lock()
+                    .held
+                    .insert(key, Token { token: token.clone(), issued: now, expires, is_refreshed });
                 Ok((token, expires))
             }
-            Err(e) => match self.tokens.lock().get(&key).filter(|t| t.expires > now) {
-                Some(t) => Ok((t.token.clone(), t.expires)),
+            Err(e) => match self.tokens.lock().held.get_mut(&key).filter(|t| t.expires > now) {
+                Some(t) => {
+                    // Without its account, the token is invalid and gets no successor.
+                    t.is_refreshed &= !e.is_not_found();
+                    Ok((t.token.clone(), t.expires))
+                }
                 None => Err(format!("failed to fetch token: {}", e.message)),
             },
         }

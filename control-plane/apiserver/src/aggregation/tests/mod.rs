@@ -18,7 +18,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use serde_json::json;
+use serde_json::{Value, json};
 use server::{FLUNDERS, GROUP, flunder, start};
 use skep_api::{GroupResource, Object};
 use skep_client::{Collection, ListOptions, WatchEvent, WatchOptions};

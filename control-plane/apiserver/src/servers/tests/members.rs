@@ -156,10 +156,9 @@ async fn maintain_endpoints(api: Arc<ApiServer>, servers: Arc<Servers>) {
 impl ClusterServer {
     /// Has the server name an address that pods could reach, unlike its own, and maintain the endpoints. Nothing connects to that address.
     async fn publish(&mut self, address: &str) {
-        let Servers { dialer, pki, settings, .. } = &*self.servers;
+        let Servers { pki, settings, .. } = &*self.servers;
         let servers = Arc::new(Servers {
             store: self.store.clone(),
-            dialer: dialer.clone(),
             pki: pki.clone(),
             api: address.parse().unwrap(),
             settings: settings.clone(),

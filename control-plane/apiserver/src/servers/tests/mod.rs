@@ -138,7 +138,6 @@ impl ClusterServer {
         let address = listener.local_addr().unwrap();
         let servers = Arc::new(Servers {
             store: peer.store.clone(),
-            dialer: dialer.clone(),
             pki: pki.clone(),
             api: address,
             settings: [("cluster-domain".to_owned(), "example.com".to_owned())].into(),
