@@ -1,10 +1,11 @@
 //! Field paths and the errors that validation reports (`k8s.io/apimachinery/pkg/util/validation/field`).
 
+use crate::budget::{MAX_PATH, MAX_TEXT, cut, cut_owned, shown};
 use crate::status::StatusCause;
 use serde_json::Value;
 use std::fmt;
 
-/// A path to a field, as in `spec.containers[0].name`.
+/// A path to a field, as in `spec.containers[0].name`. A long one is cut, since the paths of all fields below it are copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Path(String);
 
@@ -16,7 +17,11 @@ impl Path {
 
     /// `self.name`; `name` alone below the root.
     pub fn child(&self, name: &str) -> Self {
-        if self.0.is_empty() { Path(name.to_owned()) } else { Path(format!("{}.{name}", self.0)) }
+        if self.0.is_empty() { self.then("", name, "") } else { self.then(".", name, "") }
+    }
+
+    fn then(&self, open: &str, name: &str, close: &str) -> Self {
+        Path(cut_owned([&self.0, open, &cut(name, MAX_PATH), close].concat(), MAX_PATH))
     }
 
     /// `self[i]`.
@@ -26,7 +31,7 @@ impl Path {
 
     /// `self[key]`, for a map entry.
     pub fn key(&self, key: &str) -> Self {
-        Path(format!("{}[{key}]", self.0))
+        self.then("[", key, "]")
     }
 
     /// The path as text.
@@ -106,7 +111,7 @@ pub struct FieldError {
 
 impl FieldError {
     fn new(path: impl Into<Path>, kind: FieldErrorKind, detail: impl Into<String>) -> Self {
-        FieldError { path: path.into(), kind, detail: detail.into() }
+        FieldError { path: path.into(), kind, detail: cut_owned(detail.into(), MAX_TEXT) }
     }
 
     /// A missing value.
@@ -116,12 +121,12 @@ impl FieldError {
 
     /// An invalid value, with the reason.
     pub fn invalid(path: impl Into<Path>, value: Value, detail: impl Into<String>) -> Self {
-        Self::new(path, FieldErrorKind::Invalid(value), detail)
+        Self::new(path, FieldErrorKind::Invalid(shown(&value)), detail)
     }
 
     /// A duplicate value.
     pub fn duplicate(path: impl Into<Path>, value: Value) -> Self {
-        Self::new(path, FieldErrorKind::Duplicate(value), "")
+        Self::new(path, FieldErrorKind::Duplicate(shown(&value)), "")
     }
 
     /// An invalid value that is not shown, with the reason.
@@ -137,7 +142,7 @@ impl FieldError {
     /// A value that is not one of `supported`.
     pub fn not_supported(path: impl Into<Path>, value: Value, supported: &[&str]) -> Self {
         let supported = supported.iter().map(|s| (*s).to_owned()).collect();
-        Self::new(path, FieldErrorKind::NotSupported { value, supported }, "")
+        Self::new(path, FieldErrorKind::NotSupported { value: shown(&value), supported }, "")
     }
 
     /// A field that must not be set, with the reason.
@@ -157,12 +162,12 @@ impl FieldError {
 
     /// A reference to an object that does not exist.
     pub fn not_found(path: impl Into<Path>, value: Value) -> Self {
-        Self::new(path, FieldErrorKind::NotFound(value), "")
+        Self::new(path, FieldErrorKind::NotFound(shown(&value)), "")
     }
 
     /// A value of the wrong JSON type.
     pub fn type_invalid(path: impl Into<Path>, value: Value, detail: impl Into<String>) -> Self {
-        Self::new(path, FieldErrorKind::TypeInvalid(value), detail)
+        Self::new(path, FieldErrorKind::TypeInvalid(shown(&value)), detail)
     }
 
     /// The message without the path.

@@ -6,6 +6,7 @@
 //! Patches, defaulting and validation work on [`serde_json::Value`].
 
 pub mod apply;
+pub mod budget;
 pub mod custom;
 pub mod declared_features;
 pub mod device_claims;

@@ -228,6 +228,11 @@ pub trait Strategy: Send + Sync + 'static {
         crate::names::dns1123_subdomain(name, prefix)
     }
 
+    /// Whether validation compiles schemas, which may take long even for a small object.
+    fn compiles(&self) -> bool {
+        false
+    }
+
     /// Whether `metadata.generation` counts changes outside of metadata and status.
     fn has_generation(&self) -> bool {
         false

@@ -2,6 +2,7 @@
 //!
 //! Constructors follow `k8s.io/apimachinery/pkg/api/errors`, since clients match reason, code and the format of the message.
 
+use crate::budget::MAX_MESSAGES;
 use crate::field::FieldError;
 use crate::resource::{GroupResource, GroupVersionKind};
 use serde::{Deserialize, Serialize};
@@ -252,11 +253,15 @@ impl Status {
     /// 422 with one cause per field error. Upstream's message: `Kind.group "name" is invalid: field: detail`.
     pub fn invalid(gvk: &GroupVersionKind, name: &str, errors: &[FieldError]) -> Self {
         let qualified = gvk.group_kind();
-        let joined = match errors {
+        let (errors, more) = errors.split_at(errors.len().min(MAX_MESSAGES));
+        let mut joined = match errors {
             [] => String::from("unknown error"),
             [one] => one.to_string(),
             many => format!("[{}]", many.iter().map(FieldError::to_string).collect::<Vec<_>>().join(", ")),
         };
+        if !more.is_empty() {
+            joined.push_str(&format!("; only the first {MAX_MESSAGES} errors are shown"));
+        }
         let details = StatusDetails {
             name: name.to_owned(),
             group: gvk.group.to_string(),

@@ -1,5 +1,6 @@
 //! The type checker.
 
+use skep_api::budget::compiling;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -43,11 +44,15 @@ pub(crate) fn check(expr: &mut Expr, source: &Source, env: &Env) -> Result<Check
     let mut checker =
         Checker { env, source, checked, unifier: Unifier::default(), scopes: Vec::new(), issues: Vec::new() };
     checker.check(expr);
-    let Checker { mut checked, unifier, mut issues, .. } = checker;
-    if issues.is_empty() {
-        for ty in &mut checked.types {
-            *ty = unifier.substitute(ty, true);
+    // Types may have grown since they were set, by what was inferred for their variables.
+    for id in 0..source.offsets.len() {
+        let ty = checker.checked.ty(id).clone();
+        if checker.issues.is_empty() && checker.fits(id, &ty) {
+            checker.checked.types[id] = checker.unifier.substitute(&ty, true);
         }
+    }
+    let Checker { checked, mut issues, .. } = checker;
+    if issues.is_empty() {
         validate::validate(expr, source, &checked, &mut issues);
     }
     if issues.is_empty() { Ok(checked) } else { Err(issues) }
@@ -55,6 +60,8 @@ pub(crate) fn check(expr: &mut Expr, source: &Source, env: &Env) -> Result<Check
 
 /// Maximum number of components of a type: the types of nested literals can grow exponentially.
 const MAX_COMPONENTS: usize = 2000;
+/// The memory of a component, of which each node has its own copy.
+const COMPONENT_BYTES: usize = 48;
 /// Maximum number of reported errors.
 const MAX_ISSUES: usize = 100;
 
@@ -79,13 +86,19 @@ impl Checker<'_> {
         self.issue(id, format!("undeclared reference to '{name}' (in container '')"));
     }
 
+    /// Whether a node can have a copy of a type; reports an error if not.
+    fn fits(&mut self, id: Id, ty: &Type) -> bool {
+        let components = self.unifier.weight(ty, MAX_COMPONENTS);
+        match compiling::charge((components - 1) * COMPONENT_BYTES) {
+            Ok(()) if components <= MAX_COMPONENTS => return true,
+            Ok(()) => self.issue(id, "type is too complex".to_owned()),
+            Err(why) => self.issue(id, why.to_string()),
+        }
+        false
+    }
+
     fn set(&mut self, id: Id, ty: Type) {
-        let ty = if self.unifier.weight(&ty, MAX_COMPONENTS) > MAX_COMPONENTS {
-            self.issue(id, "type is too complex".to_owned());
-            Type::Error
-        } else {
-            ty
-        };
+        let ty = if self.fits(id, &ty) { ty } else { Type::Error };
         if let Some(slot) = self.checked.types.get_mut(id) {
             *slot = ty;
         }

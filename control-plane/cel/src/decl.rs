@@ -1,5 +1,6 @@
 //! Declarations of variables: their types and maximum sizes.
 
+use skep_api::budget::compiling;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -12,6 +13,8 @@ use crate::types::Type;
 
 /// Maximum size of a request, which limits otherwise unbounded sizes.
 pub(crate) const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024;
+/// The memory of a declaration and its entries in that of its object.
+const DECL_BYTES: usize = 256;
 
 /// Minimum JSON sizes of values by type, and maximum lengths of formatted strings.
 mod sizes {
@@ -83,7 +86,7 @@ pub struct Field {
 }
 
 /// A declaration: the type of JSON values, how to convert them, and their maximum sizes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Decl {
     /// The type in expressions.
     pub ty: Type,
@@ -147,6 +150,7 @@ impl Decl {
     /// The declaration for a structural schema; `None` if expressions cannot access it. `resource` marks the root of a resource,
     /// whose type and name are always accessible. `name` is the name of the type.
     pub fn of(schema: &Structural, resource: bool, name: &str) -> Option<Arc<Self>> {
+        compiling::charge(DECL_BYTES + name.len()).ok()?;
         let limits = &schema.limits;
         let make = |ty, max_elements, min_size, shape| {
             Some(Arc::new(Decl { ty, max_elements, min_size, nullable: schema.nullable, shape }))
@@ -235,7 +239,7 @@ fn object(schema: &Structural, resource: bool, name: &str) -> (Object, u64) {
     let always = if resource && !has_meta(schema) { meta() } else { BTreeMap::new() };
     let own = schema.properties.iter().filter(|(field, _)| !always.contains_key(*field));
     let mut min_size = 2;
-    for (field, part) in own.chain(&always) {
+    for (field, part) in own.chain(&always).take_while(|_| compiling::charge(0).is_ok()) {
         let escaped = names::escape(field);
         let inner = format!("{name}.{}", escaped.as_deref().unwrap_or(field));
         let Some(decl) = Decl::of(part, part.embedded, &inner) else { continue };

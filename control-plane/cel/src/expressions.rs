@@ -1,6 +1,8 @@
 //! CEL expressions of built-in kinds, with the variables that `k8s.io/apiserver/pkg/admission/plugin/cel` and
 //! `k8s.io/dynamic-resource-allocation/cel` declare.
 
+use skep_api::budget::{MAX_MESSAGES, compiling};
+use skep_api::custom::rules::PER_CALL;
 use std::sync::Arc;
 
 use skep_api::FieldError;
@@ -22,10 +24,12 @@ enum Part {
     Library(Kube),
     ListOf(&'static Part),
     MapOf(&'static Part),
+    /// With at most this many characters or entries.
+    AtMost(u64, &'static Part),
     Object(&'static str, &'static [(&'static str, Part)]),
 }
 
-use Part::{Any, Bool, Int, ListOf, MapOf, Text, Time};
+use Part::{Any, AtMost, Bool, Int, ListOf, MapOf, Text, Time};
 
 const KIND: Part =
     Part::Object("kubernetes.GroupVersionKind", &[("group", Text), ("version", Text), ("kind", Text)]);
@@ -92,12 +96,14 @@ const NAMESPACE: Part = Part::Object(
 const DEVICE: Part = Part::Object(
     "kubernetes.DRADevice",
     &[
-        ("driver", Text),
-        ("attributes", MapOf(&MapOf(&Any))),
-        ("capacity", MapOf(&MapOf(&Part::Library(Kube::Quantity)))),
-        ("allowMultipleAllocations", Bool),
+        ("driver", AtMost(63, &Text)),
+        ("attributes", AtMost(32, &MapOf(&AtMost(32, &MapOf(&AtMost(64, &Any)))))),
+        ("capacity", AtMost(32, &MapOf(&AtMost(32, &MapOf(&AtMost(0, &Part::Library(Kube::Quantity))))))),
+        ("allowMultipleAllocations", AtMost(1, &Bool)),
     ],
 );
+/// The variable of selectors.
+pub(crate) const DEVICE_VARIABLE: &str = "device";
 /// The variable for authorization checks.
 pub(crate) const AUTHORIZER: &str = "authorizer";
 /// The variable for checks of access to the requested resource.
@@ -115,6 +121,7 @@ fn decl(part: Part) -> Arc<Decl> {
         Text => scalar(Type::String, Scalar::String),
         Time => scalar(Type::Timestamp, Scalar::DateTime),
         Part::Library(kube) => make(Type::Kube(kube), Shape::Any),
+        AtMost(most, part) => Arc::new(Decl { max_elements: most, ..Decl::clone(&decl(*part)) }),
         ListOf(part) => {
             let element = decl(*part);
             make(Type::list(element.ty.clone()), Shape::List(element, ListKind::Atomic))
@@ -154,7 +161,7 @@ pub(crate) fn declaration(object: Arc<Object>) -> Arc<Decl> {
 /// The environment of an expression without variables of a policy.
 pub(crate) fn env(variables: &Variables) -> Env {
     match variables {
-        Variables::Device => Env::new().with("device", decl(DEVICE)),
+        Variables::Device => Env::new().with(DEVICE_VARIABLE, decl(DEVICE)),
         Variables::Request { params, .. } => {
             let params = params.then(Decl::any);
             request_env(&Decl::any(), params.as_ref(), true)
@@ -223,14 +230,20 @@ impl DeclaredVariables {
 /// The errors of the invalid ones among the expressions of an object.
 pub(crate) fn check_expressions(expressions: &[Expression]) -> Vec<FieldError> {
     let mut declared = None;
-    let error = |expression: &Expression| {
-        check_expression(expression, &mut declared).map(|why| expression.error(why))
-    };
-    expressions.iter().filter_map(error).collect()
+    let mut errors = Vec::new();
+    compiling::shared(|| {
+        for expression in expressions {
+            errors.extend(check_expression(expression, &mut declared));
+            if errors.len() > MAX_MESSAGES || compiling::charge(0).is_err() {
+                break;
+            }
+        }
+    });
+    errors
 }
 
-/// Why an expression is invalid, if it is.
-fn check_expression(expression: &Expression, declared: &mut Option<DeclaredVariables>) -> Option<String> {
+/// The error of an expression, if it is invalid.
+fn check_expression(expression: &Expression, declared: &mut Option<DeclaredVariables>) -> Option<FieldError> {
     let text = &expression.text;
     let compiled = match &expression.variables {
         Variables::Device => Program::compile(text, &env(&Variables::Device), None),
@@ -251,16 +264,21 @@ fn check_expression(expression: &Expression, declared: &mut Option<DeclaredVaria
             }
         }
     };
-    match compiled {
-        Err(why) => Some(describe(why)),
-        Ok(program) => wrong_type(expression, program.ty()),
-    }
+    let program = match compiled {
+        Err(why) => return Some(expression.error(describe(why))),
+        Ok(program) => program,
+    };
+    let is_costly = expression.variables == Variables::Device && program.estimate().max > PER_CALL;
+    let costly =
+        || is_costly.then(|| FieldError::forbidden(&expression.path, "too complex, exceeds cost limit"));
+    wrong_type(expression, program.ty()).map(|why| expression.error(why)).or_else(costly)
 }
 
 /// The error of an expression that does not compile, in upstream's words.
 pub(crate) fn describe(why: CompileError) -> String {
     match why {
         CompileError::Issues(issues) => format!("compilation failed: {issues}"),
+        CompileError::Budget(why) => format!("compilation failed: {why}"),
         CompileError::Constant(why) => format!("program instantiation failed: {why}"),
         CompileError::Type { wanted, found } => format!("must evaluate to {wanted} but got {found}"),
     }

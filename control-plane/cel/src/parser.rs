@@ -3,6 +3,7 @@
 //! The grammar is that of the CEL language definition with optional syntax and field names in backticks. Existing parser libraries
 //! overflow the stack for a few hundred nested or chained operators, which a client could send; here that is an error.
 
+use skep_api::budget::compiling;
 use std::sync::Arc;
 
 use crate::ast::{Call, Entry, Expr, Initializer, Issue, Issues, Kind, Literal, Source};
@@ -18,6 +19,8 @@ pub(crate) const MAX_DEPTH: u16 = 250;
 const MAX_NESTING: u16 = 125;
 /// Maximum number of nodes, which macros can multiply.
 const MAX_NODES: usize = 200_000;
+/// The memory of a node with its entries in the tables of checker and plan.
+const NODE_BYTES: usize = 256;
 
 /// Binary operators: symbol, function, precedence.
 const BINARY: &[(&str, &str, u8)] = &[
@@ -88,6 +91,7 @@ impl Nodes {
                 message: format!("expression node count exceeds limit: {MAX_NODES}"),
             });
         }
+        compiling::charge(NODE_BYTES).map_err(|why| Issue { offset, message: why.to_string() })?;
         self.offsets.push(offset as u32);
         Ok(Expr { id: self.offsets.len() - 1, depth, kind })
     }

@@ -1,5 +1,6 @@
 //! Compiled expressions.
 
+use skep_api::budget::compiling::{self, Exceeded};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -31,7 +32,14 @@ pub enum CompileError {
     /// A constant in it cannot be computed.
     #[error("{0}")]
     Constant(Failure),
+    /// It exceeds the budget, with what its object has compiled before.
+    #[error(transparent)]
+    Budget(#[from] Exceeded),
 }
+
+/// What an expression is charged apart from its nodes, in bytes: for its tables, and for each byte of its text.
+const PROGRAM_BYTES: usize = 1 << 10;
+const TEXT_BYTES: usize = 8;
 
 /// A compiled expression.
 pub struct Program {
@@ -54,8 +62,18 @@ impl Program {
     /// Compiles an expression with the variables of an environment, and optionally a required result type.
     ///
     /// # Errors
-    /// If the expression is invalid in that environment or has another type.
+    /// If the expression is invalid in that environment or has another type, or exceeds the [budget](compiling).
     pub fn compile(text: &str, env: &Env, wanted: Option<&Type>) -> Result<Self, CompileError> {
+        compiling::shared(|| {
+            compiling::charge(PROGRAM_BYTES + TEXT_BYTES * text.len())?;
+            let built = Program::build(text, env, wanted);
+            // Other errors may be consequences of this one.
+            compiling::charge(0)?;
+            built
+        })
+    }
+
+    fn build(text: &str, env: &Env, wanted: Option<&Type>) -> Result<Self, CompileError> {
         let (mut expr, source) = parse(text).map_err(CompileError::Issues)?;
         let checked = check(&mut expr, &source, env).map_err(|issues| compile_error(&source, issues))?;
         let found = checked.ty(expr.id);

@@ -1,6 +1,7 @@
 //! Implements [`skep_api::custom::rules`] for validation rules of custom resources (`x-kubernetes-validations`) and expressions
 //! of built-in kinds.
 
+use skep_api::budget::compiling;
 use std::sync::Arc;
 
 use skep_api::FieldError;
@@ -25,6 +26,7 @@ pub struct Rules;
 impl Compiler for Rules {
     fn compile(&self, node: &Structural, rules: &[Rule], root: bool) -> Result<Vec<Compiled>, String> {
         let decl = Decl::of(node, root, "self");
+        compiling::charge(0).map_err(|why| why.to_string())?;
         let decl = decl.ok_or("failed to convert to declType for CEL validation rules")?;
         let plain = Env::new().with("self", decl.clone()).with("oldSelf", decl.clone());
         let optional = Env::new().with("self", decl.clone()).with_optional("oldSelf", decl.clone());
@@ -96,6 +98,7 @@ fn compile(rule: &Rule, env: &Env, decl: &Arc<Decl>) -> Compiled {
 fn rule_error(why: CompileError, prefix: &str, type_message: &str, what: &str) -> RuleCompileError {
     let detail = match why {
         CompileError::Issues(issues) => format!("{prefix}compilation failed: {issues}"),
+        CompileError::Budget(why) => format!("{prefix}compilation failed: {why}"),
         CompileError::Type { .. } => type_message.to_owned(),
         CompileError::Constant(why) => format!("{what} instantiation failed: {why}"),
     };

@@ -117,7 +117,7 @@ impl Context {
         let why = match self.variables.program(&self.env, expression).err()? {
             CompileError::Issues(issues) => issues.to_string(),
             // Only types are checked.
-            CompileError::Constant(_) | CompileError::Type { .. } => return None,
+            CompileError::Constant(_) | CompileError::Type { .. } | CompileError::Budget(_) => return None,
         };
         let (group, version, kind) = &self.kind;
         Some(format!("{group}/{version}, Kind={kind}: {why}\n"))

@@ -12,6 +12,7 @@ use crate::core::plugins::filter::Plugin;
 use crate::{Scheduler, State};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use skep_api::budget::compiling::{self, MAX_COMPILED};
 use skep_api::device_claims::{
     ADMIN_ACCESS, FINALIZER, GROUP, PodClaim, allocation, has_room, is_reserved_for,
 };
@@ -23,8 +24,6 @@ use std::sync::Arc;
 
 /// How often a write is tried if others change the claim meanwhile.
 const ATTEMPTS: usize = 5;
-/// Maximum number of compiled selectors that are kept.
-const SELECTORS_MAX: usize = 1000;
 /// The revision of an allocation that is not written yet.
 const UNWRITTEN: u64 = u64::MAX;
 
@@ -38,7 +37,33 @@ pub(crate) struct DeviceSources {
     classes: Informer,
     slices: Informer,
     compiler: Arc<dyn DeviceCompiler>,
-    selectors: Mutex<HashMap<String, Compilation>>,
+    selectors: Mutex<Selectors>,
+}
+
+/// Compiled selectors with their sizes, which together are at most the budget of one object.
+#[derive(Default)]
+struct Selectors {
+    by_text: HashMap<String, (Compilation, usize)>,
+    bytes: usize,
+}
+
+impl Selectors {
+    /// Compiles a selector within the current budget, to which a known one is charged as well.
+    fn compile(&mut self, compiler: &dyn DeviceCompiler, text: &str) -> Compilation {
+        if let Some((known, bytes)) = self.by_text.get(text) {
+            compiling::charge(*bytes).map_err(|why| why.to_string())?;
+            return known.clone();
+        }
+        let (compiled, bytes) = compiling::measured(|| compiler.compile(text));
+        // For another pod, the budget may suffice.
+        compiling::charge(0).map_err(|why| why.to_string())?;
+        if self.bytes + bytes > MAX_COMPILED {
+            *self = Selectors::default();
+        }
+        self.bytes += bytes;
+        self.by_text.insert(text.to_owned(), (compiled.clone(), bytes));
+        compiled
+    }
 }
 
 impl DeviceSources {
@@ -57,14 +82,6 @@ impl DeviceSources {
         for informer in [&self.claims, &self.classes, &self.slices] {
             informer.synced().await;
         }
-    }
-
-    fn compile(&self, text: &str) -> Compilation {
-        let mut known = self.selectors.lock();
-        if known.len() >= SELECTORS_MAX && !known.contains_key(text) {
-            known.clear();
-        }
-        known.entry(text.to_owned()).or_insert_with(|| self.compiler.compile(text)).clone()
     }
 }
 
@@ -213,6 +230,11 @@ impl Scheduler {
     /// Determines what the claims of a pod require. If one that was created for the pod is not known yet, the pod waits for it, and the
     /// result is `None`.
     pub(crate) fn device_needs(&self, pod: &Pod, devices: &mut Devices) -> Option<Arc<DeviceNeeds>> {
+        // All its selectors are in use at once, so they have one budget.
+        compiling::shared(|| self.read_device_needs(pod, devices))
+    }
+
+    fn read_device_needs(&self, pod: &Pod, devices: &mut Devices) -> Option<Arc<DeviceNeeds>> {
         let read = || {
             let slices: Vec<Value> = self.devices.slices.list().iter().map(|slice| slice.value()).collect();
             Arc::new(Inventory::new(&slices))
@@ -245,7 +267,7 @@ impl Scheduler {
     fn define<T>(&self, pod: &Pod, read: impl FnOnce(&Definitions<'_>) -> T) -> T {
         read(&Definitions {
             class: &|name| self.devices.classes.get("", name).map(|class| class.value()),
-            compile: &|text| self.devices.compile(text),
+            compile: &|text| self.devices.selectors.lock().compile(&*self.devices.compiler, text),
             admin_access: pod.namespace_labels.get(ADMIN_ACCESS).is_some_and(|value| **value == *"true"),
         })
     }
@@ -475,5 +497,30 @@ mod tests {
         devices.assume(&[assumed("a")]);
         devices.apply(&Change { old: Some(claim(1, None)), new: None });
         assert!(names(&devices).is_empty() && devices.written.is_empty(), "the claim was deleted");
+    }
+
+    /// A compiler whose selectors each take a quarter of the budget.
+    #[derive(Debug)]
+    struct Costly;
+
+    impl DeviceCompiler for Costly {
+        fn compile(&self, text: &str) -> Compilation {
+            compiling::charge(MAX_COMPILED / 4).map_err(|why| why.to_string())?;
+            Err(text.to_owned())
+        }
+    }
+
+    #[test]
+    fn selectors_are_limited_by_bytes_for_a_pod_and_in_the_cache() {
+        let mut selectors = Selectors::default();
+        let mut pod = |texts: &[&str]| {
+            compiling::shared(|| {
+                texts.iter().map(|text| selectors.compile(&Costly, text).unwrap_err()).collect::<Vec<_>>()
+            })
+        };
+        assert_eq!(pod(&["a", "b", "c", "d"]), ["a", "b", "c", "d"]);
+        assert_eq!(pod(&["a", "b", "c", "d", "e"])[4], compiling::Exceeded.to_string());
+        assert_eq!(pod(&["e"]), ["e"]);
+        assert_eq!((selectors.by_text.len(), selectors.bytes), (1, MAX_COMPILED / 4));
     }
 }

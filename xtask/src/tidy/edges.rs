@@ -12,6 +12,7 @@ use crate::run::{cargo, text};
 /// For each crate, the crates of this workspace that it may depend on outside of tests.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("skep-abi", &[]),
+    ("skep-allocations", &[]),
     ("skep-api", &[]),
     ("skep-store", &[]),
     ("skep-cel", &["skep-api"]),
@@ -82,7 +83,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "skep-streams",
         ],
     ),
-    ("skep-fuzz", &["skep-api", "skep-apiserver", "skep-cel", "skep-dns"]),
+    ("skep-fuzz", &["skep-allocations", "skep-api", "skep-apiserver", "skep-cel", "skep-dns"]),
     ("skep-operator", &[]),
     ("skep-reference", &[]),
     ("skep-tests", &["skep-api", "skep-client", "skep-dataplane", "skep-images", "skep-pods", "xtask"]),

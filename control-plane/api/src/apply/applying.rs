@@ -1,12 +1,14 @@
 //! Applying a configuration: merge, conflicts, and removal of fields that are no longer applied.
 
 use super::managed::{Entry, Managed, Operation, UNOWNED, Writer, take_managed};
-use super::set::{Element, FieldSet, format_path};
+use super::set::{FieldSet, format_path};
 use super::typed;
 use super::versions::{Changes, PendingConversion, Versions};
+use crate::budget::{MAX_MESSAGES, MAX_PATH, MAX_VALUES, TooManyValues, cut, values};
 use crate::schema::{Schema, inspect};
 use crate::status::{Reason, Status, StatusCause, StatusDetails};
 use serde_json::Value;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -40,7 +42,10 @@ pub enum ApplyError {
     /// The object's `managedFields` are invalid.
     #[error("failed to decode managed fields: {0}")]
     Managed(String),
-    /// Other managers own fields that it would change.
+    /// The configuration and its entry of `managedFields` are too large to be stored.
+    #[error(transparent)]
+    TooLarge(TooManyValues),
+    /// Other managers own fields that it would change; at most one more than a response shows.
     #[error("{}", message(.0))]
     Conflicts(Vec<Conflict>),
     /// An object must be converted first.
@@ -60,14 +65,15 @@ fn message(conflicts: &[Conflict]) -> String {
     }
     let mut lines = Vec::new();
     let mut last = None;
-    for conflict in conflicts {
+    for conflict in conflicts.iter().take(MAX_MESSAGES) {
         if last != Some(&conflict.manager) {
             lines.push(format!("conflicts with {}:", conflict.manager));
             last = Some(&conflict.manager);
         }
         lines.push(format!("- {}", conflict.field));
     }
-    format!("Apply failed with {} conflicts: {}", conflicts.len(), lines.join("\n"))
+    let more = if conflicts.len() > MAX_MESSAGES { "more than " } else { "" };
+    format!("Apply failed with {more}{} conflicts: {}", conflicts.len().min(MAX_MESSAGES), lines.join("\n"))
 }
 
 impl ApplyError {
@@ -75,6 +81,7 @@ impl ApplyError {
     pub fn to_status(&self) -> Status {
         match self {
             ApplyError::Malformed(why) => Status::bad_request(why.clone()),
+            ApplyError::TooLarge(why) => (*why).into(),
             ApplyError::Untyped { .. } | ApplyError::Managed(_) | ApplyError::PendingConversion(_) => {
                 Status { code: 500, ..Status::new(Reason::Unknown, self.to_string()) }
             }
@@ -84,7 +91,7 @@ impl ApplyError {
                     message: format!("conflict with {}", conflict.manager),
                     field: conflict.field.clone(),
                 };
-                let causes = conflicts.iter().map(cause).collect();
+                let causes = conflicts.iter().take(MAX_MESSAGES).map(cause).collect();
                 let details = StatusDetails { causes, ..StatusDetails::default() };
                 Status { details: Some(Box::new(details)), ..Status::new(Reason::Conflict, self.to_string()) }
             }
@@ -107,23 +114,21 @@ pub fn apply(
     }
     check_config(schema, config)?;
     let mut object = live.cloned().unwrap_or_else(|| Value::Object(Default::default()));
-    let before = take_managed(&mut object);
-    let mut managed = Managed::decode(before.as_ref()).map_err(ApplyError::Managed)?;
+    let mut managed = Managed::decode(take_managed(&mut object).as_ref()).map_err(ApplyError::Managed)?;
     managed.follow_schema(schema, writer, versions);
     if managed.0.is_empty() && live.is_some() {
         managed.update(schema, None, &object, &Writer { manager: BEFORE, ..*writer }, versions)?;
     }
     let applying = Applying { schema, writer, versions };
-    let mut outcome = applying.attempt(&object, config, managed.clone(), force)?;
-    if writer.manager == KUBECTL
+    let for_retry = (writer.manager == KUBECTL && !force).then(|| managed.clone());
+    let mut outcome = applying.attempt(&object, config, managed, force)?;
+    if let Some(managed) = for_retry
         && let Err(conflicts) = &mut outcome
         && let Some(past) = last_applied(schema, &object, writer.api_version)
     {
         // kubectl owns the fields of its client-side applies that nobody has changed since.
-        for (_, fields) in conflicts.iter_mut() {
-            *fields = fields.difference(&past);
-        }
-        conflicts.retain(|(_, fields)| !fields.is_empty());
+        conflicts.iter_mut().for_each(|entry| entry.fields.subtract(&past));
+        conflicts.retain(|entry| !entry.fields.is_empty());
         if conflicts.is_empty() {
             outcome = applying.attempt(&object, config, managed, true)?;
         }
@@ -165,7 +170,8 @@ pub(super) fn untyped_reason(schema: Schema<'_>, config: &Value) -> Option<Strin
     typed::wrong_items(schema, config).map(|(path, why)| format!("{}: {why}", format_path(&path)))
 }
 
-type Conflicts = Vec<(Entry, FieldSet)>;
+/// Entries of other managers, with the fields that they would lose.
+type Conflicts = Vec<Entry>;
 
 /// The inputs of all steps of an apply.
 #[derive(Clone, Copy)]
@@ -182,38 +188,35 @@ impl Applying<'_> {
         config: &Value,
         mut managed: Managed,
         force: bool,
-    ) -> Result<Result<(Value, Managed), Conflicts>, PendingConversion> {
+    ) -> Result<Result<(Value, Managed), Conflicts>, ApplyError> {
         let Applying { schema, writer, versions } = self;
         let own = |mut fields: FieldSet| {
             writer.reset.iter().for_each(|field| fields.forget(field));
             fields
         };
         let mut mine = Entry::new(writer, Operation::Apply, own(typed::field_set(schema, config)));
-        let last = managed.find(&mine).cloned();
-        managed.0.retain(|entry| !entry.is_of(&mine));
+        if values(config) + mine.fields.values() > MAX_VALUES {
+            return Err(ApplyError::TooLarge(TooManyValues));
+        }
+        let last = managed.remove(&mine);
         mine.time = last.as_ref().and_then(|last| last.time.clone());
 
         let merged = typed::merge(schema, live, config);
         let last = last.map(|last| Entry { fields: own(last.fields), ..last });
         let new = match last.filter(|last| !last.fields.is_empty()) {
-            Some(last) => self.pruned(merged, &last, managed.0.iter().chain([&mine]))?,
+            Some(last) => self.pruned(merged, last, managed.0.iter().chain([&mine]))?,
             None => merged,
         };
 
         let changes = Changes::between(schema, (Some(live), &new), writer, &managed, versions)?;
         changes.remove_unserved_versions(&mut managed);
-        let mut conflicts = Vec::new();
-        for entry in &managed.0 {
-            let lost = entry.fields.intersection(changes.at(&entry.api_version).0);
-            if !lost.is_empty() {
-                conflicts.push((entry.clone(), lost));
-            }
-        }
-        if !force && !conflicts.is_empty() {
-            return Ok(Err(conflicts));
+        let lost = |entry: &Entry| entry.fields.intersection(changes.at(&entry.api_version).0);
+        if !force && managed.0.iter().any(|entry| !lost(entry).is_empty()) {
+            let entries = managed.0.into_iter().map(|entry| Entry { fields: lost(&entry), ..entry });
+            return Ok(Err(entries.filter(|entry| !entry.fields.is_empty()).collect()));
         }
         managed.take(&changes);
-        mine.fields = mine.fields.difference(&UNOWNED);
+        mine.fields.subtract(&UNOWNED);
         if new != *live {
             mine.time = Some(writer.now.to_owned());
         }
@@ -228,39 +231,45 @@ impl Applying<'_> {
     fn pruned<'e>(
         self,
         merged: Value,
-        last: &Entry,
+        last: Entry,
         owners: impl Iterator<Item = &'e Entry>,
     ) -> Result<Value, PendingConversion> {
-        let mut owned: BTreeMap<&str, FieldSet> = BTreeMap::new();
+        let mut owned: BTreeMap<&str, Vec<&FieldSet>> = BTreeMap::new();
         for entry in owners {
-            let fields = owned.entry(&entry.api_version).or_default();
-            *fields = fields.union(&entry.fields);
+            owned.entry(&entry.api_version).or_default().push(&entry.fields);
         }
-        let own = self.writer.api_version;
-        let Some(first) = self.at(&merged, &last.api_version)? else { return Ok(merged) };
         let Some(schema) = self.schema_of(&last.api_version) else { return Ok(merged) };
+        let Some(first) = self.at(&merged, &last.api_version)? else { return Ok(merged) };
         let before = last.fields.with_parents(Some(schema));
         let mut pruned = typed::without(schema, &first, &before);
+        let set =
+            |schema: Schema<'_>, tree: &Value| typed::field_set(schema, tree).with_parents(Some(schema));
         // Fields with another owner are restored, with unowned fields below them; first in the version in which fields were
         // removed, since other versions might not be convertible otherwise.
-        let mut order: Vec<&str> = owned.keys().copied().collect();
-        order.sort_by_key(|version| *version != last.api_version);
-        for version in order {
+        let mut owned: Vec<_> = owned.into_iter().collect();
+        owned.sort_by_key(|(version, _)| *version != last.api_version);
+        for (version, owners) in owned {
             let Some(schema) = self.schema_of(version) else { continue };
             let (Some(all), Some(left)) = (self.at(&merged, version)?, self.at(&pruned, version)?) else {
                 continue;
             };
-            let set = |tree: &Value| typed::field_set(schema, tree).with_parents(Some(schema));
-            let fields = owned.get(version).cloned().unwrap_or_default();
-            let kept = set(&left).union(&fields.with_parents(Some(schema)));
-            pruned = typed::without(schema, &all, &set(&all).difference(&kept));
+            let mut kept = set(schema, &left);
+            owners.into_iter().for_each(|fields| kept.add(fields.clone().with_parents(Some(schema))));
+            let mut gone = set(schema, &all);
+            gone.subtract(&kept);
+            drop(kept);
+            pruned = typed::without(schema, &all, &gone);
         }
         // Fields that this applier did not own are kept in any case.
         let Some(left) = self.at(&pruned, &last.api_version)? else { return Ok(merged) };
-        let set = |tree: &Value| typed::field_set(schema, tree).with_parents(Some(schema));
-        let gone = set(&first).difference(&set(&left)).intersection(&before);
-        let pruned = typed::without(schema, &first, &gone);
-        Ok(self.at(&pruned, own)?.unwrap_or(merged))
+        let mut gone = before.intersection(&set(schema, &first));
+        gone.subtract(&set(schema, &left));
+        pruned = typed::without(schema, &first, &gone);
+        Ok(match self.at(&pruned, self.writer.api_version)? {
+            Some(Cow::Borrowed(_)) => pruned,
+            Some(Cow::Owned(converted)) => converted,
+            None => merged,
+        })
     }
 
     fn schema_of(&self, api_version: &str) -> Option<Schema<'_>> {
@@ -272,24 +281,28 @@ impl Applying<'_> {
     }
 
     /// Converts an object to a version.
-    fn at(&self, object: &Value, api_version: &str) -> Result<Option<Value>, PendingConversion> {
+    fn at<'o>(
+        &self,
+        object: &'o Value,
+        api_version: &str,
+    ) -> Result<Option<Cow<'o, Value>>, PendingConversion> {
         if object.get("apiVersion").and_then(Value::as_str) == Some(api_version) {
-            return Ok(Some(object.clone()));
+            return Ok(Some(Cow::Borrowed(object)));
         }
         // Objects without an `apiVersion` have the version that is written.
         if object.get("apiVersion").is_none() && api_version == self.writer.api_version {
-            return Ok(Some(object.clone()));
+            return Ok(Some(Cow::Borrowed(object)));
         }
-        self.versions.convert(object, api_version)
+        Ok(self.versions.convert(object, api_version)?.map(Cow::Owned))
     }
 }
 
 fn listed(mut conflicts: Conflicts) -> Vec<Conflict> {
-    conflicts.sort_by(|(a, _), (b, _)| {
-        let key = |e: &Entry| (e.manager.clone(), e.operation, e.api_version.clone(), e.subresource.clone());
-        key(a).cmp(&key(b))
+    conflicts.sort_by_cached_key(|e| {
+        (e.manager.clone(), e.operation, e.api_version.clone(), e.subresource.clone())
     });
-    let of = |(entry, fields): &(Entry, FieldSet)| {
+    let mut listed = Vec::new();
+    for entry in &conflicts {
         let mut manager = format!("{:?}", entry.manager);
         if !entry.subresource.is_empty() {
             manager.push_str(&format!(" with subresource {:?}", entry.subresource));
@@ -297,13 +310,12 @@ fn listed(mut conflicts: Conflicts) -> Vec<Conflict> {
         if entry.operation == Operation::Update {
             manager.push_str(&format!(" using {}", entry.api_version));
         }
-        let paths: Vec<Vec<Element>> = fields.paths();
-        paths
-            .into_iter()
-            .map(move |path| Conflict { manager: manager.clone(), field: format_path(&path) })
-            .collect::<Vec<_>>()
-    };
-    conflicts.iter().flat_map(of).collect()
+        let paths = entry.fields.paths(MAX_MESSAGES + 1 - listed.len());
+        listed.extend(
+            paths.into_iter().map(|field| Conflict { manager: cut(&manager, MAX_PATH).into(), field }),
+        );
+    }
+    listed
 }
 
 /// The fields in the last-applied annotation of client-side apply that still have the same value.
@@ -314,10 +326,10 @@ fn last_applied(schema: Schema<'_>, live: &Value, api_version: &str) -> Option<F
         return None;
     }
     let difference = typed::compare(schema, &past, live);
-    let fields = typed::field_set(schema, &past);
-    Some(
-        fields.difference(&difference.modified).difference(&difference.added).difference(&difference.removed),
-    )
+    let mut fields = typed::field_set(schema, &past);
+    fields.subtract(&difference.touched);
+    fields.subtract(&difference.removed);
+    Some(fields)
 }
 
 /// Updates the last-applied annotation of client-side apply, if there is one.

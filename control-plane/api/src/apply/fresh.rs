@@ -136,7 +136,6 @@ fn owned_items(
 #[cfg(test)]
 mod tests {
     use super::super::managed::UNOWNED;
-    use super::super::set::FieldSet;
     use super::super::typed::compare;
     use super::*;
     use crate::schema::Schemas;
@@ -148,10 +147,10 @@ mod tests {
         if found.unkeyed {
             return None;
         }
-        let mut touched = found.added.union(&found.modified);
+        let mut touched = found.touched;
         reset.iter().for_each(|path| touched.forget(path));
-        let owned: FieldSet = touched.difference(&UNOWNED);
-        (!owned.is_empty()).then(|| owned.encode())
+        touched.subtract(&UNOWNED);
+        (!touched.is_empty()).then(|| touched.encode())
     }
 
     /// A seeded generator of random numbers.

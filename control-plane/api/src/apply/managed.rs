@@ -4,7 +4,8 @@ use super::fresh;
 use super::set::{Element, FieldSet};
 use super::versions::{Changes, PendingConversion, Versions};
 use crate::schema::Schema;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 /// Maximum number of separate `Update` entries.
@@ -91,14 +92,14 @@ impl Managed {
 
     /// Formats `managedFields`; `None` if there is no ownership.
     pub(super) fn encode(mut self) -> Option<Value> {
-        self.0.sort_by(|a, b| {
-            let key = |e: &Entry| {
-                (e.operation, e.time.clone(), e.manager.clone(), e.api_version.clone(), e.subresource.clone())
-            };
-            key(a).cmp(&key(b))
+        self.0.sort_by_cached_key(|e| {
+            (e.operation, e.time.clone(), e.manager.clone(), e.api_version.clone(), e.subresource.clone())
         });
-        (!self.0.is_empty())
-            .then(|| self.0.iter().map(|entry| encode_entry(entry, entry.fields.encode())).collect())
+        let encode = |mut entry: Entry| {
+            let fields = std::mem::take(&mut entry.fields).encode();
+            encode_entry(&entry, fields)
+        };
+        (!self.0.is_empty()).then(|| self.0.into_iter().map(encode).collect())
     }
 
     /// Removes changed fields from all entries.
@@ -106,14 +107,15 @@ impl Managed {
         changes.remove_unserved_versions(self);
         for entry in &mut self.0 {
             let (touched, gone) = changes.at(&entry.api_version);
-            entry.fields = entry.fields.difference(&touched.union(gone));
+            entry.fields.subtract(touched);
+            entry.fields.subtract(gone);
         }
         self.0.retain(|entry| !entry.fields.is_empty());
     }
 
-    /// The entry of the same manager.
-    pub(super) fn find(&self, like: &Entry) -> Option<&Entry> {
-        self.0.iter().find(|entry| entry.is_of(like))
+    /// Removes the entry of the same manager.
+    pub(super) fn remove(&mut self, like: &Entry) -> Option<Entry> {
+        self.0.iter().position(|entry| entry.is_of(like)).map(|at| self.0.swap_remove(at))
     }
 
     /// Adapts the entries of a custom resource to its schema, which may have changed since they were recorded.
@@ -124,7 +126,7 @@ impl Managed {
         for entry in &mut self.0 {
             let is_written = entry.api_version == writer.api_version;
             let schema = if is_written { Some(schema) } else { versions.schema(&entry.api_version) };
-            entry.fields = entry.fields.with_whole_values(schema);
+            entry.fields.follow_schema(schema);
         }
     }
 
@@ -145,11 +147,12 @@ impl Managed {
             return Ok(());
         }
         self.take(&changes);
-        let fields = changes.touched().difference(&UNOWNED);
+        let mut fields = changes.into_touched();
+        fields.subtract(&UNOWNED);
         if !fields.is_empty() {
             let mut mine = Entry::new(writer, Operation::Update, fields);
-            if let Some(at) = self.0.iter().position(|entry| entry.is_of(&mine)) {
-                mine.fields = mine.fields.union(&self.0.swap_remove(at).fields);
+            if let Some(before) = self.remove(&mine) {
+                mine.fields.add(before.fields);
             }
             mine.time = Some(writer.now.to_owned());
             self.0.push(mine);
@@ -160,29 +163,39 @@ impl Managed {
 
     /// Merges the oldest `Update` entries of the same version until at most [`UPDATE_ENTRIES_MAX`] are left.
     fn cap(&mut self) {
-        let updates =
-            |managed: &Managed| managed.0.iter().filter(|e| e.operation == Operation::Update).count();
-        if updates(self) <= UPDATE_ENTRIES_MAX {
+        let updates = self.0.iter().filter(|e| e.operation == Operation::Update).count();
+        let mut excess = updates.saturating_sub(UPDATE_ENTRIES_MAX);
+        if excess == 0 {
             return;
         }
         // The merged entry counts as the oldest, whatever the clocks of the servers say, so that each version has only one.
         self.0.sort_by_cached_key(|e| (e.operation, e.manager != ANCIENT, e.time.clone(), e.manager.clone()));
-        while updates(self) > UPDATE_ENTRIES_MAX {
-            let mut old = self.0.iter().enumerate().filter(|(_, e)| e.operation == Operation::Update);
-            let pair = loop {
-                let Some((first, entry)) = old.next() else { return };
-                let same = |e: &Entry| e.operation == Operation::Update && e.api_version == entry.api_version;
-                let second = self.0.iter().enumerate().skip(first + 1).find(|(_, e)| same(e));
-                if let Some((second, _)) = second {
-                    break (first, second);
-                }
-            };
-            let first = self.0.remove(pair.0);
-            let Some(bucket) = self.0.get_mut(pair.1 - 1) else { return };
-            bucket.fields = bucket.fields.union(&first.fields);
-            bucket.manager = ANCIENT.to_owned();
-            bucket.subresource.clear();
+        let mut later: HashMap<String, usize> = HashMap::new();
+        for entry in self.0.iter().filter(|e| e.operation == Operation::Update) {
+            *later.entry(entry.api_version.clone()).or_default() += 1;
         }
+        // The fields of merged entries, until the next entry of their version takes them.
+        let mut merged: HashMap<String, FieldSet> = HashMap::new();
+        self.0.retain_mut(|entry| {
+            let Some(later) =
+                later.get_mut(&entry.api_version).filter(|_| entry.operation == Operation::Update)
+            else {
+                return true;
+            };
+            *later -= 1;
+            if let Some(older) = merged.remove(&entry.api_version) {
+                let own = std::mem::replace(&mut entry.fields, older);
+                entry.fields.add(own);
+                entry.manager = ANCIENT.to_owned();
+                entry.subresource.clear();
+            }
+            let stays = excess == 0 || *later == 0;
+            if !stays {
+                excess -= 1;
+                merged.insert(entry.api_version.clone(), std::mem::take(&mut entry.fields));
+            }
+            stays
+        });
     }
 }
 
@@ -206,14 +219,15 @@ pub(super) const UNOWNED_METADATA: [&str; 9] = [
 ];
 
 fn unowned() -> FieldSet {
-    let field = |name: &str| Element::Field(name.into());
-    let mut set = FieldSet::default();
-    for name in UNOWNED_TOP {
-        set.insert(&[field(name)]);
-    }
-    for name in UNOWNED_METADATA {
-        set.insert(&[field("metadata"), field(name)]);
-    }
+    let members = |names: &[&str]| {
+        let mut set = FieldSet::default();
+        for &name in names {
+            set.put(|| Element::Field(name.into()), true, FieldSet::default());
+        }
+        set
+    };
+    let mut set = members(&UNOWNED_TOP);
+    set.put(|| Element::Field("metadata".into()), true, members(&UNOWNED_METADATA));
     set
 }
 
@@ -315,8 +329,9 @@ fn equal_except_times(left: &Value, right: &Value) -> bool {
 }
 
 fn equal_except_managed(left: &Value, right: &Value) -> bool {
-    let metadata = |object: &Value| object.get("metadata").cloned().unwrap_or_else(|| json!({}));
-    equal_except(left, right, "metadata") && equal_except(&metadata(left), &metadata(right), "managedFields")
+    let empty = Value::Object(Map::new());
+    let [of_left, of_right] = [left, right].map(|object| object.get("metadata").unwrap_or(&empty));
+    equal_except(left, right, "metadata") && equal_except(of_left, of_right, "managedFields")
 }
 
 /// The `managedFields` of a new object.

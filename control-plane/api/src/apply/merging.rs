@@ -3,6 +3,7 @@
 use super::applying::untyped_reason;
 use super::set::{Element, format_path};
 use super::typed;
+use crate::budget::note;
 use crate::schema::{ListType, Node, Schema};
 use serde_json::Value;
 
@@ -41,7 +42,7 @@ fn collect_atomic(
         _ => false,
     };
     if is_atomic {
-        found.push(format_path(path));
+        note(found, || format_path(path.iter()));
     }
     match value {
         Value::Object(fields) => {

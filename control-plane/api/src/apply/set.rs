@@ -1,7 +1,8 @@
 //! Sets of fields, as `managedFields` writes them (`FieldsV1`).
 
 use super::typed::is_atomic;
-use crate::schema::Schema;
+use crate::budget::{MAX_PATH, OBJECT_VALUES, cut_owned};
+use crate::schema::{self, Format, Schema};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +24,8 @@ impl Element {
     fn parse(text: &str) -> Result<Option<Self>, String> {
         let (kind, rest) = text.split_once(':').ok_or_else(|| format!("missing colon: {text}"))?;
         let canonical = || {
-            let value: Value = serde_json::from_str(rest).map_err(|e| format!("{text}: {e}"))?;
+            let value =
+                schema::decode(rest.as_bytes(), Format::Json).map_err(|e| format!("{text}: {e}"))?.value;
             Ok::<_, String>(value.to_string().into_boxed_str())
         };
         Ok(Some(match kind {
@@ -63,8 +65,8 @@ impl fmt::Display for Element {
 }
 
 /// Formats a path for messages: `.spec.containers[name="a"].image`.
-pub(super) fn format_path(path: &[Element]) -> String {
-    path.iter().map(ToString::to_string).collect()
+pub(super) fn format_path<'p>(path: impl IntoIterator<Item = &'p Element>) -> String {
+    cut_owned(path.into_iter().map(ToString::to_string).collect(), MAX_PATH)
 }
 
 /// The schema of the value at an element, and whether that is a field which the schema names.
@@ -115,8 +117,8 @@ impl FieldSet {
     }
 
     /// Formats `fieldsV1`.
-    pub(super) fn encode(&self) -> Value {
-        let fields = self.0.iter().map(|(element, node)| {
+    pub(super) fn encode(self) -> Value {
+        let fields = self.0.into_iter().map(|(element, node)| {
             let mut below = node.below.encode();
             if let (true, Some(map)) = (node.member, below.as_object_mut())
                 && !map.is_empty()
@@ -133,14 +135,19 @@ impl FieldSet {
         self.0.is_empty()
     }
 
-    /// Adds a field; the object itself is never owned.
-    pub(super) fn insert(&mut self, path: &[Element]) {
-        let Some((first, rest)) = path.split_first() else { return };
-        let node = self.0.entry(first.clone()).or_default();
-        if rest.is_empty() {
-            node.member = true;
-        } else {
-            node.below.insert(rest);
+    /// About the number of [`values`](crate::budget::values) of its `fieldsV1`, but not more.
+    pub(super) fn values(&self) -> usize {
+        let own = if self.is_empty() { 1 } else { 1 + OBJECT_VALUES };
+        own + self.0.values().map(|node| node.below.values()).sum::<usize>()
+    }
+
+    /// Adds a direct child if it is a `member`, and the fields below it. Sets are built from the leaves, so that no path is followed
+    /// once for each field below it.
+    pub(super) fn put(&mut self, element: impl FnOnce() -> Element, member: bool, below: FieldSet) {
+        if member || !below.is_empty() {
+            let node = self.0.entry(element()).or_default();
+            node.member |= member;
+            node.below.add(below);
         }
     }
 
@@ -170,80 +177,73 @@ impl FieldSet {
         }
     }
 
-    /// The union of both sets.
-    pub(super) fn union(&self, other: &FieldSet) -> FieldSet {
-        let mut all = self.clone();
-        for (element, node) in &other.0 {
-            let mine = all.0.entry(element.clone()).or_default();
-            mine.member |= node.member;
-            mine.below = mine.below.union(&node.below);
+    /// Adds the fields of another set, in time proportional to that.
+    pub(super) fn add(&mut self, other: FieldSet) {
+        if self.is_empty() {
+            *self = other;
+            return;
         }
-        all
+        for (element, node) in other.0 {
+            self.put(|| element, node.member, node.below);
+        }
     }
 
-    fn combine(&self, other: &FieldSet, with: &dyn Fn(&Node, Option<&Node>) -> Node) -> FieldSet {
-        let nodes = self.0.iter().filter_map(|(element, node)| {
-            with(node, other.0.get(element)).non_empty().map(|node| (element.clone(), node))
+    /// The intersection of both sets, in time proportional to this one.
+    pub(super) fn intersection(&self, other: &FieldSet) -> FieldSet {
+        let nodes = self.0.iter().filter_map(|(element, mine)| {
+            let theirs = other.0.get(element)?;
+            let node =
+                Node { member: mine.member && theirs.member, below: mine.below.intersection(&theirs.below) };
+            node.non_empty().map(|node| (element.clone(), node))
         });
         FieldSet(nodes.collect())
     }
 
-    /// The intersection of both sets.
-    pub(super) fn intersection(&self, other: &FieldSet) -> FieldSet {
-        self.combine(other, &|mine, theirs| match theirs {
-            Some(theirs) => {
-                Node { member: mine.member && theirs.member, below: mine.below.intersection(&theirs.below) }
-            }
-            None => Node::default(),
-        })
-    }
-
-    /// The fields that only this set has. Removing a parent does not remove its children.
-    pub(super) fn difference(&self, other: &FieldSet) -> FieldSet {
-        self.combine(other, &|mine, theirs| match theirs {
-            Some(theirs) => {
-                Node { member: mine.member && !theirs.member, below: mine.below.difference(&theirs.below) }
-            }
-            None => mine.clone(),
-        })
+    /// Removes the fields of another set, in time proportional to this one. Removing a parent does not remove its children.
+    pub(super) fn subtract(&mut self, other: &FieldSet) {
+        self.0.retain(|element, mine| {
+            let Some(theirs) = other.0.get(element) else { return true };
+            mine.member &= !theirs.member;
+            mine.below.subtract(&theirs.below);
+            mine.member || !mine.below.is_empty()
+        });
     }
 
     /// The set, and the named fields that contain its members.
-    pub(super) fn with_parents(&self, schema: Option<Schema<'_>>) -> FieldSet {
-        let nodes = self.0.iter().map(|(element, node)| {
+    pub(super) fn with_parents(mut self, schema: Option<Schema<'_>>) -> FieldSet {
+        for (element, node) in &mut self.0 {
             let (named, schema) = inner(schema, element);
-            (element.clone(), Node { member: node.member || named, below: node.below.with_parents(schema) })
-        });
-        FieldSet(nodes.collect())
+            node.member |= named;
+            node.below = std::mem::take(&mut node.below).with_parents(schema);
+        }
+        self
     }
 
-    /// The set for a schema that is newer than the set: lists and maps that have one owner now are members instead of their parts.
-    pub(super) fn with_whole_values(&self, schema: Option<Schema<'_>>) -> FieldSet {
-        let nodes = self.0.iter().map(|(element, node)| {
+    /// Adapts the set to a schema that is newer: lists and maps that have one owner now are members instead of their parts.
+    pub(super) fn follow_schema(&mut self, schema: Option<Schema<'_>>) {
+        for (element, node) in &mut self.0 {
             let (_, schema) = inner(schema, element);
-            let is_whole = !node.below.is_empty() && schema.is_some_and(is_atomic);
-            let below = if is_whole { FieldSet::default() } else { node.below.with_whole_values(schema) };
-            (element.clone(), Node { member: node.member || is_whole, below })
-        });
-        FieldSet(nodes.collect())
+            if !node.below.is_empty() && schema.is_some_and(is_atomic) {
+                *node = Node { member: true, below: FieldSet::default() };
+            }
+            node.below.follow_schema(schema);
+        }
     }
 
-    /// The paths of all members. Direct children of a node precede deeper ones.
-    pub(super) fn paths(&self) -> Vec<Vec<Element>> {
+    /// The formatted paths of up to `most` members. Direct children of a node precede deeper ones.
+    pub(super) fn paths(&self, most: usize) -> Vec<String> {
         let mut paths = Vec::new();
-        self.gather(&mut Vec::new(), &mut paths);
+        self.gather(&mut Vec::new(), most, &mut paths);
         paths
     }
 
-    fn gather(&self, prefix: &mut Vec<Element>, paths: &mut Vec<Vec<Element>>) {
-        for element in self.0.iter().filter(|(_, node)| node.member).map(|(element, _)| element) {
-            let mut path = prefix.clone();
-            path.push(element.clone());
-            paths.push(path);
+    fn gather<'s>(&'s self, prefix: &mut Vec<&'s Element>, most: usize, paths: &mut Vec<String>) {
+        for (element, _) in self.0.iter().filter(|(_, node)| node.member).take(most - paths.len()) {
+            paths.push(format_path(prefix.iter().copied().chain([element])));
         }
         for (element, node) in &self.0 {
-            prefix.push(element.clone());
-            node.below.gather(prefix, paths);
+            prefix.push(element);
+            node.below.gather(prefix, most, paths);
             prefix.pop();
         }
     }

@@ -3,14 +3,14 @@
 use super::set::{Element, FieldSet};
 use crate::schema::{ListType, Schema};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 /// The difference between two objects.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
-    pub(super) added: FieldSet,
-    pub(super) modified: FieldSet,
+    /// Added or modified fields.
+    pub(super) touched: FieldSet,
     pub(super) removed: FieldSet,
     /// Whether a list item lacks its keys.
     pub(super) unkeyed: bool,
@@ -147,19 +147,33 @@ pub(super) fn is_empty(value: Option<&Value>) -> bool {
 /// Compares two objects of a kind.
 pub(super) fn compare(schema: Schema<'_>, left: &Value, right: &Value) -> Comparison {
     let mut found = Comparison::default();
-    walk(Some(schema), Some(left), Some(right), &mut Vec::new(), &mut found);
+    walk(Some(schema), Some(left), Some(right), &mut found);
     found
 }
 
-fn walk(
-    kind: Kind<'_>,
-    left: Option<&Value>,
-    right: Option<&Value>,
-    path: &mut Vec<Element>,
-    found: &mut Comparison,
-) {
+/// What has happened to a value itself, apart from its parts.
+#[derive(Clone, Copy, PartialEq)]
+enum Change {
+    None,
+    Touched,
+    Removed,
+}
+
+impl Comparison {
+    /// Adds the comparison of a part.
+    fn part(&mut self, element: impl Fn() -> Element, compare: impl FnOnce(&mut Comparison) -> Change) {
+        let mut below = Comparison::default();
+        let change = compare(&mut below);
+        self.touched.put(&element, change == Change::Touched, below.touched);
+        self.removed.put(&element, change == Change::Removed, below.removed);
+        self.unkeyed |= below.unkeyed;
+    }
+}
+
+/// Compares two values; the differences of their parts are added to `found`.
+fn walk(kind: Kind<'_>, left: Option<&Value>, right: Option<&Value>, found: &mut Comparison) -> Change {
     if left == right {
-        return;
+        return Change::None;
     }
     let whole = is_empty(left) && is_empty(right);
     match parts(kind) {
@@ -167,42 +181,37 @@ fn walk(
             let (l, r) = (fields(left), fields(right));
             let more = r.into_iter().flatten().filter(|(key, _)| l.is_none_or(|l| !l.contains_key(*key)));
             for key in l.into_iter().flatten().chain(more).map(|(key, _)| key) {
-                path.push(Element::Field(key.as_str().into()));
                 let (was, is) = (l.and_then(|l| l.get(key)), r.and_then(|r| r.get(key)));
                 // Fields that Go always writes count as present if their parent is.
                 let always = implicit_value(kind, key);
                 let (was, is) = (was.or(left.and(always)), is.or(right.and(always)));
-                walk(child(kind, key), was, is, path, found);
-                path.pop();
+                found.part(
+                    || Element::Field(key.as_str().into()),
+                    |below| walk(child(kind, key), was, is, below),
+                );
             }
         }
         Parts::Items(list) if !whole => {
             let item = element(kind);
             let (Some(l), Some(r)) = (Index::of(list, item, left), Index::of(list, item, right)) else {
                 found.unkeyed = true;
-                return leaf(left, right, path, found);
+                return leaf(right);
             };
             let more = r.order.iter().filter(|identity| !l.items.contains_key(identity));
             for identity in l.order.iter().chain(more) {
-                let (was, is) = (l.group(identity), r.group(identity));
-                path.push(identity.clone());
-                if was.len() > 1 || is.len() > 1 {
-                    if was != is {
-                        leaf(was.first().copied(), is.first().copied(), path, found);
+                let compare = |below: &mut Comparison| match (l.group(identity), r.group(identity)) {
+                    (was, is) if was.len() < 2 && is.len() < 2 => {
+                        walk(item, was.first().copied(), is.first().copied(), below)
                     }
-                } else {
-                    walk(item, was.first().copied(), is.first().copied(), path, found);
-                }
-                path.pop();
+                    (was, is) if was == is => Change::None,
+                    (_, is) => leaf(is.first().copied()),
+                };
+                found.part(|| identity.clone(), compare);
             }
         }
-        _ => return leaf(left, right, path, found),
+        _ => return leaf(right),
     }
-    if left.is_none() {
-        found.added.insert(path);
-    } else if right.is_none() {
-        found.removed.insert(path);
-    }
+    if left.is_some() && right.is_some() { Change::None } else { leaf(right) }
 }
 
 /// The value that Go has for an absent field: an empty structure if it is not a pointer, null if it is always written.
@@ -215,48 +224,41 @@ pub(super) fn implicit_value(kind: Kind<'_>, field: &str) -> Option<&'static Val
     (field.zero.as_deref() == Some("{}") && inner.structure().is_some()).then_some(&*EMPTY)
 }
 
-fn leaf(left: Option<&Value>, right: Option<&Value>, path: &[Element], found: &mut Comparison) {
-    match (left, right) {
-        (None, _) => found.added.insert(path),
-        (_, None) => found.removed.insert(path),
-        _ => found.modified.insert(path),
-    }
+/// The change of a value that differs as a whole.
+fn leaf(new: Option<&Value>) -> Change {
+    if new.is_some() { Change::Touched } else { Change::Removed }
 }
 
 /// The fields that an object specifies.
 pub(super) fn field_set(schema: Schema<'_>, value: &Value) -> FieldSet {
-    let mut set = FieldSet::default();
-    collect_fields(Some(schema), value, &mut Vec::new(), &mut set);
-    set
+    specified(Some(schema), value).1
 }
 
-fn collect_fields(kind: Kind<'_>, value: &Value, path: &mut Vec<Element>, set: &mut FieldSet) {
+/// Whether a value is specified as a whole, and the fields below it that are.
+fn specified(kind: Kind<'_>, value: &Value) -> (bool, FieldSet) {
+    let mut set = FieldSet::default();
     match (parts(kind), value) {
-        (Parts::None, _) => set.insert(path),
+        (Parts::None, _) => return (true, set),
         (Parts::Fields, Value::Object(map)) => {
             for (key, value) in map {
-                path.push(Element::Field(key.as_str().into()));
-                collect_fields(child(kind, key), value, path, set);
+                let (whole, below) = specified(child(kind, key), value);
                 let named = kind.is_some_and(|s| s.field(key).is_some());
-                if !named || value.is_null() || value.as_object().is_some_and(Map::is_empty) {
-                    set.insert(path);
-                }
-                path.pop();
+                let member =
+                    whole || !named || value.is_null() || value.as_object().is_some_and(Map::is_empty);
+                set.put(|| Element::Field(key.as_str().into()), member, below);
             }
         }
         (Parts::Items(list), Value::Array(items)) => {
             for value in items {
                 let Some(identity) = identity(list, element(kind), value) else { continue };
-                path.push(identity);
-                collect_fields(element(kind), value, path, set);
-                set.insert(path);
-                path.pop();
+                set.put(|| identity, true, specified(element(kind), value).1);
             }
         }
         // In untyped values, scalars and empty maps are atomic.
-        (Parts::Fields, value) if !value.is_null() => set.insert(path),
+        (Parts::Fields, value) if !value.is_null() => return (true, set),
         _ => {}
     }
+    (false, set)
 }
 
 /// The first invalid list item: its path and the reason.
@@ -278,17 +280,16 @@ fn wrong_below(kind: Kind<'_>, value: &Value, path: &mut Vec<Element>) -> Option
             }
         }
         (Parts::Items(list), Value::Array(items)) => {
-            let mut seen = Vec::new();
+            let mut seen = BTreeSet::new();
             for (at, value) in items.iter().enumerate() {
                 let Some(identity) = identity(list, element(kind), value) else {
                     return Some(format!(
                         "element {at}: associative list with keys has an element that omits all key fields"
                     ));
                 };
-                if seen.contains(&identity) {
+                if !seen.insert(identity.clone()) {
                     return Some(format!("duplicate entries for key {identity}"));
                 }
-                seen.push(identity.clone());
                 path.push(identity);
                 let wrong = wrong_below(element(kind), value, path);
                 if wrong.is_some() {
@@ -313,9 +314,14 @@ fn merged(kind: Kind<'_>, live: &Value, applied: &Value) -> Value {
     }
     match parts(kind) {
         Parts::Fields if is_map_or_none(Some(live)) && is_map_or_none(Some(applied)) => {
-            let mut map = live.as_object().cloned().unwrap_or_default();
-            for (key, value) in fields(Some(applied)).into_iter().flatten() {
-                let value = match map.get(key) {
+            let (live, applied) = (fields(Some(live)), fields(Some(applied)));
+            let kept = live
+                .into_iter()
+                .flatten()
+                .filter(|(key, _)| applied.is_none_or(|new| !new.contains_key(*key)));
+            let mut map: Map<String, Value> = kept.map(|(key, value)| (key.clone(), value.clone())).collect();
+            for (key, value) in applied.into_iter().flatten() {
+                let value = match live.and_then(|live| live.get(key)) {
                     Some(before) => merged(child(kind, key), before, value),
                     None => value.clone(),
                 };

@@ -5,7 +5,7 @@
 
 use super::managed::{Managed, Writer};
 use super::set::FieldSet;
-use super::typed;
+use super::typed::{self, Comparison};
 use crate::schema::Schema;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -64,31 +64,30 @@ impl Changes {
         versions: &dyn Versions,
     ) -> Result<Self, PendingConversion> {
         let compared = |schema: Schema<'_>, old: &Value, new: &Value| {
-            let difference = typed::compare(schema, old, new);
-            let mut touched = difference.added.union(&difference.modified);
-            let mut gone = difference.removed;
+            let Comparison { mut touched, removed: mut gone, unkeyed } = typed::compare(schema, old, new);
             for field in writer.reset {
                 touched.forget(field);
                 gone.forget(field);
             }
-            (touched, gone, difference.unkeyed)
+            (touched, gone, unkeyed)
         };
         let mut others = BTreeMap::new();
-        if let Some(live) = live {
-            for entry in managed.0.iter().filter(|entry| entry.api_version != writer.api_version) {
-                let version = &entry.api_version;
-                if others.contains_key(version) {
-                    continue;
-                }
-                let changes = match (versions.schema(version), versions.convert(live, version)?) {
-                    (Some(schema), Some(old)) => versions.convert(new, version)?.map(|new| {
-                        let (touched, gone, _) = compared(schema, &old, &new);
-                        (touched, gone)
-                    }),
-                    _ => None,
-                };
-                others.insert(version.clone(), changes);
+        for entry in managed.0.iter().filter(|entry| entry.api_version != writer.api_version) {
+            let version = &entry.api_version;
+            if others.contains_key(version) {
+                continue;
             }
+            // Clients can name any number of versions, so only those that are served may cause conversions.
+            let changes = match (versions.schema(version), live) {
+                (None, _) => None,
+                (Some(_), None) => continue,
+                (Some(schema), Some(live)) => {
+                    let both = versions.convert(live, version)?.zip(versions.convert(new, version)?);
+                    both.map(|(old, new)| compared(schema, &old, &new))
+                        .map(|(touched, gone, _)| (touched, gone))
+                }
+            };
+            others.insert(version.clone(), changes);
         }
         let blank;
         let live = match live {
@@ -103,8 +102,8 @@ impl Changes {
     }
 
     /// Added or changed fields in the version that is written.
-    pub(super) fn touched(&self) -> &FieldSet {
-        &self.touched
+    pub(super) fn into_touched(self) -> FieldSet {
+        self.touched
     }
 
     /// Removes entries of versions that are no longer served.

@@ -7,6 +7,7 @@ use super::rules::{BUDGET, Compiler};
 use super::structural::Structural;
 use super::validate_value;
 use crate::field::{FieldError, Path};
+use crate::validation::Errors;
 use serde_json::{Map, Value, json};
 
 /// Errors in the defaults of a resource's schema at `path`. With `pruned`, defaults must not have unknown fields.
@@ -17,10 +18,10 @@ pub fn validate_defaults(
     pruned: bool,
 ) -> Vec<FieldError> {
     let root = schema.as_root();
-    let mut checker = Checker { compiler, pruned, budget: Some(BUDGET), errors: Vec::new() };
+    let mut checker = Checker { compiler, pruned, budget: Some(BUDGET), errors: Errors::new() };
     let enclosing = EnclosingObject { root: &root, steps: Vec::new(), inside_meta: false };
     checker.node(&root, path, &enclosing);
-    checker.errors
+    checker.errors.done()
 }
 
 /// The object that contains a schema's values.
@@ -29,14 +30,14 @@ struct EnclosingObject<'a> {
     /// The schema of the resource, or of the embedded one.
     root: &'a Structural,
     /// The path from `root` to the values.
-    steps: Vec<Step>,
+    steps: Vec<Step<'a>>,
     /// Whether the values are part of `apiVersion`, `kind` or `metadata`.
     inside_meta: bool,
 }
 
 #[derive(Clone)]
-enum Step {
-    Field(String),
+enum Step<'a> {
+    Field(&'a str),
     Item,
 }
 
@@ -45,12 +46,12 @@ struct Checker<'a> {
     pruned: bool,
     /// The remaining cost budget; `None` once it is exhausted.
     budget: Option<u64>,
-    errors: Vec<FieldError>,
+    errors: Errors,
 }
 
 impl Checker<'_> {
     fn node(&mut self, schema: &Structural, path: &Path, enclosing: &EnclosingObject<'_>) {
-        if self.budget.is_none() {
+        if self.budget.is_none() || self.errors.is_full() {
             return;
         }
         let embedded = EnclosingObject { root: schema, steps: Vec::new(), inside_meta: false };
@@ -67,7 +68,7 @@ impl Checker<'_> {
         }
         for (name, field) in &schema.properties {
             let mut enclosing = enclosing.clone();
-            enclosing.steps.push(Step::Field(name.clone()));
+            enclosing.steps.push(Step::Field(name));
             enclosing.inside_meta |= schema.embedded && is_meta(name);
             self.node(field, &path.child("properties").key(name), &enclosing);
         }
@@ -146,7 +147,7 @@ fn wrap_default(default: &Value, enclosing: &EnclosingObject<'_>) -> Value {
     let mut object = default.clone();
     for step in enclosing.steps.iter().rev() {
         object = match step {
-            Step::Field(name) => Value::Object(Map::from_iter([(name.clone(), object)])),
+            Step::Field(name) => Value::Object(Map::from_iter([((*name).to_owned(), object)])),
             Step::Item => json!([object]),
         };
     }

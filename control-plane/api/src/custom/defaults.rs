@@ -1,30 +1,38 @@
 //! Defaulting and removal of invalid nulls.
 
 use super::structural::{Additional, Structural};
+use crate::budget::{OBJECT_VALUES, Room, values};
 use serde_json::Value;
 
-/// Sets the schema's defaults for absent fields and for nulls that are not allowed. Idempotent.
+/// Sets the schema's defaults for absent fields and for nulls that are not allowed. Idempotent. It stops when the defaults alone exceed
+/// [`MAX_VALUES`](crate::budget::MAX_VALUES), since such an object cannot be stored.
 pub fn apply_defaults(schema: &Structural, value: &mut Value) {
+    fill(schema, value, &mut Room::new());
+}
+
+fn fill(schema: &Structural, value: &mut Value, room: &mut Room) {
     match value {
         Value::Object(map) => {
             for (name, field) in &schema.properties {
                 if let Some(default) = &field.default
                     && map.get(name).is_none_or(|value| value.is_null() && !field.nullable)
+                    && !room.is_exceeded()
                 {
+                    let _ = room.take(values(default) + if map.is_empty() { OBJECT_VALUES } else { 0 });
                     map.insert(name.clone(), default.clone());
                 }
             }
             for (name, value) in map.iter_mut() {
                 match (schema.properties.get(name), &schema.additional) {
-                    (Some(field), _) => apply_defaults(field, value),
-                    (None, Some(Additional::Schema(field))) => element(field, value),
+                    (Some(field), _) => fill(field, value, room),
+                    (None, Some(Additional::Schema(field))) => element(field, value, room),
                     _ => {}
                 }
             }
         }
         Value::Array(list) => {
             if let Some(items) = schema.items.as_deref() {
-                list.iter_mut().for_each(|value| element(items, value));
+                list.iter_mut().for_each(|value| element(items, value, room));
             }
         }
         _ => {}
@@ -32,14 +40,16 @@ pub fn apply_defaults(schema: &Structural, value: &mut Value) {
 }
 
 /// A list item or map value.
-fn element(schema: &Structural, value: &mut Value) {
+fn element(schema: &Structural, value: &mut Value, room: &mut Room) {
     if value.is_null()
         && !schema.nullable
         && let Some(default) = &schema.default
+        && !room.is_exceeded()
     {
+        let _ = room.take(values(default));
         *value = default.clone();
     }
-    apply_defaults(schema, value);
+    fill(schema, value, room);
 }
 
 /// Removes nulls that are not allowed and have no default.

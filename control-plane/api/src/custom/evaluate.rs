@@ -4,6 +4,7 @@ use super::correlate::{Items, Keyed, Pair};
 use super::numbers::Num;
 use super::rules::{BUDGET, Compiled, Compiler, EvalError, Input, MESSAGE_MAX, Message, Old};
 use super::structural::{Additional, Kind, Rule, Structural};
+use crate::budget::{MAX_MESSAGES, note};
 use crate::field::{FieldError, Path};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -127,7 +128,7 @@ fn further(schema: &Structural) -> Option<&Structural> {
     schema.additional.as_ref().and_then(Additional::schema)
 }
 
-/// The budget is exhausted; evaluation stops.
+/// The budget is exhausted, or there are more errors than a response shows; evaluation stops.
 struct Spent;
 
 struct Run {
@@ -233,7 +234,7 @@ impl Run {
     ) -> Result<(), Spent> {
         if let Some(why) = &rules.broken {
             self.invalid(path, schema, format!("rule compiler initialization error: {why}"));
-            return Ok(());
+            return if self.verdict.errors.len() > MAX_MESSAGES { Err(Spent) } else { Ok(()) };
         }
         if rules.here.is_empty() {
             return Ok(());
@@ -242,6 +243,9 @@ impl Run {
             return self.spent(path, schema);
         }
         for compiled_rule in &rules.here {
+            if self.verdict.errors.len() > MAX_MESSAGES {
+                return Err(Spent);
+            }
             let rule = &compiled_rule.rule;
             let condition = match &compiled_rule.compiled.rule {
                 None => continue,
@@ -346,7 +350,7 @@ impl Run {
 
     fn report(&mut self, error: FieldError, tolerated: bool) {
         if tolerated {
-            self.verdict.warnings.push(error.to_string());
+            note(&mut self.verdict.warnings, || error.to_string());
         } else {
             self.verdict.errors.push(error);
         }

@@ -1,6 +1,7 @@
 //! String formats that are validated (`k8s.io/kube-openapi/pkg/validation/strfmt`).
 
 use super::pattern::Pattern;
+use crate::budget::compiling::{self, MAX_COMPILED};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
 
@@ -52,7 +53,10 @@ struct Patterns {
     time: Pattern,
 }
 
-static PATTERNS: LazyLock<Patterns> = LazyLock::new(|| {
+// They are not charged to the object that happens to need them first.
+static PATTERNS: LazyLock<Patterns> = LazyLock::new(|| compiling::within(MAX_COMPILED, patterns).0);
+
+fn patterns() -> Patterns {
     let hex = |third: &str, fourth: &str| {
         Pattern::new(&format!("(?i)^[0-9a-f]{{8}}-?[0-9a-f]{{4}}-?{third}-?{fourth}-?[0-9a-f]{{12}}$"))
     };
@@ -76,7 +80,7 @@ static PATTERNS: LazyLock<Patterns> = LazyLock::new(|| {
         duration: Pattern::new(r"^[+-]?(0|((\d+(\.\d*)?|\.\d+)(ns|us|µs|μs|ms|s|m|h))+)$"),
         time: Pattern::new(r"^([0-9]{2}):([0-9]{2}):([0-9]{2})(.[0-9]+)?(z|([+-][0-9]{2}:[0-9]{2}))$"),
     }
-});
+}
 
 /// The check of a format; `None` if it is unknown. Dashes in its name are ignored.
 pub(super) fn check(format: &str) -> Option<Check> {

@@ -207,6 +207,9 @@ fn operand(text: &str, depth: usize) -> Option<Operand> {
     if text.starts_with(['@', '.', '$']) {
         return parse(text, depth + 1).map(|steps| Operand::Path(JsonPath(steps)));
     }
+    if text.starts_with(['[', '{']) {
+        return None;
+    }
     match serde_json::from_str::<Value>(text) {
         Ok(value @ (Value::Bool(_) | Value::Number(_))) => Some(Operand::Value(value)),
         _ => None,

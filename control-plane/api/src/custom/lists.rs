@@ -2,17 +2,18 @@
 
 use super::structural::{Additional, List, Structural};
 use crate::field::{FieldError, Path};
+use crate::validation::Errors;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
 /// Errors for duplicate items in lists of type set or map.
 pub fn validate_lists(schema: &Structural, value: &Value, path: &Path) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+    let mut errors = Errors::new();
     walk(schema, value, path, &mut errors);
-    errors
+    errors.done()
 }
 
-fn walk(schema: &Structural, value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
+fn walk(schema: &Structural, value: &Value, path: &Path, errors: &mut Errors) {
     match value {
         Value::Object(map) => {
             if let Some(Additional::Schema(field)) = &schema.additional {
@@ -51,7 +52,7 @@ fn has_parts(value: &Value) -> bool {
     matches!(value, Value::Object(_) | Value::Array(_))
 }
 
-fn keyed(schema: &Structural, list: &[Value], path: &Path, errors: &mut Vec<FieldError>) {
+fn keyed(schema: &Structural, list: &[Value], path: &Path, errors: &mut Errors) {
     if let Some(at) = list.iter().position(|value| !value.is_null() && !value.is_object()) {
         let value = list.get(at).cloned().unwrap_or_default();
         let why = "must be an object for an array of list-type map";

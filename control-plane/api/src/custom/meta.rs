@@ -1,10 +1,11 @@
 //! Metadata of custom and embedded objects, which always has its own types.
 
 use super::structural::Structural;
+use crate::budget::note;
 use crate::field::{FieldError, Path};
 use crate::names;
 use crate::schema::{Schema, Schemas, inspect};
-use crate::validation::metadata;
+use crate::validation::{Errors, metadata};
 use serde_json::{Map, Value};
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
@@ -127,7 +128,7 @@ fn coerce_object(
     let Some(meta) = map.get_mut("metadata") else { return Ok(()) };
     let place = path.child("metadata");
     match coerce_metadata(meta, malformed) {
-        Ok(unknown) => dropped.extend(unknown.iter().map(|name| format!("{place}.{name}"))),
+        Ok(unknown) => unknown.iter().for_each(|name| note(dropped, || format!("{place}.{name}"))),
         Err(why) if malformed == Malformed::Refuse => {
             return Err(FieldError::invalid(place, meta.clone(), why));
         }
@@ -138,12 +139,12 @@ fn coerce_object(
 
 /// Errors in `apiVersion`, `kind` and `metadata` of all embedded resources and, with `root`, of the object itself.
 pub fn validate_embedded(schema: &Structural, value: &Value, root: bool, path: &Path) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+    let mut errors = Errors::new();
     validate(schema, root || schema.embedded, value, path, &mut errors);
-    errors
+    errors.done()
 }
 
-fn validate(schema: &Structural, embedded: bool, value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
+fn validate(schema: &Structural, embedded: bool, value: &Value, path: &Path, errors: &mut Errors) {
     match value {
         Value::Object(map) => {
             if embedded {
@@ -167,7 +168,7 @@ fn validate(schema: &Structural, embedded: bool, value: &Value, path: &Path, err
     }
 }
 
-fn validate_object(map: &Map<String, Value>, path: &Path, errors: &mut Vec<FieldError>) {
+fn validate_object(map: &Map<String, Value>, path: &Path, errors: &mut Errors) {
     for name in ["apiVersion", "kind"] {
         let place = path.child(name);
         match map.get(name) {

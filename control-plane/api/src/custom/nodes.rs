@@ -1,6 +1,7 @@
 //! Compiles the schema of a custom resource to the types that server-side apply uses.
 
 use super::structural::{Additional, Kind, List, MapType, Structural};
+use crate::budget::{MAX_PATH, cut};
 use crate::resource::Str;
 use crate::schema::{Doc, Field, ListType, Merge, Node, Schemas, Type};
 use serde_json::Value;
@@ -32,7 +33,7 @@ fn index(len: usize) -> u32 {
 impl Builder {
     /// The type of a schema's values. Preserving unknown fields applies to all children too.
     fn node(&mut self, name: &str, schema: &Structural, preserve: bool) -> Node {
-        let preserve = preserve || schema.preserve_unknown;
+        let (name, preserve) = (&*cut(name, MAX_PATH), preserve || schema.preserve_unknown);
         match schema.kind {
             _ if schema.int_or_string => Node::IntOrString,
             Kind::String => Node::String,
@@ -72,7 +73,8 @@ impl Builder {
     }
 
     fn push(&mut self, node: Node) -> u32 {
-        match self.nodes.iter().position(|known| *known == node) {
+        // Only scalars and a few lists repeat, and they appear early.
+        match self.nodes.iter().take(64).position(|known| *known == node) {
             Some(at) => index(at),
             None => {
                 self.nodes.push(node);

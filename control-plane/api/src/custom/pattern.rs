@@ -1,13 +1,26 @@
-//! Regular expressions in the syntax of Go's `regexp`, run by the `regex` crate.
+//! Regular expressions in the syntax of Go's `regexp`, run by the `regex-automata` crate.
 
-use regex::{Regex, RegexBuilder};
+use crate::budget::compiling::{self, Exceeded};
+use crate::budget::{MAX_TEXT, cut};
+use regex_automata::meta::Regex;
+use regex_automata::nfa::thompson::WhichCaptures;
+use regex_syntax::hir::{Hir, HirKind};
 use std::fmt;
 use std::sync::Arc;
 
-/// Maximum size of a compiled expression in bytes, which protects the server. Go limits repetitions instead.
+/// Maximum size of an automaton in bytes.
 const SIZE_MAX: usize = 10 << 20;
+/// Maximum size of the states that searches with an expression keep, in bytes.
+const CACHE_MAX: usize = 64 << 10;
+/// Go's maximum count of a repetition, also as the product of nested ones.
+const REPEAT_MAX: u32 = 1000;
+/// What the parser needs in bytes: for a byte of an expression, and for a class that may have all characters of Unicode. If case is
+/// ignored, it visits each of them, which takes as long as to compile much more.
+const PARSED_BYTE: usize = 256;
+const PARSED_CLASS: usize = 8 << 10;
+const FOLDED_CLASS: usize = 256 << 10;
 
-/// Error messages of the `regex` crate, with those of Go for the same errors.
+/// Error messages of the parser, with those of Go for the same errors.
 const MESSAGES: &[(&str, &str)] = &[
     ("unclosed group", "missing closing )"),
     ("unopened group", "unexpected )"),
@@ -22,26 +35,18 @@ const MESSAGES: &[(&str, &str)] = &[
 /// A regular expression of a schema.
 #[derive(Clone)]
 pub struct Pattern {
-    text: String,
-    compiled: Result<Arc<Regex>, String>,
+    text: Arc<str>,
+    compiled: Result<Arc<Regex>, Arc<str>>,
 }
 
 impl Pattern {
-    /// Compiles an expression; see [`Pattern::error`] for invalid ones.
+    /// Compiles an expression within the [budget](compiling); see [`Pattern::error`] for invalid ones.
     pub fn new(text: &str) -> Self {
-        let built = RegexBuilder::new(&translate(text))
-            .size_limit(SIZE_MAX)
-            .dfa_size_limit(SIZE_MAX)
-            .nest_limit(100)
-            .build();
-        let compiled = built.map(Arc::new).map_err(|error| {
-            // The last line is the message, those before show the position.
-            let shown = error.to_string();
-            let why = shown.lines().last().unwrap_or_default().trim_start_matches("error: ");
-            let why = MESSAGES.iter().find(|row| row.0 == why).map_or(why, |row| row.1);
-            format!("error parsing regexp: {why}: `{text}`")
-        });
-        Pattern { text: text.to_owned(), compiled }
+        compiling::pattern(text, || {
+            let describe =
+                |why: String| format!("error parsing regexp: {why}: `{}`", cut(text, MAX_TEXT)).into();
+            Pattern { text: text.into(), compiled: compile(text).map(Arc::new).map_err(describe) }
+        })
     }
 
     /// The text in the schema.
@@ -51,7 +56,7 @@ impl Pattern {
 
     /// The error, if the expression is invalid.
     pub fn error(&self) -> Option<&str> {
-        self.compiled.as_ref().err().map(String::as_str)
+        self.compiled.as_ref().err().map(|why| &**why)
     }
 
     /// Whether it matches part of the text. Invalid expressions match nothing.
@@ -61,13 +66,13 @@ impl Pattern {
 
     /// The first match.
     pub fn find<'t>(&self, text: &'t str) -> Option<&'t str> {
-        self.compiled.as_ref().ok()?.find(text).map(|found| found.as_str())
+        self.compiled.as_ref().ok()?.find(text).and_then(|found| text.get(found.range()))
     }
 
     /// Up to `most` matches.
     pub fn find_all<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
         let Ok(regex) = &self.compiled else { return Vec::new() };
-        regex.find_iter(text).take(most).map(|found| found.as_str()).collect()
+        regex.find_iter(text).take(most).filter_map(|found| text.get(found.range())).collect()
     }
 }
 
@@ -83,7 +88,57 @@ impl fmt::Debug for Pattern {
     }
 }
 
-/// Translates Go's syntax to that of the `regex` crate. In Go, classes such as `\d` are ASCII only, braces without a repetition
+fn compile(text: &str) -> Result<Regex, String> {
+    let charge = |bytes: usize| compiling::charge(bytes).map_err(|why: Exceeded| why.to_string());
+    charge(parsing_cost(text))?;
+    let parsed = regex_syntax::ParserBuilder::new().nest_limit(100).build().parse(&translate(text));
+    let tree = parsed.map_err(|error| {
+        // The last line is the message, those before show the position.
+        let shown = error.to_string();
+        let why = shown.lines().last().unwrap_or_default().trim_start_matches("error: ");
+        MESSAGES.iter().find(|row| row.0 == why).map_or(why, |row| row.1).to_owned()
+    })?;
+    if !repeats_at_most(&tree, REPEAT_MAX) {
+        return Err("invalid repeat count".to_owned());
+    }
+    let limit = SIZE_MAX.min(compiling::left());
+    let config = Regex::config().nfa_size_limit(Some(limit)).hybrid_cache_capacity(CACHE_MAX);
+    // The other engines need memory that does not depend on the size of the automaton.
+    let config = config.which_captures(WhichCaptures::Implicit).dfa(false).onepass(false).backtrack(false);
+    let built = Regex::builder().configure(config).build_from_hir(&tree);
+    charge(CACHE_MAX + built.as_ref().map_or(limit, Regex::memory_usage))?;
+    built.map_err(|_| format!("expression exceeds the limit of {} MiB", SIZE_MAX >> 20))
+}
+
+/// An upper bound of the bytes that parsing needs.
+fn parsing_cost(text: &str) -> usize {
+    let escapes = text
+        .split('\\')
+        .skip(1)
+        .filter(|rest| rest.starts_with(['p', 'P', 'u', 'U']) || rest.starts_with("x{"));
+    let mut flags =
+        text.split("(?").skip(1).flat_map(|rest| rest.chars().take_while(char::is_ascii_alphabetic));
+    let classes = match flags.any(|flag| flag == 'i') {
+        true => {
+            FOLDED_CLASS
+                * (escapes.count()
+                    + text.split('-').filter(|rest| !rest.chars().take(1).all(|c| c.is_ascii())).count())
+        }
+        false => PARSED_CLASS * escapes.count(),
+    };
+    PARSED_BYTE * text.len() + classes
+}
+
+/// Whether no part is repeated more often than `most`, not counting repetitions without an upper bound beyond their minimum.
+fn repeats_at_most(tree: &Hir, most: u32) -> bool {
+    let count = match tree.kind() {
+        HirKind::Repetition(repetition) => repetition.max.unwrap_or(repetition.min).max(1),
+        _ => 1,
+    };
+    count <= most && tree.kind().subs().iter().all(|part| repeats_at_most(part, most / count))
+}
+
+/// Translates Go's syntax to that of the `regex-syntax` crate. In Go, classes such as `\d` are ASCII only, braces without a repetition
 /// are literal, and there are no set operations.
 fn translate(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 16);
@@ -113,7 +168,7 @@ fn translate(text: &str) -> String {
                     '<' | '>' => out.push(escaped),
                     'Q' if !class => {
                         let (quoted, behind) = rest.split_once("\\E").unwrap_or((rest, ""));
-                        out.push_str(&regex::escape(quoted));
+                        out.push_str(&regex_syntax::escape(quoted));
                         rest = behind;
                     }
                     other => {
@@ -123,7 +178,8 @@ fn translate(text: &str) -> String {
                 }
             }
             '[' if class => {
-                match after.strip_prefix(':').and_then(|name| name.find(":]")) {
+                match after.strip_prefix(':').and_then(|name| name[..name.floor_char_boundary(16)].find(":]"))
+                {
                     // A named class.
                     Some(end) => {
                         out.push('[');
@@ -161,7 +217,10 @@ fn translate(text: &str) -> String {
 
 /// Whether a brace starts a repetition.
 fn repeats(after: &str) -> bool {
-    let Some((inside, _)) = after.split_once('}') else { return false };
+    let rest = after.trim_start_matches(|c: char| c.is_ascii_digit() || c == ',');
+    let Some(inside) = rest.starts_with('}').then(|| &after[..after.len() - rest.len()]) else {
+        return false;
+    };
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     match inside.split_once(',') {
         Some((low, high)) => digits(low) && (high.is_empty() || digits(high)),
@@ -186,6 +245,7 @@ mod tests {
             (r"^{x}$", "{x}", true),
             (r"^a{2}$", "aa", true),
             (r"^a{2,}$", "aaa", true),
+            (r"^(a{1,2}b*){1,500}$", "aaab", true),
             (r"^[[a]+$", "[a", true),
             (r"^[]a]+$", "]a", true),
             (r"^[^]a]+$", "bc", true),
@@ -204,7 +264,9 @@ mod tests {
             assert_eq!(read.error(), None, "{pattern}");
             assert_eq!(read.matches(text), expected, "{pattern} {text}");
         }
-        for pattern in ["[a", "(a", "*", r"\8", "(?!a)", "a{1000000}{1000}"] {
+        for pattern in
+            ["[a", "(a", "*", r"\8", "(?!a)", "a{1000000}{1000}", "a{1001}", "a{1001,}", "(a{2}){501}"]
+        {
             let read = Pattern::new(pattern);
             assert!(read.error().is_some() && !read.matches("a"), "{pattern}");
         }

@@ -1,6 +1,7 @@
 //! Pruning of unknown fields.
 
 use super::structural::{Additional, Structural};
+use crate::budget::{MAX_MESSAGES, MAX_PATH, cut, cut_owned};
 use serde_json::{Map, Value};
 
 /// Fields of every object, whether its schema has them or not.
@@ -10,7 +11,7 @@ pub(super) fn is_meta(name: &str) -> bool {
     META.contains(&name)
 }
 
-/// Removes fields that the schema does not have, and returns their sorted paths. With `root`, the object's own `apiVersion`, `kind`
+/// Removes fields that the schema does not have, and returns the sorted paths of the first ones. With `root`, the object's own `apiVersion`, `kind`
 /// and `metadata` are kept, like those of embedded resources always are.
 pub fn prune(schema: &Structural, value: &mut Value, root: bool) -> Vec<String> {
     let mut pruner = Pruner::default();
@@ -111,25 +112,27 @@ impl Pruner {
         if !matches!(value, Value::Object(_) | Value::Array(_)) {
             return;
         }
-        self.path.push(Step::Key(name.to_owned()));
+        self.path.push(Step::Key(cut(name, MAX_PATH).into_owned()));
         self.node(schema, schema.is_some_and(|s| s.embedded), value);
         self.path.pop();
     }
 
     /// Without a schema, no field is kept.
     fn all(&mut self, map: &mut Map<String, Value>) {
-        for name in map.keys() {
-            let path = self.path_of(name);
-            self.dropped.push(path);
-        }
+        map.keys().for_each(|name| self.report(name));
         map.clear();
     }
 
     fn drop(&mut self, name: &str) {
         // The root's type and metadata are not reported, since the caller restores them.
         if !is_meta(name) || !self.path.is_empty() {
-            let path = self.path_of(name);
-            self.dropped.push(path);
+            self.report(name);
+        }
+    }
+
+    fn report(&mut self, name: &str) {
+        if self.dropped.len() < MAX_MESSAGES {
+            self.dropped.push(cut_owned(self.path_of(name), MAX_PATH));
         }
     }
 

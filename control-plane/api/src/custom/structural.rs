@@ -1,7 +1,9 @@
 //! Parsed schemas of custom resources.
 
 use super::pattern::Pattern;
+use crate::budget::compiling;
 use serde_json::{Map, Value};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -45,8 +47,8 @@ pub struct Structural {
     pub map: Option<MapType>,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
-    /// Further constraints on values.
-    pub limits: Limits,
+    /// Further constraints on values. They are boxed, since a map with one property has room for eleven.
+    pub limits: Box<Limits>,
 }
 
 /// `type` of a schema.
@@ -211,6 +213,9 @@ pub enum Unsupported {
     /// Too many levels.
     #[error("the schema is nested too deeply")]
     Deep,
+    /// Too many parts.
+    #[error("the schema exceeds the limit of {NODES_MAX} schemas within it; describe fewer fields")]
+    Large,
 }
 
 /// Unsupported keywords, with upstream's names for them.
@@ -226,11 +231,13 @@ const KEYWORDS: &[(&str, &str)] = &[
 
 /// Maximum nesting of schemas. Requests have at most 128 levels, of which each schema takes two.
 const DEEPEST: usize = 128;
+/// Maximum number of schemas within a schema. A request has room for more only if they are empty.
+const NODES_MAX: usize = 50_000;
 
 impl Structural {
-    /// Parses a schema of a CustomResourceDefinition.
+    /// Parses a schema of a CustomResourceDefinition. Patterns beyond the [budget](compiling) are invalid.
     pub fn parse(tree: &Value) -> Result<Self, Unsupported> {
-        parse(tree, 0)
+        compiling::shared(|| parse(tree, 0, &Cell::new(0)))
     }
 
     /// The schema of a field: its own, or that of additional fields.
@@ -306,9 +313,12 @@ fn is_blank(value: &Value) -> bool {
     }
 }
 
-fn parse(tree: &Value, depth: usize) -> Result<Structural, Unsupported> {
+fn parse(tree: &Value, depth: usize, nodes: &Cell<usize>) -> Result<Structural, Unsupported> {
     if depth > DEEPEST {
         return Err(Unsupported::Deep);
+    }
+    if nodes.replace(nodes.get() + 1) > NODES_MAX {
+        return Err(Unsupported::Large);
     }
     let empty = Map::new();
     let map = tree.as_object().unwrap_or(&empty);
@@ -317,10 +327,10 @@ fn parse(tree: &Value, depth: usize) -> Result<Structural, Unsupported> {
             return Err(Unsupported::Keyword(name));
         }
     }
-    let one = |key: &str| given(map, key).map(|tree| parse(tree, depth + 1).map(Box::new)).transpose();
+    let one = |key: &str| given(map, key).map(|tree| parse(tree, depth + 1, nodes).map(Box::new)).transpose();
     let many = |key: &str| -> Result<Vec<Structural>, Unsupported> {
         let list = map.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        list.iter().map(|tree| parse(tree, depth + 1)).collect()
+        list.iter().map(|tree| parse(tree, depth + 1, nodes)).collect()
     };
     let whole = |key: &str| map.get(key).and_then(Value::as_i64);
     let number = |key: &str| map.get(key).and_then(Value::as_f64);
@@ -350,17 +360,20 @@ fn parse(tree: &Value, depth: usize) -> Result<Structural, Unsupported> {
     let items = match given(map, "items") {
         Some(Value::Array(list)) if !list.is_empty() => return Err(Unsupported::Items),
         Some(Value::Array(_)) | None => None,
-        Some(tree) => Some(Box::new(parse(tree, depth + 1)?)),
+        Some(tree) => Some(Box::new(parse(tree, depth + 1, nodes)?)),
     };
     let additional = match given(map, "additionalProperties") {
         None => None,
         Some(Value::Bool(allowed)) => Some(Additional::Allowed(*allowed)),
-        Some(tree) => Some(Additional::Schema(Box::new(parse(tree, depth + 1)?))),
+        Some(tree) => Some(Additional::Schema(Box::new(parse(tree, depth + 1, nodes)?))),
     };
     let mut properties = BTreeMap::new();
     for (name, tree) in map.get("properties").and_then(Value::as_object).into_iter().flatten() {
-        properties.insert(name.clone(), parse(tree, depth + 1)?);
+        properties.insert(name.clone(), parse(tree, depth + 1, nodes)?);
     }
+    // A stored schema is parsed even beyond the budget, so that its objects can be read and deleted.
+    let room = if properties.is_empty() { 1 } else { 11 };
+    let _ = compiling::charge(room * size_of::<Structural>() + size_of::<Limits>());
     let preserve_unknown = match map.get("x-kubernetes-preserve-unknown-fields") {
         Some(Value::Bool(false)) => return Err(Unsupported::Preserve),
         Some(Value::Bool(true)) => true,
@@ -398,7 +411,7 @@ fn parse(tree: &Value, depth: usize) -> Result<Structural, Unsupported> {
         map_keys: texts(map, "x-kubernetes-list-map-keys"),
         map: map_type,
         rules: rules.into_iter().flatten().map(Rule::parse).collect(),
-        limits,
+        limits: Box::new(limits),
     })
 }
 

@@ -3,13 +3,14 @@
 
 use super::structural::{Additional, Kind, Structural};
 use crate::field::{FieldError, Path};
+use crate::validation::Errors;
 
 /// The reasons why the schema at `path` is not structural, sorted by text.
 pub fn validate_structure(path: &Path, schema: &Structural) -> Vec<FieldError> {
     let mut found = Checker::default();
     found.node(schema, Level::Root, path);
     found.complete(schema, Some(schema), path, path);
-    let mut errors = found.errors;
+    let mut errors = found.errors.done();
     errors.sort_by_cached_key(FieldError::to_string);
     errors
 }
@@ -23,7 +24,7 @@ enum Level {
 
 #[derive(Default)]
 struct Checker {
-    errors: Vec<FieldError>,
+    errors: Errors,
 }
 
 /// Whether a schema has only a type.

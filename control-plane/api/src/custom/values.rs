@@ -8,8 +8,12 @@ use super::formats;
 use super::numbers::{Num, format_float, is_whole};
 use super::prune::is_meta;
 use super::structural::{Additional, Kind, Structural};
+use crate::budget::{MAX_MESSAGES, MAX_PATH, MAX_TEXT, cut, shown};
 use crate::field::{FieldError, Path};
 use serde_json::{Map, Value};
+
+/// Maximum number of the values of an `enum` that an error lists.
+const KNOWN_MAX: usize = 1000;
 
 /// Errors of a value. `old` is the value that it replaces: errors of unchanged parts are tolerated (KEP-4008). Without a path,
 /// errors of the whole value show `<nil>`, like upstream's.
@@ -74,7 +78,7 @@ impl Problem {
 
 impl Outcome {
     fn push(&mut self, problem: Problem) {
-        if self.errors.iter().all(|known| known.message != problem.message) {
+        if !self.is_full() && self.errors.iter().all(|known| known.message != problem.message) {
             self.errors.push(problem);
         }
     }
@@ -91,6 +95,11 @@ impl Outcome {
     fn merge(&mut self, other: Outcome) {
         other.errors.into_iter().for_each(|problem| self.push(problem));
         self.passed += other.passed;
+    }
+
+    /// Whether it has more errors than a response shows.
+    fn is_full(&self) -> bool {
+        self.errors.len() > MAX_MESSAGES
     }
 
     fn is_valid(&self) -> bool {
@@ -120,7 +129,7 @@ fn format(schema: &Structural) -> &str {
 
 /// Validates a value unless it is unchanged.
 fn part(schema: &Structural, value: &Value, path: &str, pair: Option<Pair<'_>>) -> Outcome {
-    let mut outcome = within(schema, value, path, pair);
+    let mut outcome = within(schema, value, &cut(path, MAX_PATH), pair);
     if !outcome.is_valid() && pair.is_some_and(|pair| pair.equal()) {
         outcome.errors.clear();
     }
@@ -299,7 +308,7 @@ fn string(schema: &Structural, text: &str, path: &str) -> Outcome {
             Some(why) => format!("{}, but pattern is invalid: {why}", pattern.as_str()),
             None => pattern.as_str().to_owned(),
         };
-        outcome.at(path, What::Invalid(value()), format_args!("should match '{expected}'"));
+        outcome.at(path, What::Invalid(value()), format_args!("should match '{}'", cut(&expected, MAX_TEXT)));
     }
     outcome
 }
@@ -387,6 +396,9 @@ fn array(schema: &Structural, list: &[Value], path: &str, pair: Option<Pair<'_>>
         for (at, value) in list.iter().enumerate() {
             let pair = pairs.as_ref().and_then(|pairs| pairs.get(at));
             outcome.merge(part(items, value, &format!("{path}[{at}]"), pair));
+            if outcome.is_full() {
+                break;
+            }
         }
     }
     let size = list.len();
@@ -412,7 +424,7 @@ fn enumerated(schema: &Structural, value: &Value, path: &str) -> Outcome {
         (one, value) => one == value,
     };
     if !known.is_empty() && !known.iter().any(same) {
-        let what = What::Enum(value.clone(), known.clone());
+        let what = What::Enum(shown(value), known.iter().take(KNOWN_MAX).map(shown).collect());
         outcome.at(path, what, "should be one of the known values");
     }
     outcome
@@ -430,6 +442,9 @@ fn object(schema: &Structural, map: &Map<String, Value>, path: &str, pair: Optio
     }
     let below = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
     for (name, value) in map {
+        if outcome.is_full() {
+            break;
+        }
         // `apiVersion` and `kind` of the root count as changed, since both objects were converted.
         let old = if path.is_empty() && is_meta(name) && name != "metadata" { None } else { pair };
         let old = old.and_then(|pair| pair.key(name));

@@ -8,6 +8,7 @@ use crate::table::{self, column};
 use crate::validation::{At, Errors, same, text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 /// Maximum size of the data in a ConfigMap or Secret, in bytes.
@@ -208,8 +209,8 @@ fn decoded_len(text: &str) -> usize {
 
 fn is_json_object(text: &str) -> Result<(), &'static str> {
     let bytes = STANDARD.decode(text).unwrap_or_default();
-    match serde_json::from_slice::<Value>(&bytes) {
-        Ok(value) if value.is_object() => Ok(()),
+    match serde_json::from_slice::<IgnoredAny>(&bytes) {
+        Ok(_) if bytes.trim_ascii_start().starts_with(b"{") => Ok(()),
         Err(error) if error.is_eof() => Err("unexpected end of JSON input"),
         _ => Err("must be a JSON object"),
     }

@@ -79,14 +79,13 @@ impl Strategy for StorageClass {
         errors.one_of(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"]);
         let topologies = root.get("allowedTopologies");
         // A term without expressions counts as a duplicate, as in upstream's comparison.
-        let mut terms: Vec<BTreeMap<&str, BTreeSet<&str>>> = vec![BTreeMap::new(); topologies.len().min(1)];
+        let mut terms: BTreeSet<BTreeMap<&str, BTreeSet<&str>>> = BTreeSet::from([BTreeMap::new()]);
         for term in topologies.items() {
             let expressions = term.get("matchLabelExpressions");
             let found = topology(&mut errors, &expressions);
-            if terms.contains(&found) {
+            if !terms.insert(found) {
                 errors.push(FieldError::duplicate(expressions.path(), "".into()));
             }
-            terms.push(found);
         }
         errors.done()
     }
@@ -375,12 +374,13 @@ impl Strategy for CsiNode {
         let (new, old) = (At::root(new), At::root(old));
         let (new, old) = (new.get("spec"), old.get("spec"));
         let (new, old) = (new.get("drivers"), old.get("drivers"));
+        let by_name = new.by("name");
         for was in old.items() {
-            for is in new.items().filter(|is| is.get("name").text() == was.get("name").text()) {
+            if let Some(is) = by_name.get(was.get("name").text()) {
                 let fields = ["nodeID", "topologyKeys"];
                 if !fields.iter().all(|field| same(is.get(field).value(), was.get(field).value())) {
                     let why = crate::validation::IMMUTABLE;
-                    errors.push(FieldError::invalid(new.path(), is.json(), why));
+                    errors.add(|| FieldError::invalid(new.path(), is.shown(), why));
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! JSON patch (RFC 6902) with upstream's limits.
 
 use super::PatchError;
+use crate::budget::{MAX_VALUES, Room, values};
 use crate::schema::{MAX_LEVELS, levels};
 use serde_json::{Map, Value};
 use std::num::{IntErrorKind, ParseIntError};
@@ -22,11 +23,11 @@ pub(super) fn apply(object: &Value, patch: &Value) -> Result<Value, PatchError> 
         )));
     }
     let mut result = object.clone();
-    let mut copied = 0;
+    let (mut copied, mut room) = (0, Room::new());
     for operation in operations {
         let fields = operation.as_object().ok_or_else(|| malformed("an operation must be a JSON object"))?;
         let kind = fields.get("op").and_then(Value::as_str).unwrap_or("unknown");
-        Operation { kind, fields }.apply(&mut result, &mut copied)?;
+        Operation { kind, fields }.apply(&mut result, &mut copied, &mut room)?;
     }
     Ok(result)
 }
@@ -41,13 +42,13 @@ struct Operation<'a> {
 }
 
 impl Operation<'_> {
-    fn apply(&self, object: &mut Value, copied: &mut usize) -> Result<(), PatchError> {
+    fn apply(&self, object: &mut Value, copied: &mut usize, room: &mut Room) -> Result<(), PatchError> {
         match self.kind {
             "add" => self.add(object),
             "remove" => self.remove(object),
             "replace" => self.replace(object),
-            "move" => self.relocate(object),
-            "copy" => self.copy(object, copied),
+            "move" => self.relocate(object, room),
+            "copy" => self.copy(object, copied, room),
             "test" => self.test(object),
             other => Err(unfit(format!("Unexpected kind: {other}"))),
         }
@@ -118,20 +119,23 @@ impl Operation<'_> {
         parent.replace(key, value).map_err(|_| self.absent("doc is missing key", path))
     }
 
-    fn relocate(&self, object: &mut Value) -> Result<(), PatchError> {
+    fn relocate(&self, object: &mut Value, room: &mut Room) -> Result<(), PatchError> {
         let from = self.source()?;
         let (parent, key) =
             container(object, from).ok_or_else(|| self.absent("doc is missing from path", from))?;
         let value = parent.remove(&key).map_err(|why| self.at(&key, &why))?;
         let path = self.path()?;
-        check_depth(path, &value)?;
+        if depth(path) > depth(from) {
+            charge(room, self.kind, &value)?;
+            check_depth(path, &value)?;
+        }
         let (parent, key) =
             container(object, path).ok_or_else(|| self.absent("doc is missing destination path", path))?;
         parent.add(key, value).map_err(|why| self.at(path, &why))
     }
 
     /// Copies a value. A missing field of an object is null.
-    fn copy(&self, object: &mut Value, copied: &mut usize) -> Result<(), PatchError> {
+    fn copy(&self, object: &mut Value, copied: &mut usize, room: &mut Room) -> Result<(), PatchError> {
         let from = self.source()?;
         let (parent, key) =
             container(object, from).ok_or_else(|| self.absent("doc is missing from path", from))?;
@@ -148,6 +152,7 @@ impl Operation<'_> {
                 "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the limit {MAX_COPIED}"
             )));
         }
+        charge(room, self.kind, &value)?;
         parent.add(key, value).map_err(|why| unfit(format!("error while adding value during copy: {why}")))
     }
 
@@ -259,10 +264,23 @@ fn index(given: i64, len: usize) -> Result<usize, String> {
         .ok_or_else(|| format!("Unable to access invalid index: {given}: invalid index referenced"))
 }
 
+/// Counts a value that an operation visits although the patch does not contain it.
+fn charge(room: &mut Room, kind: &str, value: &Value) -> Result<(), PatchError> {
+    room.take(values(value)).map_err(|_| {
+        PatchError::TooLarge(format!(
+            "Unable to complete the {kind}, the patch exceeds the limit of {MAX_VALUES} values that are copied or moved to a deeper level; \
+             split it"
+        ))
+    })
+}
+
+fn depth(path: &str) -> usize {
+    path.bytes().filter(|b| *b == b'/').count()
+}
+
 /// Rejects a result deeper than a request may be, since other code recurses over it.
 fn check_depth(path: &str, value: &Value) -> Result<(), PatchError> {
-    let above = path.bytes().filter(|b| *b == b'/').count();
-    if above + levels(value) > MAX_LEVELS {
+    if depth(path) + levels(value) > MAX_LEVELS {
         Err(unfit(format!("the result would have more than {MAX_LEVELS} levels")))
     } else {
         Ok(())

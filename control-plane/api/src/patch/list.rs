@@ -2,9 +2,14 @@
 
 use super::strategic::{PATCH, bad_directive, merge_map};
 use super::{PatchError, printed};
+use crate::budget::{Room, values};
 use crate::schema::Schema;
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
+
+/// The work that repeated items of a patch may cause: this many times that of merging the list once, and this many values more.
+const REPEATS: usize = 4;
+const REPEATED_VALUES: usize = 1000;
 
 /// The identity of an item: the value of its merge key, or the scalar itself.
 fn identity(item: &Value, key: Option<&str>) -> Result<String, PatchError> {
@@ -116,9 +121,21 @@ fn merge_maps(
             known.entry(value.to_string()).or_insert(at);
         }
     }
+    let (mut patched, mut room) = (HashSet::new(), None);
     for item in patch {
         let identity = identity(item, Some(key))?;
-        let slot = known.get(&identity).and_then(|at| base.get_mut(*at));
+        let at = known.get(&identity).copied();
+        // Each merge may take as long as the item is large.
+        if let Some(repeated) = at.filter(|at| !patched.insert(*at)).and_then(|at| base.get(at)) {
+            let all = || base.iter().chain(patch).map(values).sum::<usize>();
+            let room = room.get_or_insert_with(|| Room::of(REPEATS * all() + REPEATED_VALUES));
+            room.take(values(repeated)).map_err(|_| {
+                let why =
+                    format!("repeated items exceed {REPEATS} times the size of their list; combine those");
+                PatchError::TooLarge(format!("in the patch, {why} with the same {key}"))
+            })?;
+        }
+        let slot = at.and_then(|at| base.get_mut(at));
         match (slot, item) {
             (Some(Value::Object(old)), Value::Object(new)) => {
                 *old = merge_map(std::mem::take(old), new.clone(), element)?;

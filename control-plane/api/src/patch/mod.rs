@@ -64,7 +64,7 @@ pub enum PatchError {
     /// 500: it cannot be applied, for a reason that upstream does not report as an error of the client.
     #[error("{0}")]
     Failed(String),
-    /// 413: it has too many operations.
+    /// 413: it has too many operations, or they are too costly.
     #[error("{0}")]
     TooLarge(String),
 }

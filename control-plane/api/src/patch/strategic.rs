@@ -10,6 +10,7 @@ use super::list::{self, Order};
 use super::{PatchError, printed};
 use crate::schema::{Field, Schema};
 use serde_json::{Map, Value};
+use std::collections::HashSet;
 
 pub(super) const PATCH: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
@@ -106,10 +107,10 @@ fn merge_field(
 /// Removes fields that are not in `$retainKeys`.
 fn retain_keys(original: &mut Map<String, Value>, patch: &mut Map<String, Value>) -> Result<(), PatchError> {
     let Some(directive) = patch.remove(RETAIN_KEYS) else { return Ok(()) };
-    let names: Option<Vec<&str>> =
+    let names: Option<HashSet<&str>> =
         directive.as_array().and_then(|list| list.iter().map(Value::as_str).collect());
     let names = names.ok_or_else(|| malformed("retainKeys"))?;
-    let named = |key: &String| names.contains(&key.as_str());
+    let named = |key: &String| names.contains(key.as_str());
     let directive = |key: &String| key.starts_with(DELETE_FROM) || key.starts_with(SET_ORDER);
     if patch.iter().any(|(key, value)| !value.is_null() && !directive(key) && !named(key)) {
         return Err(malformed("retainKeys"));

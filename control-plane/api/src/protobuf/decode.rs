@@ -3,6 +3,8 @@
 use super::table::{Card, Field, Kind, Presence, Table};
 use super::wire::{Reader, Wire};
 use super::{Decoded, Envelope, MAGIC, MAX_DEPTH, MAX_VALUES, ProtobufError};
+use crate::budget::values;
+use crate::schema::{self, DecodeError, Format};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
@@ -24,7 +26,11 @@ impl Limits {
     }
 
     fn value(&mut self) -> Result<()> {
-        self.values = self.values.checked_sub(1).ok_or(ProtobufError::TooLarge)?;
+        self.take(1)
+    }
+
+    fn take(&mut self, values: usize) -> Result<()> {
+        self.values = self.values.checked_sub(values).ok_or(ProtobufError::TooLarge)?;
         Ok(())
     }
 
@@ -164,6 +170,17 @@ fn set(
     }
 }
 
+/// Decodes a field that contains JSON.
+fn json_field(field: &Field, text: &[u8], limits: &mut Limits) -> Result<Value> {
+    match schema::decode(text, Format::Json) {
+        Ok(decoded) => limits.take(values(&decoded.value)).map(|()| decoded.value),
+        Err(DecodeError::TooLarge(_)) => Err(ProtobufError::TooLarge),
+        Err(DecodeError::Json(why) | DecodeError::Yaml(why)) => {
+            Err(ProtobufError::Value { field: field.name, why })
+        }
+    }
+}
+
 fn bytes_of<'a>(field: &Field, wire: Wire<'a>) -> Result<&'a [u8]> {
     match wire {
         Wire::Bytes(bytes) => Ok(bytes),
@@ -192,7 +209,7 @@ fn value(table: &Table, field: &Field, wire: Wire<'_>, limits: &mut Limits) -> R
         (Kind::Raw, Wire::Bytes(bytes)) => limits.deeper(|limits| match single(field, bytes)? {
             [] => Ok(Value::Null),
             raw if raw.starts_with(&MAGIC) => Ok(envelope(raw, limits)?.value),
-            raw => serde_json::from_slice(raw).map_err(|error| wrong(error.to_string())),
+            raw => json_field(field, raw, limits),
         }),
         (Kind::Strings, Wire::Bytes(bytes)) => {
             let mut items = Vec::new();

@@ -16,6 +16,7 @@ pub mod wire;
 
 pub use answer::{ListMeta, Message, envelope, frame, item_head, kind_of, list, object, object_frame, tree};
 
+use crate::budget::MAX_VALUES;
 use serde_json::Value;
 use table::Table;
 use wire::{Reader, Wire};
@@ -28,10 +29,6 @@ pub const MAGIC: [u8; 4] = *b"k8s\0";
 
 /// Maximum nesting of messages.
 const MAX_DEPTH: usize = 100;
-
-/// Maximum number of values in one tree: far more than a legitimate body of a few MiB has, but few enough that tiny messages cannot
-/// expand to a tree of gigabytes.
-const MAX_VALUES: usize = 250_000;
 
 /// Why decoding or encoding failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

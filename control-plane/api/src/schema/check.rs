@@ -4,6 +4,7 @@ use super::message::prefix;
 use super::mismatch::{FirstMismatch, Mismatch};
 use super::scalar;
 use super::set::{Field, Node, Schema};
+use crate::budget::note;
 use crate::field::FieldError;
 use crate::patch::printed;
 use crate::resource::{GroupVersion, GroupVersionKind};
@@ -244,7 +245,7 @@ fn structure(
             return true;
         }
         let Some((field, inner)) = schema.field(name) else {
-            unknown.push(name.clone());
+            note(unknown, || name.clone());
             return false;
         };
         if value.is_null() {

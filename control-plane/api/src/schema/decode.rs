@@ -2,6 +2,7 @@
 
 use super::message::prefix;
 use super::yaml;
+use crate::budget::{MAX_MESSAGES, OBJECT_VALUES, Room, TooManyValues, note, text_values};
 use crate::resource::GroupVersionKind;
 use crate::status::Status;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
@@ -49,15 +50,26 @@ pub enum DecodeError {
     /// Invalid YAML, or too deep or too large because of aliases.
     #[error("error converting YAML to JSON: {0}")]
     Yaml(String),
+    /// The tree would be too large.
+    #[error(transparent)]
+    TooLarge(#[from] TooManyValues),
 }
 
 impl DecodeError {
-    /// The 400 response.
+    /// The response to a body that should be an object.
     pub fn to_status(&self, gvk: &GroupVersionKind) -> Status {
-        Status::bad_request(format!(
-            "the object provided is unrecognized (must be of type {}): couldn't get version/kind; {self}",
-            gvk.kind
+        let kind = &gvk.kind;
+        self.after(&format!(
+            "the object provided is unrecognized (must be of type {kind}): couldn't get version/kind; "
         ))
+    }
+
+    /// The response: 413, or 400 with a message that begins with `start`.
+    pub fn after(&self, start: &str) -> Status {
+        match self {
+            DecodeError::TooLarge(why) => (*why).into(),
+            _ => Status::bad_request(format!("{start}{self}")),
+        }
     }
 }
 
@@ -71,40 +83,59 @@ pub struct Decoded {
     pub duplicates: Vec<String>,
 }
 
-/// Decodes a body. The levels ([`MAX_LEVELS`]) and aliases are limited; no input causes a panic or stack overflow.
+/// Size in bytes from which YAML is first tried as JSON, for which the YAML parser needs many times the memory.
+const JSON_FIRST: usize = 64 << 10;
+
+/// Decodes a body. The levels ([`MAX_LEVELS`]), values and aliases are limited; no input causes a panic or stack overflow.
 pub fn decode(body: &[u8], format: Format) -> Result<Decoded, DecodeError> {
     match format {
-        Format::Json => {
-            let mut duplicates = Vec::new();
-            let seed = Tree { duplicates: &mut duplicates };
-            // As in Go, invalid characters are replaced.
-            let text = String::from_utf8_lossy(body);
-            let mut from = serde_json::Deserializer::from_str(&text);
-            let read = seed.deserialize(&mut from).and_then(|value| from.end().map(|()| value));
-            let value = read.map_err(|error| {
-                let why =
-                    if error.is_eof() { "unexpected end of JSON input".into() } else { error.to_string() };
-                DecodeError::Json(why)
-            })?;
-            let message = |path: String| format!("duplicate field {path:?}");
-            Ok(Decoded { value, duplicates: duplicates.into_iter().map(message).collect() })
-        }
+        // As in Go, invalid characters are replaced.
+        Format::Json => json(&String::from_utf8_lossy(body)),
         Format::Yaml => {
             let text = std::str::from_utf8(body).map_err(|error| DecodeError::Yaml(error.to_string()))?;
-            yaml::load(text).map_err(DecodeError::Yaml)
+            match (text.len() >= JSON_FIRST).then(|| json(text)) {
+                None | Some(Err(DecodeError::Json(_))) => yaml::load(text),
+                Some(decoded) => decoded,
+            }
         }
     }
+}
+
+fn json(text: &str) -> Result<Decoded, DecodeError> {
+    let (mut duplicates, mut room) = (Vec::new(), Room::new());
+    let seed = Tree { duplicates: &mut duplicates, room: &mut room };
+    let mut from = serde_json::Deserializer::from_str(text);
+    let read = seed.deserialize(&mut from).and_then(|value| from.end().map(|()| value));
+    let value = read.map_err(|error| match error {
+        _ if room.is_exceeded() => TooManyValues.into(),
+        error if error.is_eof() => DecodeError::Json("unexpected end of JSON input".into()),
+        error => DecodeError::Json(error.to_string()),
+    })?;
+    let message = |path: String| format!("duplicate field {path:?}");
+    Ok(Decoded { value, duplicates: duplicates.into_iter().map(message).collect() })
 }
 
 /// Deserializes any value and records duplicate keys. Paths are only built for duplicates, so other bodies have no extra cost.
 struct Tree<'a> {
     duplicates: &'a mut Vec<String>,
+    room: &'a mut Room,
+}
+
+impl Tree<'_> {
+    fn part(&mut self) -> Tree<'_> {
+        Tree { duplicates: self.duplicates, room: self.room }
+    }
+
+    fn take<E: Error>(&mut self, values: usize) -> Result<(), E> {
+        self.room.take(values).map_err(E::custom)
+    }
 }
 
 impl<'de> DeserializeSeed<'de> for Tree<'_> {
     type Value = Value;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Value, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(mut self, deserializer: D) -> Result<Value, D::Error> {
+        self.take::<D::Error>(1)?;
         deserializer.deserialize_any(self)
     }
 }
@@ -144,19 +175,16 @@ impl<'de> Visitor<'de> for Tree<'_> {
         Number::from_f64(value).map(Value::Number).ok_or_else(|| E::custom("a number must be finite"))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+    fn visit_str<E: Error>(mut self, value: &str) -> Result<Value, E> {
+        self.take::<E>(text_values(value))?;
         Ok(value.into())
     }
 
-    fn visit_string<E>(self, value: String) -> Result<Value, E> {
-        Ok(Value::String(value))
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut from: A) -> Result<Value, A::Error> {
         let mut list = Vec::new();
         loop {
             let known = self.duplicates.len();
-            let Some(value) = from.next_element_seed(Tree { duplicates: &mut *self.duplicates })? else {
+            let Some(value) = from.next_element_seed(self.part())? else {
                 return Ok(Value::Array(list));
             };
             prefix(self.duplicates, known, || format!("[{}]", list.len()));
@@ -164,14 +192,18 @@ impl<'de> Visitor<'de> for Tree<'_> {
         }
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<Value, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(mut self, mut from: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         while let Some(key) = from.next_key::<String>()? {
+            self.take::<A::Error>(text_values(&key) + if map.is_empty() { OBJECT_VALUES } else { 0 })?;
             let known = self.duplicates.len();
-            let value = from.next_value_seed(Tree { duplicates: &mut *self.duplicates })?;
+            let value = from.next_value_seed(self.part())?;
             prefix(self.duplicates, known, || key.clone());
-            if map.contains_key(&key) && !self.duplicates.contains(&key) {
-                self.duplicates.push(key.clone());
+            if self.duplicates.len() < MAX_MESSAGES
+                && map.contains_key(&key)
+                && !self.duplicates.contains(&key)
+            {
+                note(self.duplicates, || key.clone());
             }
             map.insert(key, value);
         }

@@ -2,14 +2,17 @@
 
 use super::scalar;
 use super::set::{Field, Node, Schema};
+use crate::budget::{OBJECT_VALUES, Room, values};
 use serde_json::{Map, Value};
 
 /// Sets the defaults in all existing structures, and the values that Go always writes: structures that are not pointers, and zero
 /// scalars without `omitempty`. Idempotent; expects objects that passed [`check`](super::check()).
+///
+/// It stops when the defaults alone exceed [`MAX_VALUES`](crate::budget::MAX_VALUES), since such an object cannot be stored.
 pub fn apply_defaults(schema: Schema<'_>, value: &mut Value) {
     match schema.set().normalizer() {
         Some(normalizer) => normalizer.apply_defaults(value),
-        None => fill(schema, value),
+        None => fill(schema, value, &mut Room::new()),
     }
 }
 
@@ -19,7 +22,7 @@ pub fn apply_defaults_of(schema: Schema<'_>, value: &mut Value, name: &str) {
         && let Some((found, inner)) = schema.field(name)
         && let Some(map) = value.as_object_mut()
     {
-        fill_field(found, inner, map);
+        fill_field(found, inner, map, &mut Room::new());
     }
 }
 
@@ -60,17 +63,17 @@ fn nullify_empty_lists(schema: Schema<'_>, value: &mut Value) {
     }
 }
 
-fn fill(schema: Schema<'_>, value: &mut Value) {
+fn fill(schema: Schema<'_>, value: &mut Value, room: &mut Room) {
     match (schema.node(), value) {
-        (Node::Struct(_), Value::Object(map)) => structure(schema, map),
+        (Node::Struct(_), Value::Object(map)) => structure(schema, map, room),
         (Node::List(..), Value::Array(list)) => {
             if let Some(element) = schema.element().filter(|e| has_parts(*e)) {
-                list.iter_mut().for_each(|value| fill(element, value));
+                list.iter_mut().for_each(|value| fill(element, value, room));
             }
         }
         (Node::Map(..), Value::Object(map)) => {
             if let Some(element) = schema.element().filter(|e| has_parts(*e)) {
-                map.values_mut().for_each(|value| fill(element, value));
+                map.values_mut().for_each(|value| fill(element, value, room));
             }
         }
         _ => {}
@@ -81,25 +84,26 @@ fn has_parts(schema: Schema<'_>) -> bool {
     matches!(schema.node(), Node::Struct(_) | Node::List(..) | Node::Map(..))
 }
 
-fn structure(schema: Schema<'_>, map: &mut Map<String, Value>) {
-    let Some(this) = schema.structure() else { return };
+fn structure(schema: Schema<'_>, map: &mut Map<String, Value>, room: &mut Room) {
+    let Some(this) = schema.structure().filter(|_| !room.is_exceeded()) else { return };
     for field in this.fields.iter() {
-        fill_field(field, schema.of(field), map);
+        fill_field(field, schema.of(field), map, room);
     }
 }
 
-fn fill_field(field: &Field, inner: Schema<'_>, map: &mut Map<String, Value>) {
+fn fill_field(field: &Field, inner: Schema<'_>, map: &mut Map<String, Value>, room: &mut Room) {
     // The defaults were generated at build time or validated with the schema; an invalid one is ignored.
     if let Some(default) = field.default.as_deref().or(field.zero.as_deref())
         && default_applies(field, map.get(field.name.as_ref()))
         && let Ok(default) = serde_json::from_str(default)
     {
+        let _ = room.take(values(&default) + if map.is_empty() { OBJECT_VALUES } else { 0 });
         map.insert(field.name.to_string(), default);
     }
     if has_parts(inner)
         && let Some(value) = map.get_mut(field.name.as_ref())
     {
-        fill(inner, value);
+        fill(inner, value, room);
     }
 }
 

@@ -1,10 +1,14 @@
 //! Paths in messages, built from the innermost part outwards.
 
+use crate::budget::{MAX_PATH, cut_owned};
+
 /// Prefixes all paths after the first `known` ones.
 pub(super) fn prefix(paths: &mut [String], known: usize, part: impl Fn() -> String) {
-    for path in paths.iter_mut().skip(known) {
+    let Some(paths) = paths.get_mut(known..).filter(|paths| !paths.is_empty()) else { return };
+    let part = cut_owned(part(), MAX_PATH);
+    for path in paths {
         let joint = if path.starts_with('[') { "" } else { "." };
-        *path = format!("{}{joint}{path}", part());
+        *path = cut_owned(format!("{part}{joint}{path}"), MAX_PATH);
     }
 }
 

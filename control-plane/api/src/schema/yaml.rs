@@ -3,7 +3,8 @@
 //! Processes events one by one, so that input is rejected as soon as it exceeds the nesting limit. Plain scalars are resolved as by
 //! Kubernetes' YAML library, which implements YAML 1.1: `yes` and `on` are booleans.
 
-use super::decode::{Decoded, MAX_LEVELS, levels};
+use super::decode::{DecodeError, Decoded, MAX_LEVELS, levels};
+use crate::budget::{OBJECT_VALUES, Room, TooManyValues, note, text_values, values};
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 use serde_json::{Map, Number, Value};
 use std::borrow::Cow;
@@ -12,41 +13,66 @@ use std::collections::HashMap;
 /// Maximum number of bytes that aliases may add in total: the maximum size of a body.
 const MAX_COPIED: usize = 3 * 1024 * 1024;
 
+/// The characters that begin tokens within brackets, and their maximum number. The parser keeps all tokens between two brackets before
+/// it returns the first.
+const INDICATORS: &[u8] = b",:?[]{}&!";
+const MAX_INDICATORS: usize = 300_000;
+
 const NULLS: &[&str] = &["", "~", "null", "Null", "NULL"];
 const TRUES: &[&str] = &["y", "Y", "yes", "Yes", "YES", "on", "On", "ON", "true", "True", "TRUE"];
 const FALSES: &[&str] = &["n", "N", "no", "No", "NO", "off", "Off", "OFF", "false", "False", "FALSE"];
 
 /// Decodes one document.
-pub(super) fn load(text: &str) -> Result<Decoded, String> {
+pub(super) fn load(text: &str) -> Result<Decoded, DecodeError> {
+    if text.len() > MAX_INDICATORS
+        && text.bytes().filter(|byte| INDICATORS.contains(byte)).count() > MAX_INDICATORS
+    {
+        return Err(DecodeError::Yaml(format!(
+            "the document exceeds the limit of {MAX_INDICATORS} commas, colons, brackets and other indicators; send it as JSON"
+        )));
+    }
     let mut loader = Loader {
         parser: Parser::new_from_str(text),
         anchors: HashMap::new(),
         copied: 0,
+        room: Room::new(),
         duplicates: Vec::new(),
         line: 0,
     };
-    let mut value = None;
-    loop {
-        match loader.next()? {
-            Event::StreamEnd => break,
-            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
-            _ if value.is_some() => return Err("there is more than one document".into()),
-            event => value = Some(loader.node(event, 0)?),
-        }
+    match loader.document() {
+        Ok(value) => Ok(Decoded { value, duplicates: loader.duplicates }),
+        Err(_) if loader.room.is_exceeded() => Err(TooManyValues.into()),
+        Err(why) => Err(DecodeError::Yaml(why)),
     }
-    Ok(Decoded { value: value.unwrap_or(Value::Null), duplicates: loader.duplicates })
 }
 
 struct Loader<'a> {
     parser: Parser<'a, saphyr_parser::StrInput<'a>>,
     anchors: HashMap<usize, Value>,
     copied: usize,
+    room: Room,
     duplicates: Vec<String>,
     /// The line of the last event, starting at 1.
     line: usize,
 }
 
 impl<'a> Loader<'a> {
+    fn document(&mut self) -> Result<Value, String> {
+        let mut value = None;
+        loop {
+            match self.next()? {
+                Event::StreamEnd => return Ok(value.unwrap_or(Value::Null)),
+                Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
+                _ if value.is_some() => return Err("there is more than one document".into()),
+                event => value = Some(self.node(event, 0)?),
+            }
+        }
+    }
+
+    fn take(&mut self, values: usize) -> Result<(), String> {
+        self.room.take(values).map_err(|why| why.to_string())
+    }
+
     fn next(&mut self) -> Result<Event<'a>, String> {
         match self.parser.next_event() {
             Some(Ok((event, span))) => {
@@ -76,6 +102,7 @@ impl<'a> Loader<'a> {
             Event::Alias(anchor) => return self.alias(anchor, depth),
             _ => return Err("unexpected end of YAML input".into()),
         };
+        self.take(value.as_str().map_or(0, text_values))?;
         if anchor > 0 {
             self.count_copy(&value)?;
             self.anchors.insert(anchor, value.clone());
@@ -95,7 +122,11 @@ impl<'a> Loader<'a> {
     /// Counts the copy of a value against the limit.
     fn count_copy(&mut self, value: &Value) -> Result<(), String> {
         self.copied += size(value);
-        if self.copied > MAX_COPIED { Err("document contains excessive aliasing".into()) } else { Ok(()) }
+        if self.copied > MAX_COPIED {
+            Err("document contains excessive aliasing".into())
+        } else {
+            self.take(values(value))
+        }
     }
 
     fn sequence(&mut self, depth: usize) -> Result<Value, String> {
@@ -105,6 +136,7 @@ impl<'a> Loader<'a> {
             if matches!(event, Event::SequenceEnd) {
                 return Ok(Value::Array(list));
             }
+            self.take(1)?;
             list.push(self.node(event, depth + 1)?);
         }
     }
@@ -121,6 +153,7 @@ impl<'a> Loader<'a> {
                 }
                 return Ok(Value::Object(map));
             }
+            self.take(if map.is_empty() { 1 + OBJECT_VALUES } else { 1 })?;
             let line = self.line;
             let merge = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, _, None) if text == "<<");
             let key = match self.node(event, depth + 1)? {
@@ -136,7 +169,7 @@ impl<'a> Loader<'a> {
                 continue;
             }
             if map.contains_key(&key) {
-                self.duplicates.push(format!("line {line}: key {key:?} already set in map"));
+                note(&mut self.duplicates, || format!("line {line}: key {key:?} already set in map"));
             }
             map.insert(key, value);
         }

@@ -2,8 +2,10 @@
 //!
 //! The path of a cursor is only built for an error, so that validating a valid object allocates nothing.
 
+use crate::budget::{MAX_MESSAGES, MAX_TEXT, cut, shown};
 use crate::field::{FieldError, Path};
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug)]
 enum Step<'a> {
@@ -65,7 +67,12 @@ impl<'v, 'p> At<'v, 'p> {
         self.value
     }
 
-    /// The value to show in an error; `null` if it is absent.
+    /// The value to show in an error, which is cut if it is long; `null` if it is absent.
+    pub fn shown(&self) -> Value {
+        self.value.map_or(Value::Null, shown)
+    }
+
+    /// A copy of the value; `null` if it is absent.
     pub fn json(&self) -> Value {
         self.value.cloned().unwrap_or(Value::Null)
     }
@@ -121,6 +128,16 @@ impl<'v, 'p> At<'v, 'p> {
         })
     }
 
+    /// The first item of a list with each text in a field.
+    pub fn by<'q>(&'q self, field: &str) -> BTreeMap<&'v str, At<'v, 'q>> {
+        let mut found = BTreeMap::new();
+        for item in self.items() {
+            let text = item.value.and_then(|value| value.get(field)).and_then(Value::as_str);
+            found.entry(text.unwrap_or_default()).or_insert(item);
+        }
+        found
+    }
+
     /// The entries of a map, sorted by key.
     pub fn entries<'q>(&'q self) -> impl Iterator<Item = (&'v str, At<'v, 'q>)>
     where
@@ -139,9 +156,12 @@ impl<'v, 'p> At<'v, 'p> {
     }
 }
 
-/// Collected errors.
+/// Collected errors. They are all counted, but only the first ones are kept: one more than a response shows, so that it can say so.
 #[derive(Debug, Default)]
-pub struct Errors(Vec<FieldError>);
+pub struct Errors {
+    kept: Vec<FieldError>,
+    count: usize,
+}
 
 impl Errors {
     /// No errors.
@@ -149,66 +169,78 @@ impl Errors {
         Errors::default()
     }
 
-    /// The errors.
+    /// The errors that were kept.
     pub fn done(self) -> Vec<FieldError> {
-        self.0
+        self.kept
     }
 
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.count == 0
     }
 
     /// Their number.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.count
+    }
+
+    /// Whether further errors are only counted.
+    pub fn is_full(&self) -> bool {
+        self.count > MAX_MESSAGES
+    }
+
+    /// Adds an error, which is only built if it is kept.
+    pub fn add(&mut self, error: impl FnOnce() -> FieldError) {
+        if !self.is_full() {
+            self.kept.push(error());
+        }
+        self.count += 1;
     }
 
     /// Adds an error.
     pub fn push(&mut self, error: FieldError) {
-        self.0.push(error);
+        self.add(|| error);
     }
 
     /// Adds errors.
     pub fn extend(&mut self, errors: impl IntoIterator<Item = FieldError>) {
-        self.0.extend(errors);
+        errors.into_iter().for_each(|error| self.push(error));
     }
 
     /// Reports a missing value.
     pub fn required(&mut self, at: &At<'_, '_>, why: impl Into<String>) {
-        self.0.push(FieldError::required(at.path(), why));
+        self.add(|| FieldError::required(at.path(), why));
     }
 
     /// Reports an invalid value.
     pub fn invalid(&mut self, at: &At<'_, '_>, why: impl Into<String>) {
-        self.0.push(FieldError::invalid(at.path(), at.json(), why));
+        self.add(|| FieldError::invalid(at.path(), at.shown(), why));
     }
 
     /// Reports a field that must not be set.
     pub fn forbidden(&mut self, at: &At<'_, '_>, why: impl Into<String>) {
-        self.0.push(FieldError::forbidden(at.path(), why));
+        self.add(|| FieldError::forbidden(at.path(), why));
     }
 
     /// Reports a duplicate value.
     pub fn duplicate(&mut self, at: &At<'_, '_>) {
-        self.0.push(FieldError::duplicate(at.path(), at.json()));
+        self.add(|| FieldError::duplicate(at.path(), at.shown()));
     }
 
     /// Reports a reference to an object that does not exist.
     pub fn not_found(&mut self, at: &At<'_, '_>) {
-        self.0.push(FieldError::not_found(at.path(), at.json()));
+        self.add(|| FieldError::not_found(at.path(), at.shown()));
     }
 
     /// Reports a value that is not supported.
     pub fn not_supported(&mut self, at: &At<'_, '_>, known: &[&str]) {
-        let value = at.value().cloned().unwrap_or_else(|| "".into());
-        self.0.push(FieldError::not_supported(at.path(), value, known));
+        self.add(|| FieldError::not_supported(at.path(), at.value().map_or_else(|| "".into(), shown), known));
     }
 
     /// Reports the messages of a text rule.
     pub fn text(&mut self, at: &At<'_, '_>, messages: Vec<String>) {
         for message in messages {
-            self.0.push(FieldError::invalid(at.path(), at.text().into(), message));
+            self.add(|| FieldError::invalid(at.path(), cut(at.text(), MAX_TEXT).into(), message));
         }
     }
 

@@ -1,9 +1,11 @@
 //! Validation of `metadata` (`k8s.io/apimachinery/pkg/api/validation`).
 
 use super::{At, Errors, alike, annotations, labels, text};
+use crate::budget::{MAX_PATH, cut_owned};
 use crate::field::FieldError;
 use crate::names;
 use serde_json::Value;
+use std::collections::HashSet;
 
 /// Validates the metadata of a new object. `name_rule` validates a name, which may be a prefix, by the kind's rule.
 pub fn validate_create(
@@ -100,7 +102,8 @@ pub fn unqualified_finalizers(object: &Value) -> Vec<FieldError> {
 }
 
 fn no_new_finalizers(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>) {
-    let mut extra: Vec<&str> = new.texts().filter(|f| old.texts().all(|o| o != *f)).collect();
+    let known: HashSet<&str> = old.texts().collect();
+    let mut extra: Vec<&str> = new.texts().filter(|f| !known.contains(f)).collect();
     if !extra.is_empty() {
         extra.sort_unstable();
         extra.dedup();
@@ -135,7 +138,7 @@ fn owner_references(errors: &mut Errors, at: &At<'_, '_>) {
             errors.push(FieldError::invalid(path.clone(), owner.json(), why));
         }
         if owner.get("controller").is_true() {
-            let this = format!("{kind}/{}", field("name"));
+            let this = cut_owned(format!("{kind}/{}", field("name")), MAX_PATH);
             match &controller {
                 Some(first) => errors.invalid(
                     at,

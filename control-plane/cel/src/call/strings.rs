@@ -92,7 +92,9 @@ fn map<'v>(meter: &Meter, args: &[Value<'v>], run: impl FnOnce(&str) -> String) 
 /// Compiles a regular expression that is not a literal. Compiling may be slow even for short ones, so it uses much of the budget.
 fn compiled(meter: &Meter, text: &str) -> Outcome<skep_api::custom::Pattern> {
     meter.spend(200_000 + text.len() as u64)?;
-    pattern::compile(text).map_err(Failure::new)
+    let (pattern, bytes) = skep_api::budget::compiling::measured(|| pattern::compile(text));
+    meter.spend(4 * bytes as u64)?;
+    pattern.map_err(Failure::new)
 }
 
 /// Converts a count or index; negative numbers mean that there is no limit.

@@ -1,5 +1,6 @@
 //! Estimates the maximum cost of an expression from the maximum sizes of its variables.
 
+use crate::expressions::DEVICE_VARIABLE;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -315,6 +316,10 @@ impl Estimator<'_> {
                 // Map keys are strings of unknown length; upstream counts them as empty.
                 "@keys" if matches!(decl.ty, Type::Map(_)) => {
                     return (index + 1 == rest.len()).then_some(Range::ZERO);
+                }
+                // The attributes of a device have the same size, whatever their names are.
+                _ if **first == *DEVICE_VARIABLE && decl.element().is_some_and(|value| value.ty.is_dyn()) => {
+                    decl.element()?
                 }
                 name => decl.field(name)?,
             };

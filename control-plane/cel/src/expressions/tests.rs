@@ -11,7 +11,7 @@ fn request(variables: Option<&[(&str, &str)]>) -> Variables {
 fn error_of(text: &str, variables: Variables, result_type: ResultType) -> String {
     let path = skep_api::Path::default();
     let expression = Expression { path, text: text.to_owned(), variables, result_type };
-    check_expression(&expression, &mut None).unwrap_or_default()
+    check_expression(&expression, &mut None).map(|error| error.detail).unwrap_or_default()
 }
 
 #[test]

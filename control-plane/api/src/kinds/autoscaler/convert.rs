@@ -1,5 +1,6 @@
 //! Conversion of HorizontalPodAutoscalers from and to `autoscaling/v1`, which keeps fields that it lacks in annotations.
 
+use crate::schema::{Format, decode};
 use serde_json::{Map, Value, json};
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
@@ -194,8 +195,9 @@ pub(super) fn to_v1(mut object: Value) -> Value {
 /// Converts an autoscaler to `autoscaling/v2`.
 pub(super) fn to_v2(mut object: Value) -> Value {
     let annotations = take_annotations(&mut object);
-    let annotation =
-        |key: &str| -> Option<Value> { serde_json::from_str(annotations.get(key)?.as_str()?).ok() };
+    let annotation = |key: &str| -> Option<Value> {
+        Some(decode(annotations.get(key)?.as_str()?.as_bytes(), Format::Json).ok()?.value)
+    };
     let all = |key: &str| annotation(key).and_then(|v| v.as_array().cloned());
     object["apiVersion"] = "autoscaling/v2".into();
     if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {

@@ -12,6 +12,7 @@ mod tests;
 mod tidy;
 
 use super::columns::{created_at, name};
+use crate::budget::compiling;
 use crate::custom::Structural;
 use crate::custom::rules::{Compiler, NoRules};
 use crate::field::FieldError;
@@ -158,9 +159,14 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
-        let before = old.map(unknown_formats).unwrap_or_default();
-        let new = unknown_formats(new).into_iter().filter(|format| !before.contains(format));
+        let formats = |object| compiling::shared(|| unknown_formats(object));
+        let before: BTreeSet<String> = old.map(formats).into_iter().flatten().collect();
+        let new = formats(new).into_iter().filter(|format| !before.contains(format));
         new.map(|format| format!("unrecognized format {format:?}")).collect()
+    }
+
+    fn compiles(&self) -> bool {
+        true
     }
 
     fn has_generation(&self) -> bool {

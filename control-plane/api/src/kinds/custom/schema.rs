@@ -3,10 +3,13 @@
 
 use super::cost::{Cardinality, Total, exceeds, of_parts};
 use super::old::Options;
+use crate::budget::{compiling, shown};
 use crate::custom::rules::{Compiled, Compiler, ESTIMATE};
 use crate::custom::{Additional, Rule, Structural, field_path};
 use crate::field::{FieldError, Path};
+use crate::validation::Errors;
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
 /// Valid types, sorted.
 pub(super) const TYPES: &[&str] = &["array", "boolean", "integer", "number", "object", "string"];
@@ -17,14 +20,14 @@ const REASONS: &[&str] =
 /// Errors of the schema, and of rules, which are only checked if the schema is valid.
 #[derive(Default)]
 pub(super) struct SchemaErrors {
-    pub(super) schema: Vec<FieldError>,
-    pub(super) rules: Vec<FieldError>,
+    pub(super) schema: Errors,
+    pub(super) rules: Errors,
 }
 
 impl SchemaErrors {
     fn extend(&mut self, other: SchemaErrors) {
-        self.schema.extend(other.schema);
-        self.rules.extend(other.rules);
+        self.schema.extend(other.schema.done());
+        self.rules.extend(other.rules.done());
     }
 
     fn forbidden(&mut self, path: Path, why: impl Into<String>) {
@@ -143,22 +146,22 @@ fn loose(items: &Value) -> Option<&'static str> {
 
 /// Validates the keys of a map list, and that its items are not nullable.
 pub(super) fn unsound_keys(schema: &Value, path: &Path) -> Vec<FieldError> {
-    let mut errors = Vec::new();
+    let mut errors = Errors::new();
     let kind = text(schema, "x-kubernetes-list-type");
-    let Some(items) = items(schema).filter(|_| matches!(kind, "set" | "map")) else { return errors };
+    let Some(items) = items(schema).filter(|_| matches!(kind, "set" | "map")) else { return Vec::new() };
     let position = path.child("items");
     if is_true(items, "nullable") {
         let why = format!("cannot be nullable when x-kubernetes-list-type is {kind}");
         errors.push(FieldError::forbidden(position.child("nullable"), why));
     }
     if kind == "set" {
-        return errors;
+        return errors.done();
     }
-    let required = list(items, "required");
+    let required: HashSet<&str> = list(items, "required").iter().filter_map(Value::as_str).collect();
     for key in list(schema, "x-kubernetes-list-map-keys").iter().filter_map(Value::as_str) {
         let Some(field) = items.get("properties").and_then(|p| p.get(key)) else { continue };
         let position = position.child("properties").key(key);
-        if !required.iter().any(|name| name.as_str() == Some(key)) && non_null(field, "default").is_none() {
+        if !required.contains(key) && non_null(field, "default").is_none() {
             let why = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
             errors.push(FieldError::required(position.child("default"), why));
         }
@@ -167,7 +170,7 @@ pub(super) fn unsound_keys(schema: &Value, path: &Path) -> Vec<FieldError> {
             errors.push(FieldError::forbidden(position.child("nullable"), why));
         }
     }
-    errors
+    errors.done()
 }
 
 impl Checker<'_> {
@@ -397,7 +400,11 @@ impl Checker<'_> {
             let why = "must be object if parent array's x-kubernetes-list-type is map";
             return errors.invalid(here.child("type"), kind.into(), why);
         }
-        for (at, key) in keys.iter().enumerate() {
+        let (mut seen, all) = (HashSet::new(), shown(&json!(keys)));
+        for key in keys {
+            if errors.schema.is_full() {
+                return;
+            }
             let name = key.as_str().unwrap_or_default();
             match items.get("properties").and_then(|p| p.get(name)) {
                 Some(field) if matches!(text(field, "type"), "array" | "object") => {
@@ -409,13 +416,13 @@ impl Checker<'_> {
                 None => {
                     errors.invalid(
                         keys_at.clone(),
-                        json!(keys),
+                        all.clone(),
                         "entries must all be names of item properties",
                     );
                 }
             }
-            if keys.get(..at).unwrap_or_default().contains(key) {
-                errors.invalid(keys_at.clone(), json!(keys), "must not contain duplicate entries");
+            if !seen.insert(name) {
+                errors.invalid(keys_at.clone(), all.clone(), "must not contain duplicate entries");
             }
         }
     }
@@ -433,9 +440,12 @@ impl Checker<'_> {
             return;
         }
         let rules: Vec<Rule> = list.iter().map(Rule::parse).collect();
-        let parsed = Structural::parse(tree);
+        let needs_schema = position.is_none() && rules.iter().any(|rule| !rule.field_path.is_empty());
+        let parsed =
+            (needs_schema && compiling::charge(0).is_ok()).then(|| Structural::parse(tree).ok()).flatten();
+        let schema = position.map(|position| position.schema).or(parsed.as_ref());
         for (at, rule) in rules.iter().enumerate() {
-            self.rule(errors, rule, parsed.as_ref().ok(), &path.child("x-kubernetes-validations").index(at));
+            self.rule(errors, rule, schema, &path.child("x-kubernetes-validations").index(at));
         }
         // Rules of an invalid schema would only cause misleading errors.
         let Some(position) = position.filter(|_| errors.schema.is_empty()) else { return };

@@ -2,6 +2,7 @@
 
 use super::old::{Options, schema, versions};
 use super::schema::Checker;
+use crate::budget::compiling::{self, MAX_COMPILED};
 use crate::custom::rules::Compiler;
 use crate::custom::{Kind, Structural, dotted_path, validate_defaults, validate_structure};
 use crate::field::{FieldError, Path};
@@ -10,6 +11,7 @@ use crate::validation::{At, Errors, IMMUTABLE};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
+use std::collections::HashSet;
 
 /// Known versions of ConversionReview, sorted.
 pub(super) const REVIEWS: &[&str] = &["v1", "v1beta1"];
@@ -64,12 +66,18 @@ pub(super) fn validate_name(object: &Value) -> Vec<FieldError> {
 
 /// Validates a new or changed definition.
 pub(super) fn validate(object: &Value, old: Option<&Value>, compiler: &dyn Compiler) -> Vec<FieldError> {
-    let options = old.map_or_else(Options::create, Options::update);
+    let options = compiling::shared(|| old.map_or_else(Options::create, Options::update));
     let root = At::root(object);
     let spec = root.get("spec");
     let mut errors = Errors::new();
     let mut checker = Spec { options, compiler, object, old };
-    checker.spec(&mut errors, &spec);
+    if let ((), Err(why)) = compiling::within(MAX_COMPILED, || checker.spec(&mut errors, &spec)) {
+        // The other errors may be consequences. What is stored already can still lose its finalizers.
+        errors = Errors::new();
+        if old.is_none_or(|old| old.get("spec") != spec.value()) {
+            errors.forbidden(&spec, why.to_string());
+        }
+    }
     if let Some(old) = old {
         let before = At::root(old);
         let before = before.get("spec");
@@ -118,9 +126,10 @@ fn stored_versions(errors: &mut Errors, object: &Value, root: &At<'_, '_>) {
     if let Some(storage) = storage.filter(|storage| stored.texts().all(|v| v != storage)) {
         errors.invalid(&stored, format!("must have the storage version {storage}"));
     }
+    let known: HashSet<String> = versions(object).map(name).collect();
     for item in stored.items() {
         let version = item.text();
-        if versions(object).all(|v| name(v) != version) {
+        if !known.contains(version) {
             errors.invalid(
                 &item,
                 format!(
@@ -276,13 +285,8 @@ impl Spec<'_> {
             let differs = |key: &str| common(key).is_none();
             self.version(errors, &version, &differs);
         }
-        let mut seen = Vec::new();
-        let unique = list.items().all(|version| {
-            let name = version.get("name").text().to_owned();
-            let new = !seen.contains(&name);
-            seen.push(name);
-            new
-        });
+        let mut seen = HashSet::new();
+        let unique = list.items().all(|version| seen.insert(version.get("name").text()));
         if !unique {
             errors.invalid(&list, "must contain unique version names");
         }
@@ -300,7 +304,10 @@ impl Spec<'_> {
         if let Some(Some(common)) = common("schema") {
             let status = list.items().any(|version| version.get("subresources").get("status").present());
             let first = list.items().next().map(|v| v.get("name").text().to_owned()).unwrap_or_default();
-            self.schema(errors, common, &first, status, &spec.get("validation").path());
+            let path = spec.get("validation").path();
+            let ((), bytes) = compiling::measured(|| self.schema(errors, common, &first, status, &path));
+            // It is compiled for each version when it is served.
+            let _ = compiling::charge(bytes * list.len().saturating_sub(1));
         }
         if let Some(common) = common("subresources") {
             subresources(errors, &spec.get("subresources").with_value(common));
@@ -362,6 +369,7 @@ impl Spec<'_> {
                     }
                     unsupported = Some(FieldError::invalid(&place, "".into(), why.to_string()));
                 }
+                Ok(_) if compiling::charge(0).is_err() => return,
                 Ok(parsed) => {
                     let mut wrong = validate_structure(&place, &parsed);
                     if wrong.is_empty() {
@@ -386,8 +394,8 @@ impl Spec<'_> {
             total: super::cost::Total::default(),
         };
         let more = checker.root(tree, structural.as_ref(), &place);
-        found.extend(more.schema);
-        found.extend(more.rules);
+        found.extend(more.schema.done());
+        found.extend(more.rules.done());
         if found.is_empty() {
             found.extend(unsupported);
         }
@@ -403,7 +411,7 @@ impl Spec<'_> {
         };
         // Errors of the schema are reported elsewhere.
         let Ok(schema) = Structural::parse(tree) else { return };
-        let mut seen: Vec<String> = Vec::new();
+        let mut seen = HashSet::new();
         for field in at.items() {
             let path = field.get("jsonPath");
             if path.text().is_empty() {
@@ -426,11 +434,8 @@ impl Spec<'_> {
                 let why = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
                 errors.invalid(&path, why);
             }
-            let name = found.path.to_string();
-            if seen.contains(&name) {
+            if !seen.insert(found.path.to_string()) {
                 errors.duplicate(&path);
-            } else {
-                seen.push(name);
             }
         }
         if seen.len() > SELECTABLE_MAX && !self.had_too_many(at, version) {
@@ -493,13 +498,12 @@ impl Spec<'_> {
         if at.is_empty() {
             return errors.required(at, "");
         }
-        let mut seen = Vec::new();
+        let mut seen = HashSet::new();
         for version in at.items() {
-            if seen.contains(&version.text()) {
+            if !seen.insert(version.text()) {
                 errors.invalid(&version, "duplicate version");
                 continue;
             }
-            seen.push(version.text());
             errors.text(&version, dns1035_label(version.text(), false));
         }
         if self.options.known_reviews && !seen.iter().any(|version| REVIEWS.contains(version)) {

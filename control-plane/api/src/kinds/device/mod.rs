@@ -132,7 +132,7 @@ fn expressions(list: &At<'_, '_>) -> Vec<Expression> {
     let each = list.items().filter_map(|selector| {
         let cel = selector.get("cel");
         let at = cel.get("expression");
-        let fits = cel.present() && at.text().len() <= TEXT_MAX;
+        let fits = list.len() <= LIST_MAX && cel.present() && at.text().len() <= TEXT_MAX;
         fits.then(|| Expression {
             path: at.path(),
             text: text(&at),
@@ -193,7 +193,8 @@ fn binding_conditions(errors: &mut Errors, at: &At<'_, '_>) {
         }
         unique(errors, list, |item| item.text().to_owned());
     }
-    for item in failures.items().filter(|item| conditions.texts().any(|text| text == item.text())) {
+    let known: BTreeSet<&str> = conditions.texts().collect();
+    for item in failures.items().filter(|item| known.contains(item.text())) {
         errors.invalid(&item, "bindingFailureConditions must not overlap with bindingConditions");
     }
     if conditions.is_empty() && !failures.is_empty() {

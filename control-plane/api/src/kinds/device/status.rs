@@ -70,7 +70,10 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
         errors.forbidden(&users, "may not be specified when `allocated` is not set");
     } else if root.get("metadata").get("deletionTimestamp").present() {
         let earlier = before.get("reservedFor");
-        let known = |user: &At<'_, '_>| earlier.items().any(|was| same(was.value(), user.value()));
+        let earlier = earlier.by("uid");
+        let known = |user: &At<'_, '_>| {
+            earlier.get(user.get("uid").text()).is_some_and(|was| same(was.value(), user.value()))
+        };
         if !users.items().all(|user| known(&user)) {
             let why =
                 "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";

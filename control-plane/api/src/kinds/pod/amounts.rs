@@ -69,10 +69,11 @@ fn aggregate<'v>(spec: &At<'v, '_>, part: Part, of: impl Fn(&At<'v, '_>) -> Amou
         if container.get("restartPolicy").text() == "Always" {
             add(&mut sum, &own);
             add(&mut sidecars, &own);
-            raise(&mut peak, &sidecars);
         } else {
+            // Of other resources, the sum has at least as much as the sidecars.
+            let beside = own.keys().filter_map(|name| Some((name.clone(), *sidecars.get(name)?))).collect();
             let mut together = own;
-            add(&mut together, &sidecars);
+            add(&mut together, &beside);
             raise(&mut peak, &together);
         }
     }
@@ -101,6 +102,7 @@ pub fn effective(pod: &Value, part: Part) -> Amounts {
 /// Like [`effective`], with the spec and the status as separate arguments.
 pub(crate) fn pod_amounts(spec: &At<'_, '_>, status: &At<'_, '_>, part: Part) -> Amounts {
     let lists = [status.get("containerStatuses"), status.get("initContainerStatuses")];
+    let by_name = lists.each_ref().map(|list| list.by("name"));
     let conditions = status.get("conditions");
     let infeasible = conditions
         .items()
@@ -108,13 +110,12 @@ pub(crate) fn pod_amounts(spec: &At<'_, '_>, status: &At<'_, '_>, part: Part) ->
     let mut sum = aggregate(spec, part, |container| {
         let mut amounts = own(container, part);
         let name = container.get("name").text();
-        let statuses = lists.iter().flat_map(|list| list.items());
-        for current in statuses.filter(|status| status.get("name").text() == name) {
+        for current in by_name.iter().filter_map(|statuses| statuses.get(name)) {
             // An infeasible resize never takes effect.
             if infeasible && current.get("resources").present() {
                 amounts.clear();
             }
-            raise(&mut amounts, &own(&current, part));
+            raise(&mut amounts, &own(current, part));
             if part == Part::Requests {
                 raise(&mut amounts, &self::amounts(current.get("allocatedResources").value()));
             }

@@ -1,6 +1,7 @@
 //! `matchLabelKeys` and `mismatchLabelKeys`: the new pod's own labels with these keys are merged into the selectors next to them
 //! (`pkg/registry/core/pod/strategy.go`).
 
+use crate::budget::{Room, values};
 use serde_json::{Map, Value, json};
 
 /// Merges the pod's own labels into the selectors of its topology spread constraints and of its pod affinity.
@@ -10,10 +11,11 @@ pub(super) fn join_selectors(pod: &mut Value) {
         return;
     }
     let labels = pod.pointer("/metadata/labels").and_then(Value::as_object).cloned().unwrap_or_default();
-    let each = |list: Option<&mut Value>, below: &str| {
+    let mut room = Room::new();
+    let mut each = |list: Option<&mut Value>, below: &str| {
         for item in list.and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some(term) = item.pointer_mut(below) {
-                join(term, &labels);
+                join(term, &labels, &mut room);
             }
         }
     };
@@ -26,14 +28,25 @@ pub(super) fn join_selectors(pod: &mut Value) {
     }
 }
 
-fn join(term: &mut Value, labels: &Map<String, Value>) {
+/// It stops when the expressions fill the room, since such a pod cannot be stored.
+fn join(term: &mut Value, labels: &Map<String, Value>, room: &mut Room) {
+    // An absent selector selects nothing, whatever the labels are.
+    if !term.get("labelSelector").is_some_and(Value::is_object) {
+        return;
+    }
     let mut joined = Vec::new();
     for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         let keys = term.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
         let known = keys.filter_map(|key| Some((key, labels.get(key)?)));
-        joined.extend(known.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
+        for (key, value) in known {
+            if room.is_exceeded() {
+                break;
+            }
+            let expression = json!({"key": key, "operator": operator, "values": [value]});
+            let _ = room.take(values(&expression));
+            joined.push(expression);
+        }
     }
-    // An absent selector selects nothing, whatever the labels are.
     let Some(selector) = term.get_mut("labelSelector").and_then(Value::as_object_mut) else { return };
     if joined.is_empty() {
         return;

@@ -35,6 +35,7 @@ use crate::resource::{Column, Context, Strategy};
 use crate::validation::metadata::desired_state_changed;
 use crate::validation::{At, Errors, same};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// Pods.
 #[derive(Debug, Default)]
@@ -118,8 +119,8 @@ impl Strategy for Pod {
         let conditions = status.get_mut("conditions").and_then(Value::as_array_mut);
         for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
             let kind = condition.get("type").and_then(Value::as_str).unwrap_or_default();
-            let before = generations.iter().find(|(k, _)| k == kind);
-            if let Some((_, before)) = before.filter(|_| unset(condition.get("observedGeneration"))) {
+            let before = generations.get(kind);
+            if let Some(before) = before.filter(|_| unset(condition.get("observedGeneration"))) {
                 condition.insert("observedGeneration".into(), (*before).into());
             }
         }
@@ -254,13 +255,13 @@ impl Strategy for Pod {
     }
 }
 
-fn observed_generations(pod: &Value) -> Vec<(String, i64)> {
+fn observed_generations(pod: &Value) -> BTreeMap<String, i64> {
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
     let pair = |condition: &Value| {
         let generation = condition.get("observedGeneration")?.as_i64()?;
         Some((condition.get("type")?.as_str()?.to_owned(), generation))
     };
-    conditions.into_iter().flatten().filter_map(pair).collect()
+    conditions.into_iter().flatten().rev().filter_map(pair).collect()
 }
 
 /// Ephemeral containers may be added but not changed or removed.
@@ -268,9 +269,10 @@ fn only_added(errors: &mut Errors, new: &Value, old: &Value) {
     let (root, old_root) = (At::root(new), At::root(old));
     let (spec, old_spec) = (root.get("spec"), old_root.get("spec"));
     let (list, before) = (spec.get("ephemeralContainers"), old_spec.get("ephemeralContainers"));
+    let by_name = list.by("name");
     for old in before.items() {
         let name = old.get("name").text();
-        match list.items().find(|new| new.get("name").text() == name) {
+        match by_name.get(name) {
             None => errors
                 .forbidden(&list, format!("existing ephemeral containers {name:?} may not be removed\n")),
             Some(new) if !same(new.value(), old.value()) => {

@@ -3,7 +3,7 @@
 use crate::field::FieldError;
 use crate::names::{dns1123_label, dns1123_subdomain};
 use crate::validation::{At, Errors, selector, text};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
@@ -122,8 +122,9 @@ fn label_keys(errors: &mut Errors, at: &At<'_, '_>, labels: &At<'_, '_>) {
             errors.text(&key, text::qualified_name(key.text()));
         }
     }
+    let others: BTreeSet<&str> = other.texts().collect();
     for key in same.items() {
-        if other.texts().any(|k| k == key.text()) {
+        if others.contains(key.text()) {
             errors.invalid(&key, "exists in both matchLabelKeys and mismatchLabelKeys");
         }
     }
@@ -172,16 +173,14 @@ pub(in crate::kinds) fn tolerations(errors: &mut Errors, list: &At<'_, '_>) {
 }
 
 pub(super) fn spread_constraints(errors: &mut Errors, list: &At<'_, '_>) {
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     let mut repeated = Vec::new();
     for (i, constraint) in list.items().enumerate() {
         let key = (constraint.get("topologyKey").text(), constraint.get("whenUnsatisfiable").text());
-        if !seen.insert(key) {
+        let first = *seen.entry(key).or_insert(i);
+        if first != i {
             // Reported for the first of the duplicates, because upstream compares each constraint with later ones.
-            let first = list
-                .items()
-                .position(|c| (c.get("topologyKey").text(), c.get("whenUnsatisfiable").text()) == key);
-            repeated.push((first.unwrap_or(i), key));
+            repeated.push((first, key));
         }
     }
     for (i, (topology, action)) in repeated {

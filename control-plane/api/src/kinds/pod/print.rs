@@ -117,7 +117,8 @@ fn summary(metadata: &At<'_, '_>, spec: &At<'_, '_>, status: &At<'_, '_>) -> (us
         }
     }
     let init = spec.get("initContainers");
-    let sidecar = |name: &str| init.items().any(|c| c.get("name").text() == name && is_sidecar(&c));
+    let init_by_name = init.by("name");
+    let sidecar = |name: &str| init_by_name.get(name).is_some_and(is_sidecar);
     let mut ready = 0;
     let (mut restarts, mut of_sidecars) = (Restarts::default(), Restarts::default());
     let mut initializing = false;

@@ -3,6 +3,7 @@
 use super::container::{self, Pod};
 use super::volume::Volumes;
 use super::{placement, security, windows};
+use crate::budget::{MAX_TEXT, cut_owned};
 use crate::field::FieldError;
 use crate::names::{dns1123_label, dns1123_subdomain, dns1123_subdomain_with_underscores};
 use crate::validation::resources::{self, Level};
@@ -131,14 +132,14 @@ fn resource_claims(errors: &mut Errors, spec: &At<'_, '_>) {
             if !seen.insert((name.text(), request.text())) {
                 errors.push(FieldError::duplicate(claim.path(), name.text().into()));
             }
-            if !names.contains(name.text()) {
+            if !names.contains(name.text()) && !errors.is_full() {
                 let mut known = "must be one of the names in pod.spec.resourceClaims".to_owned();
                 if !names.is_empty() {
                     let list: Vec<&str> = names.iter().copied().collect();
                     known.push_str(&format!(": {}", list.join(", ")));
                 }
                 let error = FieldError::not_found(claim.path(), name.text().into());
-                errors.push(FieldError { detail: known, ..error });
+                errors.push(FieldError { detail: cut_owned(known, MAX_TEXT), ..error });
             }
         }
     });

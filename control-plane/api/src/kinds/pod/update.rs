@@ -26,9 +26,10 @@ pub(super) fn main_resource(errors: &mut Errors, new: &Value, old: &Value) {
     }
     tolerations(errors, &new.get("tolerations"), &old.get("tolerations"));
     let old_gates = old.get("schedulingGates");
+    let known_gates = old_gates.by("name");
     for gate in new.get("schedulingGates").items() {
         let name = gate.get("name");
-        if old_gates.items().all(|old| old.get("name").text() != name.text()) {
+        if !known_gates.contains_key(name.text()) {
             let why = format!("only deletion is allowed, but found new scheduling gate '{}'", name.text());
             errors.forbidden(&name, why);
         }
@@ -145,14 +146,13 @@ fn tolerations(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>) {
     let without_time = |at: &At<'_, '_>| {
         let mut value = at.json();
         if let Some(map) = value.as_object_mut() {
-            map.remove("tolerationSeconds");
+            map.retain(|field, value| field != "tolerationSeconds" && *value != "");
         }
-        value
+        value.to_string()
     };
-    let news: Vec<Value> = new.items().map(|t| without_time(&t)).collect();
+    let news: BTreeSet<String> = new.items().map(|t| without_time(&t)).collect();
     for toleration in old.items() {
-        let existing = without_time(&toleration);
-        if !news.iter().any(|t| same(Some(t), Some(&existing))) {
+        if !news.contains(&without_time(&toleration)) {
             let why = "existing toleration can not be modified except its tolerationSeconds";
             return errors.forbidden(new, why);
         }
@@ -268,6 +268,10 @@ fn transitions(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, spec: &A
     if restarts_all(spec) {
         return;
     }
+    let running = new.items().filter(|now| !now.get("state").get("terminated").present());
+    let running: BTreeSet<&str> = running.map(|now| now.get("name").text()).collect();
+    let list = spec.get(containers);
+    let by_name = list.by("name");
     for (i, before) in old.items().enumerate() {
         let state = before.get("state");
         let ended = state.get("terminated");
@@ -275,11 +279,8 @@ fn transitions(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, spec: &A
             continue;
         }
         let name = before.get("name").text();
-        let restarted = new.items().any(|now| {
-            let state = now.get("state");
-            now.get("name").text() == name && !state.get("terminated").present()
-        });
-        if restarted && !may_restart(spec, containers, name, ended.get("exitCode").int().unwrap_or(0)) {
+        let restarts = |container| may_restart(spec, container, ended.get("exitCode").int().unwrap_or(0));
+        if running.contains(name) && !by_name.get(name).is_some_and(restarts) {
             let path = new.path().index(i).child("state");
             errors.push(FieldError::forbidden(path, "may not be transitioned to non-terminated state"));
         }
@@ -287,9 +288,7 @@ fn transitions(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, spec: &A
 }
 
 /// Whether a container that terminated with `code` restarts.
-fn may_restart(spec: &At<'_, '_>, field: &str, name: &str, code: i64) -> bool {
-    let list = spec.get(field);
-    let Some(container) = list.items().find(|c| c.get("name").text() == name) else { return false };
+fn may_restart(spec: &At<'_, '_>, container: &At<'_, '_>, code: i64) -> bool {
     for rule in container.get("restartPolicyRules").items() {
         let codes = rule.get("exitCodes");
         let values = codes.get("values");

@@ -1,6 +1,7 @@
 //! Validation of volumes and their mounts.
 
 use super::env;
+use crate::budget::{MAX_PATH, cut};
 use crate::field::FieldError;
 use crate::names::{dns1123_label, dns1123_subdomain};
 use crate::validation::resources::quantity;
@@ -54,7 +55,7 @@ impl<'a> Volumes<'a> {
         let generated_claims: BTreeSet<String> = values
             .iter()
             .filter(|v| !pod_name.is_empty() && v.get("ephemeral").present())
-            .map(|v| format!("{pod_name}-{}", v.get("name").text()))
+            .map(|v| format!("{}-{}", cut(pod_name, MAX_PATH), v.get("name").text()))
             .collect();
         let mut volumes = BTreeMap::new();
         for volume in &values {
@@ -88,6 +89,7 @@ impl<'a> Volumes<'a> {
         let privileged = container.get("securityContext").get("privileged").is_true();
         let list = container.get("volumeMounts");
         let mut paths = BTreeSet::new();
+        let (device_names, device_paths) = (devices.by("name"), devices.by("devicePath"));
         for mount in list.items() {
             let (name, path) = (mount.get("name"), mount.get("mountPath"));
             if name.text().is_empty() {
@@ -102,13 +104,11 @@ impl<'a> Volumes<'a> {
             if !paths.insert(path.text()) {
                 errors.invalid(&path, "must be unique");
             }
-            for device in devices.items() {
-                if device.get("name").text() == name.text() {
-                    errors.invalid(&name, "must not already exist in volumeDevices");
-                }
-                if device.get("devicePath").text() == path.text() {
-                    errors.invalid(&path, "must not already exist as a path in volumeDevices");
-                }
+            if device_names.contains_key(name.text()) {
+                errors.invalid(&name, "must not already exist in volumeDevices");
+            }
+            if device_paths.contains_key(path.text()) {
+                errors.invalid(&path, "must not already exist as a path in volumeDevices");
             }
             let (sub, expression) = (mount.get("subPath"), mount.get("subPathExpr"));
             // Upstream reports these below the list, without the index.
@@ -128,7 +128,12 @@ impl<'a> Volumes<'a> {
     pub(super) fn devices(&self, errors: &mut Errors, container: &At<'_, '_>) {
         let mounts = container.get("volumeMounts");
         let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
-        for device in container.get("volumeDevices").items() {
+        let devices = container.get("volumeDevices");
+        if devices.is_empty() {
+            return;
+        }
+        let (mount_names, mount_paths) = (mounts.by("name"), mounts.by("mountPath"));
+        for device in devices.items() {
             let (name, path) = (device.get("name"), device.get("devicePath"));
             if name.text().is_empty() {
                 errors.required(&name, "");
@@ -152,13 +157,11 @@ impl<'a> Volumes<'a> {
             } else if !paths.insert(path.text()) {
                 errors.invalid(&path, "must be unique");
             }
-            for mount in mounts.items() {
-                if mount.get("name").text() == name.text() {
-                    errors.invalid(&name, "must not already exist in volumeMounts");
-                }
-                if mount.get("mountPath").text() == path.text() {
-                    errors.invalid(&path, "must not already exist as a path in volumeMounts");
-                }
+            if mount_names.contains_key(name.text()) {
+                errors.invalid(&name, "must not already exist in volumeMounts");
+            }
+            if mount_paths.contains_key(path.text()) {
+                errors.invalid(&path, "must not already exist as a path in volumeMounts");
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Warnings about pods and pod templates (`pkg/api/pod/warnings.go`).
 
+use crate::budget::MAX_MESSAGES;
 use crate::kinds::warnings::{address, fraction};
 use crate::validation::At;
 use std::collections::{BTreeMap, BTreeSet};
@@ -212,7 +213,8 @@ fn ports(warnings: &mut Vec<String>, spec: &At<'_, '_>) {
                 ));
             }
             let others = all.entry((inner, protocol)).or_default();
-            for other in others.iter() {
+            // A response has room for fewer warnings.
+            for other in others.iter().take(MAX_MESSAGES.saturating_sub(warnings.len())) {
                 let one_is_open = port.address.is_empty() != other.address.is_empty();
                 let what = if port.address == other.address && port.host == other.host {
                     "duplicate"

@@ -11,13 +11,14 @@ pub use charge::{Change, Charged, Refusal, charge, recount};
 pub use scope::scopes_match;
 
 use super::columns::{age, name};
+use crate::budget::MAX_MESSAGES;
 use crate::field::FieldError;
 use crate::resource::{Column, Strategy};
 use crate::table::{self, column};
 use crate::validation::resources::{amount, is_quota_resource, resource_name};
 use crate::validation::{At, Errors, IMMUTABLE};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// ResourceQuotas.
 #[derive(Debug, Default)]
@@ -63,20 +64,24 @@ fn fits(scope: &str, resource: &str) -> bool {
 }
 
 /// Number of the quota's resources that a scope does not apply to. Invalid names are reported elsewhere.
-fn misfits(hard: &At<'_, '_>, scope: &str) -> usize {
+fn misfits<'v>(known: &mut BTreeMap<&'v str, usize>, hard: &At<'_, '_>, scope: &'v str) -> usize {
+    if !SCOPES.contains(&scope) {
+        return 0;
+    }
     // Object counts and extended resources are not standard resources.
-    hard.entries()
-        .filter(|(name, _)| !name.contains('/') && is_quota_resource(name) && !fits(scope, name))
-        .count()
+    let is_misfit = |name: &str| !name.contains('/') && is_quota_resource(name) && !fits(scope, name);
+    let count = || hard.entries().filter(|(name, _)| is_misfit(name)).take(MAX_MESSAGES + 1).count();
+    *known.entry(scope).or_insert_with(count)
 }
 
 fn check_scopes(errors: &mut Errors, spec: &At<'_, '_>) {
     let (scopes, hard) = (spec.get("scopes"), spec.get("hard"));
+    let mut known = BTreeMap::new();
     for scope in scopes.texts() {
         if !SCOPES.contains(&scope) {
             errors.invalid(&scopes, "unsupported scope");
         }
-        for _ in 0..misfits(&hard, scope) {
+        for _ in 0..misfits(&mut known, &hard, scope) {
             errors.invalid(&scopes, "unsupported scope applied to resource");
         }
     }
@@ -89,7 +94,7 @@ fn check_scopes(errors: &mut Errors, spec: &At<'_, '_>) {
 fn check_selector(errors: &mut Errors, spec: &At<'_, '_>) {
     let (selector, hard) = (spec.get("scopeSelector"), spec.get("hard"));
     let expressions = selector.get("matchExpressions");
-    let mut all = BTreeSet::new();
+    let (mut all, mut known) = (BTreeSet::new(), BTreeMap::new());
     for requirement in expressions.items() {
         let (scope, operator, values) =
             (requirement.get("scopeName"), requirement.get("operator"), requirement.get("values"));
@@ -120,9 +125,9 @@ fn check_selector(errors: &mut Errors, spec: &At<'_, '_>) {
             ("In" | "NotIn" | "Exists" | "DoesNotExist", _) => {}
             _ => invalid("operator", operator.json(), "not a valid selector operator"),
         }
-        for _ in 0..misfits(&hard, scope.text()) {
+        for _ in 0..misfits(&mut known, &hard, scope.text()) {
             let why = "unsupported scope applied to resource";
-            errors.push(FieldError::invalid(expressions.path(), selector.json(), why));
+            errors.add(|| FieldError::invalid(expressions.path(), selector.shown(), why));
         }
         all.insert(scope.text());
     }

@@ -3,6 +3,7 @@
 use super::{Spec, is_external, text_field};
 use crate::kinds::{keep_keys, same_key};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether a Service has cluster addresses: every type except for `ExternalName`. The address of a headless Service is `None`.
 pub fn needs_cluster_ip(spec: &Spec) -> bool {
@@ -83,14 +84,15 @@ fn node_port(port: &Spec) -> i64 {
 
 /// Ports keep their node ports by name, unless another port uses them.
 fn node_ports(spec: &mut Spec, before: &Spec) {
-    let taken: Vec<i64> = ports(spec).map(node_port).filter(|p| *p != 0).collect();
+    let taken: BTreeSet<i64> = ports(spec).map(node_port).filter(|p| *p != 0).collect();
+    let by_name: BTreeMap<_, i64> = ports(before).map(|p| (text_field(p, "name"), node_port(p))).collect();
     let list = spec.get_mut("ports").and_then(Value::as_array_mut);
     for port in list.into_iter().flatten().filter_map(Value::as_object_mut) {
         if node_port(port) != 0 {
             continue;
         }
         let name = text_field(port, "name");
-        let was = ports(before).filter(|p| text_field(p, "name") == name).last().map_or(0, node_port);
+        let was = by_name.get(name).copied().unwrap_or(0);
         if was != 0 && !taken.contains(&was) {
             port.insert("nodePort".into(), was.into());
         }
@@ -109,7 +111,7 @@ pub(super) fn release_unneeded_fields(spec: &mut Spec, before: &Spec) {
     }
     if may_have_node_ports(before) && !may_have_node_ports(spec) {
         // The ports may change at the same time, as long as there is no new node port.
-        let had: Vec<i64> = ports(before).map(node_port).collect();
+        let had: BTreeSet<i64> = ports(before).map(node_port).collect();
         let none_new = ports(spec).map(node_port).all(|port| port == 0 || had.contains(&port));
         let list = spec.get_mut("ports").and_then(Value::as_array_mut);
         for port in list.into_iter().flatten().filter_map(Value::as_object_mut).filter(|_| none_new) {
