@@ -11,6 +11,7 @@ use skep_api::kinds::certificates::{REQUESTER_FIELDS, Request, signers};
 use skep_api::kinds::rfc3339;
 use skep_api::validation::same;
 use skep_api::{Object, Status};
+use std::collections::HashMap;
 
 const GROUP: &str = "certificates.k8s.io";
 /// Group that the `kube-apiserver-client` signer does not issue certificates for.
@@ -50,6 +51,13 @@ pub(super) fn admit(request: &WriteRequest<'_>, new: &mut Value, old: Option<&Ob
 
 /// Sets the update and transition times of conditions.
 fn set_condition_times(new: &mut Value, old: &Value, now: &str) {
+    let dated = list(old, "/status/conditions")
+        .iter()
+        .rev()
+        .filter(|was| !text(was, "/lastTransitionTime").is_empty());
+    let times: HashMap<_, _> = dated
+        .map(|was| ([text(was, "/type"), text(was, "/status")], text(was, "/lastTransitionTime")))
+        .collect();
     let conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
         let empty = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().is_empty();
@@ -57,12 +65,9 @@ fn set_condition_times(new: &mut Value, old: &Value, now: &str) {
             condition.insert("lastUpdateTime".into(), now.into());
         }
         if empty(condition.get("lastTransitionTime")) {
-            let before = list(old, "/status/conditions").iter().find(|was| {
-                was.get("type") == condition.get("type")
-                    && was.get("status") == condition.get("status")
-                    && !empty(was.get("lastTransitionTime"))
-            });
-            let since = before.map_or(now, |was| text(was, "/lastTransitionTime"));
+            let key = ["type", "status"]
+                .map(|field| condition.get(field).and_then(Value::as_str).unwrap_or_default());
+            let since = times.get(&key).map_or(now, |since| since).to_owned();
             condition.insert("lastTransitionTime".into(), since.into());
         }
     }

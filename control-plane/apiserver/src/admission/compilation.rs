@@ -24,7 +24,7 @@ impl<T: Send + Sync + 'static> Compilation<T> {
     /// Starts the compilation, unless it has started before. It goes on if nobody waits for its result.
     pub(super) fn start(&self, compile: impl FnOnce() -> Result<T, String> + Send + 'static) -> Compiled<T> {
         let start = || {
-            let running = spawn_blocking(move || compile().map(Arc::new));
+            let running = spawn_blocking(move || skep_api::budget::compiling::shared(compile).map(Arc::new));
             async move { running.await.unwrap_or_else(|why| Err(why.to_string())) }.boxed().shared()
         };
         self.0.get_or_init(start).clone()

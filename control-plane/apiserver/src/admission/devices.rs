@@ -10,7 +10,7 @@ use serde_json::Value;
 use skep_api::device_claims::{ADMIN_ACCESS, GROUP, allocation};
 use skep_api::validation::same;
 use skep_api::{FieldError, Object, Path, Status};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Verbs on `resourceclaims/binding`, of which one suffices: admission does not see how a client sends its change.
 const BIND: &[&str] = &["update", "patch"];
@@ -116,10 +116,19 @@ pub(super) fn check_status(
 
 /// The drivers whose reports on devices differ between two versions of a claim.
 fn changed_drivers<'v>(new: &'v Value, old: &'v Value) -> BTreeSet<&'v str> {
+    fn key(report: &Value) -> [&str; 4] {
+        ["/driver", "/pool", "/device", "/shareID"].map(|field| text(report, field))
+    }
     let (new, old) = (list(new, "/status/devices"), list(old, "/status/devices"));
-    let is_in = |all: &[Value], report: &Value| all.iter().any(|other| same(Some(other), Some(report)));
-    let added = new.iter().filter(|report| !is_in(old, report));
-    let removed = old.iter().filter(|report| !is_in(new, report));
+    let keyed = |all: &'v [Value]| -> BTreeMap<[&str; 4], &Value> {
+        all.iter().map(|report| (key(report), report)).collect()
+    };
+    let (of_new, of_old) = (keyed(new), keyed(old));
+    let is_in = |all: &BTreeMap<[&str; 4], &Value>, report: &Value| {
+        same(all.get(&key(report)).copied(), Some(report))
+    };
+    let added = new.iter().filter(|report| !is_in(&of_old, report));
+    let removed = old.iter().filter(|report| !is_in(&of_new, report));
     added.chain(removed).map(|report| text(report, "/driver")).collect()
 }
 

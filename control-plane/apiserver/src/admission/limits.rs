@@ -106,6 +106,9 @@ pub(super) fn check(
             if !seen.contains(&message) {
                 seen.push(message);
             }
+            if seen.len() == skep_api::budget::MAX_MESSAGES {
+                break;
+            }
         }
         if !seen.is_empty() {
             let why = if seen.len() == 1 { seen.remove(0) } else { format!("[{}]", seen.join(", ")) };

@@ -9,6 +9,7 @@ use serde_json::Value;
 use skep_api::kinds::ResourceTable;
 use skep_api::meta::OwnerReference;
 use skep_api::{GroupVersion, GroupVersionKind, Object, Status};
+use std::collections::HashSet;
 
 fn owners(tree: &Value) -> Vec<OwnerReference> {
     let list = super::at(tree, "/metadata/ownerReferences").map(Option::<Vec<OwnerReference>>::deserialize);
@@ -52,8 +53,8 @@ pub(super) fn check(
             forbidden(request, why)
         })?;
     }
-    let blocked_before =
-        |owner: &OwnerReference| old_owners.iter().any(|was| was.uid == owner.uid && blocks(was));
+    let blocking: HashSet<&str> = old_owners.iter().filter(|was| blocks(was)).map(|was| &*was.uid).collect();
+    let blocked_before = |owner: &OwnerReference| blocking.contains(&*owner.uid);
     let newly_blocking: Vec<&OwnerReference> =
         new_owners.iter().filter(|owner| blocks(owner) && !blocked_before(owner)).collect();
     if newly_blocking.is_empty() {

@@ -92,8 +92,15 @@ pub(super) fn check(request: &WriteRequest<'_>, pod: &Value, class: Option<&Obje
     Err(forbidden(request, why))
 }
 
+/// Maximum number of tolerations among which covered ones are removed.
+const MERGED_MAX: usize = 256;
+
 /// Removes tolerations that are covered by another one.
 fn merged(all: &[Value]) -> Vec<Value> {
+    // Each is compared with all others. More of them are left as they are, and tolerate the same.
+    if all.len() > MERGED_MAX {
+        return all.to_vec();
+    }
     let mut kept: Vec<Value> = Vec::new();
     for (i, one) in all.iter().enumerate() {
         let earlier = kept.iter().any(|other| covers(other, one));

@@ -1,18 +1,50 @@
 //! Privilege escalation checks: which of the rules that a user wants to grant they do not hold themselves.
 
 use super::rbac::Rule;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Group, resource and, where the rule is limited to one, name.
 type RuleTarget = (Box<str>, Box<str>, Option<Box<str>>);
 
-/// The parts of `requested` that no rule of `own` covers: one line per resource or path, sorted, in upstream's format.
+/// Maximum work of a check, in compared names. A rule stands for the product of its lists.
+const STEPS_MAX: usize = 50_000_000;
+/// Steps for building a part of a rule, and for each name in one that is reported. The latter limits the message.
+const ATOM_STEPS: usize = 100;
+const REPORTED_STEPS: usize = 2_000;
+
+/// The steps for comparing with each name of a rule. Long names count several times.
+fn steps(rule: &Rule) -> usize {
+    let lists =
+        [&rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls, &rule.verbs];
+    lists.into_iter().flatten().map(|name| 1 + name.len() / 32).sum::<usize>().max(1)
+}
+
+/// The parts of `requested` that no rule of `own` covers: one line per resource or path, sorted, in upstream's format. If the check
+/// reaches its limit, the last line says so.
 pub fn missing(own: &[Rule], requested: &[Rule]) -> Vec<String> {
     let mut lines = BTreeSet::new();
     let mut resources: BTreeMap<RuleTarget, Rule> = BTreeMap::new();
-    for atom in requested.iter().flat_map(atoms) {
-        if own.iter().any(|rule| covers(rule, &atom)) {
+    let own: Vec<(&Rule, usize)> = own.iter().map(|rule| (rule, steps(rule))).collect();
+    let left = Cell::new(STEPS_MAX);
+    let spend = |steps: usize| {
+        left.set(left.get().saturating_sub(steps));
+        left.get() > 0
+    };
+    let is_held = |rule: &Rule, factor: usize| {
+        own.iter()
+            .take_while(|(_, steps)| spend(steps.saturating_mul(factor)))
+            .any(|(own, _)| covers(own, rule))
+    };
+    // Most rules are covered by a single one, and need not be split.
+    let split =
+        requested.iter().filter(|rule| !rule.non_resource_urls.is_empty() || !is_held(rule, steps(rule)));
+    for atom in split.flat_map(atoms) {
+        if spend(ATOM_STEPS + steps(&atom)) && is_held(&atom, 1) {
             continue;
+        }
+        if !spend(REPORTED_STEPS * steps(&atom)) {
+            break;
         }
         match (atom.api_groups.first(), atom.resources.first()) {
             (Some(group), Some(resource)) => {
@@ -26,39 +58,40 @@ pub fn missing(own: &[Rule], requested: &[Rule]) -> Vec<String> {
         }
     }
     lines.extend(resources.values().map(compact));
-    lines.into_iter().collect()
+    let limit = (left.get() == 0).then(|| {
+        format!("the check ended at its limit of {STEPS_MAX} comparisons: grant fewer combinations, or get the permission escalate or bind")
+    });
+    lines.into_iter().chain(limit).collect()
 }
 
 /// Splits a rule into rules with one verb and one resource and name, or one path.
-fn atoms(rule: &Rule) -> Vec<Rule> {
-    let one = |text: &str| vec![Box::from(text)];
-    let names: Vec<Option<&str>> = match rule.resource_names.as_slice() {
-        [] => vec![None],
-        all => all.iter().map(|name| Some(&**name)).collect(),
-    };
-    let mut out = Vec::new();
-    for group in &rule.api_groups {
-        for resource in &rule.resources {
-            for verb in &rule.verbs {
-                out.extend(names.iter().map(|name| Rule {
-                    api_groups: one(group),
-                    resources: one(resource),
-                    verbs: one(verb),
-                    resource_names: name.map(Box::from).into_iter().collect(),
-                    ..Rule::default()
-                }));
-            }
+fn atoms(rule: &Rule) -> impl Iterator<Item = Rule> {
+    let Rule { api_groups, resources, resource_names, non_resource_urls, verbs } = rule;
+    let counts = [resource_names.len().max(1), verbs.len(), resources.len(), api_groups.len()];
+    let one = |list: &[Box<str>], at: usize| -> Vec<Box<str>> { list.get(at).cloned().into_iter().collect() };
+    let of_resources = (0..counts.into_iter().fold(1, usize::saturating_mul)).map(move |mut number| {
+        let [name, verb, resource, group] = counts.map(|count| {
+            let at = number % count;
+            number /= count;
+            at
+        });
+        Rule {
+            api_groups: one(api_groups, group),
+            resources: one(resources, resource),
+            verbs: one(verbs, verb),
+            resource_names: one(resource_names, name),
+            ..Rule::default()
         }
-    }
-    for url in &rule.non_resource_urls {
-        for verb in &rule.verbs {
-            out.push(Rule { non_resource_urls: one(url), verbs: one(verb), ..Rule::default() });
-        }
-    }
-    out
+    });
+    let of_paths = (0..non_resource_urls.len().saturating_mul(verbs.len())).map(move |number| Rule {
+        non_resource_urls: one(non_resource_urls, number / verbs.len()),
+        verbs: one(verbs, number % verbs.len()),
+        ..Rule::default()
+    });
+    of_resources.chain(of_paths)
 }
 
-/// Whether a rule covers an atomic one.
+/// Whether a rule covers all of another.
 fn covers(own: &Rule, atom: &Rule) -> bool {
     let within = |have: &[Box<str>], requested: &[Box<str>]| {
         have.iter().any(|h| **h == *"*") || requested.iter().all(|w| have.contains(w))
@@ -148,5 +181,18 @@ mod tests {
                 r#"{NonResourceURLs:["/metrics"], Verbs:["get"]}"#,
             ]
         );
+    }
+
+    #[test]
+    fn the_product_of_long_lists_is_not_built() {
+        let names: Vec<String> = (0..1000).map(|number| number.to_string()).collect();
+        let requested =
+            rules(json!([{"apiGroups": names, "resources": names, "resourceNames": names, "verbs": names}]));
+        let _meter = skep_allocations::Meter::start(16 << 20);
+        assert_eq!(missing(&Rule::everything(), &requested), Vec::<String>::new());
+        let lines =
+            missing(&rules(json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["0"]}])), &requested);
+        assert!(lines.last().unwrap().contains("limit of 50000000 comparisons"));
+        assert!(lines.concat().len() < 1 << 20);
     }
 }

@@ -236,7 +236,7 @@ pub(super) fn settle(
     if let Some(approval) = approval(definition) {
         set(&mut new, &approval, now);
     }
-    match non_structural(definition) {
+    match skep_api::budget::compiling::shared(|| non_structural(definition)) {
         Some(violations) => set(&mut new, &violations, now),
         None if find(definition, "NonStructuralSchema").is_some() => remove(&mut new, "NonStructuralSchema"),
         None => {}

@@ -4,6 +4,7 @@ use super::conditions::is_true;
 use super::convert::{ConversionStrategy, VersionConverter, Versions};
 use crate::webhook::{Target, Webhooks};
 use serde_json::Value;
+use skep_api::budget::compiling;
 use skep_api::custom::rules::Compiler;
 use skep_api::custom::{Conversion, Custom, Definition, Version};
 use skep_api::resource::{CustomRow, Stored};
@@ -55,7 +56,7 @@ pub(super) fn served_rows(
 ) -> Option<ServedRows> {
     let mut rows = match reused {
         Some(rows) => rows.clone(),
-        None => build(definition, compiler, webhooks)?,
+        None => compiling::shared(|| build(definition, compiler, webhooks))?,
     };
     let (announced, terminating) = (is_true(definition, "Established"), is_true(definition, "Terminating"));
     for row in &mut rows.served {

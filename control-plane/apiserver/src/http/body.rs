@@ -2,19 +2,22 @@
 
 use crate::bodies;
 use crate::hooks::Body;
-use crate::registry::meta;
+use crate::registry::{large, meta};
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
+use serde::de::IgnoredAny;
 use serde_json::Value;
+use skep_api::budget::TooManyValues;
+use skep_api::patch::PatchType;
 use skep_api::protobuf::{self, ProtobufError};
 use skep_api::schema::{Format, decode};
 use skep_api::{GroupVersionKind, Status};
 
 const ACCEPTED: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 
-/// Reads a whole body of at most `limit` bytes; 413 if it is larger. Protobuf is converted to JSON.
+/// Reads a whole body of at most `limit` bytes; 413 if it is larger.
 pub(crate) async fn read(headers: &HeaderMap, body: Body, limit: usize) -> Result<Bytes, Status> {
     let too_large = || Status::too_large(format!("Request entity too large: limit is {limit}"));
     let announced =
@@ -23,19 +26,38 @@ pub(crate) async fn read(headers: &HeaderMap, body: Body, limit: usize) -> Resul
         return Err(too_large());
     }
     match Limited::new(body, limit).collect().await {
-        Ok(collected) if media_type(headers) == protobuf::MEDIA_TYPE => {
-            let bytes = collected.to_bytes();
-            if bytes.is_empty() { Ok(bytes) } else { from_protobuf(&bytes) }
-        }
         Ok(collected) => Ok(collected.to_bytes()),
         Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
         Err(why) => Err(Status::bad_request(format!("the body could not be read: {why}"))),
     }
 }
 
-/// Converts a protobuf body to JSON; 415 for kinds without a protobuf encoding, such as custom resources.
-fn from_protobuf(bytes: &[u8]) -> Result<Bytes, Status> {
-    match protobuf::decode(bytes) {
+/// The size that a body counts as for [`large`] work: the largest if aliases or copies can expand it.
+pub(crate) fn work_size(headers: &HeaderMap, bytes: &[u8]) -> usize {
+    let has = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+    let expands = match media_type(headers).as_str() {
+        _ if bytes.len() >= large::LARGEST => false,
+        "application/yaml" | PatchType::APPLY => {
+            bytes.contains(&b'*')
+                && bytes.contains(&b'&')
+                && serde_json::from_slice::<IgnoredAny>(bytes).is_err()
+        }
+        // Any of the letters may be escaped.
+        other => {
+            PatchType::parse(other) == Some(PatchType::Json)
+                && [&b"\"copy\""[..], b"\\u006", b"\\u007"].into_iter().any(has)
+        }
+    };
+    if expands { large::LARGEST } else { bytes.len() }
+}
+
+/// Converts a body to JSON if it is protobuf; 415 for kinds without a protobuf encoding, such as custom resources.
+pub(crate) fn textual(headers: &HeaderMap, bytes: Bytes) -> Result<Bytes, Status> {
+    if bytes.is_empty() || media_type(headers) != protobuf::MEDIA_TYPE {
+        return Ok(bytes);
+    }
+    match protobuf::decode(&bytes) {
+        Err(ProtobufError::TooLarge) => Err(TooManyValues.into()),
         Ok(decoded) => Ok(decoded.value.to_string().into()),
         Err(ProtobufError::UnknownKind { .. }) => Err(Status::unsupported_media_type(&ACCEPTED[..2])),
         Err(why) => Err(Status::bad_request(format!("the body could not be read: {why}"))),
@@ -49,7 +71,7 @@ pub(crate) fn media_type(headers: &HeaderMap) -> String {
     if plain.is_empty() { ACCEPTED[0].into() } else { plain }
 }
 
-/// The format of a body that [`read`] returned; 415 if it was not JSON, YAML or protobuf.
+/// The format of a body that [`textual`] returned; 415 if it was not JSON, YAML or protobuf.
 pub(crate) fn format(headers: &HeaderMap) -> Result<Format, Status> {
     match media_type(headers).as_str() {
         "application/json" | protobuf::MEDIA_TYPE => Ok(Format::Json),

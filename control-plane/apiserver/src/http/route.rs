@@ -9,16 +9,18 @@ use crate::audit::Recorder;
 use crate::bodies;
 use crate::gate::Permit;
 use crate::hooks::{Body, Origin};
-use crate::registry::{Call, Configuration, Deleted, Listing, PatchBody, Written};
+use crate::registry::{Call, Configuration, Deleted, Listing, PatchBody, Written, large};
 use crate::request::{RequestInfo, param};
 use crate::server::ApiServer;
 use crate::table::IncludeObject;
+use bytes::Bytes;
 use futures::FutureExt;
 use http::{HeaderMap, Request, Response};
 use serde_json::{Value, json};
 use skep_api::patch::PatchType;
-use skep_api::schema::FieldValidation;
+use skep_api::schema::{FieldValidation, Format, decode};
 use skep_api::{GroupVersionKind, Object, Resource, Status};
+use std::pin::pin;
 use std::sync::Arc;
 
 /// A resource request and the negotiated response format.
@@ -262,20 +264,17 @@ impl ApiServer {
         }
     }
 
-    /// Reads and validates the body of a create or update.
+    /// Reads the body of a write, and the size that it counts as for [`large`] work. That of the stored object is included, since work
+    /// that has begun gets no further slots.
     async fn read_body(
         &self,
         call: &Call<'_>,
         headers: &HeaderMap,
         sent: Body,
-        validation: FieldValidation,
-    ) -> Result<(Value, Vec<String>), Status> {
-        let format = body::format(headers)?;
+    ) -> Result<(Bytes, usize), Status> {
         let bytes = body::read(headers, sent, self.limits.body).await?;
-        let gvk = bodies::subresource_kind(call.row, call.subresource).unwrap_or(&call.row.gvk);
-        body::object(gvk, &bytes, format, |tree, duplicates| {
-            bodies::check(call.row, call.subresource, tree, duplicates, validation)
-        })
+        let size = body::work_size(headers, &bytes);
+        Ok((bytes, if large::is_large(size) { size.max(self.registry.stored_size(call)) } else { size }))
     }
 
     async fn read(&self, cx: &RequestContext<'_>) -> Result<Response<Body>, Status> {
@@ -292,20 +291,26 @@ impl ApiServer {
         let manager = options::manager(cx.query, headers, "CreateOptions")?;
         let call = cx.call(options::dry_run(cx.query, "CreateOptions")?, &manager);
         let validation = options::field_validation(cx.query, "CreateOptions")?;
-        let (tree, mut warnings) = self.read_body(&call, headers, sent, validation).await?;
-        cx.record(&tree);
-        match self.perform_action(&call, cx.info, &tree, &mut warnings).await {
-            Ok(Some(result)) => {
-                let mut response = cx.value(201, &cx.accept.plain(), &result);
-                response::warn(&mut response, &warnings);
-                Ok(response)
+        let format = body::format(headers)?;
+        let (bytes, size) = self.read_body(&call, headers, sent).await?;
+        let work = pin!(async {
+            let (tree, mut warnings) =
+                decode_object(&call, &body::textual(headers, bytes)?, format, validation)?;
+            cx.record(&tree);
+            match self.perform_action(&call, cx.info, &tree, &mut warnings).await {
+                Ok(Some(result)) => {
+                    let mut response = cx.value(201, &cx.accept.plain(), &result);
+                    response::warn(&mut response, &warnings);
+                    Ok(response)
+                }
+                Ok(None) => {
+                    let written = self.create_object(&call, tree, &mut warnings).await;
+                    cx.written(written, &warnings)
+                }
+                Err(status) => cx.failed(status, &warnings),
             }
-            Ok(None) => {
-                let written = self.create_object(&call, tree, &mut warnings).await;
-                cx.written(written, &warnings)
-            }
-            Err(status) => cx.failed(status, &warnings),
-        }
+        });
+        self.registry.large.run(size, work).await
     }
 
     async fn put(
@@ -317,10 +322,16 @@ impl ApiServer {
         let manager = options::manager(cx.query, headers, "UpdateOptions")?;
         let call = cx.call(options::dry_run(cx.query, "UpdateOptions")?, &manager);
         let validation = options::field_validation(cx.query, "UpdateOptions")?;
-        let (tree, mut warnings) = self.read_body(&call, headers, sent, validation).await?;
-        cx.record(&tree);
-        let written = self.update_object(&call, cx.info, tree, &mut warnings).await;
-        cx.written(written, &warnings)
+        let format = body::format(headers)?;
+        let (bytes, size) = self.read_body(&call, headers, sent).await?;
+        let work = pin!(async {
+            let (tree, mut warnings) =
+                decode_object(&call, &body::textual(headers, bytes)?, format, validation)?;
+            cx.record(&tree);
+            let written = self.update_object(&call, cx.info, tree, &mut warnings).await;
+            cx.written(written, &warnings)
+        });
+        self.registry.large.run(size, work).await
     }
 
     async fn patch(
@@ -335,32 +346,36 @@ impl ApiServer {
         let manager = options::manager(cx.query, headers, "PatchOptions")?;
         let call = cx.call(options::dry_run(cx.query, "PatchOptions")?, &manager);
         let validation = options::field_validation(cx.query, "PatchOptions")?;
-        if applies {
-            let bytes = body::read(headers, sent, self.limits.body).await?;
-            let decoded = skep_api::schema::decode(&bytes, skep_api::schema::Format::Yaml)
-                .map_err(|e| Status::bad_request(format!("error decoding YAML: {e}")))?;
-            cx.record_patch(&decoded.value);
-            let config =
-                Configuration { tree: &decoded.value, duplicates: &decoded.duplicates, validation, force };
+        let kind = PatchType::parse(&media_type).filter(|_| cx.row.patches().contains(&media_type.as_str()));
+        if kind.is_none() && !applies {
+            return Err(Status::unsupported_media_type(cx.row.patches()));
+        }
+        let (bytes, size) = self.read_body(&call, headers, sent).await?;
+        let work = pin!(async {
             let mut warnings = Vec::new();
-            let written = self.apply_object(&call, cx.info, config, &mut warnings).await;
-            return cx.written(written, &warnings);
-        }
-        let kind = PatchType::parse(&media_type)
-            .filter(|_| cx.row.patches().contains(&media_type.as_str()))
-            .ok_or_else(|| Status::unsupported_media_type(cx.row.patches()))?;
-        let bytes = body::read(headers, sent, self.limits.body).await?;
-        let decoded = skep_api::schema::decode(&bytes, skep_api::schema::Format::Json)
-            .map_err(|e| Status::bad_request(format!("error decoding patch: {e}")))?;
-        cx.record_patch(&decoded.value);
-        let mut warnings = Vec::new();
-        let mut duplicates = decoded.duplicates;
-        if kind == PatchType::Json {
-            duplicates.iter_mut().for_each(|text| text.insert_str(0, "json patch "));
-        }
-        let patch = PatchBody { tree: &decoded.value, duplicates: &duplicates, validation };
-        let written = self.patch_object(&call, kind, patch, &mut warnings).await;
-        cx.written(written, &warnings)
+            let Some(kind) = kind else {
+                let decoded = decode(&bytes, Format::Yaml).map_err(|e| e.after("error decoding YAML: "))?;
+                cx.record_patch(&decoded.value);
+                let config = Configuration {
+                    tree: &decoded.value,
+                    duplicates: &decoded.duplicates,
+                    validation,
+                    force,
+                };
+                let written = self.apply_object(&call, cx.info, config, &mut warnings).await;
+                return cx.written(written, &warnings);
+            };
+            let decoded = decode(&bytes, Format::Json).map_err(|e| e.after("error decoding patch: "))?;
+            cx.record_patch(&decoded.value);
+            let mut duplicates = decoded.duplicates;
+            if kind == PatchType::Json {
+                duplicates.iter_mut().for_each(|text| text.insert_str(0, "json patch "));
+            }
+            let patch = PatchBody { tree: &decoded.value, duplicates: &duplicates, validation };
+            let written = self.patch_object(&call, kind, patch, &mut warnings).await;
+            cx.written(written, &warnings)
+        });
+        self.registry.large.run(size, work).await
     }
 
     async fn read_deletion(
@@ -373,12 +388,29 @@ impl ApiServer {
         if bytes.is_empty() {
             return options::delete(cx.query, None);
         }
-        let gvk = GroupVersionKind::new("meta.k8s.io", "v1", "DeleteOptions");
-        let decoded =
-            skep_api::schema::decode(&bytes, body::format(headers)?).map_err(|e| e.to_status(&gvk))?;
-        cx.record(&decoded.value);
-        options::delete(cx.query, Some(&decoded.value))
+        let size = body::work_size(headers, &bytes);
+        let work = pin!(async {
+            let gvk = GroupVersionKind::new("meta.k8s.io", "v1", "DeleteOptions");
+            let decoded = decode(&body::textual(headers, bytes)?, body::format(headers)?)
+                .map_err(|e| e.to_status(&gvk))?;
+            cx.record(&decoded.value);
+            options::delete(cx.query, Some(&decoded.value))
+        });
+        self.registry.large.run(size, work).await
     }
+}
+
+/// Decodes and validates the body of a create or update.
+fn decode_object(
+    call: &Call<'_>,
+    bytes: &[u8],
+    format: Format,
+    validation: FieldValidation,
+) -> Result<(Value, Vec<String>), Status> {
+    let gvk = bodies::subresource_kind(call.row, call.subresource).unwrap_or(&call.row.gvk);
+    body::object(gvk, bytes, format, |tree, duplicates| {
+        bodies::check(call.row, call.subresource, tree, duplicates, validation)
+    })
 }
 
 /// The response to a deletion if the object no longer exists.

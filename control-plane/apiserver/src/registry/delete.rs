@@ -14,6 +14,7 @@ use skep_api::kinds::rfc3339;
 use skep_api::{GroupResource, Object, Resource, Status};
 use skep_client::{DeleteOptions, Propagation};
 use skep_store::{Compare, Op};
+use std::pin::pin;
 use std::sync::Arc;
 
 const ORPHAN: &str = "orphan";
@@ -202,7 +203,7 @@ impl Registry {
         warnings: &mut Vec<String>,
     ) -> Result<Deleted, Status> {
         warnings.extend(policy_warning(call.row, options));
-        self.delete_as(call, false, options, warnings).await
+        self.large.run(self.stored_size(call), pin!(self.delete_as(call, false, options, warnings))).await
     }
 
     /// As [`Registry::delete`]; `unnamed` says whether the client deletes the collection.
@@ -310,7 +311,11 @@ impl Registry {
         let meta = object.meta();
         let call = Call { namespace: &meta.namespace, name: &meta.name, ..*call };
         let mut new_warnings = Vec::new();
-        match self.delete_as(&call, true, options, &mut new_warnings).await {
+        let deleted = {
+            let work = pin!(self.delete_as(&call, true, options, &mut new_warnings));
+            self.large.run(object.body().len(), work).await
+        };
+        match deleted {
             Ok(deleted) => Ok((Some(deleted.object().clone()), new_warnings)),
             Err(status) if status.is_not_found() => Ok((None, new_warnings)),
             Err(status) => Err((status, new_warnings)),

@@ -6,6 +6,7 @@ mod apply;
 mod continue_token;
 pub(crate) mod conversion;
 mod delete;
+pub(crate) mod large;
 pub(crate) mod meta;
 mod owners;
 mod patch;
@@ -13,6 +14,7 @@ mod pipeline;
 mod read;
 pub(crate) mod scale;
 mod selection;
+mod size;
 mod versions;
 mod watch;
 mod write;
@@ -32,11 +34,13 @@ use crate::cache::Caches;
 use crate::gate::Permit;
 use crate::hooks::{Admission, Handlers, Origin};
 use crate::request::UserInfo;
+use skep_api::budget::compiling;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::Expression;
 use skep_api::{FieldError, Resource, Status};
 use skep_store::Term;
 use std::hash::{Hash, Hasher};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -45,6 +49,7 @@ pub struct Registry {
     pub(crate) caches: Arc<Caches>,
     pub(crate) admission: Arc<dyn Admission>,
     pub(crate) handlers: Handlers,
+    pub(crate) large: large::LargeWork,
     /// Locks for contended keys: a writer that hits a conflict takes the lock before it retries.
     key_locks: Vec<tokio::sync::Mutex<()>>,
     /// Compiler for expressions in objects, once it is set.
@@ -55,6 +60,9 @@ pub struct Registry {
 const KEY_LOCKS: u64 = 64;
 /// Maximum wait for a lock, whose holder may be waiting for a webhook. A write without the lock is correct, but may conflict again.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// The budget within which expressions are compiled without delaying other requests, in bytes.
+const QUICK_COMPILATION: usize = 1 << 20;
 
 /// Target and author of a write.
 #[derive(Clone, Copy, Debug)]
@@ -99,7 +107,14 @@ impl Registry {
     /// A registry over the caches.
     pub fn new(caches: Arc<Caches>, admission: Arc<dyn Admission>, handlers: Handlers) -> Self {
         let key_locks = (0..KEY_LOCKS).map(|_| tokio::sync::Mutex::new(())).collect();
-        Registry { caches, admission, handlers, key_locks, compiler: OnceLock::new() }
+        Registry {
+            caches,
+            admission,
+            handlers,
+            large: large::LargeWork::new(),
+            key_locks,
+            compiler: OnceLock::new(),
+        }
     }
 
     /// The watch caches.
@@ -121,8 +136,19 @@ impl Registry {
     }
 
     /// Compilation errors of expressions.
-    fn expression_errors(&self, expressions: &[Expression]) -> Vec<FieldError> {
-        self.compiler.get().map(|compiler| compiler.check_expressions(expressions)).unwrap_or_default()
+    async fn expression_errors(&self, expressions: &[Expression]) -> Vec<FieldError> {
+        let Some(compiler) = self.compiler.get() else { return Vec::new() };
+        let check = || compiler.check_expressions(expressions);
+        match compiling::within(QUICK_COMPILATION, check) {
+            (errors, Ok(())) => errors,
+            (_, Err(_)) => self.large.run(large::LARGEST, pin!(async { check() })).await,
+        }
+    }
+
+    /// The size of the object that a call names, in bytes; 0 if there is none.
+    pub(crate) fn stored_size(&self, call: &Call<'_>) -> usize {
+        let object = self.caches.peek(&call.row.stored_in(), call.namespace, call.name);
+        object.map_or(0, |object| object.body().len())
     }
 
     /// Waits for the lock of a key; none after [`LOCK_WAIT`].

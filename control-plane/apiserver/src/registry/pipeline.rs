@@ -5,18 +5,23 @@ use super::conversion::to_stored;
 use super::owners::{self, Cause};
 use super::versions::Conversions;
 use super::write::{Conflict, canonical};
-use super::{Call, Registry, meta};
+use super::{Call, Registry, large, meta, size};
 use crate::hooks::{Operation, TxnExtras, WriteRequest};
 use serde_json::Value;
+use skep_api::budget;
 use skep_api::schema::{FieldValidation, MAX_LEVELS, apply_defaults_of, forget_empty_lists, levels};
 use skep_api::validation::metadata;
 use skep_api::{Context, Object, Reason, Status, apply};
 use skep_store::{Compare, Op};
+use std::pin::pin;
 use std::sync::Arc;
 
 /// Maximum number of levels of a stored object. Lists, watch events and the answers of conversion webhooks, which have up to three
 /// more, can then be decoded.
 const MAX_STORED_LEVELS: usize = MAX_LEVELS - 3;
+
+/// The fewest bytes that a value typically has in JSON.
+const VALUE_BYTES: usize = 4;
 
 /// The version that an update replaces.
 #[derive(Clone, Copy)]
@@ -53,11 +58,19 @@ impl<'a> Write<'a> {
         self.old.map(|old| old.tree)
     }
 
-    /// Runs all steps in order.
+    /// Runs all steps, as large work if the new object is large or compiled.
     pub(super) async fn run(
-        mut self,
+        self,
         warnings: &mut Vec<String>,
     ) -> Result<Result<Arc<Object>, Conflict>, Status> {
+        let compiles = self.call.row.strategy.compiles() && self.call.subresource.is_empty();
+        let bytes = if compiles { large::LARGEST / 2 } else { VALUE_BYTES * budget::values(&self.new) };
+        let registry = self.registry;
+        registry.large.run(bytes, pin!(self.steps(warnings))).await
+    }
+
+    /// Runs all steps in order.
+    async fn steps(mut self, warnings: &mut Vec<String>) -> Result<Result<Arc<Object>, Conflict>, Status> {
         let managed = self.default().await?;
         // Derived fields of a new object depend on what admission sets; in an update, admission sees them.
         let managed = if self.old.is_none() {
@@ -84,15 +97,31 @@ impl<'a> Write<'a> {
         let extras = registry.extra_ops(call, &self.request, Some(&mut self.new), old, self.attempt).await?;
         apply::take_managed(&mut self.new);
         apply::put_managed(&mut self.new, managed, tree);
+        self.check_size()?;
         check_levels(&self.new)?;
         self.validate(warnings).await?;
         self.commit(extras).await
+    }
+
+    /// Rejects an object that is too large. As upstream, one that fits without `managedFields` loses them, except in an apply.
+    fn check_size(&mut self) -> Result<(), Status> {
+        let old = self.old_tree();
+        match size::check(&self.new, old) {
+            Err(_) if self.by == apply::Operation::Update && apply::take_managed(&mut self.new).is_some() => {
+                size::check(&self.new, old)
+            }
+            checked => checked,
+        }
     }
 
     /// Sets defaults. Returns the new `managedFields`.
     async fn default(&mut self) -> Result<Option<Value>, Status> {
         let (call, old) = (self.call, self.old_tree());
         call.row.apply_defaults(&mut self.new)?;
+        // Tracking and admission need several times the memory of the object.
+        if budget::values(&self.new) > budget::MAX_VALUES {
+            self.check_size()?;
+        }
         call.row.strategy.default(&mut self.new);
         loop {
             let managed = call.managed(self.by, old, &mut self.new, self.now, self.versions);
@@ -188,7 +217,12 @@ impl<'a> Write<'a> {
                     None => strategy.validate_create(new),
                     Some(old) => strategy.validate_update(new, old),
                 });
-                errors.extend(self.registry.expression_errors(&strategy.expressions(new, old)));
+                let expressions = strategy.expressions(new, old);
+                // An object whose expressions were accepted by an earlier version can still lose its finalizers.
+                if !expressions.is_empty() && old.is_none_or(|old| metadata::desired_state_changed(new, old))
+                {
+                    errors.extend(self.registry.expression_errors(&expressions).await);
+                }
             }
         }
         if !errors.is_empty() {

@@ -16,6 +16,7 @@ use skep_api::kinds::rfc3339;
 use skep_api::schema::{Schema, Schemas};
 use skep_api::{FieldError, GroupVersionKind, Object, Status};
 use skep_store::{Compare, Op, Txn, TxnOutcome};
+use std::pin::pin;
 use std::sync::Arc;
 
 /// Attempts at a write that conflicts with others.
@@ -276,7 +277,11 @@ impl Registry {
             let stored = self.latest(call.row, call.namespace, call.name)?;
             let current = to_served(call.row, stored.clone()).await?;
             let mut new_warnings = Vec::new();
-            let result = self.try_change(update, call, (&stored, &current), attempt, &mut new_warnings).await;
+            let result = {
+                let work =
+                    pin!(self.try_change(update, call, (&stored, &current), attempt, &mut new_warnings));
+                self.large.run(stored.body().len(), work).await
+            };
             // Warnings are also sent with an error.
             if !matches!(result, Ok(Err(_))) {
                 warnings.append(&mut new_warnings);

@@ -1,6 +1,7 @@
 //! Requests to a server with a real store.
 
 mod applying;
+mod budget;
 mod certificates;
 mod devices;
 mod differential;
