@@ -81,7 +81,7 @@ pub fn run(layout: &Layout, args: &FuzzArgs) -> Result<ExitCode> {
         run.env("SKEP_FUZZ_TARGET", name).env("SKEP_FUZZ_SEEDS", &corpus).arg(&corpus);
         run.arg(format!("-max_total_time={}", args.seconds))
             .arg(format!("-artifact_prefix={}/", found.display()));
-        // An input that takes 10 s or 2 GiB is a failure, too.
+        // An input that takes 10 s is a failure, too. The targets limit its memory; this limit is for what they keep.
         run.args(["-timeout=10", "-rss_limit_mb=2048", "-max_len=4096", "-print_final_stats=1"]);
         eprintln!("{name}: {:?}", Duration::from_secs(args.seconds));
         if !run.status().with_context(|| describe(&run))?.success() {

@@ -30,8 +30,18 @@ pub struct Target {
     pub name: &'static str,
     /// Valid inputs.
     pub seeds: &'static [&'static [u8]],
-    /// Parses an input; panics if the result is inconsistent.
-    pub run: fn(&[u8]),
+    run: fn(&[u8]),
+}
+
+/// The most memory that an input may need, as for a request to the API server.
+const MEMORY: usize = 256 << 20;
+
+impl Target {
+    /// Parses an input. Panics if the result is inconsistent, and aborts if it needs too much memory.
+    pub fn run(&self, input: &[u8]) {
+        let _meter = skep_allocations::Meter::start(MEMORY);
+        (self.run)(input);
+    }
 }
 
 /// All targets.

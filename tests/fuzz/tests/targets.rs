@@ -8,14 +8,14 @@ use skep_fuzz::{Mutator, target};
 fn run(name: &str, rounds: usize) {
     let target = target(name).expect("a target");
     for seed in target.seeds {
-        (target.run)(seed);
+        target.run(seed);
     }
     let rounds = if std::env::var_os("SKEP_TEST_LONG").is_some() { rounds * 100 } else { rounds };
     let mut mutator = Mutator::new(0x0123_4567_89ab_cdef);
     for _ in 0..rounds {
         let input = mutator.input(target.seeds);
         // A failing input can be reproduced, because the mutator is deterministic.
-        (target.run)(&input);
+        target.run(&input);
     }
 }
 

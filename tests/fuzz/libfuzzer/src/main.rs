@@ -24,6 +24,6 @@ fuzz_target!(init: {
     let _ = TARGET.set(target);
 }, |data: &[u8]| {
     if let Some(target) = TARGET.get() {
-        (target.run)(data);
+        target.run(data);
     }
 });
