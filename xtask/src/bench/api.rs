@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::scratch::Scratch;
-use super::{BenchContext, Figure, Goal, results};
+use super::{BenchContext, Figure, Goal, results, with_goals};
 use crate::at_end::AtEnd;
 use crate::builder;
 use crate::cluster::{Config, up};
@@ -45,7 +45,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     let scratch = Scratch::new(context.layout, "api")?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     let outcome = measure(context.layout, programs.as_deref(), &scratch.dir, &mut ours, &mut theirs);
-    figures.extend(compare(with_own_goals(ours), &theirs));
+    figures.extend(compare(with_goals(ours, OWN_GOALS), &theirs));
     outcome
 }
 
@@ -74,15 +74,6 @@ fn measure(
     let server = KubeApiserver::local(programs, &dir.join("other"))?;
     load(layout, "kube-apiserver and etcd", &server.kubeconfig, &webhook, &server.processes(), theirs)
         .with_context(|| server.hint())
-}
-
-/// Adds the goals of results that are compared with nothing else.
-fn with_own_goals(figures: Vec<Figure>) -> Vec<Figure> {
-    let with_goal = |figure: Figure| match OWN_GOALS.iter().find(|(name, _)| figure.name.starts_with(name)) {
-        Some((_, goal)) => Figure::new(&figure.name, figure.value, &figure.unit, *goal),
-        None => figure,
-    };
-    figures.into_iter().map(with_goal).collect()
 }
 
 /// Skep's results, kube-apiserver's, and their ratios, which have the goals. A result of Skep that the other lacks stands alone.
@@ -178,7 +169,7 @@ mod tests {
     #[test]
     fn own_ratios_are_compared_with_nothing_else() {
         let figure = |value| Figure::new("create beside others", value, "", Goal::None);
-        let figures = compare(with_own_goals(vec![figure(1.04)]), &[figure(2.0)]);
+        let figures = compare(with_goals(vec![figure(1.04)], OWN_GOALS), &[figure(2.0)]);
         let met: Vec<_> = figures.iter().map(|figure| (figure.value, figure.met)).collect();
         assert_eq!(met, [(2.0, None), (1.04, Some(false))]);
     }

@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: benchmarks, whose results are compared with goals. The command fails if a goal is missed.
 
 mod api;
+mod budget;
 mod dataplane;
 mod idle;
 mod pods;
@@ -103,6 +104,11 @@ const BENCHES: &[Bench] = &[
         run: api::run,
     },
     Bench {
+        name: "budget",
+        about: "renewals of a lease and changes of the leader while eight clients send the costliest requests, after `up --servers 3`",
+        run: budget::run,
+    },
+    Bench {
         name: "dataplane",
         about: "connections to a ClusterIP compared with pod IPs and kube-proxy's rules (with --against DIR kube-proxy itself, also replaced in a cluster of Kubernetes); isolated pods; an agent with many Services; delay of network policies",
         run: dataplane::run,
@@ -175,6 +181,15 @@ fn released_cluster(context: &BenchContext<'_>) -> Result<Config> {
     builder::build(context.layout, builder::Profile::Release)?;
     up::up(&config, context.layout)?;
     Ok(config)
+}
+
+/// Adds goals to results, by prefix of their names.
+fn with_goals(figures: Vec<Figure>, goals: &[(&str, Goal)]) -> Vec<Figure> {
+    let with_goal = |figure: Figure| match goals.iter().find(|(name, _)| figure.name.starts_with(name)) {
+        Some((_, goal)) => Figure::new(&figure.name, figure.value, &figure.unit, *goal),
+        None => figure,
+    };
+    figures.into_iter().map(with_goal).collect()
 }
 
 /// The median; the mean of the two middle values if their number is even.

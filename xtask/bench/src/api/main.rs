@@ -3,12 +3,14 @@
 //! The client runs on the same CPUs, so throughput depends on both. The server's CPU time per request does not. Responses are
 //! read, but not parsed.
 
+mod costly;
 mod load;
 mod usage;
 mod webhooks;
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use load::Target;
@@ -16,7 +18,7 @@ use usage::Usage;
 use webhooks::Webhook;
 
 const USAGE: &str = "usage: skep-bench-api KUBECONFIG URL CABUNDLE PID..., with a webhook that allows everything with a warning, and \
-                     the processes of the server";
+                     the processes of the server; or skep-bench-api KUBECONFIG --costly SECONDS";
 
 /// Rounds of creations: number of parallel clients, and of created pods.
 const CREATES: &[(u64, u64)] = &[(1, 1_000), (16, 3_000), (64, 6_000)];
@@ -42,7 +44,12 @@ fn main() -> ExitCode {
 fn run() -> Result<()> {
     let mut words = std::env::args().skip(1);
     let kubeconfig = words.next().context(USAGE)?;
-    let webhook = Webhook { url: words.next().context(USAGE)?, authority: words.next().context(USAGE)? };
+    let url = words.next().context(USAGE)?;
+    if url == "--costly" {
+        let duration = Duration::from_secs(words.next().context(USAGE)?.parse().context(USAGE)?);
+        return tokio::runtime::Runtime::new()?.block_on(costly::measure(Path::new(&kubeconfig), duration));
+    }
+    let webhook = Webhook { url, authority: words.next().context(USAGE)? };
     let pids = words.map(|word| word.parse().with_context(|| word)).collect::<Result<Vec<u32>>>()?;
     if pids.is_empty() {
         bail!(USAGE);

@@ -1,0 +1,32 @@
+//! Renewals of a lease, and the leader, while clients send the costliest requests.
+
+use anyhow::Result;
+
+use super::{BenchContext, Figure, Goal, released_cluster, results};
+use crate::builder;
+use crate::run::command;
+use crate::ui::Step;
+
+/// Duration of the load in seconds.
+const SECONDS: u64 = 60;
+
+/// Goals by prefix of the result's name.
+const GOALS: &[(&str, Goal)] = &[
+    ("renewal of a lease, p99", Goal::AtMost(1000.0)),
+    ("failed renewals", Goal::AtMost(0.0)),
+    ("changes of the leader", Goal::AtMost(0.0)),
+];
+
+pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
+    let config = released_cluster(context)?;
+    builder::build_benchmarks(context.layout)?;
+    let step = Step::begin(format!("sending costly requests for {SECONDS} s"));
+    let mut bench = command(context.layout.target.join("release/skep-bench-api"));
+    bench.arg(config.kubeconfig()).arg("--costly").arg(SECONDS.to_string());
+    let mut measured = Vec::new();
+    let outcome = results::read(&mut bench, &mut measured, || {});
+    figures.extend(super::with_goals(measured, GOALS));
+    outcome?;
+    step.done("");
+    Ok(())
+}
