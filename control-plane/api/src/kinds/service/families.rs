@@ -2,6 +2,7 @@
 
 use super::validate::cluster_ips;
 use super::{Spec, ips, needs_cluster_ip, text_field};
+use crate::budget::MAX_MESSAGES;
 use crate::field::FieldError;
 use crate::validation::{At, Errors};
 use serde_json::{Value, json};
@@ -123,6 +124,9 @@ fn resolve_families(
         if cluster.contains(&family) {
             families.push(family.into());
         } else {
+            if errors.len() > MAX_MESSAGES {
+                break;
+            }
             let why = format!("{family} is not configured on this cluster");
             errors.push(FieldError::invalid(format!("spec.clusterIPs[{i}]").as_str(), ips(spec).into(), why));
         }

@@ -307,12 +307,12 @@ fn unchanged(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, field: &st
     let policy = new.get("ipFamilyPolicy");
     let (new, old) = (new.get(field), old.get(field));
     let (is, was): (Vec<&str>, Vec<&str>) = (new.texts().collect(), old.texts().collect());
-    let invalid = |i: usize, why: &str| FieldError::invalid(new.path().index(i), new.json(), why);
+    let invalid = |i: usize, why: &str| FieldError::invalid(new.path().index(i), new.shown(), why);
     if is.is_empty() && !was.is_empty() {
         errors.push(invalid(0, unset));
     }
     for (i, _) in was.iter().zip(&is).enumerate().filter(|(_, (was, is))| was != is) {
-        errors.push(invalid(i, "may not change once set"));
+        errors.add(|| invalid(i, "may not change once set"));
     }
     if was.len() == 2 && is.len() == 1 && policy.text() != "SingleStack" {
         errors.invalid(&policy, format!("must be set to 'SingleStack' when releasing the secondary {one}"));

@@ -243,6 +243,16 @@ async fn scopes_of_a_quota() {
 }
 
 #[tokio::test]
+async fn changed_addresses_of_a_service() {
+    grows_in_proportion(422, |size| {
+        let spec = |first| json!({"clusterIP": name(first), "clusterIPs": (first..first + size).map(name).collect::<Value>()});
+        let stored = json!({"metadata": {"name": "x"}, "spec": spec(0)});
+        Case { plural: "services", stored: Some(stored), media_type: MERGE, body: json!({"spec": spec(1)}).to_string() }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn entries_of_many_managers() {
     for operation in ["Update", "Apply"] {
         grows_in_proportion(201, |size| {
