@@ -173,7 +173,7 @@ impl Site {
         for field in &self.path {
             while let Some(element) = schema.element() {
                 let is_list = matches!(schema.node(), Node::List(..));
-                if here.is_null() || here.as_array().is_some_and(Vec::is_empty) {
+                if [Value::Null, json!([]), json!({})].contains(here) {
                     let one = item(schema, 0, Filling::Sparse);
                     *here = if is_list { json!([one]) } else { json!({"key": one}) };
                 }
