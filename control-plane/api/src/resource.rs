@@ -163,8 +163,8 @@ pub struct Context<'a> {
 
 /// The behaviour of a kind, as pure functions. The default implementations fit most kinds.
 ///
-/// The generic registry calls them in this order: schema defaults, [`default`](Self::default), admission and
-/// [`prepare_create`](Self::prepare_create), or [`prepare_update`](Self::prepare_update) and admission,
+/// The generic registry calls them in this order: schema defaults, [`default`](Self::default), admission,
+/// [`prepare_create`](Self::prepare_create) or [`prepare_update`](Self::prepare_update),
 /// [`validate`](Self::validate) and [`validate_create`](Self::validate_create) or
 /// [`validate_update`](Self::validate_update).
 pub trait Strategy: Send + Sync + 'static {

@@ -9,8 +9,8 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_api::kinds::policy::budget::{self, EvictionDecision};
-use skep_api::{GroupVersionKind, Object, Resource, Status};
-use skep_client::{DeleteOptions, Propagation};
+use skep_api::{FieldError, GroupVersionKind, Object, Resource, Status};
+use skep_client::DeleteOptions;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,32 +30,48 @@ struct Eviction<'a> {
     options: DeleteOptions,
 }
 
-/// The delete options in the body.
-fn options(request: &ActionRequest<'_>) -> Result<DeleteOptions, Status> {
-    let requested = request.body.get("deleteOptions").cloned().unwrap_or_default();
-    let text = |pointer: &str| {
-        let text = requested.pointer(pointer).and_then(Value::as_str).filter(|text| !text.is_empty());
-        text.map(str::to_owned)
-    };
-    let dry = requested.get("dryRun").and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-    Ok(DeleteOptions {
-        grace_period_seconds: requested.get("gracePeriodSeconds").and_then(Value::as_i64),
-        uid: text("/preconditions/uid"),
-        revision: text("/preconditions/resourceVersion")
-            .map(|r| {
-                r.parse().map_err(|_| Status::bad_request("preconditions.resourceVersion is not a number"))
-            })
-            .transpose()?,
-        propagation: text("/propagationPolicy").and_then(|policy| Propagation::parse(&policy)),
-        dry_run: request.dry_run || dry,
-    })
+/// The delete options in the body of the eviction of the pod `name`.
+fn options(request: &ActionRequest<'_>, row: &Resource, name: &str) -> Result<DeleteOptions, Status> {
+    const UNSAFE: &str = "ignoreStoreReadErrorWithClusterBreakingPotential";
+    let mut requested =
+        request.body.get("deleteOptions").and_then(Value::as_object).cloned().unwrap_or_default();
+    requested.remove("kind");
+    if requested.get(UNSAFE) == Some(&Value::Bool(true)) {
+        let error = FieldError::invalid(
+            &*format!("deleteOptions.{UNSAFE}"),
+            true.into(),
+            "cannot be set for an eviction",
+        );
+        return Err(Status::invalid(&GroupVersionKind::new("policy", "v1", "Eviction"), name, &[error]));
+    }
+    // Anything else must not end as a real deletion.
+    let dry_run = requested.get("dryRun").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
+    if dry_run.iter().any(|value| value != "All") || (request.dry_run && dry_run.len() > 1) {
+        let error = FieldError::not_supported("dryRun", dry_run.into(), &["All"]);
+        return Err(Status::invalid(
+            &GroupVersionKind::new("meta.k8s.io", "v1", "DeleteOptions"),
+            "",
+            &[error],
+        ));
+    }
+    let requested = Value::Object(requested);
+    let condition = |field: &str| requested.get("preconditions")?.get(field)?.as_str();
+    if condition("uid") == Some("")
+        || condition("resourceVersion").is_some_and(|text| text.parse::<u64>().is_err())
+    {
+        let why = "no pod can meet the preconditions: give its UID or resource version, or leave them out";
+        return Err(Status::conflict(&row.group_resource(), name, why));
+    }
+    let options = crate::http::options::delete("", Some(&requested))?.options;
+    Ok(DeleteOptions { dry_run: options.dry_run || request.dry_run, ..options })
 }
 
 #[async_trait]
 impl Action for Evict {
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status> {
         let (row, name) = pods(&request)?;
-        let eviction = Eviction { options: options(&request)?, request: &request, row, name };
+        meta::require_name(&request.body, &name)?;
+        let eviction = Eviction { options: options(&request, &row, &name)?, request: &request, row, name };
         match eviction.delete_without_budget().await? {
             None => {}
             Some(pod) => eviction.delete_with_budget(&pod).await?,

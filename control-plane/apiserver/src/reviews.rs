@@ -7,7 +7,7 @@ use crate::registry::meta;
 use crate::request::UserInfo;
 use async_trait::async_trait;
 use serde_json::{Map, Value, json};
-use skep_api::Status;
+use skep_api::{FieldSelector, LabelSelector, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -49,11 +49,14 @@ struct Review {
 impl Action for Review {
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status> {
         let mut body = request.body;
+        // Whoever may review access in the namespace of the path may not do so in others. Other reviews have no namespace.
+        let namespace = if self.kind == ReviewKind::LocalAccess { &*request.info.namespace } else { "" };
+        meta::check_namespace(&mut body, namespace)?;
         let status = match self.kind {
             ReviewKind::Token => self.token(&body).await?,
             ReviewKind::SelfSubject => {
                 let now = skep_api::kinds::rfc3339(jiff::Timestamp::now());
-                body["metadata"]["creationTimestamp"] = now.into();
+                body["metadata"] = json!({"creationTimestamp": now});
                 json!({"userInfo": user_value(request.user)})
             }
             ReviewKind::SelfRules => {
@@ -61,13 +64,11 @@ impl Action for Review {
                 if namespace.is_empty() {
                     return Err(Status::bad_request("no namespace on request"));
                 }
-                self.rules(request.user, namespace)
+                let rules = self.rules(request.user, namespace);
+                (body["metadata"], body["spec"]) = (json!({}), json!({}));
+                rules
             }
             ReviewKind::SelfAccess | ReviewKind::Access | ReviewKind::LocalAccess => {
-                if self.kind == ReviewKind::LocalAccess {
-                    // Whoever may review access in the namespace of the path may not do so in others.
-                    meta::check_namespace(&mut body, &request.info.namespace)?;
-                }
                 let errors = request.resource.strategy.validate(&body);
                 if !errors.is_empty() {
                     return Err(Status::invalid(&request.resource.gvk, "", &errors));
@@ -113,7 +114,12 @@ impl Review {
         if verdict.opinion == Opinion::Deny {
             status["denied"] = true.into();
         }
-        for (field, why) in [("reason", verdict.reason), ("evaluationError", verdict.error)] {
+        let errors: Vec<String> = Some(verdict.error)
+            .filter(|why| !why.is_empty())
+            .into_iter()
+            .chain(ignored_selectors(body))
+            .collect();
+        for (field, why) in [("reason", verdict.reason), ("evaluationError", errors.join("; "))] {
             if !why.is_empty() {
                 status[field] = why.into();
             }
@@ -178,6 +184,28 @@ fn field_selector(body: &Value) -> String {
         Some(format!("{}{sign}{value}", text(requirement, "/key")))
     });
     terms.collect::<Vec<_>>().join(",")
+}
+
+/// Says which selectors of an access review cannot be read, or only in part.
+fn ignored_selectors(body: &Value) -> impl Iterator<Item = String> {
+    ["fieldSelector", "labelSelector"].into_iter().filter_map(|name| {
+        let selector = body.pointer("/spec/resourceAttributes")?.get(name)?;
+        let (raw, of_labels) = (text(selector, "/rawSelector"), name == "labelSelector");
+        let is_raw_valid =
+            if of_labels { LabelSelector::parse(raw).is_ok() } else { FieldSelector::parse(raw).is_ok() };
+        let requirements = selector["requirements"].as_array().map(Vec::as_slice).unwrap_or_default();
+        let is_valid = |requirement: &&Value| match (text(requirement, "/operator"), of_labels) {
+            ("In" | "NotIn", false) => {
+                requirement["values"].as_array().is_some_and(|values| values.len() == 1)
+            }
+            ("In" | "NotIn" | "Exists" | "DoesNotExist", true) => true,
+            _ => false,
+        };
+        let valid = requirements.iter().filter(is_valid).count();
+        let part = if valid > 0 { " partially" } else { "" };
+        (!is_raw_valid || valid < requirements.len())
+            .then(|| format!("spec.resourceAttributes.{name}{part} ignored due to parse error"))
+    })
 }
 
 /// The request attributes of an access review: a resource or a path. Validation ensures that there is exactly one.

@@ -72,7 +72,13 @@ impl Strategy for ApiService {
     }
 
     fn prepare_status_update(&self, new: &mut Value, old: &Value) {
-        crate::kinds::keep_all_but_status(new, old);
+        crate::kinds::keep(new, old, &["spec"]);
+        crate::kinds::keep_in(
+            new,
+            old,
+            "metadata",
+            &["annotations", "finalizers", "labels", "ownerReferences"],
+        );
     }
 
     fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
@@ -85,9 +91,13 @@ impl Strategy for ApiService {
         let (metadata, spec) = (root.get("metadata"), root.get("spec"));
         let (group, version) = (spec.get("group"), spec.get("version"));
         let wanted = format!("{}.{}", version.text(), group.text());
-        let name = metadata.get("name");
-        if name.text() != wanted {
-            errors.invalid(&name, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+        let (name, prefix) = (metadata.get("name"), metadata.get("generateName"));
+        for name in [name]
+            .iter()
+            .chain(Some(&prefix).filter(|prefix| !prefix.is_empty()))
+            .filter(|name| name.text() != wanted)
+        {
+            errors.invalid(name, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
         }
         if group.text().is_empty() && version.text() != "v1" {
             errors.required(&group, "only v1 may have an empty group and it better be legacy kube");

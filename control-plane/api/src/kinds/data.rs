@@ -194,8 +194,7 @@ fn check_immutable(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, fiel
     for field in fields {
         let at = new.get(field);
         let was = old.get(field);
-        // A key with an empty value differs from an absent key.
-        if at.len() != was.len() || !same(at.value(), was.value()) {
+        if !same(at.value(), was.value()) {
             errors.forbidden(&at, IMMUTABLE_DATA);
         }
     }

@@ -8,7 +8,7 @@ use crate::names::{dns1123_label, dns1123_subdomain};
 use crate::resource::{Column, Strategy};
 use crate::table::{self, column};
 use crate::validation::metadata::desired_state_changed;
-use crate::validation::{At, Errors, labels, port_number, same, text};
+use crate::validation::{At, Errors, port_number, same, text};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -135,10 +135,27 @@ pub struct EndpointSlice;
 const ENDPOINTS_MAX: usize = 1000;
 const ADDRESSES_MAX: usize = 100;
 const PORTS_MAX: usize = 20_000;
-const TOPOLOGY_MAX: usize = 16;
 const HINTS_MAX: usize = 8;
 
+/// Removes the topology of each endpoint, which this version of the API cannot write.
+fn drop_topology(slice: &mut Value) {
+    let endpoints = slice.get_mut("endpoints").and_then(Value::as_array_mut);
+    for endpoint in endpoints.into_iter().flatten().filter_map(Value::as_object_mut) {
+        endpoint.remove("deprecatedTopology");
+    }
+}
+
 impl Strategy for EndpointSlice {
+    fn prepare_create(&self, object: &mut Value, _context: &crate::Context<'_>) {
+        drop_topology(object);
+    }
+
+    fn prepare_update(&self, new: &mut Value, old: &Value) {
+        if !same(new.get("endpoints"), old.get("endpoints")) {
+            drop_topology(new);
+        }
+    }
+
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         warnings::endpoint_slice(new, old.is_none())
     }
@@ -265,11 +282,6 @@ fn slice_endpoint(errors: &mut Errors, endpoint: &At<'_, '_>, kind: &str) {
     if node.present() {
         errors.text(&node, dns1123_subdomain(node.text(), false));
     }
-    let topology = endpoint.get("deprecatedTopology");
-    if topology.len() > TOPOLOGY_MAX {
-        errors.push(FieldError::too_many(topology.path(), topology.len(), TOPOLOGY_MAX));
-    }
-    labels(errors, &topology);
     let host = endpoint.get("hostname");
     if host.present() {
         errors.text(&host, dns1123_label(host.text(), false));
@@ -293,11 +305,6 @@ fn slice_endpoint(errors: &mut Errors, endpoint: &At<'_, '_>, kind: &str) {
             errors.text(&name, rule(name.text()));
         }
     }
-}
-
-/// Whether two EndpointSlices have the same ports and endpoints.
-pub fn same_endpoints(a: &Value, b: &Value) -> bool {
-    ["ports", "endpoints"].iter().all(|field| same(a.get(field), b.get(field)))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use crate::field::FieldError;
 use crate::quantity::Quantity;
-use crate::resource::Strategy;
+use crate::resource::{Context, Strategy};
 use crate::validation::resources::{container_resource_name, may_overcommit, quantity, resource_name};
 use crate::validation::{At, Errors, text};
 use serde_json::{Map, Value};
@@ -41,6 +41,14 @@ impl Strategy for LimitRange {
                 fill(limit, "defaultRequest", "default");
                 fill(limit, "defaultRequest", "min");
             }
+        }
+    }
+
+    /// A LimitRange needs no name.
+    fn prepare_create(&self, object: &mut Value, _context: &Context<'_>) {
+        let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
+        if let (None, Some(uid)) = (metadata.get("name"), metadata.get("uid").cloned()) {
+            metadata.insert("name".into(), uid);
         }
     }
 

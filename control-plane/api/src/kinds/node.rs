@@ -53,6 +53,15 @@ impl Strategy for Node {
     /// Keeps the status, because a node registers together with its status.
     fn prepare_create(&self, object: &mut Value, _context: &Context<'_>) {
         drop_config_source(object, None);
+        super::keep_in(object, &Value::Null, "status", &["config"]);
+    }
+
+    fn prepare_status_update(&self, new: &mut Value, old: &Value) {
+        super::keep(new, old, &["spec"]);
+        // As `configSource`, it can no longer be set.
+        if old.pointer("/status/config").is_none() {
+            super::keep_in(new, old, "status", &["config"]);
+        }
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {

@@ -18,6 +18,10 @@ const POLICIES: &[&str] = &["AlwaysAllow", "IfHealthyBudget"];
 pub struct PodDisruptionBudget;
 
 impl Strategy for PodDisruptionBudget {
+    fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
+        crate::names::path_segment(name, prefix)
+    }
+
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let root = At::root(object);

@@ -57,6 +57,10 @@ const WORD_MAX: usize = 128;
 const MESSAGE_MAX: usize = 1024;
 
 impl Strategy for Event {
+    fn validate_name(&self, name: &str, prefix: bool) -> Vec<String> {
+        crate::names::path_segment(name, prefix)
+    }
+
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let root = At::root(object);

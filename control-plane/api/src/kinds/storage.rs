@@ -75,7 +75,10 @@ impl Strategy for StorageClass {
         let root = At::root(object);
         provisioner(&mut errors, &root.get("provisioner"));
         parameters(&mut errors, &root.get("parameters"));
-        errors.optional_one_of(&root.get("reclaimPolicy"), &["Delete", "Retain"]);
+        let policy = root.get("reclaimPolicy");
+        if !policy.is_empty() {
+            errors.optional_one_of(&policy, &["Delete", "Retain"]);
+        }
         errors.one_of(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"]);
         let topologies = root.get("allowedTopologies");
         // A term without expressions counts as a duplicate, as in upstream's comparison.

@@ -29,9 +29,12 @@ pub(super) fn template(errors: &mut Errors, at: &At<'_, '_>) {
     let metadata = at.get("metadata");
     let (own_labels, own_annotations) = (metadata.get("labels"), metadata.get("annotations"));
     labels(errors, &at.get("labels").with_value(own_labels.value()));
-    annotations(errors, &at.get("annotations").with_value(own_annotations.value()));
-    let spec = at.get("spec");
+    let (place, spec) = (at.get("annotations"), at.get("spec"));
+    let own_annotations = place.with_value(own_annotations.value());
+    annotations(errors, &own_annotations);
+    pod::annotations::validate(errors, &own_annotations, &spec);
     pod::validate_spec(errors, &spec, None);
+    pod::annotations::agree_with_fields(errors, &own_annotations, &spec);
     let ephemeral = spec.get("ephemeralContainers");
     if !ephemeral.is_empty() {
         errors.forbidden(&ephemeral, "ephemeral containers not allowed in pod template");
@@ -405,7 +408,10 @@ impl Strategy for ControllerRevision {
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        errors.immutable(&At::root(new).get("data"), &At::root(old).get("data"));
+        // In this JSON without a schema, also `null` and empty lists count.
+        if new.get("data") != old.get("data") {
+            errors.invalid(&At::root(new).get("data"), crate::validation::IMMUTABLE);
+        }
         errors.done()
     }
 

@@ -1,6 +1,7 @@
 //! The checks of the Pod Security Standards.
 
 use super::{Level, Violation};
+use crate::kinds::pod::annotations::{APP_ARMOR, SECCOMP_CONTAINER, SECCOMP_POD};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
@@ -157,10 +158,6 @@ const OTHER_VOLUMES: [&str; 21] = [
     "scaleIO",
     "storageos",
 ];
-
-const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
-const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
-const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
 
 /// An existing field; `null` counts as absent.
 fn field<'a>(tree: &'a Value, pointer: &str) -> Option<&'a Value> {

@@ -6,6 +6,7 @@ use super::scalar;
 use super::set::{Field, Node, Schema};
 use crate::budget::note;
 use crate::field::FieldError;
+use crate::kinds::KeptEmpty;
 use crate::patch::printed;
 use crate::resource::{GroupVersion, GroupVersionKind};
 use crate::status::Status;
@@ -240,6 +241,7 @@ fn structure(
     unknown: &mut Vec<String>,
 ) -> Result<(), Mismatch> {
     let mut mismatch = FirstMismatch::default();
+    let kept = KeptEmpty::of(schema.structure().map_or("", |this| &this.name), map);
     map.retain(|name, value| {
         if mismatch.ends_decoding() {
             return true;
@@ -259,6 +261,7 @@ fn structure(
         }
         !left_out(field, inner, value)
     });
+    kept.restore(map);
     mismatch.done()
 }
 

@@ -292,7 +292,7 @@ impl Errors {
 
     /// Requires the value to be unchanged.
     pub fn immutable(&mut self, new: &At<'_, '_>, old: &At<'_, '_>) {
-        if !super::equal(new.value(), old.value()) {
+        if !super::same(new.value(), old.value()) {
             self.invalid(new, IMMUTABLE);
         }
     }

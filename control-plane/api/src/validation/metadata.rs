@@ -1,6 +1,6 @@
 //! Validation of `metadata` (`k8s.io/apimachinery/pkg/api/validation`).
 
-use super::{At, Errors, alike, annotations, labels, text};
+use super::{At, Errors, annotations, labels, same, text};
 use crate::budget::{MAX_PATH, cut_owned};
 use crate::field::FieldError;
 use crate::names;
@@ -55,6 +55,11 @@ pub fn validate_update(new: &Value, old: &Value) -> Vec<FieldError> {
     let (new, old) = (new.get("metadata"), old.get("metadata"));
     if old.get("deletionTimestamp").present() {
         no_new_finalizers(&mut errors, &new.get("finalizers"), &old.get("finalizers"));
+    }
+    // Finalizers can always be removed, whatever others are stored.
+    let stored: HashSet<&str> = old.get("finalizers").texts().collect();
+    if new.get("finalizers").texts().any(|name| !stored.contains(name)) {
+        finalizers(&mut errors, &new.get("finalizers"));
     }
     if new.get("resourceVersion").text().is_empty() {
         let at = new.get("resourceVersion");
@@ -123,8 +128,8 @@ fn owner_references(errors: &mut Errors, at: &At<'_, '_>) {
         let field = |name: &str| owner.get(name).text().to_owned();
         let (api_version, kind) = (field("apiVersion"), field("kind"));
         let path = at.path();
-        let version = api_version.rsplit('/').next().unwrap_or_default();
-        if version.is_empty() {
+        let version = api_version.split_once('/').map_or(&*api_version, |(_, version)| version);
+        if version.is_empty() || version.contains('/') {
             let path = path.child("apiVersion");
             errors.push(FieldError::invalid(path, api_version.as_str().into(), "version must not be empty"));
         }
@@ -133,7 +138,7 @@ fn owner_references(errors: &mut Errors, at: &At<'_, '_>) {
                 errors.push(FieldError::invalid(path.child(name), "".into(), "must not be empty"));
             }
         }
-        if api_version == "v1" && kind == "Event" {
+        if matches!(&*api_version, "v1" | "/v1") && kind == "Event" {
             let why = "/v1, Kind=Event is disallowed from being an owner";
             errors.push(FieldError::invalid(path.clone(), owner.json(), why));
         }
@@ -187,13 +192,7 @@ pub fn desired_state_changed(new: &Value, old: &Value) -> bool {
         }
         Value::Object(map)
     };
-    differs(Some(&rest(new)), Some(&rest(old)))
-}
-
-/// Whether a part of an object has changed. Neither version contains what Go omits, so `false`, `0` and `""` are values of pointers and
-/// differ from absent ones. An empty list may be `null`.
-pub fn differs(new: Option<&Value>, old: Option<&Value>) -> bool {
-    !alike(new, old, |value| value.is_null() || value.as_array().is_some_and(Vec::is_empty))
+    !same(Some(&rest(new)), Some(&rest(old)))
 }
 
 #[cfg(test)]

@@ -5,48 +5,30 @@ mod condition;
 pub mod metadata;
 pub mod resources;
 pub mod selector;
+mod stored;
 pub mod text;
 
 pub use at::{At, Errors, IMMUTABLE};
 pub use condition::conditions;
+pub use stored::update_errors;
 
 use serde_json::Value;
 
-/// Whether two values are equal if those that Go omits in JSON (`null`, `""`, `0`, `false`, empty lists and maps) count as
-/// absent. A client that decodes and encodes an object therefore changes nothing.
+/// Whether two parts of objects are equal. Only `null` and an empty list count as absent.
+///
+/// Both must be in the stored form, which [`check`](crate::schema::check()) gives them. It has dropped the empty maps and the zeros
+/// that mean nothing, so `0`, `false`, `""` and `{}` are values that somebody has set.
 pub fn same(a: Option<&Value>, b: Option<&Value>) -> bool {
-    alike(a, b, is_omitted)
-}
-
-/// Like [`same`] for values with schema defaults, where an empty structure differs from an absent one. Defaulting has added
-/// structures that always exist to both values.
-pub fn equal(a: Option<&Value>, b: Option<&Value>) -> bool {
-    alike(a, b, |value| !value.is_object() && is_omitted(value))
-}
-
-fn alike(a: Option<&Value>, b: Option<&Value>, is_omitted: fn(&Value) -> bool) -> bool {
-    match (a.filter(|v| !is_omitted(v)), b.filter(|v| !is_omitted(v))) {
-        (None, None) => true,
+    let is_set = |value: &&Value| !value.is_null() && !value.as_array().is_some_and(Vec::is_empty);
+    match (a.filter(is_set), b.filter(is_set)) {
         (Some(Value::Object(a)), Some(Value::Object(b))) => {
-            a.iter().all(|(key, value)| alike(Some(value), b.get(key), is_omitted))
-                && b.iter().all(|(key, value)| a.contains_key(key) || is_omitted(value))
+            a.iter().all(|(key, value)| same(Some(value), b.get(key)))
+                && b.iter().all(|(key, value)| a.contains_key(key) || !is_set(&value))
         }
         (Some(Value::Array(a)), Some(Value::Array(b))) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| alike(Some(a), Some(b), is_omitted))
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(Some(a), Some(b)))
         }
-        (Some(a), Some(b)) => a == b,
-        _ => false,
-    }
-}
-
-fn is_omitted(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(b) => !b,
-        Value::Number(n) => n.as_f64() == Some(0.0),
-        Value::String(text) => text.is_empty(),
-        Value::Array(list) => list.is_empty(),
-        Value::Object(map) => map.values().all(is_omitted),
+        (a, b) => a == b,
     }
 }
 
@@ -113,16 +95,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn absent_and_empty_values_are_equal() {
-        let a = json!({"a": 1, "b": [], "c": {"d": null}, "e": false});
-        assert!(same(Some(&a), Some(&json!({"a": 1}))));
-        assert!(same(Some(&json!({"a": 1})), Some(&a)));
-        assert!(!same(Some(&a), Some(&json!({"a": 2}))));
+    fn only_null_and_empty_lists_equal_absent_values() {
+        let old = json!({"a": [{"b": 1}]});
+        let set = [json!(0), json!(false), json!(""), json!({}), json!({"d": null}), json!([0])];
+        for value in set.iter().chain(&[json!(null), json!([])]) {
+            let new = json!({"a": [{"b": 1, "c": value}]});
+            assert_eq!(same(Some(&new), Some(&old)), !set.contains(value), "{new}");
+            assert_eq!(same(Some(&old), Some(&new)), !set.contains(value), "{new}");
+        }
         assert!(!same(Some(&json!([1, 2])), Some(&json!([2, 1]))));
-        assert!(!same(Some(&json!({"a": {"b": 1}})), Some(&json!({"a": {}}))));
-        assert!(same(None, Some(&json!({}))));
-        let (empty, none) = (json!({"a": 1, "b": {}}), json!({"a": 1, "c": [], "d": ""}));
-        assert!(same(Some(&empty), Some(&none)) && !equal(Some(&empty), Some(&none)));
-        assert!(equal(Some(&none), Some(&json!({"a": 1}))));
     }
 }

@@ -113,8 +113,8 @@ pub(super) fn admit(
         );
         return Err(forbidden(request, why));
     }
-    let given = text(spec, "/preemptionPolicy");
-    if !given.is_empty() && given != policy {
+    if let Some(given) = spec.get("preemptionPolicy").and_then(Value::as_str).filter(|given| *given != policy)
+    {
         let why = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission controller \
              computed {policy} from the given PriorityClass name"

@@ -1,5 +1,4 @@
-//! The steps of a create or update, in one place: defaulting, admission, preparation, validation, commit. An update is prepared before
-//! admission, which sees derived fields.
+//! The steps of a create or update, in one place: defaulting, admission, preparation, validation, commit.
 
 use super::conversion::to_stored;
 use super::owners::{self, Cause};
@@ -9,8 +8,9 @@ use super::{Call, Registry, large, meta, size};
 use crate::hooks::{Operation, TxnExtras, WriteRequest};
 use serde_json::Value;
 use skep_api::budget;
+use skep_api::kinds::changed_prefix;
 use skep_api::schema::{FieldValidation, MAX_LEVELS, apply_defaults_of, forget_empty_lists, levels};
-use skep_api::validation::metadata;
+use skep_api::validation::{metadata, update_errors};
 use skep_api::{Context, Object, Reason, Status, apply};
 use skep_store::{Compare, Op};
 use std::pin::pin;
@@ -72,15 +72,10 @@ impl<'a> Write<'a> {
     /// Runs all steps in order.
     async fn steps(mut self, warnings: &mut Vec<String>) -> Result<Result<Arc<Object>, Conflict>, Status> {
         let managed = self.default().await?;
-        // Derived fields of a new object depend on what admission sets; in an update, admission sees them.
-        let managed = if self.old.is_none() {
-            let managed = self.admit(managed, warnings).await?;
+        let managed = self.admit(managed, warnings).await?;
+        if self.old.is_none() {
             self.prepare();
-            managed
-        } else {
-            self.prepare();
-            self.admit(managed, warnings).await?
-        };
+        }
         // Webhooks may name a new object.
         let name = meta::text(&self.new, "name").to_owned();
         let write = Write { request: WriteRequest { name: &name, unnamed: false, ..self.request }, ..self };
@@ -146,6 +141,11 @@ impl<'a> Write<'a> {
         if changed {
             self.restore()?;
         }
+        // Not earlier: admission judges what the client has sent, also the parts that an update ignores.
+        if let Some(old) = self.old_tree() {
+            meta::fill_update(&mut self.new, old, self.call.dry_run);
+            self.prepare();
+        }
         // Compared after admission, which may have restored the old value.
         if let Some(old) = self.old_tree()
             && self.call.subresource != "status"
@@ -170,12 +170,7 @@ impl<'a> Write<'a> {
     /// Restores what webhooks must not change, in the same way as for clients.
     fn restore(&mut self) -> Result<(), Status> {
         meta::check_kind(&mut self.new, &self.call.row.gvk)?;
-        meta::check_namespace(&mut self.new, self.call.namespace)?;
-        if let Some(old) = self.old_tree() {
-            meta::fill_update(&mut self.new, old, self.call.dry_run);
-            self.prepare();
-        }
-        Ok(())
+        meta::check_namespace(&mut self.new, self.call.namespace)
     }
 
     /// Sets fields that clients do not control, and derived ones.
@@ -201,28 +196,29 @@ impl<'a> Write<'a> {
             None => metadata::validate_create(new, row.namespaced(), |name, prefix| {
                 strategy.validate_name(name, prefix)
             }),
-            Some(old) => metadata::validate_update(new, old),
+            Some(old) => {
+                [metadata::validate_update(new, old), changed_prefix(row, self.call.subresource, new, old)]
+                    .concat()
+            }
         };
         if row.qualifies_finalizers() {
             errors.extend(metadata::unqualified_finalizers(new));
         }
-        match (self.old_tree(), self.call.subresource) {
-            (Some(old), "status") => errors.extend(strategy.validate_status_update(new, old)),
-            (Some(old), other) if !other.is_empty() => {
-                errors.extend(strategy.validate_subresource_update(other, new, old));
-            }
-            (old, _) => {
-                errors.extend(strategy.validate(new));
-                errors.extend(match old {
-                    None => strategy.validate_create(new),
-                    Some(old) => strategy.validate_update(new, old),
-                });
-                let expressions = strategy.expressions(new, old);
-                // An object whose expressions were accepted by an earlier version can still lose its finalizers.
-                if !expressions.is_empty() && old.is_none_or(|old| metadata::desired_state_changed(new, old))
-                {
-                    errors.extend(self.registry.expression_errors(&expressions).await);
-                }
+        let subresource = self.call.subresource;
+        errors.extend(match self.old_tree() {
+            None => [strategy.validate(new), strategy.validate_create(new)].concat(),
+            Some(old) => update_errors(row, new, old, |new, old| match subresource {
+                "" => [strategy.validate(new), strategy.validate_update(new, old)].concat(),
+                "status" => strategy.validate_status_update(new, old),
+                other => strategy.validate_subresource_update(other, new, old),
+            }),
+        });
+        if subresource.is_empty() || self.old.is_none() {
+            let old = self.old_tree();
+            let expressions = strategy.expressions(new, old);
+            // An object whose expressions were accepted by an earlier version can still lose its finalizers.
+            if !expressions.is_empty() && old.is_none_or(|old| metadata::desired_state_changed(new, old)) {
+                errors.extend(self.registry.expression_errors(&expressions).await);
             }
         }
         if !errors.is_empty() {

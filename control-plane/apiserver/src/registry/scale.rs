@@ -5,8 +5,10 @@ use super::{Call, Configuration, PatchBody, Registry, schema_of};
 use serde_json::{Value, json};
 use skep_api::custom::ScaleError;
 use skep_api::kinds::scale;
+use skep_api::names::dns1123_subdomain;
 use skep_api::patch::{self, PatchType};
 use skep_api::schema::check_patched;
+use skep_api::validation::metadata;
 use skep_api::{GroupVersionKind, Object, Resource, Status};
 use std::sync::Arc;
 
@@ -50,6 +52,7 @@ impl Registry {
                     (after, new_warnings)
                 }
             };
+            meta::require_name(&after, call.name)?;
             check(call, gvk, &mut after)?;
             meta::check_preconditions(call.row, current, meta::text(&after, "uid"), None)?;
             let mut new = write(call.row, old, &after)?;
@@ -94,7 +97,12 @@ fn check(call: &Call<'_>, gvk: &GroupVersionKind, view: &mut Value) -> Result<()
     meta::check_kind(view, gvk)?;
     meta::check_namespace(view, call.namespace)?;
     meta::check_name(view, call.name)?;
-    let errors = scale::validate(view);
+    let mut errors = scale::validate(view);
+    if call.row.custom.is_none() {
+        // They are those of the object, and clients cannot set them here.
+        skep_api::apply::take_managed(view);
+        errors.extend(metadata::validate_create(view, true, dns1123_subdomain));
+    }
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid(gvk, call.name, &errors)) }
 }
 

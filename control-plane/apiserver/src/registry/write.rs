@@ -144,6 +144,9 @@ impl Registry {
         }
         meta::check_kind(&mut body, &row.gvk)?;
         meta::check_namespace(&mut body, call.namespace)?;
+        if by == apply::Operation::Apply {
+            meta::require_name(&body, call.name)?;
+        }
         if !call.name.is_empty() {
             meta::check_name(&mut body, call.name)?;
         }
@@ -326,7 +329,6 @@ impl Registry {
             }
             _ => {}
         }
-        meta::fill_update(&mut new, tree, call.dry_run);
         let (request, now) = (call.write(Operation::Update, call.name), jiff::Timestamp::now());
         let old = Some(Old { stored, object: current, tree });
         let has_revision = false;

@@ -122,3 +122,22 @@ async fn evictions_may_have_the_older_version() {
     }
     assert_eq!(test_server.json("POST", &path, body("policy/v1alpha1")).await.code, 400);
 }
+
+#[tokio::test]
+async fn eviction_with_invalid_options_leaves_the_pod() {
+    let test_server = cluster().await;
+    pod(&test_server, "a", true).await;
+    for (options, code) in [
+        (json!({"propagationPolicy": ""}), 422),
+        (json!({"propagationPolicy": "Orphan", "orphanDependents": true}), 422),
+        (json!({"dryRun": [""]}), 422),
+        (json!({"ignoreStoreReadErrorWithClusterBreakingPotential": true}), 422),
+        (json!({"preconditions": {"uid": ""}}), 409),
+        (json!({"preconditions": {"resourceVersion": ""}}), 409),
+        (json!({"dryRun": ["All"]}), 201),
+    ] {
+        assert_eq!(evict(&test_server, "a", "", options.clone()).await.0, code, "{options}");
+    }
+    assert_eq!(evict(&test_server, "a", "", json!({})).await.0, 201);
+    assert_eq!(evict(&test_server, "a", "", json!({})).await.0, 404);
+}

@@ -5,14 +5,13 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_api::Meta;
+use skep_api::kinds::pod::annotations::DELETION_COST;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
 /// Limit of pods created or deleted per reconcile (`BurstReplicas`).
 const BURST: usize = 500;
-/// Annotation with the deletion cost of a pod; pods with a lower cost are deleted first.
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
 /// The fields read of `spec`.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -26,9 +26,20 @@ impl Strategy for Job {
         }
         let own = object.pointer("/metadata/labels").and_then(Value::as_object);
         let none = own.is_none_or(Map::is_empty);
-        if let (Some(labels), Some(metadata)) = (labels.filter(|_| none), object.get_mut("metadata"))
+        let is_manual = object.pointer("/spec/manualSelector").is_some_and(|v| v == true);
+        if let (Some(mut labels), Some(metadata)) = (labels.filter(|_| none), object.get_mut("metadata"))
             && metadata.is_object()
         {
+            // A new Job also gets the labels that will be generated for its template. Later it is no longer known that it had none.
+            if !is_manual && metadata.get("uid").is_some() && metadata.get("resourceVersion").is_none() {
+                for (keys, field) in [(NAME_LABELS, "name"), (UID_LABELS, "uid")] {
+                    for key in keys {
+                        if let (None, Some(value)) = (labels.get(key), metadata.get(field)) {
+                            labels[key] = value.clone();
+                        }
+                    }
+                }
+            }
             metadata["labels"] = labels;
         }
     }

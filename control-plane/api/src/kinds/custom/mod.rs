@@ -114,6 +114,11 @@ impl Strategy for CustomResourceDefinition {
             if spec.get("conversion").is_none_or(Value::is_null) {
                 spec.insert("conversion".into(), json!({"strategy": "None"}));
             }
+            if let Some(conversion) = spec.get_mut("conversion").and_then(Value::as_object_mut) {
+                let is_blank =
+                    |webhook: &Value| webhook.as_object().is_some_and(|all| all.values().all(Value::is_null));
+                conversion.retain(|field, value| field != "webhook" || !is_blank(value));
+            }
             let service =
                 spec.get_mut("conversion").and_then(|c| c.pointer_mut("/webhook/clientConfig/service"));
             if let Some(service) = service.and_then(Value::as_object_mut) {

@@ -231,7 +231,7 @@ fn shared<'v>(spec: &At<'v, '_>, key: &str) -> Option<Option<&'v Value>> {
     let list = spec.get("versions");
     let mut each = list.items().map(|version| part(&version));
     let first = each.next()?;
-    let same = each.all(|other| crate::validation::equal(other, first));
+    let same = each.all(|other| crate::validation::same(other, first));
     same.then_some(first)
 }
 
@@ -555,7 +555,6 @@ fn root_beside_status(tree: &Value, path: &Path) -> Option<FieldError> {
     let is_set = |value: &Value| match value {
         Value::Null | Value::Bool(false) => false,
         Value::String(text) => !text.is_empty(),
-        Value::Array(list) => !list.is_empty(),
         _ => true,
     };
     if let Some(kind) =

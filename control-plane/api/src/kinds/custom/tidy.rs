@@ -1,6 +1,7 @@
 //! Normalizes the parts of schemas that the API's types leave open: `items` is a schema or a list of schemas,
 //! `additionalProperties` a schema or a boolean.
 
+use crate::kinds::empty::is_empty;
 use crate::schema::{Schema, Schemas, inspect};
 use serde_json::Value;
 
@@ -11,7 +12,14 @@ pub(super) fn tidy(object: &mut Value) {
     let Some(props) = Schemas::builtin().get(PROPS) else { return };
     let versions = object.pointer_mut("/spec/versions").and_then(Value::as_array_mut);
     for version in versions.into_iter().flatten() {
+        let has_status = version.pointer("/subresources/status").is_some_and(Value::is_object);
         if let Some(schema) = version.pointer_mut("/schema/openAPIV3Schema") {
+            // Decoding has kept some empty lists and maps, which are only an error beside a status.
+            if let Some(root) = schema.as_object_mut().filter(|_| !has_status) {
+                let is_collection =
+                    |key: &str| props.field(key).is_some_and(|(_, inner)| inner.element().is_some());
+                root.retain(|key, value| !is_empty(value) || !is_collection(key) || key == "dependencies");
+            }
             tidy_children(props, schema);
         }
     }
@@ -28,6 +36,12 @@ fn tidy_children(props: Schema<'_>, schema: &mut Value) {
             ("items", Value::Array(list)) => list.iter_mut().for_each(|inner| tidy_untyped(props, inner)),
             ("dependencies", Value::Object(inner)) => {
                 inner.values_mut().filter(|v| v.is_object()).for_each(|inner| tidy_untyped(props, inner));
+            }
+            // Protobuf has only floating point numbers for these; `10.0` and `10` must not differ.
+            ("maximum" | "minimum" | "multipleOf", Value::Number(number)) => {
+                if let Some(whole) = number.as_f64().filter(|n| n.fract() == 0.0 && n.abs() < 1e15) {
+                    *number = (whole as i64).into();
+                }
             }
             ("not", _) => tidy_children(props, value),
             ("allOf" | "anyOf" | "oneOf", Value::Array(list)) => {

@@ -22,6 +22,7 @@ const HASH_BITS: u32 = 60;
 impl Strategy for PriorityLevelConfiguration {
     fn prepare_status_update(&self, new: &mut Value, old: &Value) {
         crate::kinds::keep_all_but_status(new, old);
+        crate::kinds::keep_in(new, old, "metadata", &["deletionGracePeriodSeconds", "generateName"]);
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {

@@ -21,6 +21,7 @@ const VERBS: &[&str] =
 impl Strategy for FlowSchema {
     fn prepare_status_update(&self, new: &mut Value, old: &Value) {
         crate::kinds::keep_all_but_status(new, old);
+        crate::kinds::keep_in(new, old, "metadata", &["deletionGracePeriodSeconds", "generateName"]);
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {

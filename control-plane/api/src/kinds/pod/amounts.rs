@@ -89,7 +89,12 @@ fn own(container: &At<'_, '_>, part: Part) -> Amounts {
 
 /// Requests or limits in the pod's spec, without the overhead of its runtime class.
 pub fn spec_amounts(pod: &Value, part: Part) -> Amounts {
-    aggregate(&At::root(pod).get("spec"), part, |container| own(container, part))
+    of_containers(&At::root(pod).get("spec"), part)
+}
+
+/// Like [`spec_amounts`], for the spec of a pod or template.
+pub(super) fn of_containers(spec: &At<'_, '_>, part: Part) -> Amounts {
+    aggregate(spec, part, |container| own(container, part))
 }
 
 /// Requests or limits of a pod, with the overhead of its runtime class. During an in-place resize, a container counts

@@ -96,7 +96,8 @@ pub(super) fn ephemeral_containers(errors: &mut Errors, spec: &At<'_, '_>, pod: 
         }
         for field in NOT_EPHEMERAL {
             let at = container.get(field);
-            if !at.is_empty() {
+            // Every container has `resources`.
+            if at.present() && (*field != "resources" || !at.is_empty()) {
                 errors.forbidden(&at, "cannot be set for an Ephemeral Container");
             }
         }

@@ -10,6 +10,7 @@ const CONTAINERS: [&str; 3] = ["containers", "initContainers", "ephemeralContain
 pub(crate) fn spec(spec: &mut Value) {
     let Some(map) = spec.as_object_mut() else { return };
     mirror_service_account(map);
+    drop_empty_overhead(map);
     for field in CONTAINERS {
         each(map.get_mut(field), |container| {
             let image = container.get("image").and_then(Value::as_str).unwrap_or_default();
@@ -26,6 +27,13 @@ pub(crate) fn spec(spec: &mut Value) {
             set_if_empty(image, "pullPolicy", policy);
         }
     });
+}
+
+/// Decoding keeps an empty overhead for the admission of new pods; it is never stored.
+pub(super) fn drop_empty_overhead(spec: &mut Map<String, Value>) {
+    if spec.get("overhead").and_then(Value::as_object).is_some_and(Map::is_empty) {
+        spec.remove("overhead");
+    }
 }
 
 /// Defaults of Pods but not of templates.
@@ -143,7 +151,9 @@ fn is_repository(name: &str) -> bool {
         Some((host, path)) if is_host(host) => path,
         _ => name,
     };
-    path.split('/').all(is_path_part)
+    // A name without a slash stands for `library/NAME`.
+    let length = path.len() + if name.contains('/') { 0 } else { "library/".len() };
+    length <= 255 && path.split('/').all(is_path_part)
 }
 
 /// Lower case letters and digits, separated by `.`, `_`, `__` or any number of `-`.

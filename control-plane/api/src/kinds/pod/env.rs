@@ -82,6 +82,12 @@ pub(super) fn field_ref(errors: &mut Errors, at: &At<'_, '_>, known: &[&str]) {
     if path.text().is_empty() {
         return errors.required(&path, "");
     }
+    if version.text() != "v1" {
+        return errors.invalid(
+            &path,
+            format!("error converting fieldPath: unsupported pod version: {}", version.text()),
+        );
+    }
     match path.text().strip_suffix("']").and_then(|t| t.split_once("['")) {
         Some(("metadata.annotations", key)) => {
             for message in text::qualified_name(&key.to_lowercase()) {

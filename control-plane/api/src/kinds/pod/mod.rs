@@ -1,6 +1,7 @@
 //! Pods (`pkg/registry/core/pod/strategy.go`, `pkg/apis/core/validation`).
 
 pub mod amounts;
+pub mod annotations;
 mod binding;
 mod container;
 mod defaults;
@@ -14,6 +15,7 @@ pub mod refs;
 mod resize;
 mod security;
 mod spec;
+mod status;
 pub mod stop_signal;
 mod update;
 mod volume;
@@ -37,6 +39,9 @@ use crate::validation::{At, Errors, same};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// The path of an error that is about the whole pod.
+const WHOLE: &str = "[]";
+
 /// Pods.
 #[derive(Debug, Default)]
 pub struct Pod;
@@ -53,14 +58,21 @@ fn drop_group(new: &mut Value, old: Option<&Value>) {
 impl Strategy for Pod {
     fn default(&self, object: &mut Value) {
         if let Some(spec) = object.get_mut("spec") {
+            // Admission tells an empty overhead from none.
+            let overhead = spec.get("overhead").cloned();
             defaults::spec(spec);
             defaults::pod(spec);
+            if let Some(overhead) = overhead {
+                spec["overhead"] = overhead;
+            }
         }
+        status::sync_addresses(object);
         defaults::pod_requests(object);
     }
 
     fn prepare_create(&self, object: &mut Value, context: &Context<'_>) {
         keys::join_selectors(object);
+        annotations::copy_to_fields(object);
         drop_group(object, None);
         let mut status = json!({"phase": "Pending", "qosClass": qos::class(object)});
         if object.pointer("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|g| !g.is_empty()) {
@@ -78,6 +90,9 @@ impl Strategy for Pod {
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         super::keep(new, old, &["status"]);
         drop_group(new, Some(old));
+        if let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut) {
+            defaults::drop_empty_overhead(spec);
+        }
     }
 
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
@@ -98,12 +113,7 @@ impl Strategy for Pod {
 
     fn prepare_status_update(&self, new: &mut Value, old: &Value) {
         super::keep(new, old, &["spec"]);
-        super::keep_in(
-            new,
-            old,
-            "metadata",
-            &["deletionTimestamp", "deletionGracePeriodSeconds", "ownerReferences"],
-        );
+        super::keep_in(new, old, "metadata", &["deletionTimestamp", "ownerReferences"]);
         let class = old.pointer("/status/qosClass").cloned();
         let generations = observed_generations(old);
         let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) else { return };
@@ -131,7 +141,11 @@ impl Strategy for Pod {
         let root = At::root(object);
         let name = root.get("metadata").get("name").text();
         let spec = root.get("spec");
+        annotations::validate(&mut errors, &root.get("metadata").get("annotations"), &spec);
         spec::validate(&mut errors, &spec, Some(name));
+        if refs::is_mirror(object) && !spec.get("resourceClaims").is_empty() {
+            errors.push(FieldError::forbidden(WHOLE, "static pods do not support resource claims"));
+        }
         if spec.get("serviceAccountName").text().is_empty() {
             for volume in spec.get("volumes").items() {
                 for source in volume.get("projected").get("sources").items() {
@@ -162,18 +176,23 @@ impl Strategy for Pod {
         if !node.text().is_empty() && !spec.get("schedulingGates").is_empty() {
             errors.forbidden(&node, "cannot be set until all schedulingGates have been cleared");
         }
+        annotations::agree_with_fields(&mut errors, &root.get("metadata").get("annotations"), &spec);
         errors.done()
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
+        annotations::validate_update(&mut errors, new, old);
         update::main_resource(&mut errors, new, old);
         errors.done()
     }
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
-        update::status(&mut errors, new, old);
+        let root = At::root(new);
+        annotations::validate_update(&mut errors, new, old);
+        annotations::validate(&mut errors, &root.get("metadata").get("annotations"), &root.get("spec"));
+        status::validate(&mut errors, new, old);
         errors.done()
     }
 
@@ -199,10 +218,10 @@ impl Strategy for Pod {
         }
         match subresource {
             "ephemeralcontainers" => {
-                let sent = new.pointer("/spec/ephemeralContainers").cloned();
+                let sent = new.get_mut("spec").map(Value::take).unwrap_or_default();
                 super::keep(new, old, &["spec"]);
-                if let Some(sent) = sent {
-                    new["spec"]["ephemeralContainers"] = sent;
+                if let Some(spec) = new.get_mut("spec") {
+                    super::keep(spec, &sent, &["ephemeralContainers"]);
                 }
             }
             "resize" => {
@@ -219,6 +238,9 @@ impl Strategy for Pod {
         if subresource == "binding" {
             // Which fields may change was decided when the object was prepared.
             return errors.done();
+        }
+        if subresource == "ephemeralcontainers" && refs::is_mirror(old) {
+            return vec![FieldError::forbidden(WHOLE, "static pods do not support ephemeral containers")];
         }
         errors.extend(self.validate(new));
         match subresource {

@@ -1,6 +1,6 @@
 //! In-place resize, by the subresource `resize` (`ValidatePodResize`, `dropNonResizeUpdates`).
 
-use super::{qos, refs};
+use super::{WHOLE, qos, refs};
 use crate::field::FieldError;
 use crate::kinds::keep;
 use crate::quantity::Quantity;
@@ -34,10 +34,13 @@ pub(super) fn validate(errors: &mut Errors, new: &Value, old: &Value) {
     let (root, old_root) = (At::root(new), At::root(old));
     let (spec, old_spec) = (root.get("spec"), old_root.get("spec"));
     if refs::is_mirror(old) {
-        return errors.forbidden(&spec, "static pods cannot be resized: change their manifest on the node");
+        return errors.push(FieldError::forbidden(
+            WHOLE,
+            "static pods cannot be resized: change their manifest on the node",
+        ));
     }
     if old_spec.get("os").get("name").text() == "windows" {
-        return errors.forbidden(&spec, "windows pods cannot be resized");
+        return errors.push(FieldError::forbidden(WHOLE, "windows pods cannot be resized"));
     }
     if qos::class(new) != qos::class(old) {
         let shown = old.pointer("/status/qosClass").cloned().unwrap_or(Value::Null);

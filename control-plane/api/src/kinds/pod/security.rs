@@ -27,7 +27,7 @@ pub(super) fn container(errors: &mut Errors, at: &At<'_, '_>, host_users: bool) 
             );
         }
     }
-    profile(errors, &at.get("appArmorProfile"), "AppArmor", "appArmorProfile");
+    app_armor(errors, &at.get("appArmorProfile"));
 }
 
 pub(super) fn pod(errors: &mut Errors, spec: &At<'_, '_>) {
@@ -52,9 +52,16 @@ pub(super) fn pod(errors: &mut Errors, spec: &At<'_, '_>) {
     errors.optional_one_of(&at.get("fsGroupChangePolicy"), &["Always", "OnRootMismatch"]);
     profile(errors, &at.get("seccompProfile"), "seccomp", "seccompProfile");
     windows::options(errors, &at.get("windowsOptions"));
-    profile(errors, &at.get("appArmorProfile"), "AppArmor", "appArmorProfile");
+    app_armor(errors, &at.get("appArmorProfile"));
     errors.optional_one_of(&at.get("supplementalGroupsPolicy"), &["Merge", "Strict"]);
     errors.optional_one_of(&at.get("seLinuxChangePolicy"), &["MountOption", "Recursive"]);
+}
+
+/// Types of seccomp and AppArmor profiles.
+pub(super) const PROFILE_TYPES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
+
+pub(super) fn app_armor(errors: &mut Errors, at: &At<'_, '_>) {
+    profile(errors, at, "AppArmor", "appArmorProfile");
 }
 
 /// Validates a seccomp or AppArmor profile.
@@ -64,7 +71,7 @@ fn profile(errors: &mut Errors, at: &At<'_, '_>, word: &str, field: &str) {
     }
     let (kind, local) = (at.get("type"), at.get("localhostProfile"));
     match kind.text() {
-        "Localhost" if local.text().is_empty() => {
+        "Localhost" if !local.present() || (word == "AppArmor" && local.text().is_empty()) => {
             errors.required(&local, format!("must be set when {word} type is Localhost"));
         }
         "Localhost" if word == "AppArmor" => {
@@ -78,9 +85,10 @@ fn profile(errors: &mut Errors, at: &At<'_, '_>, word: &str, field: &str) {
         "Localhost" => errors.text(&local, text::descending_path(local.text())),
         "" => errors.required(&kind, format!("type is required when {field} is set")),
         "RuntimeDefault" | "Unconfined" => {}
-        _ => errors.not_supported(&kind, &["Localhost", "RuntimeDefault", "Unconfined"]),
+        _ => errors.not_supported(&kind, PROFILE_TYPES),
     }
-    if kind.text() != "Localhost" && local.present() {
+    let is_judged = word != "AppArmor" || PROFILE_TYPES.contains(&kind.text());
+    if is_judged && kind.text() != "Localhost" && local.present() {
         errors.invalid(&local, format!("can only be set when {word} type is Localhost"));
     }
 }

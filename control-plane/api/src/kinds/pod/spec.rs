@@ -1,5 +1,6 @@
 //! Validation of a pod's spec, in a Pod or a template.
 
+use super::amounts::{self, Part};
 use super::container::{self, Pod};
 use super::volume::Volumes;
 use super::{placement, security, windows};
@@ -31,7 +32,7 @@ pub(crate) fn validate(errors: &mut Errors, spec: &At<'_, '_>, name: Option<&str
     container::containers(errors, spec, &pod);
     container::init_containers(errors, spec, &pod);
     container::ephemeral_containers(errors, spec, &pod);
-    pod_resources(errors, &spec.get("resources"));
+    pod_resources(errors, spec);
     host_network(errors, spec, name.is_some());
     errors.one_of(&restart_policy, &["Always", "OnFailure", "Never"]);
     errors.one_of(&spec.get("dnsPolicy"), &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"]);
@@ -50,9 +51,12 @@ pub(crate) fn validate(errors: &mut Errors, spec: &At<'_, '_>, name: Option<&str
         ("hostname", dns1123_label),
         ("subdomain", dns1123_label),
         ("priorityClassName", dns1123_subdomain),
-        ("runtimeClassName", dns1123_subdomain),
     ] {
         errors.optional_text(&spec.get(field), |text| rule(text, false));
+    }
+    let runtime = spec.get("runtimeClassName");
+    if runtime.present() {
+        errors.text(&runtime, dns1123_subdomain(runtime.text(), false));
     }
     hostname_override(errors, spec);
     errors.in_range(&spec.get("activeDeadlineSeconds"), 1, i64::from(i32::MAX));
@@ -151,12 +155,43 @@ pub(super) fn for_each_container(spec: &At<'_, '_>, mut visit: impl FnMut(&At<'_
     }
 }
 
-fn pod_resources(errors: &mut Errors, at: &At<'_, '_>) {
+/// Validates the resources of the whole pod, which must cover those of its containers.
+fn pod_resources(errors: &mut Errors, spec: &At<'_, '_>) {
+    let at = spec.get("resources");
+    if !at.present() {
+        return;
+    }
+    if spec.get("os").get("name").text() == "windows" {
+        return errors.forbidden(&at, "may not be set for a windows pod");
+    }
     let claims = at.get("claims");
     if claims.present() {
         errors.forbidden(&claims, "claims may not be set for Resources at pod-level");
     }
-    resources::requirements(errors, at, Level::Pod);
+    resources::requirements(errors, &at, Level::Pod);
+    for (field, part) in [("requests", Part::Requests), ("limits", Part::Limits)] {
+        let own = at.get(field);
+        for (name, sum) in amounts::of_containers(spec, part) {
+            // Other limits may be overcommitted.
+            let must_cover = field == "requests" || name.starts_with("hugepages-");
+            if must_cover && resources::quantity(own.get(&name).value()).is_some_and(|own| sum > own) {
+                errors.invalid(
+                    &own.key(&name),
+                    format!("must be greater than or equal to aggregate container {field} of {sum}"),
+                );
+            }
+        }
+    }
+    let limits = amounts::amounts(at.get("limits").value());
+    for (index, container) in spec.get("containers").items().enumerate() {
+        for (name, own) in amounts::amounts(container.get("resources").get("limits").value()) {
+            if let Some(limit) = limits.get(&name).filter(|limit| own > **limit) {
+                let path = at.path().child("containers").index(index).key(&name).child("limits");
+                let why = format!("must be less than or equal to pod limits of {limit}");
+                errors.push(FieldError::invalid(path, own.to_string().into(), why));
+            }
+        }
+    }
 }
 
 fn host_network(errors: &mut Errors, spec: &At<'_, '_>, is_pod: bool) {

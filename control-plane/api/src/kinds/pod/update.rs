@@ -1,10 +1,9 @@
 //! Which fields of an existing pod are mutable.
 
 use super::placement;
-use crate::field::FieldError;
 use crate::validation::resources::quantity;
-use crate::validation::{At, Errors, same, text};
-use serde_json::Value;
+use crate::validation::{At, Errors, same};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 const MAY_CHANGE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,\
@@ -40,7 +39,7 @@ pub(super) fn main_resource(errors: &mut Errors, new: &Value, old: &Value) {
     if !old_gates.is_empty() {
         check_gated(errors, &new, &old, &mut rest, old_spec);
     }
-    if !same_spec(&rest, old_spec) || volume_types(&rest) != volume_types(old_spec) {
+    if !same_spec(&rest, old_spec) {
         let fields = different(&rest, old_spec);
         let why = format!("pod updates may not change fields other than {MAY_CHANGE}\n{fields}");
         errors.forbidden(&new, why);
@@ -72,16 +71,6 @@ fn reset_field(new: &mut Value, old: &Value, field: &str) {
             None => map.remove(field),
         };
     }
-}
-
-/// The source types of each volume. They are compared separately, because [`same`] ignores sources without settings.
-fn volume_types(spec: &Value) -> Vec<BTreeSet<&str>> {
-    let volumes = spec.get("volumes").and_then(Value::as_array);
-    let kinds = |volume| -> BTreeSet<&str> {
-        let fields = Value::as_object(volume).into_iter().flatten();
-        fields.filter(|(_, value)| value.is_object()).map(|(name, _)| name.as_str()).collect()
-    };
-    volumes.into_iter().flatten().map(kinds).collect()
 }
 
 /// Compares specs with normalized quantities: `1` equals `1000m`.
@@ -163,7 +152,7 @@ fn tolerations(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>) {
 /// Validates that the node selector and node affinity of a pod with scheduling gates only become stricter (KEP-3838).
 fn check_gated(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, rest: &mut Value, old_spec: &Value) {
     let (selector, before) = (new.get("nodeSelector"), old.get("nodeSelector"));
-    if before.entries().any(|(key, value)| selector.key(key).text() != value.text()) {
+    if before.entries().any(|(key, value)| selector.key(key).value() != value.value()) {
         let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
         errors.invalid(&selector, why);
     }
@@ -182,16 +171,14 @@ fn check_gated(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, rest: &m
             }
         }
     }
-    let others = |affinity: &At<'_, '_>| {
-        let mut value = affinity.json();
-        if let Some(map) = value.as_object_mut() {
-            map.remove("nodeAffinity");
-        }
-        value
-    };
-    if same(Some(&others(&new_affinity)), Some(&others(&old_affinity))) {
-        reset_field(rest, old_spec, "affinity");
+    if same(new_node.value(), old_node.value()) {
+        return;
     }
+    let mut affinity = new_affinity.value().cloned().unwrap_or_else(|| json!({}));
+    reset_field(&mut affinity, &old_affinity.json(), "nodeAffinity");
+    let was_only_added =
+        !old_affinity.present() && affinity.as_object().is_some_and(serde_json::Map::is_empty);
+    rest["affinity"] = if was_only_added { Value::Null } else { affinity };
 }
 
 fn only_added(new: &At<'_, '_>, old: &At<'_, '_>) -> bool {
@@ -203,119 +190,4 @@ fn only_added(new: &At<'_, '_>, old: &At<'_, '_>) -> bool {
         let (new, old) = (new.get(field), old.get(field));
         new.len() >= old.len() && new.items().zip(old.items()).all(|(n, o)| same(n.value(), o.value()))
     })
-}
-
-/// Validates an update of `status`.
-pub(super) fn status(errors: &mut Errors, new: &Value, old: &Value) {
-    let (new_root, old_root) = (At::root(new), At::root(old));
-    let (status, before) = (new_root.get("status"), old_root.get("status"));
-    let spec = old_root.get("spec");
-    for condition in status.get("conditions").items() {
-        let generation = condition.get("observedGeneration");
-        if generation.int().is_some_and(|g| g < 0) {
-            errors.invalid(&generation, "must be a non-negative integer");
-        }
-        let kind = condition.get("type").text();
-        if !matches!(kind, "PodScheduled" | "Ready" | "Initialized") {
-            for message in text::qualified_name(kind) {
-                errors.push(FieldError::invalid(condition.path().child("Type"), kind.into(), message));
-            }
-        }
-    }
-    let nominated = status.get("nominatedNodeName");
-    if nominated.text() != before.get("nominatedNodeName").text() && !nominated.text().is_empty() {
-        errors.text(&nominated, crate::names::dns1123_subdomain(nominated.text(), false));
-        if !spec.get("nodeName").text().is_empty() {
-            errors.forbidden(&nominated, "may not be set on pods that are already bound to a node");
-        }
-    }
-    let generation = status.get("observedGeneration");
-    if generation.int().is_some_and(|g| g < 0) {
-        errors.invalid(&generation, "must be a non-negative integer");
-    }
-    errors.immutable(&status.get("qosClass"), &before.get("qosClass"));
-    for (statuses, containers) in [
-        ("containerStatuses", "containers"),
-        ("initContainerStatuses", "initContainers"),
-        ("ephemeralContainerStatuses", ""),
-    ] {
-        transitions(errors, &status.get(statuses), &before.get(statuses), &spec, containers);
-    }
-    addresses(errors, &status.get("podIPs"));
-    let hosts = status.get("hostIPs");
-    if let Some(first) = hosts.items().next() {
-        let first = first.get("ip");
-        if first.text() != status.get("hostIP").text() {
-            errors.invalid(&first, "must be equal to `hostIP`");
-        }
-    }
-    addresses(errors, &hosts);
-}
-
-/// Whether a container can have all others restarted, whatever their own policies are.
-fn restarts_all(spec: &At<'_, '_>) -> bool {
-    ["initContainers", "containers"].iter().any(|containers| {
-        let list = spec.get(containers);
-        list.items().any(|container| {
-            let rules = container.get("restartPolicyRules");
-            rules.items().any(|rule| rule.get("action").text() == "RestartAllContainers")
-        })
-    })
-}
-
-/// Terminated containers that will not restart must stay terminated.
-fn transitions(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>, spec: &At<'_, '_>, containers: &str) {
-    if restarts_all(spec) {
-        return;
-    }
-    let running = new.items().filter(|now| !now.get("state").get("terminated").present());
-    let running: BTreeSet<&str> = running.map(|now| now.get("name").text()).collect();
-    let list = spec.get(containers);
-    let by_name = list.by("name");
-    for (i, before) in old.items().enumerate() {
-        let state = before.get("state");
-        let ended = state.get("terminated");
-        if !ended.present() {
-            continue;
-        }
-        let name = before.get("name").text();
-        let restarts = |container| may_restart(spec, container, ended.get("exitCode").int().unwrap_or(0));
-        if running.contains(name) && !by_name.get(name).is_some_and(restarts) {
-            let path = new.path().index(i).child("state");
-            errors.push(FieldError::forbidden(path, "may not be transitioned to non-terminated state"));
-        }
-    }
-}
-
-/// Whether a container that terminated with `code` restarts.
-fn may_restart(spec: &At<'_, '_>, container: &At<'_, '_>, code: i64) -> bool {
-    for rule in container.get("restartPolicyRules").items() {
-        let codes = rule.get("exitCodes");
-        let values = codes.get("values");
-        let listed = values.items().any(|v| v.int() == Some(code));
-        let hit = if codes.get("operator").text() == "In" { listed } else { !listed };
-        if hit && matches!(rule.get("action").text(), "Restart" | "RestartAllContainers") {
-            return true;
-        }
-    }
-    let (own, pod) = (container.get("restartPolicy").text(), spec.get("restartPolicy").text());
-    match if own.is_empty() { pod } else { own } {
-        "Always" => true,
-        "OnFailure" => code != 0,
-        _ => false,
-    }
-}
-
-/// Validates the addresses of a pod or its host: at most one per family.
-fn addresses(errors: &mut Errors, list: &At<'_, '_>) {
-    for entry in list.items() {
-        let ip = entry.get("ip").text();
-        for message in text::ip(ip) {
-            errors.push(FieldError::invalid(entry.path(), ip.into(), message));
-        }
-    }
-    let ipv6_count = list.items().filter(|e| e.get("ip").text().contains(':')).count();
-    if list.len() > 2 || (list.len() == 2 && ipv6_count != 1) {
-        errors.invalid(list, "may specify no more than one IP for each IP family");
-    }
 }

@@ -3,9 +3,10 @@
 use super::env;
 use crate::budget::{MAX_PATH, cut};
 use crate::field::FieldError;
+use crate::kinds::volume::{check_claim_spec, check_iscsi_name, source_details};
 use crate::names::{dns1123_label, dns1123_subdomain};
 use crate::validation::resources::quantity;
-use crate::validation::{At, Errors, selector, text};
+use crate::validation::{At, Errors, annotations, labels, selector, text};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The volume sources in upstream's order, with the required fields of each.
@@ -19,11 +20,12 @@ const SOURCES: &[(&str, &[&str])] = &[
     ("nfs", &["server", "path"]),
     ("iscsi", &["targetPortal", "iqn"]),
     ("glusterfs", &["endpoints", "path"]),
+    ("flocker", &[]),
     ("persistentVolumeClaim", &["claimName"]),
     ("rbd", &["monitors", "image"]),
     ("cinder", &["volumeID"]),
     ("cephfs", &["monitors"]),
-    ("flocker", &[]),
+    ("quobyte", &["volume"]),
     ("downwardAPI", &[]),
     ("fc", &[]),
     ("flexVolume", &["driver"]),
@@ -34,15 +36,12 @@ const SOURCES: &[(&str, &[&str])] = &[
     ("portworxVolume", &["volumeID"]),
     ("azureDisk", &["diskName", "diskURI"]),
     ("storageos", &["volumeName"]),
-    ("quobyte", &["volume"]),
-    ("scaleIO", &["gateway", "system", "volumeName"]),
     ("projected", &[]),
+    ("scaleIO", &["gateway", "system", "volumeName"]),
     ("csi", &["driver"]),
     ("ephemeral", &["volumeClaimTemplate"]),
     ("image", &[]),
 ];
-const HOST_PATH_TYPES: &[&str] =
-    &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
 /// The valid volumes of a pod by name, with the type of each source.
@@ -63,6 +62,11 @@ impl<'a> Volumes<'a> {
             let kind = source(errors, volume, is_pod);
             let name = volume.get("name");
             errors.required_text(&name, |name| dns1123_label(name, false));
+            if kind == Some("ephemeral") && !pod_name.is_empty() && !name.is_empty() {
+                let claim = format!("{pod_name}-{}", name.text());
+                let wrong = dns1123_subdomain(&claim, false).into_iter();
+                errors.text(&name, wrong.map(|why| format!("PVC name {claim:?}: {why}")).collect());
+            }
             if volumes.contains_key(name.text()) {
                 errors.duplicate(&name);
             }
@@ -220,6 +224,8 @@ fn source(errors: &mut Errors, volume: &At<'_, '_>, is_pod: bool) -> Option<&'st
         }
         details(errors, &at, kind, is_pod);
     }
+    let name = volume.get("name");
+    check_iscsi_name(errors, &volume.get("iscsi"), name.text(), &name);
     if found.is_none() {
         errors.required(volume, "must specify a volume type");
     }
@@ -234,21 +240,11 @@ fn details(errors: &mut Errors, at: &At<'_, '_>, kind: &str, is_pod: bool) {
                 errors.forbidden(&limit, "SizeLimit field must be a valid resource quantity");
             }
         }
-        "hostPath" => {
-            let path = at.get("path");
-            errors.optional_text(&path, text::no_backsteps);
-            errors.optional_one_of(&at.get("type"), HOST_PATH_TYPES);
-        }
+        "gitRepo" => errors.optional_text(&at.get("directory"), text::descending_path),
         "secret" | "configMap" => {
             mode(errors, &at.get("defaultMode"));
             for item in at.get("items").items() {
                 key_to_path(errors, &item);
-            }
-        }
-        "nfs" => {
-            let path = at.get("path");
-            if !path.text().starts_with('/') {
-                errors.push(FieldError::invalid(path.path(), path.text().into(), "must be an absolute path"));
             }
         }
         "downwardAPI" => {
@@ -259,15 +255,22 @@ fn details(errors: &mut Errors, at: &At<'_, '_>, kind: &str, is_pod: bool) {
         }
         "projected" => projected(errors, at),
         "csi" => {
+            source_details(errors, at, kind, None);
             let secret = at.get("nodePublishSecretRef");
-            if secret.present() {
-                errors.required_text(&secret.get("name"), |name| dns1123_subdomain(name, false));
+            let name = secret.get("name");
+            if secret.present() && name.is_empty() {
+                errors.required(&name, "");
             }
+            // Upstream reports an invalid name at the source.
+            errors.optional_text(&at.get("name").with_value(name.value()), |name| {
+                dns1123_subdomain(name, false)
+            });
         }
         "ephemeral" => {
             let template = at.get("volumeClaimTemplate");
             if template.present() {
-                crate::kinds::volume::check_claim_spec(errors, &template.get("spec"));
+                claim_metadata(errors, &template.get("metadata"));
+                check_claim_spec(errors, &template.get("spec"));
             }
         }
         "image" => {
@@ -277,7 +280,19 @@ fn details(errors: &mut Errors, at: &At<'_, '_>, kind: &str, is_pod: bool) {
             }
             errors.one_of(&at.get("pullPolicy"), &["Always", "IfNotPresent", "Never"]);
         }
-        kind => crate::kinds::volume::source_details(errors, at, kind),
+        kind => source_details(errors, at, kind, None),
+    }
+}
+
+/// The template of a claim has only labels and annotations.
+fn claim_metadata(errors: &mut Errors, at: &At<'_, '_>) {
+    annotations(errors, &at.get("annotations"));
+    labels(errors, &at.get("labels"));
+    for (field, _) in at.entries().filter(|(field, value)| {
+        !matches!(*field, "annotations" | "labels") && value.value().is_some_and(|value| !value.is_null())
+    }) {
+        // Upstream derives the path from the name in Go.
+        errors.forbidden(&at.get(if field == "uid" { "uID" } else { field }), "cannot be set");
     }
 }
 

@@ -54,7 +54,7 @@ pub fn families(object: &mut Value, old: Option<&Value>, cluster: &[&str]) -> Ve
     let has_selector = spec.get("selector").and_then(Value::as_object).is_some_and(|s| !s.is_empty());
     // A headless Service without selector.
     let selectorless = text_field(spec, "clusterIP") == "None" && !has_selector;
-    if text_field(spec, "ipFamilyPolicy").is_empty() {
+    if spec.get("ipFamilyPolicy").is_none_or(Value::is_null) {
         let had =
             before.map(|before| text_field(before, "ipFamilyPolicy")).filter(|policy| !policy.is_empty());
         let policy = had.unwrap_or(if selectorless { REQUIRE } else { SINGLE });

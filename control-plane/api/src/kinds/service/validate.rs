@@ -59,7 +59,7 @@ pub(super) fn service(root: &At<'_, '_>) -> Vec<FieldError> {
 fn external_name(errors: &mut Errors, spec: &At<'_, '_>) {
     for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
         let at = spec.get(field);
-        if !at.is_empty() {
+        if !at.is_empty() || at.value().is_some_and(|value| value == "") {
             errors.forbidden(&at, "may not be set for ExternalName services");
         }
     }

@@ -10,7 +10,7 @@ mod tests;
 pub use claim::PersistentVolumeClaim;
 pub(super) use claim::check_spec as check_claim_spec;
 pub use persistent::PersistentVolume;
-pub(super) use source::details as source_details;
+pub(super) use source::{details as source_details, iscsi_name as check_iscsi_name};
 
 use crate::names::dns1123_subdomain;
 use crate::validation::{At, Errors};

@@ -4,11 +4,10 @@ use super::{access_modes, class_names, class_of, modes_text, or_unset, phase};
 use crate::field::FieldError;
 use crate::kinds::columns::{age, name};
 use crate::kinds::rfc3339;
-use crate::names::{dns1123_label, dns1123_subdomain};
 use crate::resource::{Column, Context, Strategy};
 use crate::table::{self, column, wide};
 use crate::validation::resources::quantity;
-use crate::validation::{At, Errors, same, text};
+use crate::validation::{At, Errors, same};
 use serde_json::{Value, json};
 
 /// PersistentVolumes.
@@ -57,13 +56,6 @@ const REMOVED_SOURCES: &[(&str, &str, &str, &str)] = &[
     ("glusterfs", "glusterfs", "v1.25", "v1.26"),
     ("rbd", "rbd", "v1.28", "v1.31"),
 ];
-const CSI_SECRETS: &[&str] = &[
-    "controllerPublishSecretRef",
-    "controllerExpandSecretRef",
-    "nodePublishSecretRef",
-    "nodeExpandSecretRef",
-];
-const DRIVER_MAX: usize = 63;
 
 /// The [`SOURCES`] that a volume has.
 fn source(spec: &Value) -> Vec<(&'static str, &Value)> {
@@ -72,7 +64,7 @@ fn source(spec: &Value) -> Vec<(&'static str, &Value)> {
     SOURCES.iter().filter_map(found).collect()
 }
 
-fn check_source(errors: &mut Errors, spec: &At<'_, '_>) {
+fn check_source(errors: &mut Errors, spec: &At<'_, '_>, name: &str) {
     let mut found = false;
     for (kind, needed) in SOURCES {
         let at = spec.get(kind);
@@ -92,33 +84,10 @@ fn check_source(errors: &mut Errors, spec: &At<'_, '_>) {
                 errors.required(&part, "");
             }
         }
-        let path = at.get("path");
-        match *kind {
-            "hostPath" | "local" => errors.optional_text(&path, text::no_backsteps),
-            "nfs" if !path.text().starts_with('/') => {
-                errors.push(FieldError::invalid(path.path(), path.text().into(), "must be an absolute path"));
-            }
-            "csi" => check_csi(errors, &at),
-            kind => super::source_details(errors, &at, kind),
-        }
+        super::source_details(errors, &at, kind, Some(name));
     }
     if !found {
         errors.required(spec, "must specify a volume type");
-    }
-}
-
-fn check_csi(errors: &mut Errors, at: &At<'_, '_>) {
-    let driver = at.get("driver");
-    if driver.text().len() > DRIVER_MAX {
-        errors.push(FieldError::too_long(driver.path(), DRIVER_MAX));
-    }
-    errors.optional_text(&driver, |name| dns1123_subdomain(&name.to_lowercase(), false));
-    for secret in CSI_SECRETS {
-        let secret = at.get(secret);
-        if secret.present() {
-            errors.required_text(&secret.get("name"), |name| dns1123_subdomain(name, false));
-            errors.required_text(&secret.get("namespace"), |name| dns1123_label(name, false));
-        }
     }
 }
 
@@ -176,7 +145,7 @@ impl Strategy for PersistentVolume {
         } else if affinity.present() {
             errors.required(&required, "must specify required node constraints");
         }
-        check_source(&mut errors, &spec);
+        check_source(&mut errors, &spec, root.get("metadata").get("name").text());
         if spec.get("local").present() && !affinity.present() {
             errors.required(&affinity, "Local volume requires node affinity");
         }

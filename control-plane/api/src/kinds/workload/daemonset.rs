@@ -5,8 +5,7 @@ use crate::field::FieldError;
 use crate::kinds::columns::{age, count, label_text, name, selected, selected_cells};
 use crate::resource::{Column, Context, Strategy};
 use crate::table::{self, column};
-use crate::validation::metadata::differs;
-use crate::validation::{At, Errors, selector};
+use crate::validation::{At, Errors, same, selector};
 use serde_json::{Value, json};
 
 const ROLLING: &str = "RollingUpdate";
@@ -30,13 +29,26 @@ const COUNTS: &[&str] = &[
 #[derive(Debug, Default)]
 pub struct DaemonSet;
 
-fn template_generation(object: &Value) -> i64 {
-    let annotations = object.pointer("/metadata/annotations");
-    let text = annotations.and_then(|a| a.get(TEMPLATE_GENERATION)).and_then(Value::as_str);
-    text.and_then(|t| t.parse().ok()).unwrap_or(0)
+fn annotation(object: &Value) -> Option<&str> {
+    object.pointer("/metadata/annotations")?.get(TEMPLATE_GENERATION)?.as_str()
 }
 
+fn template_generation(object: &Value) -> i64 {
+    annotation(object).and_then(|text| text.parse().ok()).unwrap_or(0)
+}
+
+/// The error for a template generation that is not a number.
+fn malformed_generation(object: &Value) -> Option<FieldError> {
+    let text = annotation(object).filter(|text| text.parse::<i64>().is_err())?;
+    let path = crate::Path::new("metadata.annotations").key(TEMPLATE_GENERATION);
+    Some(FieldError::invalid(path, text.into(), "must be an integer"))
+}
+
+/// Sets the annotation, unless validation has to reject it.
 fn set_template_generation(object: &mut Value, generation: i64) {
+    if malformed_generation(object).is_some() {
+        return;
+    }
     let Some(metadata) = object.get_mut("metadata").filter(|m| m.is_object()) else { return };
     if !metadata["annotations"].is_object() {
         metadata["annotations"] = json!({});
@@ -45,7 +57,7 @@ fn set_template_generation(object: &mut Value, generation: i64) {
 }
 
 fn template_changed(new: &Value, old: &Value) -> bool {
-    differs(new.pointer("/spec/template"), old.pointer("/spec/template"))
+    !same(new.pointer("/spec/template"), old.pointer("/spec/template"))
 }
 
 impl Strategy for DaemonSet {
@@ -89,6 +101,7 @@ impl Strategy for DaemonSet {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let root = At::root(object);
+        errors.extend(malformed_generation(object));
         validate_spec(&mut errors, &root.get("spec"));
         errors.done()
     }
@@ -99,6 +112,7 @@ impl Strategy for DaemonSet {
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
+        errors.extend(malformed_generation(new));
         let (root, old) = (At::root(new), At::root(old));
         let status = root.get("status");
         for field in COUNTS {

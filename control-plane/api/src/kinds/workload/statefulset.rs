@@ -10,6 +10,7 @@ use crate::table::{self, column};
 use crate::validation::{At, Errors, same, selector};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 const ROLLING: &str = "RollingUpdate";
 const ON_DELETE: &str = "OnDelete";
@@ -257,14 +258,16 @@ fn as_created<'v>(template: &'v Value, claims: &At<'v, '_>) -> Cow<'v, Value> {
     let Some(spec) = out.get_mut("spec").and_then(Value::as_object_mut) else { return Cow::Owned(out) };
     spec.remove("hostname");
     spec.remove("subdomain");
-    let name = |claim: At<'v, '_>| claim.value().and_then(|claim| claim.pointer("/metadata/name")).cloned();
-    let names: Vec<Value> = claims.items().map(|claim| name(claim).unwrap_or_else(|| "".into())).collect();
+    let names: BTreeSet<&str> =
+        claims.items().map(|claim| claim.get("metadata").get("name").text()).collect();
     let mut volumes: Vec<Value> = names
         .iter()
         .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
         .collect();
     let own = spec.get("volumes").and_then(Value::as_array).into_iter().flatten();
-    volumes.extend(own.filter(|v| v.get("name").is_none_or(|n| !names.contains(n))).cloned());
+    volumes.extend(
+        own.filter(|v| v.get("name").and_then(Value::as_str).is_none_or(|n| !names.contains(n))).cloned(),
+    );
     if !volumes.is_empty() {
         spec.insert("volumes".into(), volumes.into());
     }
