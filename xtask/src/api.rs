@@ -103,6 +103,8 @@ impl ApiResponse {
 pub struct Api {
     agent: Agent,
     server: String,
+    /// Further headers of [`Api::request`].
+    headers: Vec<(&'static str, String)>,
 }
 
 impl Api {
@@ -133,7 +135,14 @@ impl Api {
             .http_status_as_error(false)
             .timeout_global(Some(Duration::from_secs(30)))
             .build();
-        Ok(Api { agent: agent.into(), server: config.server.clone() })
+        Ok(Api { agent: agent.into(), server: config.server.clone(), headers: Vec::new() })
+    }
+
+    /// A client whose [`Api::request`] impersonates a user.
+    #[must_use]
+    pub fn impersonating(&self, user: &str, groups: &[&str]) -> Self {
+        let groups = groups.iter().map(|group| ("Impersonate-Group", (*group).to_owned()));
+        Api { headers: groups.chain([("Impersonate-User", user.to_owned())]).collect(), ..self.clone() }
     }
 
     /// Sends a request. A response with an error status is not an error here.
@@ -148,13 +157,16 @@ impl Api {
         body: Vec<u8>,
     ) -> Result<ApiResponse> {
         let name = format!("{method} {path}");
-        let request = Request::builder()
+        let has_body = !body.is_empty() || [Method::POST, Method::PUT, Method::PATCH].contains(&method);
+        let request = (self.headers.iter())
+            .fold(Request::builder(), |request, (name, value)| request.header(*name, value))
             .method(method)
             .uri(format!("{}{path}", self.server))
             .header("Content-Type", content_type)
-            .header("Accept", "application/json")
-            .body(body)?;
-        let mut response = self.agent.run(request).with_context(|| name.clone())?;
+            .header("Accept", "application/json");
+        let response =
+            if has_body { self.agent.run(request.body(body)?) } else { self.agent.run(request.body(())?) };
+        let mut response = response.with_context(|| name.clone())?;
         ApiResponse::read(&mut response).with_context(|| name)
     }
 

@@ -208,7 +208,7 @@ fn main() -> anyhow::Result<()> {
     let server = match against {
         Some(programs) => {
             let programs = apiserver::programs(Path::new(&programs), apiserver::PROGRAMS)?;
-            Some(KubeApiserver::local(&programs, &dir)?)
+            Some(KubeApiserver::local(&programs, &dir, &[])?)
         }
         None => None,
     };

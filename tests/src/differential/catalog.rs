@@ -38,12 +38,24 @@ pub struct Example {
 }
 
 impl Example {
-    /// Path of the collection in which it is created.
-    pub fn collection(&self) -> String {
-        let base = match &*self.gvk.group {
+    /// Path of its group and version.
+    pub(super) fn prefix(&self) -> String {
+        match &*self.gvk.group {
             "" => format!("/api/{}", self.gvk.version),
             group => format!("/apis/{group}/{}", self.gvk.version),
-        };
+        }
+    }
+
+    /// The subresources of its kind that support a verb which `wanted` accepts.
+    pub(super) fn subresources(&self, wanted: impl Fn(&str) -> bool) -> Vec<&str> {
+        let Some(row) = &self.row else { return vec!["status"] };
+        let found = row.subresources.iter().filter(|one| one.verbs.iter().any(|verb| wanted(verb)));
+        found.map(|one| &*one.name).collect()
+    }
+
+    /// Path of the collection in which it is created.
+    pub fn collection(&self) -> String {
+        let base = self.prefix();
         let namespace = if self.limits() { LIMITED } else { NAMESPACE };
         if self.namespaced {
             format!("{base}/namespaces/{namespace}/{}", self.plural)
@@ -128,12 +140,14 @@ pub fn examples() -> anyhow::Result<Vec<Example>> {
     Ok(all)
 }
 
-fn example(table: &ResourceTable, file: &'static str, object: Value) -> anyhow::Result<Example> {
+pub(super) fn example(table: &ResourceTable, file: &'static str, object: Value) -> anyhow::Result<Example> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let version = GroupVersion::parse(&text(&object["apiVersion"]));
     let gvk = GroupVersionKind::new(version.group, version.version, text(&object["kind"]));
     let name = format!("{}/{}", gvk.kind, text(&object["metadata"]["name"]));
-    let (plural, namespaced, row) = match table.by_kind(&gvk) {
+    // The body of a subresource counts as an object of the resource.
+    let with_subresource = || table.rows().find(|row| row.subresources.iter().any(|one| one.kind == gvk));
+    let (plural, namespaced, row) = match table.by_kind(&gvk).or_else(with_subresource) {
         Some(row) => (row.plural.to_string(), row.namespaced(), Some(row.clone())),
         None if &*gvk.group == GROUP => ("things".to_owned(), true, None),
         None => bail!("{name} is of no kind in the table"),

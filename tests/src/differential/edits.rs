@@ -41,6 +41,7 @@ impl Edit {
         match (object.pointer_mut(parent), self) {
             (Some(Value::Object(map)), Edit::Set(_, value)) => drop(map.insert(key, value.clone())),
             (Some(Value::Object(map)), Edit::Remove(_)) => drop(map.remove(&key)),
+            (Some(Value::Array(list)), Edit::Set(_, value)) if key == "-" => list.push(value.clone()),
             (Some(Value::Array(list)), edit) => {
                 let Ok(index) = key.parse::<usize>() else { return };
                 match edit {
@@ -126,6 +127,11 @@ fn random_edits(example: &Example, count: usize, random: &mut Random) -> Vec<Edi
     let mut chosen = random.sample(usual, count - count / 6);
     chosen.extend(random.sample(rare, count / 6));
     chosen
+}
+
+/// The pointer to a field of the object at a pointer.
+pub(super) fn child(at: &str, key: &str) -> String {
+    format!("{at}/{}", escape(key))
 }
 
 fn escape(key: &str) -> String {

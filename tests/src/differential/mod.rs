@@ -8,6 +8,7 @@ pub mod admission;
 mod apply;
 mod catalog;
 mod edits;
+pub mod generated;
 mod patches;
 mod random;
 #[cfg(test)]

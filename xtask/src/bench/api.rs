@@ -71,7 +71,7 @@ fn measure(
         })?;
     }
     let Some(programs) = programs else { return Ok(()) };
-    let server = KubeApiserver::local(programs, &dir.join("other"))?;
+    let server = KubeApiserver::local(programs, &dir.join("other"), &[])?;
     load(layout, "kube-apiserver and etcd", &server.kubeconfig, &webhook, &server.processes(), theirs)
         .with_context(|| server.hint())
 }

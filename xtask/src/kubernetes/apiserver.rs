@@ -70,12 +70,13 @@ impl Processes {
 }
 
 impl KubeApiserver {
-    /// Starts both from the folder `programs` on the loopback address, with their files in `dir`.
+    /// Starts both from the folder `programs` on the loopback address, with their files in `dir`. `more` has further flags of
+    /// kube-apiserver.
     ///
     /// # Errors
     /// When a program ends, or writes no certificate in time.
-    pub fn local(programs: &Path, dir: &Path) -> Result<Self> {
-        Self::start(programs, dir, Ipv4Addr::LOCALHOST, SERVICES, &[], &|program| {
+    pub fn local(programs: &Path, dir: &Path, more: &[String]) -> Result<Self> {
+        Self::start(programs, dir, Ipv4Addr::LOCALHOST, SERVICES, more, &|program| {
             wrapped(command(program.get_program()), program.get_args(), program)
         })
     }
