@@ -55,10 +55,17 @@ pub fn raise(to: &mut Amounts, more: &Amounts) {
     }
 }
 
-/// The larger of two quantities for each resource: the sum of containers and sidecars, and the peak while an init container runs
-/// beside the sidecars that were started before it. Pod-level resources replace the result. `of` returns the quantities of one
-/// container.
+/// The [`combined`] quantities of the containers, which pod-level resources replace.
 fn aggregate<'v>(spec: &At<'v, '_>, part: Part, of: impl Fn(&At<'v, '_>) -> Amounts) -> Amounts {
+    let mut sum = combined(spec, of);
+    let pod_level = amounts(spec.get("resources").get(part.name()).value());
+    sum.extend(pod_level.into_iter().filter(|(name, _)| is_pod_level(name)));
+    sum
+}
+
+/// The larger of two quantities for each resource: the sum of containers and sidecars, and the peak while an init container runs
+/// beside the sidecars that were started before it. `of` returns the quantities of one container.
+fn combined<'v>(spec: &At<'v, '_>, of: impl Fn(&At<'v, '_>) -> Amounts) -> Amounts {
     let mut sum = Amounts::new();
     for container in spec.get("containers").items() {
         add(&mut sum, &of(&container));
@@ -78,8 +85,6 @@ fn aggregate<'v>(spec: &At<'v, '_>, part: Part, of: impl Fn(&At<'v, '_>) -> Amou
         }
     }
     raise(&mut sum, &peak);
-    let pod_level = amounts(spec.get("resources").get(part.name()).value());
-    sum.extend(pod_level.into_iter().filter(|(name, _)| is_pod_level(name)));
     sum
 }
 
@@ -89,12 +94,12 @@ fn own(container: &At<'_, '_>, part: Part) -> Amounts {
 
 /// Requests or limits in the pod's spec, without the overhead of its runtime class.
 pub fn spec_amounts(pod: &Value, part: Part) -> Amounts {
-    of_containers(&At::root(pod).get("spec"), part)
+    aggregate(&At::root(pod).get("spec"), part, |container| own(container, part))
 }
 
-/// Like [`spec_amounts`], for the spec of a pod or template.
+/// Requests or limits of the containers in a spec, whatever the pod-level resources are.
 pub(super) fn of_containers(spec: &At<'_, '_>, part: Part) -> Amounts {
-    aggregate(spec, part, |container| own(container, part))
+    combined(spec, |container| own(container, part))
 }
 
 /// Requests or limits of a pod, with the overhead of its runtime class. During an in-place resize, a container counts
