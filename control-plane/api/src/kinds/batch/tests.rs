@@ -54,9 +54,8 @@ fn jobs_get_defaults_and_a_selector() {
         })
     );
     assert_eq!(
-        object["metadata"]["labels"],
-        json!({"app": "pi"}),
-        "taken from the template as the client wrote it"
+        object["metadata"]["labels"], spec["template"]["metadata"]["labels"],
+        "taken from the template, with the generated ones"
     );
     assert_eq!(messages(&Job.validate(&object)), "");
     let queue = job(&json!({"parallelism": 3}));

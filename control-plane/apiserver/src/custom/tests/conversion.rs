@@ -237,7 +237,7 @@ async fn field_ownership_is_preserved_across_versions() {
     });
     define(&server, definition).await;
     let apply = |version: &'static str, who: &'static str, spec: Value| {
-        let body = json!({"apiVersion": format!("{group}/{version}"), "kind": "CronTab", "spec": spec});
+        let body = json!({"apiVersion": format!("{group}/{version}"), "kind": "CronTab", "metadata": {"name": "a"}, "spec": spec});
         let place = format!("{}?fieldManager={who}", path(group, version, "/a"));
         let server = &server;
         async move { server.send("PATCH", &place, APPLY, body.to_string()).await }

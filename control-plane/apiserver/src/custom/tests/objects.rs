@@ -172,7 +172,7 @@ async fn custom_objects_can_be_patched_and_applied() {
     );
 
     let apply = |who: &str, force: &str, ports: Value| {
-        let body = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "CronTab", "spec": {"ports": ports}});
+        let body = json!({"apiVersion": format!("{GROUP}/v1"), "kind": "CronTab", "metadata": {"name": "applied"}, "spec": {"ports": ports}});
         let place = format!("{}?fieldManager={who}{force}", path(GROUP, "v1", "/applied"));
         let server = &server;
         async move { server.send("PATCH", &place, APPLY, body.to_string()).await }
