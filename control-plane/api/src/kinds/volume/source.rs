@@ -3,7 +3,7 @@
 use crate::field::FieldError;
 use crate::names::{dns1123_label, dns1123_subdomain};
 use crate::validation::{At, Errors, text};
-use regex::Regex;
+use regex_automata::meta::Regex;
 use std::sync::LazyLock;
 
 /// Maximum logical unit number (LUN) and partition number.
