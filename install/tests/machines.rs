@@ -181,7 +181,8 @@ impl Drop for Machine {
 fn call(kubeconfig: &Path, method: Method, path: &str, body: Option<&Value>) -> Result<Value, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let client = HttpClient::new(&Config::from_file(kubeconfig).unwrap(), "test").unwrap();
+        let config = Config::from_file(kubeconfig).unwrap();
+        let client = HttpClient::new(&config, "test").map_err(|why| why.to_string())?;
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         client.json(method, path, kind, body).await.map_err(|status| status.message)
     })

@@ -82,8 +82,8 @@ fn every_flag_of_the_daemons_is_a_setting_or_on_its_command_line() {
             expected
                 .extend(apiserver.iter().flat_map(|file| flags_of(file)).filter(|flag| given.contains(flag)));
         }
-        // The first is given as -v, the other has the right default.
-        expected.retain(|flag| flag != "--verbose" && flag != "--dns-kubeconfig");
+        // The first is given as -v, the second has the right default, and `skep run` adds the last for root.
+        expected.retain(|flag| !["--verbose", "--dns-kubeconfig", "--user"].contains(&flag.as_str()));
         let remedy =
             "put the flag into KEYS of install/src/settings/table.rs, or into install/src/commands.rs";
         assert_eq!(names(&arguments), expected, "{source}: {remedy}");
