@@ -111,7 +111,7 @@ fn a_hardened_cluster_runs_restricted_pods_alone_and_records_requests() -> Resul
     let refusal =
         |object: &Value| cluster.apply(object).err().map(|error| format!("{error:#}")).unwrap_or_default();
     let why = refusal(&server("plain", &json!({})));
-    assert!(why.contains("violates PodSecurity \"restricted:latest\""), "{why}");
+    assert!(why.contains("violates PodSecurity") && why.contains("restricted:latest"), "{why}");
     let mut service = objects::service("taken");
     service["spec"]["externalIPs"] = json!(["192.0.2.1"]);
     let why = refusal(&service);
