@@ -12,7 +12,7 @@ use changes::RuleChanges;
 use skep_api::Object;
 use skep_client::Informer;
 use skep_dataplane::Ipv4Cidr;
-use skep_dataplane::firewall::{Machine, Port, Rules};
+use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -47,6 +47,8 @@ struct FirewallCheck {
     /// Whether forwarded pod traffic is dropped.
     drops_pods: bool,
     problems: Vec<String>,
+    /// What it may block, depending on rules that cannot be evaluated. Only logged, since nothing may be wrong.
+    doubt: Option<String>,
 }
 
 impl FirewallCheck {
@@ -55,7 +57,7 @@ impl FirewallCheck {
         let dropped = forward_chains::drop_packets();
         let dropped =
             dropped.inspect_err(|error| tracing::debug!(%error, "cannot list the chains of nftables"));
-        Self { drops_pods: dropped.unwrap_or(false), problems: Vec::new() }
+        Self { drops_pods: dropped.unwrap_or(false), ..Self::default() }
     }
 
     /// Whether the dataplane has to bypass the firewall. The first check without dropped traffic does not end
@@ -66,32 +68,34 @@ impl FirewallCheck {
 }
 
 impl RequiredTraffic {
-    /// `dns` is the port of the node's DNS server, to which pods connect.
-    fn check(self, rules: &Rules, uplinks: &Uplinks, has_tunnel: bool, dns: Option<u16>) -> FirewallCheck {
+    /// `dns` is the port of the node's DNS server, to which pods connect. Other nodes arrive on the interface `own`.
+    fn check(
+        self,
+        rules: &Rules,
+        own: &str,
+        uplinks: &[String],
+        has_tunnel: bool,
+        dns: Option<u16>,
+    ) -> FirewallCheck {
         let dns = |protocol| dns.map(|port| Port { name: "DNS of pods", protocol, port });
         let from_pods: Vec<Port> = ["udp", "tcp"].into_iter().filter_map(dns).collect();
-        let uplink = uplinks.main_name().unwrap_or_default();
         let agent = Port { name: "logs, exec and metrics of this node", protocol: "tcp", port: self.port };
         let tunnel = Port { name: "VXLAN traffic from other nodes", protocol: "udp", port: self.tunnel_port };
         let from_machines = [agent, tunnel];
         let machine = Machine {
-            uplink: &uplink,
+            uplink: own,
             address: self.node,
             pods: self.pods,
             from_pods: &from_pods,
             from_machines: &from_machines[..if has_tunnel { 2 } else { 1 }],
         };
-        let dropped: Vec<String> =
-            machine.forwarded().iter().filter_map(|flow| rules.explain_drop(flow)).collect();
-        let mut problems: Vec<String> =
-            machine.received().iter().filter_map(|flow| rules.explain_drop(flow)).collect();
-        let drops_pods = !dropped.is_empty();
-        // On interfaces without Ethernet headers the dataplane cannot bypass the firewall.
-        let main = uplinks.main.as_ref().map(|(index, _)| *index);
-        if uplinks.all.iter().any(|uplink| Some(uplink.ifindex) == main && !uplink.ethernet) {
-            problems.extend(dropped.into_iter().take(1));
-        }
-        FirewallCheck { drops_pods, problems }
+        let forwarded: Vec<_> =
+            uplinks.iter().flat_map(|uplink| Machine { uplink, ..machine }.forwarded()).collect();
+        let received = machine.received();
+        let drops_pods = forwarded.iter().any(|flow| rules.explain_drop(flow).is_some());
+        let problems = received.iter().filter_map(|flow| rules.explain_drop(flow)).collect();
+        let doubt = rules.explain_doubt(&if drops_pods { received } else { [received, forwarded].concat() });
+        FirewallCheck { drops_pods, problems, doubt }
     }
 }
 
@@ -129,7 +133,10 @@ pub(crate) async fn watch(
         let (now, p, before) = (uplinks.borrow().clone(), dataplane.0.clone(), known.clone());
         let result = tokio::task::spawn_blocking(move || {
             let check = match Rules::try_read() {
-                Some(rules) => traffic.check(&rules, &now, p.has_tunnel()?, dns),
+                Some(rules) => {
+                    let own = interface_of(traffic.node).or_else(|| now.main_name()).unwrap_or_default();
+                    traffic.check(&rules, &own, &now.names, p.has_tunnel()?, dns)
+                }
                 None => FirewallCheck::without_rules(),
             };
             let bypass = check.needs_bypass(before.as_deref());
@@ -146,7 +153,7 @@ pub(crate) async fn watch(
                             "the host's firewall drops forwarded pod traffic; the dataplane bypasses it"
                         );
                     }
-                    check.problems.iter().for_each(|problem| tracing::warn!("{problem}"));
+                    check.problems.iter().chain(&check.doubt).for_each(|problem| tracing::warn!("{problem}"));
                     known = Some(check);
                 }
             }
@@ -164,7 +171,6 @@ pub(crate) async fn watch(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_dataplane::Uplink;
 
     #[test]
     fn forwarded_drops_are_bypassed_and_others_reported() {
@@ -174,32 +180,30 @@ mod tests {
             port: 10_250,
             tunnel_port: 4789,
         };
-        let uplink = |ethernet| Uplinks {
-            all: vec![Uplink { ifindex: 2, ethernet, v4: None, v6: None }],
-            main: Some((2, "eth0".into())),
-            ..Uplinks::default()
-        };
         let filters = |input: &str, forward: &str| {
             Rules::parse("", &format!("*filter\n:INPUT {input}\n:FORWARD {forward}\nCOMMIT\n"), "")
         };
-        let judge = |rules: &Rules, ethernet, has_tunnel| {
-            traffic.check(rules, &uplink(ethernet), has_tunnel, Some(53))
-        };
-        assert_eq!(judge(&filters("ACCEPT", "ACCEPT"), true, true), FirewallCheck::default());
-        let forward = judge(&filters("ACCEPT", "DROP"), true, false);
-        assert_eq!(forward, FirewallCheck { drops_pods: true, problems: vec![] });
+        let uplinks = ["eth0", "wg0"].map(str::to_owned);
+        let judge = |rules: &Rules, has_tunnel| traffic.check(rules, "wg0", &uplinks, has_tunnel, Some(53));
+        assert_eq!(judge(&filters("ACCEPT", "ACCEPT"), true), FirewallCheck::default());
+        let forward = judge(&filters("ACCEPT", "DROP"), false);
+        assert_eq!(forward, FirewallCheck { drops_pods: true, ..FirewallCheck::default() });
         let none = FirewallCheck::default();
         assert!(forward.needs_bypass(None) && none.needs_bypass(Some(&forward)), "it may be reloading");
         assert!(!none.needs_bypass(Some(&none)) && !none.needs_bypass(None));
         assert_eq!(
-            judge(&filters("ACCEPT", "DROP"), false, false).problems.len(),
-            1,
-            "the dataplane cannot bypass it"
+            judge(&filters("ACCEPT", "ACCEPT\n-A FORWARD -i wg0 -j DROP"), false),
+            forward,
+            "any uplink counts"
         );
-        let input = judge(&filters("DROP", "ACCEPT"), true, false);
+        let open = filters("DROP\n-A INPUT -i wg0 -j ACCEPT\n-A INPUT -i skep+ -j ACCEPT", "ACCEPT");
+        assert_eq!(judge(&open, true), none, "other nodes arrive on the interface with the node's address");
+        let unknown = judge(&filters("DROP\n-A INPUT -m set --match-set a src -j ACCEPT", "ACCEPT"), false);
+        assert!(unknown.problems.is_empty() && unknown.doubt.is_some(), "{unknown:?}");
+        let input = judge(&filters("DROP", "ACCEPT"), false);
         assert!(!input.drops_pods && input.problems.len() == 3, "{input:?}");
         assert!(input.problems[0].starts_with("DNS of pods (UDP port 53) is blocked"), "{input:?}");
-        assert_eq!(judge(&filters("DROP", "ACCEPT"), true, true).problems.len(), 4, "and the tunnel");
+        assert_eq!(judge(&filters("DROP", "ACCEPT"), true).problems.len(), 4, "and the tunnel");
     }
 
     #[test]

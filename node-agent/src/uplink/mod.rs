@@ -74,6 +74,8 @@ pub(crate) struct Settings {
 pub(crate) struct Uplinks {
     /// The interfaces that need eBPF programs.
     pub(crate) all: Vec<Uplink>,
+    /// Their names.
+    pub(crate) names: Vec<String>,
     /// Index and name of the interface in `--uplink`, or else of the default route's; `None` while there is
     /// none.
     pub(crate) main: Option<(u32, String)>,
@@ -147,6 +149,7 @@ fn choose(network: &Network, settings: &Settings, former: &Uplinks) -> Uplinks {
             uplinks.unreadable.push(link.name.clone());
             continue;
         }
+        uplinks.names.push(link.name.clone());
         uplinks.all.push(match known.filter(|_| !has_address) {
             Some(known) => known.clone(),
             None => Uplink {

@@ -6,7 +6,7 @@ use crate::cli::address;
 use crate::cli::record::Role;
 use crate::cli::servers::peer_address;
 use crate::{Cluster, Paths, Settings};
-use skep_dataplane::firewall::{Machine, Port, Rules};
+use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
 use std::net::IpAddr;
 
 pub(super) fn check(
@@ -16,14 +16,15 @@ pub(super) fn check(
     part: Part,
     problems: &mut Problems,
 ) {
-    let routes = std::fs::read_to_string(paths.at("/proc/net/route")).unwrap_or_default();
-    let Some(uplink) = address::default_interface(&routes) else { return };
     let role = if part.has_server() { Role::Server } else { Role::Worker };
     let Ok(Some(IpAddr::V4(address))) =
         address::of_node(paths, settings, role, &[], false).map(|ips| ips.first().copied())
     else {
         return;
     };
+    let routes = std::fs::read_to_string(paths.at("/proc/net/route")).unwrap_or_default();
+    let own = interface_of(address);
+    let Some(uplink) = own.as_deref().or_else(|| address::default_interface(&routes)) else { return };
     let Some(pods) = cluster.cluster_cidr.split(',').find_map(|range| range.trim().parse().ok()) else {
         return;
     };
@@ -42,10 +43,7 @@ pub(super) fn check(
         from_machines.extend(port.map(|port| tcp("traffic between servers", port)));
     }
     let machine = Machine { uplink, address, pods, from_pods: &from_pods, from_machines: &from_machines };
-    let rules = Rules::read();
-    machine
-        .received()
-        .iter()
-        .filter_map(|flow| rules.explain_drop(flow))
-        .for_each(|message| problems.warning(message));
+    let (rules, flows) = (Rules::read(), machine.received());
+    let blocked = flows.iter().filter_map(|flow| rules.explain_drop(flow));
+    blocked.chain(rules.explain_doubt(&flows)).for_each(|message| problems.warning(message));
 }

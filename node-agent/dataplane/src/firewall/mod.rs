@@ -2,14 +2,17 @@
 //! which rule does.
 //!
 //! [`Rules`] are parsed from the output of `iptables-save` and `nft -j list ruleset`, and evaluated for the first
-//! packet of a connection as in the kernel. If a rule depends on something unknown, no rule is reported.
+//! packet of a connection as in the kernel. If a rule depends on something unknown, both of its results are followed.
 
 mod connection;
 mod parse;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
+
+use nix::net::if_::InterfaceFlags;
 
 use crate::config::Ipv4Cidr;
 
@@ -68,6 +71,17 @@ pub struct Machine<'a> {
     pub from_pods: &'a [Port],
     /// Ports that other machines of the cluster connect to.
     pub from_machines: &'a [Port],
+}
+
+/// The interface on which other machines reach an address of this one; `None` if none has it but the loopback interface.
+#[must_use]
+pub fn interface_of(address: Ipv4Addr) -> Option<String> {
+    let mut all =
+        nix::ifaddrs::getifaddrs().ok()?.filter(|one| !one.flags.contains(InterfaceFlags::IFF_LOOPBACK));
+    let found =
+        all.find(|one| one.address.and_then(|own| Some(own.as_sockaddr_in()?.ip())) == Some(address))?;
+    // The name of an alias has a suffix.
+    found.interface_name.split(':').next().map(str::to_owned)
 }
 
 /// Name of a pod's interface.
@@ -137,6 +151,8 @@ enum Field {
     Output,
     Source,
     Destination,
+    /// `ipv4` or `ipv6`.
+    Family,
     Protocol,
     Port,
     /// State of the connection, which is `new`.
@@ -199,21 +215,30 @@ pub struct Rules {
     chains: BTreeMap<(String, String), Chain>,
 }
 
-/// The rule that drops a packet.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct DropRule {
-    table: String,
-    chain: String,
-    rule: String,
+/// A rule, or the policy of a chain, and where it is.
+#[derive(Clone, Copy, Debug)]
+struct RuleLocation<'a> {
+    table: &'a str,
+    chain: &'a str,
+    rule: &'a str,
 }
 
-enum Outcome {
-    Accepted,
-    Dropped(DropRule),
-    /// The end of a chain without a verdict.
-    EndOfChain,
-    /// Depends on something unknown.
-    Unknown,
+impl fmt::Display for RuleLocation<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, chain {} of table {}", self.rule, self.chain, self.table)
+    }
+}
+
+/// What may happen to a packet in a chain: one of these, unless a rule depends on something unknown.
+#[derive(Clone, Copy, Debug, Default)]
+struct Outcomes<'a> {
+    accepted: bool,
+    /// The last rule that may drop it.
+    dropped: Option<RuleLocation<'a>>,
+    /// It may leave the chain without a verdict.
+    returned: bool,
+    /// The first rule of which it is unknown whether it applies.
+    unknown: Option<RuleLocation<'a>>,
 }
 
 /// Maximum depth of jumps that is evaluated.
@@ -241,6 +266,7 @@ impl Condition {
             Field::Output => flow.hook == Hook::Forward && word(&flow.output),
             Field::Source => net(flow.source),
             Field::Destination => net(flow.destination),
+            Field::Family => word(if flow.source.is_ipv4() { "ipv4" } else { "ipv6" }),
             Field::Protocol => word(flow.protocol),
             Field::Port => number(flow.port.into()),
             Field::State => word("new"),
@@ -302,9 +328,32 @@ impl Rules {
     /// One sentence with the rule that drops a connection, and the remedy; `None` if no rule certainly does.
     #[must_use]
     pub fn explain_drop(&self, flow: &Flow) -> Option<String> {
-        let DropRule { table, chain, rule } = self.drop_rule(flow)?;
+        let rule =
+            self.outcomes(flow).find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))?;
+        Some(format!("{} is blocked by the host's firewall ({rule}): {}", flow.name, self.remedy(rule, flow)))
+    }
+
+    /// One sentence about those of the connections that a rule may drop, depending on something unknown; `None` if there are none.
+    #[must_use]
+    pub fn explain_doubt(&self, flows: &[Flow]) -> Option<String> {
+        let doubt = |flow| self.outcomes(flow).find_map(|outcomes| outcomes.dropped.and(outcomes.unknown));
+        let undecided = flows.iter().filter(|flow| self.explain_drop(flow).is_none());
+        let doubts: Vec<(&Flow, RuleLocation<'_>)> =
+            undecided.filter_map(|flow| Some((flow, doubt(flow)?))).collect();
+        let &(first, rule) = doubts.first()?;
+        let mut names: Vec<&str> = doubts.iter().map(|(flow, _)| flow.name.as_str()).collect();
+        names.sort_unstable();
+        names.dedup();
+        Some(format!(
+            "the host's firewall may block {}, depending on a condition that Skep cannot evaluate ({rule}): if it does, {}",
+            names.join("; "),
+            self.remedy(rule, first)
+        ))
+    }
+
+    fn remedy(&self, rule: RuleLocation<'_>, flow: &Flow) -> String {
         let network = &flow.network;
-        let remedy = if table.ends_with(" firewalld") {
+        if rule.table.ends_with(" firewalld") {
             format!(
                 "run `firewall-cmd --permanent --zone=trusted --add-source={network}` and `firewall-cmd --reload`"
             )
@@ -313,64 +362,63 @@ impl Rules {
             format!("run `ufw {route}allow from {network}`")
         } else {
             format!("accept packets from {network} there")
-        };
-        Some(format!(
-            "{} is blocked by the host's firewall ({rule}, chain {chain} of table {table}): {remedy}",
-            flow.name
-        ))
+        }
     }
 
-    fn drop_rule(&self, flow: &Flow) -> Option<DropRule> {
+    /// The outcomes of each base chain that a connection passes.
+    fn outcomes<'a>(&'a self, flow: &'a Flow) -> impl Iterator<Item = Outcomes<'a>> {
         let entries = self.chains.iter().filter(|(_, chain)| chain.hook == Some(flow.hook));
-        entries.into_iter().find_map(|((table, name), _)| match self.evaluate(table, name, flow, 0) {
-            Outcome::Dropped(drop_rule) => Some(drop_rule),
-            _ => None,
+        entries.filter_map(|((table, name), chain)| {
+            let mut outcomes = self.evaluate(table, name, flow, 0)?;
+            if outcomes.returned && chain.drops {
+                outcomes.dropped = Some(RuleLocation { table, chain: name, rule: "policy drop" });
+            }
+            outcomes.accepted |= outcomes.returned && !chain.drops;
+            Some(outcomes)
         })
     }
 
-    fn evaluate(&self, table: &str, name: &str, flow: &Flow, depth: usize) -> Outcome {
-        let Some(chain) = self.chains.get(&(table.to_owned(), name.to_owned())).filter(|_| depth < MAX_DEPTH)
-        else {
-            return Outcome::Unknown;
-        };
-        let drop_rule = |rule: &str| {
-            Outcome::Dropped(DropRule {
-                table: table.to_owned(),
-                chain: name.to_owned(),
-                rule: rule.to_owned(),
-            })
-        };
+    /// `None` for a target that is no chain.
+    fn evaluate<'a>(
+        &'a self,
+        table: &'a str,
+        name: &'a str,
+        flow: &Flow,
+        depth: usize,
+    ) -> Option<Outcomes<'a>> {
+        let chain = self.chains.get(&(table.to_owned(), name.to_owned())).filter(|_| depth < MAX_DEPTH)?;
+        let (mut all, none) = (Outcomes::default(), Outcomes::default());
         for rule in &chain.rules {
             let matches: Vec<Option<bool>> = rule.conditions.iter().map(|c| c.matches(flow)).collect();
             if matches.contains(&Some(false)) {
                 continue;
             }
-            let certain = !matches.contains(&None);
-            let outcome = match &rule.verdict {
-                Verdict::Accept => Outcome::Accepted,
-                Verdict::Drop => drop_rule(&rule.text),
-                Verdict::Return => Outcome::EndOfChain,
-                Verdict::Jump(to) | Verdict::Goto(to) => self.evaluate(table, to, flow, depth + 1),
+            let here = Some(RuleLocation { table, chain: name, rule: &rule.text });
+            let one = match &rule.verdict {
+                Verdict::Accept => Outcomes { accepted: true, ..none },
+                Verdict::Drop => Outcomes { dropped: here, ..none },
+                Verdict::Return => Outcomes { returned: true, ..none },
+                Verdict::Jump(to) | Verdict::Goto(to) => {
+                    let unknown = Outcomes { accepted: true, unknown: here, ..none };
+                    self.evaluate(table, to, flow, depth + 1).unwrap_or(unknown)
+                }
             };
-            match (outcome, &rule.verdict) {
-                (Outcome::EndOfChain, Verdict::Jump(_)) => {}
-                // The packet might be dropped, which is not reported.
-                (Outcome::Dropped(_), _) if !certain => {}
-                (_, _) if !certain => return Outcome::Unknown,
-                (Outcome::EndOfChain, _) => return self.policy(chain, &drop_rule),
-                (outcome, _) => return outcome,
+            let continues = one.returned && matches!(rule.verdict, Verdict::Jump(_));
+            if continues && !one.accepted && one.dropped.is_none() {
+                continue;
+            }
+            let is_certain = !matches.contains(&None);
+            all = Outcomes {
+                accepted: all.accepted || one.accepted,
+                dropped: one.dropped.or(all.dropped),
+                returned: all.returned || one.returned && !continues,
+                unknown: all.unknown.or(if is_certain { one.unknown } else { here }),
+            };
+            if is_certain && !continues {
+                return Some(all);
             }
         }
-        self.policy(chain, &drop_rule)
-    }
-
-    /// The verdict at the end of a chain.
-    fn policy(&self, chain: &Chain, drop_rule: &impl Fn(&str) -> Outcome) -> Outcome {
-        match (chain.hook, chain.drops) {
-            (None, _) => Outcome::EndOfChain,
-            (Some(_), true) => drop_rule("policy drop"),
-            (Some(_), false) => Outcome::Accepted,
-        }
+        Some(Outcomes { returned: true, ..all })
     }
 }
 

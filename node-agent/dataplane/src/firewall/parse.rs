@@ -156,13 +156,13 @@ fn iptables_rule(text: &str) -> Option<Rule> {
 
 /// The rules for one nftables rule: one, or one per element of a verdict map.
 fn nftables_rules(rule: &Json) -> Vec<Rule> {
-    let mut conditions = Vec::new();
+    let made = |conditions: Vec<Condition>, verdict, shown: &str| {
+        let text = format!("rule {} `{shown}`", rule["handle"]);
+        Rule { conditions, verdict, text }
+    };
+    let (mut conditions, mut unknown_statement) = (Vec::new(), None);
     for part in rule["expr"].as_array().into_iter().flatten() {
         let Some((name, value)) = part.as_object().and_then(|part| part.iter().next()) else { continue };
-        let made = |conditions: Vec<Condition>, verdict, shown: &str| {
-            let text = format!("rule {} `{shown}`", rule["handle"]);
-            Rule { conditions, verdict, text }
-        };
         match name.as_str() {
             "match" => conditions.extend(nftables_match(value)),
             "vmap" => {
@@ -182,18 +182,19 @@ fn nftables_rules(rule: &Json) -> Vec<Rule> {
                     entries
                 };
             }
-            "counter" | "log" | "mangle" | "comment" | "notrack" => {}
+            "counter" | "log" | "mangle" | "comment" | "notrack" | "ct helper" => {}
+            "limit" | "quota" => conditions.push(condition(Field::Unknown, false, None)),
             name => match nftables_verdict(name, value) {
                 Some(verdict) => return vec![made(conditions, verdict, name)],
-                None => conditions.push(condition(Field::Unknown, false, None)),
+                None => {
+                    conditions.push(condition(Field::Unknown, false, None));
+                    unknown_statement = Some(name);
+                }
             },
         }
     }
-    // A match of an iptables module may hide a verdict, too.
-    if conditions.iter().any(|c| c.field == Field::Unknown) {
-        return vec![Rule { conditions, verdict: Verdict::Accept, text: String::new() }];
-    }
-    Vec::new()
+    // It may be a verdict, as the target of an iptables module is.
+    unknown_statement.map(|name| made(conditions, Verdict::Accept, name)).into_iter().collect()
 }
 
 fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
@@ -208,18 +209,29 @@ fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
     }
 }
 
-/// The conditions of a match; a field of a protocol also requires that protocol.
+/// The conditions of a match; a field of a header also requires that header.
 fn nftables_match(value: &Json) -> Vec<Condition> {
     let (left, right) = (&value["left"], &value["right"]);
     let negated = value["op"] == "!=";
     let payload = |name: &str| left["payload"][name].as_str();
-    let mut conditions = Vec::new();
+    let header = match payload("protocol") {
+        Some("ip") => Some((Field::Family, "ipv4")),
+        Some("ip6") => Some((Field::Family, "ipv6")),
+        None if left.get("exthdr").is_some() => Some((Field::Family, "ipv6")),
+        // Headers that packets of all protocols may have.
+        None | Some("th" | "ether" | "vlan") => None,
+        Some(protocol) => Some((Field::Protocol, protocol)),
+    };
+    let mut conditions =
+        Vec::from_iter(header.map(|(field, name)| condition(field, false, Some(vec![word(name)]))));
     let field = match (
         left["meta"]["key"].as_str(),
         left["ct"]["key"].as_str(),
         payload("protocol"),
         payload("field"),
     ) {
+        _ if !matches!(value["op"].as_str(), Some("==" | "!=" | "in")) => Field::Unknown,
+        (Some("nfproto"), ..) => Field::Family,
         (Some("iifname" | "iif"), ..) => Field::Input,
         (Some("oifname" | "oif"), ..) => Field::Output,
         (Some("l4proto"), ..) | (_, _, Some("ip"), Some("protocol")) => Field::Protocol,
@@ -228,10 +240,7 @@ fn nftables_match(value: &Json) -> Vec<Condition> {
         (_, Some("status"), ..) => Field::Translated,
         (_, _, Some("ip" | "ip6"), Some("saddr")) => Field::Source,
         (_, _, Some("ip" | "ip6"), Some("daddr")) => Field::Destination,
-        (_, _, Some(protocol @ ("tcp" | "udp")), Some("dport")) => {
-            conditions.push(condition(Field::Protocol, false, Some(vec![word(protocol)])));
-            Field::Port
-        }
+        (_, _, Some(_), Some("dport")) => Field::Port,
         _ if left["fib"]["result"] == "type" => Field::DestinationType,
         _ => Field::Unknown,
     };
