@@ -62,7 +62,7 @@ pub(crate) async fn abort_orphaned_sockets(
     status: AgentStatus,
     changed: Arc<Notify>,
 ) {
-    let mut warned = false;
+    let (mut warned, mut is_explained) = (false, false);
     loop {
         changed.notified().await;
         loop {
@@ -79,8 +79,14 @@ pub(crate) async fn abort_orphaned_sockets(
                             "aborted sockets connected to removed endpoints"
                         );
                     }
-                    let lacks = "the kernel lacks CONFIG_INET_DIAG_DESTROY; sockets connected to removed endpoints are not aborted";
-                    (cleanup.retry_after, (!cleanup.supported).then(|| lacks.to_owned()))
+                    // Not a problem of the node: only another kernel would change it.
+                    if !cleanup.supported && !std::mem::replace(&mut is_explained, true) {
+                        tracing::warn!(
+                            "the kernel lacks CONFIG_INET_DIAG_DESTROY, tcp_diag or udp_diag: sockets that are connected to removed \
+                             endpoints are not aborted, so programs need timeouts of their own"
+                        );
+                    }
+                    (cleanup.retry_after, None)
                 }
                 Err(error) => (
                     Some(RETRY),

@@ -12,7 +12,6 @@ use std::path::Path;
 
 use aya::programs::tc::{NlOptions, SchedClassifierLink, TcAttachOptions, TcHandle};
 use aya::programs::{SchedClassifier, TcAttachType, tc};
-use aya::util::KernelVersion;
 use aya_obj::generated::{BPF_F_BEFORE, XDP_FLAGS_DRV_MODE, bpf_attach_type, bpf_link_type};
 
 use crate::config::TcMode;
@@ -32,9 +31,10 @@ pub(crate) enum Attached {
     Created,
 }
 
-/// Whether this kernel has TCX links.
+/// Whether this kernel has TCX links: asks for those of the loopback interface. Its version does not tell, since distributions port
+/// them back, and some report the version of their package.
 pub(crate) fn has_tcx(mode: TcMode) -> bool {
-    mode == TcMode::Probe && KernelVersion::current().is_ok_and(|v| v >= KernelVersion::new(6, 6, 0))
+    mode == TcMode::Probe && sys::first_tcx_link(1, Direction::Ingress.tcx() as u32).is_ok()
 }
 
 /// Attaches the program to a cgroup, or updates the existing link to it. `link` is the path of the pin.
@@ -262,6 +262,18 @@ pub(crate) fn remove_filter(ifindex: u32, hook: &Hook, direction: Direction) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tcx_does_not_depend_on_the_version_that_the_kernel_reports() {
+        let with_version_2_6 = std::thread::spawn(|| {
+            // SAFETY: the call has no pointers, and changes only what `uname` reports to this thread.
+            #[allow(unsafe_code)]
+            let before = unsafe { libc::personality(libc::UNAME26 as _) };
+            assert_ne!(before, -1);
+            has_tcx(TcMode::Probe)
+        });
+        assert_eq!(with_version_2_6.join().unwrap(), has_tcx(TcMode::Probe));
+    }
 
     #[test]
     fn fdinfo_numbers_are_parsed() {

@@ -15,7 +15,7 @@ use nix::fcntl::Flock;
 use parking_lot::Mutex;
 use skep_abi::config::flags;
 
-use crate::config::{Config, Tunnel, TunnelSenders, Uplink, Uplinks};
+use crate::config::{Config, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks};
 use crate::connected::{self, PodNamespaces};
 use crate::conntrack::ConntrackCleaner;
 use crate::error::Result;
@@ -70,9 +70,13 @@ impl Dataplane {
     /// # Errors
     /// Without a BPF file system, a readable object, or the capabilities for `bpf(2)`; when the kernel refuses a
     /// program; when another process uses this node's pins. Attached programs continue to run.
-    pub fn open(config: Config) -> Result<Self> {
+    pub fn open(mut config: Config) -> Result<Self> {
         let pins = Pins::of(&config.bpffs, &config.cluster, &config.node)?;
         let locks = pins.prepare(&config.bpffs)?;
+        if load::has_filters(&pins) {
+            // Beside new links, they would go on with the old programs.
+            config.tc = TcMode::Clsact;
+        }
         let (mut maps, opened) = load::open(&pins, &config)?;
         // The clock's nanoseconds as the start for new IDs, so that it differs from that of earlier agents.
         let start = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as u32);
@@ -184,8 +188,8 @@ impl Dataplane {
     }
 
     /// Sets whether packets of pods are redirected past netfilter's FORWARD hook, whose rules would drop them
-    /// ([`crate::firewall`]). The setting is kept over restarts. Packets that arrive on interfaces without Ethernet
-    /// headers still pass FORWARD.
+    /// ([`crate::firewall`]). The setting is kept over restarts. Replies to packets that have passed the host's
+    /// network stack still pass it, too.
     ///
     /// # Errors
     /// When a map cannot be changed.

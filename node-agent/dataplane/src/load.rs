@@ -19,7 +19,7 @@ use crate::map_sizes::lru_maps;
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
-use crate::{edges, net, pods, programs, uplinks};
+use crate::{batch, edges, net, pods, programs, uplinks};
 
 /// Loads or adopts programs, maps and links of the node, and returns its maps.
 pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
@@ -89,6 +89,13 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         handover.finish()?;
     }
     Ok((maps, report))
+}
+
+/// Whether an earlier agent has attached the programs as clsact filters.
+pub(crate) fn has_filters(pins: &Pins) -> bool {
+    let mut found = false;
+    let read = |_: &u32, config: &skep_abi::Config| found = config.flags & flags::CLSACT != 0;
+    batch::for_each(pins, "CONFIG", read).is_ok() && found
 }
 
 /// Identifies an object in [`Meta::object`].

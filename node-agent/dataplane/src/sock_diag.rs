@@ -11,7 +11,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
 };
 use nix::sys::time::TimeVal;
-use skep_abi::{Addr, proto};
+use skep_abi::Addr;
 
 use crate::stale_peers::Peer;
 pub(crate) use tcp::{Ends, TcpSocket};
@@ -188,22 +188,22 @@ impl SockDiag {
         }
     }
 
-    /// Whether this kernel supports aborting sockets of both protocols: tries it with one that cannot exist.
-    pub(crate) fn can_abort(&self) -> io::Result<bool> {
-        for protocol in [proto::TCP, proto::UDP] {
-            match self.abort(protocol, &SocketInfo { family: AF_INET, id: [0; ID], unresponsive: false }) {
-                Ok(_) => {}
-                Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => return Ok(false),
-                Err(e) => return Err(e),
-            }
+    /// Whether this kernel supports aborting sockets of a protocol: tries it with one that cannot exist.
+    pub(crate) fn can_abort(&self, protocol: u8) -> io::Result<bool> {
+        let none = SocketInfo { family: AF_INET, id: [0; ID], unresponsive: false };
+        // If the protocol's module is missing, the attempt fails as for a missing socket, but so does a list.
+        match self.connected_to(protocol, 1).and_then(|_| self.abort(protocol, &none)) {
+            Ok(_) => Ok(true),
+            Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::EOPNOTSUPP)) => Ok(false),
+            Err(e) => Err(e),
         }
-        Ok(true)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_abi::proto;
     use std::net::Ipv4Addr;
 
     fn answer(kind: u16, body: &[u8]) -> Vec<u8> {
@@ -266,6 +266,12 @@ mod tests {
         endless[..4].copy_from_slice(&0_u32.to_ne_bytes());
         assert_eq!(messages(&endless), [], "length shorter than the header");
         assert_eq!(messages(&socket(AF_INET, [0; 16])[..40]), []);
+    }
+
+    #[test]
+    fn sockets_of_a_protocol_without_a_module_cannot_be_aborted() {
+        // For experiments (RFC 3692). The kernel answers as for UDP without `udp_diag`.
+        assert!(!SockDiag::open().unwrap().can_abort(253).unwrap());
     }
 
     #[test]

@@ -17,8 +17,8 @@ use crate::{batch, namespaces};
 pub struct SocketCleanup {
     /// Number of aborted sockets.
     pub aborted: usize,
-    /// Whether the kernel supports aborting sockets (`CONFIG_INET_DIAG_DESTROY`). Without it, applications only notice
-    /// a removed endpoint by a timeout, if at all.
+    /// Whether the kernel supports aborting sockets (`CONFIG_INET_DIAG_DESTROY`, `tcp_diag` and `udp_diag`). Without
+    /// it, UDP of pods is translated by packet; other sockets only notice a removed endpoint by a timeout, if at all.
     pub supported: bool,
     /// When to call it again: soon after a removal, since a socket may just have been connecting to the endpoint, and
     /// periodically while TCP connections to removed endpoints are alive.
@@ -63,7 +63,8 @@ impl StaleSockets {
         let supported = match self.supported {
             Some(known) => known,
             None => {
-                let result = SockDiag::open().and_then(|diag| diag.can_abort());
+                let result = SockDiag::open()
+                    .and_then(|diag| Ok(diag.can_abort(proto::TCP)? && diag.can_abort(proto::UDP)?));
                 let supported = result.map_err(syscall("SOCK_DESTROY", "a nonexistent socket"))?;
                 *self.supported.insert(supported)
             }
