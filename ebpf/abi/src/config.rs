@@ -78,6 +78,9 @@ pub mod flags {
     pub const MORE_SNAT_PORTS: u32 = 256;
     /// The tunnel accepts packets only from addresses in `NODES`, and pods send to its port only at other pods.
     pub const TUNNEL_FOR_NODES: u32 = 512;
+    /// The socket hooks leave UDP of the pods in `NAMESPACES` alone, so that its packets get DNAT: the kernel cannot abort a
+    /// socket that is connected to a removed backend.
+    pub const UDP_BY_PACKET: u32 = 1024;
     /// The bits with [`super::Config::tunnel_port`].
     pub const TUNNEL_PORT: u32 = 0xffff << 16;
 }

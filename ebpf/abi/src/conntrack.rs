@@ -25,6 +25,11 @@ pub enum CtKind {
     Fragment = 6,
     /// In `FRAGMENTS`: new source of the later fragments, with the same key; zero keeps their source.
     FragmentSource = 7,
+    /// Replies of a pod to a connection that came through the host's network stack, while other packets bypass it. They must take
+    /// the same path, since netfilter may have translated the connection. In `FRAGMENTS`: later fragments that must do so.
+    Stack = 8,
+    /// In `FRAGMENTS`: the first fragment has arrived, so that later ones are not held.
+    FirstFragment = 9,
 }
 
 /// Key of `CONNTRACK`: the packet before translation.
@@ -98,6 +103,8 @@ pub mod state {
     pub const CLIENT_FIN: u16 = 32;
     /// The server has sent a FIN. [`FIN`] is set, too.
     pub const SERVER_FIN: u16 = 64;
+    /// For [`super::CtKind::SnatReply`]: as [`super::CtKind::Stack`], the client's last packet came through the network stack.
+    pub const BY_STACK: u16 = 128;
     /// Both sides have sent a FIN.
     pub const CLOSED: u16 = CLIENT_FIN | SERVER_FIN;
 }

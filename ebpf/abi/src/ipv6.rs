@@ -73,7 +73,13 @@ impl ExtensionStart {
     /// Whether a fragment header is not that of the first fragment.
     #[inline(always)]
     pub const fn is_later_fragment(&self) -> bool {
-        u16::from_be(self.part) & 0xfff8 != 0
+        self.fragment_offset() != 0
+    }
+
+    /// The number of bytes of the datagram before the fragment with this header.
+    #[inline(always)]
+    pub const fn fragment_offset(&self) -> u16 {
+        u16::from_be(self.part) & 0xfff8
     }
 
     /// Whether a fragment header says that more fragments follow.

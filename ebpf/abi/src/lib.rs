@@ -18,6 +18,8 @@ pub mod config;
 pub mod conntrack;
 pub mod dsr;
 pub mod edge;
+pub mod fragment;
+pub mod gateway;
 pub mod http;
 pub mod ipv6;
 pub mod limits;
@@ -36,6 +38,7 @@ pub use addr::{Addr, Ipv4Net, Ipv6Net};
 pub use config::{Config, Meta, Tunnel, Uplink};
 pub use conntrack::{CtEntry, CtKey, CtKind};
 pub use edge::{Edge, EdgeKey, Event, EventKind};
+pub use fragment::HeldFragment;
 pub use http::HttpMessage;
 pub use pod::{DropCount, DropKey, DropReason, LocalEndpoint, PodRecord, Traffic};
 pub use policy::{Flow, FlowKey, PodPolicies, PolicyState, VerdictKey};
@@ -128,4 +131,5 @@ plain! {
     Event = 88,
     Stream = 16,
     HttpMessage = 184,
+    HeldFragment = 9272,
 }

@@ -29,8 +29,11 @@ pub const TCP_PEERS: u32 = 32_768;
 /// `CONNTRACK`: two entries a connection for DNAT, and two for SNAT; 4 MiB empty, about 52 MiB full. Programs and agents
 /// work with any size, so it does not belong to the layout: a table of version 0.1.0 has half of this, and stays pinned.
 pub const CONNTRACK: u32 = 262_144;
-/// `FRAGMENTS`: datagrams with later fragments, one or two entries each.
+/// `FRAGMENTS`: datagrams with later fragments, one to four entries each.
 pub const FRAGMENTS: u32 = 4_096;
+/// `HELD_FRAGMENTS`: fragments that wait for the first one; 16 KiB each. A prime number, see
+/// [`crate::fragment::Position::slot`].
+pub const HELD_FRAGMENTS: u32 = 503;
 /// `ENDPOINTS`: addresses of pods on this node.
 pub const ENDPOINTS: u32 = 4_096;
 /// `PODS` and `COUNTERS`: interfaces of pods on this node.

@@ -69,7 +69,13 @@ impl Ipv4Header {
     /// Whether this is a fragment other than the first, which has no layer 4 header.
     #[inline(always)]
     pub const fn is_later_fragment(&self) -> bool {
-        u16::from_be(self.frag) & 0x1fff != 0
+        self.fragment_offset() != 0
+    }
+
+    /// The number of bytes of the datagram before this fragment.
+    #[inline(always)]
+    pub const fn fragment_offset(&self) -> u16 {
+        u16::from_be(self.frag) << 3
     }
 
     /// Whether this is a fragment that begins at the ninth byte of a TCP or SCTP header: it could replace the flags or the chunk

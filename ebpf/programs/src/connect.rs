@@ -28,7 +28,12 @@ fn connect(ctx: &SockAddrContext, family: Family) -> i32 {
     let (addr, port) = sock::read(ctx, family);
     record!(ctx, "connect: protocol {} port {}", protocol, u16::from_be(port));
     let chosen = match sock::choose(ctx, addr, port, protocol) {
-        Verdict::LeaveAlone => return ALLOW,
+        Verdict::LeaveAlone => {
+            if protocol == proto::UDP {
+                sock::forget_frontend(&SocketKey::new(sock::cookie(ctx), addr, port));
+            }
+            return ALLOW;
+        }
         Verdict::Refuse => {
             record!(ctx, "connect: no backend");
             return sock::refuse(ctx, &addr, port, protocol);

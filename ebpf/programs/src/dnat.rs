@@ -385,6 +385,17 @@ pub(crate) fn replaces_ended(packet: &Packet) -> u32 {
     1
 }
 
+/// For a datagram to a backend's own address: if the client has reached it through a Service of this node, too, replies to both look
+/// the same. They keep their source from now on, until the next datagram to the Service restores the reply entry ([`existing`]).
+#[inline(never)]
+pub(crate) fn leave_replies_alone(packet: &Packet) {
+    let key = packet.tuple.reply_key(CtKind::ServiceReply);
+    // SAFETY: as in `existing`.
+    if unsafe { CONNTRACK.get(&key) }.is_some_and(|reply| reply.service != 0) {
+        let _ = CONNTRACK.remove(&key);
+    }
+}
+
 /// The reply entry of a packet to a backend, if this node translated its destination.
 #[inline(always)]
 pub(crate) fn reply_entry_of(tuple: &Tuple) -> Option<*mut CtEntry> {

@@ -41,6 +41,8 @@ pub(crate) trait Family {
 
     /// Reads addresses and protocol from the IP header at `packet.l3`. False for packets that are left alone.
     fn read_addresses(ctx: &impl Frame, packet: &mut Packet) -> bool;
+    /// Whether extension headers are yet to be read, which hide the protocol and may make the packet a fragment.
+    fn has_extensions(packet: &Packet) -> bool;
     /// Reads up to the layer 4 header: its offset and protocol, and fragment information. False for malformed headers.
     fn read_headers(ctx: &impl Frame, packet: &mut Packet) -> bool;
 

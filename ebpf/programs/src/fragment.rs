@@ -1,6 +1,8 @@
 //! NAT of fragments: only the first fragment of a packet has ports, so its translation is stored for the later ones.
+//! [`crate::reorder`] lets the first one pass before them.
 
 use aya_ebpf::bindings::BPF_ANY;
+use skep_abi::fragment::is_recent;
 use skep_abi::{Addr, CtEntry, CtKey, CtKind};
 
 use crate::maps::FRAGMENTS;
@@ -12,7 +14,7 @@ use crate::skb;
 #[inline(never)]
 pub(crate) fn remember(packet: &Packet, end: End, now: u32) {
     let entry = CtEntry { addr: packet.new_addr, last_seen: now, created: now, ..CtEntry::default() };
-    let _ = FRAGMENTS.insert(key(packet, end), entry, u64::from(BPF_ANY));
+    let _ = FRAGMENTS.insert(key(packet, kind(end)), entry, u64::from(BPF_ANY));
 }
 
 /// Stores that later fragments, if any, keep their source.
@@ -28,14 +30,33 @@ pub(crate) fn keep_source(packet: &mut Packet) {
 #[inline(never)]
 pub(crate) fn find(packet: &mut Packet, end: End) -> u32 {
     // SAFETY: an element that is reused now belonged to an expired datagram.
-    let Some(entry) = (unsafe { FRAGMENTS.get(key(packet, end)) }) else { return 0 };
+    let Some(entry) = (unsafe { FRAGMENTS.get(key(packet, kind(end))) }) else { return 0 };
     packet.new_addr = entry.addr;
     1
 }
 
+/// Stores a fact about a datagram for its other fragments.
+#[inline(never)]
+pub(crate) fn note(packet: &Packet, fact: CtKind) {
+    let entry = CtEntry { created: skb::now(), ..CtEntry::default() };
+    let _ = FRAGMENTS.insert(key(packet, fact), entry, u64::from(BPF_ANY));
+}
+
+/// Returns 1 if [`note`] stored this fact, else 0.
+#[inline(never)]
+pub(crate) fn is_noted(packet: &Packet, fact: CtKind) -> u32 {
+    // SAFETY: as in `find`.
+    let entry = unsafe { FRAGMENTS.get(key(packet, fact)) };
+    u32::from(entry.is_some_and(|entry| is_recent(entry.created, skb::now())))
+}
+
 #[inline(always)]
-fn key(packet: &Packet, end: End) -> CtKey {
-    let kind = if end == End::Source { CtKind::FragmentSource } else { CtKind::Fragment };
+fn kind(end: End) -> CtKind {
+    if end == End::Source { CtKind::FragmentSource } else { CtKind::Fragment }
+}
+
+#[inline(always)]
+fn key(packet: &Packet, kind: CtKind) -> CtKey {
     let (first, second) = (packet.fragment as u16, (packet.fragment >> 16) as u16);
     CtKey::new(kind, packet.tuple.src, packet.tuple.dst, first, second, packet.fragment_proto)
 }

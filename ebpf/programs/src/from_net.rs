@@ -5,10 +5,9 @@ use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state};
-use skep_abi::packet::ETH_LEN;
 use skep_abi::pod::DIR_RX;
 use skep_abi::service::Origin;
-use skep_abi::{Config, CtEntry, CtKind, DropReason, Uplink, config::flags};
+use skep_abi::{Config, CtEntry, CtKind, DropReason, Uplink, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -16,8 +15,11 @@ use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, ENDPOINTS, config};
 use crate::packet::{Packed, Packet};
 use crate::reject::reject;
-use crate::skb::{self, NEXT};
-use crate::{direct_return, dnat, drops, forward, record, snat};
+use crate::skb::{self, DROP, NEXT};
+use crate::{direct_return, dnat, drops, forward, record, reorder, snat};
+
+/// The `tc_index` of a packet that has got DNAT. If its interface is stacked on another uplink, as a macvlan is, the program sees it again.
+const TRANSLATED: u32 = 0x5300;
 
 /// Ingress of an uplink.
 #[classifier]
@@ -38,6 +40,9 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
         return NEXT;
     }
     let Some(packet) = skb::network::<F>(ctx, l3) else { return NEXT };
+    if reorder::holds::<F>(ctx, packet, reorder::UPLINKS) {
+        return DROP;
+    }
     let to_pod = F::is_pod(config, &packet.tuple.dst);
     let between_pods = to_pod && F::is_pod(config, &packet.tuple.src);
     // A malformed packet is left to the network stack.
@@ -52,9 +57,7 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
         nat::<F>(ctx, config, packet)
     };
     match translated {
-        // A packet without an Ethernet header cannot be redirected to an interface with one.
-        Ok(()) if l3 == ETH_LEN => forward::from_outside::<F>(ctx, config, packet),
-        Ok(()) => NEXT,
+        Ok(()) => forward::from_outside::<F>(ctx, config, packet),
         Err(reason) => {
             let verdict = drops::packet(ctx, skb::ifindex(ctx), DIR_RX, reason);
             if reason == DropReason::NoBackend { reject::<F>(ctx, l3) } else { verdict }
@@ -75,6 +78,10 @@ fn to_pod_address<F: Family>(
     let has_options = packet.l4 > packet.l3 + F::HEADER_LEN;
     if has_options && direct_return::accept::<F>(ctx, config, packet).unpack()? != 0 {
         return Ok(());
+    }
+    // SAFETY: the context is valid for the program's run.
+    if packet.tuple.proto == proto::UDP && unsafe { (*ctx.skb.skb).tc_index } != TRANSLATED {
+        dnat::leave_replies_alone(packet);
     }
     track_direct(packet).unpack().map(drop)
 }
@@ -116,5 +123,9 @@ fn nat<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Resu
     }
     let from_pod = F::is_pod(config, &packet.tuple.src);
     let origin = if from_pod { Origin::Cluster } else { Origin::External };
-    dnat::to_backend::<F>(ctx, config, packet, origin).unpack().map(|_| ())
+    if dnat::to_backend::<F>(ctx, config, packet, origin).unpack()? != 0 {
+        // SAFETY: the context is valid for the program's run.
+        unsafe { (*ctx.skb.skb).tc_index = TRANSLATED };
+    }
+    Ok(())
 }

@@ -5,6 +5,7 @@
 use aya_ebpf::helpers::bpf_redirect_peer;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
+use skep_abi::gateway::{ETH_P_ARP_BE, MacAddr};
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, DIR_TX, endpoint_flags};
 use skep_abi::policy::Opener;
@@ -17,9 +18,10 @@ use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config};
 use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
-use crate::route::MacAddr;
-use crate::skb::NEXT;
-use crate::{balance, count, dnat, drops, edge, forward, policy, record, skb, snat, tunnel};
+use crate::skb::{DROP, NEXT};
+use crate::{
+    balance, count, dnat, drops, edge, forward, gateway, policy, record, reorder, skb, snat, tunnel,
+};
 
 /// Ingress of the host's side of a pod's veth pair.
 #[classifier]
@@ -31,6 +33,7 @@ fn skep_from_pod(ctx: TcContext) -> i32 {
     match ctx.skb.protocol() {
         V4::ETHERTYPE => from_pod::<V4>(&ctx, config, ifindex),
         V6::ETHERTYPE => from_pod::<V6>(&ctx, config, ifindex),
+        ETH_P_ARP_BE => gateway::arp(&ctx),
         // Of two tags for VLAN 0, the kernel removes one before this program runs, and the other afterwards.
         ethertype if is_vlan(ethertype) => unreadable(&ctx, config, ifindex),
         _ => NEXT,
@@ -48,6 +51,15 @@ fn unreadable(ctx: &TcContext, config: &Config, ifindex: u32) -> i32 {
 #[inline(always)]
 fn from_pod<F: Family>(ctx: &TcContext, config: &Config, ifindex: u32) -> i32 {
     let Some(packet) = skb::network::<F>(ctx, ETH_LEN) else { return unreadable(ctx, config, ifindex) };
+    if F::ICMP == proto::ICMPV6 && packet.tuple.proto == F::ICMP {
+        let verdict = gateway::discovery(ctx);
+        if verdict != NEXT {
+            return verdict;
+        }
+    }
+    if reorder::holds::<F>(ctx, packet, ifindex) {
+        return DROP;
+    }
     match deliver::<F>(ctx, config, ifindex, packet) {
         Ok(verdict) => verdict,
         Err(reason) => {
@@ -86,6 +98,9 @@ fn deliver<F: Family>(
             return Ok(NEXT);
         }
     }
+    if !has_dnat && packet.tuple.proto == proto::UDP {
+        send_directly::<F>(ctx, packet);
+    }
     let Some(endpoint) = endpoint else {
         return Ok(forward::from_pod::<F>(ctx, config, packet));
     };
@@ -96,7 +111,7 @@ fn deliver<F: Family>(
         return Ok(NEXT);
     }
     if !is_hairpin && through_stack {
-        return Ok(forward::to_pod(config, endpoint.ifindex));
+        return Ok(forward::to_pod(ctx, config, packet, endpoint.ifindex));
     }
     // `bpf_redirect_peer` skips the tc programs of the receiving pod, so its packets are checked and counted here.
     if !is_hairpin
@@ -117,6 +132,17 @@ fn deliver<F: Family>(
     set_receiver(ctx, endpoint);
     // SAFETY: the helper takes an index and checks it.
     Ok(unsafe { bpf_redirect_peer(endpoint.ifindex, 0) as i32 })
+}
+
+/// Notes a datagram that gets no DNAT, if its pod has connections that do.
+#[inline(never)]
+fn send_directly<F: Family>(ctx: &TcContext, packet: &mut Packet) {
+    // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
+    let sender = unsafe { ENDPOINTS.get(&packet.tuple.src) };
+    let is_tracked = sender.is_some_and(|sender| sender.flags & endpoint_flags::TRACKED != 0);
+    if is_tracked && skb::transport::<F>(ctx, packet) && packet.has_ports() {
+        dnat::leave_replies_alone(packet);
+    }
 }
 
 /// Addresses the frame to the pod's side of its veth pair, from the host's side of the sender's. The pod itself would

@@ -9,6 +9,7 @@ use aya_ebpf::macros::{map, xdp};
 use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::XdpContext;
 use skep_abi::checksum::{is_offloaded, translated};
+use skep_abi::gateway::MacAddr;
 use skep_abi::packet::{ETH_LEN, Tuple};
 use skep_abi::service::Origin;
 use skep_abi::{Addr, Config, Uplink, config::flags, proto};
@@ -19,7 +20,7 @@ use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config, uplink};
 use crate::packet::{End, Packet};
-use crate::route::{MacAddr, Route};
+use crate::route::Route;
 use crate::{dnat, ports, rewrite, skb, snat};
 
 /// Data about a frame besides its [`Packet`]. Both are in maps: the verifier does not track values in maps, so it

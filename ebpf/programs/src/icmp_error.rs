@@ -2,6 +2,7 @@
 //! quotes are translated back, so that each side sees the packet it sent.
 
 use aya_ebpf::programs::TcContext;
+use skep_abi::conntrack::state;
 use skep_abi::{CtKind, DropReason};
 
 use crate::family::Family;
@@ -9,8 +10,9 @@ use crate::maps::CONNTRACK;
 use crate::packet::{End, Packed, Packet};
 use crate::{rewrite, skb};
 
+/// The packet that an ICMP error quotes; `None` for other packets.
 #[inline(always)]
-fn quoted<F: Family>(ctx: &TcContext, packet: &Packet) -> Option<&'static mut Packet> {
+pub(crate) fn quoted<F: Family>(ctx: &TcContext, packet: &Packet) -> Option<&'static mut Packet> {
     if packet.tuple.proto != F::ICMP || packet.is_later_fragment() {
         return None;
     }
@@ -30,6 +32,7 @@ fn lookup(packet: &mut Packet, quoted: &Packet, kind: CtKind) -> bool {
     packet.new_addr = entry.addr;
     packet.new_port = entry.port;
     packet.other_port = entry.other_port;
+    packet.by_stack = u8::from(entry.state & state::BY_STACK != 0);
     true
 }
 

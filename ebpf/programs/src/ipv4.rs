@@ -87,8 +87,13 @@ impl Family for V4 {
             _ => 0,
         };
         packet.end = packet.l3 + ctx.length(ip.total_len);
-        packet.set_fragment(u32::from(ip.id), ip.proto, ip.has_more_fragments(), ip.is_later_fragment());
+        packet.set_fragment(u32::from(ip.id), ip.proto, ip.has_more_fragments(), ip.fragment_offset());
         true
+    }
+
+    #[inline(always)]
+    fn has_extensions(_: &Packet) -> bool {
+        false
     }
 
     #[inline(always)]

@@ -93,11 +93,13 @@ impl Family for V6 {
     }
 
     #[inline(always)]
+    fn has_extensions(packet: &Packet) -> bool {
+        Step::of(packet.tuple.proto) != Step::Protocol
+    }
+
+    #[inline(always)]
     fn read_headers(ctx: &impl Frame, packet: &mut Packet) -> bool {
-        if Step::of(packet.tuple.proto) == Step::Protocol {
-            return true;
-        }
-        walk(ctx, packet) != 0
+        !Self::has_extensions(packet) || walk(ctx, packet) != 0
     }
 
     #[inline(always)]
@@ -253,11 +255,15 @@ fn walk(ctx: &impl Frame, packet: &mut Packet) -> u32 {
         let Some(start) = load_at_l4::<ExtensionStart>(ctx, packet, 0) else { return 0 };
         match step {
             Step::Fragment => {
-                let (more, later) = (start.has_more_fragments(), start.is_later_fragment());
-                packet.set_fragment(start.id, start.next, more, later);
                 packet.l4 += 8;
+                packet.set_fragment(
+                    start.id,
+                    start.next,
+                    start.has_more_fragments(),
+                    start.fragment_offset(),
+                );
                 packet.tuple.proto = start.next;
-                if later {
+                if start.is_later_fragment() {
                     return 1; // a later fragment has no layer 4 header
                 }
             }

@@ -1,5 +1,5 @@
-//! The maps that programs share. Types come from `skep-abi`, sizes from its `limits`. The agent pins all but `SCRATCH` and
-//! `ANSWER`.
+//! The maps that programs share. Types come from `skep-abi`, sizes from its `limits`. The agent pins all but `SCRATCH`,
+//! `ANSWER` and `NEW_FRAGMENT`.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
@@ -7,9 +7,9 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
 use skep_abi::{
     Addr, Affinity, AffinityKey, Backend, Config, CtEntry, CtKey, DropCount, DropKey, Edge, EdgeKey, Flow,
-    FlowKey, Frontend, LocalEndpoint, Meta, NodeAddr, PodPolicies, PodRecord, PolicyState, Range, Service,
-    ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer, Traffic, Tunnel, Uplink, VerdictKey,
-    limits,
+    FlowKey, Frontend, HeldFragment, LocalEndpoint, Meta, NodeAddr, PodPolicies, PodRecord, PolicyState,
+    Range, Service, ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer, Traffic, Tunnel, Uplink,
+    VerdictKey, limits,
 };
 
 use skep_abi::reject6::Answer;
@@ -97,6 +97,10 @@ pub(crate) static CONNTRACK: HashMap<CtKey, CtEntry> =
 pub(crate) static FRAGMENTS: LruHashMap<CtKey, CtEntry> = LruHashMap::with_max_entries(limits::FRAGMENTS, 0);
 
 #[map]
+pub(crate) static HELD_FRAGMENTS: HashMap<u32, HeldFragment> =
+    HashMap::with_max_entries(limits::HELD_FRAGMENTS, BPF_F_NO_PREALLOC);
+
+#[map]
 pub(crate) static ENDPOINTS: HashMap<Addr, LocalEndpoint> =
     HashMap::with_max_entries(limits::ENDPOINTS, BPF_F_NO_PREALLOC);
 
@@ -171,6 +175,10 @@ pub(crate) static SCRATCH: PerCpuArray<Packet> = PerCpuArray::with_max_entries(2
 /// Buffer for refusals over IPv6, as [`SCRATCH`].
 #[map]
 pub(crate) static ANSWER: PerCpuArray<Answer> = PerCpuArray::with_max_entries(1, 0);
+
+/// Buffer for the next entry of `HELD_FRAGMENTS`, as [`SCRATCH`].
+#[map]
+pub(crate) static NEW_FRAGMENT: PerCpuArray<HeldFragment> = PerCpuArray::with_max_entries(1, 0);
 
 #[map]
 pub(crate) static HTTP_MESSAGES: RingBuf = RingBuf::with_byte_size(limits::HTTP_MESSAGES, 0);

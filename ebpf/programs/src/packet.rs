@@ -55,7 +55,11 @@ pub(crate) struct Packet {
     pub(crate) end: u32,
     /// The identification that all fragments of a packet share.
     pub(crate) fragment: u32,
-    /// The protocol that they share.
+    /// Of a fragment: where its part of the datagram begins in the frame.
+    pub(crate) fragment_start: u32,
+    /// Of a fragment: the number of bytes of the datagram before that part.
+    pub(crate) fragment_offset: u16,
+    /// The protocol that all fragments share.
     pub(crate) fragment_proto: u8,
     fragment_flags: u8,
     pub(crate) has_ports: u8,
@@ -69,6 +73,8 @@ pub(crate) struct Packet {
     pub(crate) source_flags: u8,
     /// Whether it is the first one that is translated for a Service; set by [`crate::dnat::find_backend`].
     pub(crate) is_first: u8,
+    /// 1 if its connection passes the host's network stack while others bypass it, see [`crate::stack`].
+    pub(crate) by_stack: u8,
 }
 
 impl Packet {
@@ -85,6 +91,7 @@ impl Packet {
         self.parsed = parsed::ADDRESSES;
         self.source_flags = 0;
         self.is_first = 0;
+        self.by_stack = 0;
         self.tuple.sport = 0;
         self.tuple.dport = 0;
         self.tuple.icmp_type = 0;
@@ -129,10 +136,13 @@ impl Packet {
         !proto::has_handshake(self.tuple.proto) || flags == tcp_flags::SYN
     }
 
-    /// Marks it as a fragment.
+    /// Marks it as a fragment whose data begins at [`Packet::l4`].
     #[inline(always)]
-    pub(crate) fn set_fragment(&mut self, id: u32, protocol: u8, more: bool, later: bool) {
+    pub(crate) fn set_fragment(&mut self, id: u32, protocol: u8, more: bool, offset: u16) {
+        let later = offset != 0;
         self.fragment = id;
+        self.fragment_start = self.l4;
+        self.fragment_offset = offset;
         self.fragment_proto = protocol;
         self.fragment_flags =
             (u8::from(more) * fragment_flags::MORE) | (u8::from(later) * fragment_flags::LATER);

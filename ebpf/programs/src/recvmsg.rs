@@ -1,4 +1,5 @@
-//! `recvfrom(2)` and `recvmsg(2)` on UDP sockets: a reply shows the Service's address, not the backend's.
+//! `recvfrom(2)` and `recvmsg(2)` on UDP sockets: a reply shows the Service's address, not the backend's. If
+//! the socket has reached a backend at several addresses, that is the one it used last.
 
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;

@@ -4,13 +4,11 @@ use core::ffi::c_void;
 
 use aya_ebpf::helpers::bpf_fib_lookup;
 use skep_abi::Addr;
+use skep_abi::gateway::MacAddr;
 use skep_abi::packet::Tuple;
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
-
-/// A MAC address.
-pub(crate) type MacAddr = [u16; 3];
 
 /// Parameters and result of a lookup: `struct bpf_fib_lookup`.
 #[repr(C)]

@@ -35,7 +35,13 @@ fn sendmsg(ctx: &SockAddrContext, family: Family) -> i32 {
         Some(chosen) => chosen,
         None => {
             let chosen = match sock::choose(ctx, addr, port, proto::UDP) {
-                Verdict::LeaveAlone => return ALLOW,
+                Verdict::LeaveAlone => {
+                    // A connected dual-stack socket passes this hook with its peer, the backend.
+                    if !sock::is_connected(ctx) {
+                        sock::forget_frontend(&sticky_key);
+                    }
+                    return ALLOW;
+                }
                 Verdict::Refuse => {
                     record!(ctx, "sendmsg: no backend");
                     return sock::refuse(ctx, &addr, port, proto::UDP);
@@ -55,7 +61,9 @@ fn sendmsg(ctx: &SockAddrContext, family: Family) -> i32 {
     }
     let known = match UDP_REVERSE.get_ptr(&peer) {
         // SAFETY: as above; a wrong value causes one more write.
-        Some(frontend) => unsafe { (*frontend).service == backend.service && (*frontend).port == port },
+        Some(frontend) => unsafe {
+            (*frontend).service == backend.service && (*frontend).port == port && (*frontend).addr.is(&addr)
+        },
         None => false,
     };
     if !known {

@@ -10,7 +10,7 @@ use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason};
 use crate::family::Family;
 use crate::maps::CONNTRACK;
 use crate::packet::{End, Packed, Packet};
-use crate::{fragment, icmp_error, ports, rewrite, skb};
+use crate::{fragment, icmp_error, ports, rewrite, skb, stack};
 
 /// The conntrack key of replies to `tuple` after SNAT to `node`:`port`.
 #[inline(always)]
@@ -46,18 +46,24 @@ pub(crate) fn existing_port(packet: &Packet, now: u32) -> u32 {
         Some(reply) if unsafe { (*reply).addr.is(&tuple.src) && (*reply).port == tuple.sport } => unsafe {
             (*entry).last_seen = now;
             (*reply).last_seen = now;
-            (*reply).state =
-                CtEntry::next_state((*reply).state, tuple.proto, packet.tcp_flags, Sender::Client);
+            let next = CtEntry::next_state((*reply).state, tuple.proto, packet.tcp_flags, Sender::Client);
+            (*reply).state = next & !state::BY_STACK | path(packet);
             u32::from(port)
         },
         Some(_) => 0,
         None => {
             // The reply entry is gone: the connection keeps its port.
-            let reply = new_entry(tuple.src, tuple.sport, state::OPENING, now);
+            let reply = new_entry(tuple.src, tuple.sport, state::OPENING | path(packet), now);
             let inserted = CONNTRACK.insert(key, reply, u64::from(BPF_NOEXIST)).is_ok();
             if inserted { u32::from(port) } else { 0 }
         }
     }
+}
+
+/// The bit of [`state`] for the path of a client's packet.
+#[inline(always)]
+fn path(packet: &Packet) -> u16 {
+    u16::from(packet.by_stack) * state::BY_STACK
 }
 
 #[inline(always)]
@@ -70,7 +76,7 @@ fn new_entry(addr: Addr, port: u16, state: u16, now: u32) -> CtEntry {
 fn allocate_port(config: &Config, packet: &Packet, now: u32) -> Packed {
     let tuple = &packet.tuple;
     let mut key = reply_key(tuple, packet.new_addr, tuple.sport);
-    let reply = new_entry(tuple.src, tuple.sport, state::OPENING, now);
+    let reply = new_entry(tuple.src, tuple.sport, state::OPENING | path(packet), now);
     let port = ports::allocate(config, &mut key, &reply);
     if !port.failed() {
         let entry = new_entry(packet.new_addr, key.dport, 0, now);
@@ -110,6 +116,7 @@ pub(crate) fn find_source(packet: &mut Packet, now: u32) -> u32 {
         (*entry).state = CtEntry::next_state((*entry).state, tuple.proto, packet.tcp_flags, Sender::Server);
         packet.new_addr = (*entry).addr;
         packet.new_port = (*entry).port;
+        packet.by_stack = u8::from((*entry).state & state::BY_STACK != 0);
     }
     1
 }
@@ -128,6 +135,7 @@ pub(crate) fn snat<F: Family>(
     }
     let now = skb::now();
     packet.new_addr = node;
+    packet.by_stack = u8::from(stack::was_passed(ctx, config));
     packet.new_port = port(config, packet, now)?;
     if packet.has_more_fragments() {
         fragment::remember(packet, End::Source, now);

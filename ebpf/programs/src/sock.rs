@@ -1,7 +1,7 @@
 //! Shared by the socket hooks: reads and replaces the address of a call, and selects backends.
 
 use aya_ebpf::EbpfContext;
-use aya_ebpf::bindings::bpf_sock_addr;
+use aya_ebpf::bindings::{BPF_TCP_ESTABLISHED, bpf_sock_addr};
 use aya_ebpf::helpers::{
     bpf_get_current_ancestor_cgroup_id, bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_set_retval,
 };
@@ -9,7 +9,7 @@ use aya_ebpf::programs::SockAddrContext;
 use skep_abi::config::flags;
 use skep_abi::packet::is_loopback;
 use skep_abi::service::Origin;
-use skep_abi::{Addr, AffinityKey, proto};
+use skep_abi::{Addr, AffinityKey, SocketKey, proto};
 
 use crate::balance::{self, SelectedBackend, Selection};
 use crate::{drops, edge, maps};
@@ -97,6 +97,22 @@ pub(crate) fn netns(ctx: &SockAddrContext) -> u64 {
     unsafe { bpf_get_netns_cookie(ctx.as_ptr()) }
 }
 
+/// Whether a UDP socket is connected.
+#[inline(always)]
+pub(crate) fn is_connected(ctx: &SockAddrContext) -> bool {
+    // SAFETY: as in `read`; the context always has a socket.
+    unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).state == BPF_TCP_ESTABLISHED }
+}
+
+/// For a UDP socket that uses a peer's own address: replies keep their source, also if it has reached that peer through a Service.
+#[inline(always)]
+pub(crate) fn forget_frontend(peer: &SocketKey) {
+    // Unlike the removal, the lookup takes no lock.
+    if maps::UDP_REVERSE.get_ptr(peer).is_some() {
+        let _ = maps::UDP_REVERSE.remove(peer);
+    }
+}
+
 /// The client of a socket call.
 struct Client<'a> {
     ctx: &'a SockAddrContext,
@@ -104,6 +120,7 @@ struct Client<'a> {
     of_node: bool,
     /// Whether it connects to an IPv4 address.
     v4: bool,
+    protocol: u8,
 }
 
 impl balance::Client for Client<'_> {
@@ -144,15 +161,16 @@ impl balance::Client for Client<'_> {
             return true;
         }
         let netns = netns(self.ctx);
-        !is_translated_by_packet(netns) && (is_pod(netns) || self.is_node(addr))
+        !is_translated_by_packet(netns, self.protocol) && (is_pod(netns) || self.is_node(addr))
     }
 }
 
 /// Whether packets from a network namespace get DNAT at tc instead.
 #[inline(never)]
-fn is_translated_by_packet(netns: u64) -> bool {
-    // SAFETY: the value is not read.
-    unsafe { maps::PACKET_CLIENTS.get(netns) }.is_some()
+fn is_translated_by_packet(netns: u64, protocol: u8) -> bool {
+    let for_all_pods = protocol == proto::UDP
+        && maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0);
+    if for_all_pods { maps::NAMESPACES.get_ptr(netns) } else { maps::PACKET_CLIENTS.get_ptr(netns) }.is_some()
 }
 
 /// Number of levels of the cgroup hierarchy in which `PODS_CGROUP` is searched. On a host it has level 1 or 2, in a
@@ -216,7 +234,8 @@ pub(crate) fn choose(ctx: &SockAddrContext, addr: Addr, port: u16, protocol: u8)
     if loopback && !of_node {
         return Verdict::LeaveAlone;
     }
-    match balance::select_backend(addr, port, protocol, &Client { ctx, of_node, v4: addr.is_v4() }) {
+    match balance::select_backend(addr, port, protocol, &Client { ctx, of_node, v4: addr.is_v4(), protocol })
+    {
         Selection::Backend(chosen) => Verdict::To(chosen),
         Selection::NoBackend => Verdict::Refuse,
         Selection::NotAService | Selection::NoLocalBackend | Selection::SourceNotAllowed => {

@@ -11,10 +11,10 @@ use skep_abi::policy::Opener;
 use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
-use crate::maps::ENDPOINTS;
+use crate::maps::{ENDPOINTS, config};
 use crate::packet::Packet;
 use crate::skb::NEXT;
-use crate::{count, dnat, drops, policy, record, skb};
+use crate::{count, dnat, drops, policy, record, skb, stack};
 
 /// Egress of the host's side of a pod's veth pair.
 #[classifier]
@@ -45,6 +45,9 @@ fn to_pod<F: Family>(ctx: &TcContext, ifindex: u32, packet: &mut Packet) -> Resu
     let endpoint = unsafe { ENDPOINTS.get(&packet.tuple.dst) };
     if policy::is_isolated(endpoint, ifindex) {
         policy::check::<F>(ctx, packet, ifindex, Opener::Peer).unpack()?;
+    }
+    if let Some(config) = config() {
+        stack::track::<F>(ctx, config, packet);
     }
     let tracked = endpoint.is_some_and(|e| e.flags & endpoint_flags::TRACKED != 0);
     // A malformed packet is left to the pod.

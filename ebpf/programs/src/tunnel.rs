@@ -16,8 +16,8 @@ use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::config;
 use crate::packet::Packet;
-use crate::skb::{self, NEXT};
-use crate::{balance, dnat, drops, forward, record, snat};
+use crate::skb::{self, DROP, NEXT};
+use crate::{balance, dnat, drops, forward, record, reorder, snat};
 
 /// Egress of the VXLAN interface.
 #[classifier]
@@ -37,7 +37,7 @@ fn skep_to_tunnel(ctx: TcContext) -> i32 {
 fn skep_from_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "from_tunnel: {} bytes", skb::len(&ctx));
     let Some(config) = config() else { return NEXT };
-    if config.tunnel_port() != 0 && !has_valid_sender(&ctx, config) {
+    if config.tunnel_port() != 0 && !has_valid_sender(&ctx, config) && !is_held_fragment(&ctx) {
         return drops::unread(&ctx, skb::ifindex(&ctx), DIR_RX, DropReason::TunnelSender);
     }
     let result = match ctx.skb.protocol() {
@@ -60,6 +60,13 @@ fn has_valid_sender(ctx: &TcContext, config: &Config) -> bool {
         return false;
     }
     config.flags & flags::TUNNEL_FOR_NODES == 0 || balance::is_any_node(&sender)
+}
+
+/// Whether the packet has become a fragment whose sender was checked when it was held. The clone for it has no outer header.
+#[inline(always)]
+fn is_held_fragment(ctx: &TcContext) -> bool {
+    let zone = skb::ifindex(ctx);
+    reorder::restores::<V4>(ctx, ETH_LEN, zone) || reorder::restores::<V6>(ctx, ETH_LEN, zone)
 }
 
 /// Whether a packet of a pod could reach the tunnel of a node from another address than the pod's.
@@ -107,6 +114,9 @@ fn to_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<(), DropReas
 #[inline(always)]
 fn from_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     let Some(packet) = skb::network::<F>(ctx, ETH_LEN) else { return Ok(NEXT) };
+    if reorder::holds::<F>(ctx, packet, skb::ifindex(ctx)) {
+        return Ok(DROP);
+    }
     if packet.tuple.dst.is(&F::tunnel(config))
         && skb::transport::<F>(ctx, packet)
         && snat::unsnat_reply::<F>(ctx, config, packet).unpack()? == 0

@@ -83,7 +83,8 @@ const fn is_half_closed(state: u16) -> bool {
 /// Whether an entry has the state of a connection that has no reply, or is being opened or closed, and was not used for
 /// some time.
 fn gives_way(key: &CtKey, entry: &CtEntry, now: u32) -> bool {
-    let has_state = [CtKind::Service, CtKind::SnatReply, CtKind::Direct].map(|kind| kind as u8);
+    let has_state =
+        [CtKind::Service, CtKind::SnatReply, CtKind::Direct, CtKind::Stack].map(|kind| kind as u8);
     let changing = state::OPENING | state::FIN | state::RST;
     let is_open = entry.state & state::REPLIED != 0
         && (!proto::has_handshake(key.proto) || entry.state & changing == 0);

@@ -9,11 +9,12 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::{Interface, if_nameindex, if_nametoindex};
 use skep_abi::config::flags;
 use skep_abi::snat::{has_more_ports, port_range};
-use skep_abi::{Addr, NodeAddr, Tunnel};
+use skep_abi::{Addr, NodeAddr, Tunnel, proto};
 
 use crate::attach::has_tcx;
 use crate::config::{Config, LbMode};
 use crate::error::{Error, Result};
+use crate::sock_diag::SockDiag;
 use crate::sys;
 
 /// The kernel's range of ephemeral ports in the reader's network namespace.
@@ -44,6 +45,8 @@ pub(crate) fn kernel_config(config: &Config) -> skep_abi::Config {
     let (low, high) = parse_range(&text).unwrap_or(DEFAULT_RANGE);
     (out.snat_port_min, out.snat_port_max) = port_range(low, high);
     out.flags |= if has_more_ports(low) { flags::MORE_SNAT_PORTS } else { 0 };
+    let can_abort = SockDiag::open().and_then(|diag| diag.can_abort(proto::UDP)).unwrap_or(false);
+    out.flags |= if can_abort { 0 } else { flags::UDP_BY_PACKET };
     out
 }
 

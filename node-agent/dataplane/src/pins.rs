@@ -31,6 +31,7 @@ pub(crate) const MAPS: &[&str] = &[
     "TCP_PEERS",
     "CONNTRACK",
     "FRAGMENTS",
+    "HELD_FRAGMENTS",
     "ENDPOINTS",
     "PODS",
     "COUNTERS",

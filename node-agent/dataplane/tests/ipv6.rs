@@ -100,7 +100,11 @@ fn fragments_differ_by_their_whole_identification() {
         assert_eq!((verdict, out.dst(), out.ports()), (NEXT, V6.pod_a, (53, 40_000)));
         for other in [id ^ 1, id ^ 0x0100_0000] {
             let later = Packet::fragment(at(3, other), UDP);
-            assert_eq!(run(sandbox, "skep_from_net", node.uplink, &later), (NEXT, later), "{other:x}");
+            assert_eq!(
+                run(sandbox, "skep_from_net", node.uplink, &later),
+                (DROP, later),
+                "{other:x} is held"
+            );
         }
         let later = Packet::fragment(at(3, id), UDP);
         let (verdict, out) = run(sandbox, "skep_from_net", node.uplink, &later);

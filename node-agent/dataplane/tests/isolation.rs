@@ -7,13 +7,14 @@ use crate::common;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpListener, UdpSocket};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 
 use common::packet::extension::{fragment, options, routing};
 use common::packet::{Ip, Packet, segment};
 use common::policies::{Policies, enforce, ports};
 use common::random::Random;
+use common::wire::raw;
 use common::world::{self, Plan, V4, V6, WAIT};
 use common::{Netns, Sandbox, preloaded, wire};
 use nix::sys::socket::{LinkAddr, MsgFlags, sendto};
@@ -34,18 +35,6 @@ const FORBIDDEN: [u16; 2] = [81, 50_000];
 const DATAGRAMS: usize = 400;
 /// Seeds for each IP version: by default, and with SKEP_TEST_LONG.
 const SEEDS: [u64; 2] = [1, 50];
-
-/// A raw socket in the namespace of this thread, which does not block.
-fn raw(family: i32, protocol: u8) -> UdpSocket {
-    let kind = libc::SOCK_RAW | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
-    // SAFETY: the call has no pointers, and its result is a new descriptor.
-    #[allow(unsafe_code)]
-    unsafe {
-        let fd = libc::socket(family, kind, protocol.into());
-        assert!(fd >= 0, "{}", std::io::Error::last_os_error());
-        OwnedFd::from_raw_fd(fd).into()
-    }
-}
 
 fn family(p: &Plan) -> i32 {
     if p.bits == 32 { libc::AF_INET } else { libc::AF_INET6 }

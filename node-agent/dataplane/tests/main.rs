@@ -3,12 +3,14 @@
 
 mod common;
 
+mod bypass;
 mod direct_return;
 mod drain;
 mod edges;
 mod events;
 mod exposed;
 mod full;
+mod gateway;
 mod handover;
 mod ipv6;
 mod isolation;
@@ -23,4 +25,5 @@ mod pool;
 mod released;
 mod sctp;
 mod trace;
+mod udp;
 mod uplinks;

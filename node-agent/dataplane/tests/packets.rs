@@ -200,8 +200,8 @@ fn fragments_are_translated_like_the_first() {
         let later = Packet::fragment(Ip { frag: 3, id: 9, ..Ip::new(p.outside, p.node) }, 17);
         assert_eq!(
             run(sandbox, "skep_from_net", node.uplink, &later),
-            (NEXT, later.clone()),
-            "not known yet"
+            (DROP, later.clone()),
+            "held until the first one arrives"
         );
         assert_eq!(run(sandbox, "skep_from_net", node.uplink, &first).1.dst(), p.pod_a);
         let back = run(sandbox, "skep_from_net", node.uplink, &later).1;

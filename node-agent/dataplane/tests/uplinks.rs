@@ -31,21 +31,21 @@ use skep_dataplane::{
 };
 
 /// The node's address on a second network, and that of another machine there.
-fn second(p: &Plan) -> [IpAddr; 2] {
+pub(crate) fn second(p: &Plan) -> [IpAddr; 2] {
     let addresses =
         if p.node.is_ipv4() { ["203.0.113.10", "203.0.113.1"] } else { ["2001:db8:3::10", "2001:db8:3::1"] };
     addresses.map(|ip| ip.parse().unwrap())
 }
 
 /// Adds an interface to the node, with a network behind it.
-fn add_second_uplink(p: &'static Plan) -> Netns {
+pub(crate) fn add_second_uplink(p: &'static Plan) -> Netns {
     let (there, [own, peer]) = (Netns::new(), second(p));
     wire::address(wire::veth("second", &there), own, p.prefix);
     there.run(move || wire::address(wire::index("eth0"), peer, p.prefix));
     there
 }
 
-fn both_uplinks() -> Uplinks {
+pub(crate) fn both_uplinks() -> Uplinks {
     let [first, second] = ["uplink", "second"].map(wire::uplinks);
     Uplinks { all: [first.all, second.all].concat(), main: first.main }
 }
@@ -92,6 +92,17 @@ fn uplinks_are_kept_for_the_next_agent() {
         let known = uplinks_from_pins(&sandbox.dir, "test", "n1.example.org").unwrap();
         assert_eq!(known, both_uplinks().all);
         assert_eq!(uplinks_from_pins(&sandbox.dir, "test", "another").unwrap(), []);
+    });
+}
+
+#[test]
+fn filters_of_an_earlier_agent_get_no_links_beside_them() {
+    preloaded(|sandbox| {
+        let earlier = node(sandbox, &V4, TcMode::Clsact);
+        drop(earlier.dataplane);
+        let dataplane =
+            Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
+        assert_eq!(attach_points(&Node { dataplane, ..earlier }), ["uplink egress (clsact)"]);
     });
 }
 
@@ -145,7 +156,7 @@ fn vlan_packets_are_left_to_the_vlan_interface() {
 }
 
 /// Makes the host reject forwarded packets; false if no tool can add rules.
-fn refuse_forwarded() -> bool {
+pub(crate) fn refuse_forwarded() -> bool {
     let refuse = |program: &str| Command::new(program).args(["-A", "FORWARD", "-j", "REJECT"]).status();
     let done =
         ["iptables", "ip6tables"].iter().all(|program| refuse(program).is_ok_and(|status| status.success()));
@@ -246,6 +257,27 @@ fn add_tunnel(own: IpAddr, [node, peer]: [Ipv4Addr; 2], pods: (IpAddr, u8)) -> u
     index
 }
 
+/// Makes the external machine act as another node behind the tunnel, with [`Plan::far_pod`]. Returns its address in the tunnel.
+pub(crate) fn connect_by_tunnel(node: &Node, p: &'static Plan) -> IpAddr {
+    let addresses = if p.node.is_ipv4() {
+        ["10.244.0.1", "10.244.9.1", "10.244.9.0"]
+    } else {
+        ["fd00:10:244::1", "fd00:10:244:9::1", "fd00:10:244:9::"]
+    };
+    let [own, far, far_pods] = addresses.map(|ip| ip.parse::<IpAddr>().unwrap());
+    let outer = |ip: IpAddr| if let IpAddr::V4(ip) = ip { ip } else { panic!("{ip}") };
+    node.world.run(move || {
+        if !p.world.is_ipv4() {
+            wire::address(wire::index("eth0"), V4.world, V4.prefix);
+        }
+        wire::address(1, p.far_pod, p.bits);
+        add_tunnel(far, [V4.world, V4.node].map(outer), p.pods_net);
+    });
+    let ifindex = add_tunnel(own, [V4.node, V4.world].map(outer), (far_pods, p.pods_net.1));
+    node.dataplane.sync_tunnel(&Tunnel { ifindex, addresses: vec![own] }).unwrap();
+    far
+}
+
 #[test]
 fn bypass_uses_the_tunnel_up_to_its_mtu() {
     both(|sandbox, p| {
@@ -253,22 +285,7 @@ fn bypass_uses_the_tunnel_up_to_its_mtu() {
         if !refuse_forwarded() {
             return;
         }
-        let addresses = if p.node.is_ipv4() {
-            ["10.244.0.1", "10.244.9.1", "10.244.9.0"]
-        } else {
-            ["fd00:10:244::1", "fd00:10:244:9::1", "fd00:10:244:9::"]
-        };
-        let [own, far, far_pods] = addresses.map(|ip| ip.parse::<IpAddr>().unwrap());
-        let outer = |ip: IpAddr| if let IpAddr::V4(ip) = ip { ip } else { panic!("{ip}") };
-        node.world.run(move || {
-            if !p.world.is_ipv4() {
-                wire::address(wire::index("eth0"), V4.world, V4.prefix);
-            }
-            wire::address(1, p.far_pod, p.bits);
-            add_tunnel(far, [V4.world, V4.node].map(outer), p.pods_net);
-        });
-        let ifindex = add_tunnel(own, [V4.node, V4.world].map(outer), (far_pods, p.pods_net.1));
-        node.dataplane.sync_tunnel(&Tunnel { ifindex, addresses: vec![own] }).unwrap();
+        let far = connect_by_tunnel(&node, p);
         node.dataplane.bypass_forward(true).unwrap();
         let bulk = 300_000;
         let server = node.world.spawn(move || tcp_server(p.far_pod, 80, 1)).join().unwrap();

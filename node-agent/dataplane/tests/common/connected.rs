@@ -20,7 +20,8 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
 /// The maps that version 0.1.0 and older layouts lack.
-pub const LATER_MAPS: [&str; 19] = [
+pub const LATER_MAPS: [&str; 20] = [
+    "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
     "UPLINKS",
     "TUNNEL",

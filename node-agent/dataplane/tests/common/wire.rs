@@ -1,7 +1,7 @@
 //! Interfaces, addresses and routes in the network namespaces of tests.
 
-use std::net::IpAddr;
-use std::os::fd::AsRawFd as _;
+use std::net::{IpAddr, UdpSocket};
+use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
 use aya::programs::{Xdp, XdpMode};
 use rtnetlink::packet_route::address::AddressHeaderFlags;
@@ -18,6 +18,18 @@ pub fn netlink<T>(work: impl AsyncFnOnce(&Handle) -> Result<T, rtnetlink::Error>
         tokio::spawn(connection);
         work(&handle).await.unwrap()
     })
+}
+
+/// A raw socket in the namespace of this thread, which does not block.
+pub fn raw(family: i32, protocol: u8) -> UdpSocket {
+    let kind = libc::SOCK_RAW | libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
+    // SAFETY: the call has no pointers, and its result is a new descriptor.
+    #[allow(unsafe_code)]
+    unsafe {
+        let fd = libc::socket(family, kind, protocol.into());
+        assert!(fd >= 0, "{}", std::io::Error::last_os_error());
+        OwnedFd::from_raw_fd(fd).into()
+    }
 }
 
 /// Keeps new interfaces of this namespace from sending packets on their own (as IPv6 does).
@@ -123,7 +135,7 @@ pub fn disable_checksum_offload(name: &str) {
     let off = [0x17_u32, 0];
     let mut request = Request { name: [0; libc::IFNAMSIZ], data: &raw const off, rest: [0; 16] };
     request.name[..name.len()].copy_from_slice(name.as_bytes());
-    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     // SAFETY: the request has the kernel's size, and its data is the pair of words that this command reads.
     #[allow(unsafe_code)]
     let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCETHTOOL as _, &raw const request) };

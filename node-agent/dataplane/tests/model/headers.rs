@@ -73,6 +73,8 @@ pub struct Upper {
 pub struct Headers {
     /// Offset of the IP header.
     pub at: usize,
+    /// Offset of the end of the outer packet, according to its header.
+    pub end: usize,
     pub src: IpAddr,
     pub dst: IpAddr,
     /// None if a header is truncated, or there are more than six extension headers.
@@ -126,7 +128,7 @@ impl Headers {
         let layer4 = if v4 { v4_layer4(bytes, at) } else { v6_layer4(bytes, at, within) };
         let (layer4, bytes) = (layer4.filter(|layer4| layer4.0 <= end), within);
         let upper = layer4.and_then(|layer4| upper(bytes, layer4, (src, dst), quoted));
-        Some(Self { at, src, dst, upper })
+        Some(Self { at, end, src, dst, upper })
     }
 }
 

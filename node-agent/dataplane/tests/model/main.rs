@@ -89,6 +89,7 @@ impl<'a> Runner<'a> {
         }
         clear::<40, 40>(self.sandbox, "CONNTRACK");
         clear::<40, 40>(self.sandbox, "FRAGMENTS");
+        common::pool::empty(&self.sandbox.map("HELD_FRAGMENTS"));
         clear::<20, 8>(self.sandbox, "AFFINITY");
         self.node.dataplane.sync_services(&ServiceView::default()).unwrap();
     }

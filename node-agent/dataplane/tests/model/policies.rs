@@ -252,7 +252,7 @@ fn packet(r: &mut Random, p: &Plan) -> (Option<usize>, Probe, Packet) {
         80..86 => ((id, id), Position::First, Packet::ping(ip, id)),
         86..92 => ((id, id), Position::Unknown, Packet::pong(ip, id)),
         92..95 => ((0, 0), Position::Unknown, Packet::other(ip, GRE)),
-        95..97 => ((0, 0), Position::Exempt, Packet::fragment(Ip { frag: 3, ..ip }, UDP)),
+        95..97 => ((0, 0), Position::Exempt, Packet::fragment(Ip { frag: 3, ..ip }, TCP)),
         _ => {
             let about = Packet::udp(Ip::new(dst, src), dport, sport, true);
             ((0, 0), Position::Exempt, Packet::icmp_error(ip, IcmpError::PortClosed, &about))

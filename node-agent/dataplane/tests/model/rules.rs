@@ -80,6 +80,8 @@ pub struct Node {
     sent_here: BTreeSet<Flow>,
     /// The new address of later fragments; none if they are not translated.
     pieces: BTreeMap<PieceKey, Option<IpAddr>>,
+    /// UDP datagrams whose first fragment has entered the node.
+    begun: BTreeSet<(IpAddr, IpAddr, Datagram)>,
 }
 
 /// A packet in a program.
@@ -177,6 +179,7 @@ impl Node {
             tracked: BTreeMap::new(),
             sent_here: BTreeSet::new(),
             pieces: BTreeMap::new(),
+            begun: BTreeSet::new(),
         }
     }
 
@@ -194,6 +197,7 @@ impl Node {
         let Some(headers) = Headers::of(packet) else { return Outcome::Next(packet.clone()) };
         let mut p = Passing { packet: packet.clone(), headers, chosen };
         let passed = match program {
+            Program::FromPod(_) | Program::FromNet if self.holds(&p) => Err(Stop::Drop),
             Program::FromPod(pod) => self.send_from_pod(pod, &mut p),
             Program::ToPod(_) => {
                 let _ = self.local_pod(headers.dst).is_some() && self.translate(CtKind::ServiceReply, &mut p);
@@ -240,6 +244,29 @@ impl Node {
         [self.plan.pod_a, self.plan.pod_b].iter().position(|pod| *pod == ip)
     }
 
+    /// Whether a packet that enters the node is a fragment that waits for the first one.
+    fn holds(&mut self, p: &Passing<'_>) -> bool {
+        let Headers { src, dst, upper: Some(upper), .. } = p.headers else { return false };
+        let datagram = (src, dst, upper.datagram);
+        match upper.piece {
+            _ if upper.datagram.1 != UDP || !self.is_host(dst) => false,
+            Piece::Whole => false,
+            Piece::First => {
+                self.begun.insert(datagram);
+                false
+            }
+            Piece::Later => !self.begun.contains(&datagram) && p.headers.end <= p.packet.0.len(),
+        }
+    }
+
+    /// A datagram goes to an endpoint's own address: the replies of one through a Service of this node keep their source, too.
+    fn send_directly(&mut self, p: &Passing<'_>) {
+        let Some(back) = p.ported().map(|upper| upper.flow.reversed()) else { return };
+        if back.protocol == UDP && !self.sent_here.contains(&back) {
+            self.rows.remove(&(CtKind::ServiceReply as u8, back));
+        }
+    }
+
     /// A pod sends a packet. Returns whether it is redirected to a pod.
     fn send_from_pod(&mut self, pod: usize, p: &mut Passing<'_>) -> Result<bool, Stop> {
         let dst = p.headers.dst;
@@ -252,6 +279,9 @@ impl Node {
             if !translated && p.ported().is_some() && self.services.has_cluster_ip(dst) {
                 return Err(Stop::Refuse);
             }
+        }
+        if !translated && self.local_pod(p.headers.src).is_some() {
+            self.send_directly(p);
         }
         let Some(receiver) = self.local_pod(p.headers.dst) else { return Ok(false) };
         let itself = translated && p.headers.src == p.headers.dst;
@@ -268,6 +298,7 @@ impl Node {
         let (src, dst) = (p.headers.src, p.headers.dst);
         if self.is_pod(dst) && !self.is_pod(src) {
             if !self.sent_here(p)? {
+                self.send_directly(p);
                 self.track_direct(p);
             }
         } else if !self.is_pod(dst)
@@ -504,7 +535,7 @@ impl Node {
         let Body::Ports(flags) = upper.body else { return Ok(false) };
         let flow = upper.flow;
         let begins = flow.protocol == 17 || flags & 0x12 == 0x02;
-        if self.tracked.get(&flow).is_some_and(|(_, lost)| !(begins && *lost)) {
+        if self.tracked.get(&flow).is_some_and(|(_, lost)| !(begins && *lost)) && self.keeps_replies(flow) {
             return Ok(self.translate(CtKind::Service, p));
         }
         if !begins && flow.dst.0 == self.plan.node {
@@ -533,6 +564,15 @@ impl Node {
             row.state = state::OPENING; // the packet that opens a connection does not change its state
         }
         Ok(true)
+    }
+
+    /// Restores the entry for replies to a tracked connection; false if another connection has taken it.
+    fn keeps_replies(&mut self, flow: Flow) -> bool {
+        let row = self.rows[&(CtKind::Service as u8, flow)];
+        let answers = Flow { src: row.to, dst: (flow.src.0, row.other.unwrap_or(flow.src.1)), ..flow };
+        let own = Row { to: flow.dst, other: row.other.map(|_| flow.src.1), state: 0 };
+        let back = self.rows.entry((CtKind::ServiceReply as u8, answers)).or_insert(own);
+        back.to == flow.dst && back.other.unwrap_or(answers.dst.1) == flow.src.1
     }
 
     /// The client's port as the endpoint sees it, if its own belongs to another active connection with that endpoint.

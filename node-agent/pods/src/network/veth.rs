@@ -16,7 +16,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// Default gateway in every pod: a link-local address with a permanent neighbour entry.
+/// Default gateway in every pod: a link-local address with a permanent neighbour entry. For guests on a bridge in the pod, the
+/// eBPF program of its interface answers ARP and Neighbor Discovery.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// The same for IPv6.
 pub const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);

@@ -1,0 +1,101 @@
+//! Connections that pass the host's network stack while others bypass it ([`crate::forward`]). Netfilter may have translated them, as
+//! for ports that Docker publishes, and can restore the addresses of replies only if these take the same path.
+
+use aya_ebpf::bindings::BPF_ANY;
+use aya_ebpf::programs::TcContext;
+use skep_abi::config::flags;
+use skep_abi::conntrack::{Sender, state};
+use skep_abi::{Config, CtEntry, CtKind};
+
+use crate::family::Family;
+use crate::maps::CONNTRACK;
+use crate::packet::Packet;
+use crate::{balance, fragment, icmp_error, skb};
+
+/// The first word of the control buffer of a redirected packet. The network stack clears that buffer.
+const REDIRECTED: u32 = 0x736b_6570;
+
+/// Marks a packet that is redirected past the stack.
+#[inline(always)]
+pub(crate) fn mark_redirected(ctx: &TcContext) {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).cb[0] = REDIRECTED };
+}
+
+/// Whether a packet at the egress of an interface has passed the stack, although others bypass it.
+#[inline(always)]
+pub(crate) fn was_passed(ctx: &TcContext, config: &Config) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    config.flags & flags::BYPASS_FORWARD != 0 && unsafe { (*ctx.skb.skb).cb[0] } != REDIRECTED
+}
+
+/// Stores the path of a packet to a pod for its replies.
+#[inline(always)]
+pub(crate) fn track<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) {
+    let src = &packet.tuple.src;
+    if config.flags & flags::BYPASS_FORWARD != 0
+        && !F::is_pod(config, src)
+        && F::is_unicast_host(src)
+        && skb::transport::<F>(ctx, packet)
+        && packet.has_ports()
+    {
+        packet.by_stack = u8::from(was_passed(ctx, config));
+        if packet.by_stack != 0 || packet.opens() {
+            update(packet);
+        }
+    }
+}
+
+#[inline(never)]
+fn update(packet: &Packet) {
+    let (tuple, key) = (&packet.tuple, packet.tuple.reply_key(CtKind::Stack));
+    match CONNTRACK.get_ptr_mut(&key) {
+        Some(entry) if packet.by_stack != 0 => renew(entry, packet, Sender::Client),
+        // Another connection uses the same ports.
+        Some(_) => drop(CONNTRACK.remove(&key)),
+        // Packets to the node's own addresses are never redirected.
+        None if packet.by_stack != 0 && packet.opens() && !balance::is_node_addr(&tuple.src) => {
+            let now = skb::now();
+            let entry = CtEntry { state: state::OPENING, last_seen: now, created: now, ..CtEntry::default() };
+            let _ = CONNTRACK.insert(&key, &entry, u64::from(BPF_ANY));
+        }
+        None => {}
+    }
+}
+
+#[inline(always)]
+fn renew(entry: *mut CtEntry, packet: &Packet, sender: Sender) {
+    // SAFETY: both directions may write times and bits, and either value is right.
+    unsafe {
+        (*entry).last_seen = skb::now();
+        (*entry).state = CtEntry::next_state((*entry).state, packet.tuple.proto, packet.tcp_flags, sender);
+    }
+}
+
+/// Sets [`Packet::by_stack`] for a packet of a pod, if it is a reply to one that [`track`] has stored, or an ICMP error about it.
+#[inline(never)]
+pub(crate) fn find<F: Family>(ctx: &TcContext, packet: &mut Packet) {
+    if !skb::transport::<F>(ctx, packet) {
+        return;
+    }
+    if !packet.has_ports() {
+        if let Some(quoted) = icmp_error::quoted::<F>(ctx, packet) {
+            packet.by_stack = u8::from(CONNTRACK.get_ptr(quoted.tuple.reply_key(CtKind::Stack)).is_some());
+        }
+    } else if let Some(entry) = CONNTRACK.get_ptr_mut(packet.tuple.key(CtKind::Stack)) {
+        renew(entry, packet, Sender::Server);
+        packet.by_stack = 1;
+    }
+}
+
+/// Whether a packet must be left to the stack. Later fragments follow the first one.
+#[inline(always)]
+pub(crate) fn is_needed(packet: &Packet) -> bool {
+    if packet.is_later_fragment() {
+        return fragment::is_noted(packet, CtKind::Stack) != 0;
+    }
+    if packet.by_stack != 0 && packet.has_more_fragments() {
+        fragment::note(packet, CtKind::Stack);
+    }
+    packet.by_stack != 0
+}
