@@ -116,6 +116,32 @@ impl Input<'_> {
         slot.pod.is_none_or(|pod| !self.available(pod) || pod.meta().deleting())
     }
 
+    /// The revision of a new pod, while this number of others have the current one.
+    fn version(&self, ordinal: i64, current_replicas: i64) -> &Version {
+        let strategy = &self.set.spec.update_strategy;
+        let kept = match &strategy.rolling_update {
+            Some(update) => update.partition.unwrap_or(0),
+            None if strategy.kind == "RollingUpdate" => current_replicas,
+            None => 0,
+        };
+        if ordinal < self.set.start() + kept { self.current } else { self.update }
+    }
+
+    fn is_outdated(&self, pod: &Pod) -> bool {
+        revision_of(pod) != self.update.name && !pod.meta().deleting() && !pod.is_finished()
+    }
+
+    /// Whether an unavailable pod, for which an ordered set waits, is replaced with the new template instead. Upstream waits for ever. A
+    /// running pod of a template that works for others is left alone: it may be recovering its data.
+    fn is_given_up(&self, ordinal: i64, pod: &Pod) -> bool {
+        let is_current = revision_of(pod) == self.current.name;
+        let others = status(self).current_replicas - i64::from(is_current);
+        let is_updated = !self.set.on_delete() && self.version(ordinal, others).name == self.update.name;
+        let works = |other: &Pod| running_and_ready(other) && revision_of(other) == self.current.name;
+        let may_recover = is_current && pod.status.phase != "Pending" && self.pods.iter().any(works);
+        self.is_outdated(pod) && is_updated && !running_and_ready(pod) && !may_recover
+    }
+
     fn claim_owner<'h>(&'h self, ordinal: i64, name: &'h str, uid: &'h str) -> ClaimOwner<'h> {
         ClaimOwner { set: self.set, name, uid, ordinal }
     }
@@ -164,13 +190,7 @@ fn create(input: &Input<'_>, ordinal: i64, task: &mut Vec<Action>) -> Next {
         return Next::Wait;
     }
     if claims(input, ordinal, &pod, "", task) {
-        let rolling = set.spec.update_strategy.kind == "RollingUpdate";
-        let kept = match &set.spec.update_strategy.rolling_update {
-            Some(update) => update.partition.unwrap_or(0),
-            None if rolling => set.status.current_replicas,
-            None => 0,
-        };
-        let version = if ordinal < set.start() + kept { input.current } else { input.update };
+        let version = input.version(ordinal, set.status.current_replicas);
         let body = set.pod(ordinal, &version.template, &version.name);
         task.push(Action::Create { pod, body });
     }
@@ -205,6 +225,10 @@ fn keep(input: &Input<'_>, ordinal: i64, pod: &Pod, task: &mut Vec<Action>) -> N
         if !meta.deleting() {
             task.push(Action::Delete { pod: name });
         }
+        return Next::Wait;
+    }
+    if input.set.ordered() && !input.available(pod) && input.is_given_up(ordinal, pod) {
+        task.push(Action::Delete { pod: name });
         return Next::Wait;
     }
     if pod.status.phase == "Pending" && !claims(input, ordinal, &name, &meta.uid, task) {
@@ -266,32 +290,30 @@ fn scale_down(input: &Input<'_>, slots: &[Slot<'_>], condemned: &[Slot<'_>], pla
 }
 
 /// Deletes pods of other revisions, the highest ordinal first.
-fn roll(input: &Input<'_>, slots: &[Slot<'_>], plan: &mut Plan) {
+fn roll<'a>(input: &Input<'a>, slots: &[Slot<'a>], plan: &mut Plan) {
     let keep = usize::try_from(input.set.partition()).unwrap_or(0).min(slots.len());
-    let mut room = input.set.max_unavailable().map(|most| {
-        let unhealthy = slots.iter().filter(|slot| input.unavailable(**slot)).count();
-        most - i64::try_from(unhealthy).unwrap_or(i64::MAX)
-    });
-    for slot in slots[keep..].iter().rev() {
-        if room.is_some_and(|room| room <= 0) {
-            return;
-        }
-        // A pod that is created or replaced in this reconcile gets the right revision.
-        let Some(pod) = slot.pod.filter(|pod| !pod.is_finished()) else {
-            if room.is_none() {
-                return;
-            }
-            continue;
-        };
-        if revision_of(pod) != input.update.name && !pod.meta().deleting() {
-            plan.phases.push(vec![vec![Action::Delete { pod: pod.meta().name.to_string() }]]);
-            plan.status.current_replicas = (plan.status.current_replicas - 1).max(0);
-            match &mut room {
-                Some(room) => *room -= 1,
-                None => return,
-            }
-        } else if room.is_none() && input.unavailable(*slot) {
-            return;
+    let outdated = |slot: &Slot<'a>| slot.pod.filter(|pod| input.is_outdated(pod));
+    let mut replace = |pod: &Pod| {
+        plan.phases.push(vec![vec![Action::Delete { pod: pod.meta().name.to_string() }]]);
+        plan.status.current_replicas = (plan.status.current_replicas - 1).max(0);
+    };
+    let mut descending = slots[keep..].iter().rev();
+    let Some(most) = input.set.max_unavailable() else {
+        // One pod at a time, once all above it are updated and available.
+        let next = descending.find(|slot| outdated(slot).is_some() || input.unavailable(**slot));
+        return next.and_then(outdated).into_iter().for_each(replace);
+    };
+    let most = usize::try_from(most).unwrap_or(0);
+    let mut unavailable = slots.iter().filter(|slot| input.unavailable(**slot)).count();
+    let mut replaced =
+        slots[keep..].iter().filter(|slot| input.unavailable(**slot) && outdated(slot).is_none()).count();
+    for (slot, pod) in descending.filter_map(|slot| Some((slot, outdated(slot)?))) {
+        // Replacing a pod that is unavailable already takes nothing away, and repairs a set whose template was broken.
+        let is_down = input.unavailable(*slot);
+        if replaced < most && (is_down || unavailable < most) {
+            replace(pod);
+            replaced += 1;
+            unavailable += usize::from(!is_down);
         }
     }
 }

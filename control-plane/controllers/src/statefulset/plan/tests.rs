@@ -17,7 +17,7 @@ fn set(spec: &Value) -> Set {
 }
 
 /// A pod by ordinal. Letters of `like`: `r`eady, `p`ending, `b`roken (running but not ready), `f`ailed, `t`erminating, `n`ew
-/// revision.
+/// revision, `i`ntermediate revision.
 fn pod(ordinal: i64, like: &str) -> Pod {
     let phase = if like.contains('p') {
         "Pending"
@@ -27,7 +27,9 @@ fn pod(ordinal: i64, like: &str) -> Pod {
         "Running"
     };
     let ready = if like.contains('r') { "True" } else { "False" };
-    let revision = if like.contains('n') { "web-new" } else { "web-old" };
+    let revision =
+        [('n', "web-new"), ('i', "web-between")].into_iter().find(|(letter, _)| like.contains(*letter));
+    let revision = revision.map_or("web-old", |(_, name)| name);
     let name = format!("web-{ordinal}");
     let mut value = json!({
         "metadata": {"name": name, "uid": format!("u{ordinal}"), "labels": {"app": "web",
@@ -90,8 +92,8 @@ fn pods_are_created_in_order_once_their_predecessors_are_ready() {
     let ordered = set(&json!({}));
     for (like, action) in [
         (&[][..], "+web-0"),
-        (&["p"], ""),
-        (&["b"], ""),
+        (&["pn"], ""),
+        (&["bn"], ""),
         (&["rn"], "+web-1"),
         (&["rn", "rn"], "+web-2"),
         (&["rn", "rnt"], ""),
@@ -178,6 +180,63 @@ fn updates_replace_the_highest_ordinal_first_down_to_the_partition() {
         "-web-2",
         "a failed pod is deleted once"
     );
+}
+
+/// Carries out plans until there is nothing to do, in a world where pods of the new revision become ready at once, and others never.
+fn repaired(mut set: Set, like: &[&str]) -> Vec<Pod> {
+    let mut pods = pods(like);
+    for _ in 0..20 {
+        let plan = decide(&set, &pods);
+        if plan.phases.is_empty() {
+            return pods;
+        }
+        let ready = |pods: &[Pod]| pods.iter().filter(|pod| pod.is_ready()).count() as i64;
+        let before = ready(&pods);
+        for action in plan.phases.iter().flatten().flatten() {
+            match action {
+                Action::Delete { pod } => pods.retain(|other| *other.meta().name != **pod),
+                Action::Create { pod: name, body } => {
+                    let is_new = body["metadata"]["labels"]["controller-revision-hash"] == "web-new";
+                    pods.push(pod(parse_name(name).unwrap().1, if is_new { "rn" } else { "p" }));
+                }
+                other => panic!("{other:?}"),
+            }
+        }
+        assert!(ready(&pods) >= before.min(3 - set.max_unavailable().unwrap_or(3)), "{like:?}");
+        set.status = decide(&set, &pods).status;
+    }
+    panic!("pods are replaced for ever: {like:?}");
+}
+
+#[test]
+fn a_broken_template_is_repaired_under_every_policy_and_limit() {
+    let states = ["r", "p", "b", "pi", "bi"];
+    for policy in ["OrderedReady", "Parallel"] {
+        for most in [json!(null), json!(1), json!(2), json!("100%")] {
+            let strategy =
+                json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 0, "maxUnavailable": most}});
+            for number in 0..125 {
+                let like = [number % 5, number / 5 % 5, number / 25].map(|state| states[state]);
+                let pods =
+                    repaired(set(&json!({"podManagementPolicy": policy, "updateStrategy": strategy})), &like);
+                let is_done = pods.len() == 3 && pods.iter().all(|pod| revision_of(pod) == "web-new");
+                let may_recover = policy == "OrderedReady" && like.contains(&"b") && like.contains(&"r");
+                assert_eq!(is_done, !may_recover, "{policy} {most} {like:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn broken_pods_stay_where_their_replacement_would_be_the_same() {
+    let with = |strategy: Value| set(&json!({"updateStrategy": strategy}));
+    let partition = with(json!({"type": "RollingUpdate", "rollingUpdate": {"partition": 1}}));
+    assert_eq!(actions(&decide(&partition, &pods(&["p"]))), "");
+    assert_eq!(actions(&decide(&with(json!({"type": "OnDelete"})), &pods(&["p"]))), "");
+    // Without `rollingUpdate`, the pods below the number of current ones are created from the current revision.
+    let bare = with(json!({"type": "RollingUpdate"}));
+    assert_eq!(actions(&decide(&bare, &pods(&["p", "r", "r"]))), "");
+    assert!(repaired(bare, &["b"]).iter().all(Pod::is_ready));
 }
 
 #[test]
