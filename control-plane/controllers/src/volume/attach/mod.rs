@@ -160,6 +160,13 @@ impl Controller {
         self.drivers.get("", driver).is_none_or(|driver| requires_attachment(&driver))
     }
 
+    /// A node, without the mounted volumes that need no attachment any more. Its agent reports these until their pods end.
+    fn node(&self, name: &str, object: Option<&Arc<Object>>) -> Node {
+        let mut node = read_node(name, object);
+        node.in_use.retain(|volume| model::driver_of(volume).is_none_or(|driver| self.attaches(driver)));
+        node
+    }
+
     /// The volumes that pods on a node need, by the names of their attachments, and whether all claims are bound.
     fn wanted(&self, node: &str) -> (BTreeMap<String, VolumeUse>, bool) {
         let users = self.state.lock().users.on(node);
@@ -201,7 +208,7 @@ impl Controller {
     }
 
     async fn reconcile(&self, name: &str) -> Outcome {
-        let node = read_node(name, self.nodes.get("", name).as_ref());
+        let node = self.node(name, self.nodes.get("", name).as_ref());
         let (wanted, complete) = self.wanted(name);
         let plan = self.plan(&node, &wanted);
         let target = Collection::core("nodes").object(name);
@@ -214,7 +221,7 @@ impl Controller {
             if detach.verify {
                 // The informer's copy may be older than the node's last report.
                 let live = self.client.find(&target).await?;
-                if read_node(name, live.as_ref()).uses(&detach.name) {
+                if self.node(name, live.as_ref()).uses(&detach.name) {
                     continue;
                 }
             }

@@ -32,6 +32,11 @@ pub(super) fn attachment_of(unique_name: &str, node: &str) -> Option<String> {
     Some(attachment_name(handle, driver, node))
 }
 
+/// The driver in the unique name of a CSI volume.
+pub(super) fn driver_of(unique_name: &str) -> Option<&str> {
+    Some(unique_name.strip_prefix(PLUGIN)?.split_once('^')?.0)
+}
+
 /// A CSI volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Volume {

@@ -213,6 +213,9 @@ async fn the_volume_of_a_pod_is_attached_and_detached() {
 async fn a_volume_is_detached_when_its_driver_stops_attaching() {
     let api = Api::start();
     put_pod(&api);
+    let mut mounting = node(&[], "True", json!([]));
+    mounting["status"]["volumesInUse"] = json!([Volume::read(&volume("v", &[])).unwrap().unique_name()]);
+    api.put("nodes", mounting);
     let controller = Arc::new(controller(&api).await);
     follow_changes(&controller);
     reconcile_all(&api, &controller).await;
