@@ -65,6 +65,8 @@ pub struct Forwarder {
     upstreams: Upstreams,
     /// The servers of stub domains, by zone.
     stub_domains: BTreeMap<Name, Upstreams>,
+    /// The address of a resolver that also answers from this machine's hosts file, and the servers behind it.
+    local_resolver: Option<(SocketAddr, Upstreams)>,
     cache: Mutex<Cache>,
     began: Instant,
     slots: Shares,
@@ -135,6 +137,7 @@ impl Forwarder {
         Forwarder {
             upstreams,
             stub_domains: BTreeMap::new(),
+            local_resolver: None,
             cache: Mutex::new(Cache::new(cache)),
             began: Instant::now(),
             slots: Shares::new(AT_ONCE),
@@ -148,6 +151,12 @@ impl Forwarder {
     /// Asks other servers for the names in some zones.
     pub fn with_stub_domains(self, stub_domains: BTreeMap<Name, Upstreams>) -> Self {
         Forwarder { stub_domains, ..self }
+    }
+
+    /// Asks the servers behind a local resolver when that answers with a loopback address. It has those from the machine's hosts file,
+    /// often for the machine's own name, and a pod would connect to itself.
+    pub fn with_local_resolver(self, resolver: SocketAddr, behind: Upstreams) -> Self {
+        Forwarder { local_resolver: Some((resolver, behind)), ..self }
     }
 
     /// The servers that know a name: those of the smallest zone that holds it.
@@ -224,7 +233,15 @@ impl Forwarder {
     }
 
     async fn forward(&self, query: &Query, flags: QueryFlags) -> Result<Arc<Message>, ForwardError> {
-        let answer = self.ask_in_turn(query, flags).await?;
+        let upstreams = self.upstreams_of(query.name());
+        let mut answer = self.ask_in_turn(upstreams, query, flags).await?;
+        if let Some((resolver, behind)) = &self.local_resolver
+            && answer.answers.iter().any(|record| record.data.ip_addr().is_some_and(|ip| ip.is_loopback()))
+            && !query.name().is_localhost()
+            && upstreams.in_order().iter().any(|(_, server)| server == resolver)
+        {
+            answer = self.ask_in_turn(behind, query, flags).await?;
+        }
         self.cache_response(query, flags, &answer);
         Ok(Arc::new(answer))
     }
@@ -237,8 +254,12 @@ impl Forwarder {
         }
     }
 
-    async fn ask_in_turn(&self, query: &Query, flags: QueryFlags) -> Result<Message, ForwardError> {
-        let upstreams = self.upstreams_of(query.name());
+    async fn ask_in_turn(
+        &self,
+        upstreams: &Upstreams,
+        query: &Query,
+        flags: QueryFlags,
+    ) -> Result<Message, ForwardError> {
         let servers = upstreams.in_order();
         if servers.is_empty() {
             return Err(ForwardError::NoUpstream);

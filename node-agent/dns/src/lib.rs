@@ -92,7 +92,11 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         domain: flags.cluster_domain.clone(),
         view: view.clone(),
         forwarder: Forwarder::new(upstreams, flags.cache_mib << 20, metrics.clone())
-            .with_stub_domains(stub_domains),
+            .with_stub_domains(stub_domains)
+            .with_local_resolver(
+                upstream::RESOLVED,
+                Upstreams::new(UpstreamSource::File(upstream::BEHIND_RESOLVED.into()), at.clone()),
+            ),
         policy_domains,
         metrics,
         turn: AtomicUsize::new(0),

@@ -13,6 +13,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long queries begin with another server when the first one did not respond.
 const FIRST_SERVER_RETRY: Duration = Duration::from_secs(10);
 
+/// The address of systemd-resolved.
+pub const RESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 53)), 53);
+/// The file with the servers that it asks.
+pub const BEHIND_RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
+
 /// Source of the upstream servers.
 #[derive(Clone, Debug)]
 pub enum UpstreamSource {

@@ -253,6 +253,23 @@ async fn names_in_a_stub_domain_are_resolved_by_its_server_alone() {
 }
 
 #[tokio::test]
+async fn loopback_addresses_of_a_local_resolver_are_asked_of_the_servers_behind_it() {
+    let [resolver, other, behind] =
+        [FakeUpstream::start().await, FakeUpstream::start().await, FakeUpstream::start().await];
+    let names = ["own.example.", "localhost.", "a.example."];
+    for (upstream, asked_behind) in [(&other, [0, 0, 0]), (&resolver, [1, 0, 0])] {
+        let local = |forwarder: skep_dns::forward::Forwarder| {
+            forwarder.with_local_resolver(resolver.at, common::list(vec![behind.at]))
+        };
+        let server = common::server_changed(Some(zone()), |_| vec![upstream.at], local).await;
+        for name in names {
+            assert_eq!(over_udp(server.at, name, A).await.answers.len(), 1, "{name}");
+        }
+        assert_eq!(names.map(|name| behind.query_count(name, "udp")), asked_behind);
+    }
+}
+
+#[tokio::test]
 async fn detects_forwarding_loops() {
     let server = server_with(Some(zone()), |own| vec![own]).await;
     let answer = over_udp(server.at, "a.example", A).await;

@@ -95,6 +95,20 @@ pub async fn server_with_stub_domains(
     upstreams: impl FnOnce(SocketAddr) -> Vec<SocketAddr>,
     stub_domains: &[(&str, SocketAddr)],
 ) -> Server {
+    let stub_domains = stub_domains.iter().map(|(zone, server)| (name(zone), list(vec![*server])));
+    server_changed(zone, upstreams, |forwarder| forwarder.with_stub_domains(stub_domains.collect())).await
+}
+
+pub fn list(servers: Vec<SocketAddr>) -> Upstreams {
+    Upstreams::new(UpstreamSource::List(servers), Vec::new())
+}
+
+/// As [`server_with`], with a changed forwarder.
+pub async fn server_changed(
+    zone: Option<Zone>,
+    upstreams: impl FnOnce(SocketAddr) -> Vec<SocketAddr>,
+    change: impl FnOnce(Forwarder) -> Forwarder,
+) -> Server {
     let dir = tempfile::tempdir().unwrap();
     let view = View::open(dir.path());
     if let Some(zone) = zone {
@@ -103,14 +117,12 @@ pub async fn server_with_stub_domains(
     let (udp, tcp) = sockets().await;
     let at = udp.local_addr().unwrap();
     let metrics = Arc::new(Metrics::default());
-    let list = |servers: Vec<SocketAddr>| Upstreams::new(UpstreamSource::List(servers), Vec::new());
-    let stub_domains = stub_domains.iter().map(|(zone, server)| (name(zone), list(vec![*server])));
     let forwarder = Forwarder::new(list(upstreams(at)), 1 << 20, metrics.clone());
     let handler = Arc::new(Handler {
         access: Access::new(vec![("10.244.0.0".parse().unwrap(), 16)]),
         domain: Domain::new("cluster.local").unwrap(),
         view: Arc::new(view),
-        forwarder: forwarder.with_stub_domains(stub_domains.collect()),
+        forwarder: change(forwarder),
         policy_domains: Arc::new(PolicyDomains::open(dir.path()).with_limit(AGENT_LIMIT)),
         metrics,
         turn: AtomicUsize::new(0),
@@ -123,7 +135,7 @@ pub async fn server_with_stub_domains(
 /// Fake upstream server: `a.example` has an address, `gone.example` does not exist, `big.example` does not fit
 /// in a datagram, nor do `part.example` and `cut.example`, of which datagrams have one record and a part of it;
 /// TCP fails for `part.example`. `old.example` fails with EDNS, `plain.example` gets no response with it,
-/// `silent.example` never gets one, everything else fails.
+/// `silent.example` never gets one, `own.example` and `localhost` have a loopback address, everything else fails.
 #[derive(Clone)]
 pub struct FakeUpstream {
     pub at: SocketAddr,
@@ -179,6 +191,13 @@ impl FakeUpstream {
         match (text.as_str(), over) {
             ("a.example.", _) if query.query_type() == RecordType::A => drop(answer.add_answer(record(1))),
             ("a.example.", _) => drop(answer.add_authority(authority)),
+            ("own.example." | "localhost.", _) => {
+                answer.add_answer(Record::from_rdata(
+                    query.name().clone(),
+                    0,
+                    RData::from(IpAddr::from([127, 0, 1, 1])),
+                ));
+            }
             ("gone.example.", _) => {
                 answer.metadata.response_code = ResponseCode::NXDomain;
                 answer.add_authority(authority);
