@@ -1,5 +1,11 @@
 //! Writer for the Prometheus text format, version 0.0.4, shared by all programs.
 
+mod process;
+mod series;
+
+pub use process::{ProcessUsage, process};
+pub use series::{Durations, Numbers, SECONDS};
+
 use std::fmt::{Display, Write};
 
 /// The media type of the format.
