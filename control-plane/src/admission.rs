@@ -2,16 +2,19 @@
 
 use clap::Args;
 use skep_api::podsecurity::Level;
-use skep_apiserver::admission::{OptionalPlugin, Settings};
+use skep_apiserver::admission::{Plugin, Settings};
 use skep_apiserver::alloc::Cidr;
 
 /// Flags of admission.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct AdmissionFlags {
-    /// Admission plugins besides those that are always on: AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit,
+    /// Admission plugins besides the default ones: AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit,
     /// OwnerReferencesPermissionEnforcement
     #[arg(long, value_name = "LIST", value_parser = plugins)]
-    enable_admission_plugins: Option<List<OptionalPlugin>>,
+    enable_admission_plugins: Option<List<Plugin>>,
+    /// Admission plugins that are off, by their names in kube-apiserver, such as ServiceAccount
+    #[arg(long, value_name = "LIST", value_parser = plugins)]
+    disable_admission_plugins: Option<List<Plugin>>,
     /// CIDRs from which Services may take new externalIPs; empty for none. Default: any address
     #[arg(long, value_name = "LIST", value_parser = ranges)]
     external_ip_ranges: Option<List<Cidr>>,
@@ -43,7 +46,7 @@ fn level(text: &str) -> Result<Level, &'static str> {
         .ok_or("expected privileged, baseline or restricted")
 }
 
-fn plugins(text: &str) -> Result<List<OptionalPlugin>, String> {
+fn plugins(text: &str) -> Result<List<Plugin>, String> {
     list(text, str::parse)
 }
 
@@ -57,7 +60,8 @@ fn ranges(text: &str) -> Result<List<Cidr>, String> {
 impl AdmissionFlags {
     pub(crate) fn settings(&self) -> Settings {
         Settings {
-            plugins: self.enable_admission_plugins.iter().flatten().copied().collect(),
+            enabled: self.enable_admission_plugins.iter().flatten().copied().collect(),
+            disabled: self.disable_admission_plugins.iter().flatten().copied().collect(),
             external_ip_ranges: self.external_ip_ranges.as_deref().map(<[Cidr]>::to_vec),
             pod_security_default: Some(self.pod_security_default).filter(|level| *level != Level::Privileged),
             pod_security_exempt: self.pod_security_exempt_namespaces.to_vec(),

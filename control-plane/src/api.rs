@@ -83,6 +83,8 @@ pub(crate) async fn api_server(
         handlers,
         limits: Limits::default(),
     });
+    server.report_process();
+    server.metrics().include(skep_scheduler::metrics::expose);
     if let Some(audit) = &setup.audit {
         server.record_with(audit.clone());
     }

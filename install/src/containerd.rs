@@ -3,6 +3,9 @@
 use crate::paths::NodeFiles;
 use std::path::{Path, PathBuf};
 
+/// The first line of the configuration.
+pub const HEADER: &str = "# Written by skep at each start of containerd: changes are lost.\n";
+
 /// Major and minor version of containerd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(pub u32, pub u32);
@@ -47,6 +50,9 @@ pub struct Containerd {
     pub systemd_cgroup: bool,
     /// Whether this machine is a container itself: then AppArmor cannot be used, and no process can be protected from the OOM killer.
     pub restricted: bool,
+    /// Whether the network namespaces of pods are below `state`, as several containerds on one machine need. Multus and Istio look for
+    /// them only in `/run/netns`.
+    pub private_namespaces: bool,
 }
 
 impl Containerd {
@@ -63,6 +69,7 @@ impl Containerd {
             sandbox_image: Some(crate::PAUSE_IMAGE.to_owned()),
             systemd_cgroup: files.systemd_cgroup,
             restricted: false,
+            private_namespaces: false,
         }
     }
 
@@ -74,8 +81,7 @@ impl Containerd {
         let mut ttrpc = self.socket.clone().into_os_string();
         ttrpc.push(".ttrpc");
         format!(
-            r#"# Written by skep at each start of containerd: changes are lost.
-version = {format}
+            r#"{HEADER}version = {format}
 root = {}
 state = {}
 oom_score = {}
@@ -103,11 +109,12 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
         format!(
             r#"  disable_apparmor = {restricted}
   restrict_oom_score_adj = {restricted}
-  netns_mounts_under_state_dir = true
+  netns_mounts_under_state_dir = {private}
   enable_unprivileged_ports = true
   enable_unprivileged_icmp = true
 "#,
-            restricted = self.restricted
+            restricted = self.restricted,
+            private = self.private_namespaces,
         )
     }
 

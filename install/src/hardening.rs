@@ -1,4 +1,4 @@
-//! The setting `hardening`: a level that stands for other settings. Those that are set themselves keep their values.
+//! The setting `hardening`: a level that implies other settings. Those that are set themselves keep their values.
 
 use crate::files;
 use crate::settings::Settings;
@@ -11,11 +11,13 @@ pub const KEY: &str = "hardening";
 pub const BASIC: &str = "basic";
 /// The level that meets the CIS Kubernetes Benchmark.
 pub const CIS: &str = "cis";
+/// All levels.
+pub const LEVELS: [&str; 3] = ["off", BASIC, CIS];
 
-/// What `basic` stands for: a user of one namespace cannot take addresses of others.
+/// The settings that `basic` implies: a user of one namespace cannot take addresses of others.
 const OF_BASIC: &[(&str, &str)] = &[("allow-any-source", "labelled-namespaces"), ("external-ip-ranges", "")];
 
-/// What `cis` stands for in addition, besides the audit policy.
+/// The settings that `cis` implies in addition, besides the audit policy.
 const OF_CIS: &[(&str, &str)] = &[
     // Health checks of load balancers, and what a machine reads before it can trust the cluster with its token.
     ("anonymous-paths", "/healthz,/livez,/readyz,/api/v1/namespaces/kube-public/configmaps/cluster-info"),
@@ -44,7 +46,7 @@ pub fn is_cis(settings: &Settings) -> bool {
     settings.text(KEY).is_some_and(|level| level == CIS)
 }
 
-/// The settings, with those that their level stands for. `data` is the data directory of a server.
+/// The settings, with those that their level implies. `data` is the data directory of a server.
 #[must_use]
 pub fn expand(settings: &Settings, data: Option<&Path>) -> Settings {
     let policy = data.map(|data| audit_policy(data).display().to_string());

@@ -46,6 +46,7 @@ fn pods_are_reached_from_other_nodes_and_everything_is_removed() -> Result<()> {
     machine_reaches_pods(&cluster, &servers)?;
     nodes_are_isolated(&cluster)?;
     routes_work_without_agents(&cluster, &servers)?;
+    deleted_node_returns_only_with_a_new_agent(&cluster)?;
 
     let first = cluster.processes()?;
     up::up(&cluster.config, &cluster.layout)?;
@@ -154,4 +155,15 @@ fn routes_work_without_agents(cluster: &TestCluster, servers: &[ServedPod]) -> R
     cluster.wait("the agents to serve `exec`", || {
         servers.iter().all(|served| served.server.run(cluster, &["get", "127.0.0.1:8080"]).is_ok())
     })
+}
+
+/// As with a kubelet. A node that registered again by itself would have lost its cordon.
+fn deleted_node_returns_only_with_a_new_agent(cluster: &TestCluster) -> Result<()> {
+    let path = format!("/api/v1/nodes/{}", cluster.node(2)?.name);
+    cluster.api.delete(&path)?.success()?;
+    cluster.wait("the agent to notice", || cluster.logs().contains("the Node object was deleted"))?;
+    cluster.kill_on(2, "skep-agent")?;
+    assert_eq!(cluster.api.get(&path)?.status, 404);
+    cluster.start_agent_on(2)?;
+    cluster.wait("the node to register", || cluster.api.get(&path).is_ok_and(|node| node.status == 200))
 }

@@ -13,6 +13,7 @@ pub mod device_claims;
 pub mod domain;
 pub mod expressions;
 pub mod field;
+pub mod go;
 pub mod kinds;
 pub mod load_balancer;
 pub mod local_volumes;

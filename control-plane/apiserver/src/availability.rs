@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use skep_api::openapi::v3_path;
 use skep_api::{GroupVersion, Object};
 use skep_client::{Change, Client, Collection, Informer, Patch, WorkQueue, WriteOptions};
+use skep_metrics::{Exposition, Kind, Numbers};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,6 +97,29 @@ fn concerns_spec(change: &Change) -> bool {
     spec(&change.old) != spec(&change.new)
 }
 
+static FAILURES: Numbers<2> = Numbers::counter(
+    "aggregator_unavailable_apiservice_total",
+    ["name", "reason"],
+    "How often an APIService became unavailable.",
+);
+
+fn is_available(registration: &Value) -> bool {
+    conditions::find(registration, "Available").is_some_and(|condition| condition["status"] == "True")
+}
+
+/// Appends the metrics of aggregated servers.
+pub(crate) fn expose(caches: &crate::cache::Caches, out: &mut Exposition) {
+    let mut family =
+        out.family("aggregator_unavailable_apiservice", Kind::Gauge, "Whether an APIService is unavailable.");
+    for object in caches.peek_all(&skep_api::GroupResource::new(GROUP, RESOURCE), None) {
+        let tree = object.value();
+        if Backend::read(&tree["spec"]).is_some() {
+            family.sample(&[("name", &object.meta().name)], u8::from(!is_available(&tree)));
+        }
+    }
+    FAILURES.expose(out);
+}
+
 /// Checks aggregated servers.
 struct Checker {
     client: Arc<dyn Client>,
@@ -178,6 +202,9 @@ impl Checker {
         if let Some(patch) = status_patch(&object, &tree, &new) {
             let target = Collection::of(GROUP, "v1", RESOURCE).object(name).sub("status");
             let written = self.client.patch(&target, &patch, &options()).await;
+            if written.is_ok() && is_available(&tree) && new.status != "True" {
+                FAILURES.add([name, new.reason], 1);
+            }
             written
                 .map(drop)
                 .or_else(|status| if status.is_not_found() { Ok(()) } else { Err(status.message) })?;

@@ -89,12 +89,7 @@ impl Handler for Paths {
         let request = &authorized.request;
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
         let parts: Vec<&str> = path.split('/').filter(|p| !p.is_empty()).collect();
-        // OpenAPI documents accept GET and HEAD, other paths only GET.
-        let allowed = match *parts.as_slice() {
-            ["openapi", ..] => matches!(authorized.info.verb.as_str(), "get" | "head"),
-            _ => authorized.info.verb == "get",
-        };
-        if !allowed {
+        if authorized.info.verb != "get" && !takes_any_method(&parts, &self.endpoints.caches.table()) {
             return Err(Status::method_not_allowed());
         }
         let headers = request.headers();
@@ -141,6 +136,16 @@ impl Handler for Paths {
             Accept::default()
         };
         Ok(http_response::discovery(&accept, &found))
+    }
+}
+
+/// Whether upstream answers every method on a path as it does GET: it has no routes there, but a plain handler.
+fn takes_any_method(parts: &[&str], table: &ResourceTable) -> bool {
+    match *parts {
+        ["apis", "apiregistration.k8s.io"] => false,
+        [] | ["apis"] | ["apis", _] | ["openapi", ..] => true,
+        ["apis", group, _] => table.rows().any(|row| row.custom.is_some() && row.gvk.group == group),
+        _ => false,
     }
 }
 

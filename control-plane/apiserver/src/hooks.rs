@@ -188,6 +188,11 @@ pub struct WriteRequest<'a> {
 /// Admission control.
 #[async_trait]
 pub trait Admission: Send + Sync + 'static {
+    /// Whether a plugin is on.
+    fn has(&self, _plugin: crate::admission::Plugin) -> bool {
+        true
+    }
+
     /// Mutating step: changes the new object or rejects the write. Not called for deletions. Warnings are sent to the client.
     ///
     /// Returns whether a policy or webhook changed the object. Then the caller restores the fields that clients do not control, and

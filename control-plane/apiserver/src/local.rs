@@ -23,7 +23,7 @@ use skep_client::{
 use skep_store::Term;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 struct LocalClient {
     server: Arc<ApiServer>,
@@ -81,6 +81,13 @@ fn component(user: &str) -> &str {
         Some(name) => name,
         None => user,
     }
+}
+
+/// Counts a write in the metrics of clients, where alerts look for the failures of controllers.
+fn counted<T>(method: &str, began: Instant, result: Result<T, Status>) -> Result<T, Status> {
+    let code = result.as_ref().map_or_else(|status| status.code, |_| 200);
+    skep_client::metrics::count_request("in-process", method, code.try_into().ok(), began.elapsed());
+    result
 }
 
 fn log_warnings(warnings: &[String], info: &RequestInfo) {
@@ -145,7 +152,7 @@ impl Client for LocalClient {
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
         let permit = self.admit(Method::POST, &collection.path(), "").await?;
-        self.post(&permit, body, options).await
+        counted("POST", Instant::now(), self.post(&permit, body, options).await)
     }
 
     async fn create_subresource(
@@ -155,7 +162,7 @@ impl Client for LocalClient {
         options: &WriteOptions,
     ) -> Result<Arc<Object>, Status> {
         let permit = self.admit(Method::POST, &target.path(), "").await?;
-        self.post(&permit, body, options).await
+        counted("POST", Instant::now(), self.post(&permit, body, options).await)
     }
 
     async fn update(
@@ -168,7 +175,11 @@ impl Client for LocalClient {
         let call = self.write_call(&permit, options);
         let mut warnings =
             bodies::check(permit.row(), call.subresource, &mut body, &[], FieldValidation::Ignore)?;
-        let written = self.server.update_object(&call, permit.info(), body, &mut warnings).await?;
+        let written = counted(
+            "PUT",
+            Instant::now(),
+            self.server.update_object(&call, permit.info(), body, &mut warnings).await,
+        )?;
         log_warnings(&warnings, permit.info());
         Ok(written.object)
     }
@@ -194,7 +205,11 @@ impl Client for LocalClient {
                 validation: ignore,
                 force: options.force,
             };
-            let written = self.server.apply_object(&call, permit.info(), config, &mut warnings).await?;
+            let written = counted(
+                "PATCH",
+                Instant::now(),
+                self.server.apply_object(&call, permit.info(), config, &mut warnings).await,
+            )?;
             log_warnings(&warnings, permit.info());
             return Ok(written.object);
         }
@@ -202,7 +217,11 @@ impl Client for LocalClient {
         let kind = PatchType::parse(media_type)
             .filter(|_| call.row.patches().contains(&media_type))
             .ok_or_else(|| Status::unsupported_media_type(call.row.patches()))?;
-        let written = self.server.patch_object(&call, kind, sent, &mut warnings).await?;
+        let written = counted(
+            "PATCH",
+            Instant::now(),
+            self.server.patch_object(&call, kind, sent, &mut warnings).await,
+        )?;
         log_warnings(&warnings, permit.info());
         Ok(written.object)
     }
@@ -211,7 +230,11 @@ impl Client for LocalClient {
         let permit = self.admit(Method::DELETE, &target.path(), "").await?;
         let call = self.call(&permit, options.dry_run);
         let mut warnings = Vec::new();
-        let deleted = self.server.delete_object(&call, options, &mut warnings).await?;
+        let deleted = counted(
+            "DELETE",
+            Instant::now(),
+            self.server.delete_object(&call, options, &mut warnings).await,
+        )?;
         log_warnings(&warnings, permit.info());
         Ok(match deleted {
             Deleted::Gone(_) => None,

@@ -7,6 +7,7 @@ use crate::flowcontrol::{self, FlowControl};
 use crate::hooks::{Admission, Authenticator, Authorizer, Handlers};
 use crate::http::Metrics;
 use crate::registry::Registry;
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -87,6 +88,24 @@ impl ApiServer {
             audit: OnceLock::new(),
             stopping: watch::channel(false).0,
         })
+    }
+
+    /// Adds the metrics that exist once in a process, and the numbers of objects.
+    pub fn report_process(&self) {
+        let caches = self.registry.caches.clone();
+        self.metrics.include(move |out| {
+            skep_metrics::process(out, crate::endpoints::GIT_VERSION);
+            skep_client::metrics::expose(out);
+            crate::availability::expose(&caches, out);
+            let resources: BTreeSet<_> = caches.table().rows().map(|row| row.stored_in()).collect();
+            let mut family =
+                out.family("apiserver_storage_objects", skep_metrics::Kind::Gauge, "Stored objects.");
+            for (resource, cache) in
+                resources.iter().filter_map(|resource| Some((resource, caches.cache(resource)?)))
+            {
+                family.sample(&[("resource", &resource.to_string())], cache.size().0);
+            }
+        });
     }
 
     /// The metrics that `/metrics` serves.

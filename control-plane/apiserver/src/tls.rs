@@ -1,22 +1,20 @@
 //! TLS configurations for clients, node agents and webhooks.
 
-mod bundle;
 mod configurations;
 
 pub(crate) use configurations::Configurations;
 
 use crate::pki::Identity;
-use bundle::BundleVerifier;
 use parking_lot::RwLock;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::CryptoProvider;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use skep_tls::{Authorities, provider};
 use std::sync::Arc;
 
 /// Why a TLS configuration is invalid.
@@ -28,24 +26,12 @@ pub enum TlsError {
     /// Rejected by rustls.
     #[error(transparent)]
     Rustls(#[from] rustls::Error),
-    /// The CA cannot verify clients.
+    /// Unusable CA certificates.
     #[error(transparent)]
-    Verifier(#[from] rustls::server::VerifierBuilderError),
+    Authorities(#[from] skep_tls::Error),
     /// The server stopped meanwhile.
     #[error("building a TLS configuration was interrupted: {0}")]
     Interrupted(tokio::task::JoinError),
-}
-
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn roots(ca_pem: &str) -> Result<RootCertStore, TlsError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca_pem.as_bytes()) {
-        roots.add(certificate?)?;
-    }
-    Ok(roots)
 }
 
 /// A certificate and key that can be replaced at runtime. New connections use the current one; existing connections continue.
@@ -103,19 +89,7 @@ impl ResolvesClientCert for CurrentCertificate {
 
 /// Verifies that a client certificate was issued by this CA for clients, and has not expired.
 pub(crate) fn client_verifier(ca_pem: &str) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    verifier_with(roots(ca_pem)?)
-}
-
-/// As [`client_verifier`], for a single CA.
-pub(crate) fn verifier_of(ca: CertificateDer<'_>) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    roots.add(ca)?;
-    verifier_with(roots)
-}
-
-fn verifier_with(roots: RootCertStore) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-    Ok(verifier.allow_unauthenticated().build()?)
+    Ok(Authorities::from_pem(ca_pem.as_bytes())?.of_clients()?)
 }
 
 /// Accepts any certificate whose key the client has. The names of the verifier's CA tell clients which certificate to send.
@@ -183,40 +157,20 @@ pub fn agent_client(
     certificate: Arc<CurrentCertificate>,
     ca_pem: &str,
 ) -> Result<Arc<rustls::ClientConfig>, TlsError> {
-    let mut config = rustls::ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots(ca_pem)?)
-        .with_client_cert_resolver(certificate);
+    let mut config =
+        skep_tls::client(Authorities::from_pem(ca_pem.as_bytes())?)?.with_client_cert_resolver(certificate);
     // A resumed session would keep using the old certificate.
     config.resumption = Resumption::disabled();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 
-/// CA bundles of distributions; the first existing file is used.
-const SYSTEM_CA_BUNDLES: [&str; 2] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
-
 /// Client configuration for webhooks: HTTP/1.1, verified with these CA certificates, or with the system's CA bundle if there are
 /// none.
 pub fn verifying_client(authorities: &[u8]) -> Result<Arc<rustls::ClientConfig>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    if authorities.is_empty() {
-        let bundle = SYSTEM_CA_BUNDLES.iter().find_map(|path| std::fs::read(path).ok()).unwrap_or_default();
-        // rustls rejects some certificates of system bundles.
-        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&bundle).flatten());
-    }
-    let bundle = CertificateDer::pem_slice_iter(authorities).collect::<Result<Vec<_>, _>>()?;
-    for certificate in &bundle {
-        roots.add(certificate.clone())?;
-    }
-    let provider = provider();
-    let algorithms = provider.signature_verification_algorithms;
-    let mut config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(BundleVerifier { roots, bundle, algorithms }))
-        .with_no_client_auth();
+    let authorities =
+        if authorities.is_empty() { Authorities::system() } else { Authorities::from_pem(authorities) };
+    let mut config = skep_tls::client(authorities?)?.with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

@@ -52,6 +52,9 @@ impl ApiServer {
             self.registry.begin(call).await?;
         }
         let mut body = body.clone();
+        if call.subresource.is_empty() {
+            crate::registry::meta::wipe(&mut body);
+        }
         bodies::apply_defaults(call.row, call.subresource, &mut body)?;
         let write = call.write(Operation::Create, call.name);
         self.registry.admission.admit(&write, &mut body, None, warnings).await?;

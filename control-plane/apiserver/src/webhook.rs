@@ -1,6 +1,7 @@
 //! Webhook client: posts JSON over HTTPS.
 
 use crate::aggregation::Aggregator;
+use crate::dial::redirect::{MAX_REDIRECTS, is_same_server, location};
 use crate::dial::{Destination, Dialer, Endpoint, Services};
 use crate::hooks::{Body, full};
 use crate::tls::{self, Configurations};
@@ -215,11 +216,34 @@ impl Webhooks {
         let path = format!("{path}{separator}timeout={seconds}s");
         let url = format!("https://{}{path}", target.authority());
         // Boxed, because all that admission does contains this future with its connection.
-        let exchange: BoxFuture<'_, _> = Box::pin(self.exchange(target, request_body, &url, &path));
+        let exchange: BoxFuture<'_, _> = Box::pin(self.follow(target, request_body, &url));
         match tokio::time::timeout(timeout, exchange).await {
             Ok(done) => done,
             Err(_) => Err(CallError::Timeout(url)),
         }
+    }
+
+    /// Posts the request again after a redirect that keeps the method, such as those of web frameworks to a path with a final slash. The
+    /// request, which may contain a Secret, goes to no other server.
+    async fn follow(&self, target: &Target, request_body: &Value, url: &str) -> Result<Value, CallError> {
+        let failed = |why: String| CallError::Connect { url: url.into(), why };
+        let mut at: Uri = url.parse().map_err(|why: http::uri::InvalidUri| failed(why.to_string()))?;
+        for _ in 0..MAX_REDIRECTS {
+            let path = at.path_and_query().map_or("/", |path| path.as_str());
+            let response = self.exchange(target, request_body, url, path).await?;
+            match location(&at, response.headers())
+                .filter(|_| matches!(response.status().as_u16(), 307 | 308))
+            {
+                Some(next) if is_same_server(&at, &next) => at = next,
+                Some(next) => {
+                    return Err(failed(format!(
+                        "redirected to another server: put {next} into the clientConfig"
+                    )));
+                }
+                None => return read(response, url).await,
+            }
+        }
+        Err(failed(format!("stopped after {MAX_REDIRECTS} redirects")))
     }
 
     async fn exchange(
@@ -228,7 +252,7 @@ impl Webhooks {
         request_body: &Value,
         url: &str,
         path: &str,
-    ) -> Result<Value, CallError> {
+    ) -> Result<Response<Incoming>, CallError> {
         let connect_error =
             |why: &dyn std::fmt::Display| CallError::Connect { url: url.into(), why: why.to_string() };
         let request: Request<Body> = Request::post(path)
@@ -240,9 +264,8 @@ impl Webhooks {
             .map_err(|e| connect_error(&e))?;
         if let Some(aggregator) = self.aggregator.as_ref().filter(|_| target.is_own_service()) {
             let response = aggregator.send_own(request).await;
-            let response = response
-                .map_err(|status| CallError::ErrorResponse { code: status.code, message: status.message })?;
-            return read(response, url).await;
+            return response
+                .map_err(|status| CallError::ErrorResponse { code: status.code, message: status.message });
         }
         let (host, port, _) = target.parts();
         let endpoint = match &target.address {
@@ -257,8 +280,7 @@ impl Webhooks {
         let name = ServerName::try_from(host).map_err(|e| connect_error(&e))?;
         let to = Destination { endpoint, name, tls };
         let response = self.dialer.send_shared(&self.services, &to, request).await;
-        let response = response.map_err(|e| connect_error(&e))?;
-        read(response, url).await
+        response.map_err(|e| connect_error(&e))
     }
 }
 

@@ -8,6 +8,7 @@ pub mod election;
 pub mod events;
 pub mod follow;
 pub mod informer;
+pub mod metrics;
 pub mod net;
 pub mod node_keys;
 pub mod options;

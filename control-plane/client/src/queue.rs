@@ -1,6 +1,7 @@
 //! A work queue of keys for controllers: a key is queued at most once, is processed by one worker at a time, may be added with a
 //! delay, and is retried with exponential backoff.
 
+use crate::metrics::{ADDS, DEPTH, RETRIES, WAITS, WORK};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
@@ -14,10 +15,14 @@ const MIN_BACKOFF: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
 struct State<K> {
-    ready: VecDeque<K>,
+    /// In metrics; a queue without a name has none.
+    name: Option<&'static str>,
+    /// With the time since which they wait.
+    ready: VecDeque<(K, Instant)>,
     /// Keys in `ready`, and keys to be queued again when their worker is done.
     dirty: HashSet<K>,
-    processing: HashSet<K>,
+    /// With the time at which their work began.
+    processing: HashMap<K, Instant>,
     delayed: BTreeSet<(Instant, K)>,
     due: BTreeMap<K, Instant>,
     failures: HashMap<K, u32>,
@@ -32,9 +37,10 @@ pub struct WorkQueue<K> {
 impl<K: Clone + Ord + Hash> Default for WorkQueue<K> {
     fn default() -> Self {
         let state = State {
+            name: None,
             ready: VecDeque::new(),
             dirty: HashSet::new(),
-            processing: HashSet::new(),
+            processing: HashMap::new(),
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
             failures: HashMap::new(),
@@ -43,10 +49,51 @@ impl<K: Clone + Ord + Hash> Default for WorkQueue<K> {
     }
 }
 
+impl<K> Drop for State<K> {
+    fn drop(&mut self) {
+        self.name.inspect(|name| DEPTH.add([name], -(self.ready.len() as i64)));
+    }
+}
+
 impl<K: Clone + Ord + Hash> State<K> {
     fn add(&mut self, key: K) {
-        if self.dirty.insert(key.clone()) && !self.processing.contains(&key) {
-            self.ready.push_back(key);
+        if self.dirty.insert(key.clone()) && !self.processing.contains_key(&key) {
+            self.push(key);
+        }
+    }
+
+    fn push(&mut self, key: K) {
+        self.ready.push_back((key, Instant::now()));
+        self.count(1);
+    }
+
+    /// Counts keys that have been queued.
+    fn count(&self, keys: usize) {
+        if let Some(name) = self.name {
+            ADDS.add([name], keys as i64);
+            DEPTH.add([name], keys as i64);
+        }
+    }
+
+    /// Gives the first key to a worker.
+    fn pop(&mut self, now: Instant) -> Option<K> {
+        let (key, since) = self.ready.pop_front()?;
+        self.dirty.remove(&key);
+        self.processing.insert(key.clone(), now);
+        if let Some(name) = self.name {
+            DEPTH.add([name], -1);
+            WAITS.observe([name], now.saturating_duration_since(since));
+        }
+        Some(key)
+    }
+
+    /// Takes a key back from its worker.
+    fn finish(&mut self, key: &K) {
+        if let (Some(began), Some(name)) = (self.processing.remove(key), self.name) {
+            WORK.observe([name], began.elapsed());
+        }
+        if self.dirty.contains(key) {
+            self.push(key.clone());
         }
     }
 
@@ -66,6 +113,16 @@ impl<K: Clone + Ord + Hash> State<K> {
 }
 
 impl<K: Clone + Ord + Hash> WorkQueue<K> {
+    /// Shows the queue in the metrics `workqueue_*`. Only the first name counts.
+    pub fn report_as(&self, name: &'static str) {
+        let mut state = self.state.lock();
+        if state.name.is_none() {
+            state.name = Some(name);
+            state.count(state.ready.len());
+            RETRIES.add([name], 0);
+        }
+    }
+
     /// Adds a key, unless it is queued already.
     pub fn add(&self, key: K) {
         self.state.lock().add(key);
@@ -97,10 +154,9 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
         loop {
             let due = {
                 let mut state = self.state.lock();
-                let due = state.queue_due(Instant::now());
-                if let Some(key) = state.ready.pop_front() {
-                    state.dirty.remove(&key);
-                    state.processing.insert(key.clone());
+                let now = Instant::now();
+                let due = state.queue_due(now);
+                if let Some(key) = state.pop(now) {
                     if !state.ready.is_empty() {
                         self.wake.notify_one();
                     }
@@ -120,18 +176,11 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
         }
     }
 
-    fn finish(state: &mut State<K>, key: &K) {
-        state.processing.remove(key);
-        if state.dirty.contains(key) {
-            state.ready.push_back(key.clone());
-        }
-    }
-
     /// Marks a key as processed and resets its backoff.
     pub fn done(&self, key: &K) {
         let mut state = self.state.lock();
         state.failures.remove(key);
-        Self::finish(&mut state, key);
+        state.finish(key);
         drop(state);
         self.wake.notify_one();
     }
@@ -140,7 +189,8 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
     pub fn retry(&self, key: &K) {
         let delay = {
             let mut state = self.state.lock();
-            Self::finish(&mut state, key);
+            state.finish(key);
+            state.name.inspect(|name| RETRIES.add([name], 1));
             let failures = state.failures.entry(key.clone()).or_insert(0);
             *failures += 1;
             MIN_BACKOFF.saturating_mul(1 << (*failures - 1).min(20)).min(MAX_BACKOFF)
@@ -178,6 +228,34 @@ mod tests {
         queue.done(&"a");
         queue.done(&"b");
         assert!(queue.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn metrics_follow_the_keys_of_a_named_queue() {
+        let value = |name: &str| {
+            let mut out = skep_metrics::Exposition::default();
+            crate::metrics::expose(&mut out);
+            let series = format!("workqueue_{name}{{name=\"q\"}} ");
+            out.into_text().lines().find_map(|line| line.strip_prefix(&series)?.parse::<i64>().ok()).unwrap()
+        };
+        let queue = WorkQueue::default();
+        queue.add("a");
+        queue.report_as("q");
+        ["a", "b"].into_iter().for_each(|key| queue.add(key));
+        tokio::time::advance(Duration::from_secs(3)).await;
+        let key = queue.next().await;
+        tokio::time::advance(Duration::from_secs(2)).await;
+        queue.retry(&key);
+        let names = [
+            "adds_total",
+            "depth",
+            "retries_total",
+            "queue_duration_seconds_sum",
+            "work_duration_seconds_sum",
+        ];
+        assert_eq!(names.map(value), [2, 1, 1, 3, 2]);
+        drop(queue);
+        assert_eq!(value("depth"), 0);
     }
 
     #[tokio::test(start_paused = true)]

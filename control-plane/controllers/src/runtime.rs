@@ -80,6 +80,7 @@ where
     F: Fn(Key) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Outcome> + Send + 'static,
 {
+    queue.report_as(controller);
     let reconcile = Arc::new(reconcile);
     for _ in 0..workers {
         let (queue, reconcile) = (queue.clone(), reconcile.clone());

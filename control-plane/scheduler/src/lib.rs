@@ -11,6 +11,7 @@ mod csi;
 mod devices;
 mod evict;
 mod failure;
+pub mod metrics;
 mod queue;
 mod services;
 mod storage;
@@ -266,6 +267,7 @@ pub async fn run(
         controllers,
         state: Mutex::default(),
     });
+    *metrics::RUNNING.lock() = Arc::downgrade(&scheduler);
     let notify = scheduler.state.lock().queue.notify();
     on_change(&namespaces, &scheduler, Scheduler::namespace_changed);
     on_change(&services, &scheduler, Scheduler::service_changed);
@@ -394,7 +396,9 @@ impl Scheduler {
         };
         state.cycle = state.cycle.wrapping_add(1);
         let cycle = state.cycle;
-        match schedule(&pod, &state.cluster, &defaults, cycle) {
+        let decision = schedule(&pod, &state.cluster, &defaults, cycle);
+        metrics::ALGORITHM.observe([], now.elapsed());
+        match decision {
             Decision::Bind(node) => {
                 let chosen = state.cluster.node(&node).map(|(node, _)| {
                     let devices = pod.devices.as_ref().and_then(|needs| needs.allocate(node).ok());
@@ -415,8 +419,16 @@ impl Scheduler {
                 let bound = Pod { node: node.clone(), devices: None, ..(*pod).clone() };
                 state.cluster.put_pod(Arc::new(bound));
                 state.end_nomination(&pod.meta.uid);
+                let history = state.queue.history(&pod.meta.uid).unwrap_or((now, 1));
                 drop(state);
-                tokio::spawn(self.clone().bind(pod, node, choices, devices, cancelled));
+                let binding = self.clone().bind(pod, node, choices, devices, cancelled);
+                tokio::spawn(async move {
+                    let is_bound = binding.await;
+                    metrics::attempted(if is_bound { "scheduled" } else { "error" }, now);
+                    if is_bound {
+                        metrics::bound(history);
+                    }
+                });
             }
             Decision::Unschedulable(failure) => {
                 if let Some(claim) = pod.devices.as_ref().and_then(|needs| needs.to_deallocate(&failure)) {
@@ -427,6 +439,7 @@ impl Scheduler {
                     tokio::spawn(async move { scheduler.delete_extended_claim(&pod, &claim).await });
                 }
                 self.unschedulable(state, pod, &failure);
+                metrics::attempted("unschedulable", now);
             }
         }
         Next::Decided
@@ -482,6 +495,7 @@ impl Scheduler {
         default_constraints(selector)
     }
 
+    /// Prepares the volumes and devices of a pod, and binds it. Returns whether that succeeded.
     async fn bind(
         self: Arc<Self>,
         pod: Arc<Pod>,
@@ -489,7 +503,7 @@ impl Scheduler {
         choices: Vec<AssumedVolume>,
         mut devices: Vec<Allocation>,
         cancelled: oneshot::Receiver<Status>,
-    ) {
+    ) -> bool {
         let meta = &pod.meta;
         let body = json!({
             "apiVersion": "v1", "kind": "Binding",
@@ -538,6 +552,7 @@ impl Scheduler {
             Ok(_) => {
                 let message = format!("Successfully assigned {}/{} to {node}", meta.namespace, meta.name);
                 self.events.normal(&about, "Scheduled", message);
+                true
             }
             Err(status) => {
                 // If the pod is gone or bound, the informer's next event decides.
@@ -546,6 +561,7 @@ impl Scheduler {
                     tracing::warn!(pod = meta.key(), %status, "cannot bind the pod; retrying");
                     self.record_failure(pod, Failure::not_bound(&status)).await;
                 }
+                false
             }
         }
     }

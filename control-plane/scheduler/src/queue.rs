@@ -57,6 +57,7 @@ struct Failures {
 #[derive(Default)]
 pub(crate) struct Queue {
     pods: HashMap<Uid, Arc<Pod>>,
+    arrivals: HashMap<Uid, Instant>,
     ranks: HashMap<Uid, Rank>,
     active: BTreeSet<Rank>,
     failed: HashMap<Uid, FailedPod>,
@@ -84,6 +85,7 @@ impl Queue {
     pub(crate) fn put(&mut self, pod: Arc<Pod>) {
         let uid = pod.meta.uid.clone();
         let old = self.pods.insert(uid.clone(), pod.clone());
+        self.arrivals.entry(uid.clone()).or_insert_with(Instant::now);
         if let Some(old) = old
             && self.failed.contains_key(&uid)
         {
@@ -94,6 +96,18 @@ impl Queue {
             return;
         }
         self.activate(&uid);
+    }
+
+    /// When a pod arrived, and the number of its present attempt.
+    pub(crate) fn history(&self, uid: &str) -> Option<(Instant, u32)> {
+        let failed = self.failures.get(uid).map_or(0, |failures| failures.rejections + failures.errors);
+        Some((*self.arrivals.get(uid)?, failed + 1))
+    }
+
+    /// The numbers of pods that are ready, that wait for their backoff, and that wait for a change.
+    pub(crate) fn lengths(&self) -> [usize; 3] {
+        let unschedulable = self.failed.values().filter(|failed| failed.wait == Wait::Change).count();
+        [self.active.len(), self.failed.len() - unschedulable, unschedulable]
     }
 
     /// Updates a pod that is being bound.
@@ -125,6 +139,7 @@ impl Queue {
     /// Removes a pod.
     pub(crate) fn remove(&mut self, uid: &str) {
         self.pods.remove(uid);
+        self.arrivals.remove(uid);
         self.forget_failure(uid);
         self.held.remove(uid);
         self.failures.remove(uid);

@@ -1,5 +1,5 @@
 //! Streaming connections of the API server and the node agents: copying between two upgraded connections ([`splice`]), WebSocket
-//! servers ([`websocket`]), SPDY/3.1 clients ([`spdy`]), TLS without certificate verification ([`tls`]), and the hashes with which a
+//! servers ([`websocket`]), SPDY/3.1 clients ([`spdy`]), and the hashes with which a
 //! machine verifies a cluster's CA before it joins ([`pin`]).
 //!
 //! For `kubectl exec`, `attach` and `port-forward`, the API server forwards the upgrade request to the agent, which forwards it to the
@@ -9,6 +9,5 @@
 pub mod pin;
 pub mod spdy;
 pub mod splice;
-pub mod tls;
 pub mod upgrade;
 pub mod websocket;

@@ -7,7 +7,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
@@ -77,10 +77,13 @@ pub fn io_error(error: Error) -> io::Error {
 
 /// Closes a socket as clients expect: sends a close frame with the code "normal" and waits for theirs, which a slow client sends only when
 /// it has read everything before. If the connection were closed earlier, its next ping would reset it, and the rest would be lost.
+///
+/// The sending side ends at once: Python's client polls its socket while the last frames are in its TLS buffer, and wakes up only then.
 pub async fn end<S: AsyncRead + AsyncWrite + Unpin>(mut socket: WebSocketStream<S>) {
     use futures::StreamExt;
     let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
     let _ = socket.close(Some(frame)).await;
+    let _ = socket.get_mut().shutdown().await;
     while let Ok(Some(Ok(_))) = tokio::time::timeout(SILENCE, socket.next()).await {}
 }
 
@@ -103,6 +106,15 @@ mod tests {
         // This also sends the client's close frame.
         assert!(client.next().await.is_none());
         ended.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_end_of_the_connection_follows_the_close_frame_without_an_answer() {
+        let (near, mut far) = tokio::io::duplex(1 << 10);
+        let ended = tokio::spawn(end(WebSocketStream::from_raw_socket(near, Role::Server, None).await));
+        let mut sent = Vec::new();
+        tokio::io::AsyncReadExt::read_to_end(&mut far, &mut sent).await.unwrap();
+        assert!(sent == [0x88, 2, 3, 232] && !ended.is_finished());
     }
 
     #[tokio::test(start_paused = true)]

@@ -159,7 +159,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "hardening",
-        Kind::Choice(&["off", "basic", "cis"]),
+        Kind::Choice(&crate::hardening::LEVELS),
         Scope::Machine,
         &[],
         "Stricter defaults of other settings; cis meets the CIS Kubernetes Benchmark (default: that of the cluster when the machine joined; basic in a new one)",
@@ -167,7 +167,12 @@ pub const KEYS: &[Key] = &[
     server(
         "enable-admission-plugins",
         Kind::JoinedOrNone,
-        "Admission plugins besides those that are always on, such as AlwaysPullImages",
+        "Admission plugins besides the default ones, such as AlwaysPullImages",
+    ),
+    server(
+        "disable-admission-plugins",
+        Kind::JoinedOrNone,
+        "Admission plugins that are off, such as ServiceAccount",
     ),
     server(
         "external-ip-ranges",

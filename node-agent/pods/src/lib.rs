@@ -39,6 +39,7 @@ pub mod shutdown;
 pub mod start_guard;
 pub mod static_pods;
 pub mod systemd;
+mod timings;
 pub mod usage;
 pub mod user_namespaces;
 pub mod volumes;

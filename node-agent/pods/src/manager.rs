@@ -451,7 +451,9 @@ impl Pods {
     /// Sends changed listings to the workers, and removes orphaned pods.
     async fn relist(&self, pods: &Informer) {
         let requested = Instant::now();
-        let all = match self.cx.rt.list().await {
+        let listed = self.cx.rt.list().await;
+        crate::timings::RELIST.observe([], requested.elapsed());
+        let all = match listed {
             Ok(l) => l,
             Err(error) => {
                 tracing::debug!(%error, "container runtime is not responding");

@@ -28,6 +28,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+/// The version of the kubelet whose work the agent does.
+pub(crate) const KUBELET_VERSION: &str = "v1.36.0";
 /// Facts about the machine, read once.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
@@ -168,7 +170,7 @@ impl Facts {
             "bootID": read("/proc/sys/kernel/random/boot_id"),
             "kernelVersion": read("/proc/sys/kernel/osrelease"),
             "osImage": image, "containerRuntimeVersion": runtime,
-            "kubeletVersion": "v1.36.0", "kubeProxyVersion": "",
+            "kubeletVersion": KUBELET_VERSION, "kubeProxyVersion": "",
             "operatingSystem": "linux", "architecture": ARCH,
         });
         if let Some(swap) = swap(&read("/proc/meminfo")) {
@@ -413,11 +415,13 @@ impl NodeObject {
                     if has_platform(&node) { node } else { self.register().await.unwrap_or(node) }
                 }
                 Ok(None) => {
-                    written = None;
-                    match self.register().await {
-                        Ok(v) => v,
-                        Err(_) => Value::Null,
+                    // As with a kubelet: a new object would lack the cordon, and take pods again.
+                    if written.take().is_some() {
+                        tracing::warn!(
+                            "the Node object was deleted; restart the agent to register the node again"
+                        );
                     }
+                    Value::Null
                 }
                 Err(e) => {
                     tracing::debug!(error = %e.message, "cannot read node");

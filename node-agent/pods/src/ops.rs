@@ -61,7 +61,9 @@ async fn make_cgroup(cx: &Context, pod: &Pod, spec: &PodSpec) -> io::Result<()> 
     let max_pids = cx.node.settings.max_pids;
     let huge_pages = huge_pages::pod_limits(spec, &cx.node.huge_pages);
     blocking(cx, move |cgroups| {
+        let began = std::time::Instant::now();
         cgroups.ensure(&own, Some(&limits))?;
+        crate::timings::CGROUPS.observe(["create"], began.elapsed());
         cgroups.limit_huge_pages(&own, &huge_pages)?;
         if let Some(max) = max_pids {
             cgroups.limit_pids(&own, max)?;
@@ -521,10 +523,12 @@ pub async fn finish(cx: Context, pod: Arc<Pod>) -> OpResult {
             tracing::warn!(%uid, %error, "cannot release the users of a pod");
             return OpResult::Retry;
         }
+        let began = std::time::Instant::now();
         if let Err(error) = cx.cgroups.remove(&cgroup) {
             tracing::debug!(%uid, %error, "cannot remove cgroup yet");
             return OpResult::Retry;
         }
+        crate::timings::CGROUPS.observe(["destroy"], began.elapsed());
         OpResult::Succeeded
     });
     done.await.unwrap_or(OpResult::Retry)

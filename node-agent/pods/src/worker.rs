@@ -100,6 +100,8 @@ pub struct Worker {
     write_failures: u32,
     /// Whether nothing of the pod exists in the runtime yet.
     is_new: bool,
+    /// When a new pod arrived, until it runs.
+    arrived_at: Option<Instant>,
     /// When the runtime last answered this worker.
     read_at: Instant,
     /// Whether the status stays in the agent: that of a static pod, or of one that the API server has not listed yet.
@@ -153,6 +155,7 @@ impl Worker {
             write_again_at: None,
             write_failures: 0,
             is_new: false,
+            arrived_at: None,
             read_at: Instant::now(),
             keeps_status: false,
             sent: None,
@@ -181,6 +184,7 @@ impl Worker {
     /// then.
     pub fn expect_nothing(&mut self) {
         self.is_new = true;
+        self.arrived_at = Some(Instant::now());
     }
 
     /// Keeps the status in the agent until the API server's version of the pod arrives. Static pods have none: their status is copied to
@@ -465,6 +469,9 @@ impl Worker {
             self.clean().await;
             return None;
         }
+        if let Some(arrived_at) = self.arrived_at.take_if(|_| p.status.phase.as_deref() == Some("Running")) {
+            crate::timings::POD_START.observe([], arrived_at.elapsed());
+        }
         for (name, b) in &p.backoff {
             self.state.backoff.insert(name.clone(), *b);
         }
@@ -544,7 +551,16 @@ impl Worker {
         let tx = self.tx.clone();
         let finished = op.clone();
         let h = tokio::spawn(async move {
+            let began = Instant::now();
             let done = work.await;
+            // The others wait for grace periods.
+            let kind = match finished {
+                Op::Sandbox => Some("create"),
+                Op::Start(_) => Some("sync"),
+                Op::Resize => Some("update"),
+                _ => None,
+            };
+            kind.inspect(|kind| crate::timings::POD_WORK.observe([kind], began.elapsed()));
             let _ = tx.send(Message::Done(finished, done));
         });
         self.state.in_flight.insert(op.clone());

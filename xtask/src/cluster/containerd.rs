@@ -32,6 +32,7 @@ pub fn config_toml(config: &Config, node: &Node, version: Version) -> String {
         registries: Some(registries(config, node)),
         // These clusters also run on machines that are containers themselves.
         restricted: true,
+        private_namespaces: true,
         ..Containerd::of(&daemons::paths(config, node))
     };
     settings.config(version)

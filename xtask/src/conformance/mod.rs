@@ -72,7 +72,7 @@ pub struct ConformanceArgs {
     #[arg(long, value_name = "PATH")]
     apply: Option<PathBuf>,
     /// The setting `hardening` of the cluster. `cis` leaves out AlwaysPullImages, since the images are imported.
-    #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = ["off", "basic", "cis"], conflicts_with = "against")]
+    #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = skep::hardening::LEVELS, conflicts_with = "against")]
     hardening: String,
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]

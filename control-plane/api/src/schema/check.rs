@@ -87,6 +87,10 @@ pub fn check_patched(
     duplicates: &[String],
     validation: FieldValidation,
 ) -> Result<Checked, Status> {
+    // Upstream converts the result of a strategic merge without looking at its kind. Ansible sends that of the parent to `scale`.
+    if let (Some(_), Value::Object(map)) = (merged, &mut *value) {
+        map.retain(|key, value| !(matches!(key.as_str(), "apiVersion" | "kind") && value.is_string()));
+    }
     identify(gvk, value)?;
     let shown = merged.map_or_else(|| value.to_string(), printed);
     let describe = if merged.is_some() { Mismatch::in_map } else { Mismatch::in_json };

@@ -109,12 +109,18 @@ fn quantity(text: &str) -> Result<Value, Wrong> {
     Quantity::parse(text).map(|q| q.to_string().into()).map_err(|error| Wrong::Text(error.to_string()))
 }
 
-/// Validates base64 with padding, ignoring line breaks as Go does.
+/// Validates base64 as Go does, and gives it the form in which Go would write it again.
 fn bytes(text: &mut String) -> Result<(), String> {
     if text.contains(['\r', '\n']) {
         text.retain(|c| !matches!(c, '\r' | '\n'));
     }
-    STANDARD.decode(text.as_bytes()).map(drop).map_err(|error| {
+    let decoded = match STANDARD.decode(text.as_bytes()) {
+        Err(base64::DecodeError::InvalidLastSymbol(..)) => {
+            crate::go::base64(text).map(|bytes| *text = STANDARD.encode(bytes))
+        }
+        decoded => decoded.map(drop),
+    };
+    decoded.map_err(|error| {
         let at = match error {
             base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => at,
             // Go reports the start of the incomplete group.

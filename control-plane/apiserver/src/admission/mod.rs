@@ -1,11 +1,7 @@
 //! Admission: the built-in plugins ([`BuiltIn`]), and with them policies and webhooks ([`AdmissionWebhooks`]).
 //!
-//! The plugins are, in upstream's order: NamespaceLifecycle, LimitRanger, ServiceAccount, NodeRestriction,
-//! TaintNodesByCondition, PodSecurity, Priority, DefaultTolerationSeconds, DefaultStorageClass, StorageObjectInUseProtection,
-//! PersistentVolumeClaimResize, RuntimeClass, CertificateApproval, CertificateSigning, CertificateSubjectRestriction,
-//! DefaultIngressClass, PodTopologyLabels, NodeDeclaredFeatureValidator, PodResizeValidator, ResourceQuota, and each
-//! [`OptionalPlugin`] that is on. They also contain the privilege escalation checks for roles and bindings, for the parameters of policies
-//! and for the devices of claims, which upstream has in their storage.
+//! Each [`Plugin`] can be turned on or off. The privilege escalation checks for roles and bindings, for the parameters of policies and for
+//! the devices of claims cannot; upstream has them in their storage.
 
 mod annotations;
 mod certificates;
@@ -38,7 +34,7 @@ mod webhooks;
 
 pub use annotations::AuditAnnotations;
 pub(crate) use annotations::{PATCHES, annotate};
-pub use settings::{OptionalPlugin, Settings};
+pub use settings::{Plugin, Settings};
 pub use webhooks::AdmissionWebhooks;
 
 use crate::authz::Rbac;
@@ -75,10 +71,6 @@ impl BuiltIn {
     #[must_use]
     pub fn with_settings(self, settings: Settings) -> Self {
         BuiltIn { settings, ..self }
-    }
-
-    fn has(&self, plugin: OptionalPlugin) -> bool {
-        self.settings.plugins.contains(&plugin)
     }
 
     /// Says whether the cluster gives nodes their pod ranges. If it does not, nodes may choose them.
@@ -121,6 +113,9 @@ impl BuiltIn {
         new: Option<&Value>,
         old: Option<&Object>,
     ) -> Result<(), Status> {
+        if !self.has(Plugin::NodeRestriction) {
+            return Ok(());
+        }
         let find = |group: &str, resource: &str, namespace: &str, name: &str| {
             self.find(group, resource, namespace, name)
         };
@@ -150,6 +145,10 @@ impl BuiltIn {
 
 #[async_trait]
 impl Admission for BuiltIn {
+    fn has(&self, plugin: Plugin) -> bool {
+        self.settings.has(plugin)
+    }
+
     async fn admit(
         &self,
         request: &WriteRequest<'_>,
@@ -160,45 +159,56 @@ impl Admission for BuiltIn {
         if request.operation == Operation::Connect {
             return Ok(false);
         }
-        if namespace::applies_to(request) {
+        if self.has(Plugin::NamespaceLifecycle) && namespace::applies_to(request) {
             let found = self.find("", "namespaces", "", request.namespace)?;
             namespace::admit(request, found.as_deref())?;
         }
-        if limits::applies_to(request) && !limits::is_deleting(old) {
+        if self.has(Plugin::LimitRanger) && limits::applies_to(request) && !limits::is_deleting(old) {
             limits::fill(new, &self.all("", "limitranges", Some(request.namespace)));
         }
-        if service_account::applies_to(request) && request.operation == Operation::Create {
+        if self.has(Plugin::ServiceAccount)
+            && service_account::applies_to(request)
+            && request.operation == Operation::Create
+        {
             let account = self.account(request.namespace, new).await?;
             service_account::admit(request, new, account.as_deref(), &uuid::Uuid::new_v4().to_string())?;
         }
         self.restrict(request, Some(new), old)?;
-        node::taint(request, new);
-        if self.has(OptionalPlugin::AlwaysPullImages) && image_pulls::applies_to(request, new, old) {
+        if self.has(Plugin::TaintNodesByCondition) {
+            node::taint(request, new);
+        }
+        if self.has(Plugin::AlwaysPullImages) && image_pulls::applies_to(request, new, old) {
             image_pulls::admit(new);
         }
-        if priority::applies_to(request) {
+        if self.has(Plugin::Priority) && priority::applies_to(request) {
             let class = match priority::class_name(new) {
                 Some(name) => self.find(priority::GROUP, "priorityclasses", "", &name)?,
                 None => priority::default_class(&self.all(priority::GROUP, "priorityclasses", None)),
             };
             priority::admit(request, new, class.as_deref())?;
         }
-        if let Some(old) = old.filter(|_| priority::is_update(request)) {
+        if self.has(Plugin::Priority)
+            && let Some(old) = old.filter(|_| priority::is_update(request))
+        {
             priority::keep_priority(new, &old.value());
         }
-        tolerations::admit(request, new);
-        if runtime::applies_to(request) {
+        if self.has(Plugin::DefaultTolerationSeconds) {
+            tolerations::admit(request, new);
+        }
+        if self.has(Plugin::RuntimeClass) && runtime::applies_to(request) {
             let class = self.runtime_class(new)?;
             runtime::admit(request, new, class.as_deref())?;
         }
-        if classes::needs_default(request, new) {
+        if self.has(Plugin::DefaultIngressClass) && classes::needs_default(request, new) {
             classes::admit(new, &self.all(classes::GROUP, "ingressclasses", None));
         }
-        if storage::needs_default_class(request, new) {
+        if self.has(Plugin::DefaultStorageClass) && storage::needs_default_class(request, new) {
             storage::default_class(new, &self.all(storage::GROUP, "storageclasses", None));
         }
-        storage::protect(request, new);
-        let node = match topology::node(request, new) {
+        if self.has(Plugin::StorageObjectInUseProtection) {
+            storage::protect(request, new);
+        }
+        let node = match topology::node(request, new).filter(|_| self.has(Plugin::PodTopologyLabels)) {
             Some(name) => self.find("", "nodes", "", name)?,
             None => None,
         };
@@ -220,44 +230,58 @@ impl Admission for BuiltIn {
             return Ok(());
         }
         let Some(new) = new else {
-            namespace::validate_delete(request)?;
+            if self.has(Plugin::NamespaceLifecycle) {
+                namespace::validate_delete(request)?;
+            }
             priority::validate_delete(request)?;
             return self.restrict(request, None, old);
         };
-        priority::check_default(request, new, || self.all(priority::GROUP, "priorityclasses", None))?;
+        if self.has(Plugin::Priority) {
+            priority::check_default(request, new, || self.all(priority::GROUP, "priorityclasses", None))?;
+        }
         // Not earlier, because policies and webhooks can change what a role grants.
         escalation::check(request, new, old, &self.authorizer)?;
-        if limits::applies_to(request) && !limits::is_deleting(old) {
+        if self.has(Plugin::LimitRanger) && limits::applies_to(request) && !limits::is_deleting(old) {
             limits::check(request, new, &self.all("", "limitranges", Some(request.namespace)))?;
         }
-        if service_account::applies_to(request) {
+        if self.has(Plugin::ServiceAccount) && service_account::applies_to(request) {
             let account = self.account(request.namespace, new).await?;
             service_account::check(request, new, account.as_deref())?;
         }
-        if let Some(at) = podsecurity::applies_to(request) {
+        if self.has(Plugin::PodSecurity)
+            && let Some(at) = podsecurity::applies_to(request)
+        {
             let namespace = self.find("", "namespaces", "", request.namespace)?;
             podsecurity::check(request, at, new, old, namespace.as_deref(), &self.settings, warnings)?;
         }
         let pods = || self.all("", "pods", Some(request.name));
-        podsecurity::check_namespace(request, new, old, pods, &self.settings, warnings)?;
-        if self.has(OptionalPlugin::AlwaysPullImages) && image_pulls::applies_to(request, new, old) {
+        if self.has(Plugin::PodSecurity) {
+            podsecurity::check_namespace(request, new, old, pods, &self.settings, warnings)?;
+        }
+        if self.has(Plugin::AlwaysPullImages) && image_pulls::applies_to(request, new, old) {
             image_pulls::check(request, new)?;
         }
-        if self.has(OptionalPlugin::EventRateLimit) {
+        if self.has(Plugin::EventRateLimit) {
             self.event_rate.check(request)?;
         }
         if let Some(ranges) = self.settings.external_ips() {
             external_ips::check(request, new, old, ranges)?;
         }
-        if runtime::applies_to(request) {
+        if self.has(Plugin::RuntimeClass) && runtime::applies_to(request) {
             runtime::check(request, new, self.runtime_class(new)?.as_deref())?;
         }
         if let Some(node) = resize::node(request, new, old) {
             let node = self.find("", "nodes", "", node)?;
-            resize::check_features(request, new, old, node.as_deref())?;
-            resize::check(request, new, node.as_deref())?;
+            if self.has(Plugin::NodeDeclaredFeatureValidator) {
+                resize::check_features(request, new, old, node.as_deref())?;
+            }
+            if self.has(Plugin::PodResizeValidator) {
+                resize::check(request, new, node.as_deref())?;
+            }
         }
-        if let Some(class) = storage::expansion_class(request, new, old) {
+        if self.has(Plugin::PersistentVolumeClaimResize)
+            && let Some(class) = storage::expansion_class(request, new, old)
+        {
             let class = self.find(storage::GROUP, "storageclasses", "", class)?;
             storage::check_expansion(request, old, class.as_deref())?;
         }
@@ -266,11 +290,18 @@ impl Admission for BuiltIn {
             devices::check(request, field, namespace.as_deref())?;
         }
         devices::check_status(request, new, old, &self.authorizer)?;
-        certificates::check(request, new, old, &self.authorizer)?;
+        let of_certificates = match request.subresource {
+            "approval" => Plugin::CertificateApproval,
+            "status" => Plugin::CertificateSigning,
+            _ => Plugin::CertificateSubjectRestriction,
+        };
+        if self.has(of_certificates) {
+            certificates::check(request, new, old, &self.authorizer)?;
+        }
         let table = self.caches.table();
         let find = |resource: &str, name: &str| self.find(webhooks::configuration::GROUP, resource, "", name);
         policies::authorization::check(request, new, old, &table, &self.authorizer, &find)?;
-        if self.has(OptionalPlugin::OwnerReferencesPermissionEnforcement) {
+        if self.has(Plugin::OwnerReferencesPermissionEnforcement) {
             owners::check(request, new, old, &table, &self.authorizer)?;
         }
         Ok(())
@@ -282,7 +313,10 @@ impl Admission for BuiltIn {
         new: Option<&Value>,
         old: Option<&Object>,
     ) -> Result<TxnExtras, Status> {
-        quota::charge(&self.caches, request, new, old)
+        match self.has(Plugin::ResourceQuota) {
+            true => quota::charge(&self.caches, request, new, old),
+            false => Ok(TxnExtras::default()),
+        }
     }
 }
 

@@ -5,39 +5,38 @@ use skep_api::podsecurity::Level;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-/// A plugin that is off unless it is named, as upstream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum OptionalPlugin {
-    /// Pods pull their images at each start, so that they need the credentials for them.
-    AlwaysPullImages,
-    /// Services get no new `externalIPs`.
-    DenyServiceExternalIps,
-    /// Each namespace may write only so many events a second.
-    EventRateLimit,
-    /// Owner references need rights on the object and its owner.
-    OwnerReferencesPermissionEnforcement,
+macro_rules! plugins {
+    (on: $($on:ident)*; off: $($off:ident)*) => {
+        /// An admission plugin, by upstream's name.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Plugin {
+            $(#[doc = "On by default."] $on,)*
+            $(#[doc = "Off by default."] $off,)*
+        }
+
+        const ON: &[Plugin] = &[$(Plugin::$on),*];
+        const OFF: &[Plugin] = &[$(Plugin::$off),*];
+    };
 }
 
-impl OptionalPlugin {
-    /// The plugins by upstream's names.
-    const NAMES: [(&str, OptionalPlugin); 4] = [
-        ("AlwaysPullImages", OptionalPlugin::AlwaysPullImages),
-        ("DenyServiceExternalIPs", OptionalPlugin::DenyServiceExternalIps),
-        ("EventRateLimit", OptionalPlugin::EventRateLimit),
-        ("OwnerReferencesPermissionEnforcement", OptionalPlugin::OwnerReferencesPermissionEnforcement),
-    ];
+// As in kube-apiserver, except for NodeRestriction, which kubeadm and other installers turn on.
+plugins! {
+    on: NamespaceLifecycle LimitRanger ServiceAccount NodeRestriction TaintNodesByCondition
+        PodSecurity Priority DefaultTolerationSeconds DefaultStorageClass StorageObjectInUseProtection
+        PersistentVolumeClaimResize RuntimeClass CertificateApproval CertificateSigning CertificateSubjectRestriction
+        DefaultIngressClass PodTopologyLabels NodeDeclaredFeatureValidator PodResizeValidator MutatingAdmissionPolicy
+        MutatingAdmissionWebhook ValidatingAdmissionPolicy ValidatingAdmissionWebhook ResourceQuota;
+    off: AlwaysPullImages DenyServiceExternalIPs EventRateLimit OwnerReferencesPermissionEnforcement
 }
 
-impl FromStr for OptionalPlugin {
+impl FromStr for Plugin {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::NAMES.iter().find(|(name, _)| *name == text);
-        found.map(|(_, plugin)| *plugin).ok_or_else(|| {
-            let names = Self::NAMES.map(|(name, _)| name).join(", ");
-            format!(
-                "{text} cannot be turned on: choose from {names}; the other plugins of Skep are always on"
-            )
+        let all = OFF.iter().chain(ON);
+        all.clone().copied().find(|plugin| format!("{plugin:?}") == text).ok_or_else(|| {
+            let names: Vec<String> = all.map(|plugin| format!("{plugin:?}")).collect();
+            format!("Skep has no admission plugin {text}: choose from {}", names.join(", "))
         })
     }
 }
@@ -45,8 +44,10 @@ impl FromStr for OptionalPlugin {
 /// Settings of the built-in plugins. The default is upstream's.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// The optional plugins that are on.
-    pub plugins: BTreeSet<OptionalPlugin>,
+    /// The plugins that are on besides the default ones.
+    pub enabled: BTreeSet<Plugin>,
+    /// The plugins that are off in any case.
+    pub disabled: BTreeSet<Plugin>,
     /// The ranges from which Services may take `externalIPs`; none for any address.
     pub external_ip_ranges: Option<Vec<Cidr>>,
     /// The Pod Security level that is enforced in namespaces whose labels name none.
@@ -56,9 +57,13 @@ pub struct Settings {
 }
 
 impl Settings {
+    pub(super) fn has(&self, plugin: Plugin) -> bool {
+        !self.disabled.contains(&plugin) && (!OFF.contains(&plugin) || self.enabled.contains(&plugin))
+    }
+
     /// The ranges of allowed `externalIPs`; none for any address.
     pub(super) fn external_ips(&self) -> Option<&[Cidr]> {
-        match self.plugins.contains(&OptionalPlugin::DenyServiceExternalIps) {
+        match self.has(Plugin::DenyServiceExternalIPs) {
             true => Some(&[]),
             false => self.external_ip_ranges.as_deref(),
         }

@@ -95,7 +95,7 @@ impl Connections {
         backend: &Backend,
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, ConnectionError> {
-        let endpoint = self.services.server(&backend.namespace, &backend.name, backend.port);
+        let endpoint = self.services.endpoint(&backend.namespace, &backend.name, backend.port);
         let endpoint = endpoint.map_err(ConnectionError::Service)?;
         let tls = self.configuration(backend).await?;
         let host = backend.host();
@@ -162,7 +162,7 @@ impl Connections {
         let build = move || {
             let shared = match authorities {
                 Some(authorities) => tls::verifying_client(&authorities)?,
-                None => skep_streams::tls::unverified()?,
+                None => skep_tls::unverified()?,
             };
             let mut config = ClientConfig::clone(&shared);
             config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));

@@ -2,7 +2,7 @@
 
 use super::metrics::digest_label;
 use crate::request::UserInfo;
-use crate::tls::{self, TlsError};
+use crate::tls::TlsError;
 use jiff::Timestamp;
 use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
@@ -42,7 +42,7 @@ impl ClientAuthorities {
     pub(super) fn new(ca_pem: &str) -> Result<Self, TlsError> {
         let one = |der: Result<CertificateDer<'static>, _>| {
             let der = der?;
-            let verifier = tls::verifier_of(der.clone())?;
+            let verifier = skep_tls::Authorities::from_der(der.clone())?.of_clients()?;
             Ok::<_, TlsError>((der, verifier))
         };
         CertificateDer::pem_slice_iter(ca_pem.as_bytes()).map(one).collect::<Result<_, _>>().map(Self)

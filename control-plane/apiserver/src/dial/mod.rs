@@ -6,6 +6,7 @@
 //! and its upgrade.
 
 mod pool;
+pub(crate) mod redirect;
 mod service;
 mod target;
 #[cfg(test)]
@@ -119,7 +120,7 @@ impl Dialer {
     /// # Errors
     /// When TLS cannot be configured at all.
     pub fn new(agents: Arc<rustls::ClientConfig>) -> Result<Self, rustls::Error> {
-        let unverified = skep_streams::tls::unverified()?.into();
+        let unverified = skep_tls::unverified()?.into();
         Ok(Dialer { agents: Arc::new(RwLock::new(agents.into())), unverified, pool: Arc::default() })
     }
 

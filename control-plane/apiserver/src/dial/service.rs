@@ -115,18 +115,18 @@ impl Services {
         (!found.is_empty()).then(|| found.swap_remove(next % found.len()))
     }
 
-    /// An endpoint of a Service port, for webhooks; they use TLS and verify the name `NAME.NAMESPACE.svc`.
+    /// An endpoint of a Service port, for webhooks and aggregated API servers; they use TLS and verify the name `NAME.NAMESPACE.svc`. An
+    /// ExternalName Service leads to the host that it names.
     ///
-    /// 404 without the Service; 503 without the port or a ready endpoint; 500 for an ExternalName Service.
+    /// 404 without the Service; 503 without the port or a ready endpoint.
     pub(crate) fn endpoint(&self, namespace: &str, name: &str, port: u16) -> Result<Endpoint, Status> {
         let service = self
             .service(namespace, name)
             // As upstream: the message names `service`.
             .ok_or_else(|| Status::not_found(&GroupResource::new("", "service"), name))?
             .value();
-        let kind = text(&service, "/spec/type");
-        if !matches!(kind, "" | "ClusterIP" | "NodePort" | "LoadBalancer") {
-            return Err(Status::internal(format!("unsupported service type {kind:?}")));
+        if text(&service, "/spec/type") == "ExternalName" {
+            return Ok(Endpoint::other(text(&service, "/spec/externalName").to_owned(), port));
         }
         let port = port_name(&service, port).ok_or_else(|| no_such_port(port, name))?;
         let found = backends(&service, &self.slices(namespace, name), port);
@@ -134,19 +134,10 @@ impl Services {
         Ok(Endpoint::of(namespace, chosen))
     }
 
-    /// The server of an aggregated API: as [`Services::endpoint`], but an ExternalName Service leads to the host that it names.
-    pub(crate) fn server(&self, namespace: &str, name: &str, port: u16) -> Result<Endpoint, Status> {
-        let service = self.service(namespace, name).map(|service| service.value());
-        match service.filter(|service| text(service, "/spec/type") == "ExternalName") {
-            Some(service) => Ok(Endpoint::other(text(&service, "/spec/externalName").to_owned(), port)),
-            None => self.endpoint(namespace, name, port),
-        }
-    }
-
     /// The target of `services/ID/proxy`: a ready endpoint that is a pod of the namespace. `id` is `NAME`, `NAME:PORT` or
     /// `SCHEME:NAME:PORT`, with the name or number of a port.
     ///
-    /// 400 for another format, 404 without the Service, 503 without the port or a ready endpoint.
+    /// 400 for another format, 404 without the Service or any object with its endpoints, 503 without the port or a ready endpoint.
     pub fn target(&self, namespace: &str, id: &str) -> Result<Target, Status> {
         let requested = ProxyName::parse(id, "service")?;
         let number = requested.port.parse::<u16>().ok();
@@ -163,6 +154,10 @@ impl Services {
             None => requested.port,
         };
         let slices = self.slices(namespace, requested.name);
+        let endpoints = GroupResource::new("", "endpoints");
+        if slices.is_empty() && self.caches.peek(&endpoints, namespace, requested.name).is_none() {
+            return Err(Status::not_found(&endpoints, requested.name));
+        }
         let has_no_endpoints = slices.iter().all(|s| list(s, "/endpoints").next().is_none());
         if has_no_endpoints {
             return Err(no_endpoints(requested.name));

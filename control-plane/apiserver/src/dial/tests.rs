@@ -233,6 +233,10 @@ async fn services_resolve_to_their_pods() {
     assert_eq!(test_server.json("POST", "/api/v1/namespaces/d/services", service).await.code, 201);
     let no_endpoints = |id: &str| (503, format!("no endpoints available for service {id:?}"));
     test_server.server.registry().caches().fresh().await.unwrap();
+    assert_eq!(resolve("s:web").unwrap_err(), missing("endpoints"));
+    let endpoints = json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "s"}});
+    assert_eq!(test_server.json("POST", "/api/v1/namespaces/d/endpoints", endpoints).await.code, 201);
+    test_server.server.registry().caches().fresh().await.unwrap();
     assert_eq!(resolve("s:web").unwrap_err(), no_endpoints("s"));
     assert_eq!(resolve("s:81").unwrap_err(), (503, "no service port 81 found for service \"s\"".to_owned()));
 

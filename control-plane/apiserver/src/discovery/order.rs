@@ -1,4 +1,4 @@
-//! The order of keys in discovery documents: that of upstream's structures, since scripts search the text for resources.
+//! The order of keys in discovery documents and errors: that of upstream's structures, since scripts and tests search their text.
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
@@ -6,7 +6,13 @@ use serde_json::Value;
 /// Keys at the start of a document.
 const FIRST: &[&str] = &["kind", "apiVersion"];
 
-/// All other keys whose order is not alphabetical.
+/// The other keys of a `Status`.
+const OF_STATUS: &[&str] = &["metadata", "status", "message", "reason", "details", "code"];
+/// The keys within its details.
+const OF_DETAILS: &[&str] =
+    &["name", "group", "kind", "uid", "causes", "retryAfterSeconds", "reason", "message", "field"];
+
+/// The other keys of discovery documents whose order is not alphabetical.
 const KEYS: &[&str] = &[
     "metadata",
     "name",
@@ -31,26 +37,32 @@ const KEYS: &[&str] = &[
     "resources",
 ];
 
-/// A discovery document, or a part of one, that is serialized in this order.
+/// A document, or a part of one, that is serialized in this order.
 pub(crate) struct Ordered<'a> {
     value: &'a Value,
-    is_part: bool,
+    /// The keys that come first, and those after them.
+    keys: [&'static [&'static str]; 2],
+    /// The keys of its parts.
+    of_parts: &'static [&'static str],
 }
 
 impl<'a> Ordered<'a> {
-    /// A whole document.
+    /// A discovery document.
     pub(crate) fn new(document: &'a Value) -> Self {
-        Ordered { value: document, is_part: false }
+        Ordered { value: document, keys: [FIRST, KEYS], of_parts: KEYS }
     }
 
-    fn part(value: &'a Value) -> Self {
-        Ordered { value, is_part: true }
+    /// A `Status`.
+    pub(crate) fn status(status: &'a Value) -> Self {
+        Ordered { value: status, keys: [FIRST, OF_STATUS], of_parts: OF_DETAILS }
+    }
+
+    fn part(&self, value: &'a Value) -> Self {
+        Ordered { value, keys: [&[], self.of_parts], of_parts: self.of_parts }
     }
 
     fn rank(&self, key: &str) -> usize {
-        let at = |keys: &[&str]| keys.iter().position(|known| *known == key);
-        let first = if self.is_part { None } else { at(FIRST) };
-        first.unwrap_or_else(|| FIRST.len() + at(KEYS).unwrap_or(KEYS.len()))
+        self.keys.into_iter().flatten().position(|known| *known == key).unwrap_or(usize::MAX)
     }
 }
 
@@ -62,11 +74,11 @@ impl Serialize for Ordered<'_> {
                 entries.sort_by_key(|(key, _)| self.rank(key));
                 let mut out = serializer.serialize_map(Some(entries.len()))?;
                 for (key, value) in entries {
-                    out.serialize_entry(key, &Ordered::part(value))?;
+                    out.serialize_entry(key, &self.part(value))?;
                 }
                 out.end()
             }
-            Value::Array(list) => serializer.collect_seq(list.iter().map(Ordered::part)),
+            Value::Array(list) => serializer.collect_seq(list.iter().map(|value| self.part(value))),
             value => value.serialize(serializer),
         }
     }
@@ -102,5 +114,16 @@ mod tests {
             r#""singularResource":"configmap","verbs":["#,
         );
         assert!(text(&aggregated(&table, true, "v2")).contains(entry));
+    }
+
+    #[test]
+    fn errors_have_the_order_of_upstream() {
+        let gvk = skep_api::GroupVersionKind::new("apps", "v1", "Deployment");
+        let status =
+            skep_api::Status::invalid(&gvk, "a", &[skep_api::FieldError::invalid("b", 1.into(), "c")]);
+        assert_eq!(
+            serde_json::to_string(&Ordered::status(&status.to_value())).unwrap(),
+            r#"{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"Deployment.apps \"a\" is invalid: b: Invalid value: 1: c","reason":"Invalid","details":{"name":"a","group":"apps","kind":"Deployment","causes":[{"reason":"FieldValueInvalid","message":"Invalid value: 1: c","field":"b"}]},"code":422}"#
+        );
     }
 }

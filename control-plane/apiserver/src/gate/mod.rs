@@ -160,7 +160,7 @@ impl ApiServer {
         user: &'a UserInfo,
         recorder: Option<&Recorder>,
     ) -> Result<Admitted<'a>, Status> {
-        let Resolved { method, info, mut endpoint } = resolved;
+        let Resolved { method, mut info, mut endpoint } = resolved;
         let decision = rights::decide(&*self.authorizer, user, &info).await;
         if let Some(recorder) = recorder {
             recorder.decided(&decision);
@@ -168,6 +168,12 @@ impl ApiServer {
         allowed(decision, user, &info)?;
         if self.await_definition(&info, &endpoint).await {
             endpoint = self.own_endpoint(&method, &info);
+        }
+        let creates_object = matches!(endpoint, Ok(Endpoint::Objects(_))) && info.verb == "create";
+        if creates_object && info.subresource.is_empty() && !info.name.is_empty() {
+            // A custom object can be created at any name's path. Only its body names it, so a right for that name is not enough.
+            Arc::make_mut(&mut info).name.clear();
+            self.authorize_request(user, &info).await?;
         }
         let permit = |row| Permit { user, info: info.clone(), row };
         let handover = |handler| Handover { user, info: info.clone(), handler };

@@ -2,6 +2,7 @@
 
 use crate::hooks::{Authorizer, Decision};
 use crate::request::{RequestInfo, UserInfo};
+use skep_client::node_keys::TRAFFIC_PATHS;
 
 /// Skep's own paths. They hand out the keys of the cluster, and change its servers.
 const OWN_PATHS: &str = "/skep/v1/";
@@ -9,8 +10,6 @@ const OWN_PATHS: &str = "/skep/v1/";
 const ADMINISTER: (&str, &str) = ("administer", "skep.dev");
 /// The subresource of nodes that allows the [`TRAFFIC_PATHS`] and nothing else; `nodes/proxy` also allows exec.
 const TRAFFIC: &str = "traffic";
-/// The paths of an agent that `kubectl skep` reads.
-const TRAFFIC_PATHS: [&str; 4] = ["skep/edges", "skep/flows", "skep/status", "skep/trace"];
 
 /// Decides whether a user may send a request.
 pub(super) async fn decide(authorizer: &dyn Authorizer, user: &UserInfo, info: &RequestInfo) -> Decision {

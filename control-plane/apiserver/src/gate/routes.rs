@@ -43,7 +43,7 @@ pub(super) fn check(row: &Resource, method: &Method, info: &RequestInfo) -> Resu
         return Err(if exists { Status::method_not_allowed() } else { Status::unknown_path() });
     }
     let fits_name = match info.verb.as_str() {
-        "create" => info.name.is_empty() || !info.subresource.is_empty(),
+        "create" => !is_built_in || info.name.is_empty() || !info.subresource.is_empty(),
         "update" | "patch" | "delete" => !info.name.is_empty(),
         _ => true,
     };

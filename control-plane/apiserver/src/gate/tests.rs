@@ -173,6 +173,29 @@ async fn rights_in_a_namespace_reach_nothing_outside_of_it() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_right_to_create_one_name_creates_no_other() {
+    let server = server().await;
+    crate::custom::tests::serve(&server.server, Arc::new(skep_api::custom::rules::NoRules)).await;
+    let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let spec = json!({"group": "a.b", "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"}, "versions": [version]});
+    let definition = json!({"metadata": {"name": "things.a.b"}, "spec": spec});
+    server.make("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
+    let rule =
+        json!({"apiGroups": ["a.b"], "resources": ["things"], "verbs": ["create"], "resourceNames": ["own"]});
+    server.grant("named", json!([rule])).await;
+    for _ in 0..3000 {
+        if server.code(ROOT, "GET", "/apis/a.b/v1/things").await == 200 {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+    let thing = json!({"apiVersion": "a.b/v1", "kind": "Thing", "metadata": {"name": "other"}});
+    assert_eq!(server.send("named", "POST", "/apis/a.b/v1/things/own", &thing).await.code, 403);
+    let created = server.send(ROOT, "POST", "/apis/a.b/v1/things/own", &thing).await;
+    assert_eq!((created.code, &created.body["metadata"]["name"]), (201, &json!("other")));
+}
+
 #[tokio::test]
 async fn the_right_to_watch_opens_no_connection() {
     let server = server().await;

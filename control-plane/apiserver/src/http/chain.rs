@@ -1,6 +1,7 @@
 //! The request chain: authentication, audit log, priority and fairness, the gate, handler, response, logging.
 
 use super::accept::AcceptedFormats;
+use super::metrics::Metrics;
 use super::{options, response, watch};
 use crate::admission::AuditAnnotations;
 use crate::audit::{AUDIT_ID, Incoming, Recorder, RequestAudit};
@@ -66,11 +67,13 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
 
 /// Ends a request that takes too long. `work` is boxed, since every function that it is passed to would have a copy of its own.
 async fn within(
+    metrics: &Metrics,
     timeout: Duration,
     waits: &Waits,
     work: BoxFuture<'_, Result<Response<Body>, Status>>,
 ) -> Result<Response<Body>, Status> {
     tokio::time::timeout(timeout, webhook::within(timeout, waits, work)).await.unwrap_or_else(|_| {
+        metrics.terminations.add(["504"], 1);
         Err(Status::timeout(format!(
             "Timeout: request did not complete within the allotted timeout of {timeout:?}"
         )))
@@ -179,7 +182,7 @@ impl ApiServer {
             let admitted = self.admit(resolved, &user, exchange.recorder()).await?;
             Ok(seat.hold(self.serve_admitted(admitted, request, exchange).await?))
         };
-        within(timeout, &exchange.waits, work.boxed()).await
+        within(&self.metrics, timeout, &exchange.waits, work.boxed()).await
     }
 
     /// The time that the client gives the request.
@@ -256,7 +259,7 @@ impl ApiServer {
         let began = Instant::now();
         let seat = self.flow_control.enter(&user, info, query, timeout / 4, &exchange.classification).await;
         waited_since(began);
-        Ok((user, seat?))
+        Ok((user, seat.inspect_err(|_| self.metrics.terminations.add(["429"], 1))?))
     }
 
     /// Waits for the authenticator. Seats are only known with the user, so checks that wait for an issuer or a webhook have a limit of
@@ -274,6 +277,12 @@ impl ApiServer {
     async fn identify(&self, incoming: &Incoming<'_>, exchange: &Exchange<'_>) -> Result<UserInfo, Status> {
         let Exchange { info, peer, audit, .. } = *exchange;
         let headers = incoming.headers;
+        if let CertificateIdentity::User { expires, .. } | CertificateIdentity::FrontProxy { expires, .. } =
+            &peer.certificate
+        {
+            let left = expires.duration_since(jiff::Timestamp::now());
+            self.metrics.certificate_expiry.observe([], left.try_into().unwrap_or_default());
+        }
         let own = self.authenticator.authenticate_for(headers, &peer.certificate, &info.path);
         let own = self.checked(own).await;
         if let Some(log) = self.audit.get() {

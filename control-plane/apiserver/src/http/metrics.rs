@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use http::{HeaderValue, Response};
 use parking_lot::Mutex;
 use skep_api::{Resource, Status};
-use skep_metrics::{CONTENT_TYPE, Exposition, Histogram, Kind};
+use skep_metrics::{CONTENT_TYPE, Durations, Exposition, Histogram, Kind, Numbers};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -21,23 +21,27 @@ static SLI_BUCKETS: [f64; 21] = [
     45.0, 60.0,
 ];
 
-/// Values of the label `verb`: API verbs, and HTTP methods of non-resource requests.
-const VERBS: [&str; 14] = [
-    "GET",
-    "LIST",
-    "WATCH",
-    "CREATE",
-    "UPDATE",
-    "PATCH",
-    "DELETE",
-    "DELETECOLLECTION",
-    "POST",
-    "PUT",
-    "HEAD",
-    "OPTIONS",
-    "CONNECT",
-    "TRACE",
+/// Those of the time until client certificates expire, as upstream: from half an hour to a year.
+static EXPIRY_BUCKETS: [f64; 14] = [
+    0.0,
+    1800.0,
+    3600.0,
+    7200.0,
+    21_600.0,
+    43_200.0,
+    86_400.0,
+    172_800.0,
+    345_600.0,
+    604_800.0,
+    2_592_000.0,
+    7_776_000.0,
+    15_552_000.0,
+    31_104_000.0,
 ];
+
+/// Values of the label `verb`: the HTTP methods, and the two verbs that upstream tells from GET.
+const VERBS: [&str; 11] =
+    ["GET", "LIST", "WATCH", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS", "CONNECT", "TRACE"];
 
 /// Labels of a request.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,9 +74,11 @@ struct Inner {
 }
 
 /// The metrics of `/metrics`.
-#[derive(Default)]
 pub struct Metrics {
     inner: Mutex<Inner>,
+    /// By status code.
+    pub(crate) terminations: Numbers<1>,
+    pub(crate) certificate_expiry: Durations<0>,
     /// Tokens that are being checked.
     authenticating: AtomicI64,
     /// Requests rejected because too many tokens were being checked.
@@ -87,6 +93,30 @@ pub struct Metrics {
 /// Appends the metrics of a component.
 type Exposer = Box<dyn Fn(&mut Exposition) + Send + Sync>;
 
+impl Default for Metrics {
+    fn default() -> Self {
+        let help = "Requests that the server ended itself, because of overload or their time limit.";
+        let terminations = Numbers::counter("apiserver_request_terminations_total", ["code"], help);
+        ["429", "504"].into_iter().for_each(|code| terminations.add([code], 0));
+        let help = "Remaining life of the client certificates of requests.";
+        Metrics {
+            inner: Mutex::default(),
+            terminations,
+            certificate_expiry: Durations::with_bounds(
+                "apiserver_client_certificate_expiration_seconds",
+                [],
+                help,
+                &EXPIRY_BUCKETS,
+            ),
+            authenticating: AtomicI64::new(0),
+            dropped: AtomicU64::new(0),
+            watches: AtomicI64::new(0),
+            flow_control: None,
+            exposers: Mutex::default(),
+        }
+    }
+}
+
 impl Metrics {
     /// Metrics that include those of priority and fairness.
     pub(crate) fn with(flow_control: Arc<FlowControl>) -> Self {
@@ -94,7 +124,7 @@ impl Metrics {
     }
 
     /// Includes the metrics of a component.
-    pub(crate) fn include(&self, expose: impl Fn(&mut Exposition) + Send + Sync + 'static) {
+    pub fn include(&self, expose: impl Fn(&mut Exposition) + Send + Sync + 'static) {
         self.exposers.lock().push(Box::new(expose));
     }
 
@@ -162,6 +192,8 @@ impl Metrics {
             "Requests rejected by the rate limits.",
         )
         .sample(&[], self.dropped.load(Ordering::Relaxed) + flow_control.map_or(0, |all| all.rejected()));
+        self.terminations.expose(&mut out);
+        self.certificate_expiry.expose(&mut out);
         if let Some(flow_control) = flow_control {
             flow_control.expose(&mut out);
         }
@@ -174,7 +206,13 @@ impl Metrics {
 
 /// The labels of a request. Clients must not be able to create time series, so unknown resources and methods share their labels.
 fn labels(info: &RequestInfo, row: Option<&Resource>) -> Labels {
-    let verb = VERBS.iter().find(|verb| verb.eq_ignore_ascii_case(&info.verb)).copied().unwrap_or("other");
+    let method = match info.verb.as_str() {
+        "create" => "post",
+        "update" => "put",
+        "deletecollection" => "delete",
+        verb => verb,
+    };
+    let verb = VERBS.iter().find(|verb| verb.eq_ignore_ascii_case(method)).copied().unwrap_or("other");
     let known = |row: &&Resource| {
         info.is_resource && (info.subresource.is_empty() || row.subresource(&info.subresource).is_some())
     };
@@ -247,6 +285,20 @@ mod tests {
     }
 
     #[test]
+    fn writes_have_the_verbs_that_alerts_select() {
+        for (method, path) in [
+            ("POST", "pods"),
+            ("PUT", "pods/a"),
+            ("PATCH", "pods/a"),
+            ("DELETE", "pods/a"),
+            ("DELETE", "pods"),
+        ] {
+            let info = RequestInfo::parse(method, &format!("/api/v1/namespaces/d/{path}"), "");
+            assert_eq!(labels(&info, None).verb, method, "{path}");
+        }
+    }
+
+    #[test]
     fn latencies_do_not_include_waits() {
         let metrics = Metrics::default();
         let table = ResourceTable::builtin();
@@ -267,7 +319,7 @@ mod tests {
             ("resource", "pods", "GET"),
             ("namespace", "pods", "LIST"),
             ("cluster", "pods", "LIST"),
-            ("resource", "pods", "CREATE"),
+            ("resource", "pods", "POST"),
             ("", "", "GET"),
         ] {
             let version = if resource.is_empty() { "" } else { "v1" };

@@ -119,7 +119,13 @@ pub(crate) fn discovery(accept: &Accept, document: &Value) -> Response<Body> {
 
 /// Serializes a JSON value as YAML or JSON.
 fn text(accept: &Accept, value: &Value) -> Vec<u8> {
-    if accept.media == Media::Yaml { yaml::document(value) } else { json_text(accept, value) }
+    match accept.media {
+        Media::Yaml => yaml::document(value),
+        _ if value["kind"] == "Status" && value["apiVersion"] == "v1" => {
+            json_text(accept, &Ordered::status(value))
+        }
+        _ => json_text(accept, value),
+    }
 }
 
 fn json_text(accept: &Accept, value: &impl Serialize) -> Vec<u8> {

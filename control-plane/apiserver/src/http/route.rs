@@ -310,7 +310,7 @@ impl ApiServer {
                 Err(status) => cx.failed(status, &warnings),
             }
         });
-        self.registry.large.run(size, work).await
+        self.registry.large.run(cx.permit.user(), size, work).await
     }
 
     async fn put(
@@ -331,7 +331,7 @@ impl ApiServer {
             let written = self.update_object(&call, cx.info, tree, &mut warnings).await;
             cx.written(written, &warnings)
         });
-        self.registry.large.run(size, work).await
+        self.registry.large.run(cx.permit.user(), size, work).await
     }
 
     async fn patch(
@@ -375,7 +375,7 @@ impl ApiServer {
             let written = self.patch_object(&call, kind, patch, &mut warnings).await;
             cx.written(written, &warnings)
         });
-        self.registry.large.run(size, work).await
+        self.registry.large.run(cx.permit.user(), size, work).await
     }
 
     async fn read_deletion(
@@ -396,7 +396,7 @@ impl ApiServer {
             cx.record(&decoded.value);
             options::delete(cx.query, Some(&decoded.value))
         });
-        self.registry.large.run(size, work).await
+        self.registry.large.run(cx.permit.user(), size, work).await
     }
 }
 

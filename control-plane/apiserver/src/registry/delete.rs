@@ -203,7 +203,8 @@ impl Registry {
         warnings: &mut Vec<String>,
     ) -> Result<Deleted, Status> {
         warnings.extend(policy_warning(call.row, options));
-        self.large.run(self.stored_size(call), pin!(self.delete_as(call, false, options, warnings))).await
+        let work = pin!(self.delete_as(call, false, options, warnings));
+        self.large.run(call.user, self.stored_size(call), work).await
     }
 
     /// As [`Registry::delete`]; `unnamed` says whether the client deletes the collection.
@@ -313,7 +314,7 @@ impl Registry {
         let mut new_warnings = Vec::new();
         let deleted = {
             let work = pin!(self.delete_as(&call, true, options, &mut new_warnings));
-            self.large.run(object.body().len(), work).await
+            self.large.run(call.user, object.body().len(), work).await
         };
         match deleted {
             Ok(deleted) => Ok((Some(deleted.object().clone()), new_warnings)),

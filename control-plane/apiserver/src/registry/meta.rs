@@ -129,12 +129,19 @@ pub(crate) fn generated_name(base: &str, mut random: u128) -> String {
     name
 }
 
-/// Sets the server-controlled metadata of a new object.
-pub(crate) fn fill_create(object: &mut Value, uid: &str, now: jiff::Timestamp, generation: bool) {
-    let Some(metadata) = metadata(object) else { return };
-    for key in ["deletionTimestamp", "deletionGracePeriodSeconds", "selfLink", "resourceVersion"] {
+/// Removes the metadata that clients cannot give to a new object.
+pub(crate) fn wipe(object: &mut Value) {
+    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
+    for key in ["creationTimestamp", "deletionGracePeriodSeconds", "deletionTimestamp", "selfLink", "uid"] {
         metadata.remove(key);
     }
+}
+
+/// Sets the server-controlled metadata of a new object.
+pub(crate) fn fill_create(object: &mut Value, uid: &str, now: jiff::Timestamp, generation: bool) {
+    wipe(object);
+    let Some(metadata) = metadata(object) else { return };
+    metadata.remove("resourceVersion");
     metadata.insert("uid".into(), uid.into());
     metadata.insert("creationTimestamp".into(), rfc3339(now).into());
     // Kinds without a generation keep the client's value.

@@ -136,12 +136,12 @@ impl Registry {
     }
 
     /// Compilation errors of expressions.
-    async fn expression_errors(&self, expressions: &[Expression]) -> Vec<FieldError> {
+    async fn expression_errors(&self, call: &Call<'_>, expressions: &[Expression]) -> Vec<FieldError> {
         let Some(compiler) = self.compiler.get() else { return Vec::new() };
         let check = || compiler.check_expressions(expressions);
         match compiling::within(QUICK_COMPILATION, check) {
             (errors, Ok(())) => errors,
-            (_, Err(_)) => self.large.run(large::LARGEST, pin!(async { check() })).await,
+            (_, Err(_)) => self.large.run(call.user, large::LARGEST, pin!(async { check() })).await,
         }
     }
 

@@ -65,8 +65,8 @@ impl<'a> Write<'a> {
     ) -> Result<Result<Arc<Object>, Conflict>, Status> {
         let compiles = self.call.row.strategy.compiles() && self.call.subresource.is_empty();
         let bytes = if compiles { large::LARGEST / 2 } else { VALUE_BYTES * budget::values(&self.new) };
-        let registry = self.registry;
-        registry.large.run(bytes, pin!(self.steps(warnings))).await
+        let (registry, user) = (self.registry, self.call.user);
+        registry.large.run(user, bytes, pin!(self.steps(warnings))).await
     }
 
     /// Runs all steps in order.
@@ -218,7 +218,7 @@ impl<'a> Write<'a> {
             let expressions = strategy.expressions(new, old);
             // An object whose expressions were accepted by an earlier version can still lose its finalizers.
             if !expressions.is_empty() && old.is_none_or(|old| metadata::desired_state_changed(new, old)) {
-                errors.extend(self.registry.expression_errors(&expressions).await);
+                errors.extend(self.registry.expression_errors(self.call, &expressions).await);
             }
         }
         if !errors.is_empty() {

@@ -283,7 +283,7 @@ impl Registry {
             let result = {
                 let work =
                     pin!(self.try_change(update, call, (&stored, &current), attempt, &mut new_warnings));
-                self.large.run(stored.body().len(), work).await
+                self.large.run(call.user, stored.body().len(), work).await
             };
             // Warnings are also sent with an error.
             if !matches!(result, Ok(Err(_))) {

@@ -163,11 +163,7 @@ impl Command<'_> {
             let Progress { version, step, .. } = self.servers().await?;
             let stage = match step {
                 Some(step) if step.subject != subject => {
-                    let why = format!(
-                        "another rotation is not finished: run `skep-server rotate {}` first",
-                        step.subject.name()
-                    );
-                    return Err(Status::new(Reason::Conflict, why));
+                    return Err(Status::new(Reason::Conflict, super::unfinished(step.subject)));
                 }
                 // Another command has finished it.
                 None if has_begun => return Ok(()),

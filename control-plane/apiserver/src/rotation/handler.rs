@@ -45,10 +45,7 @@ impl Progress {
     /// Why the next step cannot be taken.
     fn obstacle(&self, next: &NextStep) -> Option<String> {
         if let Some(other) = self.step.map(|step| step.subject).filter(|other| *other != next.subject) {
-            return Some(format!(
-                "another rotation is not finished: run `skep-server rotate {}` first",
-                other.name()
-            ));
+            return Some(super::unfinished(other));
         }
         if self.version != next.version {
             return Some(format!("the keys have version {}, not {}", self.version, next.version));

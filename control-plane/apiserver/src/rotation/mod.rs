@@ -199,3 +199,8 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(work).await.map_err(Status::internal)?
 }
+
+/// Why no rotation can begin while that of `other` is under way.
+fn unfinished(other: crate::pki::Subject) -> String {
+    format!("another rotation is not finished: run `skep-server rotate {}` first", other.name())
+}

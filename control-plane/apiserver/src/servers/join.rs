@@ -121,7 +121,7 @@ fn target(url: &str) -> Result<Target, JoinError> {
 async fn read_info(target: &Target) -> Result<Value, JoinError> {
     let server = target.authority();
     let info = |why: &dyn std::fmt::Display| JoinError::Info(server.clone(), why.to_string());
-    let dialer = Dialer::new(skep_streams::tls::unverified()?)?;
+    let dialer = Dialer::new(skep_tls::unverified()?)?;
     let request = Request::get(INFO)
         .header(HOST, server.as_str())
         .body(full(Bytes::new()))

@@ -1,7 +1,7 @@
 //! The settings of admission that harden a cluster.
 
 use super::secure::{ROOT, SecureServer, secure, secure_with};
-use crate::admission::{BuiltIn, OptionalPlugin, Settings};
+use crate::admission::{BuiltIn, Plugin, Settings};
 use crate::alloc::Cidr;
 use serde_json::{Value, json};
 use skep_api::podsecurity::Level;
@@ -14,8 +14,8 @@ async fn server(settings: Settings) -> SecureServer {
     secure_with(|_, caches, rbac| Arc::new(BuiltIn::new(caches, rbac).with_settings(settings))).await
 }
 
-pub(super) fn plugin(plugin: OptionalPlugin) -> Settings {
-    Settings { plugins: [plugin].into(), ..Settings::default() }
+pub(super) fn plugin(plugin: Plugin) -> Settings {
+    Settings { enabled: [plugin].into(), ..Settings::default() }
 }
 
 fn service(addresses: &[&str]) -> Value {
@@ -43,7 +43,7 @@ async fn external_ips_come_from_the_allowed_ranges() {
             "{addresses:?}: {got} {why}"
         );
     }
-    let denying = server(plugin(OptionalPlugin::DenyServiceExternalIps)).await;
+    let denying = server(plugin(Plugin::DenyServiceExternalIPs)).await;
     assert_eq!(denying.write(ROOT, "POST", SERVICES, service(&["192.0.2.1"])).await.0, 403);
     assert_eq!(secure().await.write(ROOT, "POST", SERVICES, service(&["192.0.2.1"])).await.0, 201);
 }
@@ -53,7 +53,7 @@ async fn services_keep_the_external_ips_that_they_have() {
     let open = secure().await;
     let name = open.make(SERVICES, service(&["192.0.2.1"])).await["metadata"]["name"].take();
     let path = format!("{SERVICES}/{}", name.as_str().unwrap());
-    let strict = open.with_admission(plugin(OptionalPlugin::DenyServiceExternalIps));
+    let strict = open.with_admission(plugin(Plugin::DenyServiceExternalIPs));
     for (patch, code) in [
         (json!({"metadata": {"labels": {"a": "b"}}}), 200),
         (json!({"spec": {"externalIPs": ["192.0.2.1", "192.0.2.2"]}}), 403),
@@ -101,7 +101,7 @@ async fn the_default_level_holds_until_a_label_names_another() {
 
 #[tokio::test]
 async fn pods_pull_all_their_images() {
-    let server = server(plugin(OptionalPlugin::AlwaysPullImages)).await;
+    let server = server(plugin(Plugin::AlwaysPullImages)).await;
     let mut sent = pod(json!({}));
     sent["spec"]["initContainers"] = json!([{"name": "first", "image": "i:1", "imagePullPolicy": "Never"}]);
     sent["spec"]["volumes"] =
@@ -118,8 +118,39 @@ async fn pods_pull_all_their_images() {
 async fn pods_from_before_the_plugin_can_be_changed() {
     let open = secure().await;
     let name = open.make(PODS, pod(json!({}))).await["metadata"]["name"].take();
-    let strict = open.with_admission(plugin(OptionalPlugin::AlwaysPullImages));
+    let strict = open.with_admission(plugin(Plugin::AlwaysPullImages));
     let patch = json!({"metadata": {"labels": {"a": "b"}}});
     let changed = strict.send(ROOT, "PATCH", &format!("{PODS}/{}", name.as_str().unwrap()), &patch).await;
     assert_eq!(changed.body["spec"]["containers"][0]["imagePullPolicy"], "IfNotPresent", "{}", changed.body);
+}
+
+#[tokio::test]
+async fn default_plugins_can_be_turned_off_one_by_one() {
+    let mut server = secure().await;
+    let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"secrets": "0"}}});
+    let mut quota = server.make("/api/v1/namespaces/d/resourcequotas", quota).await;
+    quota["status"] = json!({"hard": {"secrets": "0"}, "used": {"secrets": "0"}});
+    assert_eq!(
+        server.send(ROOT, "PUT", "/api/v1/namespaces/d/resourcequotas/q/status", &quota).await.code,
+        200
+    );
+    let with = |field: &str| json!({"metadata": {"name": "p"}, "spec": {field: "absent", "containers": [{"name": "c", "image": "i"}]}});
+    let refused = [
+        (
+            Plugin::NamespaceLifecycle,
+            "/api/v1/namespaces/absent/configmaps",
+            json!({"metadata": {"name": "c"}}),
+        ),
+        (Plugin::ServiceAccount, PODS, with("serviceAccountName")),
+        (Plugin::Priority, PODS, with("priorityClassName")),
+        (Plugin::RuntimeClass, PODS, with("runtimeClassName")),
+        (Plugin::ResourceQuota, "/api/v1/namespaces/d/secrets", json!({"metadata": {"name": "s"}})),
+    ];
+    for (off, ..) in &refused {
+        server = server.with_admission(Settings { disabled: [*off].into(), ..Settings::default() });
+        for (plugin, path, object) in &refused {
+            let answer = server.send(ROOT, "POST", &format!("{path}?dryRun=All"), object).await;
+            assert_eq!(answer.code == 201, plugin == off, "{plugin:?} without {off:?}: {}", answer.body);
+        }
+    }
 }

@@ -66,7 +66,7 @@ impl HttpsServer {
     }
 }
 
-/// Starts a server that answers each request according to its path and body: with JSON, or with a text. Its certificate is for
+/// Starts a server that answers each request according to its path and body: with JSON, or with a text, and `{"redirect": LOCATION}` with 307. Its certificate is for
 /// `localhost` and for the Service `hook` in namespace `d`.
 pub(crate) async fn https_server<A>(
     answer: impl Fn(String, Value) -> A + Clone + Send + Sync + 'static,
@@ -104,6 +104,13 @@ where
                     let path = request.uri().path().to_owned();
                     let body = request.into_body().collect().await.unwrap().to_bytes();
                     let answer = answer(path, serde_json::from_slice(&body).unwrap_or_default()).await;
+                    if let Some(to) = answer["redirect"].as_str() {
+                        return Ok(Response::builder()
+                            .status(307)
+                            .header("location", to)
+                            .body(full(""))
+                            .unwrap());
+                    }
                     let text = answer.as_str().map_or_else(|| answer.to_string(), str::to_owned);
                     Ok::<_, Infallible>(Response::new(full(text)))
                 }

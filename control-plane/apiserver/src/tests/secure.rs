@@ -2,7 +2,7 @@
 
 use super::Answer;
 use super::hardening::plugin;
-use crate::admission::{BuiltIn, OptionalPlugin, Settings};
+use crate::admission::{BuiltIn, Plugin, Settings};
 use crate::authz::Rbac;
 use crate::bootstrap;
 use crate::cache::Caches;
@@ -514,8 +514,7 @@ async fn owner_references_require_permissions_with_the_plugin() {
     let mut unknown = blocking.clone();
     unknown["kind"] = "Robot".into();
     assert_eq!(test_server.write("jane", "POST", maps, owned("off", blocking.clone())).await.0, 201);
-    let test_server =
-        test_server.with_admission(plugin(OptionalPlugin::OwnerReferencesPermissionEnforcement));
+    let test_server = test_server.with_admission(plugin(Plugin::OwnerReferencesPermissionEnforcement));
     assert_eq!(test_server.write("jane", "POST", maps, owned("a", owner.clone())).await.0, 201);
     assert_eq!(
         test_server.write("jane", "POST", maps, owned("b", blocking.clone())).await,

@@ -61,7 +61,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     fn unverified() -> Result<Arc<ClientConfig>, TlsError> {
-        Ok(skep_streams::tls::unverified()?)
+        Ok(skep_tls::unverified()?)
     }
 
     #[tokio::test]

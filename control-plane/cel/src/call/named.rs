@@ -70,6 +70,5 @@ fn uuid(text: &str) -> Vec<String> {
 }
 
 fn byte(text: &str) -> Vec<String> {
-    use base64::Engine;
-    unless(base64::engine::general_purpose::STANDARD.decode(text).is_ok(), "invalid base64")
+    unless(skep_api::go::base64(text).is_ok(), "invalid base64")
 }

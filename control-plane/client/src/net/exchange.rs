@@ -86,6 +86,9 @@ impl<'a> Exchange<'a> {
         let mut wait = Wait { exchange: self, since: Instant::now(), is_over: false };
         let answer = client.request(request).await;
         wait.is_over = true;
+        let host = server.trim_start_matches("https://").split('/').next().unwrap_or_default();
+        let code = answer.as_ref().ok().map(Response::status);
+        crate::metrics::count_request(host, self.message.method.as_str(), code, wait.since.elapsed());
         let response = answer.map_err(|error| {
             let status = Status::unavailable(format!("{server}: {}", root_cause(&error)));
             AttemptError { failure: Some(failure_of(&error)), status }

@@ -94,6 +94,14 @@ fn outcome(test: &[&str], paths: &Paths, line: &[String]) -> Outcome {
             Some(_) => Some(format!("the setting {flag} needs {}", wanted.join(" or "))),
             None => Some(format!("set {}: {}, or {flag}", hardening::KEY, hardening::CIS)),
         },
+        ["plugin", name, ref optional @ ..] => {
+            let disabled = value(line, "disable-admission-plugins").unwrap_or_default();
+            match disabled.split(',').any(|one| one.trim() == name) {
+                true => Some(format!("remove {name} from the setting disable-admission-plugins")),
+                false if optional.is_empty() => None,
+                false => return outcome(&["set", "enable-admission-plugins", name], paths, line),
+            }
+        }
         ["least", flag, least] => {
             let number = |text: &str| text.parse::<u64>().ok();
             let have = value(line, flag).and_then(number).filter(|have| *have != 0);

@@ -1,8 +1,8 @@
 //! Checks of the machine itself: root, programs, kernel, cgroups, container runtime, disk and clock.
 
-use super::Problems;
+use super::{Problems, trials};
 use crate::cli::programs::{self, output};
-use crate::cli::run::containerd::LOOPBACK;
+use crate::cli::run::containerd::{LOOPBACK, configuration};
 use crate::containerd::Version;
 use crate::{Paths, Settings};
 use std::time::{Duration, SystemTime};
@@ -22,8 +22,10 @@ pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: 
     if !paths.at("/run/systemd/system").is_dir() {
         problems.error("systemd does not run here, but has to start the node's programs: use a machine with systemd, physical or virtual");
     }
-    let release = read("/proc/sys/kernel/osrelease").unwrap_or_default();
-    if let Some(text) = kernel(release.trim()) {
+    let settings_of_containerd = container_runtime(paths, problems).unwrap_or_default();
+    if paths.is_machine() && nix::unistd::geteuid().is_root() {
+        trials::check(paths, !settings_of_containerd.contains("snapshotter"), problems);
+    } else if let Some(text) = kernel(read("/proc/sys/kernel/osrelease").unwrap_or_default().trim()) {
         problems.error(text);
     }
     let mounts = read("/proc/mounts").unwrap_or_default();
@@ -42,11 +44,11 @@ pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: 
         };
         problems.error(text);
     }
-    container_runtime(paths, problems);
     disk(paths, settings, problems);
     clock(paths, problems);
 }
 
+/// A problem with the kernel's version, which is all that can be checked without root.
 fn kernel(release: &str) -> Option<String> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
     let version = (numbers.next()?.ok()?, numbers.next()?.ok()?);
@@ -104,7 +106,9 @@ fn programs(paths: &Paths, server: bool, problems: &mut Problems) {
     }
 }
 
-fn container_runtime(paths: &Paths, problems: &mut Problems) {
+/// Returns the configuration that containerd would get.
+fn container_runtime(paths: &Paths, problems: &mut Problems) -> Option<String> {
+    let mut merged = None;
     match output(paths, "containerd", &["--version"]) {
         None => problems.error("containerd is missing: install the package containerd"),
         Some(printed) => match Version::parse(&printed) {
@@ -114,7 +118,10 @@ fn container_runtime(paths: &Paths, problems: &mut Problems) {
                     version.0, version.1
                 ));
             }
-            Some(_) => {}
+            Some(_) => {
+                merged = programs::find(paths, "containerd")
+                    .and_then(|program| problems.ok(configuration(paths, &program)))
+            }
             None => problems.warning(format!(
                 "containerd has an unknown version ({}): install 1.6 to 2.x, which are known to work",
                 printed.trim()
@@ -127,6 +134,9 @@ fn container_runtime(paths: &Paths, problems: &mut Problems) {
     if !["/opt/cni/bin/loopback"].iter().chain(&LOOPBACK).any(|at| paths.at(at).exists()) {
         problems.error("the CNI plugin loopback is missing: install the package containernetworking-plugins");
     }
+    let merged = merged?;
+    merged.warnings.into_iter().for_each(|warning| problems.warning(warning));
+    Some(merged.text)
 }
 
 fn disk(paths: &Paths, settings: &Settings, problems: &mut Problems) {

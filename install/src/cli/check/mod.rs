@@ -8,6 +8,7 @@ mod machine;
 mod others;
 mod ports;
 mod ranges;
+mod trials;
 
 pub(super) use benchmark::restrict_files;
 

@@ -173,7 +173,7 @@ fn kubeconfig(text: &str) -> Result<(String, Vec<u8>)> {
 }
 
 fn fetch_unverified(base: &str) -> Result<Answer> {
-    fetch(base, (*skep_streams::tls::unverified()?).clone())
+    fetch(base, (*skep_tls::unverified()?).clone())
 }
 
 fn fetch(base: &str, tls: ClientConfig) -> Result<Answer> {

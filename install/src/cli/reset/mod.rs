@@ -30,6 +30,7 @@ const DIRECTORIES: &[&str] = &[
     "/etc/cni",
     "/etc/containerd/certs.d",
     "/etc/containerd",
+    "/run/netns",
     "/opt/cni/bin",
     "/opt/cni",
     "/run/containerd/s",
@@ -140,6 +141,10 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
         mounted.push(paths.node().agent_data);
     }
     mounts::unmount_below(paths, &mounted, local_volumes, &mut leftovers);
+    for namespace in namespaces(paths) {
+        mounts::unmount(&namespace, &mut leftovers);
+        trees::remove(paths, &namespace, &mut leftovers);
+    }
     eprintln!("Removing network and files");
     kernel::remove(paths, was_node, &mut leftovers);
     leftovers.ok(forwarding::restore(paths));
@@ -223,9 +228,25 @@ fn unless_linked(dir: PathBuf) -> Vec<PathBuf> {
 
 /// Results of CNI calls that containerd has cached for pods that ended without a CNI DEL.
 fn cached_results(paths: &Paths) -> Vec<PathBuf> {
-    let state = paths.node().containerd_state.display().to_string();
-    let is_own = |file: &PathBuf| std::fs::read_to_string(file).is_ok_and(|text| text.contains(&state));
+    let node_files = paths.node();
+    let state = node_files.containerd_state.display().to_string();
+    let sandboxes: Vec<String> =
+        entries::names(&node_files.containerd_root.join("io.containerd.grpc.v1.cri/sandboxes")).collect();
+    let is_own = |file: &PathBuf| {
+        let is_named = sandboxes.iter().any(|id| file.to_string_lossy().contains(id));
+        is_named || std::fs::read_to_string(file).is_ok_and(|text| text.contains(&state))
+    };
     entries::paths(&paths.at("/var/lib/cni/results")).filter(is_own).collect()
+}
+
+/// The network namespaces of those pods. Others in the same directory belong to other programs.
+fn namespaces(paths: &Paths) -> Vec<PathBuf> {
+    let results: String =
+        cached_results(paths).iter().filter_map(|file| std::fs::read_to_string(file).ok()).collect();
+    let dir = mounts::real(&paths.at("/run/netns"));
+    let own = entries::names(&dir)
+        .filter(|name| name.starts_with("cni-") && results.contains(&format!("/run/netns/{name}\"")));
+    own.map(|name| dir.join(name)).collect()
 }
 
 /// Links to logs of pods, which are removed.

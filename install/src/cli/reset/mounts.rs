@@ -36,13 +36,15 @@ pub(super) fn unmount_below(paths: &Paths, dirs: &[PathBuf], kept: &[PathBuf], l
     let below = |at: &Path| {
         dirs.iter().any(|dir| at.starts_with(dir) && at != dir) && !kept.iter().any(|dir| at.starts_with(dir))
     };
-    for at in points(paths).into_iter().rev().filter(|at| below(at)) {
-        // Lazily, because an unreachable file server would block it.
-        match umount2(&at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            // Below a shared mount, each one is there twice, and both go together.
-            Ok(()) | Err(Errno::EINVAL) => {}
-            Err(error) => leftovers.add(format!("the mount {} ({error})", at.display())),
-        }
+    points(paths).iter().rev().filter(|at| below(at)).for_each(|at| unmount(at, leftovers));
+}
+
+/// Unmounts what is mounted at a path, if anything is. Lazily, because an unreachable file server would block it.
+pub(super) fn unmount(at: &Path, leftovers: &mut Leftovers) {
+    match umount2(at, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+        // Below a shared mount, each one is there twice, and both go together.
+        Ok(()) | Err(Errno::EINVAL) => {}
+        Err(error) => leftovers.add(format!("the mount {} ({error})", at.display())),
     }
 }
 

@@ -202,3 +202,22 @@ fn data_of_local_volumes_is_removed_only_on_request() {
     assert!(!volume.exists() && other.exists() && !volumes::has_any(&dirs[0]));
     assert_eq!(leftovers.0, Vec::<String>::new());
 }
+
+#[test]
+fn only_the_network_namespaces_of_own_pods_are_removed() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = Paths::below(&mounts::real(root.path()));
+    for (file, text) in [
+        ("/var/lib/skep/containerd/io.containerd.grpc.v1.cri/sandboxes/0a1b/hostname", ""),
+        ("/var/lib/cni/results/multus-0a1b-eth0", r#"{"sandbox":"/var/run/netns/cni-11"}"#),
+        ("/var/lib/cni/results/bridge-2c3d-eth0", r#"{"sandbox":"/var/run/netns/cni-1"}"#),
+        ("/run/netns/cni-11", ""),
+        ("/run/netns/cni-1", ""),
+        ("/run/netns/vpn", ""),
+    ] {
+        std::fs::create_dir_all(paths.at(file).parent().unwrap()).unwrap();
+        std::fs::write(paths.at(file), text).unwrap();
+    }
+    assert_eq!(namespaces(&paths), [paths.at("/run/netns/cni-11")]);
+    assert_eq!(cached_results(&paths), [paths.at("/var/lib/cni/results/multus-0a1b-eth0")]);
+}

@@ -1,14 +1,17 @@
 //! Prepares and starts containerd.
 
+use super::additions::{self, Merged};
 use super::exec;
 use crate::cli::bundle::secrets;
-use crate::cli::programs;
 use crate::cli::record::Record;
+use crate::cli::{entries, programs};
 use crate::containerd::{Containerd, Version};
-use crate::{PAUSE_IMAGE, Paths, Settings, files, proxy, registries, text};
+use crate::{PAUSE_IMAGE, Paths, Settings, files, proxy, registries};
 use anyhow::{Context, Result, bail};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::ffi::OsString;
-use std::io::ErrorKind;
+use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -24,7 +27,8 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
     let Some(program) = programs::find(paths, "containerd") else {
         bail!("containerd is missing: install the package containerd")
     };
-    let version = version(&program)?;
+    let Merged { text, warnings, .. } = configuration(paths, &program)?;
+    warnings.iter().for_each(|warning| eprintln!("{warning}"));
     for dir in
         [&node_files.cni_bin, &node_files.cni_conf, &node_files.containerd_root, &node_files.containerd_state]
     {
@@ -38,7 +42,21 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
             file.display()
         );
     }
-    let configuration = Containerd {
+    let file = paths.containerd_config();
+    files::replace(&file, text.as_bytes(), secrets::mode(&text))?;
+    let proxy = proxy::environment(settings, &record.cluster, &record.node, |name| std::env::var(name).ok());
+    let mut variables: Vec<(&str, OsString)> =
+        proxy.into_iter().map(|(name, value)| (name, value.into())).collect();
+    variables.push(("PATH", search_path(&program)?));
+    let arguments = [OsString::from("--config"), file.into()];
+    Err(exec(&program, &arguments, &variables))
+}
+
+/// The configuration for a containerd. One with additions has been read by it.
+pub(in crate::cli) fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
+    let (node_files, version) = (paths.node(), version(program)?);
+    let private = node_files.containerd_state.join("io.containerd.grpc.v1.cri/netns");
+    let own = Containerd {
         // Only the package has an image of its own; containerd pulls its default one.
         sandbox_image: node_files
             .images
@@ -47,17 +65,30 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
             .then(|| PAUSE_IMAGE.to_owned()),
         registries: Some(paths.registries()),
         restricted: is_restricted(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()),
+        // containerd allows no change while pods of an earlier version have theirs there, at most until the next boot.
+        private_namespaces: entries::paths(&private).next().is_some(),
         ..Containerd::of(&node_files)
     };
-    let file = paths.containerd_config();
-    let text = configuration.config(version) + &additions(&paths.containerd_additions(), version.format())?;
-    files::replace(&file, text.as_bytes(), secrets::mode(&text))?;
-    let proxy = proxy::environment(settings, &record.cluster, &record.node, |name| std::env::var(name).ok());
-    let mut variables: Vec<(&str, OsString)> =
-        proxy.into_iter().map(|(name, value)| (name, value.into())).collect();
-    variables.push(("PATH", search_path(&program)?));
-    let arguments = [OsString::from("--config"), file.into()];
-    Err(exec(&program, &arguments, &variables))
+    let merged = additions::merged(paths, &own.config(version), version.format())?;
+    if merged.has_additions {
+        let dir = paths.containerd_additions();
+        accepts(program, &merged.text).with_context(|| {
+            format!("containerd refuses its settings: correct the files in {}", dir.display())
+        })?;
+    }
+    Ok(merged)
+}
+
+/// Lets containerd read a configuration, which touches no disk, since it may have passwords.
+fn accepts(program: &Path, text: &str) -> Result<()> {
+    let mut file = File::from(memfd_create("containerd.toml", MFdFlags::MFD_CLOEXEC)?);
+    file.write_all(text.as_bytes())?;
+    let output =
+        Command::new(program).args(["--config", "/dev/stdin", "config", "dump"]).stdin(file).output()?;
+    if !output.status.success() {
+        bail!("{}", String::from_utf8_lossy(&output.stderr).lines().next_back().unwrap_or_default());
+    }
+    Ok(())
 }
 
 /// The version of a containerd, which must be a supported one.
@@ -79,53 +110,6 @@ fn search_path(program: &Path) -> Result<OsString> {
     let own = program.parent().map(Path::to_path_buf);
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
     Ok(std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)).chain(system))?)
-}
-
-/// The user's additions to containerd's configuration, such as runtimes for RuntimeClasses: all `*.toml` in the order of their names.
-fn additions(dir: &Path, format: u32) -> Result<String> {
-    let fail = || format!("cannot read {}", dir.display());
-    let entries = match std::fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(String::new()),
-        entries => entries.with_context(fail)?,
-    };
-    let mut all = Vec::new();
-    for entry in entries {
-        all.push(entry.with_context(fail)?.path());
-    }
-    all.retain(|file| file.extension().is_some_and(|extension| extension == "toml"));
-    all.sort();
-    let mut text = String::new();
-    for file in all {
-        let (tables, others) = tables(&text::read(&file)?, format);
-        for line in others {
-            eprintln!(
-                "{} line {line} is ignored, because only tables such as [plugins.NAME] can be added, in the format of `version = {format}`: \
-                 correct or remove the line",
-                file.display()
-            );
-        }
-        text.push_str(&format!("# {}\n{tables}", file.display()));
-    }
-    Ok(text)
-}
-
-/// The tables of a configuration in this format, and the numbers of the lines before them that mean something else: a key there would
-/// become a part of the table that precedes the text.
-fn tables(text: &str, format: u32) -> (String, Vec<usize>) {
-    let (mut tables, mut others) = (String::new(), Vec::new());
-    for (number, line) in text.lines().enumerate() {
-        let code = line.split('#').next().unwrap_or_default();
-        let has_begun = !tables.is_empty() || code.trim_start().starts_with('[');
-        let is_format =
-            |(key, value): (&str, &str)| key.trim() == "version" && value.trim() == format.to_string();
-        if has_begun {
-            tables.push_str(line);
-            tables.push('\n');
-        } else if !code.trim().is_empty() && !code.split_once('=').is_some_and(is_format) {
-            others.push(number + 1);
-        }
-    }
-    (tables, others)
 }
 
 /// Links the `loopback` plugin, which containerd 1 calls for every pod, into its directory of plugins.
@@ -165,33 +149,23 @@ mod tests {
     }
 
     #[test]
-    fn additions_to_the_configuration_of_containerd_are_read_in_order() {
-        let dir = std::env::temp_dir().join(format!("skep-containerd-{}", std::process::id()));
-        assert_eq!(additions(&dir, 3).unwrap(), "");
-        std::fs::create_dir_all(&dir).unwrap();
-        for (name, text) in [("2.toml", "[b]"), ("1.toml", "[a]"), ("3.toml.old", "[c]")] {
-            std::fs::write(dir.join(name), text).unwrap();
-        }
-        let text = additions(&dir, 3).unwrap();
-        let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
-        assert_eq!(lines, ["[a]", "[b]"]);
-        std::fs::write(dir.join("4.toml"), "\u{feff}# mine\r\nversion = 2\r\n[d]").unwrap();
-        assert!(additions(&dir, 3).unwrap().ends_with("4.toml\n[d]\n"), "without the version");
-        std::fs::remove_dir_all(dir).unwrap();
-    }
-
-    #[test]
-    fn keys_outside_of_tables_are_not_added_to_the_table_before() {
-        for (text, expected, others) in [
-            ("version = 2\nroot = \"/a\"\n\n[b]\n", "[b]\n", &[1, 2][..]),
-            ("version = 3\n[b]\n", "[b]\n", &[]),
-            (
-                "# a\n\n[a]\n  b = 1 # c\n\n[[d]]\nversion = 2",
-                "[a]\n  b = 1 # c\n\n[[d]]\nversion = 2\n",
-                &[],
-            ),
-        ] {
-            assert_eq!(tables(text, 3), (expected.to_owned(), others.to_vec()), "{text:?}");
-        }
+    fn containerd_reads_the_merged_settings_and_names_a_wrong_one() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        let program = programs::find(&Paths::below("/".as_ref()), "containerd").expect("install containerd");
+        let plugin = if version(&program).unwrap().format() == 2 { "grpc.v1.cri" } else { "cri.v1.runtime" };
+        std::fs::create_dir_all(paths.containerd_additions()).unwrap();
+        let with = |value: &str| {
+            let text = format!(
+                "[plugins.'io.containerd.{plugin}']\ndevice_ownership_from_security_context = {value}"
+            );
+            std::fs::write(paths.containerd_additions().join("a.toml"), text).unwrap();
+            configuration(&paths, &program).map(|merged| merged.text).map_err(|error| format!("{error:#}"))
+        };
+        assert!(with("true").unwrap().contains("\nnetns_mounts_under_state_dir = false\n"));
+        assert!(with("'yes'").unwrap_err().contains("containerd refuses its settings"));
+        std::fs::create_dir_all(paths.node().containerd_state.join("io.containerd.grpc.v1.cri/netns/cni-1"))
+            .unwrap();
+        assert!(with("true").unwrap().contains("\nnetns_mounts_under_state_dir = true\n"));
     }
 }

@@ -1,5 +1,6 @@
 //! `skep run`: prepares a program's files and command line, and replaces itself by the program (exec).
 
+mod additions;
 pub(super) mod containerd;
 mod dns_user;
 

@@ -227,7 +227,8 @@ pub fn field(pod: &Pod, path: &str, src: &Sources) -> Option<String> {
         return Some(map.and_then(|x| x.get(key)).cloned().unwrap_or_default());
     }
     let listed = |map: Option<&BTreeMap<String, String>>| {
-        let lines: Vec<String> = map.into_iter().flatten().map(|(k, v)| format!("{k}={v:?}")).collect();
+        let lines: Vec<String> =
+            map.into_iter().flatten().map(|(k, v)| format!("{k}={}", skep_api::go::quote(v))).collect();
         Some(lines.join("\n"))
     };
     match path {

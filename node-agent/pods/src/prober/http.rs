@@ -133,7 +133,7 @@ async fn once(url: &Url, headers: &[HTTPHeader], with_host: bool, agent: &str) -
     if !url.https {
         return exchange(stream, url, headers, with_host, agent).await;
     }
-    let config = skep_streams::tls::unverified().map_err(|e| e.to_string())?;
+    let config = skep_tls::unverified().map_err(|e| e.to_string())?;
     let name = rustls_pki_types::ServerName::try_from(url.host.clone()).map_err(|e| e.to_string())?;
     let stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await;
     exchange(stream.map_err(|e| tls_error(&e))?, url, headers, with_host, agent).await

@@ -31,8 +31,6 @@ const DENIED_CACHE_TIME: Duration = Duration::from_secs(30);
 const CACHE_ENTRIES: usize = 1024;
 /// Maximum number of TokenReviews that one client address causes, and the time in which they count.
 const REVIEWS: (u32, Duration) = (50, Duration::from_secs(10));
-/// The paths that the right to get `nodes/traffic` allows.
-const TRAFFIC_PATHS: [&str; 4] = ["/skep/edges", "/skep/flows", "/skep/status", "/skep/trace"];
 
 /// User of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
@@ -108,7 +106,12 @@ fn required_permission(method: &str, path: &str) -> (&'static str, Vec<&'static 
         "metrics" => vec!["metrics"],
         "logs" => vec!["log"],
         "checkpoint" => vec!["checkpoint"],
-        _ if TRAFFIC_PATHS.contains(&path) => vec!["traffic", "proxy"],
+        _ if path
+            .strip_prefix('/')
+            .is_some_and(|path| skep_client::node_keys::TRAFFIC_PATHS.contains(&path)) =>
+        {
+            vec!["traffic", "proxy"]
+        }
         _ => vec!["proxy"],
     };
     (verb, subresources)

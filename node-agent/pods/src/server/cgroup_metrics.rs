@@ -133,11 +133,12 @@ pub(super) fn metrics(stats: &Stats, cgroups: &Cgroups, driver: Driver) -> Strin
     let mut family =
         out.family("container_memory_failures_total", Kind::Counter, "Page faults of the container.");
     for (labels, c) in &all {
-        let [container, image, id, namespace, pod] = *labels;
+        let [container, id, image, name, namespace, pod] = *labels;
         for (kind, count) in ["pgfault", "pgmajfault"].into_iter().zip(c.faults) {
             // The kernel always counts the cgroups below, too.
             for scope in ["container", "hierarchy"] {
-                let labels = [container, ("failure_type", kind), image, id, namespace, pod, ("scope", scope)];
+                let labels =
+                    [container, ("failure_type", kind), id, image, name, namespace, pod, ("scope", scope)];
                 family.sample(&labels, count);
             }
         }
@@ -161,8 +162,8 @@ pub(super) fn metrics(stats: &Stats, cgroups: &Cgroups, driver: Driver) -> Strin
         let mut family = out.family(&name, Kind::Counter, "Reads and writes of the container by disk.");
         for (labels, c) in &all {
             for (device, counts) in &c.disks {
-                let [container, image, id, namespace, pod] = *labels;
-                let labels = [container, ("device", device.as_str()), image, id, namespace, pod];
+                let [container, id, image, name, namespace, pod] = *labels;
+                let labels = [container, ("device", device.as_str()), id, image, name, namespace, pod];
                 family.sample(&labels, counts[at]);
             }
         }
@@ -247,7 +248,7 @@ mod tests {
             ("pids.current", "5\n"),
             ("io.stat", "4000:2 4000:1 rbytes=512 wbytes=1024 rios=1 wios=2 dbytes=0 dios=0\n4000:3\n"),
         ]);
-        let labels = r#"image="",name="a",namespace="d",pod="p""#;
+        let labels = r#"id="",image="",name="a",namespace="d",pod="p""#;
         for (name, value) in [
             ("cpu_user_seconds_total", "2.5"),
             ("cpu_cfs_periods_total", "10"),

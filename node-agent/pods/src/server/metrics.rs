@@ -10,31 +10,8 @@ fn seconds(nanos: u64) -> f64 {
     nanos as f64 / 1e9
 }
 
-/// Resources that this process uses, from `/proc/self/stat` and `/proc/self/statm`.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ProcessUsage {
-    /// Processor time in seconds.
-    pub cpu: f64,
-    /// Resident memory in bytes.
-    pub resident: u64,
-}
-
-impl ProcessUsage {
-    /// The present values.
-    pub fn now() -> Self {
-        let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-        let after_name = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-        let field =
-            |at: usize| after_name.split(' ').nth(at).and_then(|w| w.parse::<u64>().ok()).unwrap_or(0);
-        let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-        let pages = statm.split(' ').nth(1).and_then(|w| w.parse::<u64>().ok()).unwrap_or(0);
-        // `utime` and `stime` are fields 14 and 15 of the file, in ticks of 10 ms. Pages have 4 KiB.
-        ProcessUsage { cpu: (field(11) + field(12)) as f64 / 100.0, resident: pages * 4096 }
-    }
-}
-
 /// `/metrics`: the agent itself.
-pub fn agent(f: &Stats, own: ProcessUsage) -> String {
+pub fn agent(f: &Stats) -> String {
     let mut out = Exposition::default();
     let help = "The node's name. The count is always 1.";
     out.family("kubelet_node_name", Metric::Gauge, help).sample(&[("node", &f.node.name)], 1);
@@ -46,10 +23,9 @@ pub fn agent(f: &Stats, own: ProcessUsage) -> String {
         family.sample(&[("container_state", state)], count);
     }
     volume_stats::metrics(&mut out, f);
-    let help = "Total user and system CPU time spent in seconds.";
-    out.family("process_cpu_seconds_total", Metric::Counter, help).sample(&[], own.cpu);
-    let help = "Resident memory size in bytes.";
-    out.family("process_resident_memory_bytes", Metric::Gauge, help).sample(&[], own.resident);
+    skep_metrics::process(&mut out, crate::node::KUBELET_VERSION);
+    skep_client::metrics::expose(&mut out);
+    crate::timings::expose(&mut out);
     out.into_text()
 }
 
@@ -157,11 +133,12 @@ fn node_usage(out: &mut Exposition, f: &Stats) {
 }
 
 /// Labels of a container in cAdvisor's metrics.
-pub(super) type ContainerLabels<'a> = [(&'static str, &'a str); 5];
+pub(super) type ContainerLabels<'a> = [(&'static str, &'a str); 6];
 
 pub(super) fn cadvisor_labels<'a>(pod: &'a PodStats, one: &'a ContainerStats) -> ContainerLabels<'a> {
     [
         ("container", &one.name),
+        ("id", &one.cgroup),
         ("image", &one.image),
         ("name", &one.id),
         ("namespace", &pod.namespace),
@@ -205,9 +182,10 @@ pub fn cadvisor(f: &Stats, sandbox_image: &str) -> String {
     ];
     for (name, kind, help, value) in families {
         let mut family = out.family(name, kind, help);
+        let cpu = if name == "container_cpu_usage_seconds_total" { &[("cpu", "total")][..] } else { &[] };
         for pod in &f.pods {
             for one in &pod.containers {
-                family.sample(&cadvisor_labels(pod, one), value(one));
+                family.sample(&[&cadvisor_labels(pod, one)[..], cpu].concat(), value(one));
             }
         }
     }
@@ -267,7 +245,10 @@ mod tests {
                 family = rest.split(' ').next().unwrap();
             } else if !line.starts_with("# HELP ") {
                 let name = line.split(['{', ' ']).next().unwrap();
-                assert_eq!(name, family, "{line}");
+                assert!(
+                    matches!(name.strip_prefix(family), Some("" | "_bucket" | "_sum" | "_count")),
+                    "{line}"
+                );
                 assert!(line.rsplit(' ').next().unwrap().parse::<f64>().is_ok(), "{line}");
             }
         }
@@ -302,9 +283,7 @@ mod tests {
 
     #[test]
     fn all_metrics_have_a_valid_format() {
-        let own = ProcessUsage::now();
-        assert!(own.resident > 0);
-        let text = agent(&sample(), own);
+        let text = agent(&sample());
         check(&text);
         assert!(text.contains("kubelet_running_containers{container_state=\"running\"} 1\n"), "{text}");
         let mut stats = sample();
@@ -312,7 +291,7 @@ mod tests {
         stats.add_traffic(&HashMap::from([("u".to_owned(), sent)]));
         let containers = cadvisor(&stats, "pause:1");
         check(&containers);
-        let line = r#"container_last_seen{container="a",image="",name="a",namespace="d",pod="p"} 160"#;
+        let line = r#"container_last_seen{container="a",id="",image="",name="a",namespace="d",pod="p"} 160"#;
         assert!(containers.lines().any(|one| one == line), "{containers}");
         let line = r#"container_network_transmit_bytes_total{container="",id="/kubepods/podu/s",image="pause:1",interface="eth0",name="s",namespace="d",pod="p"} 20"#;
         assert!(containers.lines().any(|one| one == line), "{containers}");

@@ -213,7 +213,7 @@ impl Server {
             ["metrics"] => {
                 let mut stats = stats::without_usage(&self.pods);
                 volume_stats::add(&mut stats, &self.pods.context().volumes).await;
-                let mut out = metrics::agent(&stats, metrics::ProcessUsage::now());
+                let mut out = metrics::agent(&stats);
                 out.push_str(&self.pods.metrics());
                 out.push_str(&self.pods.context().pressure.metrics());
                 out.push_str(&self.pods.context().counters.metrics());

@@ -22,6 +22,8 @@ pub struct ContainerStats {
     pub name: String,
     /// Id of the container.
     pub id: String,
+    /// Its cgroup.
+    pub cgroup: String,
     /// Image.
     pub image: String,
     /// Start time in nanoseconds since the epoch; 0 if not started.
@@ -223,11 +225,18 @@ fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> 
     out.sandboxes = all.iter().filter(|s| s.observed.any_sandbox_ready()).count();
     for snapshot in &all {
         let (namespace, name, uid) = id(&snapshot.pod);
+        let cgroup = sandbox::cgroup(&snapshot.pod, &cx.node);
         let (mut containers, mut unmeasured) = (Vec::new(), Vec::new());
         for c in snapshot.observed.containers.iter().filter(|c| c.state == State::Running) {
             match parts.remove(&c.id) {
                 Some(part) => {
-                    containers.push(ContainerStats { began: c.started_at, image: c.image.clone(), ..part });
+                    let cgroup = cgroups::of_sandbox(cx.node.driver(), &cgroup, &c.id);
+                    containers.push(ContainerStats {
+                        cgroup,
+                        began: c.started_at,
+                        image: c.image.clone(),
+                        ..part
+                    });
                 }
                 None => unmeasured.push(c.name.clone()),
             }
@@ -235,7 +244,6 @@ fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> 
         let began = snapshot.pod.status.as_ref().and_then(|s| s.start_time.as_ref()).map(|t| t.0.to_string());
         let ready = snapshot.observed.sandboxes.iter().find(|sandbox| sandbox.ready);
         let ready = ready.map(|sandbox| sandbox.id.clone()).unwrap_or_default();
-        let cgroup = sandbox::cgroup(&snapshot.pod, &cx.node);
         let own = |text: &str| text.to_owned();
         out.pods.push(PodStats {
             namespace: own(namespace),

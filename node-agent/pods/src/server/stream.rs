@@ -199,7 +199,7 @@ async fn request_upgrade(url: &str, method: Method, headers: HeaderMap) -> io::R
         return send(stream, request).await;
     }
     // The runtime uses a self-signed certificate; the URL comes from its own socket.
-    let config = skep_streams::tls::unverified().map_err(io::Error::other)?;
+    let config = skep_tls::unverified().map_err(io::Error::other)?;
     let name = ServerName::try_from(plain_host.to_owned()).map_err(io::Error::other)?;
     send(TlsConnector::from(config).connect(name, stream).await?, request).await
 }

@@ -1,11 +1,11 @@
 //! System containers of the kubelet API: the agent, the container runtime, and all pods.
 
-use super::metrics::ProcessUsage;
 use super::stats::SystemContainerStats;
 use crate::context::Context;
 use crate::core::resources::Qos;
 use crate::core::sandbox::qos_cgroup;
 use crate::usage::{self, Usage};
+use skep_metrics::ProcessUsage;
 
 /// Measures all system containers. `booted`: when the machine started, in seconds since the epoch.
 pub(super) fn measure(cx: &Context, booted: i64) -> Vec<SystemContainerStats> {

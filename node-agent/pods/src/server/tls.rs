@@ -68,18 +68,10 @@ impl Paths {
         let certificate = required(&self.certificate, &contents.certificate)?;
         let key = required(&self.key, &contents.key)?;
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| fault(&self.key, error))?;
-        let mut roots = rustls::RootCertStore::empty();
-        for root in chain(&self.client_authority, authority)? {
-            roots.add(root).map_err(|error| fault(&self.client_authority, error))?;
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = skep_tls::Authorities::from_pem(authority).and_then(skep_tls::Authorities::of_clients);
+        let verifier = verifier.map_err(|error| fault(&self.client_authority, error))?;
         let bad = |why: &dyn std::fmt::Display| ServerError::Tls(why.to_string());
-        let verifier =
-            rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-                .allow_unauthenticated()
-                .build()
-                .map_err(|error| fault(&self.client_authority, error))?;
-        let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        let mut config = rustls::ServerConfig::builder_with_provider(skep_tls::provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| bad(&error))?
             .with_client_cert_verifier(verifier)
@@ -175,7 +167,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(16 << 10);
         let server = tls.acceptor();
         let server = tokio::spawn(async move { server.accept(far).await.map(|_| ()) });
-        let connector = tokio_rustls::TlsConnector::from(skep_streams::tls::unverified().unwrap());
+        let connector = tokio_rustls::TlsConnector::from(skep_tls::unverified().unwrap());
         let client = connector.connect("n1".try_into().unwrap(), near).await.unwrap();
         server.await.unwrap().unwrap();
         client.get_ref().1.peer_certificates().unwrap()[0].to_vec()

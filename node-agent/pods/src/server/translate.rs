@@ -61,6 +61,11 @@ pub async fn streams(socket: Socket, runtime: impl AsyncRead + AsyncWrite, optio
     let (mut sink, mut source) = socket.split();
     let status = async {
         let ids = open(&mut writer, options).await?;
+        // As upstream, an empty message on the lowest channel that the client reads says that the streams are open.
+        let lowest = [(ids.stdout, STDOUT), (ids.stderr, STDERR)]
+            .into_iter()
+            .find_map(|(id, channel)| id.and(Some(channel)));
+        sink.send(frame(lowest.unwrap_or(ERROR), &[])).await.map_err(io_error)?;
         let (pongs, mut pending_pongs) = mpsc::channel(1);
         let to_runtime = async {
             match forward(&mut source, &mut writer, ids, &mut pending_pongs).await {
@@ -135,7 +140,8 @@ async fn forward<W: AsyncWrite + Unpin>(
             }
         };
         let bytes = match message {
-            Some(Ok(Message::Binary(bytes))) => bytes,
+            // Python's client sends each `str` in a text frame.
+            Some(Ok(message @ (Message::Binary(_) | Message::Text(_)))) => message.into_data(),
             Some(Ok(Message::Close(_)) | Err(_)) | None => return Ok(()),
             Some(Ok(_)) => continue,
         };

@@ -126,6 +126,19 @@ async fn input_and_output_larger_than_all_buffers() {
 }
 
 #[tokio::test]
+async fn input_may_come_in_text_frames_after_the_empty_first_message() {
+    let (runtime, client) = start(Kind::Command(ALL)).await;
+    let (mut socket, (_, mut stream)) =
+        tokio::join!(socket(client, "v5.channel.k8s.io"), accept_upgrade(&runtime));
+    assert_eq!(socket.next().await.unwrap().unwrap(), frame(STDOUT, &[]));
+    socket.send(Message::text("\0abc")).await.unwrap();
+    drop(socket);
+    let mut sent = Vec::new();
+    stream.read_to_end(&mut sent).await.unwrap();
+    assert!(sent.ends_with(&data(3, b"abc", false)), "{sent:?}");
+}
+
+#[tokio::test]
 async fn client_is_informed_when_the_runtime_disconnects() {
     let (runtime, client) = start(Kind::Command(ALL)).await;
     let (mut socket, (_, stream)) =

@@ -164,10 +164,14 @@ impl Volumes {
         };
         let needed: Vec<&Volume> = spec.volumes.iter().flatten().filter(is_needed).collect();
         for (index, v) in needed.iter().enumerate() {
+            let began = std::time::Instant::now();
             let done = match ClaimReference::of(pod, v) {
                 Some(claim) => self.set_up_claim(pod, v, claim).await,
                 None => self.set_up_volume(pod, v, ips, false).await.map_err(ClaimError::Failed),
             };
+            let plugin = format!("kubernetes.io/{}", kind(v).unwrap_or("other"));
+            let status = if done.is_ok() { "success" } else { "fail-unknown" };
+            crate::timings::VOLUMES.observe(["volume_mount", status, &plugin], began.elapsed());
             let volume = v.name.clone();
             match done {
                 Ok(()) => {}

@@ -69,7 +69,12 @@ impl Request {
         let mut out = Request {
             subject: info.subject.as_raw().to_vec(),
             public_key: info.subject_pki.raw.to_vec(),
-            signed: request.verify_signature().is_ok(),
+            signed: request.verify_signature().is_ok()
+                || skep_tls::signature::is_signed(
+                    info.subject_pki.raw,
+                    info.raw,
+                    &request.signature_value.data,
+                ),
             organizations: info.subject.iter_organization().map(text).collect::<Result<_, _>>()?,
             ..Request::default()
         };

@@ -166,16 +166,16 @@ impl AdmissionWebhooks {
         let answer = self.client.call(target, &body, webhook.timeout).await;
         let answer =
             answer.map_err(|why| Refusal::failed(why.code(), format!("failed to call webhook: {why}")))?;
-        let answer = review::read(&answer, version, &uid, step)
+        let mut answer = review::read(&answer, version, &uid, step)
             .map_err(|why| Refusal::failed(503, format!("received invalid webhook response: {why}")))?;
-        for (key, value) in answer.audit_annotations {
+        for (key, value) in std::mem::take(&mut answer.audit_annotations) {
             annotate(format!("{}/{key}", webhook.name), || value);
         }
-        warnings.extend(answer.warnings);
+        warnings.append(&mut answer.warnings);
         if !answer.allowed {
             return Err(Refusal::Denied(review::denial(&webhook.name, &answer.status)));
         }
-        if answer.patch.is_empty() || answer.patch == b"[]" {
+        if answer.changes_nothing() {
             return Ok(None);
         }
         if versioned.new.is_null() || request.operation == Operation::Connect {

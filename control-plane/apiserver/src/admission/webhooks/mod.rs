@@ -17,6 +17,7 @@ pub(super) mod tests;
 
 use super::compilation::compile_changes;
 use super::policies::Policies;
+use crate::admission::Plugin;
 use crate::aggregation::Aggregator;
 use crate::authz::Rbac;
 use crate::cache::{CachedIndex, Caches};
@@ -90,7 +91,14 @@ impl AdmissionWebhooks {
 
     /// The webhooks that may see a request. Their configurations can always be repaired, since no webhook sees them.
     fn webhooks(&self, step: Step, request: &WriteRequest<'_>) -> Arc<[Arc<Webhook>]> {
-        if request.origin == Origin::Server || request.resource.gvk.group == GROUP {
+        let plugin = match step {
+            Step::Mutating => Plugin::MutatingAdmissionWebhook,
+            Step::Validating => Plugin::ValidatingAdmissionWebhook,
+        };
+        if request.origin == Origin::Server
+            || request.resource.gvk.group == GROUP
+            || !self.built_in.has(plugin)
+        {
             return Arc::default();
         }
         self.configurations.current().webhooks(step)
@@ -149,7 +157,10 @@ impl Admission for AdmissionWebhooks {
         warnings: &mut Vec<String>,
     ) -> Result<bool, Status> {
         self.built_in.admit(request, new, old, warnings).await?;
-        let policies = self.policies.active(Step::Mutating, request);
+        let policies = match self.built_in.has(Plugin::MutatingAdmissionPolicy) {
+            true => self.policies.active(Step::Mutating, request),
+            false => Arc::default(),
+        };
         let webhooks = self.webhooks(Step::Mutating, request);
         if policies.is_empty() && webhooks.is_empty() {
             return Ok(false);
@@ -185,7 +196,9 @@ impl Admission for AdmissionWebhooks {
             self.mutate(&webhooks, &subject, &mut Value::Null, &mut Rounds::default(), warnings).await?;
         }
         let new = new.unwrap_or(&Value::Null);
-        self.policies.validate(&subject, new, warnings).await?;
+        if self.built_in.has(Plugin::ValidatingAdmissionPolicy) {
+            self.policies.validate(&subject, new, warnings).await?;
+        }
         let mut visible = Vec::new();
         for (index, webhook) in self.webhooks(Step::Validating, request).iter().enumerate() {
             if let Some(versioned) = self.visible_to(webhook, Step::Validating, &subject, new).await? {

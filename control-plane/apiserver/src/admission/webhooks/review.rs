@@ -7,7 +7,6 @@ use crate::bodies;
 use crate::hooks::{Operation, Origin, WriteRequest};
 use crate::request::param;
 use crate::reviews::user_value;
-use base64::Engine;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_api::{GroupVersionKind, Resource, Status};
@@ -137,15 +136,20 @@ pub(super) struct Answer {
     pub(super) audit_annotations: BTreeMap<String, String>,
 }
 
+impl Answer {
+    /// Whether its patch has no operations. Go writes an empty list as `null`.
+    pub(super) fn changes_nothing(&self) -> bool {
+        self.patch.is_empty() || serde_json::from_slice::<Option<[(); 0]>>(&self.patch).is_ok()
+    }
+}
+
 /// Reads an answer; an error has upstream's words.
 pub(super) fn read(answer: &Value, version: &str, uid: &str, step: Step) -> Result<Answer, String> {
     let response = answer.get("response").filter(|response| !response.is_null());
     let response = response.ok_or("webhook response was absent")?;
     let response = Response::deserialize(response).map_err(|why| why.to_string())?;
     let patch = match response.patch {
-        Some(EncodedBytes::Base64(text)) => {
-            base64::engine::general_purpose::STANDARD.decode(text).map_err(|why| why.to_string())?
-        }
+        Some(EncodedBytes::Base64(text)) => skep_api::go::base64(&text).map_err(|why| why.to_string())?,
         Some(EncodedBytes::Numbers(bytes)) => bytes,
         None => Vec::new(),
     };

@@ -1,6 +1,7 @@
 //! Webhooks on a server with a real store, called over HTTPS.
 
 mod failures;
+mod libraries;
 mod mutation;
 mod requests;
 

@@ -1,10 +1,12 @@
 //! Reads documents over HTTPS.
 
-use crate::dial;
+use crate::dial::{
+    self,
+    redirect::{MAX_REDIRECTS, is_same_server, location},
+};
 use crate::hooks::full;
 use bytes::Bytes;
-use http::header::{ACCEPT, AUTHORIZATION, HOST, LOCATION, USER_AGENT};
-use http::uri::Authority;
+use http::header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT};
 use http::{Request, Uri};
 use http_body_util::{BodyExt, Limited};
 use rustls_pki_types::ServerName;
@@ -15,26 +17,21 @@ use tokio_rustls::TlsConnector;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a document, in bytes.
 const MAX_SIZE: usize = 4 << 20;
-/// Maximum number of redirects.
-const MAX_REDIRECTS: usize = 10;
 
 enum Answer {
     Document(Bytes),
-    Moved(String),
-}
-
-fn server_of(url: &str) -> Option<Authority> {
-    url.parse::<Uri>().ok()?.into_parts().authority
+    Moved(Uri),
 }
 
 /// The document at a URL. The error names the URL. Only the server of that URL gets the access token.
 pub(super) async fn get(tls: &TlsConnector, url: &str, access_token: Option<&str>) -> Result<Bytes, String> {
     let following = async {
-        let mut at = url.to_owned();
+        let first: Uri = url.parse().map_err(|why| format!("Get {url:?}: {why}"))?;
+        let mut at = first.clone();
         for _ in 0..MAX_REDIRECTS {
-            let access_token = access_token.filter(|_| server_of(&at) == server_of(url));
+            let access_token = access_token.filter(|_| is_same_server(&at, &first));
             let answer = exchange(tls, &at, access_token).await;
-            match answer.map_err(|why| format!("Get {at:?}: {why}"))? {
+            match answer.map_err(|why| format!("Get \"{at}\": {why}"))? {
                 Answer::Document(document) => return Ok(document),
                 Answer::Moved(to) => at = to,
             }
@@ -45,8 +42,7 @@ pub(super) async fn get(tls: &TlsConnector, url: &str, access_token: Option<&str
     tokio::time::timeout(TIMEOUT, following).await.unwrap_or_else(late)
 }
 
-async fn exchange(tls: &TlsConnector, url: &str, access_token: Option<&str>) -> Result<Answer, String> {
-    let uri: Uri = url.parse().map_err(|why: http::uri::InvalidUri| why.to_string())?;
+async fn exchange(tls: &TlsConnector, uri: &Uri, access_token: Option<&str>) -> Result<Answer, String> {
     let (Some("https"), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
         return Err("the URL must begin with https:// and name a host".to_owned());
     };
@@ -65,12 +61,9 @@ async fn exchange(tls: &TlsConnector, url: &str, access_token: Option<&str>) -> 
     let response = dial::exchange_tls(tls, name, stream, request).await.map_err(|why| why.to_string())?;
     let status = response.status();
     if status.is_redirection() {
-        let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok());
-        let to = to.ok_or_else(|| format!("{status} without a location"))?;
-        // A location on the same server has no host.
-        let same_server = to.starts_with('/') && !to.starts_with("//");
-        let to = if same_server { format!("https://{authority}{to}") } else { to.to_owned() };
-        return Ok(Answer::Moved(to));
+        return location(uri, response.headers())
+            .map(Answer::Moved)
+            .ok_or_else(|| format!("{status} without a location"));
     }
     let body = Limited::new(response.into_body(), MAX_SIZE).collect().await;
     let body = body.map_err(|why| why.to_string())?.to_bytes();

@@ -8,9 +8,9 @@ use ring::signature::{
 };
 use serde_json::{Map, Value};
 
-/// The supported algorithms. The cryptographic library lacks the curve of ES512.
-pub(crate) const ALGORITHMS: [&str; 8] =
-    ["ES256", "ES384", "PS256", "PS384", "PS512", "RS256", "RS384", "RS512"];
+/// The supported algorithms.
+pub(crate) const ALGORITHMS: [&str; 9] =
+    ["ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "RS256", "RS384", "RS512"];
 
 /// A token whose signature is not verified yet.
 #[derive(Debug)]
@@ -56,12 +56,13 @@ enum PublicKey {
     Rsa { modulus: Vec<u8>, exponent: Vec<u8> },
     P256(Vec<u8>),
     P384(Vec<u8>),
+    P521(Vec<u8>),
 }
 
 impl PublicKey {
     /// Reads a JSON Web Key; none if it is malformed or of an unsupported type.
     fn read(key: &Value) -> Option<Self> {
-        let bytes = |name: &str| URL_SAFE_NO_PAD.decode(key.get(name)?.as_str()?).ok();
+        let bytes = |name: &str| URL_SAFE_NO_PAD.decode(key.get(name)?.as_str()?.trim_end_matches('=')).ok();
         // Big-endian numbers without leading zeros.
         let number = |name: &str| {
             let bytes = bytes(name)?;
@@ -77,6 +78,7 @@ impl PublicKey {
             ("RSA", _) => Some(PublicKey::Rsa { modulus: number("n")?, exponent: number("e")? }),
             ("EC", "P-256") => point(32).map(PublicKey::P256),
             ("EC", "P-384") => point(48).map(PublicKey::P384),
+            ("EC", "P-521") => point(66).map(PublicKey::P521),
             _ => None,
         }
     }
@@ -94,6 +96,7 @@ impl PublicKey {
             (PublicKey::P384(point), "ES384") => {
                 UnparsedPublicKey::new(&ECDSA_P384_SHA384_FIXED, point).verify(signed, signature).is_ok()
             }
+            (PublicKey::P521(point), "ES512") => skep_tls::signature::is_es512(point, signed, signature),
             _ => false,
         }
     }

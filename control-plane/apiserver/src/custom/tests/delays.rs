@@ -106,3 +106,19 @@ async fn objects_follow_a_change_of_their_definition_at_once() {
     assert_eq!(slow.server.json("DELETE", &definition_path(), json!({})).await.code, 200);
     assert_eq!(create("v1", "terminating").await.code, 403);
 }
+
+#[tokio::test]
+async fn documents_take_the_methods_that_upstream_takes() {
+    let slow = SlowServer::start().await;
+    slow.update_table().await;
+    for (code, paths) in [
+        (200, &["/", "/apis", "/apis/apps", "/apis/late.example.com/v1", "/openapi/v3"][..]),
+        (405, &["/api", "/api/v1", "/apis/apps/v1", "/apis/apiregistration.k8s.io", "/version"]),
+    ] {
+        for (path, method) in
+            paths.iter().flat_map(|path| ["POST", "PUT", "DELETE"].map(|method| (path, method)))
+        {
+            assert_eq!(slow.server.send(method, path, "", "").await.code, code, "{method} {path}");
+        }
+    }
+}

@@ -9,7 +9,7 @@ fn pool() -> (Arc<Pool>, Destination) {
     let to = Destination {
         endpoint: Endpoint::other("10.9.0.1".into(), 443),
         name: ServerName::try_from("hook.d.svc").unwrap(),
-        tls: skep_streams::tls::unverified().unwrap(),
+        tls: skep_tls::unverified().unwrap(),
     };
     (Arc::default(), to)
 }
@@ -61,7 +61,7 @@ async fn only_requests_to_the_same_server_share_a_connection() {
     for other in [
         Destination { endpoint: Endpoint::other("10.9.0.2".into(), 443), ..to.clone() },
         Destination { name: ServerName::try_from("other.d.svc").unwrap(), ..to.clone() },
-        Destination { tls: skep_streams::tls::unverified().unwrap(), ..to.clone() },
+        Destination { tls: skep_tls::unverified().unwrap(), ..to.clone() },
     ] {
         assert!(pool.take(&other).is_none(), "{:?} {:?}", other.endpoint, other.name);
     }

@@ -2,11 +2,10 @@
 //! `credentialprovider/config.go`.
 
 use base64::Engine;
-use base64::alphabet::STANDARD;
-use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use k8s_cri::v1 as cri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_api::go;
 use std::cmp::Reverse;
 
 /// An object in a namespace.
@@ -60,12 +59,6 @@ pub struct Keyring(Vec<(String, Credential)>);
 /// Docker Hub, as `docker login` calls it.
 const DOCKER_HUB: &str = "index.docker.io";
 
-/// Accepts base64 with and without padding.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
-
 impl Keyring {
     /// Adds a credential for a location: a host, which may have a port, wildcards and a path.
     pub fn add(&mut self, location: &str, credential: Credential) {
@@ -88,17 +81,17 @@ impl Keyring {
         let meta = &secret["metadata"];
         let owner =
             Owner { namespace: text(&meta["namespace"]), name: text(&meta["name"]), uid: text(&meta["uid"]) };
-        let data = BASE64.decode(text(&secret["data"][key])).map_err(|e| format!("{key}: {e}"))?;
+        let data = go::base64(&text(&secret["data"][key])).map_err(|e| format!("{key}: {e}"))?;
         // The message must not quote the contents.
         let file: Value = serde_json::from_slice(&data).map_err(|_| format!("{key} is no valid JSON"))?;
-        let logins = if key == ".dockercfg" { &file } else { &file["auths"] };
+        let logins = if key == ".dockercfg" { &file } else { go::field(&file, "auths") };
         self.add_logins(logins, &Origin::Secret(owner)).map_err(|why| format!("{key}: {why}"))
     }
 
     /// Adds the logins in a `config.json` of Docker that is for all pods of the node.
     pub fn add_file(&mut self, text: &[u8]) -> Result<(), String> {
         let file: Value = serde_json::from_slice(text).map_err(|_| "it is no valid JSON")?;
-        self.add_logins(&file["auths"], &Origin::Node)
+        self.add_logins(go::field(&file, "auths"), &Origin::Node)
     }
 
     fn add_logins(&mut self, logins: &Value, origin: &Origin) -> Result<(), String> {
@@ -123,12 +116,16 @@ impl Keyring {
 
 /// An entry of Docker's configuration.
 fn login(entry: &Value) -> Result<cri::AuthConfig, &'static str> {
-    let text = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
+    let text = |key: &str| go::field(entry, key).as_str().unwrap_or_default().to_owned();
     let (mut username, mut password) = (text("username"), text("password"));
     let auth = text("auth");
     if !auth.is_empty() {
         const INVALID: &str = "auth is not the base64 encoding of USER:PASSWORD";
-        let pair = BASE64.decode(auth.trim()).map_err(|_| INVALID)?;
+        // The padding is optional.
+        let auth = auth.replace(['\r', '\n'], "");
+        let auth = auth.trim().trim_end_matches('=');
+        let padded = format!("{auth:=<width$}", width = auth.len().next_multiple_of(4));
+        let pair = go::base64(&padded).map_err(|_| INVALID)?;
         let pair = String::from_utf8(pair).map_err(|_| INVALID)?;
         let (user, secret) = pair.split_once(':').ok_or(INVALID)?;
         (username, password) = (user.to_owned(), secret.to_owned());
@@ -177,6 +174,7 @@ fn matches_label(pattern: &str, label: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use base64::engine::general_purpose::STANDARD as BASE64;
     use serde_json::json;
 
     fn secret(kind: &str, key: &str, file: &Value) -> Value {
@@ -241,5 +239,22 @@ mod tests {
         assert!(error.contains("r.example") && !error.contains("secret"), "{error}");
         let broken = json!({"type": "kubernetes.io/dockercfg", "data": {".dockercfg": "e3Bhc3N3b3Jk"}});
         assert_eq!(keyring.add_secret(&broken).unwrap_err(), ".dockercfg is no valid JSON");
+    }
+
+    #[test]
+    fn files_are_read_as_the_kubelet_reads_them() {
+        for entry in [
+            serde_json::json!({"Username": "ann", "PASSWORD": "pass"}),
+            serde_json::json!({"Auth": "YW5uOnBhc3M="}),
+            serde_json::json!({"auth": "YW5u\nOnBhc3M=\n"}),
+            serde_json::json!({"auth": "YW5uOnBhc3M"}),
+        ] {
+            let mut keyring = Keyring::default();
+            keyring
+                .add_file(serde_json::json!({"Auths": {"example.com": entry}}).to_string().as_bytes())
+                .unwrap();
+            let login = keyring.find("example.com/app").remove(0).login;
+            assert_eq!((&*login.username, &*login.password), ("ann", "pass"), "{entry}");
+        }
     }
 }

@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use rustls::DigitallySignedStruct;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 /// Accepts any certificate, even one that is not valid X.509 version 3. Signatures are not checked either: they prove nothing about a
 /// server whose certificate is not trusted.
 #[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
+pub struct AnyServer;
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for AnyServer {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -43,7 +42,7 @@ impl ServerCertVerifier for AnyCertificate {
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        crate::signature::ALGORITHMS.supported_schemes()
     }
 }
 
@@ -52,11 +51,5 @@ impl ServerCertVerifier for AnyCertificate {
 /// # Errors
 /// If the provider supports no protocol version, which is impossible with the built-in one.
 pub fn unverified() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        .with_no_client_auth();
-    Ok(Arc::new(config))
+    Ok(Arc::new(crate::client(AnyServer)?.with_no_client_auth()))
 }

@@ -1,0 +1,51 @@
+//! Verifies the certificates of other people's programs by the rules of Go, against which they were tested.
+//!
+//! rustls with ring refuses some that Go accepts: signatures with the curve P-521 or of ECDSA with SHA-512 ([`signature`]), and certificates
+//! of version 1 or with the flag of a CA, which `openssl` makes unless it is told otherwise ([`Authorities`]).
+
+mod authorities;
+mod chain;
+pub mod signature;
+#[cfg(test)]
+mod tests;
+mod unverified;
+
+pub use authorities::Authorities;
+pub use unverified::{AnyServer, unverified};
+
+use rustls::client::WantsClientCert;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
+use rustls::{ClientConfig, ConfigBuilder};
+use std::sync::Arc;
+
+/// Why CA certificates are unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Invalid PEM.
+    #[error("invalid PEM: {0}")]
+    Pem(#[from] rustls_pki_types::pem::Error),
+    /// Not a certificate.
+    #[error(transparent)]
+    Certificate(#[from] rustls::Error),
+    /// There are none.
+    #[error(transparent)]
+    Verifier(#[from] rustls::server::VerifierBuilderError),
+}
+
+/// The cryptography of ring, with the further algorithms of [`signature`].
+pub fn provider() -> Arc<CryptoProvider> {
+    let signature_verification_algorithms = *signature::ALGORITHMS;
+    Arc::new(CryptoProvider { signature_verification_algorithms, ..rustls::crypto::ring::default_provider() })
+}
+
+/// Begins the configuration of a client that lets `verifier` judge servers.
+///
+/// # Errors
+/// If the provider supports no protocol version, which is impossible with the built-in one.
+pub fn client(
+    verifier: impl ServerCertVerifier + 'static,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+}
