@@ -217,8 +217,8 @@ fn shim_sockets(config: &Config) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Waits until the interfaces of pods are gone. The kernel removes them asynchronously, with the network namespaces.
-fn await_interfaces(indexes: &BTreeSet<u32>, left: &mut Vec<String>) {
+/// Removes the interfaces of pods. The kernel would do that with their network namespaces, but on a busy machine only much later.
+fn remove_interfaces(indexes: &BTreeSet<u32>, left: &mut Vec<String>) {
     let remaining = || -> Vec<String> {
         let Ok(entries) = fs::read_dir("/sys/class/net") else { return Vec::new() };
         let index = |dir: &Path| fs::read_to_string(dir.join("ifindex")).ok()?.trim().parse::<u32>().ok();
@@ -228,12 +228,16 @@ fn await_interfaces(indexes: &BTreeSet<u32>, left: &mut Vec<String>) {
             .map(|entry| entry.file_name().to_string_lossy().into_owned())
             .collect()
     };
+    for name in remaining() {
+        // It fails for one that the kernel is removing.
+        let _ = crate::run::captured(crate::run::command("ip").args(["link", "delete", &name]));
+    }
     if !proc::until(Duration::from_secs(20), || remaining().is_empty()) {
         left.push(format!("network interfaces {}", remaining().join(", ")));
     }
 }
 
-/// Removes a node's eBPF programs and maps, and waits for its interfaces. Must run in the node's network namespace. Returns what
+/// Removes a node's eBPF programs and maps, and its interfaces. Must run in the node's network namespace. Returns what
 /// could not be removed.
 fn remove_from_kernel(config: &Config, node: &Node) -> Vec<String> {
     let mut left = Vec::new();
@@ -243,7 +247,7 @@ fn remove_from_kernel(config: &Config, node: &Node) -> Vec<String> {
         known.map(|status| status.pods.iter().map(|pod| pod.pod.ifindex).collect()).unwrap_or_default();
     // Interfaces in a node's own network namespace are removed with the namespace.
     if config.lan.is_none() {
-        await_interfaces(&indexes, &mut left);
+        remove_interfaces(&indexes, &mut left);
     }
     if let Err(error) = skep_dataplane::remove_all(Path::new(BPFFS), &config.name, &node.name) {
         left.push(format!("{error}"));
