@@ -137,7 +137,7 @@ fn build_image(spec: &ImageSpec, sources: &Sources, out: &Path) -> Result<Vec<Pa
 /// Downloads the packages and unpacks them into one folder; nothing is installed.
 fn fetch(unpacked: &Path) -> Result<()> {
     let done = unpacked.join(".complete");
-    if done.exists() {
+    if done.exists() && unpacked.join("busybox").exists() {
         return Ok(());
     }
     if which("apt-get").is_none() {
@@ -152,6 +152,9 @@ fn fetch(unpacked: &Path) -> Result<()> {
     for deb in fs::read_dir(&debs)? {
         captured(command("dpkg").arg("--extract").arg(deb?.path()).arg(unpacked))?;
     }
+    // The `wget -T` of Debian 12's BusyBox crashes.
+    crate::apt::Suite::open(&debs.join("apt"), "trixie")?
+        .unpack("busybox-static", &unpacked.join("busybox"))?;
     fs::remove_dir_all(&debs)?;
     fs::write(done, "")?;
     step.done("");

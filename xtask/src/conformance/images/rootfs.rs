@@ -97,11 +97,7 @@ impl<'a> Rootfs<'a> {
         }
         fs::set_permissions(self.root.join("tmp"), fs::Permissions::from_mode(0o1777))?;
         self.link("/lib", "usr/lib")?;
-        let busybox = ["usr/bin/busybox", "bin/busybox"].map(|path| self.sources.unpacked.join(path));
-        let busybox = busybox
-            .iter()
-            .find(|path| path.is_file())
-            .context("the package busybox-static has no busybox")?;
+        let busybox = &self.sources.unpacked.join("busybox/usr/bin/busybox");
         self.copy(busybox, "/bin/busybox", 0o755)?;
         for applet in text(command(busybox).arg("--list"))?.lines().filter(|applet| *applet != "busybox") {
             self.link(&format!("/bin/{applet}"), "busybox")?;
@@ -109,6 +105,8 @@ impl<'a> Rootfs<'a> {
         // BusyBox' shell prefers its own applets to PATH, and drops variables with a dash in their name.
         self.linked(&self.sources.unpacked.join("bin/bash"), "/bin/bash")?;
         self.link("/bin/sh", "bash")?;
+        // Debian's BusyBox lacks it.
+        self.linked(Path::new("/usr/bin/printenv"), "/bin/printenv")?;
         self.link("/usr/bin/env", "../../bin/env")?;
         for (name, content) in ETC {
             fs::write(self.root.join("etc").join(name), content)?;

@@ -49,7 +49,6 @@ pub(super) const PACKAGES: &[&str] = &[
     "bind9-dnsutils",
     "bind9-host",
     "bind9-libs",
-    "busybox-static",
     "curl",
     "hostname",
     "iperf",
