@@ -245,7 +245,13 @@ impl Names {
             return Owner::Service(service.clone());
         }
         let is_pod = address.is_unspecified() || self.ranges.iter().any(|range| range.contains(address));
-        if is_pod { Owner::NamelessPod } else { Owner::Outside }
+        if !is_pod {
+            return Owner::Outside;
+        }
+        // A node checks the others from the first IPv4 address of its range, the one before its end of the tunnel.
+        let range = Net::of(address, 32).filter(|_| address.is_ipv4());
+        let node = range.and_then(|range| self.nodes.get(&tunnel_address(&range)));
+        node.map_or(Owner::NamelessPod, |node| Owner::Node(node.clone()))
     }
 
     /// Who has an address, as reports have it.

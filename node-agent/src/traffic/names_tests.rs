@@ -76,6 +76,7 @@ fn addresses_are_named() {
     assert_eq!(names_of(&names, "10.244.1.7"), ["shop", "api-7d9f8c6b5d-x2k4z", "api", ""]);
     assert_eq!(names_of(&names, "192.0.2.1"), ["", "", "", "n1"]);
     assert_eq!(names_of(&names, "10.244.7.1"), ["", "", "", "n1"], "the node's end of the tunnel");
+    assert_eq!(names_of(&names, "10.244.7.0"), ["", "", "", "n1"], "the source of its checks of other nodes");
     assert_eq!(names.owner("10.244.9.9".parse().unwrap()), Owner::NamelessPod);
     assert_eq!(names.owner("198.51.100.1".parse().unwrap()), Owner::Outside);
     assert_eq!(
