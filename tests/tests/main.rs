@@ -14,6 +14,7 @@ mod devices;
 mod dns;
 mod down;
 mod dual_stack;
+mod ecosystem;
 mod eviction;
 mod helm;
 mod isolation;

@@ -3,6 +3,7 @@
 mod advisories;
 mod background;
 pub mod databases;
+pub mod ecosystem;
 mod groups;
 
 use std::thread;
@@ -89,10 +90,12 @@ pub const GROUPS: &[Group] = &[
         Schedule::Background,
         groups::whole_machines,
     ),
+    group("ruff", "lints of the Python programs of the tests", Schedule::Next, groups::ruff),
     group("unit", "tests of single crates", Schedule::Next, groups::unit),
     group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
     group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
     group("e2e", "clusters with containerd and kubectl", Schedule::Clusters, groups::e2e),
+    group("ecosystem", "other people's programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
         "kernels",
         "the eBPF programs on other kernels, under emulation",

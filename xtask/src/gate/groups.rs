@@ -32,13 +32,16 @@ impl Gate {
     }
 
     /// Runs the tests of the workspace that match a nextest filter. All filters use the same build. Without nextest, runs
-    /// `cargo test` with the arguments `fallback`.
+    /// `cargo test` with the arguments `fallback`; their `--ignored` applies to both.
     fn tests(&self, filter: &str, fallback: &[&str]) -> Result<()> {
         let mut tests = if which("cargo-nextest").is_some() {
             let mut tests =
                 self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast", "-E", filter]);
             if self.long {
                 tests.args(["--profile", "long"]);
+            }
+            if fallback.contains(&"--ignored") {
+                tests.arg("--run-ignored=only");
             }
             tests
         } else {
@@ -96,6 +99,17 @@ fn lint_programs(gate: &Gate) -> Result<()> {
     // As in the build: they use a function that is not stable.
     programs.env("RUSTC_BOOTSTRAP", "1");
     passthrough(programs.args(["--", "-D", "warnings"]))
+}
+
+pub(super) fn ruff(gate: &Gate) -> Result<()> {
+    let python = python::with_client(&gate.layout).map_err(CannotRun::because)?;
+    passthrough(command(python).current_dir(&gate.layout.root).args([
+        "-m",
+        "ruff",
+        "check",
+        "--no-cache",
+        "tests",
+    ]))
 }
 
 pub(super) fn rules(gate: &Gate) -> Result<()> {
@@ -203,6 +217,13 @@ pub(super) fn e2e(gate: &Gate) -> Result<()> {
     // Without those of the library, which the group `api` runs.
     let fallback = [&packages[..], &["--test", "*", "--", "--test-threads=1"]].concat();
     with_clients(gate, WITH_NODES, &fallback)
+}
+
+pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
+    super::ecosystem::Programs::ensure(&gate.layout).map_err(CannotRun::because)?;
+    let fallback =
+        ["--package", "skep-tests", "--test", "*", "--", "--test-threads=1", "--ignored", "ecosystem::"];
+    with_clients(gate, "package(skep-tests) and test(/^ecosystem::/)", &fallback)
 }
 
 /// Runs tests that start clusters and use clients of Kubernetes.

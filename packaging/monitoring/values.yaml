@@ -1,0 +1,87 @@
+# Values for the chart kube-prometheus-stack: see docs/add-ons.md.
+
+# Scheduler and controllers are part of the API server's process, and kube-proxy's work is the agent's. Their rules and dashboards stay,
+# and read those targets.
+kubeControllerManager: &in-server
+  jobNameOverride: apiserver
+  service: {enabled: false}
+  serviceMonitor: {enabled: false}
+kubeScheduler: *in-server
+kubeProxy:
+  jobNameOverride: kubelet
+  service: {enabled: false}
+  serviceMonitor: {enabled: false}
+
+# Skep has neither etcd nor CoreDNS. The alerts below cover its store and its DNS server.
+kubeEtcd: {enabled: false}
+coreDns: {enabled: false}
+
+# These would only repeat the alerts on the API server and the kubelet.
+defaultRules:
+  disabled:
+    KubeControllerManagerDown: true
+    KubeProxyDown: true
+    KubeSchedulerDown: true
+  rules:
+    kubeSchedulerAlerting: false
+
+# Without the chart, the content of `skep` is a rule file of Prometheus.
+additionalPrometheusRulesMap:
+  skep:
+    groups:
+    - name: skep
+      rules:
+      - alert: SkepNoLeader
+        expr: 'sum(skep_server_is_leader) != 1'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          description: 'The servers have no single leader, so nothing can be changed. Run skep status on a server.'
+      - alert: SkepServerSilent
+        expr: 'max by (member) (skep_server_last_answer_seconds) > 10'
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          description: 'The server {{ $labels.member }} does not answer the leader.'
+      - alert: SkepSnapshotsFail
+        expr: 'increase(skep_server_snapshots_total{result="error"}[1h]) > 0'
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          description: 'A scheduled snapshot has failed. The log of skep-server says why.'
+      - alert: SkepControllerFails
+        expr: 'sum by (name) (rate(workqueue_retries_total{job="apiserver"}[10m])) > 1'
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          description: 'The controller {{ $labels.name }} keeps failing. See the events of its objects.'
+      - alert: SkepDataplaneProblem
+        expr: 'skep_dataplane_problems > 0'
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          description: 'The dataplane of {{ $labels.instance }} has a problem. Run kubectl skep status.'
+      - alert: SkepMapAlmostFull
+        expr: 'skep_dataplane_map_entries / skep_dataplane_map_max_entries > 0.9 and skep_dataplane_map_max_entries > 1000'
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          description: 'The eBPF map {{ $labels.map }} of {{ $labels.instance }} is almost full.'
+      - alert: SkepConnectionsWithoutRoom
+        expr: 'sum by (instance, reason) (rate(skep_pod_drop_packets_total{reason=~"table_full|no_masquerade_port"}[5m]) or rate(skep_node_drop_packets_total{reason=~"table_full|no_masquerade_port"}[5m])) > 0'
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          description: '{{ $labels.instance }} drops new connections: {{ $labels.reason }}.'
+      - alert: SkepDNSFails
+        expr: 'sum(rate(skep_edge_dns_responses_total{rcode="SERVFAIL"}[5m])) / sum(rate(skep_edge_dns_responses_total[5m])) > 0.1'
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          description: 'More than 10 % of DNS queries fail. Check the name servers of the nodes.'
+      - alert: SkepDNSCertificateExpires
+        expr: 'skep_dns_certificate_ttl_seconds < 7 * 86400'
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          description: 'The certificate of skep-dns on {{ $labels.instance }} is not renewed.'

@@ -1,0 +1,83 @@
+//! Other people's programs for the group `ecosystem`, from conda-forge, Debian and PyPI.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+
+use crate::apt::Suite;
+use crate::layout::Layout;
+use crate::python;
+use crate::run::{captured, command, which};
+use crate::ui::Step;
+
+/// Packages of conda-forge.
+const CONDA: &[&str] =
+    &["argocd-cli=3.4.3", "coredns=1.8.4", "prometheus=2.34.0", "redis-server=8.8.0", "traefik=3.7.1"];
+/// Packages of PyPI.
+const PYTHON: &[&str] =
+    &["ansible==12.3.0", "jsonpatch==1.33", "kopf==1.45.2", python::CLIENT, "pytest==9.2.0"];
+
+/// Where the programs are.
+pub struct Programs {
+    /// The folder with those of conda-forge.
+    pub bin: PathBuf,
+    /// The Python interpreter; its folder has the commands of the packages.
+    pub python: PathBuf,
+    /// The files of an image with BusyBox, Python and nginx, which the tests of the Python client run.
+    pub image: PathBuf,
+}
+
+impl Programs {
+    /// Installs what is missing.
+    ///
+    /// # Errors
+    /// Without micromamba, and when a download fails.
+    pub fn ensure(layout: &Layout) -> Result<Self> {
+        let dir = layout.tools().join("ecosystem");
+        let conda = once(&dir, &format!("conda-{}", CONDA.join("-").replace('=', "-")), |to| {
+            let micromamba =
+                which("micromamba").context("the programs of conda-forge need micromamba: install it")?;
+            let arguments =
+                ["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"];
+            captured(command(micromamba).args(arguments).arg(to).args(CONDA)).map(drop)
+        })?;
+        let image = once(&dir, "image", |to| image(&Suite::open(&dir.join("apt"), "bookworm")?, to))?;
+        let python = python::with_packages(layout, "ecosystem/python", PYTHON)?;
+        Ok(Programs { bin: conda.join("bin"), python, image })
+    }
+}
+
+/// A folder that `fill` makes, unless it has done so completely before.
+fn once(dir: &Path, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+    let (folder, mark) = (dir.join(name), dir.join(format!("{name}.complete")));
+    if !mark.exists() {
+        let step = Step::begin(format!("downloading into {}", folder.display()));
+        fs::create_dir_all(dir)?;
+        let _ = fs::remove_dir_all(&folder);
+        fill(&folder)?;
+        let _ = fs::remove_dir_all(dir.join("apt"));
+        fs::write(mark, "")?;
+        step.done("");
+    }
+    Ok(folder)
+}
+
+fn image(suite: &Suite, root: &Path) -> Result<()> {
+    let mut packages = suite.closure("python3.11", &["python3", "lib", "zlib1g"])?;
+    packages.extend(suite.closure("nginx", &["nginx", "lib"])?);
+    packages.push("busybox-static".to_owned());
+    packages.sort();
+    packages.dedup();
+    packages.iter().try_for_each(|package| suite.unpack(package, root))?;
+    captured(command("chroot").arg(root).args(["/bin/busybox", "--install", "-s", "/bin"]))?;
+    std::os::unix::fs::symlink("python3.11", root.join("usr/bin/python"))?;
+    fs::create_dir_all(root.join("tmp"))?;
+    fs::write(root.join("etc/passwd"), "root:x:0:0::/:/bin/sh\n")?;
+    fs::write(root.join("etc/group"), "root:x:0:\n")?;
+    let server = "server { listen 80; root /usr/share/nginx/html; }";
+    Ok(fs::write(
+        root.join("etc/nginx/nginx.conf"),
+        format!("daemon off; user root; pid /tmp/pid; events {{}} http {{ {server} }}\n"),
+    )?)
+}
