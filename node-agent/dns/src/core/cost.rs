@@ -7,6 +7,8 @@ pub const HEADER: usize = 12;
 pub const MAX_QUERY: usize = 4096;
 /// Labels and pointers that may be read for each byte of a message. Many short records of a name with 35 labels need three.
 const STEPS_PER_BYTE: usize = 8;
+/// The types A, TXT and AAAA, whose data has no names but often looks like pointers, such as `192.168.0.1`.
+const WITHOUT_NAMES: [usize; 3] = [1, 16, 28];
 
 fn number(message: &[u8], at: usize) -> Option<usize> {
     Some(usize::from(u16::from_be_bytes(*message.get(at..)?.first_chunk()?)))
@@ -53,6 +55,9 @@ impl Reader<'_> {
         for _ in 0..answers + authorities + additionals {
             let data = self.name(at)? + 10;
             at = data + number(self.message, data - 2)?;
+            if WITHOUT_NAMES.contains(&number(self.message, data - 10)?) {
+                continue;
+            }
             // Where names are in the data depends on the type, so every byte that may begin a pointer counts as one.
             for offset in data..at {
                 if *self.message.get(offset)? >= 0xc0 {
@@ -84,6 +89,22 @@ mod tests {
     use hickory_proto::rr::rdata::{NULL, PTR};
     use hickory_proto::rr::{Name, RData, Record, RecordType};
     use std::net::{IpAddr, Ipv6Addr};
+
+    /// Read as pointers, the addresses lead to the ID and from there through the whole message.
+    #[test]
+    fn addresses_are_no_pointers() {
+        let name = Name::from_ascii("big.example.").unwrap();
+        let mut response = Message::response(0, OpCode::Query);
+        response.add_query(Query::query(name.clone(), RecordType::A));
+        let record =
+            |last| Record::from_rdata(name.clone(), 60, RData::from(IpAddr::from([192, 0, 2, last])));
+        response.add_answers((0..200).map(record));
+        let mut bytes = response.to_vec().unwrap();
+        for id in 0..=u8::MAX {
+            bytes[0] = id;
+            assert!(is_cheap(&bytes), "{id}");
+        }
+    }
 
     #[test]
     fn large_responses_of_real_servers_are_cheap() {
