@@ -54,7 +54,7 @@ impl Image {
         let _ = fs::remove_file(image.dir.join("inputs"));
         let packages = image.packages(suite)?;
         let step = Step::begin(format!("making the disk of {}", suite.title));
-        image.disk(&packages)?;
+        image.disk(&packages, suite.disabled)?;
         step.done("");
         let step = Step::begin(format!("booting {} for the first time, to save its state", suite.title));
         image.save(emulator)?;
@@ -75,7 +75,7 @@ impl Image {
     /// The root file system with Debian's packages, as an archive.
     fn packages(&self, suite: &Suite) -> Result<PathBuf> {
         let (archive, list) = (self.dir.join("packages.tar"), self.dir.join("packages"));
-        let packages = PACKAGES.join(",");
+        let packages = [PACKAGES, suite.more].concat().join(",");
         if archive.is_file() && fs::read_to_string(&list).is_ok_and(|old| old == packages) {
             return Ok(archive);
         }
@@ -99,7 +99,7 @@ impl Image {
         for unused in ["doc", "man", "locale"] {
             bootstrap.arg(format!("--dpkgopt=path-exclude=/usr/share/{unused}/*"));
         }
-        bootstrap.arg(suite.name).arg(&archive).arg(apt::source(suite.name)?);
+        bootstrap.arg(suite.release).arg(&archive).arg(apt::source(suite.release)?);
         captured(&mut bootstrap)?;
         fs::write(list, packages)?;
         step.done("");
@@ -107,7 +107,7 @@ impl Image {
     }
 
     /// Writes the disk, the kernel and the initial file system.
-    fn disk(&self, packages: &Path) -> Result<()> {
+    fn disk(&self, packages: &Path, disabled: &[&str]) -> Result<()> {
         let tree = self.dir.join("tree");
         let _ = fs::remove_dir_all(&tree);
         fs::create_dir_all(&tree)?;
@@ -125,6 +125,9 @@ impl Image {
         }
         captured(inside(&tree, "systemctl").arg("enable").args(ENABLED))?;
         captured(inside(&tree, "systemctl").arg("mask").args(MASKED))?;
+        if !disabled.is_empty() {
+            captured(inside(&tree, "systemctl").arg("disable").args(disabled))?;
+        }
         write_disk(&tree, &self.dir.join("disk"), DISK, DISK_FEATURES)?;
         fs::remove_dir_all(&tree)?;
         Ok(())
@@ -248,7 +251,7 @@ pub fn write_disk(tree: &Path, disk: &Path, size: u64, features: &str) -> Result
 fn inputs(emulator: &Emulator, suite: &Suite) -> Result<String> {
     let version = text(emulator.command().arg("--version"))?;
     let mut inputs = vec![suite.name, version.trim(), DISK_FEATURES, include_str!("guest/init")];
-    for words in [PACKAGES, ENABLED, MASKED, HARDWARE] {
+    for words in [PACKAGES, suite.more, suite.disabled, ENABLED, MASKED, HARDWARE] {
         inputs.extend(words);
     }
     inputs.extend(FILES.iter().flat_map(|(path, _, content)| [*path, *content]));

@@ -1,6 +1,7 @@
 //! `cargo xtask test machines`: the package on whole machines, as users install it. Debian with systemd runs under emulation; the package
 //! is installed, and a cluster is created, used, upgraded, rebooted and removed.
 
+mod crowded;
 pub mod image;
 pub mod machine;
 mod multi_node;
@@ -48,7 +49,7 @@ const INSTALLATION: &[Check] = &[
     check("pods", "pods with probes, from the archive and the mirror", 240),
     check("connectivity", "the machine and pods reach pods by address, Service and name", 120),
     check("dns", "the DNS server has a user of its own, without capabilities", 60),
-    check("node", "logs and name servers of pods", 60),
+    check("node", "logs, network namespaces and name servers of pods", 60),
     check("udev", "udev leaves the pods' interfaces alone", 60),
     check("networkd", "a restart of systemd-networkd", 60),
     check("connectivity", "pods are reached as before", 120),
@@ -72,7 +73,7 @@ const REMOVAL: &[Check] = &[
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// also through an upgrade and a reboot, and on three machines that form one cluster.
+/// also through an upgrade and a reboot, on three machines that form one cluster, and on two with other software.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
@@ -113,6 +114,9 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
         && let Err(error) = multi_node::test(layout, &emulator, image, &files)
     {
         failures.push(format!("three machines: {error:#}"));
+    }
+    if long && let Err(error) = crowded::test(layout, &emulator, &files) {
+        failures.push(format!("machines with other software: {error:#}"));
     }
     if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
 }
@@ -160,7 +164,11 @@ fn files_disk(layout: &Layout, profile: Profile) -> Result<PathBuf> {
     let _ = fs::remove_dir_all(&tree);
     fs::create_dir_all(&tree)?;
     let package = package::deb(layout, profile, None)?;
-    for (name, file) in [("skep.deb", package), ("kubectl", kubectl::recent(layout)?)] {
+    for (name, file) in [
+        ("skep.deb", package),
+        ("kubectl", kubectl::recent(layout)?),
+        ("skep-demo", layout.bin().join("skep-demo")),
+    ] {
         fs::copy(&file, tree.join(name)).with_context(|| format!("{}", file.display()))?;
     }
     for (name, text) in [

@@ -15,17 +15,17 @@ use crate::ui::Step;
 
 const MACHINES: usize = 3;
 
-const NETWORK: Check = check("network", "a name and an address", 60);
-const INSTALL: Check = check("install", "installing the package", 240);
-const IMAGES: Check = check("images", "adding an image archive", 60);
+pub(super) const NETWORK: Check = check("network", "a name and an address", 60);
+pub(super) const INSTALL: Check = check("install", "installing the package", 240);
+pub(super) const IMAGES: Check = check("images", "adding an image archive", 60);
 const PATIENCE: Check = check("patience", "allowing for the speed of the emulation", 30);
 const INIT: Check = check("init", "skep init", 360);
-const JOIN_COMMAND: Check = check("join_command", "skep token create", 30);
+pub(super) const JOIN_COMMAND: Check = check("join_command", "skep token create", 30);
 const JOIN: Check = check("join", "skep join --server", 480);
 const SERVERS: Check = check("servers", "skep status shows all servers", 60);
-const NODES: Check = check("nodes", "all nodes are Ready", 300);
-const SPREAD: Check = check("spread", "a pod on every node", 360);
-const CONNECTIVITY: Check =
+pub(super) const NODES: Check = check("nodes", "all nodes are Ready", 300);
+pub(super) const SPREAD: Check = check("spread", "a pod on every node", 360);
+pub(super) const CONNECTIVITY: Check =
     check("connectivity", "pods on different nodes reach each other by address, Service and name", 180);
 const ROLLOUT: Check = check("rollout", "beginning to replace the pods of a Deployment", 60);
 const OUTAGE: Check =
@@ -36,13 +36,25 @@ const NODE_REMOVED: Check = check("node_removed", "the other nodes take over", 3
 
 /// Starts the machines and tests them.
 pub(super) fn test(layout: &Layout, emulator: &Emulator, image: &Image, files: &Path) -> Result<()> {
+    on_one_network(layout, emulator, image, files, MACHINES, scenario)
+}
+
+/// Starts some machines, and runs a scenario on them.
+pub(super) fn on_one_network(
+    layout: &Layout,
+    emulator: &Emulator,
+    image: &Image,
+    files: &Path,
+    count: usize,
+    scenario: fn(&mut [Machine]) -> Result<()>,
+) -> Result<()> {
     let network = Network::create(&layout.target.join("machines"))?;
-    let step = Step::begin(format!("starting {MACHINES} machines"));
+    let step = Step::begin(format!("starting {count} machines"));
     let start = |number| {
         let card = network.card(number)?;
         Machine::start(layout, emulator, image, &format!("machine{number}"), Some(&card), files)
     };
-    let mut machines = (1..=MACHINES).map(start).collect::<Result<Vec<_>>>()?;
+    let mut machines = (1..=count).map(start).collect::<Result<Vec<_>>>()?;
     step.done("");
     let result = scenario(&mut machines);
     for mut machine in machines {
@@ -73,9 +85,7 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
         others.into_iter().try_for_each(joined)?;
         anyhow::Ok(output)
     })?;
-    let command = output.lines().find_map(|line| line.trim().strip_prefix("skep join "));
-    let arguments: Vec<&str> =
-        command.context("`skep token create` printed no join command")?.split(' ').collect();
+    let arguments = join_arguments(&output)?;
     let join = |machine| run(machine, &JOIN, &arguments);
     thread::scope(|scope| {
         let others = [scope.spawn(|| join(second)), scope.spawn(|| join(third))];
@@ -106,7 +116,13 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
     Ok(())
 }
 
+/// The arguments in the output of [`JOIN_COMMAND`].
+pub(super) fn join_arguments(output: &str) -> Result<Vec<&str>> {
+    let command = output.lines().find_map(|line| line.trim().strip_prefix("skep join "));
+    Ok(command.context("`skep token create` printed no join command")?.split(' ').collect())
+}
+
 /// The result of a thread.
-fn joined(thread: thread::ScopedJoinHandle<'_, Result<String>>) -> Result<()> {
+pub(super) fn joined(thread: thread::ScopedJoinHandle<'_, Result<String>>) -> Result<()> {
     thread.join().unwrap_or_else(|_| bail!("a thread panicked")).map(drop)
 }

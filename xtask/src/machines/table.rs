@@ -2,20 +2,46 @@
 
 /// A release of Debian.
 pub struct Suite {
-    /// Its name in the archive.
+    /// The name of its image.
     pub name: &'static str,
+    /// Its name in the archive.
+    pub release: &'static str,
+    /// Packages besides [`PACKAGES`].
+    pub more: &'static [&'static str],
+    /// Their units, which the tests start where they need them.
+    pub disabled: &'static [&'static str],
     /// Name and version for output, with its version of containerd.
     pub title: &'static str,
     /// Whether it is tested only with `--long`.
     pub long: bool,
 }
 
+const fn plain(name: &'static str, title: &'static str, long: bool) -> Suite {
+    Suite { name, release: name, more: &[], disabled: &[], title, long }
+}
+
 /// Every release that is tested.
 pub const SUITES: &[Suite] = &[
-    Suite { name: "bookworm", title: "Debian 12 (containerd 1.6)", long: false },
-    Suite { name: "trixie", title: "Debian 13 (containerd 1.7)", long: true },
-    Suite { name: "sid", title: "Debian unstable (containerd 2)", long: true },
+    plain("bookworm", "Debian 12 (containerd 1.6)", false),
+    plain("trixie", "Debian 13 (containerd 1.7)", true),
+    plain("sid", "Debian unstable (containerd 2)", true),
 ];
+
+/// A machine with other software that nodes often have.
+pub const CROWDED: Suite = Suite {
+    name: "crowded",
+    more: &["docker.io", "firewalld", "nfs-kernel-server", "nftables", "wireguard-tools"],
+    disabled: &[
+        "docker.service",
+        "docker.socket",
+        "firewalld",
+        "nfs-server",
+        "nfs-client.target",
+        "rpcbind",
+        "rpcbind.socket",
+    ],
+    ..plain("bookworm", "Debian 12 with firewalld, Docker, WireGuard and NFS", true)
+};
 
 /// Installed packages: those of a small cloud server, and the dependencies of Skep's package, because machines have no access
 /// to a mirror.

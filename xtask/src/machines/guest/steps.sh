@@ -145,12 +145,13 @@ step_dns() {
     same "the clients of skep-dns for others" 403 setpriv --reuid=65534 --regid=65534 --clear-groups "${clients[@]}"
 }
 
-# What tools on a node expect: logs, the machine's name servers.
+# What tools on a node expect: logs, network namespaces, the machine's name servers.
 step_node() {
     local log servers
     log=$(ls /var/log/containers/web-*.log | head -n 1)
     [[ $(readlink "$log") == /var/log/pods/default_web-* ]] || fail "$log is no link into /var/log/pods"
     grep -q 'stdout F web-.* serves on' "$log" || fail "$log lacks the container's output: $(cat "$log")"
+    [[ $(echo /run/netns/*) == /run/netns/cni-* ]] || fail "the network namespaces of pods are not in /run/netns"
     servers=$(pod_shell default-dns 'cat /etc/resolv.conf')
     [[ $servers == *'nameserver 192.0.2.53'* && $servers != *127.0.0.53* ]] || fail "a pod with dnsPolicy Default has $servers"
 }
@@ -305,6 +306,86 @@ step_node_removed() {
     same "the pods of $1" '' kubectl get pods --field-selector "spec.nodeName=$1" --output name
     kubectl apply -f /test/pods.yaml
     await_pods 360
+}
+
+# step_wireguard OWN OTHER: a link between the machines with these numbers, which has the node's address.
+step_wireguard() {
+    key() { printf '%032d' "$1" | base64; }
+    ip link add wg0 type wireguard
+    key "$1" | wg set wg0 listen-port 51820 private-key /dev/stdin \
+        peer "$(key "$2" | wg pubkey)" endpoint "192.0.2.1$2:51820" allowed-ips "198.51.100.$2/32"
+    ip address add "198.51.100.$1/24" dev wg0
+    ip link set wg0 up
+    echo "node-ip: 198.51.100.$1" >/etc/skep/config.yaml.d/address.yaml
+}
+
+# firewalld as it is installed, with the port of WireGuard. Then the commands that `skep check` advises.
+step_firewalld() {
+    local report advice
+    systemctl start firewalld
+    firewall-cmd --permanent --add-port=51820/udp --add-port=2049/tcp --add-port=8080/tcp
+    firewall-cmd --reload
+    report=$(skep check 2>&1 | tr -s ' \n' ' ') || true
+    [[ $report == *6443* && $report == *10053* ]] || fail "skep check does not name the blocked ports: $report"
+    while read -r advice; do
+        $advice
+    done < <(grep -oE 'firewall-cmd --permanent[^`]*' <<<"${report//ADDRESS of each other node/198.51.100.0/24}" | sort -u)
+    firewall-cmd --reload
+    report=$(skep check 2>&1) || fail "$report"
+    [[ $report != *firewall* ]] || fail "the advice of skep check does not help: $report"
+}
+
+step_docker() {
+    systemctl start docker
+    tar -cf - -C /test skep-demo | docker import - demo
+    docker run --detach --security-opt apparmor=unconfined --publish 5432:8080 --env POD_NAME=docker demo /skep-demo serve
+    await 60 "the published port" curl --silent --show-error --fail --max-time 5 http://127.0.0.1:5432/
+}
+
+# The pods of both machines reach the port that Docker publishes on the second, and a program of the first.
+step_hosts() {
+    local pod
+    systemd-run --setenv=POD_NAME=host /test/skep-demo serve
+    await 60 "the program" curl --silent --show-error --fail --max-time 5 http://127.0.0.1:8080/
+    for pod in $(kubectl get pods --selector app=web --output name); do
+        same "the requests of $pod" $'docker\nhost' pod_shell "$pod" 'get 198.51.100.2:5432 198.51.100.1:8080'
+    done
+}
+
+step_own_name() {
+    local node answer
+    node=$(kubectl get pod client --output 'jsonpath={.spec.nodeName}')
+    [[ $(resolvectl query "$HOSTNAME") == *127.0.1.1* ]] || fail "systemd-resolved does not answer from /etc/hosts"
+    answer=$(pod_shell client "resolve $node.")
+    [[ $answer == *"$node"* && $answer != *127.0.* ]] || fail "a pod resolves the name of its machine: $answer"
+}
+
+# A pod on the second machine writes to a directory that the first one exports.
+step_nfs() {
+    mkdir -p -m 777 /srv/shared
+    echo '/srv/shared *(rw,no_subtree_check)' >/etc/exports
+    systemctl start nfs-server
+    kubectl run nfs --image=localhost/imported:1 --override-type=strategic --overrides='{"spec": {"nodeName": "machine2",
+        "volumes": [{"name": "v", "nfs": {"server": "198.51.100.1", "path": "/srv/shared"}}],
+        "containers": [{"name": "nfs", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]}}' -- sleep
+    kubectl wait --for=condition=Ready pod/nfs --timeout=240s || pods_failed
+    pod_shell nfs 'write /v/note from a pod'
+    same "the file on the server" 'from a pod' cat /srv/shared/note
+    kubectl delete pod nfs --grace-period=1 --timeout=240s
+}
+
+# Shared memory of the machine takes what is available below a threshold.
+step_pressure() {
+    local available
+    available=$(kubectl get --raw "/api/v1/nodes/$HOSTNAME/proxy/stats/summary" | grep -o '"memory":{[^}]*' | grep -oP 'availableBytes":\K\d+' | sed -n 1p)
+    echo "eviction-hard: [memory.available<$((available / 1048576 - 300))Mi]" >/etc/skep/config.yaml.d/eviction.yaml
+    systemctl restart skep-agent
+    await 120 "the agent" kubectl get --raw "/api/v1/nodes/$HOSTNAME/proxy/healthz"
+    same "the pressure before" False kubectl get node "$HOSTNAME" --output 'jsonpath={.status.conditions[?(@.type=="MemoryPressure")].status}'
+    fallocate --length 600M /dev/shm/ballast
+    kubectl wait --for=condition=MemoryPressure "node/$HOSTNAME" --timeout=240s
+    is_evicted() { [[ $(kubectl get pods --field-selector "spec.nodeName=$HOSTNAME" --output 'jsonpath={.items[*].status.reason}') == *Evicted* ]]; }
+    await 240 "an eviction" is_evicted
 }
 
 # Writes logs to the third disk.
