@@ -61,11 +61,7 @@ pub async fn streams(socket: Socket, runtime: impl AsyncRead + AsyncWrite, optio
     let (mut sink, mut source) = socket.split();
     let status = async {
         let ids = open(&mut writer, options).await?;
-        // As upstream, an empty message on the lowest channel that the client reads says that the streams are open.
-        let lowest = [(ids.stdout, STDOUT), (ids.stderr, STDERR)]
-            .into_iter()
-            .find_map(|(id, channel)| id.and(Some(channel)));
-        sink.send(frame(lowest.unwrap_or(ERROR), &[])).await.map_err(io_error)?;
+        // Upstream sends an empty message now. It makes kubectl print "Unknown stream id" if it arrives before kubectl is ready.
         let (pongs, mut pending_pongs) = mpsc::channel(1);
         let to_runtime = async {
             match forward(&mut source, &mut writer, ids, &mut pending_pongs).await {

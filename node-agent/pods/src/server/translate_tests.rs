@@ -126,11 +126,10 @@ async fn input_and_output_larger_than_all_buffers() {
 }
 
 #[tokio::test]
-async fn input_may_come_in_text_frames_after_the_empty_first_message() {
+async fn input_may_come_in_text_frames() {
     let (runtime, client) = start(Kind::Command(ALL)).await;
     let (mut socket, (_, mut stream)) =
         tokio::join!(socket(client, "v5.channel.k8s.io"), accept_upgrade(&runtime));
-    assert_eq!(socket.next().await.unwrap().unwrap(), frame(STDOUT, &[]));
     socket.send(Message::text("\0abc")).await.unwrap();
     drop(socket);
     let mut sent = Vec::new();
