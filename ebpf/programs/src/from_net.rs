@@ -16,7 +16,7 @@ use crate::maps::{CONNTRACK, ENDPOINTS, config};
 use crate::packet::{Packed, Packet};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
-use crate::{direct_return, dnat, drops, forward, record, reorder, snat};
+use crate::{direct_return, dnat, drops, forward, record, reorder, snat, stack};
 
 /// The `tc_index` of a packet that has got DNAT. If its interface is stacked on another uplink, as a macvlan is, the program sees it again.
 const TRANSLATED: u32 = 0x5300;
@@ -36,7 +36,7 @@ fn skep_from_net(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32 {
     let l3 = uplink.l2_len;
-    if !F::has_snat_addr(uplink) || l3 > 14 {
+    if !F::has_snat_addr(uplink) || l3 > 14 || stack::is_received_again(ctx) {
         return NEXT;
     }
     let Some(packet) = skb::network::<F>(ctx, l3) else { return NEXT };
@@ -57,7 +57,10 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
         nat::<F>(ctx, config, packet)
     };
     match translated {
-        Ok(()) => forward::from_outside::<F>(ctx, config, packet),
+        Ok(()) => match forward::from_outside::<F>(ctx, config, packet) {
+            NEXT if packet.by_stack != 0 && l3 != 0 => stack::receive_again(ctx),
+            verdict => verdict,
+        },
         Err(reason) => {
             let verdict = drops::packet(ctx, skb::ifindex(ctx), DIR_RX, reason);
             if reason == DropReason::NoBackend { reject::<F>(ctx, l3) } else { verdict }

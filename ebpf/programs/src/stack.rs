@@ -1,7 +1,8 @@
 //! Connections that pass the host's network stack while others bypass it ([`crate::forward`]). Netfilter may have translated them, as
 //! for ports that Docker publishes, and can restore the addresses of replies only if these take the same path.
 
-use aya_ebpf::bindings::BPF_ANY;
+use aya_ebpf::bindings::{BPF_ANY, BPF_F_INGRESS};
+use aya_ebpf::helpers::bpf_redirect;
 use aya_ebpf::programs::TcContext;
 use skep_abi::config::flags;
 use skep_abi::conntrack::{Sender, state};
@@ -14,6 +15,27 @@ use crate::{balance, fragment, icmp_error, skb};
 
 /// The first word of the control buffer of a redirected packet. The network stack clears that buffer.
 const REDIRECTED: u32 = 0x736b_6570;
+
+/// The `tc_index` of a packet that arrives for the second time, after [`receive_again`].
+const RECEIVED_AGAIN: u32 = 0x5301;
+
+/// Lets a translated packet arrive at its uplink again. On a bridge with `br_netfilter`, PREROUTING runs before the tc programs, and
+/// only once: conntrack has missed the connection, because it saw the address of SNAT. The redirect clears that state.
+#[inline(always)]
+pub(crate) fn receive_again(ctx: &TcContext) -> i32 {
+    // SAFETY: the context is valid for the program's run; the helper takes an index and checks it.
+    unsafe {
+        (*ctx.skb.skb).tc_index = RECEIVED_AGAIN;
+        bpf_redirect(skb::ifindex(ctx), u64::from(BPF_F_INGRESS)) as i32
+    }
+}
+
+/// Whether a packet comes from [`receive_again`].
+#[inline(always)]
+pub(crate) fn is_received_again(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).tc_index == RECEIVED_AGAIN }
+}
 
 /// Marks a packet that is redirected past the stack.
 #[inline(always)]

@@ -8,12 +8,14 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd as _;
+use std::path::Path;
 use std::process::Command;
 
 use crate::udp::{Fragments, Peer, forget_datagrams};
 use crate::uplinks::{add_second_uplink, both_uplinks, refuse_forwarded, second};
 use common::world::{NODE_PORT, Node, Plan, WAIT, ask, both, far_pod, node, service, tcp_server};
 use common::{Netns, Sandbox, wire};
+use rtnetlink::{LinkBridge, LinkUnspec};
 use skep_dataplane::firewall::interface_of;
 use skep_dataplane::{Protocol, TcMode};
 
@@ -44,7 +46,17 @@ fn publish(p: &Plan, port: u16, to: SocketAddr) {
 }
 
 /// Checks TCP, UDP with fragments, and an ICMP error. `client` runs in the network namespace of this thread if it has none.
-fn check(client: (Option<&Netns>, IpAddr), to: SocketAddr, (netns, at): (&Netns, SocketAddr), seen: IpAddr) {
+fn check(client: (Option<&Netns>, IpAddr), to: SocketAddr, server: (&Netns, SocketAddr), seen: IpAddr) {
+    check_datagrams_of(4000, client, to, server, seen);
+}
+
+fn check_datagrams_of(
+    len: usize,
+    client: (Option<&Netns>, IpAddr),
+    to: SocketAddr,
+    (netns, at): (&Netns, SocketAddr),
+    seen: IpAddr,
+) {
     fn within<T: Send + 'static>(netns: Option<&Netns>, f: impl FnOnce() -> T + Send + 'static) -> T {
         match netns {
             Some(netns) => netns.run(f),
@@ -57,7 +69,7 @@ fn check(client: (Option<&Netns>, IpAddr), to: SocketAddr, (netns, at): (&Netns,
     server.join().unwrap();
     let (client, server) = (within(place, move || Peer::here(from, 0)), Peer::new(netns, at.ip(), at.port()));
     assert_eq!(client.ask(to, &server, 10, Fragments::ByKernel).ip(), seen);
-    client.ask(to, &server, 4000, Fragments::ByKernel);
+    client.ask(to, &server, len, Fragments::ByKernel);
     drop(server);
     let refused = within(place, move || UdpSocket::bind((from, 0)).unwrap());
     refused
@@ -79,6 +91,32 @@ fn pods_reach_ports_that_netfilter_publishes() {
         check(pod, (p.node, 5432).into(), (&container, server), own);
         // FORWARD would refuse this one.
         check(pod, server, (&container, server), own);
+    });
+}
+
+/// With `br_netfilter`, conntrack sees the replies on the bridge's port, before the programs on the bridge undo the SNAT.
+#[test]
+fn pods_reach_published_ports_behind_a_bridge() {
+    both(|sandbox, p| {
+        let Some(node) = bypassing(sandbox, p) else { return };
+        if !Path::new("/proc/sys/net/bridge").exists() {
+            return eprintln!("NOT RUN: the kernel module br_netfilter is not loaded");
+        }
+        let (container, [own, peer]) = (Netns::new(), second(p));
+        wire::netlink(async |h| h.link().add(LinkBridge::new("second").build()).execute().await);
+        let (bridge, port) = (wire::index("second"), wire::veth("port", &container));
+        let attached = LinkUnspec::new_with_index(port).controller(bridge).build();
+        wire::netlink(async |h| h.link().set(attached).execute().await);
+        wire::up(bridge);
+        wire::address(bridge, own, p.prefix);
+        container.run(move || wire::address(wire::index("eth0"), peer, p.prefix));
+        node.dataplane.sync_uplinks(&both_uplinks()).unwrap();
+        let (pod, server) = ((Some(&node.pods[0]), p.pods[0]), (peer, 80).into());
+        publish(p, 5432, server);
+        // The bridge reassembles fragments, and only IPv4 packets are fragmented again (docs/limits.md).
+        let len = if own.is_ipv4() { 4000 } else { 1200 };
+        check_datagrams_of(len, pod, (p.node, 5432).into(), (&container, server), own);
+        check_datagrams_of(1200, pod, server, (&container, server), own);
     });
 }
 
