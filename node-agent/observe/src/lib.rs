@@ -13,15 +13,15 @@ mod event_limit;
 mod http;
 pub mod metrics_token;
 #[cfg(feature = "kernel")]
-mod node_metrics;
+pub mod node_metrics;
 #[cfg(feature = "kernel")]
 mod open_traffic;
 mod pod_owner;
 #[cfg(feature = "kernel")]
-mod prometheus;
+pub mod prometheus;
 mod report;
 #[cfg(feature = "kernel")]
-mod rows;
+pub mod rows;
 mod trace;
 mod traffic;
 #[cfg(feature = "kernel")]

@@ -5,8 +5,8 @@
 //! empty structures, which schema validation normalizes anyway. Custom resources have no protobuf form.
 
 mod answer;
-mod decode;
-mod encode;
+pub mod decode;
+pub mod encode;
 mod json;
 mod plan;
 mod table;

@@ -5,8 +5,8 @@
 //! Patches, server-side apply and OpenAPI use the same table.
 
 mod builtin;
-mod check;
-mod decode;
+pub mod check;
+pub mod decode;
 mod defaults;
 mod message;
 mod mismatch;

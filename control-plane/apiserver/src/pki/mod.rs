@@ -23,7 +23,7 @@
 mod bundle;
 pub(crate) mod files;
 mod issue;
-mod kubeconfig;
+pub mod kubeconfig;
 mod renewal;
 mod rotated;
 mod sign;

@@ -19,8 +19,8 @@
 
 mod file;
 mod handler;
-mod restore;
-mod save;
+pub mod restore;
+pub mod save;
 mod schedule;
 #[cfg(test)]
 mod tests;

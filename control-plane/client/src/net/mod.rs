@@ -8,7 +8,7 @@ mod failover;
 #[cfg(test)]
 pub(crate) mod fake;
 mod kubeconfig;
-mod lines;
+pub mod lines;
 mod list;
 mod overrides;
 mod plugin;

@@ -230,5 +230,4 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 }
 
 #[cfg(test)]
-#[path = "machine_tests.rs"]
 mod tests;

@@ -193,5 +193,4 @@ fn difference(old: &ServiceView, new: &ServiceView) -> [ServiceView; 2] {
 }
 
 #[cfg(test)]
-#[path = "services_tests.rs"]
 mod tests;

@@ -273,5 +273,4 @@ fn of_host_port(port: &HostPort) -> Set {
 }
 
 #[cfg(test)]
-#[path = "rows_tests.rs"]
 mod tests;

@@ -206,5 +206,4 @@ fn without_backends(service: &ServiceSpec) -> Arc<ServiceSpec> {
 }
 
 #[cfg(test)]
-#[path = "room_tests.rs"]
 mod tests;

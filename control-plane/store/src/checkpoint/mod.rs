@@ -468,5 +468,4 @@ fn dir_size(path: &Path) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "checkpoint_tests.rs"]
 mod tests;

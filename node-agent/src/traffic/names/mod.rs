@@ -379,5 +379,4 @@ impl Names {
 }
 
 #[cfg(test)]
-#[path = "names_tests.rs"]
 pub(super) mod tests;

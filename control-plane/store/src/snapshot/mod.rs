@@ -243,5 +243,4 @@ impl Stream for Pieces {
 }
 
 #[cfg(test)]
-#[path = "snapshot_tests.rs"]
 mod tests;

@@ -485,5 +485,4 @@ pub(crate) enum Step {
 }
 
 #[cfg(test)]
-#[path = "mvcc_tests.rs"]
 mod tests;

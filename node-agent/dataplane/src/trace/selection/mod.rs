@@ -252,5 +252,4 @@ pub fn planned_backends(
 }
 
 #[cfg(test)]
-#[path = "selection_tests.rs"]
 mod tests;

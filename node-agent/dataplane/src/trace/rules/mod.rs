@@ -166,5 +166,4 @@ fn common_bits(a: &[u8], b: &[u8]) -> u32 {
 }
 
 #[cfg(test)]
-#[path = "rules_tests.rs"]
 mod tests;

@@ -316,5 +316,4 @@ impl RaftNetwork<TypeConfig> for Connection {
 }
 
 #[cfg(test)]
-#[path = "network_tests.rs"]
 mod tests;

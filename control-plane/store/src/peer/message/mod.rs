@@ -400,5 +400,4 @@ fn reply(r: &mut Reader<'_>) -> Result<Reply, Malformed> {
 }
 
 #[cfg(test)]
-#[path = "message_tests.rs"]
 mod tests;

@@ -201,5 +201,4 @@ async fn backward<R: AsyncRead + Unpin>(
 }
 
 #[cfg(test)]
-#[path = "translate_tests.rs"]
 mod tests;

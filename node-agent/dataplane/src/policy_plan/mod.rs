@@ -238,5 +238,4 @@ fn part(tables: &PolicyTables, sizes: Sizes) -> PolicyTables {
 }
 
 #[cfg(test)]
-#[path = "policy_plan_tests.rs"]
 mod tests;

@@ -453,5 +453,4 @@ fn domain_path(errors: &mut Errors, at: &At<'_, '_>) {
 }
 
 #[cfg(test)]
-#[path = "networking_tests.rs"]
 mod tests;

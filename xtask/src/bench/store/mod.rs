@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn goals_belong_to_results_of_the_load() {
-        let source = include_str!("../../bench/src/store/load.rs");
+        let source = include_str!("../../../bench/src/store/load.rs");
         let goals = GOALS.iter().map(|(name, _)| name.split(", ").next().unwrap());
         for name in goals.chain([PAUSE, PAUSE_END]) {
             assert!(source.contains(&format!("\"{name}, ")), "{name}");

@@ -357,5 +357,4 @@ fn row(set: &Set, front: &Front, id: u32, generation: u32) -> Service {
 }
 
 #[cfg(test)]
-#[path = "tables_tests.rs"]
 pub(crate) mod tests;

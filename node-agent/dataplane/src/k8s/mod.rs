@@ -355,5 +355,4 @@ fn hint(endpoint: &SliceEndpoint, list: fn(&Hints) -> Option<&Vec<Named>>, here:
 }
 
 #[cfg(test)]
-#[path = "k8s_tests.rs"]
 mod tests;

@@ -320,5 +320,4 @@ impl Assembler {
 }
 
 #[cfg(test)]
-#[path = "image_tests.rs"]
 mod tests;

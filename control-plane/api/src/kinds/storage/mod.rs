@@ -548,5 +548,4 @@ fn attachment(errors: &mut Errors, root: &At<'_, '_>) {
 }
 
 #[cfg(test)]
-#[path = "storage_tests.rs"]
 mod tests;
