@@ -77,7 +77,7 @@ impl Lab {
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn prometheus_finds_what_the_usual_rules_ask_for_and_no_false_alarm() -> Result<()> {
     let lab = Lab::start()?;
-    let shipped = |name: &str| fs::read_to_string(lab.layout.root.join("packaging/monitoring").join(name));
+    let shipped = |name: &str| fs::read_to_string(lab.layout.root.join("charts/monitoring").join(name));
     let values: Value = serde_saphyr::from_str(&shipped("values.yaml")?)?;
     let read = reading(&["endpoints", "nodes", "nodes/metrics", "pods", "services"]);
     lab.account("prometheus", &json!([read, {"nonResourceURLs": ["/metrics"], "verbs": ["get"]}]))?;

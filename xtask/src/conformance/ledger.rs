@@ -1,4 +1,4 @@
-//! The state of all tests of a group, in a file such as `docs/conformance.json`. A test that passed must continue to pass.
+//! The state of all tests of a group, in a file such as `tests/conformance/conformance.json`. A test that passed must continue to pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,13 +18,13 @@ use crate::tidy::Fault;
 #[must_use]
 pub const fn file_of(group: Group, role: Option<Role>) -> Option<&'static str> {
     match (group, role) {
-        (Group::Conformance, None) => Some("docs/conformance.json"),
-        (Group::Conformance, Some(Role::Network)) => Some("docs/conformance-network.json"),
-        (Group::Conformance, Some(Role::Services)) => Some("docs/conformance-services.json"),
-        (Group::NetworkPolicy, None) => Some("docs/network-policy.json"),
+        (Group::Conformance, None) => Some("tests/conformance/conformance.json"),
+        (Group::Conformance, Some(Role::Network)) => Some("tests/conformance/conformance-network.json"),
+        (Group::Conformance, Some(Role::Services)) => Some("tests/conformance/conformance-services.json"),
+        (Group::NetworkPolicy, None) => Some("tests/conformance/network-policy.json"),
         (Group::NetworkPolicy, Some(Role::Network)) => Some("docs/network-policy-network.json"),
-        (Group::Node, None) => Some("docs/conformance-node.json"),
-        (Group::Storage, None) => Some("docs/conformance-storage.json"),
+        (Group::Node, None) => Some("tests/conformance/conformance-node.json"),
+        (Group::Storage, None) => Some("tests/conformance/conformance-storage.json"),
         (Group::NetworkPolicy, Some(Role::Services)) | (Group::Node | Group::Storage, Some(_)) => None,
     }
 }

@@ -18,7 +18,7 @@ use crate::run::{captured, command, text};
 pub(super) const PROGRAMS: &[&str] = &["skep", "skep-server", "skep-agent", "skep-dns", "kubectl-skep"];
 /// Files of the agent in `/usr/lib/skep`.
 const LIBRARY: &[&str] = &["skep-cni", "skep-ebpf.o"];
-/// Files of the folder `packaging/`, and where they are installed.
+/// Files of the folder `node-agent/install/packaging/`, and where they are installed.
 const FILES: &[(&str, &str)] = &[
     ("config.yaml", "etc/skep/config.yaml"),
     ("systemd/skep-containerd.service", "usr/lib/systemd/system/skep-containerd.service"),
@@ -59,7 +59,7 @@ pub(super) fn stage(layout: &Layout, profile: Profile, root: &Path) -> Result<()
         }
     }
     for (from, to) in FILES {
-        let from = layout.root.join("packaging").join(from);
+        let from = layout.root.join("node-agent/install/packaging").join(from);
         let text = fs::read(&from).with_context(|| format!("{}", from.display()))?;
         write(root, to, &text)?;
     }

@@ -10,7 +10,7 @@ use flate2::{Compression, GzBuilder};
 use super::{Package, contents};
 use crate::layout::Layout;
 
-/// Maintainer scripts, in `packaging/deb`.
+/// Maintainer scripts, in `node-agent/install/packaging/deb`.
 const SCRIPTS: &[&str] = &["preinst", "postinst", "prerm", "postrm"];
 
 /// Writes the package. `data` is the compressed tarball of the files in `root`.
@@ -29,7 +29,7 @@ pub(super) fn write(package: &Package, layout: &Layout, root: &Path, data: &[u8]
         add("control", 0o644, control(package, &contents::libc_version(root)?, size(root)?).as_bytes())?;
         add("conffiles", 0o644, format!("{}\n", contents::SETTINGS.join("\n")).as_bytes())?;
         for script in SCRIPTS {
-            let from = layout.root.join("packaging/deb").join(script);
+            let from = layout.root.join("node-agent/install/packaging/deb").join(script);
             let text = fs::read_to_string(&from).with_context(|| format!("{}", from.display()))?;
             add(script, 0o755, text.replace("@STORE_FORMAT@", super::STORE_FORMAT).as_bytes())?;
         }

@@ -154,7 +154,8 @@ fn write_image(package: &Package, layout: &Layout) -> Result<PathBuf> {
 
 /// Writes the RPM, with the program `skep-rpm`.
 fn write_rpm(package: &Package, layout: &Layout, tree: &Path, to: &Path) -> Result<()> {
-    let script = |name: &str| fs::read_to_string(layout.root.join("packaging/rpm").join(name));
+    let script =
+        |name: &str| fs::read_to_string(layout.root.join("node-agent/install/packaging/rpm").join(name));
     let libc = format!("libc.so.6(GLIBC_{})(64bit)", contents::libc_version(tree)?);
     let description = json!({
         "root": tree,
@@ -197,7 +198,7 @@ mod tests {
 
     #[test]
     fn preinst_knows_the_format_of_the_store() {
-        let files = Layout::find().root.join("control-plane/store/src/files.rs");
+        let files = Layout::find().root.join("control-plane/store/src/files/mod.rs");
         let source = fs::read_to_string(files).unwrap();
         let versions = source.lines().filter_map(|line| {
             let (_, value) = line.strip_prefix("const ")?.split_once("VERSION: u32 = ")?;

@@ -12,7 +12,7 @@ const MARKER: &str =
     "# Written by skep, which was installed without a package; `skep reset` removes this file.\n";
 
 /// Example settings. Without a marker, so that a package that is installed later takes the file for its own.
-const SETTINGS: &str = include_str!("../../../packaging/config.yaml");
+const SETTINGS: &str = include_str!("../../packaging/config.yaml");
 
 /// A unit of the package, which exists if the package is installed.
 const OF_PACKAGE: &str = "/usr/lib/systemd/system/skep-agent.service";
@@ -21,17 +21,14 @@ const OF_PACKAGE: &str = "/usr/lib/systemd/system/skep-agent.service";
 const FILES: &[(&str, &str)] = &[
     (
         "/etc/systemd/system/skep-containerd.service",
-        include_str!("../../../packaging/systemd/skep-containerd.service"),
+        include_str!("../../packaging/systemd/skep-containerd.service"),
     ),
-    (
-        "/etc/systemd/system/skep-server.service",
-        include_str!("../../../packaging/systemd/skep-server.service"),
-    ),
-    ("/etc/systemd/system/skep-dns.service", include_str!("../../../packaging/systemd/skep-dns.service")),
-    ("/etc/systemd/system/skep-agent.service", include_str!("../../../packaging/systemd/skep-agent.service")),
-    ("/etc/sysusers.d/skep.conf", include_str!("../../../packaging/sysusers.conf")),
-    ("/etc/systemd/networkd.conf.d/10-skep.conf", include_str!("../../../packaging/networkd.conf")),
-    ("/etc/NetworkManager/conf.d/10-skep.conf", include_str!("../../../packaging/networkmanager.conf")),
+    ("/etc/systemd/system/skep-server.service", include_str!("../../packaging/systemd/skep-server.service")),
+    ("/etc/systemd/system/skep-dns.service", include_str!("../../packaging/systemd/skep-dns.service")),
+    ("/etc/systemd/system/skep-agent.service", include_str!("../../packaging/systemd/skep-agent.service")),
+    ("/etc/sysusers.d/skep.conf", include_str!("../../packaging/sysusers.conf")),
+    ("/etc/systemd/networkd.conf.d/10-skep.conf", include_str!("../../packaging/networkd.conf")),
+    ("/etc/NetworkManager/conf.d/10-skep.conf", include_str!("../../packaging/networkmanager.conf")),
 ];
 
 /// Writes the files where no package has them. Units start `program`, the path of `skep`.

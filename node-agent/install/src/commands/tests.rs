@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 /// The long flags that a program's clap definition has, read from its source: fields with an `#[arg(long …)]`.
 fn flags_of(source: &str) -> BTreeSet<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(source);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(source);
     let text = std::fs::read_to_string(&path).unwrap();
     let text = text.split("#[derive(Subcommand").next().unwrap();
     let mut flags = BTreeSet::new();
@@ -84,8 +84,7 @@ fn every_flag_of_the_daemons_is_a_setting_or_on_its_command_line() {
         }
         // The first is given as -v, the second has the right default, and `skep run` adds the last for root.
         expected.retain(|flag| !["--verbose", "--dns-kubeconfig", "--user"].contains(&flag.as_str()));
-        let remedy =
-            "put the flag into KEYS of install/src/settings/table.rs, or into install/src/commands.rs";
+        let remedy = "put the flag into KEYS of settings/table.rs, or into commands/mod.rs";
         assert_eq!(names(&arguments), expected, "{source}: {remedy}");
         let once =
             |argument: &&OsString| argument.to_string_lossy().starts_with("--") && *argument != "--image-dir";
