@@ -1,9 +1,9 @@
 //! Flags of the built-in admission plugins.
 
 use clap::Args;
-use skep_api::podsecurity::Level;
 use skep_apiserver::admission::{Plugin, Settings};
 use skep_apiserver::alloc::Cidr;
+use skep_kinds::podsecurity::Level;
 
 /// Flags of admission.
 #[derive(Args, Debug, Clone)]

@@ -3,11 +3,11 @@
 use crate::health::Health;
 use crate::setup::Setup;
 use crate::shared;
-use skep_api::kinds::ResourceTable;
 use skep_apiserver::admission::{AdmissionWebhooks, BuiltIn};
 use skep_apiserver::aggregation::Aggregator;
 use skep_apiserver::alloc::Services;
-use skep_apiserver::auth::{Authn, token::TokenRequests};
+use skep_apiserver::auth::Authn;
+use skep_apiserver::auth::token::TokenRequests;
 use skep_apiserver::authz::Rbac;
 use skep_apiserver::background::Background;
 use skep_apiserver::cache::Caches;
@@ -30,7 +30,7 @@ pub(crate) async fn api_server(
 ) -> anyhow::Result<(Background, Arc<Rotation>)> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
-    let caches = Caches::start(store.clone(), ResourceTable::builtin()).await?;
+    let caches = Caches::start(store.clone(), skep_kinds::table()).await?;
     let rbac = Arc::new(identity.authorizer(Rbac::new(caches.clone()))?);
     let keys = &keyring.keys;
     let token_uses = TokenUses::default();

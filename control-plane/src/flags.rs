@@ -162,7 +162,7 @@ fn certificate_name(text: &str) -> Result<String, String> {
 }
 
 fn domain(text: &str) -> Result<String, String> {
-    match skep_api::names::dns1123_subdomain(text, false).is_empty() {
+    match skep_object::names::dns1123_subdomain(text, false).is_empty() {
         true => Ok(text.to_owned()),
         false => Err("expected a lower-case DNS domain such as cluster.local".to_owned()),
     }

@@ -66,7 +66,7 @@ impl Network {
         if let Ok(host) = std::fs::read_to_string("/proc/sys/kernel/hostname") {
             // Clients cannot connect to a host name that is not a valid DNS name.
             let host = host.trim();
-            if skep_api::names::dns1123_subdomain(&host.to_ascii_lowercase(), false).is_empty() {
+            if skep_object::names::dns1123_subdomain(&host.to_ascii_lowercase(), false).is_empty() {
                 names.add(host);
             }
         }

@@ -203,7 +203,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
         archives.existing_imported().await;
         Evictor::new(pods.clone(), eviction, collector).spawn();
         ShutdownWatcher { pods: pods.clone(), policy: shutdown_policy, state: shutdown }.spawn();
-        let manifests = Manifests::new(flags.manifests(), &flags.node_name);
+        let manifests = Manifests::new(flags.manifests(), &flags.node_name, skep_kinds::pod::admit_static);
         pods.run(informers.pods.clone(), manifests, Box::pin(connected)).await;
         Err::<(), _>(anyhow::anyhow!("the watch of this node's pods has ended"))
     };

@@ -1,7 +1,22 @@
 //! Tables for `kubectl get` (`metav1.Table`): columns, cells and ages.
 
-use crate::resource::Column;
 use serde_json::Value;
+use skep_object::group::Str;
+
+/// A column of `kubectl get` (`metav1.TableColumnDefinition`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Column {
+    /// Header.
+    pub name: Str,
+    /// OpenAPI type: `string`, `integer`, `date`, `boolean`, `number`.
+    pub kind: Str,
+    /// OpenAPI format; `name` marks the primary column.
+    pub format: Str,
+    /// Description for users.
+    pub description: Str,
+    /// 0 is always shown, others only with `-o wide`.
+    pub priority: i32,
+}
 
 /// A column that is always shown.
 pub fn column(name: &'static str, kind: &'static str, description: &'static str) -> Column {

@@ -9,8 +9,8 @@ use crate::cache::store_key;
 use crate::pki::Pki;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_api::{GroupResource, Status};
 use skep_client::{Client, Collection, Config, DeleteOptions, HttpClient, WriteOptions};
+use skep_object::{GroupResource, Status};
 use std::path::{Path, PathBuf};
 
 /// Name of the ClusterRoleBinding.

@@ -3,9 +3,9 @@
 use crate::aggregation::Backend;
 use crate::cache::Caches;
 use serde_json::{Value, json};
-use skep_api::kinds::apiservice::{CUSTOM_PRIORITY, priority};
-use skep_api::{GroupResource, GroupVersion, Status};
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, WriteOptions};
+use skep_kinds::apiservice::{CUSTOM_PRIORITY, priority};
+use skep_object::{GroupResource, GroupVersion, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,9 +7,9 @@ use crate::conditions::{self, Condition, StatusUpdate};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_api::openapi::v3_path;
-use skep_api::{GroupVersion, Object};
 use skep_client::{Change, Client, Collection, Informer, Patch, WorkQueue, WriteOptions};
 use skep_metrics::{Exposition, Kind, Numbers};
+use skep_object::{GroupVersion, Object};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -111,7 +111,7 @@ fn is_available(registration: &Value) -> bool {
 pub(crate) fn expose(caches: &crate::cache::Caches, out: &mut Exposition) {
     let mut family =
         out.family("aggregator_unavailable_apiservice", Kind::Gauge, "Whether an APIService is unavailable.");
-    for object in caches.peek_all(&skep_api::GroupResource::new(GROUP, RESOURCE), None) {
+    for object in caches.peek_all(&skep_object::GroupResource::new(GROUP, RESOURCE), None) {
         let tree = object.value();
         if Backend::read(&tree["spec"]).is_some() {
             family.sample(&[("name", &object.meta().name)], u8::from(!is_available(&tree)));

@@ -3,7 +3,8 @@
 use crate::registry::schema_of;
 use serde_json::Value;
 use skep_api::schema::{self, FieldValidation};
-use skep_api::{GroupVersionKind, Resource, Schema, Status};
+use skep_api::{Resource, Schema};
+use skep_object::{GroupVersionKind, Status};
 
 /// The schema name of a built-in kind.
 fn schema_name(gvk: &GroupVersionKind) -> String {

@@ -2,9 +2,9 @@
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_api::Object;
-use skep_api::kinds::rfc3339;
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
+use skep_object::Object;
+use skep_object::time::rfc3339;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

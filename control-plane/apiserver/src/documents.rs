@@ -14,11 +14,10 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
 use skep_api::openapi::{self, gnostic};
-use skep_api::protobuf;
 use skep_api::schema::Schemas;
-use skep_api::{GroupVersion, Resource, Status};
+use skep_api::{Resource, ResourceTable, protobuf};
+use skep_object::{GroupVersion, Status};
 use std::collections::HashMap;
 use std::io::Write;
 use std::sync::Arc;
@@ -292,7 +291,7 @@ mod tests {
     #[tokio::test]
     async fn documents_are_generated_once_per_table() {
         let documents = Documents::default();
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let apps = || DocumentKind::V3 { gv: GroupVersion::new("apps", "v1"), protobuf: false };
         let json = DocumentKind::V2 { protobuf: false };
         let peers = Arc::default();

@@ -14,10 +14,9 @@ use bytes::Bytes;
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, EXPIRES, LOCATION, VARY};
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
 use skep_api::openapi::gnostic;
-use skep_api::protobuf;
-use skep_api::{GroupVersion, Status};
+use skep_api::{ResourceTable, protobuf};
+use skep_object::{GroupVersion, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

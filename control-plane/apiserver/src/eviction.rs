@@ -8,9 +8,10 @@ use crate::subresources::{pods, success};
 use async_trait::async_trait;
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_api::kinds::policy::budget::{self, EvictionDecision};
-use skep_api::{FieldError, GroupVersionKind, Object, Resource, Status};
+use skep_api::Resource;
 use skep_client::DeleteOptions;
+use skep_object::disruption::{self, EvictionDecision};
+use skep_object::{FieldError, GroupVersionKind, Object, Status};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -107,11 +108,11 @@ impl Eviction<'_> {
             let namespace = &self.request.info.namespace;
             let pod = self.request.registry.get(&self.row, namespace, &self.name, ReadVersion::Local).await?;
             let tree = pod.value();
-            if !budget::is_exempt_from_budgets(&tree) {
+            if !disruption::is_exempt_from_budgets(&tree) {
                 return Ok(Some(pod));
             }
             // If the pod starts to run meanwhile, a budget applies.
-            let same_revision_only = budget::may_change(&tree) && self.options.revision.is_none();
+            let same_revision_only = disruption::may_change(&tree) && self.options.revision.is_none();
             match self.delete(same_revision_only.then(|| pod.revision())).await {
                 Err(status)
                     if status.is_conflict() && self.options.revision.is_none() && attempt < ATTEMPTS =>
@@ -138,19 +139,19 @@ impl Eviction<'_> {
         };
         let budgets = registry.list(&row, &query).await?.items;
         let guards: Vec<&Arc<Object>> =
-            budgets.iter().filter(|budget| budget::guards(&budget.value(), &tree)).collect();
+            budgets.iter().filter(|budget| disruption::guards(&budget.value(), &tree)).collect();
         let (exempt, name) = match guards.as_slice() {
             [] => (false, ""),
             [one] => (self.charge(&row, &one.meta().name, &tree).await?, &*one.meta().name),
             _ => {
                 let why = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
-                return Err(Status { code: 500, ..Status::new(skep_api::Reason::Unknown, why) });
+                return Err(Status { code: 500, ..Status::new(skep_object::Reason::Unknown, why) });
             }
         };
         match self.delete(exempt.then(|| pod.revision())).await {
             // The pod changed after it was found exempt from the budget: the client must retry.
             Err(status) if status.is_conflict() && exempt && self.options.revision.is_none() => {
-                Err(budget::behind(name))
+                Err(disruption::behind(name))
             }
             done => done,
         }
@@ -163,7 +164,7 @@ impl Eviction<'_> {
         let call = self.call(&user, row, name, "status");
         let exempt = AtomicBool::new(false);
         let change = |old: &Value| {
-            let decision = budget::rule(old, pod, Timestamp::now())?;
+            let decision = disruption::rule(old, pod, Timestamp::now())?;
             exempt.store(decision == EvictionDecision::Allowed, Ordering::Relaxed);
             let mut new = old.clone();
             if let EvictionDecision::UpdateBudget(status) = decision {
@@ -185,7 +186,7 @@ impl Eviction<'_> {
             let (uid, revision) = (options.uid.clone().unwrap_or_default(), options.revision);
             let change = |current: &Arc<Object>, old: &Value| {
                 meta::check_preconditions(&self.row, current, &uid, revision)?;
-                Ok((budget::marked(old, Timestamp::now()), Vec::new()))
+                Ok((disruption::marked(old, Timestamp::now()), Vec::new()))
             };
             let marked = self.request.registry.change(&call, &change, &mut Vec::new()).await?;
             options.revision = options.revision.map(|_| marked.object.revision());

@@ -2,7 +2,7 @@
 
 use crate::cache::{Caches, store_key};
 use serde::Deserialize;
-use skep_api::{GroupResource, Object};
+use skep_object::{GroupResource, Object};
 use skep_store::{Compare, Op, Term, Txn};
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,6 @@ pub(crate) async fn run(caches: Arc<Caches>, term: Term) {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_api::kinds::ResourceTable;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn events_are_deleted_an_hour_after_their_last_write() {
@@ -108,7 +107,7 @@ mod tests {
             };
             store.txn(Txn { compare: Vec::new(), ops: vec![op] }).await.unwrap();
         }
-        let caches = Caches::start(store.clone(), ResourceTable::builtin()).await.unwrap();
+        let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
         let term = store.leadership().borrow().term.unwrap();
         sweep(&caches, &events, now, term).await;
         caches.fresh().await.unwrap();

@@ -6,8 +6,8 @@ use crate::request::{param, params};
 use async_trait::async_trait;
 use http::{Response, StatusCode};
 use parking_lot::Mutex;
-use skep_api::Status;
 use skep_metrics::{CONTENT_TYPE, Exposition, Kind};
+use skep_object::Status;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -10,9 +10,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use rustls_pki_types::CertificateDer;
 use serde_json::Value;
-use skep_api::{Object, Resource, Status};
+use skep_api::Resource;
 use skep_client::DeleteOptions;
 use skep_metrics::Exposition;
+use skep_object::{Object, Status};
 use skep_store::{Compare, Op, Term};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -235,7 +236,7 @@ pub struct TxnExtras {
     /// Additional conditions; if one fails, the whole write is retried, hooks included.
     pub compare: Vec<Compare>,
     /// Additional operations: on keys outside `/registry/`, or on other objects in their stored form
-    /// ([`Object::canonical`](skep_api::Object::canonical)), which skip admission and validation.
+    /// ([`Object::canonical`](skep_object::Object::canonical)), which skip admission and validation.
     pub ops: Vec<Op>,
 }
 

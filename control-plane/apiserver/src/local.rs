@@ -15,11 +15,11 @@ use http::Method;
 use serde_json::Value;
 use skep_api::patch::PatchType;
 use skep_api::schema::FieldValidation;
-use skep_api::{Object, Status};
 use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchEvent, WatchOptions,
     WatchStream, WriteOptions,
 };
+use skep_object::{Object, Status};
 use skep_store::Term;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -142,9 +142,9 @@ impl RequestInfo {
         // collection, whatever its selector.
         if info.name.is_empty()
             && info.verb != "deletecollection"
-            && let Ok(selector) = skep_api::FieldSelector::parse(&info.fields)
+            && let Ok(selector) = skep_object::FieldSelector::parse(&info.fields)
             && let Some(name) = selector.required("metadata.name")
-            && skep_api::names::path_segment(name, false).is_empty()
+            && skep_object::names::path_segment(name, false).is_empty()
         {
             info.name = name.to_owned();
         }
@@ -152,8 +152,8 @@ impl RequestInfo {
     }
 
     /// Group and plural name.
-    pub fn group_resource(&self) -> skep_api::GroupResource {
-        skep_api::GroupResource::new(self.group.clone(), self.resource.clone())
+    pub fn group_resource(&self) -> skep_object::GroupResource {
+        skep_object::GroupResource::new(self.group.clone(), self.resource.clone())
     }
 
     /// Whether the request only reads.

@@ -1,13 +1,14 @@
 //! Authentication and authorization reviews, which are answered without being stored.
 
 use crate::auth::{Authn, jwt};
-use crate::authz::{Opinion, Rbac, rbac::Access};
+use crate::authz::rbac::Access;
+use crate::authz::{Opinion, Rbac};
 use crate::hooks::{Action, ActionRequest, Handlers};
 use crate::registry::meta;
 use crate::request::UserInfo;
 use async_trait::async_trait;
 use serde_json::{Map, Value, json};
-use skep_api::{FieldSelector, LabelSelector, Status};
+use skep_object::{FieldSelector, LabelSelector, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -55,7 +56,7 @@ impl Action for Review {
         let status = match self.kind {
             ReviewKind::Token => self.token(&body).await?,
             ReviewKind::SelfSubject => {
-                let now = skep_api::kinds::rfc3339(jiff::Timestamp::now());
+                let now = skep_object::time::rfc3339(jiff::Timestamp::now());
                 body["metadata"] = json!({"creationTimestamp": now});
                 json!({"userInfo": user_value(request.user)})
             }

@@ -4,8 +4,9 @@ use crate::hooks::{Action, ActionRequest, Handlers, Origin};
 use crate::registry::Call;
 use async_trait::async_trait;
 use serde_json::{Value, json};
-use skep_api::kinds::pod;
-use skep_api::{GroupVersionKind, Resource, Status};
+use skep_api::Resource;
+use skep_kinds::pod;
+use skep_object::{GroupVersionKind, Status};
 use std::sync::Arc;
 
 /// The response to a successful POST without an object.

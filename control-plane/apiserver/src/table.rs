@@ -2,7 +2,8 @@
 
 use bytes::{BufMut, BytesMut};
 use serde_json::{Value, json};
-use skep_api::{Column, Object, Strategy};
+use skep_api::{Column, Strategy};
+use skep_object::Object;
 use std::sync::Arc;
 
 /// How much of its object a table row contains.
@@ -133,11 +134,10 @@ pub fn table(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::kinds::ResourceTable;
 
     #[test]
     fn table_rows_contain_the_requested_part_of_objects() {
-        let resources = ResourceTable::builtin();
+        let resources = skep_kinds::table();
         let row = resources.get("", "v1", "secrets").unwrap();
         let value = json!({"apiVersion": "v1", "kind": "Secret", "type": "x", "metadata": {"name": "a"}});
         let object = Arc::new(Object::from_value(value, 4, &[]).unwrap());
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn rows_of_finished_pods_are_marked() {
-        let resources = ResourceTable::builtin();
+        let resources = skep_kinds::table();
         let row = resources.get("", "v1", "pods").unwrap();
         let conditions = |phase: &str| {
             let value = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "status": {"phase": phase}});

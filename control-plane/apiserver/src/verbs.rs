@@ -8,8 +8,8 @@ use crate::request::RequestInfo;
 use crate::server::ApiServer;
 use serde_json::Value;
 use skep_api::patch::PatchType;
-use skep_api::{GroupVersionKind, Object, Status};
 use skep_client::DeleteOptions;
+use skep_object::{GroupVersionKind, Object, Status};
 use std::sync::Arc;
 
 /// Attempts to apply to an object that is created and deleted concurrently.

@@ -1,6 +1,6 @@
 //! The type checker.
 
-use skep_api::budget::compiling;
+use skep_api::compiling;
 use std::collections::HashMap;
 use std::sync::Arc;
 

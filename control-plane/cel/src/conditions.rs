@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::Value as Json;
-use skep_api::custom::rules::{Evaluated, PER_CALL};
-use skep_api::expressions::Variables;
 use skep_api::expressions::conditions::{Permissions, RequestCondition, RequestValues};
+use skep_api::expressions::{Evaluated, PER_CALL, Variables};
 
 use crate::decl::Decl;
 use crate::expressions::{AUTHORIZER, REQUEST_RESOURCE, describe, env};

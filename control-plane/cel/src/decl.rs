@@ -1,12 +1,12 @@
 //! Declarations of variables: their types and maximum sizes.
 
-use skep_api::budget::compiling;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value as Json;
+use skep_api::compiling;
 use skep_api::custom::{Additional, Kind, List, Structural};
-use skep_api::names::is_cel_keyword;
+use skep_object::names::is_cel_keyword;
 
 use crate::names;
 use crate::types::Type;

@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value as Json;
-use skep_api::custom::rules::PER_CALL;
-use skep_api::expressions::Variables;
 use skep_api::expressions::devices::{Compilation, DeviceCompiler, DeviceCondition, DeviceValues};
-use skep_api::validation::resources::quantity;
+use skep_api::expressions::{PER_CALL, Variables};
+use skep_object::validation::resources::quantity;
 
 use crate::expressions::{describe, env};
 use crate::program::Program;

@@ -291,7 +291,7 @@ impl<'v> Machine<'_, 'v> {
     fn matched(
         &mut self,
         call: &Call,
-        pattern: &skep_api::custom::Pattern,
+        pattern: &skep_api::compiling::Pattern,
         text: &str,
         rest: &[Value<'v>],
     ) -> Outcome<Value<'v>> {

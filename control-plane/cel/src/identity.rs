@@ -3,10 +3,9 @@
 use crate::expressions::describe;
 use crate::{CompileError, Decl, Env, List, Program, Type, Value};
 use serde_json::Value as Json;
-use skep_api::custom::rules::PER_CALL;
 use skep_api::custom::{Additional, Kind, Structural};
-use skep_api::expressions::ResultType;
 use skep_api::expressions::identity::{IdentityCompiler, IdentityExpression, Variable};
+use skep_api::expressions::{PER_CALL, ResultType};
 use std::sync::Arc;
 
 /// Compiles the expressions of authentication and authorization.

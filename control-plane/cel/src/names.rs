@@ -1,6 +1,6 @@
 //! Property names as identifiers, with the escapes `__dot__`, `__dash__`, `__slash__`, `__underscores__` and `__keyword__`.
 
-use skep_api::names::is_cel_keyword;
+use skep_object::names::is_cel_keyword;
 
 const ESCAPES: &[(&str, &str)] =
     &[("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];

@@ -3,13 +3,13 @@
 //! The grammar is that of the CEL language definition with optional syntax and field names in backticks. Existing parser libraries
 //! overflow the stack for a few hundred nested or chained operators, which a client could send; here that is an error.
 
-use skep_api::budget::compiling;
+use skep_api::compiling;
 use std::sync::Arc;
 
 use crate::ast::{Call, Entry, Expr, Initializer, Issue, Issues, Kind, Literal, Source};
 use crate::lexer::{SpannedToken, Token, tokens};
 use crate::macros;
-use skep_api::names::CEL_RESERVED;
+use skep_object::names::CEL_RESERVED;
 
 /// Maximum number of code points, as in upstream's compiler.
 const MAX_CODE_POINTS: usize = 100_000;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use skep_api::custom::Pattern;
+use skep_api::compiling::Pattern;
 
 use crate::ast::{Call, Expr, Id, Kind, Literal};
 use crate::call::{self, Native};

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value as Json;
-use skep_api::custom::rules::PER_CALL;
-use skep_api::expressions::ResultType;
 use skep_api::expressions::policies::{
     Evaluation, ExpressionError, OutOfBudget, PolicyExpression, PolicyProgram, PolicyValues, PolicyVariables,
 };
+use skep_api::expressions::{PER_CALL, ResultType};
 
 use crate::conditions::request_resource;
 use crate::decl::{Decl, Env};

@@ -1,6 +1,6 @@
 //! Compiled expressions.
 
-use skep_api::budget::compiling::{self, Exceeded};
+use skep_api::compiling::{self, Exceeded};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;

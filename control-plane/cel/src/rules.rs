@@ -1,18 +1,17 @@
 //! Implements [`skep_api::custom::rules`] for validation rules of custom resources (`x-kubernetes-validations`) and expressions
 //! of built-in kinds.
 
-use skep_api::budget::compiling;
+use skep_api::compiling;
 use std::sync::Arc;
 
-use skep_api::FieldError;
 use skep_api::custom::rules::{
-    CompileError as RuleCompileError, Compiled, Compiler, Condition, EvalError, Evaluated, Input, Message,
-    Old, PER_CALL,
+    CompileError as RuleCompileError, Compiled, Compiler, Condition, Input, Message, Old,
 };
 use skep_api::custom::{Rule, Structural};
-use skep_api::expressions::Expression;
 use skep_api::expressions::conditions::RequestCondition;
 use skep_api::expressions::policies::PolicyVariables;
+use skep_api::expressions::{EvalError, Evaluated, Expression, PER_CALL};
+use skep_object::FieldError;
 
 use crate::decl::{Decl, Env, MAX_REQUEST_BYTES};
 use crate::program::{CompileError, Program};

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
-use skep_api::kinds::ResourceTable;
-use skep_api::{GroupVersion, GroupVersionKind};
+use skep_api::ResourceTable;
+use skep_object::{GroupVersion, GroupVersionKind};
 
 use crate::decl::{Decl, Env};
 use crate::expressions::request_env;
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn expressions_with_wrong_types_are_reported_for_each_kind() {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let warnings = |policy: &Json| expression_warnings(policy, &table);
         let valid = policy(json!(["deployments"]), "object.spec.replicas > 1", "");
         assert_eq!(warnings(&valid), Vec::<Json>::new());

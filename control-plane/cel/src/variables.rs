@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_api::custom::rules::PER_CALL;
+use skep_api::expressions::PER_CALL;
 
 use crate::ast::{Issue, Issues, Source};
 use crate::decl::{Decl, Env, MAX_REQUEST_BYTES, Object, Shape};

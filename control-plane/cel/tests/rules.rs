@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 use skep_api::Strategy;
 use skep_api::custom::{Rules, Structural, Verdict};
-use skep_api::kinds::custom::CustomResourceDefinition;
+use skep_kinds::custom::CustomResourceDefinition;
 
 fn verdict(schema: Value, new: Value, old: Option<Value>) -> Verdict {
     let schema = Structural::parse(&schema).expect("a schema");

@@ -3,8 +3,8 @@
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
 use serde_json::{Value, json};
-use skep_api::Status;
 use skep_client::{Client, Collection, Informer, WriteOptions};
+use skep_object::Status;
 use std::sync::Arc;
 
 const ACCOUNT: &str = "default";
@@ -111,7 +111,7 @@ fn needs_no_retry(status: &Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::GroupResource;
+    use skep_object::GroupResource;
 
     #[test]
     fn an_object_that_a_quota_forbids_is_created_later() {

@@ -1,7 +1,7 @@
 //! Signing with the cluster's keys, which controllers never hold.
 
 use serde_json::Value;
-use skep_api::kinds::certificates::Request;
+use skep_object::certificates::Request;
 use std::fmt;
 
 /// The service account that a token Secret belongs to.

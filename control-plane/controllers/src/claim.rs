@@ -1,7 +1,7 @@
 //! Adoption and release of objects by their controller, like client-go's `ControllerRefManager`.
 
 use serde_json::{Value, json};
-use skep_api::Meta;
+use skep_object::Meta;
 
 /// Objects that a controller owns or may own.
 #[derive(Debug, PartialEq)]
@@ -50,7 +50,7 @@ pub(crate) fn release(owner: &Meta) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::meta::OwnerReference;
+    use skep_object::meta::OwnerReference;
 
     fn object(name: &str, label: &str, controller: &str) -> Meta {
         let owner =

@@ -10,8 +10,8 @@ use crate::trigger_times::{self, TriggerTimes};
 use crate::views::{self, Pod};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::{Object, Status};
 use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions, typed};
+use skep_object::{Object, Status};
 use std::collections::HashSet;
 use std::sync::Arc;
 

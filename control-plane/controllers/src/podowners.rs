@@ -2,8 +2,8 @@
 
 use crate::index::Index;
 use crate::views::{self, Pod, controlled_by};
-use skep_api::{LabelSelector, Object};
 use skep_client::{Change, Informer};
+use skep_object::{LabelSelector, Object};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 

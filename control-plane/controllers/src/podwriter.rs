@@ -5,8 +5,8 @@ use crate::runtime::{Key, ObservedWrites};
 use crate::views::Pod;
 use futures::future::join_all;
 use serde_json::Value;
-use skep_api::{Meta, Status};
 use skep_client::{Client, Collection, DeleteOptions, Patch, Recorder, Reference, Target, WriteOptions};
+use skep_object::{Meta, Status};
 use std::sync::Arc;
 
 /// Writes pods on behalf of one controller.

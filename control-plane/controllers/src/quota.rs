@@ -6,9 +6,10 @@
 use crate::runtime::{self, Key, Outcome, Queue};
 use crate::{Context, ManagedResource};
 use serde_json::Value;
-use skep_api::kinds::quota::{recount, usage};
-use skep_api::{GroupResource, Object};
 use skep_client::{Client, Collection, Informer, ListOptions, WriteOptions};
+use skep_object::quota::charge::recount;
+use skep_object::quota::usage;
+use skep_object::{GroupResource, Object};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -2,8 +2,8 @@
 
 use futures::FutureExt;
 use parking_lot::Mutex;
-use skep_api::{Object, Status};
 use skep_client::{Change, Informer, WorkQueue};
+use skep_object::{Object, Status};
 use std::collections::HashMap;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;

@@ -2,8 +2,8 @@
 
 use crate::index::Index;
 use crate::runtime::Key;
-use skep_api::{LabelSelector, Object};
 use skep_client::{Change, Informer};
+use skep_object::{LabelSelector, Object};
 use std::collections::{BTreeMap, HashMap};
 
 /// Reads an object's selector; `None` selects nothing.

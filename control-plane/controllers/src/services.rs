@@ -3,7 +3,7 @@
 use crate::views::Pod;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::Meta;
+use skep_object::Meta;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

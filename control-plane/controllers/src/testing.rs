@@ -4,11 +4,11 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::{GroupResource, Object, Status};
 use skep_client::{
     Client, Collection, DeleteOptions, Informer, ListOptions, ObjectList, Patch, Target, WatchEvent,
     WatchOptions, WatchStream, WriteOptions,
 };
+use skep_object::{GroupResource, Object, Status};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

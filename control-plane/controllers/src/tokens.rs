@@ -6,9 +6,9 @@ use crate::authority::{AccountToken, Authority};
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
-use skep_api::kinds::token_secret::{ACCOUNT, TYPE};
-use skep_api::{Object, Status};
 use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions};
+use skep_object::token_secret::{ACCOUNT, TYPE};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 const UID: &str = "kubernetes.io/service-account.uid";

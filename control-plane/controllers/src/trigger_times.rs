@@ -5,7 +5,7 @@ use crate::views::Pod;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_api::Object;
+use skep_object::Object;
 use std::collections::HashMap;
 
 const ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";

@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use skep_api::meta::OwnerReference;
-use skep_api::taint::Toleration;
-use skep_api::{Meta, Object};
 use skep_client::{Reference, typed};
+use skep_object::meta::OwnerReference;
+use skep_object::taint::Toleration;
+use skep_object::{Meta, Object};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -231,7 +231,7 @@ pub(crate) fn scaled(value: Option<&Value>, of: i64, up: bool) -> i64 {
 
 /// An instant in the format of `metav1.Time`, with a resolution of seconds.
 pub(crate) fn time(at: Timestamp) -> Value {
-    skep_api::kinds::rfc3339(at).into()
+    skep_object::time::rfc3339(at).into()
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
     use crate::core::claims::{ClaimState, ClaimStates};
     use crate::core::plugins::zone::VolumeZones;
-    use skep_api::Meta;
+    use skep_object::Meta;
 
     #[test]
     fn the_node_is_announced_if_the_pod_has_to_be_prepared_for_it() {

@@ -1,7 +1,7 @@
 //! Cancels the binding of pods that are deleted or preempted while their volumes and devices are prepared.
 
 use crate::State;
-use skep_api::Status;
+use skep_object::Status;
 use tokio::sync::oneshot;
 
 impl State {

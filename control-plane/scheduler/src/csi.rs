@@ -6,9 +6,9 @@ use crate::core::plugins::limits::CsiVolume;
 use crate::volumes::Volumes;
 use crate::{Scheduler, State};
 use serde_json::Value;
-use skep_api::Object;
-use skep_api::kinds::volume::class_of;
 use skep_client::Change;
+use skep_object::Object;
+use skep_object::volume::class_of;
 use std::collections::BTreeMap;
 
 /// Begins the handles of volumes that are not provisioned yet; drivers choose others.

@@ -3,8 +3,8 @@
 use crate::core::model::{DISRUPTION_TARGET, PREEMPTED, Pod};
 use crate::{NAME, Scheduler, State, now, reference};
 use serde_json::{Value, json};
-use skep_api::Status;
 use skep_client::{Collection, DeleteOptions, Patch, WriteOptions};
+use skep_object::Status;
 use std::collections::HashSet;
 use std::sync::Arc;
 

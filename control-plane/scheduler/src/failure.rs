@@ -3,8 +3,8 @@
 use crate::core::model::Pod;
 use crate::{NAME, Scheduler, now, reference};
 use serde_json::{Value, json};
-use skep_api::{Meta, Object, Status};
 use skep_client::{Collection, Patch, WriteOptions};
+use skep_object::{Meta, Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

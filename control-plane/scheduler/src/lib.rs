@@ -35,8 +35,8 @@ use queue::Queue;
 use serde_json::{Value, json};
 use services::ServiceSelectors;
 use skep_api::expressions::devices::DeviceCompiler;
-use skep_api::{GroupResource, Status};
 use skep_client::{Change, Client, Collection, Informer, Recorder, Reference, WriteOptions};
+use skep_object::{GroupResource, Status};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -596,7 +596,7 @@ mod tests {
     use super::{
         Arc, AssumedVolume, Instant, Node, Plugin, Pod, Spread, State, default_constraints, json, oneshot,
     };
-    use skep_api::{LabelSelector, Object};
+    use skep_object::{LabelSelector, Object};
     use std::time::Duration;
 
     /// A state with the node `a`, which takes one pod, and with a pod `waiting`, which these plugins have rejected.

@@ -2,8 +2,8 @@
 
 use crate::Scheduler;
 use crate::core::plugins::spread::label_map;
-use skep_api::LabelSelector;
 use skep_client::Change;
+use skep_object::LabelSelector;
 use std::collections::{BTreeMap, HashMap};
 
 /// The selectors by namespace and name of the Service.
@@ -42,7 +42,7 @@ impl Scheduler {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
-    use skep_api::Object;
+    use skep_object::Object;
     use std::sync::Arc;
 
     #[test]

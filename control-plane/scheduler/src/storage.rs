@@ -5,9 +5,9 @@ use crate::core::plugins::filter::Plugin;
 use crate::volumes::claim_key;
 use crate::{Scheduler, State};
 use serde_json::Value;
-use skep_api::Object;
-use skep_api::kinds::volume::class_of;
 use skep_client::Change;
+use skep_object::Object;
+use skep_object::volume::class_of;
 use std::sync::Arc;
 
 impl State {

@@ -5,10 +5,10 @@ use crate::core::claims::{self, ClaimState, ClaimStates, SELECTED_NODE, claim_st
 use crate::core::model::{Node, Pod};
 use crate::{Scheduler, State};
 use serde_json::{Value, json};
-use skep_api::kinds::volume::class_of;
-use skep_api::kinds::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
-use skep_api::{Object, Status, local_volumes};
 use skep_client::{Change, Collection, Patch, WriteOptions};
+use skep_object::volume::class_of;
+use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
+use skep_object::{Object, Status, local_volumes};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

@@ -2,11 +2,11 @@
 
 use anyhow::anyhow;
 use clap::{Args, ValueEnum};
-use skep_api::Status;
 use skep_apiserver::administrators::{KUBECONFIG, LocalServer};
 use skep_apiserver::parse_duration;
 use skep_apiserver::pki::Subject;
 use skep_apiserver::rotation::command::Command;
+use skep_object::Status;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -13,15 +13,15 @@ mod event_limit;
 mod http;
 pub mod metrics_token;
 #[cfg(feature = "kernel")]
-pub mod node_metrics;
+mod node_metrics;
 #[cfg(feature = "kernel")]
 mod open_traffic;
 mod pod_owner;
 #[cfg(feature = "kernel")]
-pub mod prometheus;
+mod prometheus;
 mod report;
 #[cfg(feature = "kernel")]
-pub mod rows;
+mod rows;
 mod trace;
 mod traffic;
 #[cfg(feature = "kernel")]

@@ -5,12 +5,12 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::device_claims::GROUP;
-use skep_api::kinds::pod::refs;
-use skep_api::{Object, Status};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Patch, Recorder, Reference, Severity, WriteOptions,
 };
+use skep_object::device_claims::GROUP;
+use skep_object::pod::refs;
+use skep_object::{Object, Status};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 use crate::core::observed::State;
 use crate::core::sandbox::id;
 use crate::manager::Pods;
-use skep_api::Quantity;
+use skep_object::Quantity;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;

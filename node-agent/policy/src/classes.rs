@@ -7,7 +7,7 @@ use std::sync::Arc;
 use skep_abi::Addr;
 use skep_abi::policy::ANY_CLASS;
 use skep_abi::proto::{TCP, UDP};
-use skep_api::domain;
+use skep_object::domain;
 
 use crate::blocks::{Block, BlockMap};
 use crate::digest::{Digest, Id, Numbers};

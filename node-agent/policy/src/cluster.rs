@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use skep_api::Object;
+use skep_object::Object;
 
 /// Labels of a pod or namespace.
 pub type Labels = BTreeMap<Box<str>, Box<str>>;

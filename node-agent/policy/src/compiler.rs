@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use skep_abi::policy::rule_set;
-use skep_api::Object;
 use skep_dataplane::PolicyTables;
+use skep_object::Object;
 
 use crate::Cluster;
 use crate::policy::Policy;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skep_api::LabelSelector;
-use skep_api::selector::Requirement;
+use skep_object::LabelSelector;
+use skep_object::selector::Requirement;
 
 use crate::Labels;
 use crate::blocks::Block;
@@ -52,7 +52,7 @@ pub(crate) enum Members {
     Pods(PodSelector),
     /// Those in a block but in none of the others.
     Block(Block, Vec<Block>),
-    /// Those of DNS names that match a pattern ([`skep_api::domain`]).
+    /// Those of DNS names that match a pattern ([`skep_object::domain`]).
     Domain(Box<str>),
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_api::LabelSelector;
+use skep_object::LabelSelector;
 
 use crate::NamedPort;
 use crate::peer::{Peer, PodSelector, Scope};

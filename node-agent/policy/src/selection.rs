@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use skep_api::LabelSelector;
-use skep_api::selector::Requirement;
+use skep_object::LabelSelector;
+use skep_object::selector::Requirement;
 
 use crate::peer::{Namespaces, PodSelector, Scope};
 use crate::{Labels, Pod};

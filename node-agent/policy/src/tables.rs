@@ -23,7 +23,7 @@ pub(crate) type Verdicts = BTreeMap<(VerdictKey, u32), u32>;
 /// The DNS names in the rules of this node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DomainRules {
-    /// Patterns ([`skep_api::domain`]).
+    /// Patterns ([`skep_object::domain`]).
     pub patterns: BTreeSet<Box<str>>,
     /// Interfaces of the pods that have such rules.
     pub pods: BTreeSet<u32>,

@@ -141,12 +141,12 @@ pub(super) fn with_user(kubeconfig: &Path, user: &str, identity: &Identity) -> a
         "client-certificate-data": STANDARD.encode(&identity.certificate),
         "client-key-data": STANDARD.encode(&identity.key),
     }}]);
-    Ok(String::from_utf8(skep_api::yaml::document(&tree))?)
+    Ok(String::from_utf8(skep_object::yaml::document(&tree))?)
 }
 
 /// The current context of a kubeconfig, with other CAs.
 pub(super) fn with_authority(kubeconfig: &Path, authority: &[u8]) -> anyhow::Result<String> {
-    Ok(String::from_utf8(skep_api::yaml::document(&current_context(kubeconfig, authority)?))?)
+    Ok(String::from_utf8(skep_object::yaml::document(&current_context(kubeconfig, authority)?))?)
 }
 
 /// A kubeconfig without its other contexts and clusters, and with these CAs.

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use serde_json::{Value, json};
-use skep_api::Status;
 use skep_client::{Client, Collection, WriteOptions};
+use skep_object::Status;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -188,9 +188,9 @@ pub(super) mod tests {
         assert_eq!((certificate.common_name.as_str(), &certificate.names), ("system:node:n1", &names));
         let spec = signer.asked.lock()[0]["spec"].clone();
         let usages: Vec<&str> = spec["usages"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
-        let request = skep_api::kinds::certificates::Request::from_base64(spec["request"].as_str().unwrap());
+        let request = skep_object::certificates::Request::from_base64(spec["request"].as_str().unwrap());
         let signer = spec["signerName"].as_str().unwrap();
-        let judged = skep_api::kinds::certificates::signers::judge(signer, &request.unwrap(), &usages);
+        let judged = skep_object::certificates::signers::judge(signer, &request.unwrap(), &usages);
         assert_eq!(judged, Some(Ok(())));
     }
 

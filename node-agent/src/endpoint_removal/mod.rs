@@ -9,8 +9,8 @@ mod plan;
 
 use agents::Agents;
 use plan::EndpointSlice;
-use skep_api::Object;
 use skep_client::Informer;
+use skep_object::Object;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;

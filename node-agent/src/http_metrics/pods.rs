@@ -2,9 +2,9 @@
 
 use crate::traffic::workload;
 use serde::Deserialize;
-use skep_api::Object;
-use skep_api::kinds::pod::refs::MIRROR;
 use skep_client::Change;
+use skep_object::Object;
+use skep_object::pod::refs::MIRROR;
 use skep_observe::ServerWorkload;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;

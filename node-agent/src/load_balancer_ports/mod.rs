@@ -1,5 +1,5 @@
 //! Reports which ports Services of type LoadBalancer may have at this node's addresses: those that neither a server on the node nor
-//! the host port of a pod uses. Writes nothing unless the control plane asks ([`skep_api::load_balancer`]).
+//! the host port of a pod uses. Writes nothing unless the control plane asks ([`skep_object::load_balancer`]).
 
 mod plan;
 
@@ -9,11 +9,11 @@ use crate::services::Informers;
 use crate::trace::sockets::server;
 use plan::{PortStates, answers};
 use serde_json::{Value, json};
-use skep_api::Object;
-use skep_api::load_balancer::{PORTS, port_name, ports_of, read_ports, render_ports, uses_default};
 use skep_client::{Change, Client, Collection, Patch, WriteOptions};
 use skep_dataplane::Protocol;
 use skep_dataplane::hostports::{Pod, host_ports};
+use skep_object::Object;
+use skep_object::load_balancer::{PORTS, port_name, ports_of, read_ports, render_ports, uses_default};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, read_to_string};
 use std::io::{BufRead, BufReader};

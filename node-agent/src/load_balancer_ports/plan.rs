@@ -1,7 +1,7 @@
 //! Which ports of the node Services of type LoadBalancer may have.
 
 use serde_json::Value;
-use skep_api::load_balancer::NodePorts;
+use skep_object::load_balancer::NodePorts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

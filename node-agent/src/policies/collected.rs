@@ -1,7 +1,7 @@
 //! A collection of the API as values that hold only what is needed of its objects.
 
-use skep_api::Object;
 use skep_client::{Change, CollectionUpdate, WatchEvent};
+use skep_object::Object;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

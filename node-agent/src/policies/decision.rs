@@ -2,9 +2,9 @@
 
 use super::Policies;
 use serde_json::{Value, json};
-use skep_api::Object;
 use skep_dataplane::PodAttachment;
 use skep_dataplane::trace::{PodConnection, Ruling, table_ruling};
+use skep_object::Object;
 use skep_policy::{Cluster, LocalPod, compile};
 use std::sync::Arc;
 

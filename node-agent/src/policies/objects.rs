@@ -1,7 +1,7 @@
 //! Reads policies and EndpointSlices.
 
 use serde_json::Value;
-use skep_api::Object;
+use skep_object::Object;
 use skep_policy::Server;
 use std::net::IpAddr;
 

@@ -1,8 +1,8 @@
 //! What policies need of pods, read from Pods and from the smaller PodPeers, which have the same fields.
 
 use serde::Deserialize;
-use skep_api::{Object, ObjectError};
 use skep_dataplane::{PodAttachment, Protocol};
+use skep_object::{Object, ObjectError};
 use skep_policy::{Labels, NamedPort, Pod};
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! The service translation of a pod, from its annotations: whether addresses of Services are replaced in its sockets or in its packets.
 
 use serde::Deserialize;
-use skep_api::Object;
+use skep_object::Object;
 use std::collections::BTreeMap;
 
 /// The annotation that decides, with one of these values.

@@ -33,7 +33,7 @@ impl PodPorts {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_api::Object;
+    use skep_object::Object;
     use std::sync::Arc;
 
     #[test]

@@ -1,10 +1,10 @@
 //! Finds the Service at an address.
 
 use super::{Informers, key};
-use skep_api::Object;
 use skep_dataplane::k8s::{self, NodeTopology, SERVICE_NAME_LABEL, Service};
 use skep_dataplane::trace::planned_backends;
 use skep_dataplane::{Protocol, ServiceSpec};
+use skep_object::Object;
 use skep_observe::TraceService;
 use std::net::SocketAddr;
 

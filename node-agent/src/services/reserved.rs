@@ -2,9 +2,9 @@
 //! addresses, and this node would redirect the connections of its pods and programs to them.
 
 use crate::load_balancer_ports::addresses;
-use skep_api::load_balancer::{RESERVED, port_name};
 use skep_client::Informer;
 use skep_dataplane::{PortSpec, ServiceSpec};
+use skep_object::load_balancer::{RESERVED, port_name};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -7,10 +7,8 @@ use std::sync::{Arc, LazyLock};
 
 use hickory_proto::op::Message;
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
 use skep_api::patch::{self, PatchType};
-use skep_api::schema::{Format, decode};
-use skep_api::{FieldSelector, LabelSelector, Quantity, Status, protobuf};
+use skep_api::{ResourceTable, protobuf};
 use skep_apiserver::RequestInfo;
 use skep_apiserver::registry::Token;
 use skep_cel::{Decl, Env, Program};
@@ -22,6 +20,8 @@ use skep_dns::handler::{Action, Handler, Transport};
 use skep_dns::metrics::Metrics;
 use skep_dns::upstream::{UpstreamSource, Upstreams};
 use skep_dns::view::View;
+use skep_object::decode::{Format, decode};
+use skep_object::{FieldSelector, LabelSelector, Quantity, Status};
 
 /// A parser to test.
 #[derive(Debug)]
@@ -180,7 +180,7 @@ static OBJECT: LazyLock<Value> = LazyLock::new(|| {
             "tolerations": [{"key": "k"}]}})
 });
 
-static TABLE: LazyLock<ResourceTable> = LazyLock::new(ResourceTable::builtin);
+static TABLE: LazyLock<ResourceTable> = LazyLock::new(skep_kinds::table);
 
 fn patch(bytes: &[u8]) {
     let Some(patch) = tree(bytes, Format::Json) else { return };

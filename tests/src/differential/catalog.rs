@@ -3,9 +3,9 @@
 use super::{LIMITED, NAMESPACE};
 use anyhow::{Context, bail};
 use serde_json::Value;
-use skep_api::kinds::ResourceTable;
-use skep_api::schema::{self, Format};
-use skep_api::{GroupVersion, GroupVersionKind, Resource, Schema};
+use skep_api::{Resource, ResourceTable, Schema};
+use skep_object::decode::Format;
+use skep_object::{GroupVersion, GroupVersionKind};
 use std::sync::Arc;
 
 /// The YAML files by name.
@@ -128,12 +128,12 @@ impl Example {
 /// # Errors
 /// When a document is not YAML or has an unknown kind.
 pub fn examples() -> anyhow::Result<Vec<Example>> {
-    let table = ResourceTable::builtin();
+    let table = skep_kinds::table();
     let mut all = Vec::new();
     for (file, text) in FILES {
         for document in text.split("\n---\n") {
-            let read =
-                schema::decode(document.as_bytes(), Format::Yaml).with_context(|| document.to_owned())?;
+            let read = skep_object::decode(document.as_bytes(), Format::Yaml)
+                .with_context(|| document.to_owned())?;
             all.push(example(&table, file, read.value).with_context(|| document.to_owned())?);
         }
     }
@@ -157,6 +157,6 @@ pub(super) fn example(table: &ResourceTable, file: &'static str, object: Value) 
 
 /// The definition of the custom resource.
 pub(super) fn thing() -> anyhow::Result<Value> {
-    let read = schema::decode(include_bytes!("objects/thing.yaml"), Format::Yaml);
+    let read = skep_object::decode(include_bytes!("objects/thing.yaml"), Format::Yaml);
     Ok(read.context("thing.yaml")?.value)
 }

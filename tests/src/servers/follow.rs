@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures::StreamExt;
-use skep_api::{Object, Status};
 use skep_client::{Client, Collection, Config, HttpClient, ListOptions, WatchEvent, WatchOptions};
+use skep_object::{Object, Status};
 use tokio::sync::watch;
 use tokio::time::sleep;
 

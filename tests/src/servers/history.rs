@@ -97,10 +97,10 @@ fn check_node(event: &WatchEvent) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use skep_object::Object;
     use std::sync::Arc;
 
     use serde_json::json;
-    use skep_api::Object;
 
     use super::*;
 

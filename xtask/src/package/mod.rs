@@ -2,7 +2,7 @@
 //! last commit, and programs contain no paths of this machine.
 
 mod contents;
-pub(crate) mod deb;
+mod deb;
 pub mod embedded;
 mod man;
 pub mod paths;

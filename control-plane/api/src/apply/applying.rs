@@ -4,10 +4,11 @@ use super::managed::{Entry, Managed, Operation, UNOWNED, Writer, take_managed};
 use super::set::{FieldSet, format_path};
 use super::typed;
 use super::versions::{Changes, PendingConversion, Versions};
-use crate::budget::{MAX_MESSAGES, MAX_PATH, MAX_VALUES, TooManyValues, cut, values};
 use crate::schema::{Schema, inspect};
-use crate::status::{Reason, Status, StatusCause, StatusDetails};
 use serde_json::Value;
+use skep_object::budget::{MAX_MESSAGES, MAX_PATH, MAX_VALUES, TooManyValues, cut, values};
+use skep_object::status::StatusDetails;
+use skep_object::{Reason, Status, StatusCause};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 

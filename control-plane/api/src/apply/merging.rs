@@ -3,9 +3,9 @@
 use super::applying::untyped_reason;
 use super::set::{Element, format_path};
 use super::typed;
-use crate::budget::note;
 use crate::schema::{ListType, Node, Schema};
 use serde_json::Value;
+use skep_object::budget::note;
 
 /// Merges `config` into `live` by the rules of server-side apply. Nothing is removed, and nobody owns the changed fields.
 ///

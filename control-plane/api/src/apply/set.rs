@@ -1,9 +1,10 @@
 //! Sets of fields, as `managedFields` writes them (`FieldsV1`).
 
 use super::typed::is_atomic;
-use crate::budget::{MAX_PATH, OBJECT_VALUES, cut_owned};
-use crate::schema::{self, Format, Schema};
+use crate::schema::Schema;
 use serde_json::{Map, Value, json};
+use skep_object::budget::{MAX_PATH, OBJECT_VALUES, cut_owned};
+use skep_object::decode::Format;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -25,7 +26,7 @@ impl Element {
         let (kind, rest) = text.split_once(':').ok_or_else(|| format!("missing colon: {text}"))?;
         let canonical = || {
             let value =
-                schema::decode(rest.as_bytes(), Format::Json).map_err(|e| format!("{text}: {e}"))?.value;
+                skep_object::decode(rest.as_bytes(), Format::Json).map_err(|e| format!("{text}: {e}"))?.value;
             Ok::<_, String>(value.to_string().into_boxed_str())
         };
         Ok(Some(match kind {
@@ -135,7 +136,7 @@ impl FieldSet {
         self.0.is_empty()
     }
 
-    /// About the number of [`values`](crate::budget::values) of its `fieldsV1`, but not more.
+    /// About the number of [`values`](skep_object::budget::values) of its `fieldsV1`, but not more.
     pub(super) fn values(&self) -> usize {
         let own = if self.is_empty() { 1 } else { 1 + OBJECT_VALUES };
         own + self.0.values().map(|node| node.below.values()).sum::<usize>()

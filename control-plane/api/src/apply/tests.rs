@@ -1,9 +1,10 @@
 //! Scenarios with several appliers and updaters.
 
 use super::*;
+use crate::FieldValidation;
 use crate::schema::{Schema, Schemas, check_patched};
-use crate::{FieldValidation, GroupVersionKind};
 use serde_json::{Value, json};
+use skep_object::GroupVersionKind;
 
 fn schema(name: &str) -> Schema<'static> {
     Schemas::builtin().get(&format!("io.k8s.api.{name}")).unwrap()

@@ -6,9 +6,9 @@ use super::prune::{is_meta, prune};
 use super::rules::{BUDGET, Compiler};
 use super::structural::Structural;
 use super::validate_value;
-use crate::field::{FieldError, Path};
-use crate::validation::Errors;
 use serde_json::{Map, Value, json};
+use skep_object::validation::Errors;
+use skep_object::{FieldError, Path};
 
 /// Errors in the defaults of a resource's schema at `path`. With `pruned`, defaults must not have unknown fields.
 pub fn validate_defaults(

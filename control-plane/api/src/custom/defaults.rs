@@ -1,11 +1,11 @@
 //! Defaulting and removal of invalid nulls.
 
 use super::structural::{Additional, Structural};
-use crate::budget::{OBJECT_VALUES, Room, values};
 use serde_json::Value;
+use skep_object::budget::{OBJECT_VALUES, Room, values};
 
 /// Sets the schema's defaults for absent fields and for nulls that are not allowed. Idempotent. It stops when the defaults alone exceed
-/// [`MAX_VALUES`](crate::budget::MAX_VALUES), since such an object cannot be stored.
+/// [`MAX_VALUES`](skep_object::budget::MAX_VALUES), since such an object cannot be stored.
 pub fn apply_defaults(schema: &Structural, value: &mut Value) {
     fill(schema, value, &mut Room::new());
 }

@@ -1,8 +1,11 @@
 //! The fields of a CustomResourceDefinition that are needed to serve its resources.
 
 use super::structural::{Structural, Unsupported};
-use crate::resource::{GroupVersionKind, Scope, Str};
+use crate::resource::Scope;
+use crate::scale::Scale;
 use serde_json::Value;
+use skep_object::GroupVersionKind;
+use skep_object::group::Str;
 use std::sync::Arc;
 
 /// The specification of custom resources, read from a validated CustomResourceDefinition. Missing fields are empty.
@@ -64,17 +67,6 @@ pub struct Version {
     pub columns: Vec<PrinterColumn>,
     /// `selectableFields`: simple paths without the leading dot, as in field selectors.
     pub selectable: Vec<Str>,
-}
-
-/// Paths for the scale subresource; simple paths with a leading dot.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Scale {
-    /// A path below `.spec`.
-    pub spec_replicas: String,
-    /// A path below `.status`.
-    pub status_replicas: String,
-    /// A path below `.spec` or `.status`, if there is a selector.
-    pub selector: Option<String>,
 }
 
 /// One of `additionalPrinterColumns`.
@@ -212,16 +204,6 @@ impl Version {
             columns: list("additionalPrinterColumns").iter().map(PrinterColumn::read).collect(),
             selectable: list("selectableFields").iter().map(path).collect(),
         })
-    }
-}
-
-impl Scale {
-    fn of(tree: &Value) -> Self {
-        Scale {
-            spec_replicas: text(tree, "specReplicasPath"),
-            status_replicas: text(tree, "statusReplicasPath"),
-            selector: Some(text(tree, "labelSelectorPath")).filter(|p| !p.is_empty()),
-        }
     }
 }
 

@@ -2,11 +2,12 @@
 
 use super::correlate::{Items, Keyed, Pair};
 use super::numbers::Num;
-use super::rules::{BUDGET, Compiled, Compiler, EvalError, Input, MESSAGE_MAX, Message, Old};
+use super::rules::{BUDGET, Compiled, Compiler, Input, MESSAGE_MAX, Message, Old};
 use super::structural::{Additional, Kind, Rule, Structural};
-use crate::budget::{MAX_MESSAGES, note};
-use crate::field::{FieldError, Path};
+use crate::expressions::EvalError;
 use serde_json::Value;
+use skep_object::budget::{MAX_MESSAGES, note};
+use skep_object::{FieldError, Path};
 use std::collections::BTreeMap;
 
 /// The compiled rules of a schema node and its children; nodes without rules are omitted.

@@ -1,7 +1,7 @@
 //! String formats that are validated (`k8s.io/kube-openapi/pkg/validation/strfmt`).
 
-use super::pattern::Pattern;
-use crate::budget::compiling::{self, MAX_COMPILED};
+use crate::compiling::pattern::Pattern;
+use crate::compiling::{self, MAX_COMPILED};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
 

@@ -1,9 +1,9 @@
 //! Validation of lists with unique items (`x-kubernetes-list-type`).
 
 use super::structural::{Additional, List, Structural};
-use crate::field::{FieldError, Path};
-use crate::validation::Errors;
 use serde_json::{Map, Value};
+use skep_object::validation::Errors;
+use skep_object::{FieldError, Path};
 use std::collections::BTreeMap;
 
 /// Errors for duplicate items in lists of type set or map.

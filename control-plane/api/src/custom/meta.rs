@@ -1,12 +1,11 @@
 //! Metadata of custom and embedded objects, which always has its own types.
 
 use super::structural::Structural;
-use crate::budget::note;
-use crate::field::{FieldError, Path};
-use crate::names;
 use crate::schema::{Schema, Schemas, inspect};
-use crate::validation::{Errors, metadata};
 use serde_json::{Map, Value};
+use skep_object::budget::note;
+use skep_object::validation::{Errors, metadata};
+use skep_object::{FieldError, Path, names};
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 

@@ -2,7 +2,7 @@
 //!
 //! [`Definition`] is a parsed CustomResourceDefinition and [`Structural`] one of its schemas. [`Custom`] is a served version: its
 //! [`Schemas`](crate::schema::Schemas), with which the generic code validates, prunes, defaults and applies objects (see
-//! [`Normalizer`]), and its [`Strategy`](crate::Strategy). `x-kubernetes-validations` are compiled by a [`rules::Compiler`].
+//! [`Normalizer`](crate::schema::Normalizer)), and its [`Strategy`](crate::Strategy). `x-kubernetes-validations` are compiled by a [`rules::Compiler`].
 
 mod check_defaults;
 mod correlate;
@@ -17,10 +17,8 @@ mod nodes;
 mod normalizer;
 mod numbers;
 mod path;
-mod pattern;
 mod prune;
 pub mod rules;
-mod scale;
 mod strategy;
 mod structural;
 mod structure;
@@ -30,17 +28,15 @@ mod values;
 
 pub use check_defaults::validate_defaults;
 pub use defaults::{apply_defaults, drop_nulls};
-pub use definition::{Conversion, Definition, Names, PrinterColumn, Scale, Version};
+pub use definition::{Conversion, Definition, Names, PrinterColumn, Version};
 pub use evaluate::{Rules, Verdict};
 pub use formats::is_known as is_known_format;
 pub use jsonpath::JsonPath;
 pub use lists::validate_lists;
 pub use meta::{Malformed, coerce_embedded, coerce_metadata, validate_embedded};
-pub use normalizer::{Custom, Normalizer, pruned_defaults, type_name};
+pub use normalizer::{Custom, pruned_defaults, type_name};
 pub use path::{PathError, ResolvedPath, dotted_path, field_path};
-pub use pattern::Pattern;
 pub use prune::prune;
-pub use scale::ScaleError;
 pub use strategy::CustomStrategy;
 pub use structural::{Additional, Kind, Limits, List, MapType, Rule, Structural, Unsupported};
 pub use structure::validate_structure;

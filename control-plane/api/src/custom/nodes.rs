@@ -1,10 +1,10 @@
 //! Compiles the schema of a custom resource to the types that server-side apply uses.
 
 use super::structural::{Additional, Kind, List, MapType, Structural};
-use crate::budget::{MAX_PATH, cut};
-use crate::resource::Str;
 use crate::schema::{Doc, Field, ListType, Merge, Node, Schemas, Type};
 use serde_json::Value;
+use skep_object::budget::{MAX_PATH, cut};
+use skep_object::group::Str;
 use std::collections::BTreeMap;
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";

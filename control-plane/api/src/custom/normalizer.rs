@@ -1,38 +1,29 @@
 //! A served version of a custom resource.
 
-use super::definition::{Definition, Scale, Version};
+use super::definition::{Definition, Version};
 use super::evaluate::Rules;
 use super::meta::{Malformed, coerce_embedded, coerce_metadata};
 use super::rules::Compiler;
 use super::strategy::CustomStrategy;
 use super::structural::{Additional, Structural};
 use super::{apply_defaults, drop_nulls, nodes, numbers, prune};
-use crate::resource::{GroupVersionKind, Str};
-use crate::schema::{Schema, Schemas};
+use crate::scale::Scale;
+use crate::schema::{Normalizer, Schema, Schemas};
 use serde_json::{Map, Value, json};
+use skep_object::GroupVersionKind;
+use skep_object::group::Str;
 use std::sync::Arc;
 
 /// How objects of a custom resource are pruned and defaulted.
 #[derive(Debug)]
-pub struct Normalizer {
+struct ByStructure {
     /// The schema with pruned defaults; `None` if the definition has none.
     schema: Option<Arc<Structural>>,
     /// Whether unknown fields are preserved.
     preserve: bool,
 }
 
-impl Normalizer {
-    /// The schema; `None` if the definition has none.
-    pub fn schema(&self) -> Option<&Arc<Structural>> {
-        self.schema.as_ref()
-    }
-
-    /// Normalizes an object for storage: canonical metadata, without unknown fields and invalid nulls. Returns the paths of removed
-    /// fields. Fails for metadata of a wrong type, with Go's message.
-    pub fn clean(&self, value: &mut Value) -> Result<Vec<String>, String> {
-        self.cleaned(value, Malformed::Refuse)
-    }
-
+impl ByStructure {
     fn cleaned(&self, value: &mut Value, malformed: Malformed) -> Result<Vec<String>, String> {
         let mut dropped = Vec::new();
         if let Some(meta) = value.get_mut("metadata") {
@@ -55,17 +46,20 @@ impl Normalizer {
         dropped.append(&mut embedded.map_err(|error| error.to_string())?);
         Ok(dropped)
     }
+}
 
-    /// Sets the schema's defaults.
-    pub fn apply_defaults(&self, value: &mut Value) {
+impl Normalizer for ByStructure {
+    fn clean(&self, value: &mut Value) -> Result<Vec<String>, String> {
+        self.cleaned(value, Malformed::Refuse)
+    }
+
+    fn apply_defaults(&self, value: &mut Value) {
         if let Some(schema) = &self.schema {
             apply_defaults(schema, value);
         }
     }
 
-    /// Prepares a stored or converted object for this version: prunes it, sets defaults and a generation, and removes invalid
-    /// metadata. The stored object may follow an older schema.
-    pub fn read(&self, value: &mut Value) {
+    fn read(&self, value: &mut Value) {
         // Invalid fields are removed, so this fails only if `metadata` is not an object.
         if self.cleaned(value, Malformed::Drop).is_err() {
             return;
@@ -102,7 +96,7 @@ impl Custom {
         let (types, nodes) = nodes::compile(&name, schema.as_deref(), definition.preserve_unknown);
         let rules = schema.as_deref().and_then(|schema| Rules::compile(compiler, schema, true));
         let normalizer =
-            Arc::new(Normalizer { schema: schema.clone(), preserve: definition.preserve_unknown });
+            Arc::new(ByStructure { schema: schema.clone(), preserve: definition.preserve_unknown });
         let strategy = Arc::new(CustomStrategy::new(gvk.clone(), this, schema, rules));
         Some(Custom {
             schemas: Arc::new(Schemas::custom(types, nodes, normalizer)),

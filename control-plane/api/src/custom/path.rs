@@ -1,7 +1,7 @@
 //! Simple JSON paths in CustomResourceDefinitions: `fieldPath` of rules and `selectableFields`.
 
 use super::structural::{Additional, Structural};
-use crate::field::Path;
+use skep_object::Path;
 
 /// The target of a path.
 #[derive(Clone, Debug)]

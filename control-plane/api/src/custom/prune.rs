@@ -1,8 +1,8 @@
 //! Pruning of unknown fields.
 
 use super::structural::{Additional, Structural};
-use crate::budget::{MAX_MESSAGES, MAX_PATH, cut, cut_owned};
 use serde_json::{Map, Value};
+use skep_object::budget::{MAX_MESSAGES, MAX_PATH, cut, cut_owned};
 
 /// Fields of every object, whether its schema has them or not.
 pub(super) const META: [&str; 3] = ["apiVersion", "kind", "metadata"];

@@ -4,17 +4,15 @@
 //! [`super::evaluate`]. Cost limits for new CustomResourceDefinitions are checked in `kinds::custom`.
 
 use super::structural::{Rule, Structural};
-use crate::expressions::Expression;
 use crate::expressions::conditions::RequestCondition;
 use crate::expressions::policies::PolicyVariables;
-use crate::field::FieldError;
+use crate::expressions::{Evaluated, Expression};
 use serde_json::Value;
+use skep_object::FieldError;
 use std::fmt;
 
 /// Cost budget of all rules of one object in one request (`RuntimeCELCostBudget`).
 pub const BUDGET: u64 = 10_000_000;
-/// Cost limit of one evaluation (`PerCallLimit`).
-pub const PER_CALL: u64 = 1_000_000;
 /// Limit of an expression's estimated cost (`StaticEstimatedCostLimit`).
 pub const ESTIMATE: u64 = 10_000_000;
 /// Limit of the estimated cost of all expressions of a schema (`StaticEstimatedCRDCostLimit`).
@@ -103,29 +101,6 @@ pub enum Old<'a> {
     Value(&'a Value),
     /// An optional of that type (`optionalOldSelf: true`).
     Optional(Option<&'a Value>),
-}
-
-/// The result and cost of an evaluation.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Evaluated<T> {
-    /// The cost, even after an error.
-    pub cost: u64,
-    /// The value or error.
-    pub outcome: Result<T, EvalError>,
-}
-
-/// Why an evaluation failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum EvalError {
-    /// [`PER_CALL`] is exceeded: `operation cancelled: actual cost limit exceeded`.
-    #[error("{0}")]
-    Limit(String),
-    /// A type error at runtime: `no such overload`.
-    #[error("{0}")]
-    Overload(String),
-    /// Other errors in CEL's words: `no such key: x`, `index out of bounds: 3`, `division by zero`.
-    #[error("{0}")]
-    Other(String),
 }
 
 /// A boolean expression.

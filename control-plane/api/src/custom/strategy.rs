@@ -6,11 +6,12 @@ use super::evaluate::Rules;
 use super::jsonpath::JsonPath;
 use super::structural::Structural;
 use super::{validate_embedded, validate_lists, validate_value};
-use crate::field::{FieldError, FieldErrorKind, Path};
-use crate::resource::{Column, Context, GroupVersionKind, Strategy};
-use crate::table;
-use crate::validation::text::qualified_name;
+use crate::resource::{Context, Strategy};
+use crate::table::{self, Column};
 use serde_json::Value;
+use skep_object::field::FieldErrorKind;
+use skep_object::validation::text::qualified_name;
+use skep_object::{FieldError, GroupVersionKind, Path};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Parsed schemas of custom resources.
 
-use super::pattern::Pattern;
-use crate::budget::compiling;
+use crate::compiling;
+use crate::compiling::pattern::Pattern;
 use serde_json::{Map, Value};
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 //! (`apiextensions-apiserver/pkg/apiserver/schema/{validation,complete}.go`).
 
 use super::structural::{Additional, Kind, Structural};
-use crate::field::{FieldError, Path};
-use crate::validation::Errors;
+use skep_object::validation::Errors;
+use skep_object::{FieldError, Path};
 
 /// The reasons why the schema at `path` is not structural, sorted by text.
 pub fn validate_structure(path: &Path, schema: &Structural) -> Vec<FieldError> {

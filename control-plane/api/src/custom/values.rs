@@ -8,9 +8,9 @@ use super::formats;
 use super::numbers::{Num, format_float, is_whole};
 use super::prune::is_meta;
 use super::structural::{Additional, Kind, Structural};
-use crate::budget::{MAX_MESSAGES, MAX_PATH, MAX_TEXT, cut, shown};
-use crate::field::{FieldError, Path};
 use serde_json::{Map, Value};
+use skep_object::budget::{MAX_MESSAGES, MAX_PATH, MAX_TEXT, cut, shown};
+use skep_object::{FieldError, Path};
 
 /// Maximum number of the values of an `enum` that an error lists.
 const KNOWN_MAX: usize = 1000;

@@ -1,6 +1,6 @@
 //! Conditions on requests: the values of admission's variables, and the interface to a CEL implementation.
 
-use crate::custom::rules::Evaluated;
+use crate::expressions::Evaluated;
 use serde_json::Value;
 use std::fmt;
 
@@ -9,7 +9,7 @@ pub const BUDGET: u64 = 2_500_000;
 
 /// A compiled condition.
 pub trait RequestCondition: Send + Sync {
-    /// Evaluates it, using at most [`PER_CALL`](crate::custom::rules::PER_CALL).
+    /// Evaluates it, using at most [`PER_CALL`](crate::expressions::PER_CALL).
     fn evaluate(&self, values: &RequestValues<'_>) -> Evaluated<bool>;
 }
 

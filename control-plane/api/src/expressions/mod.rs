@@ -6,8 +6,8 @@ pub mod devices;
 pub mod identity;
 pub mod policies;
 
-use crate::field::{FieldError, Path};
-use crate::validation::At;
+use skep_object::validation::At;
+use skep_object::{FieldError, Path};
 use std::sync::Arc;
 
 /// An expression in an object.
@@ -81,4 +81,30 @@ pub enum ResultType {
     ApplyConfiguration,
     /// A list of `JSONPatch{…}`.
     JsonPatch,
+}
+
+/// Cost limit of one evaluation (`PerCallLimit`).
+pub const PER_CALL: u64 = 1_000_000;
+
+/// The result and cost of an evaluation.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Evaluated<T> {
+    /// The cost, even after an error.
+    pub cost: u64,
+    /// The value or error.
+    pub outcome: Result<T, EvalError>,
+}
+
+/// Why an evaluation failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EvalError {
+    /// [`PER_CALL`] is exceeded: `operation cancelled: actual cost limit exceeded`.
+    #[error("{0}")]
+    Limit(String),
+    /// A type error at runtime: `no such overload`.
+    #[error("{0}")]
+    Overload(String),
+    /// Other errors in CEL's words: `no such key: x`, `index out of bounds: 3`, `division by zero`.
+    #[error("{0}")]
+    Other(String),
 }

@@ -1,8 +1,8 @@
 //! Converts types to OpenAPI schemas.
 
-use crate::resource::GroupVersionKind;
 use crate::schema::{Field, ListType, Node, Schema, Schemas, Type};
 use serde_json::{Map, Value, json};
+use skep_object::GroupVersionKind;
 use std::collections::BTreeSet;
 
 /// Version of an OpenAPI document.

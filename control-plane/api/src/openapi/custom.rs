@@ -3,9 +3,10 @@
 
 use super::META;
 use super::component::{Version, gvk_value};
-use crate::resource::{GroupVersionKind, Resource};
+use crate::resource::Resource;
 use crate::schema::Schemas;
 use serde_json::{Map, Value, json};
+use skep_object::GroupVersionKind;
 
 /// Schema keywords whose value is one schema, a map of schemas or a list of schemas.
 const ONE: [&str; 3] = ["items", "additionalProperties", "not"];

@@ -8,14 +8,13 @@ mod component;
 mod custom;
 pub mod gnostic;
 mod operation;
-#[cfg(test)]
-mod tests;
 
-use crate::resource::{GroupVersion, GroupVersionKind, Resource, SchemaRef};
+use crate::resource::{Resource, SchemaRef};
 use crate::schema::{Schema, Schemas};
 use bytes::{BufMut, Bytes, BytesMut};
 use component::{Version, gvk_value};
 use serde_json::{Map, Value, json};
+use skep_object::{GroupVersion, GroupVersionKind};
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -114,7 +113,8 @@ fn security() -> Value {
     }})
 }
 
-fn group_versions<R: Borrow<Resource>>(rows: &[R]) -> BTreeSet<GroupVersion> {
+/// The groups and versions of these rows.
+pub fn group_versions<R: Borrow<Resource>>(rows: &[R]) -> BTreeSet<GroupVersion> {
     rows.iter().map(|row| row.borrow().gvk.group_version()).collect()
 }
 

@@ -1,8 +1,9 @@
 //! Paths and operations of a resource.
 
 use super::component::{Version, gvk_value};
-use crate::resource::{GroupVersion, GroupVersionKind, Resource};
+use crate::resource::Resource;
 use serde_json::{Map, Value, json};
+use skep_object::{GroupVersion, GroupVersionKind};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 

@@ -1,9 +1,9 @@
 //! JSON patch (RFC 6902) with upstream's limits.
 
 use super::PatchError;
-use crate::budget::{MAX_VALUES, Room, values};
-use crate::schema::{MAX_LEVELS, levels};
 use serde_json::{Map, Value};
+use skep_object::budget::{MAX_VALUES, Room, values};
+use skep_object::decode::{MAX_LEVELS, levels};
 use std::num::{IntErrorKind, ParseIntError};
 
 /// Maximum number of operations in a patch.

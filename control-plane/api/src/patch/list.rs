@@ -1,10 +1,11 @@
 //! Merges lists: objects by merge key, scalars by value.
 
+use super::PatchError;
 use super::strategic::{PATCH, bad_directive, merge_map};
-use super::{PatchError, printed};
-use crate::budget::{Room, values};
 use crate::schema::Schema;
 use serde_json::Value;
+use skep_object::budget::{Room, values};
+use skep_object::go::printed;
 use std::collections::{HashMap, HashSet};
 
 /// The work that repeated items of a patch may cause: this many times that of merging the list once, and this many values more.

@@ -8,8 +8,8 @@ mod strategic;
 mod tests;
 
 use crate::schema::Schema;
-use crate::status::{Reason, Status};
 use serde_json::Value;
+use skep_object::{Reason, Status};
 
 /// Patch types with their media types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,21 +85,6 @@ impl PatchError {
             PatchError::Failed(why) => Status { code: 500, ..Status::new(Reason::Unknown, why.clone()) },
             PatchError::TooLarge(why) => Status::too_large(why.clone()),
         }
-    }
-}
-
-/// A value in the format of Go's `%v`, as upstream's messages show maps and lists.
-pub(crate) fn printed(value: &Value) -> String {
-    let list = |items: &[Value]| items.iter().map(printed).collect::<Vec<_>>().join(" ");
-    match value {
-        Value::Null => "<nil>".into(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", list(items)),
-        Value::Object(map) => {
-            let fields = map.iter().map(|(key, value)| format!("{key}:{}", printed(value)));
-            format!("map[{}]", fields.collect::<Vec<_>>().join(" "))
-        }
-        other => other.to_string(),
     }
 }
 

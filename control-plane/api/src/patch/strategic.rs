@@ -6,10 +6,11 @@
 //! * `$deleteFromPrimitiveList/field: [..]`: scalars to remove;
 //! * `$setElementOrder/field: [..]`: the order of the merged list.
 
+use super::PatchError;
 use super::list::{self, Order};
-use super::{PatchError, printed};
 use crate::schema::{Field, Schema};
 use serde_json::{Map, Value};
+use skep_object::go::printed;
 use std::collections::HashSet;
 
 pub(super) const PATCH: &str = "$patch";

@@ -1,13 +1,12 @@
 //! Encodes responses around the cached message of an object: objects, lists and watch events.
 
-use super::encode;
 use super::json::Cursor;
 use super::table::Table;
 use super::wire::{Reader, Wire, put_bytes, put_head, put_int};
-use super::{MAGIC, ProtobufError};
-use crate::object::Object;
+use super::{MAGIC, ProtobufError, encode};
 use bytes::{BufMut, Bytes, BytesMut};
 use serde_json::Value;
+use skep_object::Object;
 
 /// The end of an envelope: no encoding and no content type.
 const TAIL: &[u8] = &[0x1a, 0, 0x22, 0];

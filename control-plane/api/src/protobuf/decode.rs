@@ -3,11 +3,11 @@
 use super::table::{Card, Field, Kind, Presence, Table};
 use super::wire::{Reader, Wire};
 use super::{Decoded, Envelope, MAGIC, MAX_DEPTH, MAX_VALUES, ProtobufError};
-use crate::budget::values;
-use crate::schema::{self, DecodeError, Format};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
+use skep_object::budget::values;
+use skep_object::decode::{DecodeError, Format};
 
 type Result<T> = std::result::Result<T, ProtobufError>;
 
@@ -172,7 +172,7 @@ fn set(
 
 /// Decodes a field that contains JSON.
 fn json_field(field: &Field, text: &[u8], limits: &mut Limits) -> Result<Value> {
-    match schema::decode(text, Format::Json) {
+    match skep_object::decode(text, Format::Json) {
         Ok(decoded) => limits.take(values(&decoded.value)).map(|()| decoded.value),
         Err(DecodeError::TooLarge(_)) => Err(ProtobufError::TooLarge),
         Err(DecodeError::Json(why) | DecodeError::Yaml(why)) => {

@@ -5,8 +5,8 @@
 //! empty structures, which schema validation normalizes anyway. Custom resources have no protobuf form.
 
 mod answer;
-pub mod decode;
-pub mod encode;
+mod decode;
+mod encode;
 mod json;
 mod plan;
 mod table;
@@ -16,8 +16,8 @@ pub mod wire;
 
 pub use answer::{ListMeta, Message, envelope, frame, item_head, kind_of, list, object, object_frame, tree};
 
-use crate::budget::MAX_VALUES;
 use serde_json::Value;
+use skep_object::budget::MAX_VALUES;
 use table::Table;
 use wire::{Reader, Wire};
 

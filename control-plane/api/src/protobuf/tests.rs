@@ -3,13 +3,12 @@
 use super::table::{Card, Kind, Presence, Table};
 use super::wire::{put_bytes, put_fixed64, put_int};
 use super::{ListMeta, MAGIC, MAX_DEPTH, Message, ProtobufError, decode, encode, is_known};
-use crate::object::Object;
-use crate::resource::GroupVersionKind;
 use crate::schema::{FieldValidation, Schemas, check};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 use serde_json::{Map, Value, json};
+use skep_object::{GroupVersionKind, Object};
 use std::collections::BTreeSet;
 
 /// Bodies sent by kubectl: API version, kind and bytes.

@@ -1,16 +1,14 @@
 //! Validates a tree against its schema and converts it to its stored form.
 
-use super::message::prefix;
 use super::mismatch::{FirstMismatch, Mismatch};
 use super::scalar;
 use super::set::{Field, Node, Schema};
-use crate::budget::note;
-use crate::field::FieldError;
-use crate::kinds::KeptEmpty;
-use crate::patch::printed;
-use crate::resource::{GroupVersion, GroupVersionKind};
-use crate::status::Status;
+use crate::schema::empty::KeptEmpty;
 use serde_json::{Map, Value, json};
+use skep_object::budget::note;
+use skep_object::decode::prefix;
+use skep_object::go::printed;
+use skep_object::{FieldError, GroupVersion, GroupVersionKind, Status};
 
 /// How to treat unknown and duplicate fields (the `fieldValidation` parameter).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +40,7 @@ pub type Checked = Vec<String>;
 /// Validates `value`, the body of a request, and converts it to its stored form: drops unknown fields, `null` and values that Go
 /// omits when they are empty, and normalizes quantities and timestamps. Sets `apiVersion` and `kind` if they are absent.
 ///
-/// `duplicates` are from [`decode`](super::decode()). Errors have code 400 and upstream's text.
+/// `duplicates` are from [`decode`](skep_object::decode()). Errors have code 400 and upstream's text.
 pub fn check(
     schema: Schema<'_>,
     gvk: &GroupVersionKind,

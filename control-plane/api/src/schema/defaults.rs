@@ -2,13 +2,13 @@
 
 use super::scalar;
 use super::set::{Field, Node, Schema};
-use crate::budget::{OBJECT_VALUES, Room, values};
 use serde_json::{Map, Value};
+use skep_object::budget::{OBJECT_VALUES, Room, values};
 
 /// Sets the defaults in all existing structures, and the values that Go always writes: structures that are not pointers, and zero
 /// scalars without `omitempty`. Idempotent; expects objects that passed [`check`](super::check()).
 ///
-/// It stops when the defaults alone exceed [`MAX_VALUES`](crate::budget::MAX_VALUES), since such an object cannot be stored.
+/// It stops when the defaults alone exceed [`MAX_VALUES`](skep_object::budget::MAX_VALUES), since such an object cannot be stored.
 pub fn apply_defaults(schema: Schema<'_>, value: &mut Value) {
     match schema.set().normalizer() {
         Some(normalizer) => normalizer.apply_defaults(value),

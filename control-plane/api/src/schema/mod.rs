@@ -5,8 +5,9 @@
 //! Patches, server-side apply and OpenAPI use the same table.
 
 mod builtin;
-pub mod check;
-pub mod decode;
+mod check;
+pub mod empty;
+pub use empty::is_empty;
 mod defaults;
 mod message;
 mod mismatch;
@@ -14,17 +15,15 @@ mod scalar;
 mod set;
 #[cfg(test)]
 mod tests;
-mod yaml;
 
 pub use check::{Checked, FieldValidation, check, check_patched, inspect};
-pub use decode::{DecodeError, Decoded, Format, MAX_LEVELS, decode, levels};
 pub use defaults::{apply_defaults, apply_defaults_of, forget_empty_lists};
 pub use scalar::json_name;
-pub use set::{Doc, Field, ListType, Merge, Node, Schema, Schemas, Type};
+pub use set::{Doc, Field, ListType, Merge, Node, Normalizer, Schema, Schemas, Type};
 
-use crate::resource::GroupVersionKind;
-use crate::status::Status;
 use serde_json::Value;
+use skep_object::decode::{self, Format};
+use skep_object::{GroupVersionKind, Status};
 
 /// Decodes, validates and prunes the body of a request as an object of `gvk`.
 ///
@@ -36,7 +35,7 @@ pub fn read(
     format: Format,
     validation: FieldValidation,
 ) -> Result<(Value, Vec<String>), Status> {
-    let decoded = decode(body, format).map_err(|e| e.to_status(gvk))?;
+    let decoded = decode::decode(body, format).map_err(|e| e.to_status(gvk))?;
     let mut value = decoded.value;
     let warnings = check(schema, gvk, &mut value, &decoded.duplicates, validation)?;
     Ok((value, warnings))

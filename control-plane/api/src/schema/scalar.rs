@@ -1,10 +1,10 @@
 //! Scalar values: types, formats and zero values.
 
 use super::set::Node;
-use crate::quantity::Quantity;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Number, Value};
+use skep_object::Quantity;
 
 /// Why a value is invalid.
 pub(super) enum Wrong {
@@ -116,7 +116,7 @@ fn bytes(text: &mut String) -> Result<(), String> {
     }
     let decoded = match STANDARD.decode(text.as_bytes()) {
         Err(base64::DecodeError::InvalidLastSymbol(..)) => {
-            crate::go::base64(text).map(|bytes| *text = STANDARD.encode(bytes))
+            skep_object::go::base64(text).map(|bytes| *text = STANDARD.encode(bytes))
         }
         decoded => decoded.map(drop),
     };

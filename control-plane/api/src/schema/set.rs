@@ -1,8 +1,9 @@
 //! The table of types that decoding, validation, defaulting, patches, server-side apply and OpenAPI documents use.
 
-use crate::custom::Normalizer;
-use crate::resource::Str;
+use serde_json::Value;
+use skep_object::group::Str;
 use std::borrow::Cow;
+use std::fmt;
 use std::sync::Arc;
 
 /// A set of types. The built-in one is static: it needs neither heap nor start-up time.
@@ -15,7 +16,7 @@ pub struct Schemas {
     /// The text that [`Doc`] refers to.
     docs: Str,
     /// The parts of a custom resource's schema beyond its types; the root type is the first.
-    normalizer: Option<Arc<Normalizer>>,
+    normalizer: Option<Arc<dyn Normalizer>>,
 }
 
 /// A description within the text of [`Schemas`], used only by OpenAPI documents.
@@ -152,12 +153,12 @@ impl Schemas {
     }
 
     /// The set of a custom resource, whose objects are validated and defaulted by the normalizer.
-    pub(crate) fn custom(types: Vec<Type>, nodes: Vec<Node>, normalizer: Arc<Normalizer>) -> Self {
+    pub(crate) fn custom(types: Vec<Type>, nodes: Vec<Node>, normalizer: Arc<dyn Normalizer>) -> Self {
         Schemas { normalizer: Some(normalizer), ..Schemas::new(types, nodes, String::new()) }
     }
 
     /// The parts of a custom resource's schema beyond its types; `None` for built-in kinds.
-    pub fn normalizer(&self) -> Option<&Normalizer> {
+    pub fn normalizer(&self) -> Option<&dyn Normalizer> {
         self.normalizer.as_deref()
     }
 
@@ -282,4 +283,18 @@ impl<'a> Schema<'a> {
         }
         Some(here)
     }
+}
+
+/// Prunes and defaults the objects of a custom resource.
+pub trait Normalizer: fmt::Debug + Send + Sync {
+    /// Normalizes an object for storage: canonical metadata, without unknown fields and invalid nulls. Returns the paths of removed
+    /// fields. Fails for metadata of a wrong type, with Go's message.
+    fn clean(&self, value: &mut Value) -> Result<Vec<String>, String>;
+
+    /// Sets the schema's defaults.
+    fn apply_defaults(&self, value: &mut Value);
+
+    /// Prepares a stored or converted object for this version: prunes it, sets defaults and a generation, and removes invalid
+    /// metadata. The stored object may follow an older schema.
+    fn read(&self, value: &mut Value);
 }

@@ -1,7 +1,7 @@
 //! Audit annotations that authentication, admission and handlers add to a request.
 
 use parking_lot::Mutex;
-use skep_api::validation::text::qualified_name;
+use skep_object::validation::text::qualified_name;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;

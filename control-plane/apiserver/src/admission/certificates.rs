@@ -7,10 +7,11 @@ use crate::authz::rbac::Access;
 use crate::hooks::{Operation, WriteRequest};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_api::kinds::certificates::{REQUESTER_FIELDS, Request, signers};
-use skep_api::kinds::rfc3339;
-use skep_api::validation::same;
-use skep_api::{Object, Status};
+use skep_kinds::certificates::REQUESTER_FIELDS;
+use skep_object::certificates::{Request, signers};
+use skep_object::time::rfc3339;
+use skep_object::validation::same;
+use skep_object::{Object, Status};
 use std::collections::HashMap;
 
 const GROUP: &str = "certificates.k8s.io";

@@ -3,9 +3,9 @@
 use super::is;
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
-use skep_api::Object;
-use skep_api::kinds::classes::newest_marked;
-use skep_api::kinds::networking::DEFAULT_INGRESS_CLASS;
+use skep_kinds::networking::DEFAULT_INGRESS_CLASS;
+use skep_object::Object;
+use skep_object::classes::newest_marked;
 use std::sync::Arc;
 
 /// API group of Ingresses and their classes.

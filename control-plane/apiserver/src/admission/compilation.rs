@@ -4,7 +4,7 @@
 use crate::cache::{CachedIndex, Caches, Index, Watcher};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, select_all};
-use skep_api::GroupResource;
+use skep_object::GroupResource;
 use std::sync::{Arc, OnceLock};
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -24,7 +24,7 @@ impl<T: Send + Sync + 'static> Compilation<T> {
     /// Starts the compilation, unless it has started before. It goes on if nobody waits for its result.
     pub(super) fn start(&self, compile: impl FnOnce() -> Result<T, String> + Send + 'static) -> Compiled<T> {
         let start = || {
-            let running = spawn_blocking(move || skep_api::budget::compiling::shared(compile).map(Arc::new));
+            let running = spawn_blocking(move || skep_api::compiling::shared(compile).map(Arc::new));
             async move { running.await.unwrap_or_else(|why| Err(why.to_string())) }.boxed().shared()
         };
         self.0.get_or_init(start).clone()
@@ -64,7 +64,7 @@ pub(super) fn compile_changes<I: Index>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::Object;
+    use skep_object::Object;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc;
 

@@ -7,9 +7,9 @@ use crate::authz::rbac::Access;
 use crate::hooks::{Operation, WriteRequest};
 use crate::request::UserInfo;
 use serde_json::Value;
-use skep_api::device_claims::{ADMIN_ACCESS, GROUP, allocation};
-use skep_api::validation::same;
-use skep_api::{FieldError, Object, Path, Status};
+use skep_object::device_claims::{ADMIN_ACCESS, GROUP, allocation};
+use skep_object::validation::same;
+use skep_object::{FieldError, Object, Path, Status};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Verbs on `resourceclaims/binding`, of which one suffices: admission does not see how a client sends its change.

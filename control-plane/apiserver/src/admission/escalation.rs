@@ -2,11 +2,12 @@
 //! roles, and the verb `bind` on the role of a binding. Either can be limited to names of roles.
 
 use super::{forbidden, text};
+use crate::authz::defaults::GROUP;
 use crate::authz::rbac::{Access, Rule};
-use crate::authz::{Rbac, defaults::GROUP, escalate};
+use crate::authz::{Rbac, escalate};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
-use skep_api::{GroupResource, Object, Status};
+use skep_object::{GroupResource, Object, Status};
 
 const NOT_CLUSTER_ADMIN: &str = "must have cluster-admin privileges to use the aggregationRule";
 

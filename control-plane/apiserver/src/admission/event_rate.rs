@@ -4,7 +4,7 @@ use super::is;
 use crate::hooks::WriteRequest;
 use crate::throttle::Throttle;
 use parking_lot::Mutex;
-use skep_api::Status;
+use skep_object::Status;
 use std::collections::HashMap;
 use tokio::time::Instant;
 

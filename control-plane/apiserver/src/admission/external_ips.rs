@@ -4,7 +4,7 @@ use super::{forbidden, is, list};
 use crate::alloc::Cidr;
 use crate::hooks::WriteRequest;
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::collections::HashSet;
 
 /// Rejects addresses outside of `ranges` that a Service does not have yet.

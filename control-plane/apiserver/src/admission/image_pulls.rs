@@ -3,7 +3,7 @@
 use super::{at, forbidden, is, list};
 use crate::hooks::WriteRequest;
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::collections::HashSet;
 
 const CONTAINERS: [&str; 3] = ["/spec/initContainers", "/spec/containers", "/spec/ephemeralContainers"];

@@ -3,9 +3,8 @@
 use super::{at, forbidden, is, list, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::{Map, Value, json};
-use skep_api::kinds::pod::amounts::{Amounts, Part, amounts, spec_amounts};
-use skep_api::quantity::Quantity;
-use skep_api::{Object, Status};
+use skep_object::pod::amounts::{Amounts, Part, amounts, spec_amounts};
+use skep_object::{Object, Quantity, Status};
 use std::cmp::Ordering;
 use std::sync::Arc;
 
@@ -106,7 +105,7 @@ pub(super) fn check(
             if !seen.contains(&message) {
                 seen.push(message);
             }
-            if seen.len() == skep_api::budget::MAX_MESSAGES {
+            if seen.len() == skep_object::budget::MAX_MESSAGES {
                 break;
             }
         }

@@ -43,7 +43,7 @@ use crate::hooks::{Admission, Operation, TxnExtras, WriteRequest};
 use async_trait::async_trait;
 use event_rate::EventRate;
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,7 +95,7 @@ impl BuiltIn {
 
     /// All cached objects of a resource, in one namespace or in all.
     fn all(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Object>> {
-        let resource = skep_api::GroupResource::new(group.to_owned(), resource.to_owned());
+        let resource = skep_object::GroupResource::new(group.to_owned(), resource.to_owned());
         self.caches.peek_all(&resource, namespace)
     }
 

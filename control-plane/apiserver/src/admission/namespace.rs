@@ -3,7 +3,7 @@
 use super::forbidden;
 use crate::hooks::{Operation, WriteRequest};
 use serde::Deserialize;
-use skep_api::{GroupResource, Object, Status, StatusCause};
+use skep_object::{GroupResource, Object, Status, StatusCause};
 use std::borrow::Cow;
 
 /// Namespaces that cannot be deleted.

@@ -7,10 +7,10 @@ use crate::authz::node::{LEASES, name_of};
 use crate::authz::rbac::Access;
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
-use skep_api::kinds::certificates::{Request, signers};
-use skep_api::kinds::pod::refs;
-use skep_api::validation::same;
-use skep_api::{GroupResource, Object, Status};
+use skep_object::certificates::{Request, signers};
+use skep_object::pod::refs;
+use skep_object::validation::same;
+use skep_object::{GroupResource, Object, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

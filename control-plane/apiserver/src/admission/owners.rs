@@ -2,13 +2,14 @@
 //! `blockOwnerDeletion` requires the permission to set the owner's finalizers.
 
 use super::{forbidden, is};
-use crate::authz::{Rbac, rbac::Access};
+use crate::authz::Rbac;
+use crate::authz::rbac::Access;
 use crate::hooks::{Operation, WriteRequest};
 use serde::Deserialize;
 use serde_json::Value;
-use skep_api::kinds::ResourceTable;
-use skep_api::meta::OwnerReference;
-use skep_api::{GroupVersion, GroupVersionKind, Object, Status};
+use skep_api::ResourceTable;
+use skep_object::meta::OwnerReference;
+use skep_object::{GroupVersion, GroupVersionKind, Object, Status};
 use std::collections::HashSet;
 
 fn owners(tree: &Value) -> Vec<OwnerReference> {

@@ -6,8 +6,8 @@ use super::annotations::annotate;
 use super::{Settings, forbidden, is, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
-use skep_api::podsecurity::{self, Level, LevelVersion, Policy};
-use skep_api::{FieldError, Object, Status};
+use skep_kinds::podsecurity::{self, Level, LevelVersion, Policy};
+use skep_object::{FieldError, Object, Status};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 

@@ -4,8 +4,8 @@ use super::{forbidden, is, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde::Deserialize;
 use serde_json::Value;
-use skep_api::kinds::small::SYSTEM_PRIORITIES;
-use skep_api::{Object, Status};
+use skep_kinds::small::SYSTEM_PRIORITIES;
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// API group of priority classes.

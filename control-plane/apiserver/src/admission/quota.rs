@@ -6,8 +6,8 @@ use crate::cache::{Caches, local_key, prefix_of, store_status};
 use crate::hooks::{TxnExtras, WriteRequest};
 use bytes::Bytes;
 use serde_json::Value;
-use skep_api::kinds::quota::{self, Change};
-use skep_api::{GroupResource, Object, Status};
+use skep_object::quota::charge::Change;
+use skep_object::{GroupResource, Object, Status};
 use skep_store::{Compare, KeyValue, Op, prefix_end};
 
 fn quotas() -> GroupResource {
@@ -54,7 +54,8 @@ pub(super) fn charge(
         new,
         now: jiff::Timestamp::now(),
     };
-    let charged = quota::charge(&trees, &change).map_err(|refusal| forbidden(request, refusal))?;
+    let charged =
+        skep_object::quota::charge::charge(&trees, &change).map_err(|refusal| forbidden(request, refusal))?;
     for updated in charged {
         let Some(kv) = stored.get(updated.index) else { continue };
         let value: Bytes = Object::canonical(updated.quota).map_err(Status::internal)?;

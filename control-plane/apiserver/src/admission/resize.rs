@@ -4,10 +4,9 @@
 use super::{at, forbidden, is, list, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
-use skep_api::declared_features::needed_to_resize;
-use skep_api::kinds::pod::amounts::{Part, add, amounts, spec_amounts};
-use skep_api::quantity::Quantity;
-use skep_api::{Object, Status, StatusCause};
+use skep_object::declared_features::needed_to_resize;
+use skep_object::pod::amounts::{Part, add, amounts, spec_amounts};
+use skep_object::{Object, Quantity, Status, StatusCause};
 
 /// The node of the pod that a write resizes; none if the write is no resize, or the pod has no node yet.
 pub(super) fn node<'a>(request: &WriteRequest<'_>, new: &'a Value, old: Option<&Object>) -> Option<&'a str> {

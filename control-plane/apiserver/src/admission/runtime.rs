@@ -3,8 +3,8 @@
 use super::{at, forbidden, is, list_mut, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::{Value, json};
-use skep_api::validation::resources::quantity;
-use skep_api::{Object, Status};
+use skep_object::validation::resources::quantity;
+use skep_object::{Object, Status};
 
 /// API group of runtime classes.
 pub(super) const GROUP: &str = "node.k8s.io";

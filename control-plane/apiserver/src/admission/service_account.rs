@@ -5,8 +5,8 @@ use super::{forbidden, is, list, list_mut, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::kinds::pod::refs;
-use skep_api::{Object, Status};
+use skep_object::pod::refs;
+use skep_object::{Object, Status};
 
 /// The default account.
 pub(super) const DEFAULT: &str = "default";

@@ -1,7 +1,7 @@
 //! What administrators can choose about the built-in plugins.
 
 use crate::alloc::Cidr;
-use skep_api::podsecurity::Level;
+use skep_kinds::podsecurity::Level;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 

@@ -3,12 +3,10 @@
 use super::{forbidden, is, text};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::{Value, json};
-use skep_api::kinds::classes::newest_marked;
-use skep_api::kinds::storage::DEFAULT_STORAGE_CLASS;
-use skep_api::kinds::volume::{class_of, names_class};
-use skep_api::quantity::Quantity;
-use skep_api::validation::resources::quantity;
-use skep_api::{Object, Status};
+use skep_object::classes::newest_marked;
+use skep_object::validation::resources::quantity;
+use skep_object::volume::{DEFAULT_STORAGE_CLASS, class_of, names_class};
+use skep_object::{Object, Quantity, Status};
 use std::sync::Arc;
 
 /// API group of storage classes.

@@ -2,8 +2,7 @@ use super::{classes, limits, namespace, node, priority, resize, runtime, service
 use crate::hooks::{Operation, Origin, WriteRequest};
 use crate::request::UserInfo;
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 fn object(value: Value) -> Arc<Object> {
@@ -21,7 +20,7 @@ fn write<T>(
     let mut parts = what.split('/');
     let (group, plural, subresource) =
         (parts.next().unwrap(), parts.next().unwrap(), parts.next().unwrap_or(""));
-    let table = ResourceTable::builtin();
+    let table = skep_kinds::table();
     let resource = table.get(group, "v1", plural).unwrap();
     let namespace = if resource.namespaced() { "d" } else { "" };
     check(&WriteRequest {
@@ -539,9 +538,9 @@ async fn admission_uses_stored_ranges_and_classes() {
 
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store.clone(), ResourceTable::builtin()).await.unwrap();
+    let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
     let put = |group: &'static str, plural: &'static str, namespace: &str, object: Value| Op::Put {
-        key: store_key(&skep_api::GroupResource::new(group, plural), namespace, "a").into(),
+        key: store_key(&skep_object::GroupResource::new(group, plural), namespace, "a").into(),
         value: object.to_string().into(),
     };
     let range = |namespace: &str, most: &str| {
@@ -573,17 +572,17 @@ async fn admission_uses_stored_ranges_and_classes() {
     ];
     store.txn(Txn { compare: Vec::new(), ops }).await.unwrap();
     let namespace = Op::Put {
-        key: store_key(&skep_api::GroupResource::new("", "namespaces"), "", "d").into(),
+        key: store_key(&skep_object::GroupResource::new("", "namespaces"), "", "d").into(),
         value: json!({"metadata": {"name": "d"}}).to_string().into(),
     };
     let account = Op::Put {
-        key: store_key(&skep_api::GroupResource::new("", "serviceaccounts"), "d", "default").into(),
+        key: store_key(&skep_object::GroupResource::new("", "serviceaccounts"), "d", "default").into(),
         value: json!({"metadata": {"name": "default", "namespace": "d"}}).to_string().into(),
     };
     store.txn(Txn { compare: Vec::new(), ops: vec![namespace, account] }).await.unwrap();
     caches.fresh().await.unwrap();
     let admission = super::BuiltIn::new(caches.clone(), Arc::new(crate::authz::Rbac::new(caches)));
-    let (user, table) = (root(), ResourceTable::builtin());
+    let (user, table) = (root(), skep_kinds::table());
     let request = |resource| WriteRequest {
         user: &user,
         resource,

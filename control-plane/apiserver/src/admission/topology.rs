@@ -5,7 +5,7 @@ use super::{is, text};
 use crate::hooks::{Operation, WriteRequest};
 use crate::registry::meta;
 use serde_json::{Map, Value};
-use skep_api::Object;
+use skep_object::Object;
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 

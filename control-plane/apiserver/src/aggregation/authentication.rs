@@ -3,8 +3,8 @@
 use super::identity::{EXTRA, GROUP, UID, USER};
 use crate::pki::FRONT_PROXY_CLIENT;
 use serde_json::{Value, json};
-use skep_api::Status;
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
+use skep_object::Status;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -11,7 +11,6 @@ use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use http::{Method, Request, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
-use skep_api::{Object, Status};
 use skep_client::net::{
     MAX_RESPONSE, collect, delete_body, list_path, parse_list, read_error, watch_events, watch_path,
     write_path,
@@ -20,6 +19,7 @@ use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
+use skep_object::{Object, Status};
 use skep_store::Term;
 use std::sync::Arc;
 use std::time::Duration;

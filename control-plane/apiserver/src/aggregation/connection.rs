@@ -17,7 +17,7 @@ use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::{CertificateDer, ServerName};
 use serde_json::Value;
-use skep_api::Status;
+use skep_object::Status;
 use skep_streams::upgrade::is_upgrade;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Reads the discovery documents of aggregated servers, in both formats.
 
 use serde_json::{Map, Value, json};
-use skep_api::GroupVersion;
+use skep_object::GroupVersion;
 
 /// The text at a JSON pointer, or an empty one.
 pub(super) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {

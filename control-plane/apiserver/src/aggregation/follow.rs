@@ -1,20 +1,19 @@
 //! Reads the documents of aggregated servers: when their APIService changes, and then periodically. Each group version has a task of
 //! its own, so a server that does not answer delays no other.
 
-use super::Aggregator;
 use super::connection::{Connections, OwnRequest, decode};
 use super::discovery::{is_aggregated, legacy_resources, resources, text};
 use super::peers::{OpenApi3, VersionDocuments};
 use super::registration::{Backend, Registration};
-use super::{openapi, swagger};
+use super::{Aggregator, openapi, swagger};
 use crate::apiservices::{GROUP, RESOURCE};
 use crate::request::UserInfo;
 use bytes::Bytes;
 use http::header::{ETAG, HeaderValue};
 use serde_json::Value;
-use skep_api::GroupVersion;
 use skep_api::openapi::v3_path;
 use skep_client::{Client, Collection, Informer};
+use skep_object::GroupVersion;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! Forwards requests of clients to aggregated servers. Bodies are streamed in both directions, and upgraded connections copied.
 
-use super::Aggregator;
 use super::connection::ConnectionError;
-use super::identity;
 use super::registration::{Backend, Registration};
+use super::{Aggregator, identity};
 use crate::dial::{incoming, unreachable};
 use crate::hooks::{AuthorizedRequest, Body, Handler, full};
 use crate::proxy;
@@ -12,7 +11,7 @@ use async_trait::async_trait;
 use http::header::{CONNECTION, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
-use skep_api::Status;
+use skep_object::Status;
 use skep_streams::upgrade::is_upgrade;
 use std::sync::Arc;
 use std::time::Duration;

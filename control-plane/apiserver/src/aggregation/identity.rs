@@ -3,7 +3,7 @@
 
 use crate::request::UserInfo;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use skep_api::Status;
+use skep_object::Status;
 
 /// Header of the user name.
 pub(super) const USER: &str = "X-Remote-User";

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
 use skep_api::openapi::gnostic::v3;
-use skep_api::{GroupVersion, Status};
+use skep_object::{GroupVersion, Status};
 use std::sync::Arc;
 
 impl Aggregator {

@@ -6,9 +6,9 @@ use crate::discovery::version_order;
 use bytes::Bytes;
 use http::HeaderValue;
 use serde_json::{Value, json};
-use skep_api::kinds::apiservice::{CUSTOM_PRIORITY, priority};
-use skep_api::{GroupVersion, GroupVersionKind};
 use skep_client::Collection;
+use skep_kinds::apiservice::{CUSTOM_PRIORITY, priority};
+use skep_object::{GroupVersion, GroupVersionKind};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -256,7 +256,6 @@ fn set_preferred(group: &mut Value) {
 mod tests {
     use super::*;
     use crate::discovery;
-    use skep_api::kinds::ResourceTable;
 
     fn documents(names: &[&str]) -> Arc<VersionDocuments> {
         let entry = |name: &&str| {
@@ -289,7 +288,7 @@ mod tests {
 
     #[test]
     fn groups_are_sorted_by_the_priority_of_their_apiservices() {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let mut list = discovery::group_list(&table);
         peers().add_to_groups(&mut list);
         let found = names(list["groups"].as_array().unwrap(), "/name");
@@ -306,7 +305,7 @@ mod tests {
 
     #[test]
     fn aggregated_discovery_marks_versions_that_were_not_read() {
-        let mut document = discovery::aggregated(&ResourceTable::builtin(), false, "v2");
+        let mut document = discovery::aggregated(&skep_kinds::table(), false, "v2");
         peers().add_to_discovery(&mut document);
         let find = |group: &str, version: &str| {
             let groups = document["items"].as_array().unwrap();

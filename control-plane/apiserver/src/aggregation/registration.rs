@@ -4,7 +4,7 @@ use crate::apiservices::{GROUP, RESOURCE};
 use crate::cache::Index;
 use crate::conditions;
 use serde_json::Value;
-use skep_api::{GroupVersion, Object};
+use skep_object::{GroupVersion, Object};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

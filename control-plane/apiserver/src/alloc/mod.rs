@@ -15,8 +15,8 @@ use crate::hooks::{TxnExtras, TxnHook, WriteRequest};
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::{Value, json};
-use skep_api::kinds::addresses::OF_SERVICES;
-use skep_api::{GroupResource, Object, Status};
+use skep_object::labels::OF_SERVICES;
+use skep_object::{GroupResource, Object, Status};
 use skep_store::{Compare, Op};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ fn address(ip: IpAddr, request: &WriteRequest<'_>, now: jiff::Timestamp) -> Valu
         "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
         "metadata": {
             "name": ip.to_string(), "uid": uuid::Uuid::new_v4().to_string(),
-            "creationTimestamp": skep_api::kinds::rfc3339(now),
+            "creationTimestamp": skep_object::time::rfc3339(now),
             "labels": {"ipaddress.kubernetes.io/ip-family": range::family(ip), OF_SERVICES.0: OF_SERVICES.1},
         },
         "spec": {"parentRef": {
@@ -98,7 +98,7 @@ impl TxnHook for Services {
                 // Validation reports duplicates in a new Service; like upstream, an update reports them before that.
                 if let Some(port) = plan::duplicate_node_port(new).filter(|_| old.is_some()) {
                     let why = format!("duplicate nodePort: {port}");
-                    return Err(Status { code: 500, ..Status::new(skep_api::Reason::Unknown, why) });
+                    return Err(Status { code: 500, ..Status::new(skep_object::Reason::Unknown, why) });
                 }
                 plan
             }

@@ -2,8 +2,8 @@
 
 use super::{Cidr, Pools};
 use serde_json::{Value, json};
-use skep_api::FieldError;
-use skep_api::kinds::service::families;
+use skep_kinds::service::families;
+use skep_object::FieldError;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;

@@ -1,8 +1,8 @@
-use super::plan::allocations_of;
-use super::{Cidr, Claim, Plan, Pools, PortRange, Ranges, plan};
+use super::plan::{allocations_of, plan};
+use super::{Cidr, Claim, Plan, Pools, PortRange, Ranges};
 use serde_json::{Value, json};
-use skep_api::kinds::service::Service;
 use skep_api::{Context, Strategy};
+use skep_kinds::service::Service;
 use std::collections::HashMap;
 use std::net::IpAddr;
 

@@ -12,11 +12,11 @@ use futures::StreamExt;
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue};
 use serde_json::Value;
-use skep_api::{Object, Status};
 use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
+use skep_object::{Object, Status};
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -3,7 +3,7 @@
 //! The policy decides about each request, a recorder collects what its handlers know, and [`Audit`] writes the events. Without an
 //! [`Audit`], a request costs one comparison.
 
-pub(crate) mod client;
+mod client;
 mod config;
 mod counters;
 mod event;

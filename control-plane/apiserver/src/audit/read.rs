@@ -3,8 +3,8 @@
 use super::policy::{Extent, GroupResources, Level, Policy, Rule, Stage, Stages};
 use crate::auth::document::{self, Node, UNKNOWN};
 use crate::auth::text;
-use skep_api::schema::{Format, decode};
-use skep_api::{FieldError, names};
+use skep_object::decode::{Format, decode};
+use skep_object::{FieldError, names};
 
 const API_VERSION: &str = "audit.k8s.io/v1";
 

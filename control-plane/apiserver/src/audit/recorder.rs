@@ -15,7 +15,7 @@ use hyper::body::{Frame, SizeHint};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_api::Status;
+use skep_object::Status;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};

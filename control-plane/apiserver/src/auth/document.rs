@@ -4,8 +4,8 @@
 use super::text;
 use crate::http::duration;
 use serde_json::Value;
-use skep_api::schema::{Format, decode};
-use skep_api::{FieldError, Path};
+use skep_object::decode::{Format, decode};
+use skep_object::{FieldError, Path};
 use std::cell::RefCell;
 use std::time::Duration;
 

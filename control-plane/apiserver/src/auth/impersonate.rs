@@ -9,7 +9,7 @@ use crate::authz::{Rbac, forbidden};
 use crate::hooks::{Authorizer, Decision, ImpersonatedUser};
 use crate::request::{RequestInfo, UserInfo, decode};
 use http::{HeaderMap, HeaderValue};
-use skep_api::{Status, names};
+use skep_object::{Status, names};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -5,8 +5,8 @@ use crate::admission::annotate;
 use crate::request::UserInfo;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
-use skep_api::Object;
-use skep_api::kinds::token_secret::INVALID_SINCE;
+use skep_object::Object;
+use skep_object::token_secret::INVALID_SINCE;
 use std::sync::Arc;
 
 /// The annotation of a Secret with the digest of the token that a rotation has replaced. That token is valid as long as its key is.

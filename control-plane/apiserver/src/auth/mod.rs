@@ -50,8 +50,8 @@ use jwt::{Claims, Keys, Token};
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 use skep_api::expressions::identity::IdentityCompiler;
-use skep_api::{Meta, Object, Status};
 use skep_metrics::Exposition;
+use skep_object::{Meta, Object, Status};
 use std::borrow::Cow;
 use std::sync::Arc;
 

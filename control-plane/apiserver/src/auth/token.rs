@@ -7,8 +7,8 @@ use crate::hooks::{Action, ActionRequest};
 use async_trait::async_trait;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use skep_api::kinds::rfc3339;
-use skep_api::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Object, Status};
+use skep_object::time::rfc3339;
+use skep_object::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Object, Status};
 use std::sync::Arc;
 
 /// Lifetime that projected volumes request, in seconds. Such a token is valid for [`EXTENDED`], but clients are expected to

@@ -1,8 +1,8 @@
 //! Aggregated ClusterRoles: their rules are collected from other roles by label (`aggregationRule`).
 
 use serde_json::Value;
-use skep_api::selector::Requirement;
-use skep_api::{LabelSelector, Object};
+use skep_object::selector::Requirement;
+use skep_object::{LabelSelector, Object};
 use std::collections::HashSet;
 use std::sync::Arc;
 

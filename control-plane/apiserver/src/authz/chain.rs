@@ -1,16 +1,15 @@
 //! The configured authorizers, which are asked in their order until one allows or denies a request.
 
-use super::Rbac;
 use super::configuration::{self, AuthorizationWebhookSettings, Authorizer};
-use super::node;
 use super::rbac::{Access, MASTERS, Rule};
 use super::webhook::{Webhook, WebhookMetrics};
+use super::{Rbac, node};
 use crate::auth::reload::{self, ConfigurationFile};
 use crate::request::UserInfo;
 use parking_lot::RwLock;
-use skep_api::Path;
 use skep_api::expressions::identity::IdentityCompiler;
 use skep_metrics::Exposition;
+use skep_object::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::runtime::{Handle, RuntimeFlavor};

@@ -2,7 +2,7 @@
 //! messages of `k8s.io/apiserver/pkg/apis/apiserver/validation`.
 
 use crate::auth::document::{self, Node, joined};
-use skep_api::{FieldError, Path, names};
+use skep_object::{FieldError, Path, names};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 
 use crate::cache::Index;
 use serde_json::Value;
-use skep_api::Object;
-use skep_api::kinds::pod::refs;
+use skep_object::Object;
+use skep_object::pod::refs;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 

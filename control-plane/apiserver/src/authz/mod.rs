@@ -29,10 +29,10 @@ use graph::Graph;
 use rbac::{Access, Policy, Rule};
 use serde_json::json;
 use skep_api::expressions::identity::IdentityCompiler;
-use skep_api::{Reason, Status};
 use skep_client::informer::{Change, Informer};
 use skep_client::{Client, Collection, Patch, WriteOptions};
 use skep_metrics::Exposition;
+use skep_object::{Reason, Status};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 

@@ -3,7 +3,7 @@
 use super::graph::{Graph, RefKind};
 use super::rbac::{Access, Rule};
 use crate::request::UserInfo;
-use skep_api::FieldSelector;
+use skep_object::FieldSelector;
 
 /// Group of all node agents.
 const GROUP: &str = "system:nodes";

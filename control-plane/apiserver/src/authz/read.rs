@@ -4,7 +4,7 @@ use super::defaults::GROUP;
 use super::rbac::{Binding, Policy, Rule, Subject};
 use crate::cache::Index;
 use serde::Deserialize;
-use skep_api::Object;
+use skep_object::Object;
 
 /// The indexed resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use skep_api::expressions::ResultType;
 use skep_api::expressions::identity::{IdentityCompiler, IdentityExpression, Variable};
-use skep_api::{FieldError, FieldSelector, Path};
+use skep_object::{FieldError, FieldSelector, Path};
 use std::time::{Duration, Instant};
 
 /// Maximum number of remembered answers.
@@ -183,7 +183,7 @@ fn spec(inquiry: &Inquiry<'_>) -> Value {
             }
             let selector = FieldSelector::parse(fields).unwrap_or_default();
             if !selector.is_everything() {
-                let requirement = |it: &skep_api::selector::FieldRequirement| {
+                let requirement = |it: &skep_object::selector::FieldRequirement| {
                     let operator = if it.negate { "NotIn" } else { "In" };
                     json!({"key": it.path, "operator": operator, "values": [it.value]})
                 };

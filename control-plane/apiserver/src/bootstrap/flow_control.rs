@@ -4,10 +4,10 @@
 use super::{ensure, objects};
 use crate::flowcontrol::GROUP;
 use serde_json::Value;
-use skep_api::Status;
-use skep_api::kinds::flow::{self, AUTOUPDATE};
-use skep_api::validation::same;
 use skep_client::{Client, Collection, DeleteOptions, ListOptions};
+use skep_kinds::flow::{self, AUTOUPDATE};
+use skep_object::Status;
+use skep_object::validation::same;
 use std::sync::Arc;
 use std::time::Duration;
 

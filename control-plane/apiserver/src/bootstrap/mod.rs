@@ -13,8 +13,8 @@ use crate::authz::defaults;
 use crate::cache::{Caches, store_key};
 use futures::{TryStreamExt, stream};
 use serde_json::Value;
-use skep_api::{GroupResource, Status};
 use skep_client::{Client, ClientExt, Collection, DeleteOptions, ListOptions, WriteOptions};
+use skep_object::{GroupResource, Status};
 use skep_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -133,7 +133,7 @@ async fn service_range(client: &Arc<dyn Client>, cidrs: &[String]) -> Result<(),
     if has_conditions || have.pointer("/spec/cidrs") != desired.pointer("/spec/cidrs") {
         return Ok(());
     }
-    have["status"]["conditions"] = objects::range_ready(&skep_api::kinds::rfc3339(jiff::Timestamp::now()));
+    have["status"]["conditions"] = objects::range_ready(&skep_object::time::rfc3339(jiff::Timestamp::now()));
     let target = ranges.item("", have["metadata"]["name"].as_str().unwrap_or_default()).sub("status");
     match client.update(&target, have, &WriteOptions::default()).await {
         Err(status) if !status.is_conflict() => Err(status),

@@ -1,7 +1,9 @@
 //! The task that watches the store and updates the caches.
 
-use super::{Cache, Caches, REGISTRY, live::Live, resource::Loaded};
-use skep_api::GroupResource;
+use super::live::Live;
+use super::resource::Loaded;
+use super::{Cache, Caches, REGISTRY};
+use skep_object::GroupResource;
 use skep_store::{Event, StoreError, WatchEnd, WatchItem, Watcher, prefix_end};
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -2,7 +2,7 @@
 
 use super::{Caches, Lagged, Watcher};
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use skep_api::{GroupResource, Object};
+use skep_object::{GroupResource, Object};
 use std::sync::Arc;
 
 /// An index that is maintained incrementally.

@@ -1,8 +1,8 @@
 //! The resource table and its caches, which change together at runtime.
 
 use super::{Cache, Caches, prefix_of};
-use skep_api::kinds::ResourceTable;
-use skep_api::{GroupResource, Resource};
+use skep_api::{Resource, ResourceTable};
+use skep_object::GroupResource;
 use skep_store::{StoreError, WatchItem, Watcher, prefix_end};
 use std::collections::HashMap;
 use std::sync::Arc;

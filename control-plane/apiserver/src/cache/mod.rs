@@ -22,8 +22,8 @@ pub use watcher::{Lagged, Watcher};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use skep_api::kinds::ResourceTable;
-use skep_api::{GroupResource, Object, ObjectError, Resource, Status};
+use skep_api::{Resource, ResourceTable};
+use skep_object::{GroupResource, Object, ObjectError, Status};
 use skep_store::{KeyValue, ProgressHandle, Store, StoreError};
 use std::sync::Arc;
 use std::time::Duration;
@@ -241,12 +241,12 @@ pub(crate) fn decode(row: &Resource, value: Bytes, revision: u64) -> Result<Obje
 pub fn too_large(requested: u64, current: u64) -> Status {
     let mut status =
         Status::timeout(format!("Timeout: Too large resource version: {requested}, current: {current}"));
-    let cause = skep_api::StatusCause {
+    let cause = skep_object::StatusCause {
         reason: "ResourceVersionTooLarge".into(),
         message: "Too large resource version".into(),
         field: String::new(),
     };
-    status.details = Some(Box::new(skep_api::status::StatusDetails {
+    status.details = Some(Box::new(skep_object::status::StatusDetails {
         causes: vec![cause],
         retry_after_seconds: 1,
         ..Default::default()

@@ -4,8 +4,9 @@ use super::triggers::{Groups, Objects, Property, Trigger, Wake};
 use super::watcher::Watcher;
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::RwLock;
+use skep_api::Resource;
 use skep_api::protobuf::{self, Message, ProtobufError};
-use skep_api::{Object, Resource};
+use skep_object::Object;
 use skep_store::{Event, EventKind};
 use std::collections::VecDeque;
 use std::ops::Bound;
@@ -131,7 +132,7 @@ pub(super) struct State {
 /// The cache of one resource.
 pub struct Cache {
     prefix: String,
-    fields: Vec<skep_api::resource::Str>,
+    fields: Vec<skep_object::group::Str>,
     pub(super) state: RwLock<State>,
     pub(super) wake: watch::Sender<()>,
 }

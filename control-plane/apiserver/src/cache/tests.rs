@@ -5,8 +5,7 @@ use super::{Lagged, Property, Trigger, Watcher};
 use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::json;
-use skep_api::Object;
-use skep_api::kinds::ResourceTable;
+use skep_object::Object;
 use skep_store::{Event, EventKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +19,7 @@ struct Pods {
 
 impl Pods {
     fn new() -> Self {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let row = table.get("", "v1", "pods").unwrap();
         let index = row.selectable_fields.iter().position(|path| path == "spec.nodeName").unwrap();
         Pods { cache: Arc::new(Cache::new(row)), node_name: Property::Field(index), revision: 0 }

@@ -5,7 +5,7 @@
 //! the objects.
 
 use super::resource::Change;
-use skep_api::Object;
+use skep_object::Object;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -157,7 +157,7 @@ fn non_structural(definition: &Value) -> Option<Condition> {
             }
             Ok(schema) => {
                 let path = format!("spec.versions[{at}].schema.openAPIV3Schema");
-                let path = skep_api::Path::new(path.as_str());
+                let path = skep_object::Path::new(path.as_str());
                 errors.extend(validate_structure(&path, &schema).iter().map(ToString::to_string));
             }
         }
@@ -236,7 +236,7 @@ pub(super) fn settle(
     if let Some(approval) = approval(definition) {
         set(&mut new, &approval, now);
     }
-    match skep_api::budget::compiling::shared(|| non_structural(definition)) {
+    match skep_api::compiling::shared(|| non_structural(definition)) {
         Some(violations) => set(&mut new, &violations, now),
         None if find(definition, "NonStructuralSchema").is_some() => remove(&mut new, "NonStructuralSchema"),
         None => {}

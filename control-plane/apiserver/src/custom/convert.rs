@@ -5,7 +5,7 @@ use crate::webhook::{TIMEOUT, Target, Webhooks, review_version};
 use serde_json::Value;
 use skep_api::custom::Custom;
 use skep_api::resource::{Convert, Converting};
-use skep_api::{GroupVersion, GroupVersionKind, Status};
+use skep_object::{GroupVersion, GroupVersionKind, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! `ConversionReview`: builds requests to conversion webhooks and checks their responses.
 
 use serde_json::{Map, Value, json};
-use skep_api::GroupVersionKind;
+use skep_object::GroupVersionKind;
 
 const GROUP: &str = "apiextensions.k8s.io";
 

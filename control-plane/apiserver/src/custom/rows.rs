@@ -4,11 +4,11 @@ use super::conditions::is_true;
 use super::convert::{ConversionStrategy, VersionConverter, Versions};
 use crate::webhook::{Target, Webhooks};
 use serde_json::Value;
-use skep_api::budget::compiling;
 use skep_api::custom::rules::Compiler;
 use skep_api::custom::{Conversion, Custom, Definition, Version};
 use skep_api::resource::{CustomRow, Stored};
-use skep_api::{GroupResource, GroupVersionKind, Resource, SchemaRef, Subresource};
+use skep_api::{Resource, SchemaRef, Subresource, compiling};
+use skep_object::{GroupResource, GroupVersionKind};
 use std::sync::Arc;
 
 /// The verbs of custom resources, in the order of discovery.

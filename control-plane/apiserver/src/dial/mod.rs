@@ -32,7 +32,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use pool::Pool;
 use rustls_pki_types::ServerName;
-use skep_api::Status;
+use skep_object::Status;
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
 use std::net::SocketAddr;

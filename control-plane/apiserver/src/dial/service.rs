@@ -3,7 +3,7 @@
 use super::target::{ProxyName, Security, Target, list, relay, text};
 use crate::cache::Caches;
 use serde_json::Value;
-use skep_api::{GroupResource, Object, Status};
+use skep_object::{GroupResource, Object, Status};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

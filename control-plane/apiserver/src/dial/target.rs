@@ -1,7 +1,7 @@
 //! Computes the address and protocol for requests to a pod, a node or a Service endpoint.
 
 use serde_json::Value;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use std::net::IpAddr;
 
 /// Transport security of a connection.

@@ -6,8 +6,8 @@ mod order;
 pub(crate) use order::Ordered;
 
 use serde_json::{Map, Value, json};
-use skep_api::kinds::ResourceTable;
-use skep_api::{GroupResource, GroupVersionKind, Resource, Scope};
+use skep_api::{Resource, ResourceTable, Scope};
+use skep_object::{GroupResource, GroupVersionKind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn both_documents_list_exactly_the_served_resources() {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let mut old: Vec<String> = Vec::new();
         let mut new: Vec<String> = Vec::new();
         let mut want: Vec<String> = Vec::new();
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn unknown_groups_have_no_document() {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         assert_eq!(one_group(&table, "nope"), None);
         assert_eq!(resource_list(&table, "apps", "v9"), None);
         assert_eq!(one_group(&table, "apps").unwrap()["preferredVersion"]["groupVersion"], "apps/v1");
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn storage_version_hashes_match_upstream() {
         // From a kube-apiserver 1.36.
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let list = resource_list(&table, "apps", "v1").unwrap();
         let hash = |name: &str| {
             let all = list["resources"].as_array().unwrap();

@@ -88,11 +88,10 @@ impl Serialize for Ordered<'_> {
 mod tests {
     use super::*;
     use crate::discovery::{aggregated, one_group, resource_list};
-    use skep_api::kinds::ResourceTable;
 
     #[test]
     fn resources_can_be_found_in_the_text() {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let text = |document: &Value| serde_json::to_string(&Ordered::new(document)).unwrap();
         let core = text(&resource_list(&table, "", "v1").unwrap());
         assert!(core.starts_with(
@@ -118,9 +117,9 @@ mod tests {
 
     #[test]
     fn errors_have_the_order_of_upstream() {
-        let gvk = skep_api::GroupVersionKind::new("apps", "v1", "Deployment");
+        let gvk = skep_object::GroupVersionKind::new("apps", "v1", "Deployment");
         let status =
-            skep_api::Status::invalid(&gvk, "a", &[skep_api::FieldError::invalid("b", 1.into(), "c")]);
+            skep_object::Status::invalid(&gvk, "a", &[skep_object::FieldError::invalid("b", 1.into(), "c")]);
         assert_eq!(
             serde_json::to_string(&Ordered::status(&status.to_value())).unwrap(),
             r#"{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"Deployment.apps \"a\" is invalid: b: Invalid value: 1: c","reason":"Invalid","details":{"name":"a","group":"apps","kind":"Deployment","causes":[{"reason":"FieldValueInvalid","message":"Invalid value: 1: c","field":"b"}]},"code":422}"#

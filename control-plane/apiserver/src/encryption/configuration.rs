@@ -5,7 +5,7 @@ use super::kms::Plugin;
 use super::provider::Provider;
 use crate::auth::document::{self, Node, joined};
 use crate::cache::{REGISTRY, prefix_of};
-use skep_api::{FieldError, GroupResource};
+use skep_object::{FieldError, GroupResource};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -170,7 +170,7 @@ fn key(node: &Node<'_>, kind: &'static str, lengths: &[usize], errors: &mut Vec<
     }
     let redacted = |why: String| FieldError::invalid(place.clone(), "REDACTED".into(), why);
     // As upstream, which ignores line ends: `base64` writes one.
-    let secret = skep_api::go::base64(&text).unwrap_or_default();
+    let secret = skep_object::go::base64(&text).unwrap_or_default();
     if text.is_empty() {
         errors.push(FieldError::required(place.clone(), "secret is a mandatory field for a key"));
     } else if secret.is_empty() {

@@ -6,7 +6,7 @@ use crate::request::param;
 use async_trait::async_trait;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
-use skep_api::Status;
+use skep_object::Status;
 
 /// Prefix of the paths of the debug pages.
 pub(crate) const PAGES: &str = "/debug/api_priority_and_fairness/";

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use skep_api::Status;
+use skep_object::Status;
 use std::sync::Arc;
 use std::time::Duration;
 

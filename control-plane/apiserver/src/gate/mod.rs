@@ -17,7 +17,8 @@ use crate::hooks::{Body, Decision, Handler};
 use crate::request::{RequestInfo, UserInfo};
 use crate::server::ApiServer;
 use http::{Method, Request, Response};
-use skep_api::{Resource, Status};
+use skep_api::Resource;
+use skep_object::Status;
 use std::sync::Arc;
 
 /// What serves a request.

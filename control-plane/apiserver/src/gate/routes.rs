@@ -2,7 +2,8 @@
 
 use crate::request::RequestInfo;
 use http::Method;
-use skep_api::{Resource, Status};
+use skep_api::Resource;
+use skep_object::Status;
 
 /// The methods that a `proxy` subresource passes on.
 const PROXIED: [Method; 7] =

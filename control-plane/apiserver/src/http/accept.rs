@@ -2,8 +2,9 @@
 
 use http::HeaderMap;
 use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderName, USER_AGENT};
-use skep_api::status::StatusDetails;
-use skep_api::{Reason, Status, protobuf};
+use skep_api::protobuf;
+use skep_object::status::StatusDetails;
+use skep_object::{Reason, Status};
 
 /// User agents of clients whose output people read; they get indented responses.
 const INTERACTIVE_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];

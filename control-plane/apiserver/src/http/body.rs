@@ -9,11 +9,11 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use skep_api::budget::TooManyValues;
 use skep_api::patch::PatchType;
 use skep_api::protobuf::{self, ProtobufError};
-use skep_api::schema::{Format, decode};
-use skep_api::{GroupVersionKind, Status};
+use skep_object::budget::TooManyValues;
+use skep_object::decode::{Format, decode};
+use skep_object::{GroupVersionKind, Status};
 
 const ACCEPTED: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::header::{CACHE_CONTROL, HeaderName, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Request, Response};
-use skep_api::Status;
+use skep_object::Status;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -324,7 +324,6 @@ mod tests {
     use async_trait::async_trait;
     use http::header::AUTHORIZATION;
     use rustls_pki_types::CertificateDer;
-    use skep_api::kinds::ResourceTable;
     use skep_store::{Config, Store};
 
     /// Waits forever for the user of a token, and knows all others.
@@ -352,7 +351,7 @@ mod tests {
     async fn tokens_that_wait_for_a_webhook_keep_only_each_other_out() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Config::new(dir.path())).await.unwrap();
-        let caches = Caches::start(store, ResourceTable::builtin()).await.unwrap();
+        let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
         let rbac = Arc::new(Rbac::new(caches.clone()));
         let server = ApiServer::new(Parts {
             caches: caches.clone(),

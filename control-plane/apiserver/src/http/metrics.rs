@@ -6,8 +6,9 @@ use crate::request::RequestInfo;
 use async_trait::async_trait;
 use http::{HeaderValue, Response};
 use parking_lot::Mutex;
-use skep_api::{Resource, Status};
+use skep_api::Resource;
 use skep_metrics::{CONTENT_TYPE, Durations, Exposition, Histogram, Kind, Numbers};
+use skep_object::Status;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -266,13 +267,12 @@ impl Drop for InFlight<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::kinds::ResourceTable;
 
     #[test]
     fn requests_are_counted_by_verb_and_resource() {
         let metrics = Metrics::default();
         let info = RequestInfo::parse("GET", "/api/v1/pods", "");
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let pods = table.get("", "v1", "pods").map(|row| &**row);
         metrics.observe(&info, pods, 200, Duration::from_millis(20), Duration::ZERO);
         metrics.observe(&info, pods, 200, Duration::from_secs(70), Duration::ZERO);
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn latencies_do_not_include_waits() {
         let metrics = Metrics::default();
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let pods = table.get("", "v1", "pods").map(|row| &**row);
         let (took, waited) = (Duration::from_secs(7), Duration::from_millis(6500));
         for (method, path) in [

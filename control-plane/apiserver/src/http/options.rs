@@ -6,9 +6,10 @@ use crate::request::{RequestInfo, is_true, param, params};
 use http::HeaderMap;
 use http::header::USER_AGENT;
 use serde_json::Value;
+use skep_api::Resource;
 use skep_api::schema::FieldValidation;
-use skep_api::{FieldError, GroupVersionKind, Resource, Status};
 use skep_client::{DeleteOptions, Propagation};
+use skep_object::{FieldError, GroupVersionKind, Status};
 use std::time::Duration;
 
 /// Maximum length of a field manager, in bytes.
@@ -46,7 +47,7 @@ fn revision(text: &str) -> Result<u64, Status> {
 /// Parses the resource version of a watch or a get, whose error upstream's watch cache returns in another form.
 fn cached_revision(text: &str) -> Result<u64, Status> {
     text.parse()
-        .map_err(|_| Status { code: 500, ..Status::new(skep_api::Reason::Unknown, no_revision(text)) })
+        .map_err(|_| Status { code: 500, ..Status::new(skep_object::Reason::Unknown, no_revision(text)) })
 }
 
 /// The timeout of a request: as requested, but at most the server's.

@@ -14,9 +14,10 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use serde::Serialize;
 use serde_json::{Value, json};
-use skep_api::kinds::scale::Scale;
 use skep_api::protobuf::{self, ListMeta, Message};
-use skep_api::{Object, Resource, Status, Strategy, yaml};
+use skep_api::{Resource, Strategy};
+use skep_kinds::scale::Scale;
+use skep_object::{Object, Status, yaml};
 use std::collections::HashSet;
 use std::io::Write;
 use std::sync::Arc;
@@ -503,7 +504,7 @@ mod tests {
 
     #[tokio::test]
     async fn tables_are_the_same_in_chunks() {
-        let resources = skep_api::kinds::ResourceTable::builtin();
+        let resources = skep_kinds::table();
         let row = resources.get("", "v1", "configmaps").unwrap();
         let shape = Shape { row, subresource: "", include: IncludeObject::Object };
         let body = |n: usize| json!({"metadata": {"name": format!("n{n}")}, "data": {"d": "x".repeat(3000)}});

@@ -2,9 +2,9 @@
 
 use super::accept::{self, Accept, AcceptedFormats, Form, Offer};
 use super::chain::Peer;
-use super::options::Deletion;
+use super::options::{self, Deletion};
 use super::response::{self, Shape};
-use super::{body, options, watch};
+use super::{body, watch};
 use crate::audit::Recorder;
 use crate::bodies;
 use crate::gate::Permit;
@@ -17,9 +17,11 @@ use bytes::Bytes;
 use futures::FutureExt;
 use http::{HeaderMap, Request, Response};
 use serde_json::{Value, json};
+use skep_api::Resource;
 use skep_api::patch::PatchType;
-use skep_api::schema::{FieldValidation, Format, decode};
-use skep_api::{GroupVersionKind, Object, Resource, Status};
+use skep_api::schema::FieldValidation;
+use skep_object::decode::{Format, decode};
+use skep_object::{GroupVersionKind, Object, Status};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -132,7 +134,7 @@ fn negotiate(
             "you requested {form}, but the requested object is {why} (*{package}.{}{list})",
             kind.kind
         );
-        Err(Status::new(skep_api::Reason::NotAcceptable, why))
+        Err(Status::new(skep_object::Reason::NotAcceptable, why))
     };
     match (accept.form, info.verb.as_str()) {
         (Form::Partial, "list") => refuse("PartialObjectMetadata", "a list"),

@@ -186,7 +186,7 @@ mod tests {
     use http::Response;
     use http_body_util::Full;
     use hyper::client::conn::{http1, http2};
-    use skep_api::Status;
+    use skep_object::Status;
     use tokio::io::AsyncWriteExt;
     use tokio::sync::Notify;
 

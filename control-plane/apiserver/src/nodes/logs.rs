@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use skep_streams::upgrade::is_websocket;
 use skep_streams::websocket::{Handshake, Message};
 

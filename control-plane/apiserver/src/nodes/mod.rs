@@ -19,7 +19,7 @@ use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use std::sync::Arc;
 
 /// Maximum size of an agent's error message.

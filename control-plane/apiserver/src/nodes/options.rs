@@ -2,7 +2,7 @@
 
 use crate::request::{is_true, param, params};
 use serde_json::{Map, Value};
-use skep_api::{FieldError, GroupVersionKind, Status};
+use skep_object::{FieldError, GroupVersionKind, Status};
 
 fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
     tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()

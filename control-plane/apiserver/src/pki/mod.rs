@@ -23,7 +23,7 @@
 mod bundle;
 pub(crate) mod files;
 mod issue;
-pub mod kubeconfig;
+mod kubeconfig;
 mod renewal;
 mod rotated;
 mod sign;

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use rcgen::SigningKey as _;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
-use skep_api::kinds::certificates::Request;
+use skep_object::certificates::Request;
 use std::net::IpAddr;
 use yasna::models::ObjectIdentifier;
 use yasna::{DERWriter, Tag};

@@ -8,7 +8,7 @@ use crate::request::{RequestInfo, param};
 use async_trait::async_trait;
 use http::{Request, Response};
 use serde_json::{Value, json};
-use skep_api::{GroupResource, Status};
+use skep_object::{GroupResource, Status};
 use std::sync::Arc;
 
 /// Number of path segments up to `proxy`, for namespaced and for cluster-scoped objects.

@@ -28,7 +28,7 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use links::Links;
 use path::Route;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use skep_streams::splice::splice;
 use std::io::{self, Write};
 use std::net::IpAddr;

@@ -6,7 +6,7 @@ use super::{Call, Registry, Written, meta};
 use serde_json::Value;
 use skep_api::apply::{self, Operation};
 use skep_api::schema::FieldValidation;
-use skep_api::{GroupVersion, Object, Status};
+use skep_object::{GroupVersion, Object, Status};
 use std::sync::Arc;
 
 /// An apply configuration.

@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use skep_api::Status;
+use skep_object::Status;
 
 const VERSION: &str = "meta.k8s.io/v1";
 
@@ -67,7 +67,7 @@ const CONTINUE_FIELD: &str = "metadata.continue";
 /// Adds a token to a status; clients get it in `metadata.continue`.
 pub(crate) fn with_continue(mut status: Status, token: &Token) -> Status {
     let mut details = status.details.take().unwrap_or_default();
-    details.causes.push(skep_api::StatusCause {
+    details.causes.push(skep_object::StatusCause {
         reason: String::new(),
         message: token.encode(),
         field: CONTINUE_FIELD.into(),

@@ -1,8 +1,9 @@
 //! Conversion between stored and served versions of objects.
 
 use serde_json::Value;
-use skep_api::object::View;
-use skep_api::{Object, Resource, Status};
+use skep_api::Resource;
+use skep_object::object::View;
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// Number of objects that are projected at a time, since the whole of each is decoded.

@@ -1,9 +1,10 @@
 //! Functions for `metadata`.
 
 use serde_json::{Map, Value};
-use skep_api::kinds::rfc3339;
+use skep_api::Resource;
 use skep_api::schema::json_name;
-use skep_api::{GroupVersionKind, Object, Resource, Status};
+use skep_object::time::rfc3339;
+use skep_object::{GroupVersionKind, Object, Status};
 use std::sync::Arc;
 
 /// Maximum length of a generated name's base, so that base and suffix fit into a DNS label.
@@ -201,7 +202,7 @@ pub(crate) fn expected(body: &Value) -> Result<Expected, Status> {
         "" | "0" => Ok(Expected::Any),
         digits => digits.parse().map(Expected::Revision).map_err(|_| {
             let why = format!("strconv.ParseUint: parsing {digits:?}: invalid syntax");
-            Status { code: 500, ..Status::new(skep_api::Reason::Unknown, why) }
+            Status { code: 500, ..Status::new(skep_object::Reason::Unknown, why) }
         }),
     }
 }

@@ -2,9 +2,9 @@
 
 use super::{Call, Registry, Written};
 use serde_json::Value;
-use skep_api::Status;
 use skep_api::patch::{self, PatchType};
 use skep_api::schema::FieldValidation;
+use skep_object::Status;
 
 /// A decoded patch.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,8 @@ use super::conversion::{all_to_served, to_served};
 use super::selection::Selection;
 use crate::cache::{Cache, View, local_key, prefix_of, store_status, too_large};
 use crate::hooks::{Source, SourceQuery};
-use skep_api::{GroupResource, Object, Resource, Status};
+use skep_api::Resource;
+use skep_object::{GroupResource, Object, Status};
 use skep_store::{StoreError, prefix_end};
 use std::sync::Arc;
 

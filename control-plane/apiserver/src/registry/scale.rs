@@ -1,15 +1,15 @@
 //! The `scale` subresource: a common view of the number of replicas.
 
-use super::meta;
-use super::{Call, Configuration, PatchBody, Registry, schema_of};
+use super::{Call, Configuration, PatchBody, Registry, meta, schema_of};
 use serde_json::{Value, json};
-use skep_api::custom::ScaleError;
-use skep_api::kinds::scale;
-use skep_api::names::dns1123_subdomain;
+use skep_api::Resource;
 use skep_api::patch::{self, PatchType};
+use skep_api::scale::ScaleError;
 use skep_api::schema::check_patched;
-use skep_api::validation::metadata;
-use skep_api::{GroupVersionKind, Object, Resource, Status};
+use skep_kinds::scale;
+use skep_object::names::dns1123_subdomain;
+use skep_object::validation::metadata;
+use skep_object::{GroupVersionKind, Object, Status};
 use std::sync::Arc;
 
 /// Schema of Scale objects.

@@ -1,7 +1,8 @@
 //! Label and field selectors of lists and watches.
 
 use crate::cache::{Property, Trigger};
-use skep_api::{FieldSelector, LabelSelector, Object, Resource, Status};
+use skep_api::Resource;
+use skep_object::{FieldSelector, LabelSelector, Object, Status};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Field {

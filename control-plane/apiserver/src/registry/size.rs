@@ -2,8 +2,8 @@
 
 use super::meta;
 use serde_json::Value;
-use skep_api::Status;
-use skep_api::budget::{MAX_BYTES, MAX_VALUES, TooManyValues, bytes, values};
+use skep_object::Status;
+use skep_object::budget::{MAX_BYTES, MAX_VALUES, TooManyValues, bytes, values};
 
 /// Up to this number of values, an object is below [`MAX_BYTES`] even if all its characters are escaped.
 const FEW_VALUES: usize = 1900;

@@ -5,9 +5,9 @@ use super::conversion::convert;
 use parking_lot::Mutex;
 use serde_json::Value;
 use skep_api::apply::{PendingConversion, Versions};
-use skep_api::kinds::ResourceTable;
 use skep_api::schema::Schema;
-use skep_api::{Resource, Status};
+use skep_api::{Resource, ResourceTable};
+use skep_object::Status;
 use std::sync::{Arc, OnceLock};
 
 /// The conversions of one write. Field tracking is synchronous but conversion is not: a missing conversion is reported as an error,

@@ -12,9 +12,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::Value;
 use skep_api::apply::{self, Writer};
-use skep_api::kinds::rfc3339;
 use skep_api::schema::{Schema, Schemas};
-use skep_api::{FieldError, GroupVersionKind, Object, Status};
+use skep_object::time::rfc3339;
+use skep_object::{FieldError, GroupVersionKind, Object, Status};
 use skep_store::{Compare, Op, Txn, TxnOutcome};
 use std::pin::pin;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl Call<'_> {
             manager: self.manager,
             api_version: &self.row.gvk.api_version(),
             subresource: self.subresource,
-            reset: skep_api::kinds::reset_fields(self.row, self.subresource),
+            reset: skep_kinds::reset_fields(self.row, self.subresource),
             now: &rfc3339(now),
         })
     }

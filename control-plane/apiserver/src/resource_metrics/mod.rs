@@ -13,8 +13,8 @@ use crate::dial::Dialer;
 use crate::hooks::{Handlers, Source, SourceObjects, SourceQuery};
 use agents::Agents;
 use jiff::Timestamp;
-use skep_api::kinds::metrics::{node_metrics, pod_metrics};
-use skep_api::{GroupResource, Object, Status};
+use skep_kinds::metrics::{node_metrics, pod_metrics};
+use skep_object::{GroupResource, Object, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use serde::Deserialize;
-use skep_api::kinds::metrics::Usage;
+use skep_kinds::metrics::Usage;
 use std::collections::HashMap;
 use std::time::Duration;
 

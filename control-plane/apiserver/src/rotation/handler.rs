@@ -13,7 +13,7 @@ use http::{Method, Response};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use skep_store::{Compare, Op, Txn, TxnOutcome};
 use std::sync::Arc;
 

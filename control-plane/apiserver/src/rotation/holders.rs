@@ -5,10 +5,9 @@ use crate::auth::legacy::{FORMER_TOKEN, token_digest};
 use crate::pki::Pki;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use skep_api::kinds::token_secret;
-use skep_api::{Object, Status};
 use skep_client::node_keys::{ANSWER, REQUEST, Request, SERVER_TOKENS};
 use skep_client::{Client, Collection, DeleteOptions, HttpClient, ListOptions, Patch, WriteOptions};
+use skep_object::{Object, Status, token_secret};
 use std::sync::Arc;
 
 /// Number of objects in a response.

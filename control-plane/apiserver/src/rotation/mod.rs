@@ -17,18 +17,18 @@ mod holders;
 
 pub use handler::{PATH, Progress};
 
-use crate::administrators;
-use crate::auth::{Authn, jwt::Keys};
+use crate::auth::Authn;
+use crate::auth::jwt::Keys;
 use crate::cache::{Caches, store_status};
 use crate::dial::Dialer;
 use crate::pki::{RotatedKeys, ServerCertificates};
 use crate::servers::id_text;
-use crate::tls;
+use crate::{administrators, tls};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::Status;
+use skep_object::Status;
 use skep_store::{MemberId, Op, Store, Txn};
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,7 +16,7 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, request};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use skep_store::{MemberId, StoreError};
 use std::net::SocketAddr;
 

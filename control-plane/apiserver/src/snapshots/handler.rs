@@ -10,7 +10,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Method, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
-use skep_api::Status;
+use skep_object::Status;
 use skep_store::Store;
 
 /// The path of the request. A role that permits it permits everything, since a snapshot has the keys of the cluster.

@@ -19,8 +19,8 @@
 
 mod file;
 mod handler;
-pub mod restore;
-pub mod save;
+mod restore;
+mod save;
 mod schedule;
 #[cfg(test)]
 mod tests;
@@ -33,7 +33,7 @@ pub use schedule::{SnapshotSchedule, newest};
 
 use crate::encryption::EncryptionError;
 use crate::pki::PkiError;
-use skep_api::Status;
+use skep_object::Status;
 use skep_store::StoreError;
 use skep_streams::pin::PinError;
 use std::io;

@@ -5,7 +5,8 @@ use crate::hooks::full;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use skep_api::{protobuf, yaml};
+use skep_api::protobuf;
+use skep_object::yaml;
 
 const MAPS: &str = "/api/v1/namespaces/d/configmaps";
 const PB: &str = protobuf::MEDIA_TYPE;

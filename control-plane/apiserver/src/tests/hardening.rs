@@ -4,7 +4,7 @@ use super::secure::{ROOT, SecureServer, secure, secure_with};
 use crate::admission::{BuiltIn, Plugin, Settings};
 use crate::alloc::Cidr;
 use serde_json::{Value, json};
-use skep_api::podsecurity::Level;
+use skep_kinds::podsecurity::Level;
 use std::sync::Arc;
 
 const PODS: &str = "/api/v1/namespaces/d/pods";

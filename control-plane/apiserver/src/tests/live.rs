@@ -4,16 +4,16 @@ use super::{TestServer, names, test_server, version};
 use crate::cache::store_key;
 use crate::registry::{WatchEvent, WatchQuery, WatchStart};
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
+use skep_api::Resource;
 use skep_api::resource::{Pure, Stored};
-use skep_api::{GroupResource, GroupVersionKind, Resource};
+use skep_object::{GroupResource, GroupVersionKind};
 use skep_store::{Op, Txn};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A kind like ConfigMap, in its own API group.
 fn widgets(version: &'static str) -> Resource {
-    let table = ResourceTable::builtin();
+    let table = skep_kinds::table();
     let like = table.get("", "v1", "configmaps").unwrap();
     Resource {
         gvk: GroupVersionKind::new("example.com", version, "Widget"),
@@ -101,7 +101,7 @@ async fn new_resource_is_complete_during_concurrent_writes() {
                         let key = store_key(&resource, "d", &format!("w{writer}-{name}"));
                         let body =
                             widget("v1", &format!("w{writer}-{name}"), json!({"size": rounds.to_string()}));
-                        let value = skep_api::Object::canonical(body).unwrap();
+                        let value = skep_object::Object::canonical(body).unwrap();
                         let op = if rounds % 3 == 2 {
                             Op::Delete { key: key.into() }
                         } else {

@@ -32,8 +32,7 @@ use http::{Request, Response};
 use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use skep_store::{Config, Store};
 use std::sync::Arc;
 
@@ -117,7 +116,7 @@ pub(crate) async fn test_server_with_caches(
 ) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store.clone(), ResourceTable::builtin()).await.unwrap();
+    let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
     let handlers = handlers(caches.clone());
     let server = ApiServer::new(Parts {
         caches,

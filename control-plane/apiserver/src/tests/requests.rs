@@ -6,8 +6,8 @@ use crate::{Handlers, Limits};
 use async_trait::async_trait;
 use http::{Request, Response};
 use serde_json::{Value, json};
-use skep_api::Status;
-use skep_api::schema::levels;
+use skep_object::Status;
+use skep_object::decode::levels;
 use std::sync::Arc;
 
 const MAPS: &str = "/api/v1/namespaces/d/configmaps";

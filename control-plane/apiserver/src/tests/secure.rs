@@ -4,20 +4,18 @@ use super::Answer;
 use super::hardening::plugin;
 use crate::admission::{BuiltIn, Plugin, Settings};
 use crate::authz::Rbac;
-use crate::bootstrap;
 use crate::cache::Caches;
 use crate::hooks::{Admission, Authenticator, CertificateIdentity, full};
 use crate::request::UserInfo;
 use crate::server::{ApiServer, Limits, Parts};
-use crate::{Handlers, reviews};
+use crate::{Handlers, bootstrap, reviews};
 use async_trait::async_trait;
 use http::Request;
 use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
-use skep_api::Status;
-use skep_api::kinds::ResourceTable;
 use skep_client::Client;
+use skep_object::Status;
 use skep_store::{Config, Store};
 use std::sync::Arc;
 
@@ -60,7 +58,7 @@ pub(crate) async fn secure_with(
 ) -> SecureServer {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store, ResourceTable::builtin()).await.unwrap();
+    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let rbac = Arc::new(Rbac::new(caches.clone()));
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der();
     let keys = Arc::new(crate::auth::jwt::Keys::from_pkcs8(&key).unwrap());

@@ -226,7 +226,7 @@ async fn watch_reports_revisions_that_it_cannot_start_from_and_ends_after_its_ti
     let caches = crate::cache::Caches::start(server.store.clone(), server.server.registry().caches().table())
         .await
         .unwrap();
-    let cache = caches.cache(&skep_api::GroupResource::new("", "configmaps")).unwrap();
+    let cache = caches.cache(&skep_object::GroupResource::new("", "configmaps")).unwrap();
     assert!(cache.watch(1).is_none());
     let registry =
         crate::registry::Registry::new(caches, Arc::new(super::AllowAll), crate::Handlers::default());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_api::expressions::conditions::{Access, AccessDecision};
-use skep_api::names::{dns1123_label, dns1123_subdomain};
+use skep_object::names::{dns1123_label, dns1123_subdomain};
 
 use super::Native;
 use super::arith::text;

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use skep_api::quantity::{Quantity, QuantityFormat};
+use skep_object::Quantity;
+use skep_object::quantity::QuantityFormat;
 
 use super::arith::text;
 use super::convert::texts;

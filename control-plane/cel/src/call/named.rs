@@ -1,7 +1,7 @@
 //! Named formats, as in `format.dns1123Label()`.
 
-use skep_api::names;
-use skep_api::validation::text as rules;
+use skep_object::names;
+use skep_object::validation::text as rules;
 
 use crate::value::{time, url};
 
@@ -70,5 +70,5 @@ fn uuid(text: &str) -> Vec<String> {
 }
 
 fn byte(text: &str) -> Vec<String> {
-    unless(skep_api::go::base64(text).is_ok(), "invalid base64")
+    unless(skep_object::go::base64(text).is_ok(), "invalid base64")
 }

@@ -2,8 +2,7 @@
 
 use super::arith::text;
 use super::convert::texts;
-use super::format;
-use super::{Native, charge_string};
+use super::{Native, charge_string, format};
 use crate::value::{Failure, Meter, Outcome, Value, pattern};
 
 pub(super) fn find(function: &str) -> Option<Native> {
@@ -90,9 +89,9 @@ fn map<'v>(meter: &Meter, args: &[Value<'v>], run: impl FnOnce(&str) -> String) 
 }
 
 /// Compiles a regular expression that is not a literal. Compiling may be slow even for short ones, so it uses much of the budget.
-fn compiled(meter: &Meter, text: &str) -> Outcome<skep_api::custom::Pattern> {
+fn compiled(meter: &Meter, text: &str) -> Outcome<skep_api::compiling::Pattern> {
     meter.spend(200_000 + text.len() as u64)?;
-    let (pattern, bytes) = skep_api::budget::compiling::measured(|| pattern::compile(text));
+    let (pattern, bytes) = skep_api::compiling::measured(|| pattern::compile(text));
     meter.spend(4 * bytes as u64)?;
     pattern.map_err(Failure::new)
 }

@@ -1,12 +1,13 @@
 //! CEL expressions of built-in kinds, with the variables that `k8s.io/apiserver/pkg/admission/plugin/cel` and
 //! `k8s.io/dynamic-resource-allocation/cel` declare.
 
-use skep_api::budget::{MAX_MESSAGES, compiling};
-use skep_api::custom::rules::PER_CALL;
+use skep_api::compiling;
+use skep_api::expressions::PER_CALL;
+use skep_object::budget::MAX_MESSAGES;
 use std::sync::Arc;
 
-use skep_api::FieldError;
 use skep_api::expressions::{Declarations, Expression, ResultType, Variables};
+use skep_object::FieldError;
 
 use crate::decl::{Decl, Env, Field, ListKind, MAX_REQUEST_BYTES, Object, Scalar, Shape};
 use crate::program::{CompileError, Program};

@@ -9,7 +9,7 @@ fn request(variables: Option<&[(&str, &str)]>) -> Variables {
 }
 
 fn error_of(text: &str, variables: Variables, result_type: ResultType) -> String {
-    let path = skep_api::Path::default();
+    let path = skep_object::Path::default();
     let expression = Expression { path, text: text.to_owned(), variables, result_type };
     check_expression(&expression, &mut None).map(|error| error.detail).unwrap_or_default()
 }
@@ -19,7 +19,7 @@ fn expressions_of_a_policy_read_the_variables_before_them() {
     let all: Arc<[(String, String)]> =
         [("a", "1"), ("b", "variables.a"), ("a", "'x'")].map(|(n, e)| (n.to_owned(), e.to_owned())).into();
     let expression = |count, text: &str| Expression {
-        path: skep_api::Path::default().child(text),
+        path: skep_object::Path::default().child(text),
         text: text.to_owned(),
         variables: Variables::Request {
             params: false,

@@ -106,7 +106,7 @@ fn scalar(json: &Json, scalar: Scalar) -> Outcome<Value<'_>> {
         (Scalar::Double, Json::Number(number)) => Ok(Value::Double(number.as_f64().unwrap_or_default())),
         (Scalar::Double, other) => invalid(format!("invalid data, expected float, got {}", kind_of(other))),
         (Scalar::String, Json::String(text)) => Ok(Value::String(Text::Borrowed(text))),
-        (Scalar::Bytes, Json::String(text)) => match skep_api::go::base64(text) {
+        (Scalar::Bytes, Json::String(text)) => match skep_object::go::base64(text) {
             Ok(bytes) => Ok(Value::Bytes(bytes.into())),
             Err(why) => invalid(format!("Invalid byte formatted string {text}: {why}")),
         },

@@ -17,7 +17,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use serde_json::Value as Json;
-use skep_api::quantity::Quantity;
+use skep_object::Quantity;
 
 use crate::ast::Literal;
 use crate::call::named::Format;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map as Object, Number, Value as Json};
-use skep_api::schema::MAX_LEVELS;
+use skep_object::decode::MAX_LEVELS;
 
 use super::{Failure, List, Map, Outcome, Value, time};
 use crate::decl::MAX_REQUEST_BYTES;
@@ -207,7 +207,7 @@ mod tests {
     fn result_has_at_most_the_levels_of_a_request() {
         let nested = |levels: usize| (0..levels).fold(Value::Null, |inner, _| Value::list(vec![inner]));
         let deepest = to_json(&nested(MAX_LEVELS)).unwrap();
-        assert_eq!(skep_api::schema::levels(&deepest), MAX_LEVELS);
+        assert_eq!(skep_object::decode::levels(&deepest), MAX_LEVELS);
         assert_eq!(to_json(&nested(MAX_LEVELS + 1)).unwrap_err(), "the result has more than 127 levels");
     }
 

@@ -1,6 +1,6 @@
 //! Regular expressions.
 
-use skep_api::custom::Pattern;
+use skep_api::compiling::Pattern;
 
 /// Compiles a regular expression.
 ///

@@ -4,7 +4,7 @@
 
 use crate::{Client, Collection, Patch, WriteOptions};
 use serde_json::{Value, json};
-use skep_api::Object;
+use skep_object::Object;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 
 use crate::{Client, Collection, ListOptions, ObjectList, WatchEvent, WatchOptions, WatchStream};
 use futures::StreamExt;
-use skep_api::{Object, Reason, Status};
+use skep_object::{Object, Reason, Status};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -32,7 +32,7 @@ pub use typed::ClientExt;
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// After this time, all new requests of a client use its changed kubeconfig.

@@ -1,6 +1,6 @@
 //! The target of a request: a collection, or an object in it.
 
-use skep_api::GroupVersion;
+use skep_object::GroupVersion;
 use std::borrow::Cow;
 
 /// A resource in one or all namespaces.

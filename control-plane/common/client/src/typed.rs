@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// Typed methods of every [`Client`].

@@ -1,6 +1,6 @@
 //! Writer for the Prometheus text format, version 0.0.4, shared by all programs.
 
-pub mod process;
+mod process;
 mod series;
 
 pub use process::{ProcessUsage, process};

@@ -4,8 +4,7 @@ use crate::views::Condition;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::Meta;
-use skep_api::quantity::Quantity;
+use skep_object::{Meta, Quantity};
 use std::collections::BTreeMap;
 
 /// A metric of one pod.

@@ -6,8 +6,8 @@ use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_api::Object;
 use skep_client::{Change, Client, Collection, DeleteOptions, Informer, WriteOptions};
+use skep_object::Object;
 use std::sync::Arc;
 
 /// Namespace of the token Secrets.

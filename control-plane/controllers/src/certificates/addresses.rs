@@ -3,8 +3,8 @@
 use super::nodes::normalize;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use skep_api::Object;
 use skep_client::Change;
+use skep_object::Object;
 use std::collections::{BTreeSet, HashMap};
 
 /// By address, the Nodes that report it: creation time and name, so that the oldest comes first.

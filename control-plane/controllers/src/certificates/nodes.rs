@@ -3,9 +3,9 @@
 
 use crate::authority::texts;
 use serde_json::Value;
-use skep_api::kinds::certificates::{Request, signers};
-use skep_api::kinds::is_ready;
 use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};
+use skep_object::certificates::{Request, signers};
+use skep_object::conditions::is_ready;
 use std::collections::HashMap;
 use std::net::IpAddr;
 

@@ -5,7 +5,7 @@ use crate::authority::texts;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use skep_api::kinds::certificates::{Request, expiry_of_chain, signers};
+use skep_object::certificates::{Request, expiry_of_chain, signers};
 
 /// A permission that the requester must have for the request to be approved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Finds the most recent missed start time of a schedule (`mostRecentScheduleTime`).
 
 use jiff::{SignedDuration, Timestamp};
-use skep_api::kinds::batch::schedule::Schedule;
+use skep_object::schedule::Schedule;
 use std::time::Duration;
 
 /// More missed start times than this cause a warning, since a clock may be wrong.

@@ -11,11 +11,11 @@ use jiff::Timestamp;
 use missed::until_next;
 use model::{API_VERSION, CronJob, CronStatus, Job, KIND, job_reference};
 use plan::{Event, Input, Start, plan};
-use skep_api::{Object, Status};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Informer, Propagation, Recorder, Reference, WriteOptions,
     typed,
 };
+use skep_object::{Object, Status};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;

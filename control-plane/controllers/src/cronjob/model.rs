@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::kinds::batch::schedule::{Schedule, ScheduleError, time_zone};
+use skep_object::schedule::{Schedule, ScheduleError, time_zone};
 
 pub(super) const API_VERSION: &str = "batch/v1";
 pub(super) const KIND: &str = "CronJob";
@@ -163,7 +163,7 @@ fn local(at: Timestamp, zone: TimeZone) -> String {
 }
 
 /// A reference to a running Job.
-pub(super) fn job_reference(meta: &skep_api::Meta, revision: u64) -> Value {
+pub(super) fn job_reference(meta: &skep_object::Meta, revision: u64) -> Value {
     json!({
         "apiVersion": API_VERSION, "kind": "Job", "name": meta.name, "namespace": meta.namespace,
         "uid": meta.uid, "resourceVersion": revision.to_string(),

@@ -22,8 +22,8 @@ use nodes::Nodes;
 use parking_lot::Mutex;
 use plan::{Input, Plan, plan, revisions_to_delete};
 use serde_json::{Value, json};
-use skep_api::{LabelSelector, Meta, Object, Status};
 use skep_client::{Change, Collection, Informer, WriteOptions, typed};
+use skep_object::{LabelSelector, Meta, Object, Status};
 use std::collections::HashSet;
 use std::sync::Arc;
 

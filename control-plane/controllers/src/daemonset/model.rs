@@ -4,9 +4,9 @@ use crate::replicaset::pod_from;
 use crate::views::{Pod, PodMeta, controller_reference, scaled};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use skep_api::Meta;
-use skep_api::scheduling::RequiredNodeAffinity;
-use skep_api::taint::{Taint, Toleration, find_untolerated};
+use skep_object::Meta;
+use skep_object::scheduling::RequiredNodeAffinity;
+use skep_object::taint::{Taint, Toleration, find_untolerated};
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "DaemonSet";

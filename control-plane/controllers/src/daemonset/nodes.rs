@@ -43,7 +43,7 @@ mod tests {
     use super::*;
     use crate::testing::Api;
     use serde_json::{Value, json};
-    use skep_api::Object;
+    use skep_object::Object;
     use std::time::Duration;
 
     #[tokio::test(start_paused = true)]

@@ -21,10 +21,10 @@ use plan::{Plan, plan, size_annotations, split_sets};
 pub(crate) use revision::hash as template_hash;
 use rollback::{Rollback, rollback};
 use serde_json::{Value, json};
-use skep_api::{LabelSelector, Meta, Object, Status};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, Target, WriteOptions, typed,
 };
+use skep_object::{LabelSelector, Meta, Object, Status};
 use std::sync::Arc;
 
 const API_VERSION: &str = "apps/v1";

@@ -4,7 +4,7 @@ use crate::views::scaled;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
-use skep_api::Meta;
+use skep_object::Meta;
 use std::collections::BTreeMap;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";

@@ -11,9 +11,8 @@ use jiff::Timestamp;
 use plan::{Budget, Input, Scales, plan, time_until_stale};
 use scale::{ScaleError, ScaleFinder};
 use serde_json::{Value, json};
-use skep_api::kinds::policy::budget;
-use skep_api::{LabelSelector, Object, Status};
 use skep_client::{Change, Client, Collection, Informer, Patch, Recorder, Reference, WriteOptions, typed};
+use skep_object::{LabelSelector, Object, Status, disruption};
 use std::sync::Arc;
 
 const CONTROLLER: &str = "disruption-controller";
@@ -81,7 +80,7 @@ pub(crate) fn start(context: &Context) {
         let pod = change
             .new
             .as_ref()
-            .filter(|pod| pod.contains(budget::DISRUPTION_TARGET))
+            .filter(|pod| pod.contains(disruption::DISRUPTION_TARGET))
             .and_then(|pod| typed::decode::<Pod>(pod).ok().map(|p| (pod, p)));
         let pod = pod.filter(|(_, p)| time_until_stale(p, Timestamp::now()).is_some());
         pod.map(|(object, _)| Key::of(object)).into_iter().collect()
@@ -115,7 +114,7 @@ impl Controller {
             Err(why) => {
                 let message = format!("Failed to calculate the number of expected pods: {why}");
                 self.events.warning(&about, "CalculateExpectedPodCountFailed", message);
-                let failed = budget::failed(budget.status, &why.to_string(), Timestamp::now());
+                let failed = disruption::failed(budget.status, &why.to_string(), Timestamp::now());
                 return self.write_status(key, &object, failed).await.map(|()| None);
             }
         };

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use plan::{Desired, MANAGED_BY, Zones, desired_endpoints, plan, waits_for_node};
 pub(crate) use plan::{Plan, Slice};
 use serde_json::json;
-use skep_api::{LabelSelector, Object, Status};
 use skep_client::{
     Change, Client, Collection, DeleteOptions, Informer, Recorder, Reference, WriteOptions, typed,
 };
+use skep_object::{LabelSelector, Object, Status};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;

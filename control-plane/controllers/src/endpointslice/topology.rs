@@ -4,9 +4,9 @@
 use super::ZONE;
 use super::plan::{Desired, Slice, identity};
 use serde_json::{Value, json};
-use skep_api::Object;
-use skep_api::kinds::is_ready;
-use skep_api::scheduling::quantities;
+use skep_object::Object;
+use skep_object::conditions::is_ready;
+use skep_object::scheduling::quantities;
 use std::collections::{BTreeMap, HashMap};
 
 /// How much more than its share an endpoint may get.

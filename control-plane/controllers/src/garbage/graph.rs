@@ -1,7 +1,7 @@
 //! The graph of owners and dependents, and what to do with each object; no I/O.
 
-use skep_api::meta::OwnerReference;
-use skep_api::{Meta, Object};
+use skep_object::meta::OwnerReference;
+use skep_object::{Meta, Object};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 

@@ -8,12 +8,12 @@ use futures::StreamExt;
 use graph::{Action, Graph, Node, Uid};
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
-use skep_api::meta::OwnerReference;
-use skep_api::{GroupResource, GroupVersion, Meta, Status};
 use skep_client::{
     Change, Client, Collection, DeleteOptions, Informer, Patch, Propagation, Recorder, Reference, Target,
     WriteOptions,
 };
+use skep_object::meta::OwnerReference;
+use skep_object::{GroupResource, GroupVersion, Meta, Status};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 use super::*;
 use crate::testing::Api;
-use skep_api::{GroupVersionKind, Object};
+use skep_object::{GroupVersionKind, Object};
 
 const OWNERS: usize = 0;
 const OWNED: usize = 1;

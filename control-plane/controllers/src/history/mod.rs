@@ -8,8 +8,8 @@ use crate::views::{controlled_by, controller_reference};
 use plan::{Latest, latest, new_revision, sort};
 pub(crate) use plan::{Revision, data};
 use serde_json::{Value, json};
-use skep_api::{LabelSelector, Object, Status};
 use skep_client::{Client, Collection, DeleteOptions, Informer, Patch, Target, WriteOptions, typed};
+use skep_object::{LabelSelector, Object, Status};
 use std::sync::Arc;
 
 /// Maximum number of name collisions in one attempt; more than one is very unlikely.

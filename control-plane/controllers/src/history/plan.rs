@@ -103,7 +103,7 @@ pub(super) fn new_revision(owner: &Owner<'_>, number: i64, collisions: i64) -> V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::{LabelSelector, Object};
+    use skep_object::{LabelSelector, Object};
 
     fn template(image: &str) -> Value {
         json!({"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "c", "image": image}]}})

@@ -1,10 +1,11 @@
 //! Pod failure policy, backoff and success policy of Jobs.
 
-use super::model::{ExitCodes, Job, SuccessPolicy, annotation_count, ended_at, tracked};
-use super::model::{INDEX_FAILURES, INDEX_IGNORED};
+use super::model::{
+    ExitCodes, INDEX_FAILURES, INDEX_IGNORED, Job, SuccessPolicy, annotation_count, ended_at, tracked,
+};
 use crate::views::{ContainerStatus, Pod};
 use jiff::Timestamp;
-use skep_api::kinds::batch::Indexes;
+use skep_object::indexes::Indexes;
 use std::time::Duration;
 
 /// Minimum and maximum backoff before a failed pod is replaced.

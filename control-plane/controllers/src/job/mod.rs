@@ -21,8 +21,8 @@ use model::{FINALIZER, Job};
 use parking_lot::Mutex;
 use plan::{Input, Plan, plan};
 use serde_json::{Value, json};
-use skep_api::{LabelSelector, Object, Status};
 use skep_client::{Collection, Informer, WriteOptions, typed};
+use skep_object::{LabelSelector, Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 

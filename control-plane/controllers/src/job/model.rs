@@ -4,7 +4,7 @@ use crate::views::{Condition, ContainerStatus, Pod};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
-use skep_api::Meta;
+use skep_object::Meta;
 
 /// Finalizer that keeps a pod until the Job's status has counted it.
 pub(super) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";

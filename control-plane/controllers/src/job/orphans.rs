@@ -3,8 +3,8 @@
 use super::model::{FINALIZER, Job};
 use super::{API_VERSION, Controller, KIND, without_finalizer};
 use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, work};
-use skep_api::Object;
 use skep_client::{Change, typed};
+use skep_object::Object;
 use std::sync::Arc;
 
 pub(super) fn start(controller: Arc<Controller>) {

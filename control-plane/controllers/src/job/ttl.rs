@@ -5,8 +5,8 @@ use super::model::Job;
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue_objects, work};
 use jiff::Timestamp;
-use skep_api::Status;
 use skep_client::{Client, DeleteOptions, Informer, Propagation, typed};
+use skep_object::Status;
 use std::sync::Arc;
 use std::time::Duration;
 

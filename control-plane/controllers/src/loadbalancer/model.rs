@@ -2,7 +2,7 @@
 
 use crate::runtime::Key;
 use serde_json::Value;
-use skep_api::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
+use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 

@@ -4,7 +4,7 @@ use crate::ManagedResource;
 use jiff::SignedDuration;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::Object;
+use skep_object::Object;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -142,8 +142,8 @@ impl DeletionProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::GroupVersionKind;
     use skep_client::Collection;
+    use skep_object::GroupVersionKind;
 
     fn of<'a>(conditions: &'a [Value], kind: &str) -> &'a Value {
         conditions.iter().find(|condition| condition["type"] == kind).unwrap()

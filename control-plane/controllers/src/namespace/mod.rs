@@ -8,9 +8,9 @@ use crate::{Context, ManagedResource};
 use conditions::DeletionProgress;
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_api::kinds::rfc3339;
-use skep_api::{Object, Reason, Status};
 use skep_client::{Client, Collection, DeleteOptions, Informer, ListOptions, Propagation, WriteOptions};
+use skep_object::time::rfc3339;
+use skep_object::{Object, Reason, Status};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
     use crate::testing::Api;
     use serde_json::json;
-    use skep_api::GroupVersionKind;
+    use skep_object::GroupVersionKind;
 
     #[test]
     fn attempts_become_rare_while_objects_remain() {

@@ -11,11 +11,11 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
-use skep_api::taint::{Taint, Toleration};
-use skep_api::{Meta, Status};
 use skep_client::{
     Change, Client, Collection, DeleteOptions, Informer, Patch, Recorder, WriteOptions, typed,
 };
+use skep_object::taint::{Taint, Toleration};
+use skep_object::{Meta, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,8 +5,8 @@ use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::Object;
 use skep_client::{Change, Client, Collection, Informer, Patch, Recorder, WriteOptions};
+use skep_object::Object;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,13 +2,12 @@
 //! were bound, and finished pods beyond a limit.
 
 use super::pods::{PodIndex, node_of};
-use crate::Context;
 use crate::runtime::{Key, Queue, work};
-use crate::views;
+use crate::{Context, views};
 use serde_json::{Value, json};
-use skep_api::kinds::is_ready;
-use skep_api::{Object, Status};
 use skep_client::{Client, ClientExt, Collection, DeleteOptions, Informer, Patch, WriteOptions};
+use skep_object::conditions::is_ready;
+use skep_object::{Object, Status};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;

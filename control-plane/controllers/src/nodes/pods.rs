@@ -4,8 +4,8 @@
 use crate::runtime::Key;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use skep_api::Object;
 use skep_client::{Change, Informer};
+use skep_object::Object;
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

@@ -12,8 +12,8 @@ use jiff::Timestamp;
 pub(crate) use plan::pod_from;
 use plan::{Input, Plan, Spec, plan};
 use serde_json::{Value, json};
-use skep_api::{LabelSelector, Meta, Object, Status};
 use skep_client::{Client, Collection, Informer, WriteOptions};
+use skep_object::{LabelSelector, Meta, Object, Status};
 use std::sync::Arc;
 
 /// The differences between the two kinds.

@@ -8,8 +8,8 @@ use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_api::device_claims::{GROUP, users};
 use skep_client::{Change, Client, Collection, Informer, Recorder, Reference};
+use skep_object::device_claims::{GROUP, users};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ impl Controller {
         Ok(None)
     }
 
-    async fn evict_user(&self, namespace: &str, user: &Value) -> Result<(), skep_api::Status> {
+    async fn evict_user(&self, namespace: &str, user: &Value) -> Result<(), skep_object::Status> {
         let Some(pod) = self.pods.get(namespace, plan::text(user, "/name")) else { return Ok(()) };
         let (meta, tree) = (pod.meta(), pod.value());
         let is_same = *meta.uid == *plan::text(user, "/uid");

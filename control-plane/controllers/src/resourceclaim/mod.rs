@@ -10,11 +10,11 @@ use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use skep_api::device_claims::{GROUP, PodClaim, allocation, has_room, pod_claims, users};
-use skep_api::{Object, Status};
 use skep_client::{
     Change, Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, Reference, WriteOptions,
 };
+use skep_object::device_claims::{GROUP, PodClaim, allocation, has_room, pod_claims, users};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// Name of the service account.

@@ -1,8 +1,8 @@
 //! Decisions about ResourceClaims: which ones pods get from templates, and what remains of a claim when its users are gone.
 
 use serde_json::{Value, json};
-use skep_api::Meta;
-use skep_api::device_claims::{FINALIZER, GROUP, allocation, is_reserved_for, users};
+use skep_object::Meta;
+use skep_object::device_claims::{FINALIZER, GROUP, allocation, is_reserved_for, users};
 
 /// The annotation of claims from templates with the name of the pod's entry.
 pub(super) const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";

@@ -3,8 +3,8 @@
 use super::plan::text;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use skep_api::device_claims::allocation;
-use skep_api::taint::{Taint, Toleration};
+use skep_object::device_claims::allocation;
+use skep_object::taint::{Taint, Toleration};
 use std::collections::BTreeMap;
 
 /// Driver and name of a pool.

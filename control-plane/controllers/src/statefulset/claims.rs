@@ -4,7 +4,7 @@
 use super::model::{API_VERSION, KIND, Set};
 use crate::views::controller_reference;
 use serde_json::Value;
-use skep_api::meta::OwnerReference;
+use skep_object::meta::OwnerReference;
 
 /// The fields read of a claim.
 #[derive(Clone, Debug, Default)]

@@ -18,9 +18,9 @@ use jiff::Timestamp;
 use model::{API_VERSION, KIND, Set, SetStatus, names_claim, parse_name, revision_of};
 use plan::{Action, Input, Plan, Version, plan};
 use serde_json::{Value, json};
-use skep_api::meta::OwnerReference;
-use skep_api::{LabelSelector, Meta, Object, Status};
 use skep_client::{Change, Collection, DeleteOptions, Informer, Reference, WriteOptions, typed};
+use skep_object::meta::OwnerReference;
+use skep_object::{LabelSelector, Meta, Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 

@@ -5,8 +5,8 @@ use super::text;
 use crate::runtime::Key;
 use serde::Deserialize;
 use serde_json::Value;
-use skep_api::Object;
 use skep_client::{Change, Informer};
+use skep_object::Object;
 
 /// The fields read of each version of a pod.
 #[derive(Deserialize)]

@@ -6,8 +6,8 @@ use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use skep_api::Object;
 use skep_client::{Client, ClientExt, Informer, Recorder, Reference, WriteOptions};
+use skep_object::Object;
 use std::sync::Arc;
 
 const NAME: &str = "ephemeral-volume-controller";

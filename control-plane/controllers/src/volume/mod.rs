@@ -15,12 +15,11 @@ use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, 
 use consumers::{claims_of_waiting_pod, waiting_pods};
 use plan::{BIND_COMPLETED, ClaimAction, Class, Event, FIRST_CONSUMER, SELECTED_NODE, VolumeAction};
 use serde_json::{Value, json};
-use skep_api::kinds::classes::newest_marked;
-use skep_api::kinds::storage::DEFAULT_STORAGE_CLASS;
-use skep_api::kinds::volume::class_of;
-use skep_api::kinds::volume::matching::NodeRef;
-use skep_api::{Object, Status};
 use skep_client::{Client, ClientExt, Collection, Informer, Recorder, Reference, Target, WriteOptions};
+use skep_object::classes::newest_marked;
+use skep_object::volume::matching::NodeRef;
+use skep_object::volume::{DEFAULT_STORAGE_CLASS, class_of};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 use std::time::Duration;
 

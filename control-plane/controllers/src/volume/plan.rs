@@ -3,11 +3,10 @@
 use super::{annotation, text};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::Object;
-use skep_api::kinds::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch, volume_mode};
-use skep_api::kinds::volume::names_class;
-use skep_api::quantity::Quantity;
-use skep_api::validation::resources::quantity;
+use skep_object::validation::resources::quantity;
+use skep_object::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch, volume_mode};
+use skep_object::volume::names_class;
+use skep_object::{Object, Quantity};
 
 /// Annotation of a claim that was bound completely.
 pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
@@ -173,7 +172,7 @@ fn unbound(
     if delayed && annotation(claim, SELECTED_NODE).is_none() {
         return ClaimAction::Wait(Some(wait_for_node(&[])));
     }
-    let name = skep_api::kinds::volume::class_of(claim);
+    let name = skep_object::volume::class_of(claim);
     match class {
         _ if name.is_empty() => {
             let message = "no persistent volumes available for this claim and no storage class is set";

@@ -4,8 +4,8 @@ use super::{claims, text, versions, volumes};
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use serde_json::Value;
-use skep_api::{Object, Status};
 use skep_client::{Client, ClientExt, Collection, ListOptions, WriteOptions};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// A kind of protected objects.

@@ -3,9 +3,9 @@ use super::{Binder, NAME, pending};
 use crate::runtime::{Key, ObservedWrites, Queue};
 use crate::testing::Api;
 use serde_json::{Value, json};
-use skep_api::Object;
-use skep_api::kinds::volume::matching::NodeRef;
 use skep_client::{Client, Collection, DeleteOptions, Recorder};
+use skep_object::Object;
+use skep_object::volume::matching::NodeRef;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

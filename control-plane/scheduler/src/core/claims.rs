@@ -3,12 +3,11 @@
 use super::model::{Node, Pod};
 use super::plugins::zone::VolumeZones;
 use serde_json::Value;
-use skep_api::kinds::volume::class_of;
-use skep_api::kinds::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
-use skep_api::quantity::Quantity;
-use skep_api::selector::{NodeTerm, Requirement};
-use skep_api::validation::resources::quantity;
-use skep_api::{LabelSelector, Meta};
+use skep_object::selector::{NodeTerm, Requirement};
+use skep_object::validation::resources::quantity;
+use skep_object::volume::class_of;
+use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
+use skep_object::{LabelSelector, Meta, Quantity};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// Annotation of a claim: the node of its first consumer, for which a volume is provisioned.

@@ -1,7 +1,7 @@
 //! Resource quantities, and the requests of pods.
 
 use serde_json::{Value, json};
-use skep_api::scheduling::{Quantities, pod_requests};
+use skep_object::scheduling::{Quantities, pod_requests};
 
 /// Integer quantities by resource name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

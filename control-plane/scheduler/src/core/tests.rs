@@ -1,8 +1,8 @@
 use super::model::{Labels, Pod};
 use super::*;
 use serde_json::{Value, json};
-use skep_api::meta::OwnerReference;
-use skep_api::{LabelSelector, Meta, Object};
+use skep_object::meta::OwnerReference;
+use skep_object::{LabelSelector, Meta, Object};
 use std::sync::Arc;
 
 fn node(name: &str, labels: &[(&str, &str)], extra: Value) -> Node {
@@ -99,7 +99,7 @@ fn pods_wait_for_a_node_with_the_feature_that_they_need() {
         "0/1 nodes are available: 1 node(s) didn't match Pod's required features."
     );
     let status =
-        json!({"allocatable": {"pods": "10"}, "declaredFeatures": skep_api::declared_features::OF_AGENT});
+        json!({"allocatable": {"pods": "10"}, "declaredFeatures": skep_object::declared_features::OF_AGENT});
     let newer = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "b"}, "status": status});
     cluster.put_node(Node::read(&Object::from_value(newer, 1, &[]).unwrap()).unwrap());
     assert_eq!(schedule(&pod, &cluster, &[], 0), bind("b"));

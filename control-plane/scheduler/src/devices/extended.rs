@@ -7,9 +7,9 @@ use crate::core::devices::{
 };
 use crate::core::model::Pod;
 use serde_json::{Value, json};
-use skep_api::device_claims::{CLASS_RESOURCE, EXTENDED};
-use skep_api::{Object, Status};
 use skep_client::{Collection, DeleteOptions, Patch, WriteOptions};
+use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED};
+use skep_object::{Object, Status};
 use std::cmp::Reverse;
 use std::sync::Arc;
 

@@ -12,13 +12,13 @@ use crate::core::plugins::filter::Plugin;
 use crate::{Scheduler, State};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::budget::compiling::{self, MAX_COMPILED};
-use skep_api::device_claims::{
+use skep_api::compiling::{self, MAX_COMPILED};
+use skep_api::expressions::devices::{Compilation, DeviceCompiler};
+use skep_client::{Change, Client, Collection, Informer, Patch, Target, WriteOptions};
+use skep_object::device_claims::{
     ADMIN_ACCESS, FINALIZER, GROUP, PodClaim, allocation, has_room, is_reserved_for,
 };
-use skep_api::expressions::devices::{Compilation, DeviceCompiler};
-use skep_api::{Meta, Object, Status};
-use skep_client::{Change, Client, Collection, Informer, Patch, Target, WriteOptions};
+use skep_object::{Meta, Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 

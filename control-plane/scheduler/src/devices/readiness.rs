@@ -4,8 +4,8 @@ use super::{claim_names, claims};
 use crate::Scheduler;
 use crate::core::devices::{Allocation, Readiness, has_binding_conditions, readiness};
 use crate::core::model::Pod;
-use skep_api::Status;
-use skep_api::device_claims::allocation;
+use skep_object::Status;
+use skep_object::device_claims::allocation;
 use std::time::Duration;
 
 /// Interval between checks of a claim.

@@ -7,7 +7,7 @@
 use crate::core::addresses_of;
 use hickory_proto::rr::{Name, Record};
 use parking_lot::Mutex;
-use skep_api::domain;
+use skep_object::domain;
 use skep_observe::{DomainRequest, DomainWatch, ResolvedDomain, ResolvedDomains};
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;

@@ -7,12 +7,12 @@ use super::manifest::SOURCE;
 use super::sysctl::{self, SysctlPattern};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
-use skep_api::scheduling::{RequiredNodeAffinity, host_ports, pod_requests, quantities};
-use skep_api::taint::{Taint, Toleration, find_untolerated};
+use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests, quantities};
+use skep_object::taint::{Taint, Toleration, find_untolerated};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
-pub use skep_api::scheduling::Quantities as Amounts;
+pub use skep_object::scheduling::Quantities as Amounts;
 
 /// The fields of a Node object that matter for admission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use super::resources::{CgroupSettings, PERIOD_US, milli, pod_kernel, quota, shar
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde::{Deserialize, Serialize};
-use skep_api::quantity::QuantityFormat;
+use skep_object::quantity::QuantityFormat;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ pub fn resizable(spec: &PodSpec) -> impl Iterator<Item = &Container> {
 fn same_list(a: Option<&List>, b: Option<&List>) -> bool {
     let empty = List::new();
     let (a, b) = (a.unwrap_or(&empty), b.unwrap_or(&empty));
-    let read = |q: &Quantity| skep_api::quantity::Quantity::parse(&q.0).ok();
+    let read = |q: &Quantity| skep_object::Quantity::parse(&q.0).ok();
     a.len() == b.len()
         && a.iter()
             .all(|(k, x)| b.get(k).is_some_and(|y| x == y || (read(x).is_some() && read(x) == read(y))))
@@ -131,7 +131,7 @@ pub fn correct(
             let allocated = milli(q).unwrap_or(0);
             // The kernel does not distinguish amounts up to the minimum.
             if has != allocated && (has > least || allocated > least) {
-                q.0 = skep_api::quantity::Quantity::from_milli(has).to_string();
+                q.0 = skep_object::Quantity::from_milli(has).to_string();
             }
         }
     };
@@ -139,7 +139,7 @@ pub fn correct(
         if has <= 0 {
             keep(to, earlier, "memory");
         } else if let Some(q) = to.get_mut("memory").filter(|q| units(q) != Some(has)) {
-            q.0 = skep_api::quantity::Quantity::new(has, QuantityFormat::BinarySi).to_string();
+            q.0 = skep_object::Quantity::new(has, QuantityFormat::BinarySi).to_string();
         }
     };
     if let Some(to) = &mut resources.limits {

@@ -58,7 +58,7 @@ impl Limits {
             let Some(value) = pod.metadata.annotations.as_ref().and_then(|all| all.get(name)) else {
                 return Ok(None);
             };
-            let bits = skep_api::quantity::Quantity::parse(value).ok().map(|quantity| quantity.value());
+            let bits = skep_object::Quantity::parse(value).ok().map(|quantity| quantity.value());
             let bits =
                 bits.filter(|bits| REASONABLE.contains(bits)).and_then(|bits| u64::try_from(bits).ok());
             bits.map(|bits| Some(Bucket::of_bits(bits)))

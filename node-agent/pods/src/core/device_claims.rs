@@ -5,7 +5,7 @@ use super::dra_plugin::{Claim, ClaimedDevice};
 use k8s_openapi::api::core::v1::{Container, Pod, PodExtendedResourceClaimStatus, PodSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::device_claims::{PodClaim, allocation, is_reserved_for, pod_claims};
+use skep_object::device_claims::{PodClaim, allocation, is_reserved_for, pod_claims};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 

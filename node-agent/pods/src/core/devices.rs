@@ -3,7 +3,7 @@
 
 use super::alignment::{ANY, Demand, NodeMask, node_bit};
 use super::device_plugin::{HEALTHY, ListAndWatchResponse, RegisterRequest, VERSION};
-use skep_api::selector::is_qualified_name;
+use skep_object::selector::is_qualified_name;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A device as its plugin reports it.

@@ -3,7 +3,7 @@
 use super::rules::host_network;
 use super::sandbox::Node;
 use k8s_openapi::api::core::v1::Pod;
-use skep_api::{Object, ObjectError};
+use skep_object::{Object, ObjectError};
 
 /// Contents of a `resolv.conf`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

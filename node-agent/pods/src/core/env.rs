@@ -3,7 +3,7 @@
 use super::env_file;
 use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
 use serde::{Deserialize, Serialize};
-use skep_api::scheduling::Quantities;
+use skep_object::scheduling::Quantities;
 use std::collections::BTreeMap;
 
 /// Error in a container's environment (`CreateContainerConfigError`).
@@ -228,7 +228,7 @@ pub fn field(pod: &Pod, path: &str, src: &Sources) -> Option<String> {
     }
     let listed = |map: Option<&BTreeMap<String, String>>| {
         let lines: Vec<String> =
-            map.into_iter().flatten().map(|(k, v)| format!("{k}={}", skep_api::go::quote(v))).collect();
+            map.into_iter().flatten().map(|(k, v)| format!("{k}={}", skep_object::go::quote(v))).collect();
         Some(lines.join("\n"))
     };
     match path {

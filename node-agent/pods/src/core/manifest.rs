@@ -5,12 +5,8 @@ use super::rules::terminal_phase;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
-use skep_api::kinds::ResourceTable;
-use skep_api::kinds::pod::refs;
-use skep_api::schema::{self, Format};
-use skep_api::validation::metadata;
-use skep_api::{Context, FieldError, FieldValidation, Resource};
-use std::sync::{Arc, LazyLock};
+use skep_object::decode::Format;
+use skep_object::pod::refs;
 
 /// Annotation with the source of a pod: `file` for static pods, `api` for others.
 pub const SOURCE: &str = "kubernetes.io/config.source";
@@ -22,9 +18,10 @@ const HASH: &str = "kubernetes.io/config.hash";
 /// Endings of files that editors and copying programs leave behind or have not finished.
 const UNFINISHED: [&str; 6] = ["~", ".swp", ".swo", ".swx", ".tmp", ".part"];
 
-/// The row of pods in the table of resources.
-static PODS: LazyLock<Option<Arc<Resource>>> =
-    LazyLock::new(|| ResourceTable::builtin().get("", "v1", "pods").cloned());
+/// Does with a pod what the API server does with a new one: defaults and validation. It gets the pod, its duplicate fields, the time,
+/// and a function to call between the two steps. The error says what is invalid.
+pub type Admit =
+    fn(&mut Value, &[String], Timestamp, &dyn Fn(&mut Value) -> Result<(), String>) -> Result<(), String>;
 
 /// Whether a file in the directory for manifests is one, going by its name.
 pub fn is_manifest(name: &str) -> bool {
@@ -58,26 +55,14 @@ fn uid(tree: &Value, file: &str, node: &str) -> String {
 }
 
 /// Reads the pod in a manifest, JSON or YAML, with all defaults. The error says what is wrong with the file.
-pub fn read(text: &[u8], file: &str, node: &str, now: Timestamp) -> Result<Pod, String> {
-    let decoded = schema::decode(text, Format::Yaml).map_err(|error| error.to_string())?;
+pub fn read(text: &[u8], file: &str, node: &str, now: Timestamp, admit: Admit) -> Result<Pod, String> {
+    let decoded = skep_object::decode(text, Format::Yaml).map_err(|error| error.to_string())?;
     let mut tree = decoded.value;
     if tree["apiVersion"] != "v1" || tree["kind"] != "Pod" {
         return Err("a manifest must have one object, with \"apiVersion: v1\" and \"kind: Pod\"".to_owned());
     }
     let uid = uid(&tree, file, node);
-    let row = PODS.as_ref().ok_or("the schema of pods is missing")?;
-    row.check(&mut tree, &decoded.duplicates, FieldValidation::Warn).map_err(|status| status.message)?;
-    row.apply_defaults(&mut tree).map_err(|status| status.message)?;
-    row.strategy.default(&mut tree);
-    row.strategy.prepare_create(&mut tree, &Context { now, user: "" });
-    complete(&mut tree, &uid, node, now)?;
-    let mut errors =
-        metadata::validate_create(&tree, true, |name, prefix| row.strategy.validate_name(name, prefix));
-    errors.extend(row.strategy.validate(&tree));
-    errors.extend(row.strategy.validate_create(&tree));
-    if !errors.is_empty() {
-        return Err(errors.iter().map(FieldError::to_string).collect::<Vec<_>>().join("; "));
-    }
+    admit(&mut tree, &decoded.duplicates, now, &|tree| complete(tree, &uid, node, now))?;
     if let Some(kind) = refs::first_dependency(&tree)? {
         return Err(format!(
             "static pods may not reference {kind}: put the values into the manifest, or use a hostPath volume"
@@ -132,6 +117,10 @@ pub fn resume(pod: Pod, former: Option<&Pod>) -> Pod {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn read(text: &[u8], file: &str, node: &str, now: Timestamp) -> Result<Pod, String> {
+        super::read(text, file, node, now, skep_kinds::pod::admit_static)
+    }
     use crate::core::admit::{is_critical, is_static};
     use k8s_openapi::api::core::v1::PodStatus;
 

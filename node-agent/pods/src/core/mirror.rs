@@ -4,7 +4,7 @@
 use super::sandbox::id;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
-use skep_api::kinds::pod::refs::MIRROR;
+use skep_object::pod::refs::MIRROR;
 
 /// A static pod of the node.
 #[derive(Debug, Clone, Copy)]

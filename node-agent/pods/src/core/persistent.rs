@@ -7,8 +7,8 @@ use super::sandbox::id;
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod, PodSpec, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::kinds::volume::matching::{NodeRef, is_accessible, node_affinity};
-use skep_api::local_volumes;
+use skep_object::local_volumes;
+use skep_object::volume::matching::{NodeRef, is_accessible, node_affinity};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -5,7 +5,7 @@ use super::resources::CgroupSettings;
 use k8s_openapi::api::core::v1::{PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
-use skep_api::kinds::pod::amounts::{Part, effective};
+use skep_object::pod::amounts::{Part, effective};
 use std::collections::BTreeMap;
 
 type List = BTreeMap<String, Quantity>;

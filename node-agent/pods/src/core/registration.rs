@@ -2,7 +2,7 @@
 //! Source: kubelet `options.go` (`ValidateKubeletFlags`), `apis/well_known_labels.go`, `util/taints`.
 
 use serde_json::{Value, json};
-use skep_api::selector::{is_label_value, is_qualified_name};
+use skep_object::selector::{is_label_value, is_qualified_name};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 

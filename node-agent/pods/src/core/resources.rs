@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 
 /// Quantity in thousandths, rounded up; `None` if invalid.
 pub fn milli(q: &Quantity) -> Option<i64> {
-    skep_api::quantity::Quantity::parse(&q.0).ok().map(|q| q.milli_value())
+    skep_object::Quantity::parse(&q.0).ok().map(|q| q.milli_value())
 }
 
 /// Quantity in whole units (bytes, counts), rounded up; `None` if invalid.
 pub fn units(q: &Quantity) -> Option<i64> {
-    skep_api::quantity::Quantity::parse(&q.0).ok().map(|q| q.value())
+    skep_object::Quantity::parse(&q.0).ok().map(|q| q.value())
 }
 
 /// Quality of service class of a pod.
@@ -50,7 +50,7 @@ pub fn qos(spec: &PodSpec) -> Qos {
         "containers": list(&spec.containers),
         "initContainers": list(spec.init_containers.as_deref().unwrap_or_default()),
     }});
-    match skep_api::kinds::pod::qos_class(&object) {
+    match skep_object::pod::qos::class(&object) {
         "Guaranteed" => Qos::Guaranteed,
         "BestEffort" => Qos::BestEffort,
         _ => Qos::Burstable,

@@ -12,7 +12,7 @@ use super::user_namespace::Mapping;
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, PodSpec, SELinuxOptions, SeccompProfile};
 use parking_lot::RwLock;
-use skep_api::scheduling::Quantities;
+use skep_object::scheduling::Quantities;
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};

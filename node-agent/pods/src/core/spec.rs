@@ -104,7 +104,7 @@ pub fn find(spec: &PodSpec, name: &str) -> Option<Container> {
 
 /// Number of the signal that stops a container, if its spec has one.
 pub fn stop_signal(c: &Container) -> Option<u32> {
-    skep_api::kinds::pod::stop_signal::number(c.lifecycle.as_ref()?.stop_signal.as_deref()?)
+    skep_object::pod::stop_signal::number(c.lifecycle.as_ref()?.stop_signal.as_deref()?)
 }
 
 /// Verifies `runAsNonRoot`.

@@ -3,8 +3,8 @@
 use super::*;
 use crate::core::plugins::PluginInfo;
 use serde_json::{Value, json};
-use skep_api::Object;
 use skep_client::{Client, ObjectList, Patch, Target, WatchOptions, WatchStream, WriteOptions};
+use skep_object::Object;
 use std::os::unix::net::UnixListener;
 
 /// ResourceSlices with the names of their drivers.

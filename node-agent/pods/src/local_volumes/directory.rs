@@ -4,7 +4,7 @@ use super::plan::Work;
 use crate::allocations::write;
 use crate::volumes::remove_tree;
 use serde::{Deserialize, Serialize};
-use skep_api::local_volumes::is_volume_name;
+use skep_object::local_volumes::is_volume_name;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Error, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};

@@ -1,6 +1,6 @@
 //! Decisions about the local volumes of a node.
 
-use skep_api::local_volumes::{LocalVolumes, Request, Requests};
+use skep_object::local_volumes::{LocalVolumes, Request, Requests};
 use std::collections::BTreeMap;
 
 /// What has to be done with the directory of a volume.

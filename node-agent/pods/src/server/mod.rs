@@ -6,7 +6,7 @@ mod cgroup_metrics;
 mod checkpoint;
 mod endpoints;
 mod files;
-pub mod keep_alive;
+mod keep_alive;
 pub mod logs;
 pub mod metrics;
 pub mod query;

@@ -2,6 +2,7 @@
 
 use super::removals::Removals;
 use crate::core::manifest;
+use crate::core::manifest::Admit;
 use crate::core::sandbox::id;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -29,8 +30,9 @@ struct Manifest {
 }
 
 /// The manifests of static pods in a directory, which need not exist.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Manifests {
+    admit: Admit,
     path: Option<PathBuf>,
     node: String,
     /// Manifests by path; `None` before the first reading.
@@ -41,9 +43,9 @@ pub struct Manifests {
 
 impl Manifests {
     /// Of the node with this name; without a path, there are none.
-    pub fn new(path: Option<PathBuf>, node: &str) -> Self {
+    pub fn new(path: Option<PathBuf>, node: &str, admit: Admit) -> Self {
         let removals = if path.is_some() { Removals::subscribe() } else { Removals::default() };
-        Self { path, node: node.to_owned(), removals, ..Self::default() }
+        Self { path, node: node.to_owned(), admit, known: None, removals, error: None }
     }
 
     /// Reads new and changed files. Returns all pods, and errors that were not returned before.
@@ -113,7 +115,8 @@ impl Manifests {
             Some(content) => content,
             None => {
                 let text = std::fs::read(path).map_err(|error| error.to_string())?;
-                let pod = manifest::read(&text, &path.to_string_lossy(), &self.node, Timestamp::now());
+                let pod =
+                    manifest::read(&text, &path.to_string_lossy(), &self.node, Timestamp::now(), self.admit);
                 content.insert(pod.map(Arc::new))
             }
         };
@@ -156,6 +159,7 @@ fn files(path: &Path) -> io::Result<Vec<(PathBuf, Stamp)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_kinds::pod::admit_static;
 
     fn text(name: &str, image: &str) -> String {
         format!(
@@ -173,7 +177,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a.yaml");
         std::fs::write(&file, text("a", "one")).unwrap();
-        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n");
+        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n", admit_static);
         assert_eq!(images(&manifests.read().0), ["one"]);
         std::fs::write(&file, text("a", "second")).unwrap();
         assert_eq!(images(&manifests.read().0), ["one"], "it may still be written");
@@ -189,7 +193,7 @@ mod tests {
         let create = || std::fs::write(&file, text("a", "one")).unwrap();
         create();
         for path in [dir.path(), file.as_path()] {
-            let mut manifests = Manifests::new(Some(path.to_owned()), "n");
+            let mut manifests = Manifests::new(Some(path.to_owned()), "n", admit_static);
             assert_eq!(images(&manifests.read().0), ["one"]);
             std::fs::remove_file(&file).unwrap();
             create();
@@ -213,7 +217,7 @@ mod tests {
             std::fs::write(dir.join("a.yaml"), text("a", "one")).unwrap();
         };
         create();
-        let mut manifests = Manifests::new(Some(dir.clone()), "n");
+        let mut manifests = Manifests::new(Some(dir.clone()), "n", admit_static);
         assert_eq!(images(&manifests.read().0), ["one"]);
         for _ in 0..2 {
             std::fs::remove_dir_all(&dir).unwrap();
@@ -229,7 +233,7 @@ mod tests {
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
         write("a.yaml", &text("a", "one"));
         write("b.yaml", "kind: Pod");
-        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n");
+        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n", admit_static);
         let (pods, errors) = manifests.read();
         assert_eq!(images(&pods), ["one"], "other files go on");
         assert!(errors.len() == 1 && errors[0].contains("b.yaml"), "{errors:?}");
@@ -254,7 +258,7 @@ mod tests {
             std::fs::File::options().write(true).open(&file).unwrap().set_modified(time).unwrap();
         };
         write(&text("a", "one").replace("Pod", "Pot"), SystemTime::UNIX_EPOCH);
-        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n");
+        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n", admit_static);
         assert_eq!(manifests.read().1.len(), 1);
         // Size and time are the same.
         write(&text("a", "one"), SystemTime::UNIX_EPOCH);
@@ -268,7 +272,7 @@ mod tests {
     fn missing_directory_has_no_manifests() {
         let dir = tempfile::tempdir().unwrap();
         for path in [None, Some(dir.path().join("missing"))] {
-            let (pods, errors) = Manifests::new(path, "n").read();
+            let (pods, errors) = Manifests::new(path, "n", admit_static).read();
             assert!(pods.is_empty() && errors.is_empty(), "{errors:?}");
         }
     }

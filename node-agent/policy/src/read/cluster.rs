@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skep_abi::proto;
-use skep_api::{LabelSelector, Object};
+use skep_object::{LabelSelector, Object};
 
 use super::{cidr, domain_peer, items, port, port_range, selector};
 use crate::peer::{Peer, PodSelector, Scope};

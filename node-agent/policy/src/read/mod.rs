@@ -6,7 +6,7 @@ mod network;
 use std::sync::Arc;
 
 use serde_json::Value;
-use skep_api::{LabelSelector, domain};
+use skep_object::{LabelSelector, domain};
 
 use crate::blocks::Block;
 use crate::peer::{self, Peer};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use skep_api::Object;
 use skep_dataplane::Protocol;
+use skep_object::Object;
 
 use super::{cidr, domain_peer, items, port, port_range, selector};
 use crate::peer::{Peer, PodSelector, Scope};

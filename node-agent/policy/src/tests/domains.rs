@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skep_abi::proto::{ICMP, TCP, UDP};
-use skep_api::Object;
+use skep_object::Object;
 
 use super::{Network, cluster_policy};
 use crate::{Compiler, Update};

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use skep_abi::policy::{ANY_CLASS, rule_set, verdict, verdict_prefix};
 use skep_abi::proto::{SCTP, TCP, UDP};
 use skep_abi::{Addr, VerdictKey};
-use skep_api::Object;
 use skep_dataplane::PolicyTables;
+use skep_object::Object;
 
 use crate::{Cluster, Compiler, Labels, LocalPod, NamedPort, Pod, Update};
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 use skep_abi::proto::{SCTP, TCP, UDP};
-use skep_api::Object;
+use skep_object::Object;
 
 use super::{Connection, Direction, labels, port as named};
 use crate::{Cluster, Labels, NamedPort, Pod};

@@ -4,11 +4,11 @@ use async_trait::async_trait;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_api::{Object, Reason, Status};
 use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchEvent, WatchOptions,
     WatchStream, WriteOptions,
 };
+use skep_object::{Object, Reason, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -3,9 +3,9 @@
 
 use crate::routes::{Net, tunnel_address};
 use serde::Deserialize;
-use skep_api::{Meta, Object};
 use skep_client::Change;
 use skep_dataplane::k8s::Service;
+use skep_object::{Meta, Object};
 use skep_observe::{Peer, ServiceName, Workload, workload_by_pod_name};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

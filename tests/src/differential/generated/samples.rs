@@ -7,8 +7,7 @@ use crate::differential::edits::Edit;
 use crate::differential::{Example, NAMESPACE};
 use anyhow::{Context, Result};
 use serde_json::{Map, Value};
-use skep_api::kinds::ResourceTable;
-use skep_api::schema::{self, Format};
+use skep_object::decode::Format;
 
 /// Makes the name, port and address of a new object differ from those of the stored one.
 const NEW: usize = 60;
@@ -45,8 +44,8 @@ impl Sample {
 /// All samples, in the order in which they are stored.
 pub(super) fn samples() -> Result<Vec<Sample>> {
     let file =
-        schema::decode(fixture("samples.yaml")?.as_bytes(), Format::Yaml).context("samples.yaml")?.value;
-    let table = ResourceTable::builtin();
+        skep_object::decode(fixture("samples.yaml")?.as_bytes(), Format::Yaml).context("samples.yaml")?.value;
+    let table = skep_kinds::table();
     let own = |section: &str| -> Result<Vec<Example>> {
         let objects = file[section].as_array().into_iter().flatten();
         objects.map(|object| example(&table, "samples", object.clone())).collect()

@@ -2,6 +2,8 @@
 
 use super::*;
 use crate::custom::rules::*;
+use crate::expressions::EvalError;
+use crate::expressions::Evaluated;
 
 /// Supports `self == oldSelf`, `self < N`, `same` (whether the optional old value is equal), `cost N` (true at that cost) and
 /// `fail TEXT` (an error).

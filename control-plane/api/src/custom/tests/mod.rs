@@ -17,7 +17,7 @@ fn schema(tree: Value) -> Structural {
 }
 
 /// Errors as lines, sorted.
-fn messages(errors: &[crate::FieldError]) -> Vec<String> {
+fn messages(errors: &[skep_object::FieldError]) -> Vec<String> {
     let mut lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
     lines.sort();
     lines

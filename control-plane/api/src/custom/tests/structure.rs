@@ -3,10 +3,7 @@
 use super::*;
 
 fn errors(tree: Value) -> Vec<String> {
-    validate_structure(&crate::field::Path::default(), &schema(tree))
-        .iter()
-        .map(ToString::to_string)
-        .collect()
+    validate_structure(&skep_object::Path::default(), &schema(tree)).iter().map(ToString::to_string).collect()
 }
 
 #[test]

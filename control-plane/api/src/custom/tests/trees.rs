@@ -222,7 +222,7 @@ fn metadata_of_embedded_resources_is_validated() {
     let schema = schema(json!({"type": "object", "properties": {"e": {
         "type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true,
     }}}));
-    let here = crate::field::Path::default();
+    let here = skep_object::Path::default();
     for (value, expected) in [
         (json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}}), vec![]),
         (json!({"apiVersion": "a/v1", "kind": "Pod"}), vec![]),

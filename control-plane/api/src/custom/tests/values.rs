@@ -218,7 +218,7 @@ fn errors_have_the_path_of_the_value() {
         "map.k: Invalid value: \"integer\": map.k in body must be of type string: \"integer\"",
     ];
     assert_eq!(messages(&validate_value(&tree, &value, None, None)), expected);
-    let status = crate::field::Path::new("status");
+    let status = skep_object::Path::new("status");
     let below = messages(&validate_value(&tree, &json!({"map": {"k": 1}}), Some(&status), None));
     assert_eq!(
         below,
@@ -272,7 +272,7 @@ fn unchanged_invalid_values_are_ratcheted() {
 
 #[test]
 fn duplicate_elements_of_sets_and_maps_are_rejected() {
-    let here = crate::field::Path::default();
+    let here = skep_object::Path::default();
     let set = json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}});
     let map = |keys: Value| json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": keys, "items": {"type": "object"}});
     for (tree, value, expected) in [

@@ -4,8 +4,8 @@
 pub mod v3;
 
 use crate::protobuf::wire::{put_bytes, put_fixed64, put_int};
-use crate::yaml;
 use serde_json::{Map, Value};
+use skep_object::yaml;
 
 /// The media type and its older form.
 pub const MEDIA_TYPES: [&str; 2] = [

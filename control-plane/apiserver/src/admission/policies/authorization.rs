@@ -3,12 +3,13 @@
 
 use crate::admission::text;
 use crate::admission::webhooks::configuration::GROUP;
-use crate::authz::{Rbac, rbac::Access};
+use crate::authz::Rbac;
+use crate::authz::rbac::Access;
 use crate::hooks::WriteRequest;
 use crate::request::UserInfo;
 use serde_json::Value;
-use skep_api::kinds::ResourceTable;
-use skep_api::{FieldError, GroupVersion, GroupVersionKind, Object, Status};
+use skep_api::ResourceTable;
+use skep_object::{FieldError, GroupVersion, GroupVersionKind, Object, Status};
 use std::sync::Arc;
 
 /// Finds a policy by its resource and name.

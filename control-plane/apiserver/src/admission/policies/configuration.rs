@@ -8,7 +8,7 @@ use serde_json::Value;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::ResultType;
 use skep_api::expressions::policies::{PolicyExpression, PolicyProgram};
-use skep_api::{GroupVersion, GroupVersionKind, LabelSelector, Object, Reason};
+use skep_object::{GroupVersion, GroupVersionKind, LabelSelector, Object, Reason};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -3,10 +3,10 @@
 use super::configuration::{Policy, Programs, Validation};
 use crate::admission::webhooks::conditions::conclude;
 use serde_json::Value;
-use skep_api::Reason;
 use skep_api::custom::rules::{BUDGET, MESSAGE_MAX};
 use skep_api::expressions::conditions::BUDGET as CONDITIONS_BUDGET;
 use skep_api::expressions::policies::{Evaluation, OutOfBudget, PolicyValues};
+use skep_object::Reason;
 use std::time::Duration;
 
 /// Maximum length of an audit annotation's value in bytes.

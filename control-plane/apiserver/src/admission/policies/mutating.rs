@@ -15,7 +15,8 @@ use skep_api::expressions::ResultType;
 use skep_api::expressions::policies::{ExpressionError, PolicyProgram, PolicyValues};
 use skep_api::patch::{self, PatchError, PatchType};
 use skep_api::schema::FieldValidation;
-use skep_api::{Reason, Resource, Status, StatusCause, apply};
+use skep_api::{Resource, apply};
+use skep_object::{Reason, Status, StatusCause};
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -3,7 +3,8 @@
 use super::configuration::{Binding, Policy};
 use crate::cache::Caches;
 use serde_json::Value;
-use skep_api::{Object, Resource, Status};
+use skep_api::Resource;
+use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// The row that serves a policy's parameters; none if it has no parameters. An error has upstream's words.

@@ -1,16 +1,16 @@
 //! Applies validating policies: denies requests, warns clients, and annotates requests for the audit log.
 
-use super::Policies;
 use super::configuration::{Action, ActivePolicy, Binding, Policy};
 use super::evaluation::{Decision, Verdict, evaluate};
-use super::params;
+use super::{Policies, params};
 use crate::admission::annotations::annotate;
 use crate::admission::webhooks::configuration::Step;
 use crate::admission::webhooks::subject::Subject;
 use crate::hooks::WriteRequest;
 use serde::Serialize;
 use serde_json::Value;
-use skep_api::{Reason, Resource, Status, StatusCause};
+use skep_api::Resource;
+use skep_object::{Reason, Status, StatusCause};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

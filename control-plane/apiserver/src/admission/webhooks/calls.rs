@@ -1,20 +1,19 @@
 //! Calls to webhooks: builds requests, and applies responses and failure policies.
 
-use super::AdmissionWebhooks;
 use super::conditions::all_hold;
 use super::configuration::{Step, Webhook};
 use super::metrics::Outcome;
 use super::patch::{PatchFailure, apply_patch};
-use super::review;
 use super::subject::{Subject, VersionedRequest};
+use super::{AdmissionWebhooks, review};
 use crate::admission::annotations::{PATCHES, annotate};
 use crate::authz::permissions::UserPermissions;
 use crate::hooks::{Operation, WriteRequest};
 use crate::webhook::review_version;
 use serde::Serialize;
 use serde_json::Value;
-use skep_api::Status;
 use skep_api::expressions::conditions::RequestValues;
+use skep_object::Status;
 use std::sync::Arc;
 use std::time::Instant;
 

@@ -7,7 +7,7 @@ use crate::webhook::Target;
 use serde_json::Value;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::conditions::RequestCondition;
-use skep_api::{LabelSelector, Object};
+use skep_object::{LabelSelector, Object};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,10 +3,10 @@
 use super::configuration::{Constraints, Rule};
 use crate::hooks::{Operation, WriteRequest};
 use serde_json::Value;
-use skep_api::kinds::ResourceTable;
-use skep_api::validation::At;
-use skep_api::validation::selector::labels_of;
-use skep_api::{LabelSelector, Object, Resource, Status};
+use skep_api::{Resource, ResourceTable};
+use skep_object::validation::At;
+use skep_object::validation::selector::labels_of;
+use skep_object::{LabelSelector, Object, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -170,7 +170,7 @@ mod tests {
     use crate::hooks::Origin;
     use crate::request::UserInfo;
     use serde_json::json;
-    use skep_api::GroupResource;
+    use skep_object::GroupResource;
 
     /// Calls `run` with a request for `GROUP/VERSION/RESOURCE[/SUBRESOURCE]` of object `x`, in namespace `d` if it is namespaced.
     fn with_request<T>(
@@ -179,7 +179,7 @@ mod tests {
         run: impl FnOnce(&WriteRequest<'_>, &ResourceTable) -> T,
     ) -> T {
         let parts: Vec<&str> = what.split('/').collect();
-        let (table, user) = (ResourceTable::builtin(), UserInfo::new("jane", &[]));
+        let (table, user) = (skep_kinds::table(), UserInfo::new("jane", &[]));
         let resource = table.get(parts[0], parts[1], parts[2]).unwrap();
         let request = WriteRequest {
             user: &user,

@@ -4,7 +4,8 @@ use crate::bodies;
 use serde_json::{Map, Value};
 use skep_api::patch::{self, PatchError, PatchType};
 use skep_api::schema::FieldValidation;
-use skep_api::{Resource, Status, apply};
+use skep_api::{Resource, apply};
+use skep_object::Status;
 
 /// Why a patch cannot be applied.
 #[derive(Debug, PartialEq)]
@@ -104,14 +105,13 @@ pub(super) fn restore_metadata(object: &mut Value, hidden: Map<String, Value>) {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_api::kinds::ResourceTable;
 
     fn patched(
         object: &Value,
         patch: Value,
         warnings: &mut Vec<String>,
     ) -> Result<Option<Value>, PatchFailure> {
-        let table = ResourceTable::builtin();
+        let table = skep_kinds::table();
         let row = table.get("", "v1", "configmaps").unwrap();
         apply_patch(row, "", object, patch.to_string().as_bytes(), warnings)
     }

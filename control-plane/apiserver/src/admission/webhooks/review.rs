@@ -9,8 +9,9 @@ use crate::request::param;
 use crate::reviews::user_value;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::{GroupVersionKind, Resource, Status};
+use skep_api::Resource;
 use skep_client::DeleteOptions;
+use skep_object::{GroupVersionKind, Status};
 use std::collections::BTreeMap;
 
 const GROUP: &str = "admission.k8s.io";
@@ -149,7 +150,7 @@ pub(super) fn read(answer: &Value, version: &str, uid: &str, step: Step) -> Resu
     let response = response.ok_or("webhook response was absent")?;
     let response = Response::deserialize(response).map_err(|why| why.to_string())?;
     let patch = match response.patch {
-        Some(EncodedBytes::Base64(text)) => skep_api::go::base64(&text).map_err(|why| why.to_string())?,
+        Some(EncodedBytes::Base64(text)) => skep_object::go::base64(&text).map_err(|why| why.to_string())?,
         Some(EncodedBytes::Numbers(bytes)) => bytes,
         None => Vec::new(),
     };
@@ -226,7 +227,6 @@ pub(super) fn no_dry_run(webhook: &str) -> Status {
 mod tests {
     use super::*;
     use crate::request::UserInfo;
-    use skep_api::kinds::ResourceTable;
 
     fn answer(response: Value) -> Value {
         json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response})
@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn attributes_describe_the_request_and_its_options() {
-        let (table, user) = (ResourceTable::builtin(), UserInfo::new("jane", &["g"]));
+        let (table, user) = (skep_kinds::table(), UserInfo::new("jane", &["g"]));
         let resource = table.get("apps", "v1", "deployments").unwrap();
         let request = WriteRequest {
             user: &user,

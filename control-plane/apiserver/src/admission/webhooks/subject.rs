@@ -10,7 +10,8 @@ use crate::hooks::{Operation, WriteRequest};
 use crate::registry::conversion::convert;
 use crate::registry::scale;
 use serde_json::{Map, Value};
-use skep_api::{Object, Resource, Status};
+use skep_api::Resource;
+use skep_object::{Object, Status};
 use std::sync::{Arc, OnceLock};
 
 fn find_namespace(caches: &Caches, name: &str) -> Result<Arc<Object>, Status> {

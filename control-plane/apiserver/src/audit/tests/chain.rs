@@ -15,9 +15,8 @@ use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
-use skep_api::Status;
-use skep_api::kinds::ResourceTable;
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, WatchOptions, WriteOptions};
+use skep_object::Status;
 use skep_store::{Config, Store};
 use std::sync::Arc;
 
@@ -271,7 +270,7 @@ impl Authenticator for Impersonation {
 async fn both_users_of_an_impersonation_are_recorded() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path().join("store"))).await.unwrap();
-    let caches = Caches::start(store, ResourceTable::builtin()).await.unwrap();
+    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let rbac = Arc::new(Rbac::new(caches.clone()));
     let server = ApiServer::new(Parts {
         caches: caches.clone(),

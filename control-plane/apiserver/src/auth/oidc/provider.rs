@@ -207,7 +207,7 @@ impl Provider {
 fn keys_url_of(document: &[u8], issuer: &str) -> Result<String, String> {
     let document: Value = serde_json::from_slice(document)
         .map_err(|why| format!("oidc: failed to decode provider discovery object: {why}"))?;
-    let text = |name: &str| skep_api::go::field(&document, name).as_str().unwrap_or_default();
+    let text = |name: &str| skep_object::go::field(&document, name).as_str().unwrap_or_default();
     if text("issuer") != issuer {
         return Err(format!(
             "oidc: issuer did not match the issuer returned by provider, expected {issuer:?} got {:?}",

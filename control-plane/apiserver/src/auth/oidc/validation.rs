@@ -9,7 +9,7 @@ use crate::tls;
 use http::Uri;
 use skep_api::expressions::ResultType;
 use skep_api::expressions::identity::{IdentityCompiler, Variable};
-use skep_api::{FieldError, Path, names};
+use skep_object::{FieldError, Path, names};
 use std::collections::BTreeSet;
 
 /// Maximum number of issuers.

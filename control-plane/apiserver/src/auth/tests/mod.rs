@@ -10,7 +10,8 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::HeaderMap;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use skep_api::{GroupResource, Object, Status};
+use skep_object::certificates::Request;
+use skep_object::{GroupResource, Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -246,7 +247,6 @@ fn certificate_subject_becomes_user_and_groups() {
 #[test]
 fn last_common_name_of_a_certificate_is_the_user() {
     use rustls_pki_types::{CertificateDer, pem::PemObject};
-    use skep_api::kinds::certificates::Request;
     let mut params = rcgen::CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(rcgen::DnType::CustomDnType(vec![2, 5, 4, 3]), "admin");

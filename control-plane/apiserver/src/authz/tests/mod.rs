@@ -5,7 +5,7 @@ use super::{aggregate, defaults, forbidden, read};
 use crate::cache::Index;
 use crate::request::{RequestInfo, UserInfo};
 use serde_json::{Value, json};
-use skep_api::Object;
+use skep_object::Object;
 use std::sync::Arc;
 
 fn object(value: Value) -> Arc<Object> {

@@ -21,7 +21,7 @@ async fn watch(server: &TestServer, group: &str, version: &str) -> crate::regist
 
 /// The stored object.
 fn stored(server: &TestServer, group: &str, name: &str) -> Value {
-    let resource = skep_api::GroupResource::new(group.to_owned(), "crontabs");
+    let resource = skep_object::GroupResource::new(group.to_owned(), "crontabs");
     let key = crate::cache::store_key(&resource, "d", name);
     serde_json::from_slice(&server.store.get(key.as_bytes()).unwrap().value).unwrap()
 }

@@ -5,12 +5,12 @@ use crate::custom::CustomResources;
 use crate::dial::Services;
 use crate::discovery;
 use crate::webhook::Webhooks;
-use skep_api::openapi;
 use skep_api::schema::Schemas;
-use skep_api::{GroupVersion, Resource};
+use skep_api::{Resource, openapi};
+use skep_object::GroupVersion;
 use skep_store::StoreError;
 
-fn table(server: &TestServer) -> skep_api::kinds::ResourceTable {
+fn table(server: &TestServer) -> skep_api::ResourceTable {
     server.server.registry().caches().table()
 }
 
@@ -230,9 +230,7 @@ async fn definitions_are_served_after_a_restart() {
     define(&server, crontabs(group, json!([version("v1", true, json!({"cron": {"type": "string"}}))]))).await;
     create(&server, group, "v1", crontab(group, "v1", "a", json!({"cron": "x"}))).await;
     // Another server over the same store.
-    let caches = crate::cache::Caches::start(server.store.clone(), skep_api::kinds::ResourceTable::builtin())
-        .await
-        .unwrap();
+    let caches = crate::cache::Caches::start(server.store.clone(), skep_kinds::table()).await.unwrap();
     let other = crate::ApiServer::new(crate::Parts {
         caches,
         authenticator: server.server.authenticator.clone(),
@@ -252,9 +250,7 @@ async fn definitions_are_tried_again_until_they_are_served() {
     let server = served().await;
     define(&server, crontabs("again.example.com", json!([version("v1", true, json!({}))]))).await;
     // Another server knows the definition, but cannot load its objects.
-    let caches = crate::cache::Caches::start(server.store.clone(), skep_api::kinds::ResourceTable::builtin())
-        .await
-        .unwrap();
+    let caches = crate::cache::Caches::start(server.store.clone(), skep_kinds::table()).await.unwrap();
     let webhooks = Webhooks::new(Services::new(caches.clone()), crate::dial::tests::dialer());
     let resources = CustomResources {
         caches,

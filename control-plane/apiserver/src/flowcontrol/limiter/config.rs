@@ -3,8 +3,8 @@
 use super::hand::MAX_HAND;
 use http::HeaderValue;
 use serde::{Deserialize, Deserializer};
-use skep_api::Object;
-use skep_api::kinds::flow;
+use skep_kinds::flow;
+use skep_object::Object;
 use std::sync::Arc;
 
 /// Name of the FlowSchema and the priority level of requests without limits.

@@ -84,8 +84,8 @@ mod tests {
     use super::super::config::mandatory;
     use super::*;
     use serde_json::{Value, json};
-    use skep_api::Object;
-    use skep_api::kinds::flow;
+    use skep_kinds::flow;
+    use skep_object::Object;
 
     fn schema(object: Value) -> FlowSchema {
         FlowSchema::read(&Object::from_value(object, 0, &[]).unwrap()).unwrap()

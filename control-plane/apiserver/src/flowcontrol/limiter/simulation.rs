@@ -2,8 +2,8 @@
 
 use super::histories::Random;
 use super::*;
-use skep_api::Object;
-use skep_api::kinds::flow;
+use skep_kinds::flow;
+use skep_object::Object;
 
 /// Clients that send one request after the other, on several connections.
 struct Client {

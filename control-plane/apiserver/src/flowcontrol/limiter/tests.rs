@@ -2,7 +2,7 @@
 
 use super::*;
 use serde_json::{Value, json};
-use skep_api::Object;
+use skep_object::Object;
 
 fn object(name: &str, spec: Value) -> Object {
     Object::from_value(

@@ -2,7 +2,7 @@
 //! that get an event.
 
 use crate::request::{RequestInfo, is_true, param};
-use skep_api::FieldSelector;
+use skep_object::FieldSelector;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

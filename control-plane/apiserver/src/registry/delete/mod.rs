@@ -1,18 +1,18 @@
 //! Deletion: preconditions, grace period, finalizers (`apiserver/pkg/registry/rest` and `…/generic/registry`).
 
 use super::conversion::{to_served, to_stored};
-use super::meta;
 use super::read::{ListQuery, Listing};
 use super::write::Conflict;
-use super::{Call, Registry};
+use super::{Call, Registry, meta};
 use crate::hooks::{Operation, WriteRequest};
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use serde_json::Value;
-use skep_api::kinds::rfc3339;
-use skep_api::{GroupResource, Object, Resource, Status};
+use skep_api::Resource;
 use skep_client::{DeleteOptions, Propagation};
+use skep_object::time::rfc3339;
+use skep_object::{GroupResource, Object, Status};
 use skep_store::{Compare, Op};
 use std::pin::pin;
 use std::sync::Arc;

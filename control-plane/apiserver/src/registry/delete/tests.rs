@@ -1,6 +1,7 @@
 use super::*;
 use serde_json::json;
-use skep_api::{GroupVersionKind, Strategy, kinds::ResourceTable};
+use skep_api::Strategy;
+use skep_object::GroupVersionKind;
 
 struct Graceful;
 impl Strategy for Graceful {
@@ -19,7 +20,7 @@ impl Strategy for Held {
 }
 
 fn row(strategy: impl Strategy) -> Resource {
-    let table = ResourceTable::builtin();
+    let table = skep_kinds::table();
     let row = table.by_kind(&GroupVersionKind::new("", "v1", "ConfigMap")).unwrap();
     Resource { strategy: Arc::new(strategy), ..Resource::clone(row) }
 }
@@ -34,7 +35,7 @@ fn options(grace: Option<i64>, propagation: Option<Propagation>) -> DeleteOption
 
 #[test]
 fn object_without_grace_or_finalizers_is_deleted_at_once() {
-    let plain = row(skep_api::kinds::Plain);
+    let plain = row(skep_kinds::Plain);
     let object = json!({"metadata": {"name": "a"}});
     assert_eq!(step(&plain, &object, &options(Some(30), None), at(0)), Step::Remove);
     assert_eq!(step(&plain, &object, &options(None, Some(Propagation::Background)), at(0)), Step::Remove);
@@ -42,7 +43,7 @@ fn object_without_grace_or_finalizers_is_deleted_at_once() {
 
 #[test]
 fn deletion_without_dependents_ignores_the_policy() {
-    let events = row(skep_api::kinds::small::Event);
+    let events = row(skep_kinds::small::Event);
     for policy in [Propagation::Foreground, Propagation::Orphan] {
         let object = json!({"metadata": {"name": "a", "finalizers": ["foregroundDeletion"]}});
         assert_eq!(step(&events, &object, &options(None, Some(policy)), at(0)), Step::Remove);
@@ -51,7 +52,7 @@ fn deletion_without_dependents_ignores_the_policy() {
 
 #[test]
 fn finalizers_delay_deletion() {
-    let plain = row(skep_api::kinds::Plain);
+    let plain = row(skep_kinds::Plain);
     let object = json!({"metadata": {"generation": 2}});
     let Step::Mark(marked) = step(&plain, &object, &options(None, Some(Propagation::Foreground)), at(0))
     else {
@@ -72,7 +73,7 @@ fn finalizers_delay_deletion() {
 
 #[test]
 fn jobs_orphan_dependents_by_default() {
-    let jobs = ResourceTable::builtin();
+    let jobs = skep_kinds::table();
     let jobs = jobs.get("batch", "v1", "jobs").unwrap();
     let object = json!({"metadata": {"name": "a"}});
     let Step::Mark(marked) = step(jobs, &object, &options(None, None), at(0)) else { panic!("not marked") };

@@ -3,8 +3,8 @@
 use super::{Cluster, ClusterServer, HttpClient, until};
 use crate::background::administrator;
 use serde_json::{Value, json};
-use skep_api::Status;
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, Target, WriteOptions};
+use skep_object::Status;
 use skep_store::Term;
 
 fn config_maps() -> Collection {

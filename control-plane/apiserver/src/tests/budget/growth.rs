@@ -4,8 +4,8 @@
 use super::sites::{Filling, Site, sites};
 use super::*;
 use skep_api::apply::{self, OneVersion, Writer};
-use skep_api::budget::{MAX_VALUES, bytes, values};
 use skep_api::{FieldValidation, protobuf};
+use skep_object::budget::{MAX_VALUES, bytes, values};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Above the number of errors that are collected. Tables that double have eight times the room for the larger size.
@@ -53,7 +53,7 @@ async fn cost(server: &TestServer, site: &Site, write: Write, size: usize) -> Op
     let (row, mut object) = (&site.row, site.object(0, size));
     let created = match write {
         Write::Create => Some((JSON, object.to_string().into_bytes())),
-        Write::Yaml => Some((YAML, skep_api::yaml::document(&object))),
+        Write::Yaml => Some((YAML, skep_object::yaml::document(&object))),
         Write::Protobuf => Some((
             protobuf::MEDIA_TYPE,
             protobuf::encode(&object, &row.gvk.api_version(), &row.gvk.kind).ok()?,

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_allocations::{Meter, Usage};
-use skep_api::{Object, Resource};
+use skep_api::Resource;
+use skep_object::Object;
 use skep_store::{Op, Txn, TxnOutcome};
 use std::sync::Arc;
 

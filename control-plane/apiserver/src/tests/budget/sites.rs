@@ -2,9 +2,8 @@
 
 use super::{definition, fields, name};
 use serde_json::{Map, Value, json};
-use skep_api::kinds::ResourceTable;
 use skep_api::schema::{ListType, Node};
-use skep_api::{Resource, Schema};
+use skep_api::{Resource, ResourceTable, Schema};
 use std::collections::HashSet;
 use std::sync::Arc;
 

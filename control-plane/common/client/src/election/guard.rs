@@ -6,7 +6,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;

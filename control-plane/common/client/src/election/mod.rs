@@ -7,7 +7,7 @@ use guard::LeaderClient;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

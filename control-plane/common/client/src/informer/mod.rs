@@ -8,7 +8,7 @@ mod objects;
 use crate::{Client, Collection, CollectionUpdate, Follower, ListOptions, WatchEvent};
 use objects::Objects;
 use parking_lot::Mutex;
-use skep_api::Object;
+use skep_object::Object;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use tokio::sync::{mpsc, watch};

@@ -3,7 +3,7 @@
 //! Agents keep all Services and EndpointSlices of a cluster, so the size of the keys matters: a namespace is stored once, and objects with
 //! the same value of a label have no set of their own, which would take 200 bytes for what is mostly one name.
 
-use skep_api::Object;
+use skep_object::Object;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@ use crate::{DeleteOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
 use async_trait::async_trait;
 use futures::StreamExt;
 use serde_json::{Value, json};
-use skep_api::Status;
+use skep_object::Status;
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;

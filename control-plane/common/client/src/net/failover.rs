@@ -12,7 +12,7 @@
 
 use http::Method;
 use serde_json::Value;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 
 /// Paths of the groups that only consist of reviews.
 const REVIEWS: [&str; 2] = ["/apis/authentication.k8s.io/", "/apis/authorization.k8s.io/"];

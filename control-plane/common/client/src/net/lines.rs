@@ -5,7 +5,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use skep_api::Status;
+use skep_object::Status;
 
 /// Maximum size of a line. The server limits objects to a few MiB.
 const LINE_LIMIT: usize = 64 << 20;

@@ -4,7 +4,7 @@ use crate::ObjectList;
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
-use skep_api::{Object, Status};
+use skep_object::{Object, Status};
 use std::fmt;
 use std::sync::Arc;
 

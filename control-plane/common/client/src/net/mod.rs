@@ -8,7 +8,7 @@ mod failover;
 #[cfg(test)]
 pub(crate) mod fake;
 mod kubeconfig;
-pub mod lines;
+mod lines;
 mod list;
 mod overrides;
 mod plugin;
@@ -42,7 +42,7 @@ use http::{HeaderName, HeaderValue, Method, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
 use session::{Sessions, Timing};
-use skep_api::{Object, Reason, Status};
+use skep_object::{Object, Reason, Status};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

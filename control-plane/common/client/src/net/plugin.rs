@@ -4,7 +4,7 @@ use super::config::Login;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::schema::{Format, decode};
+use skep_object::decode::{Format, decode};
 use std::fmt;
 use std::io::{ErrorKind, IsTerminal};
 use std::process::{Command, Stdio};

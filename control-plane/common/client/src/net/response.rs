@@ -5,7 +5,7 @@ use http::Response;
 use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 
 /// Maximum size of a response, in bytes: enough for a page of large objects.
 pub const MAX_RESPONSE: usize = 256 << 20;

@@ -6,7 +6,7 @@ use crate::{WatchEvent, WatchStream};
 use futures::StreamExt;
 use hyper::body::Incoming;
 use serde_json::Value;
-use skep_api::Status;
+use skep_object::Status;
 
 /// The events in a response body. The watch ends after an error.
 pub fn events(body: Incoming) -> WatchStream {

@@ -6,7 +6,7 @@ pub mod short_lived;
 use crate::{Client, Collection, HttpClient, Informer, ListOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::Object;
+use skep_object::Object;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, SocketAddr};

@@ -3,8 +3,8 @@
 use super::model::{Pod, Reading, Sample, Samples};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
-use skep_api::kinds::pod::amounts::{Part, effective};
-use skep_api::quantity::Quantity;
+use skep_object::Quantity;
+use skep_object::pod::amounts::{Part, effective};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// CPU samples of pods that started less than this ago may be dominated by startup (`cpuInitializationPeriod`).

@@ -4,9 +4,9 @@ use super::model::{Metric, Reading, Sample, Samples, Source, milli};
 use crate::ManagedResource;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use skep_api::validation::selector;
-use skep_api::{GroupVersion, GroupVersionKind, Status};
 use skep_client::{Client, Collection, ListOptions};
+use skep_object::validation::selector;
+use skep_object::{GroupVersion, GroupVersionKind, Status};
 use std::sync::Arc;
 
 /// Window of samples that do not specify one.

@@ -8,7 +8,8 @@ use super::model::{Metric, Pod, Reading, Scale, Source, Spec, milli};
 use super::status::StatusUpdate;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_api::quantity::{Quantity, QuantityFormat};
+use skep_object::Quantity;
+use skep_object::quantity::QuantityFormat;
 
 /// Default tolerance (`horizontal-pod-autoscaler-tolerance`).
 const TOLERANCE: f64 = 0.1;

@@ -4,7 +4,7 @@ use crate::views::{Pod, scaled};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_api::kinds::policy::budget;
+use skep_object::disruption;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub(super) const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(12
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Budget {
-    pub(super) metadata: skep_api::Meta,
+    pub(super) metadata: skep_object::Meta,
     pub(super) spec: Spec,
     /// The whole status.
     pub(super) status: Value,
@@ -80,7 +80,7 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
     if let Some(conditions) = input.budget.status.get("conditions") {
         status["conditions"] = conditions.clone();
     }
-    plan.status = budget::with_condition(status, input.now);
+    plan.status = disruption::with_condition(status, input.now);
     plan
 }
 
@@ -124,8 +124,11 @@ pub(super) fn time_until_stale(pod: &Pod, now: Timestamp) -> Option<Duration> {
     if pod.meta().deleting() || pod.is_finished() {
         return None;
     }
-    let mark =
-        pod.status.conditions.iter().find(|c| c.kind == budget::DISRUPTION_TARGET && c.status == "True")?;
+    let mark = pod
+        .status
+        .conditions
+        .iter()
+        .find(|c| c.kind == disruption::DISRUPTION_TARGET && c.status == "True")?;
     if mark.reason == "TerminationByKubelet" {
         return None;
     }

@@ -7,7 +7,7 @@
 use super::LoadBalancer;
 use super::model::{Cluster, Ingress, Node, Service};
 use crate::runtime::Key;
-use skep_api::load_balancer::RESERVED;
+use skep_object::load_balancer::RESERVED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;

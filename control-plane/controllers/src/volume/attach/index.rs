@@ -2,8 +2,8 @@
 
 use super::model::{Attachment, User, Volume};
 use crate::runtime::Key;
-use skep_api::Object;
 use skep_client::Change;
+use skep_object::Object;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 

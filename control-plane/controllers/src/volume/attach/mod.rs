@@ -17,11 +17,11 @@ use model::{Attachment, User, Volume};
 use parking_lot::Mutex;
 use plan::{Node, Plan, VolumeUse, multi_attach_error, plan};
 use serde_json::{Value, json};
-use skep_api::kinds::is_ready;
-use skep_api::{Object, Status};
 use skep_client::{
     Change, Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, WriteOptions,
 };
+use skep_object::conditions::is_ready;
+use skep_object::{Object, Status};
 use state::{AttachAttempt, State};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -6,8 +6,8 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use skep_api::Object;
 use skep_client::Reference;
+use skep_object::Object;
 use std::fmt::Write;
 
 /// What the names of CSI volumes in a node's status begin with.

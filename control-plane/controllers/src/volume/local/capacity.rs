@@ -3,7 +3,7 @@
 use super::model::{HOSTNAME, Node};
 use crate::volume::text;
 use serde_json::{Value, json};
-use skep_api::validation::resources::quantity;
+use skep_object::validation::resources::quantity;
 
 /// Namespace of the objects.
 pub(super) const NAMESPACE: &str = "kube-system";
@@ -73,7 +73,7 @@ pub(super) fn changes(node: &Node, classes: &[String], present: &[Value]) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_api::local_volumes::{LocalVolumes, Requests};
+    use skep_object::local_volumes::{LocalVolumes, Requests};
 
     fn node(free: Option<&str>) -> Node {
         let directory = free.map(|free| LocalVolumes { path: "/v".to_owned(), free: free.to_owned() });

@@ -2,10 +2,10 @@
 
 use crate::volume::annotation;
 use serde_json::{Value, json};
-use skep_api::kinds::classes::newest_marked;
-use skep_api::kinds::storage::DEFAULT_STORAGE_CLASS;
-use skep_api::{Object, Status, local_volumes};
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
+use skep_object::classes::newest_marked;
+use skep_object::volume::DEFAULT_STORAGE_CLASS;
+use skep_object::{Object, Status, local_volumes};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The provisioner of local volumes: directories that the agents of the nodes make and delete. Annotations of the Node objects carry
-//! the requests ([`skep_api::local_volumes`]).
+//! the requests ([`skep_object::local_volumes`]).
 
 mod capacity;
 mod class;
@@ -18,12 +18,12 @@ use model::{Claim, Node, has_finalizer, is_elsewhere, node_of_claim, node_of_vol
 use parking_lot::Mutex;
 use plan::{Action, Progress, RETRY_SECONDS, discarded, plan, without_node};
 use serde_json::{Value, json};
-use skep_api::kinds::volume::class_of;
-use skep_api::local_volumes::{self, render_requests};
-use skep_api::{Object, Status};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, Reference, WriteOptions,
 };
+use skep_object::local_volumes::{self, render_requests};
+use skep_object::volume::class_of;
+use skep_object::{Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,10 +3,10 @@
 use crate::volume::plan::{PROVISIONED_BY, PROVISIONER, SELECTED_NODE};
 use crate::volume::{annotation, text};
 use serde_json::{Value, json};
-use skep_api::kinds::volume::class_of;
-use skep_api::local_volumes::{self, LocalVolumes, Requests, read_requests};
-use skep_api::quantity::Quantity;
-use skep_api::validation::resources::quantity;
+use skep_object::Quantity;
+use skep_object::local_volumes::{self, LocalVolumes, Requests, read_requests};
+use skep_object::validation::resources::quantity;
+use skep_object::volume::class_of;
 
 /// The label by which volumes and storage capacities select their node.
 pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";

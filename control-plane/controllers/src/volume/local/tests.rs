@@ -1,6 +1,6 @@
 use super::*;
 use crate::testing::Api;
-use skep_api::local_volumes::{Request, Requests, read_requests};
+use skep_object::local_volumes::{Request, Requests, read_requests};
 
 const VOLUME: &str = "pvc-0a1";
 

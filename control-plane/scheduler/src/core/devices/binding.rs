@@ -4,7 +4,7 @@
 use super::inventory::{list, text};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use skep_api::device_claims::allocation;
+use skep_object::device_claims::allocation;
 
 /// How long a driver may take, counted from the allocation.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_secs(600);

@@ -2,8 +2,9 @@
 
 use super::inventory::list;
 use serde_json::Value;
-use skep_api::quantity::{Quantity, QuantityFormat};
-use skep_api::validation::resources::quantity;
+use skep_object::Quantity;
+use skep_object::quantity::QuantityFormat;
+use skep_object::validation::resources::quantity;
 
 /// The amounts that requests can take.
 #[derive(Debug)]

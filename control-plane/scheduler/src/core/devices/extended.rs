@@ -5,9 +5,9 @@ use super::inventory::{list, text};
 use super::request::{ClaimRequest, Definitions};
 use crate::core::model::Node;
 use serde_json::{Value, json};
-use skep_api::Meta;
-use skep_api::device_claims::{CLASS_RESOURCE, EXTENDED, EXTENDED_CLAIM, GROUP};
-use skep_api::validation::resources::{is_extended, quantity};
+use skep_object::Meta;
+use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, EXTENDED_CLAIM, GROUP};
+use skep_object::validation::resources::{is_extended, quantity};
 
 /// Maximum length of the name to which the API server adds random characters.
 const PREFIX_MAX: usize = 57;

@@ -26,9 +26,9 @@ use super::plugins::filter::Rejection;
 use inventory::{node_terms, text};
 use search::{Selection, Supply, search};
 use serde_json::Value;
-use skep_api::device_claims::{allocation, is_reserved_for, users};
-use skep_api::quantity::Quantity;
-use skep_api::selector::NodeTerm;
+use skep_object::Quantity;
+use skep_object::device_claims::{allocation, is_reserved_for, users};
+use skep_object::selector::NodeTerm;
 use std::sync::{Arc, OnceLock};
 
 /// Worded as upstream's.

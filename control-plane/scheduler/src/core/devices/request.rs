@@ -4,11 +4,11 @@ use super::capacity::Capacity;
 use super::inventory::{Device, list, text};
 use super::usage::Amounts;
 use serde_json::Value;
-use skep_api::device_claims::{ADMIN_ACCESS, DEVICES_MAX};
 use skep_api::expressions::devices::{Compilation, DeviceCondition, DeviceValues};
-use skep_api::quantity::Quantity;
-use skep_api::taint::{Toleration, find_untolerated};
-use skep_api::validation::resources::quantity;
+use skep_object::Quantity;
+use skep_object::device_claims::{ADMIN_ACCESS, DEVICES_MAX};
+use skep_object::taint::{Toleration, find_untolerated};
+use skep_object::validation::resources::quantity;
 use std::sync::Arc;
 
 /// Maximum number of devices of a claim.

@@ -4,9 +4,9 @@ use super::allocation::Allocation;
 use super::inventory::{DeviceId, entries, list, text};
 use super::usage::AllocatedDevice;
 use serde_json::{Value, json};
-use skep_api::Meta;
-use skep_api::device_claims::{allocation, is_reserved_for, users};
-use skep_api::validation::resources::quantity;
+use skep_object::Meta;
+use skep_object::device_claims::{allocation, is_reserved_for, users};
+use skep_object::validation::resources::quantity;
 
 /// What a claim keeps from others.
 pub fn allocated_devices(claim: &Value) -> Vec<AllocatedDevice> {

@@ -7,7 +7,7 @@ use super::inventory::{Device, Inventory};
 use super::request::{Alternative, CLAIM_MAX, ClaimRequest, Constraint};
 use super::usage::{Amounts, DevicesInUse, has_room};
 use crate::core::model::Node;
-use skep_api::quantity::Quantity;
+use skep_object::Quantity;
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! What claims have of the devices.
 
 use super::inventory::{Device, DeviceId};
-use skep_api::quantity::Quantity;
+use skep_object::Quantity;
 use std::collections::{BTreeMap, HashMap};
 
 /// Amounts of capacities by name.

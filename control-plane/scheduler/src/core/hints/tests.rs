@@ -1,7 +1,7 @@
 use super::*;
 use crate::core::plugins::limits::CsiVolume;
 use serde_json::{Value, json};
-use skep_api::Object;
+use skep_object::Object;
 
 fn node(cpu: &str, labels: Value, spec: Value) -> Node {
     let tree = json!({

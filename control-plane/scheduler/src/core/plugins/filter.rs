@@ -3,7 +3,7 @@
 use super::limits;
 use crate::core::model::{Node, Pod};
 use crate::core::state::NodeInfo;
-use skep_api::taint::{Taint, find_untolerated};
+use skep_object::taint::{Taint, find_untolerated};
 
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 

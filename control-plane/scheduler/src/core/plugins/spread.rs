@@ -4,8 +4,8 @@ use super::filter::{Rejection, matches_node_affinity, untolerated};
 use crate::core::model::{Node, Pod, Spread};
 use crate::core::state::Cluster;
 use serde_json::Value;
-use skep_api::selector::Requirement;
-use skep_api::{GroupVersion, LabelSelector};
+use skep_object::selector::Requirement;
+use skep_object::{GroupVersion, LabelSelector};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";

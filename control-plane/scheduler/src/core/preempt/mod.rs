@@ -5,7 +5,7 @@ use super::model::{Node, Pod};
 use super::plugins::filter::{Plugin, Rejection};
 use super::state::{Cluster, NodeInfo};
 use serde_json::Value;
-use skep_api::{LabelSelector, Object};
+use skep_object::{LabelSelector, Object};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;

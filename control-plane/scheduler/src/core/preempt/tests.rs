@@ -1,7 +1,7 @@
 use super::*;
 use crate::core::{Decision, schedule};
 use serde_json::json;
-use skep_api::Meta;
+use skep_object::Meta;
 
 const RESOURCE: &str = "example.com/fakecpu";
 

@@ -3,7 +3,7 @@
 
 use crate::core::persistent::{strings, text};
 use serde_json::{Value, json};
-use skep_api::quantity::Quantity;
+use skep_object::Quantity;
 use tonic::Code;
 
 /// The key of a claim's `allocatedResourceStatuses`, and states there.

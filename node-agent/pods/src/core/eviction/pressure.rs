@@ -8,7 +8,7 @@ use crate::core::resources::{Qos, qos};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
-use skep_api::taint::{Taint, Toleration};
+use skep_object::taint::{Taint, Toleration};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is remembered about earlier shortages. Times are those of a monotonic clock.

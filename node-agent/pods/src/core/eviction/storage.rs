@@ -4,8 +4,8 @@ use super::PodUsage;
 use crate::core::admit::is_critical;
 use crate::core::resources::{total_limit, units};
 use k8s_openapi::api::core::v1::{Container, Pod};
-use skep_api::Quantity;
-use skep_api::quantity::QuantityFormat;
+use skep_object::Quantity;
+use skep_object::quantity::QuantityFormat;
 
 const RESOURCE: &str = "ephemeral-storage";
 

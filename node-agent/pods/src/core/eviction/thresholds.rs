@@ -2,7 +2,7 @@
 
 use super::{Level, Levels, Signal};
 use jiff::SignedDuration;
-use skep_api::Quantity;
+use skep_object::Quantity;
 use std::str::FromStr;
 
 /// Default of `--eviction-hard`.

@@ -4,8 +4,8 @@ use super::thresholds::Threshold;
 use super::{Condition, ContainerUsage, Level, PodUsage, Signal};
 use crate::core::admit::{is_critical, requests};
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
-use skep_api::Quantity;
-use skep_api::quantity::QuantityFormat;
+use skep_object::Quantity;
+use skep_object::quantity::QuantityFormat;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@ use base64::Engine;
 use k8s_cri::v1 as cri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_api::go;
+use skep_object::go;
 use std::cmp::Reverse;
 
 /// An object in a namespace.

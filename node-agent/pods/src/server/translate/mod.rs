@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use skep_api::Status;
+use skep_object::Status;
 use skep_streams::spdy::{Event, Reader, Writer};
 use skep_streams::websocket::{self, Message, Socket, io_error};
 use std::io;

@@ -16,11 +16,11 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_api::{GroupResource, Object, Status};
 use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
+use skep_object::{GroupResource, Object, Status};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

@@ -12,8 +12,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_api::Status;
 use skep_client::{Collection, Patch, WriteOptions};
+use skep_object::Status;
 use std::collections::HashMap;
 use std::sync::Arc;
 

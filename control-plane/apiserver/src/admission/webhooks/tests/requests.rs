@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cache::store_key;
-use skep_api::{GroupResource, Object};
+use skep_object::{GroupResource, Object};
 use skep_store::{Op, Txn};
 
 /// Writes objects to the store without validation.

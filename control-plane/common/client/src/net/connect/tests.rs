@@ -6,7 +6,7 @@ use crate::net::fake::{Answer, Authority, Server};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
 use serde_json::json;
-use skep_api::Status;
+use skep_object::Status;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};

@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::client::legacy;
-use skep_api::{Reason, Status};
+use skep_object::{Reason, Status};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Instant;

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use http::Method;
 use rustls::ServerConfig;
 use serde_json::{Value, json};
-use skep_api::Status;
+use skep_object::Status;
 use socket2::{SockFilter, SockRef};
 use std::net::SocketAddr;
 use std::sync::Arc;

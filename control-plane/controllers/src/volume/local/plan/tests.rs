@@ -2,7 +2,7 @@ use super::*;
 use crate::volume::local::model::{has_finalizer, is_elsewhere, without_finalizer};
 use crate::volume::plan::{PROVISIONER, SELECTED_NODE};
 use serde_json::json;
-use skep_api::local_volumes::{self, LocalVolumes};
+use skep_object::local_volumes::{self, LocalVolumes};
 
 const NAME: &str = "pvc-0a1";
 

@@ -6,8 +6,8 @@ use crate::core::plugins::filter::rejection;
 use crate::core::state::{Cluster, NodeInfo};
 use crate::core::{Decision, schedule};
 use serde_json::json;
-use skep_api::Meta;
 use skep_api::expressions::devices::{DeviceCondition, DeviceValues};
+use skep_object::Meta;
 use std::collections::BTreeMap;
 use std::slice::from_ref;
 

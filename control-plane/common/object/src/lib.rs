@@ -1,0 +1,45 @@
+//! Kubernetes objects, and the rules about them that the server and its clients share. Pure: no I/O, clock or async runtime.
+//!
+//! [`Object`] is an immutable version of an object. [`Status`] is the response to a failed request, and [`FieldError`] one of its causes.
+
+pub mod budget;
+pub mod certificates;
+pub mod classes;
+pub mod conditions;
+pub mod declared_features;
+pub mod decode;
+pub mod device_claims;
+pub mod disruption;
+pub mod domain;
+pub mod field;
+pub mod go;
+pub mod group;
+pub mod indexes;
+pub mod labels;
+pub mod load_balancer;
+pub mod local_volumes;
+pub mod meta;
+pub mod names;
+pub mod object;
+pub mod pod;
+pub mod quantity;
+pub mod quota;
+pub mod schedule;
+pub mod scheduling;
+pub mod selector;
+pub mod status;
+pub mod taint;
+pub mod time;
+pub mod token_secret;
+pub mod validation;
+pub mod volume;
+pub mod yaml;
+
+pub use decode::decode;
+pub use field::{FieldError, Path, StatusCause};
+pub use group::{GroupResource, GroupVersion, GroupVersionKind};
+pub use meta::Meta;
+pub use object::{Object, ObjectError};
+pub use quantity::Quantity;
+pub use selector::{FieldSelector, LabelSelector, SelectorError};
+pub use status::{Reason, Status};

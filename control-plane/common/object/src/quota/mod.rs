@@ -1,0 +1,5 @@
+//! ResourceQuotas: the [`usage`] of objects, the [`scope`] of quotas, and the [`charge`] for a write.
+
+pub mod charge;
+pub mod scope;
+pub mod usage;

@@ -1,0 +1,203 @@
+//! Resource usage of nodes and pods (`metrics.k8s.io`). It is not stored.
+
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
+use skep_api::table::{self, column};
+use skep_api::{Column, Strategy};
+use skep_object::quantity::QuantityFormat;
+use skep_object::time::rfc3339;
+use skep_object::{Meta, Quantity};
+use std::time::Duration;
+
+/// `metrics.k8s.io/v1beta1` NodeMetrics.
+#[derive(Debug, Default)]
+pub struct NodeMetrics;
+
+/// `metrics.k8s.io/v1beta1` PodMetrics.
+#[derive(Debug, Default)]
+pub struct PodMetrics;
+
+/// Measured usage of a node or a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// End of the measurement.
+    pub at: Timestamp,
+    /// Its duration.
+    pub window: Duration,
+    /// CPU usage in nanocores.
+    pub nano_cores: u64,
+    /// Working set in bytes.
+    pub memory: u64,
+}
+
+impl Usage {
+    fn resources(&self) -> Value {
+        let cpu = Quantity::parse(&format!("{}n", self.nano_cores)).unwrap_or_default();
+        let memory = Quantity::new(i64::try_from(self.memory).unwrap_or(i64::MAX), QuantityFormat::BinarySi);
+        json!({"cpu": cpu.to_string(), "memory": memory.to_string()})
+    }
+}
+
+/// Metadata, kind and time of metrics. They have the labels of the node or pod, for selectors.
+fn object(kind: &str, of: &Meta, measured: &Usage, now: Timestamp) -> Value {
+    let mut metadata = Map::new();
+    metadata.insert("name".into(), json!(of.name));
+    metadata.insert("creationTimestamp".into(), rfc3339(now).into());
+    if !of.namespace.is_empty() {
+        metadata.insert("namespace".into(), json!(of.namespace));
+    }
+    if !of.labels.is_empty() {
+        metadata.insert("labels".into(), json!(of.labels));
+    }
+    json!({
+        "apiVersion": "metrics.k8s.io/v1beta1", "kind": kind, "metadata": metadata,
+        "timestamp": rfc3339(measured.at), "window": duration(measured.window),
+    })
+}
+
+/// The NodeMetrics of a node.
+pub fn node_metrics(node: &Meta, usage: &Usage, now: Timestamp) -> Value {
+    let mut metrics = object("NodeMetrics", node, usage, now);
+    metrics["usage"] = usage.resources();
+    metrics
+}
+
+/// The PodMetrics of a pod with these containers, at the time of the one that was measured first; `None` without containers.
+pub fn pod_metrics(pod: &Meta, containers: &[(Box<str>, Usage)], now: Timestamp) -> Option<Value> {
+    let earliest = containers.iter().map(|(_, usage)| usage).min_by_key(|usage| usage.at)?;
+    let mut metrics = object("PodMetrics", pod, earliest, now);
+    metrics["containers"] =
+        containers.iter().map(|(name, usage)| json!({"name": name, "usage": usage.resources()})).collect();
+    Some(metrics)
+}
+
+/// A duration of whole milliseconds as Go writes it: `1m3.5s`.
+fn duration(length: Duration) -> String {
+    let millis = length.as_millis();
+    let (minutes, rest) = (millis / 60_000, millis % 60_000);
+    if minutes == 0 && rest > 0 && rest < 1000 {
+        return format!("{rest}ms");
+    }
+    let seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
+    let seconds = seconds.trim_end_matches('0').trim_end_matches('.');
+    match (minutes / 60, minutes % 60) {
+        (0, 0) => format!("{seconds}s"),
+        (0, minutes) => format!("{minutes}m{seconds}s"),
+        (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
+    }
+}
+
+/// The columns of metrics-server.
+fn columns() -> Vec<Column> {
+    let with_format =
+        |name, format: &'static str| Column { format: format.into(), ..column(name, "string", "") };
+    vec![
+        column("Name", "string", "Name of the resource"),
+        with_format("cpu", "quantity"),
+        with_format("memory", "quantity"),
+        with_format("Window", "duration"),
+    ]
+}
+
+/// The cells of an object, whose usage is the sum of these.
+fn cells<'a>(object: &Value, usages: impl IntoIterator<Item = &'a Value>) -> Vec<Value> {
+    let (mut cpu, mut memory) = (Quantity::default(), Quantity::default());
+    for usage in usages {
+        for (name, sum) in [("cpu", &mut cpu), ("memory", &mut memory)] {
+            let amount = usage.get(name).and_then(Value::as_str).and_then(|text| Quantity::parse(text).ok());
+            *sum = sum.add(&amount.unwrap_or_default());
+        }
+    }
+    let window = object.get("window").cloned().unwrap_or_else(|| "0s".into());
+    vec![table::name(object), cpu.to_string().into(), memory.to_string().into(), window]
+}
+
+impl Strategy for NodeMetrics {
+    fn columns(&self) -> Vec<Column> {
+        columns()
+    }
+
+    fn cells(&self, object: &Value, _now: Timestamp) -> Vec<Value> {
+        cells(object, object.get("usage"))
+    }
+}
+
+impl Strategy for PodMetrics {
+    fn columns(&self) -> Vec<Column> {
+        columns()
+    }
+
+    fn cells(&self, object: &Value, _now: Timestamp) -> Vec<Value> {
+        let containers = object.get("containers").and_then(Value::as_array).into_iter().flatten();
+        cells(object, containers.filter_map(|container| container.get("usage")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::now;
+
+    fn usage(seconds_ago: i64, nano_cores: u64, memory: u64) -> Usage {
+        let at = Timestamp::from_second(now().as_second() - seconds_ago).unwrap();
+        Usage { at, window: Duration::from_millis(15_250), nano_cores, memory }
+    }
+
+    fn meta(value: Value) -> Meta {
+        serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn metrics_have_the_form_of_metrics_server() {
+        let node = meta(json!({"name": "n", "labels": {"zone": "a"}}));
+        assert_eq!(
+            node_metrics(&node, &usage(5, 156_340_120, 3 << 20), now()),
+            json!({
+                "apiVersion": "metrics.k8s.io/v1beta1", "kind": "NodeMetrics",
+                "metadata": {"name": "n", "labels": {"zone": "a"}, "creationTimestamp": "2026-05-01T12:00:00Z"},
+                "timestamp": "2026-05-01T11:59:55Z", "window": "15.25s",
+                "usage": {"cpu": "156340120n", "memory": "3Mi"},
+            })
+        );
+        let pod = meta(json!({"name": "p", "namespace": "d"}));
+        let containers: [(Box<str>, Usage); 2] =
+            [("a".into(), usage(5, 1_000_000, 4096)), ("b".into(), usage(9, 500, 999))];
+        let metrics = pod_metrics(&pod, &containers, now()).unwrap();
+        assert_eq!(metrics["timestamp"], "2026-05-01T11:59:51Z", "the earliest of the containers");
+        assert_eq!(metrics["metadata"]["namespace"], "d");
+        assert_eq!(
+            metrics["containers"],
+            json!([
+                {"name": "a", "usage": {"cpu": "1m", "memory": "4Ki"}},
+                {"name": "b", "usage": {"cpu": "500n", "memory": "999"}},
+            ])
+        );
+        assert_eq!(pod_metrics(&pod, &[], now()), None);
+    }
+
+    #[test]
+    fn tables_have_the_sum_of_all_containers() {
+        let node = node_metrics(&meta(json!({"name": "n"})), &usage(5, 250_000_000, 2048), now());
+        assert_eq!(NodeMetrics.cells(&node, now()), ["n", "250m", "2Ki", "15.25s"].map(Value::from));
+        let containers: [(Box<str>, Usage); 2] =
+            [("a".into(), usage(5, 100_000_000, 1 << 20)), ("b".into(), usage(5, 50_000_000, 1 << 20))];
+        let pod = pod_metrics(&meta(json!({"name": "p", "namespace": "d"})), &containers, now()).unwrap();
+        assert_eq!(PodMetrics.cells(&pod, now()), ["p", "150m", "2Mi", "15.25s"].map(Value::from));
+    }
+
+    #[test]
+    fn durations_are_written_like_gos() {
+        for (millis, text) in [
+            (0, "0s"),
+            (250, "250ms"),
+            (1_000, "1s"),
+            (10_000, "10s"),
+            (15_001, "15.001s"),
+            (60_000, "1m0s"),
+            (63_500, "1m3.5s"),
+            (3_600_000, "1h0m0s"),
+        ] {
+            assert_eq!(duration(Duration::from_millis(millis)), text);
+        }
+    }
+}

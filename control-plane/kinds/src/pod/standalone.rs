@@ -1,0 +1,35 @@
+//! Pods that exist without the API server: static pods.
+
+use jiff::Timestamp;
+use serde_json::Value;
+use skep_api::{Context, FieldValidation, Resource};
+use skep_object::FieldError;
+use skep_object::validation::metadata;
+use std::sync::{Arc, LazyLock};
+
+/// The row of pods in the table of resources.
+static PODS: LazyLock<Option<Arc<Resource>>> =
+    LazyLock::new(|| crate::table().get("", "v1", "pods").cloned());
+
+/// Sets the defaults of a new pod, calls `complete`, and validates the result. The error says what is invalid.
+pub fn admit_static(
+    tree: &mut Value,
+    duplicates: &[String],
+    now: Timestamp,
+    complete: &dyn Fn(&mut Value) -> Result<(), String>,
+) -> Result<(), String> {
+    let row = PODS.as_ref().ok_or("the schema of pods is missing")?;
+    row.check(tree, duplicates, FieldValidation::Warn).map_err(|status| status.message)?;
+    row.apply_defaults(tree).map_err(|status| status.message)?;
+    row.strategy.default(tree);
+    row.strategy.prepare_create(tree, &Context { now, user: "" });
+    complete(tree)?;
+    let mut errors =
+        metadata::validate_create(tree, true, |name, prefix| row.strategy.validate_name(name, prefix));
+    errors.extend(row.strategy.validate(tree));
+    errors.extend(row.strategy.validate_create(tree));
+    if !errors.is_empty() {
+        return Err(errors.iter().map(FieldError::to_string).collect::<Vec<_>>().join("; "));
+    }
+    Ok(())
+}

@@ -1,0 +1,5 @@
+//! Tests of generic code with the built-in kinds.
+
+mod openapi;
+mod table;
+mod updates;
