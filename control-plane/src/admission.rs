@@ -1,8 +1,8 @@
 //! Flags of the built-in admission plugins.
 
 use clap::Args;
-use skep_apiserver::admission::{Plugin, Settings};
-use skep_apiserver::alloc::Cidr;
+use ipnet::IpNet;
+use skep_admission::{Plugin, Settings};
 use skep_kinds::podsecurity::Level;
 
 /// Flags of admission.
@@ -17,7 +17,7 @@ pub(crate) struct AdmissionFlags {
     disable_admission_plugins: Option<List<Plugin>>,
     /// CIDRs from which Services may take new externalIPs; empty for none. Default: any address
     #[arg(long, value_name = "LIST", value_parser = ranges)]
-    external_ip_ranges: Option<List<Cidr>>,
+    external_ip_ranges: Option<List<IpNet>>,
     /// Pod Security level of namespaces without the label pod-security.kubernetes.io/enforce: privileged, baseline or restricted
     #[arg(long, value_name = "LEVEL", default_value = "privileged", value_parser = level)]
     pod_security_default: Level,
@@ -50,11 +50,13 @@ fn plugins(text: &str) -> Result<List<Plugin>, String> {
     list(text, str::parse)
 }
 
-fn ranges(text: &str) -> Result<List<Cidr>, String> {
+fn ranges(text: &str) -> Result<List<IpNet>, String> {
     let invalid = |range: &str| {
         format!("{range} is no CIDR: expected one such as 192.0.2.0/24, or 192.0.2.7/32 for one address")
     };
-    list(text, |range| Cidr::any(range).ok_or_else(|| invalid(range)))
+    list(text, |range| {
+        range.parse::<IpNet>().ok().filter(|net| *net == net.trunc()).ok_or_else(|| invalid(range))
+    })
 }
 
 impl AdmissionFlags {
@@ -62,7 +64,7 @@ impl AdmissionFlags {
         Settings {
             enabled: self.enable_admission_plugins.iter().flatten().copied().collect(),
             disabled: self.disable_admission_plugins.iter().flatten().copied().collect(),
-            external_ip_ranges: self.external_ip_ranges.as_deref().map(<[Cidr]>::to_vec),
+            external_ip_ranges: self.external_ip_ranges.as_deref().map(<[IpNet]>::to_vec),
             pod_security_default: Some(self.pod_security_default).filter(|level| *level != Level::Privileged),
             pod_security_exempt: self.pod_security_exempt_namespaces.to_vec(),
         }

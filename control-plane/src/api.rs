@@ -3,22 +3,22 @@
 use crate::health::Health;
 use crate::setup::Setup;
 use crate::shared;
-use skep_apiserver::admission::{AdmissionWebhooks, BuiltIn};
+use skep_admission::{AdmissionWebhooks, BuiltIn};
 use skep_apiserver::aggregation::Aggregator;
 use skep_apiserver::alloc::Services;
-use skep_apiserver::auth::Authn;
-use skep_apiserver::auth::token::TokenRequests;
-use skep_apiserver::authz::Rbac;
 use skep_apiserver::background::Background;
-use skep_apiserver::cache::Caches;
-use skep_apiserver::dial::Dialer;
 use skep_apiserver::endpoints::Endpoints;
-use skep_apiserver::pki::ServerCertificates;
 use skep_apiserver::rotation::{self, Rotation};
 use skep_apiserver::servers::{self, Servers};
 use skep_apiserver::snapshots::{self, SnapshotHandler};
-use skep_apiserver::tokenuse::TokenUses;
-use skep_apiserver::{ApiServer, Handlers, Limits, Parts, custom, tls};
+use skep_apiserver::{ApiServer, Handlers, Limits, Parts, custom};
+use skep_auth::authn::Authn;
+use skep_auth::authn::token::TokenRequests;
+use skep_auth::authn::token_use::TokenUses;
+use skep_auth::authz::Rbac;
+use skep_dial::Dialer;
+use skep_pki::{ServerCertificates, tls};
+use skep_registry::cache::Caches;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -30,7 +30,7 @@ pub(crate) async fn api_server(
 ) -> anyhow::Result<(Background, Arc<Rotation>)> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
-    let caches = Caches::start(store.clone(), skep_kinds::table()).await?;
+    let caches = Caches::start(store.clone(), skep_api::resource::table()).await?;
     let rbac = Arc::new(identity.authorizer(Rbac::new(caches.clone()))?);
     let keys = &keyring.keys;
     let token_uses = TokenUses::default();

@@ -4,7 +4,7 @@ use anyhow::{bail, ensure};
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use skep_apiserver::audit::{Audit, Batch, Config, Format, LogConfig, Mode, Rotation, WebhookConfig};
-use skep_apiserver::parse_duration;
+use skep_object::duration::parse as parse_duration;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Signs the certificates and tokens that controllers issue.
 
 use anyhow::Context;
-use skep_apiserver::auth::jwt::{Keys, LEGACY_ISSUER, LegacyClaims};
-use skep_apiserver::pki::Pki;
 use skep_apiserver::rotation::Rotation;
+use skep_auth::authn::jwt::{Keys, LEGACY_ISSUER, LegacyClaims};
 use skep_controllers::{AccountToken, Authority};
 use skep_object::certificates::Request;
+use skep_pki::Pki;
 use std::path::Path;
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
 //! Health checks of the server: `/livez`, `/readyz` and the ComponentStatus objects.
 
 use skep_apiserver::bootstrap;
-use skep_apiserver::cache::Caches;
 use skep_apiserver::endpoints::Check;
-use skep_apiserver::hooks::{Source, SourceObjects, SourceQuery};
 use skep_kinds::component::component;
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{Source, SourceObjects, SourceQuery};
 use skep_store::Store;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

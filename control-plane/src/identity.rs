@@ -6,11 +6,11 @@ use anyhow::{Context, bail, ensure};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use skep_api::expressions::identity::IdentityCompiler;
-use skep_apiserver::auth::{self, Authn, FrontProxySettings, OidcSettings, TokenWebhookSettings};
-use skep_apiserver::authz::{self, AuthorizationWebhookSettings, Rbac};
-use skep_apiserver::parse_duration;
+use skep_auth::authn::{self, Authn, FrontProxySettings, OidcSettings, TokenWebhookSettings};
+use skep_auth::authz::{self, AuthorizationWebhookSettings, Rbac};
 use skep_cel::IdentityRules;
 use skep_client::text;
+use skep_object::duration::parse as parse_duration;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +144,7 @@ impl Identity {
             cache_ttl: self.authentication_token_webhook_cache_ttl,
             version: self.authentication_token_webhook_version.clone(),
         };
-        let settings = auth::Settings {
+        let settings = authn::Settings {
             configuration: self.authentication_config.clone(),
             oidc: self.oidc()?,
             webhook: self.authentication_token_webhook_config_file.as_ref().map(webhook),

@@ -4,8 +4,8 @@ use crate::flags::Serve;
 use crate::shared;
 use anyhow::Context;
 use skep_apiserver::alloc::Ranges;
-use skep_apiserver::pki::ServingNames;
 use skep_controllers::ClusterDns;
+use skep_pki::ServingNames;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 

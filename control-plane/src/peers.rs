@@ -1,8 +1,8 @@
 //! Connections with the other servers of the cluster.
 
 use anyhow::Context;
-use skep_apiserver::pki::Pki;
 use skep_peers::{GrpcTransport, Identity};
+use skep_pki::Pki;
 use skep_store::{Replication, Store};
 use std::net::SocketAddr;
 use std::sync::Arc;

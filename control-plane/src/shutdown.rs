@@ -1,6 +1,6 @@
 //! The time between the request to stop and the end of service.
 
-use skep_apiserver::parse_duration;
+use skep_object::duration::parse as parse_duration;
 use std::time::Duration;
 
 /// Flags of shutdown.

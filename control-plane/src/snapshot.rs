@@ -2,9 +2,10 @@
 
 use anyhow::anyhow;
 use clap::Args;
+use skep_apiserver::ApiServer;
 use skep_apiserver::encryption::{EncryptionError, Settings};
 use skep_apiserver::snapshots::{self, SnapshotSchedule};
-use skep_apiserver::{ApiServer, parse_duration};
+use skep_object::duration::parse as parse_duration;
 use skep_store::StoreError;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -7,15 +7,11 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::{Value, json};
-use skep_apiserver::admission::BuiltIn;
-use skep_apiserver::auth::jwt::Keys;
-use skep_apiserver::auth::{Authn, certificate_user};
-use skep_apiserver::authz::{Rbac, defaults};
-use skep_apiserver::cache::Caches;
-use skep_apiserver::pki::Pki;
-use skep_apiserver::{
-    ApiServer, Handlers, Limits, Parts, TxnExtras, TxnHook, UserInfo, WriteRequest, reviews,
-};
+use skep_admission::BuiltIn;
+use skep_apiserver::{ApiServer, Handlers, Limits, Parts, reviews};
+use skep_auth::authn::Authn;
+use skep_auth::authn::jwt::Keys;
+use skep_auth::authz::{Rbac, defaults};
 use skep_client::election::{Candidate, release};
 use skep_client::{Client, Collection, DeleteOptions, Informer, Patch, Target, WriteOptions};
 use skep_controllers::{
@@ -24,6 +20,10 @@ use skep_controllers::{
 use skep_object::certificates::Request;
 use skep_object::local_volumes::{self, LocalVolumes};
 use skep_object::{Object, Status, load_balancer};
+use skep_pki::{Pki, certificate_user};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
+use skep_registry::request::UserInfo;
 use skep_store::{Compare, Store};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +68,7 @@ async fn start_cluster() -> Cluster {
 async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(skep_store::Config::new(dir.path().join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
+    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
     let pki = Pki::open_or_create(&dir.path().join("pki"), Timestamp::now()).unwrap();
     let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
     let rbac = Arc::new(Rbac::new(caches.clone()));

@@ -4,16 +4,17 @@
 
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_apiserver::admission::BuiltIn;
-use skep_apiserver::auth::Authn;
-use skep_apiserver::auth::jwt::Keys;
-use skep_apiserver::authz::Rbac;
-use skep_apiserver::cache::Caches;
-use skep_apiserver::dial::Dialer;
-use skep_apiserver::pki::{Pki, ServerCertificates, ServingNames};
-use skep_apiserver::{ApiServer, Handlers, Limits, Parts, UserInfo, custom, tls};
+use skep_admission::BuiltIn;
+use skep_apiserver::{ApiServer, Handlers, Limits, Parts, custom};
+use skep_auth::authn::Authn;
+use skep_auth::authn::jwt::Keys;
+use skep_auth::authz::Rbac;
 use skep_client::{Client, Collection};
+use skep_dial::Dialer;
 use skep_object::GroupVersionKind;
+use skep_pki::{Pki, ServerCertificates, ServingNames, tls};
+use skep_registry::cache::Caches;
+use skep_registry::request::UserInfo;
 use skep_store::Store;
 use std::path::Path;
 use std::process::Command;
@@ -25,7 +26,7 @@ const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released.tar.x
 
 async fn api_server(dir: &Path) -> Arc<ApiServer> {
     let store = Store::open(skep_store::Config::new(dir.join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
+    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
     let now = Timestamp::now();
     let pki = Arc::new(Pki::open_or_create(&dir.join("pki"), now).unwrap());
     let admin = (dir.join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());

@@ -4,9 +4,9 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use skep_apiserver::pki::Pki;
 use skep_client::{Client, Collection, Config, Credentials, DeleteOptions, HttpClient, WriteOptions};
 use skep_object::Status;
+use skep_pki::Pki;
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

@@ -5,9 +5,9 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_apiserver::encryption::{self, Settings};
-use skep_apiserver::pki::Pki;
 use skep_apiserver::snapshots;
 use skep_client::{Client, Collection, HttpClient, Informer, ListOptions, WriteOptions};
+use skep_pki::Pki;
 use skep_store::Store;
 use std::path::Path;
 use std::process::{Child, Command, Output};

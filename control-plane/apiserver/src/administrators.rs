@@ -4,13 +4,13 @@
 //! kubeconfig for the group in that binding, so a binding with another group revokes all copies. No name is used twice: a binding that
 //! was deleted comes back with a new one.
 
-use crate::authz::defaults::GROUP;
-use crate::cache::store_key;
-use crate::pki::Pki;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_auth::authz::defaults::GROUP;
 use skep_client::{Client, Collection, Config, DeleteOptions, HttpClient, WriteOptions};
 use skep_object::{GroupResource, Status};
+use skep_pki::Pki;
+use skep_registry::cache::store_key;
 use std::path::{Path, PathBuf};
 
 /// Name of the ClusterRoleBinding.

@@ -9,61 +9,32 @@
 //! clients in this process, which pass the same handler chain.
 
 pub mod administrators;
-pub mod admission;
 pub mod aggregation;
 pub mod alloc;
-pub mod apiservices;
 pub mod audit;
-pub mod auth;
-pub mod authz;
-pub mod availability;
 pub mod background;
-mod bodies;
 pub mod bootstrap;
-pub mod cache;
-mod compaction;
 mod conditions;
 pub mod custom;
-pub mod dial;
 pub mod discovery;
-mod documents;
 pub mod encryption;
 pub mod endpoints;
-mod eviction;
-mod expiry;
 pub mod flowcontrol;
-mod gate;
-mod health;
-pub mod hooks;
+pub mod gate;
 mod http;
-mod local;
 pub mod nodes;
-pub mod pki;
+mod process_metrics;
 mod proxy;
-pub mod registry;
-pub mod request;
 pub mod resource_metrics;
 pub mod reviews;
 pub mod rotation;
 pub mod server;
 pub mod servers;
 pub mod snapshots;
-pub mod subresources;
-pub mod table;
-mod throttle;
-pub mod tls;
-pub mod tokenuse;
-mod verbs;
-pub mod webhook;
-mod websocket;
 
-pub use crate::http::{Metrics, parse_duration};
-pub use hooks::{
-    Action, ActionRequest, Admission, Authenticator, AuthorizedRequest, Authorizer, Body, Decision, Handler,
-    Handlers, Operation, TxnExtras, TxnHook, WriteRequest, full,
-};
-pub use request::{RequestInfo, UserInfo};
+pub use gate::{AuthorizedRequest, Handler, Handlers};
+pub use server::metrics::Metrics;
 pub use server::{ApiServer, Limits, Parts};
 
 #[cfg(test)]
-mod tests;
+pub mod tests;

@@ -1,14 +1,15 @@
 //! Authentication and authorization reviews, which are answered without being stored.
 
-use crate::auth::{Authn, jwt};
-use crate::authz::rbac::Access;
-use crate::authz::{Opinion, Rbac};
-use crate::hooks::{Action, ActionRequest, Handlers};
-use crate::registry::meta;
-use crate::request::UserInfo;
+use crate::gate::Handlers;
 use async_trait::async_trait;
 use serde_json::{Map, Value, json};
+use skep_auth::authn::{Authn, jwt};
+use skep_auth::authz::rbac::Access;
+use skep_auth::authz::{Opinion, Rbac};
 use skep_object::{FieldSelector, LabelSelector, Status};
+use skep_registry::hooks::{Action, ActionRequest};
+use skep_registry::registry::meta;
+use skep_registry::request::{UserInfo, user_value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -244,40 +245,9 @@ fn reviewed_user(body: &Value) -> UserInfo {
     UserInfo { name: name.to_owned(), uid: text(body, "/spec/uid").to_owned(), groups, extra }
 }
 
-/// A user as reviews show it.
-pub(crate) fn user_value(user: &UserInfo) -> Value {
-    let mut out = json!({"username": user.name, "groups": user.groups});
-    if !user.uid.is_empty() {
-        out["uid"] = user.uid.as_str().into();
-    }
-    if !user.extra.is_empty() {
-        out["extra"] = json!(user.extra);
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::secure::{ROOT, secure};
-
-    #[tokio::test]
-    async fn local_review_is_limited_to_the_namespace_of_its_path() {
-        let test_server = secure().await;
-        let path = "/apis/authorization.k8s.io/v1/namespaces/d/localsubjectaccessreviews";
-        for (metadata, namespace, code) in [
-            (json!({}), "d", 201),
-            (json!({"namespace": "d"}), "d", 201),
-            (json!({}), "default", 422),
-            (json!({"namespace": "default"}), "default", 400),
-        ] {
-            let attributes = json!({"namespace": namespace, "verb": "get", "resource": "pods"});
-            let spec = json!({"user": "jane", "resourceAttributes": attributes});
-            let review = json!({"metadata": metadata, "spec": spec});
-            let (found, why) = test_server.write(ROOT, "POST", path, review.clone()).await;
-            assert_eq!(found, code, "{review}: {why}");
-        }
-    }
 
     #[test]
     fn review_attributes_are_a_resource_or_a_path() {

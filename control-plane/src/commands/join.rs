@@ -2,9 +2,9 @@
 
 use anyhow::{Context, bail, ensure};
 use clap::Args;
-use skep_apiserver::pki::PkiError;
 use skep_apiserver::servers::join::{self, PendingJoin, Pin};
 use skep_client::{release, text};
+use skep_pki::PkiError;
 use std::path::{Path, PathBuf};
 
 /// Gets the keys and settings of a cluster, and writes them into an empty data directory.

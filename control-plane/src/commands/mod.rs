@@ -8,7 +8,7 @@ mod snapshot;
 
 use anyhow::Context;
 use clap::Subcommand;
-use skep_apiserver::pki::{self, Pki};
+use skep_pki::Pki;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -67,12 +67,12 @@ impl Command {
         match self {
             Command::Kubeconfig { data_dir, user, groups, server } => {
                 let pki = Pki::open(&data_dir.join("pki"))?;
-                print!("{}", pki::kubeconfig(&pki, &user, &groups, &server, now)?);
+                print!("{}", skep_pki::kubeconfig(&pki, &user, &groups, &server, now)?);
                 Ok(())
             }
             Command::NodeCredentials { data_dir, node_name, node_ip, server, out } => {
                 let pki = Pki::open(&data_dir.join("pki"))?;
-                pki::node_credentials(&pki, &node_name, &node_ip, &server, &out, now)
+                skep_pki::node_credentials(&pki, &node_name, &node_ip, &server, &out, now)
                     .with_context(|| format!("node {node_name}"))
             }
             Command::Snapshot(command) => command.run(),

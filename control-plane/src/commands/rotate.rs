@@ -3,10 +3,10 @@
 use anyhow::anyhow;
 use clap::{Args, ValueEnum};
 use skep_apiserver::administrators::{KUBECONFIG, LocalServer};
-use skep_apiserver::parse_duration;
-use skep_apiserver::pki::Subject;
 use skep_apiserver::rotation::command::Command;
 use skep_object::Status;
+use skep_object::duration::parse as parse_duration;
+use skep_pki::Subject;
 use std::path::PathBuf;
 use std::time::Duration;
 

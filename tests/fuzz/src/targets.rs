@@ -9,8 +9,6 @@ use hickory_proto::op::Message;
 use serde_json::{Value, json};
 use skep_api::patch::{self, PatchType};
 use skep_api::{ResourceTable, protobuf};
-use skep_apiserver::RequestInfo;
-use skep_apiserver::registry::Token;
 use skep_cel::{Decl, Env, Program};
 use skep_dns::access::Access;
 use skep_dns::core::{Domain, Zone};
@@ -22,6 +20,8 @@ use skep_dns::upstream::{UpstreamSource, Upstreams};
 use skep_dns::view::View;
 use skep_object::decode::{Format, decode};
 use skep_object::{FieldSelector, LabelSelector, Quantity, Status};
+use skep_registry::registry::Token;
+use skep_registry::request::RequestInfo;
 
 /// A parser to test.
 #[derive(Debug)]
@@ -180,7 +180,7 @@ static OBJECT: LazyLock<Value> = LazyLock::new(|| {
             "tolerations": [{"key": "k"}]}})
 });
 
-static TABLE: LazyLock<ResourceTable> = LazyLock::new(skep_kinds::table);
+static TABLE: LazyLock<ResourceTable> = LazyLock::new(skep_api::resource::table);
 
 fn patch(bytes: &[u8]) {
     let Some(patch) = tree(bytes, Format::Json) else { return };

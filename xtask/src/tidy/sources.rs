@@ -8,22 +8,22 @@ const MAX_LINES: usize = 800;
 /// Prefixes of the paths of pure code, which uses no clock, runtime or I/O. At least one file must match each.
 const PURE: &[&str] = &[
     "control-plane/api/src/",
-    "control-plane/apiserver/src/admission/policies/evaluation.rs",
-    "control-plane/apiserver/src/admission/webhooks/conditions.rs",
-    "control-plane/apiserver/src/admission/webhooks/matching.rs",
-    "control-plane/apiserver/src/admission/webhooks/patch.rs",
-    "control-plane/apiserver/src/admission/webhooks/reinvocation.rs",
-    "control-plane/apiserver/src/admission/webhooks/review.rs",
+    "control-plane/admission/src/policies/evaluation.rs",
+    "control-plane/admission/src/webhooks/conditions.rs",
+    "control-plane/admission/src/webhooks/matching.rs",
+    "control-plane/admission/src/webhooks/patch.rs",
+    "control-plane/admission/src/webhooks/reinvocation.rs",
+    "control-plane/admission/src/webhooks/review.rs",
     "control-plane/apiserver/src/audit/event.rs",
     "control-plane/apiserver/src/audit/names.rs",
     "control-plane/apiserver/src/audit/policy.rs",
     "control-plane/apiserver/src/audit/read.rs",
-    "control-plane/apiserver/src/auth/document.rs",
-    "control-plane/apiserver/src/auth/oidc/configuration.rs",
-    "control-plane/apiserver/src/auth/oidc/mapping.rs",
-    "control-plane/apiserver/src/auth/oidc/signature.rs",
-    "control-plane/apiserver/src/auth/oidc/validation.rs",
-    "control-plane/apiserver/src/authz/configuration.rs",
+    "control-plane/auth/src/document.rs",
+    "control-plane/auth/src/authn/oidc/configuration.rs",
+    "control-plane/auth/src/authn/oidc/mapping.rs",
+    "control-plane/auth/src/authn/oidc/signature.rs",
+    "control-plane/auth/src/authn/oidc/validation.rs",
+    "control-plane/auth/src/authz/configuration.rs",
     "control-plane/apiserver/src/encryption/configuration.rs",
     "control-plane/apiserver/src/encryption/plan.rs",
     "control-plane/apiserver/src/encryption/wire.rs",
@@ -151,12 +151,12 @@ const IMPURE: &[&str] = &[
 
 /// Prefixes of the paths of generic code, which is the same for all kinds; as in [`PURE`].
 const GENERIC: &[&str] = &[
-    "control-plane/apiserver/src/cache/",
-    "control-plane/apiserver/src/discovery/mod.rs",
+    "control-plane/registry/src/cache/",
+    "control-plane/apiserver/src/discovery.rs",
     "control-plane/apiserver/src/http/",
-    "control-plane/apiserver/src/registry/",
-    "control-plane/apiserver/src/request.rs",
-    "control-plane/apiserver/src/table.rs",
+    "control-plane/registry/src/registry/",
+    "control-plane/registry/src/request.rs",
+    "control-plane/apiserver/src/http/table.rs",
     "control-plane/store/src/",
 ];
 
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn kind_in_generic_code_is_reported() {
         let faults = check(&[source(
-            "control-plane/apiserver/src/registry/get.rs",
+            "control-plane/registry/src/registry/get.rs",
             "if resource == \"pods\" {}\nlet x = \"podsy\";\n",
         )]);
         assert_eq!(faults.len(), 1);

@@ -5,7 +5,7 @@
 //! Patches, server-side apply and OpenAPI use the same table.
 
 mod builtin;
-mod check;
+pub mod check;
 pub mod empty;
 pub use empty::is_empty;
 mod defaults;

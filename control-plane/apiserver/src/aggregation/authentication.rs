@@ -1,10 +1,10 @@
 //! Maintains the ConfigMap that tells aggregated servers whose client certificates and which headers to trust.
 
-use super::identity::{EXTRA, GROUP, UID, USER};
-use crate::pki::FRONT_PROXY_CLIENT;
+use crate::proxy::identity::{EXTRA, GROUP, UID, USER};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
 use skep_object::Status;
+use skep_pki::FRONT_PROXY_CLIENT;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,8 +2,6 @@
 
 use super::Aggregator;
 use super::connection::decode;
-use crate::hooks::full;
-use crate::request::{RequestInfo, UserInfo};
 use crate::server::ApiServer;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -20,6 +18,8 @@ use skep_client::{
     WriteOptions,
 };
 use skep_object::{Object, Status};
+use skep_registry::hooks::full;
+use skep_registry::request::{RequestInfo, UserInfo};
 use skep_store::Term;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +67,7 @@ impl AggregatedClient {
     ) -> Result<Response<Incoming>, Status> {
         let (path, query) = line.split_once('?').unwrap_or((line, ""));
         let info = RequestInfo::parse(method.as_str(), path, query);
-        self.server.authorize_request(&self.user, &info).await?;
+        self.server.gate.authorize_request(&self.user, &info).await?;
         let route = self.aggregator.route(&info).ok_or_else(Status::unknown_path)?;
         let mut request = Request::builder()
             .method(method)

@@ -1,12 +1,8 @@
 //! Requests to aggregated servers: over TLS with the front-proxy client certificate, to an endpoint of their Service.
 
 use super::forward::Route;
-use super::identity;
 use super::registration::Backend;
-use crate::dial::{Destination, DialError, Dialer, Services};
-use crate::hooks::{Body, full};
-use crate::request::{RequestInfo, UserInfo};
-use crate::tls::{self, Configurations, CurrentCertificate, TlsError};
+use crate::proxy::identity;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::header::{ACCEPT, HOST, HeaderValue, IF_NONE_MATCH, USER_AGENT};
@@ -17,7 +13,11 @@ use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::{CertificateDer, ServerName};
 use serde_json::Value;
+use skep_dial::{Destination, DialError, Dialer, Services};
 use skep_object::Status;
+use skep_pki::tls::{self, Configurations, CurrentCertificate, TlsError};
+use skep_registry::hooks::{Body, full};
+use skep_registry::request::{RequestInfo, UserInfo};
 use skep_streams::upgrade::is_upgrade;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,25 +1,27 @@
 //! Forwards requests of clients to aggregated servers. Bodies are streamed in both directions, and upgraded connections copied.
 
+use super::Aggregator;
 use super::connection::ConnectionError;
 use super::registration::{Backend, Registration};
-use super::{Aggregator, identity};
-use crate::dial::{incoming, unreachable};
-use crate::hooks::{AuthorizedRequest, Body, Handler, full};
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::proxy;
-use crate::request::{RequestInfo, UserInfo};
+use crate::proxy::identity;
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
+use skep_dial::webhook::Aggregated;
+use skep_dial::{incoming, unreachable};
 use skep_object::Status;
+use skep_registry::hooks::{Body, full};
+use skep_registry::request::{RequestInfo, UserInfo};
 use skep_streams::upgrade::is_upgrade;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Time limit of discovery requests: clients send one for each group version.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Subresources whose requests may take any time.
-const LONG_RUNNING: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
 
 /// The way to the aggregated server of a request.
 pub(crate) struct Route {
@@ -53,12 +55,6 @@ impl Route {
             return Some((info.group.as_str(), info.version.as_str()));
         }
         version_path(&info.path)
-    }
-
-    /// Whether a request may take any time: watches, logs, proxies and streams. Another one that asks for an upgrade has a seat and a time
-    /// limit until the answer.
-    pub(crate) fn is_long_running(info: &RequestInfo) -> bool {
-        info.is_resource && (info.verb == "watch" || LONG_RUNNING.contains(&info.subresource.as_str()))
     }
 
     /// Sends a request as `user` and returns the server's response.
@@ -126,22 +122,6 @@ impl Handler for Route {
     }
 }
 
-impl Aggregator {
-    /// Sends a request of this server to the aggregated server that its path belongs to.
-    ///
-    /// # Errors
-    /// 404 if there is no such server; otherwise as [`Route::send`].
-    pub(crate) async fn send_own(
-        self: &Arc<Self>,
-        request: Request<Body>,
-    ) -> Result<Response<Incoming>, Status> {
-        let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
-        let info = RequestInfo::parse(request.method().as_str(), path, query);
-        let route = self.route(&info).ok_or_else(Status::unknown_path)?;
-        route.send(&UserInfo::new("system:apiserver", &["system:masters"]), request).await
-    }
-}
-
 fn unavailable() -> Status {
     Status::unavailable("service unavailable")
 }
@@ -157,6 +137,20 @@ fn as_text(status: Status) -> Result<Response<Body>, Status> {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     Ok(response)
+}
+
+impl Aggregated for Aggregator {
+    fn send_own(
+        self: Arc<Self>,
+        request: Request<Body>,
+    ) -> BoxFuture<'static, Result<Response<Incoming>, Status>> {
+        Box::pin(async move {
+            let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
+            let info = RequestInfo::parse(request.method().as_str(), path, query);
+            let route = self.route(&info).ok_or_else(Status::unknown_path)?;
+            route.send(&UserInfo::new("system:apiserver", &["system:masters"]), request).await
+        })
+    }
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
 //! API aggregation: an aggregated API server serves the group versions whose APIServices name its Service.
 //!
 //! This server authenticates and authorizes their requests and forwards them. It checks whether the aggregated servers are
-//! available ([`availability`](crate::availability)), and includes their group versions in its own discovery and OpenAPI documents,
+//! available ([`availability`](crate::aggregation::availability)), and includes their group versions in its own discovery and OpenAPI documents,
 //! from copies that are read in the background.
 
+pub mod apiservices;
 mod authentication;
+pub mod availability;
 mod client;
 mod connection;
 mod discovery;
 mod follow;
 mod forward;
-mod identity;
 mod openapi;
 mod openapi_document;
 mod peers;
@@ -20,16 +21,12 @@ mod swagger;
 pub(crate) mod tests;
 
 pub(crate) use forward::Route;
-pub(crate) use identity::remove as remove_identity;
 pub use peers::AggregatedResource;
 pub(crate) use peers::Peers;
 pub(crate) use registration::Backend;
 
-use crate::availability;
-use crate::cache::{CachedIndex, Caches};
-use crate::dial::{Dialer, Services};
-use crate::pki::{Authorities, ServerCertificates};
-use crate::request::{RequestInfo, UserInfo};
+use crate::gate::Handler;
+
 use crate::server::ApiServer;
 use connection::{Connections, OwnRequest};
 use futures::StreamExt;
@@ -37,7 +34,11 @@ use futures::stream::FuturesUnordered;
 use peers::VersionDocuments;
 use registration::{Registration, Registrations};
 use skep_client::Client;
+use skep_dial::{Dialer, Services};
 use skep_object::GroupVersion;
+use skep_pki::{Authorities, ServerCertificates};
+use skep_registry::cache::{CachedIndex, Caches};
+use skep_registry::request::{RequestInfo, UserInfo};
 use skep_store::Term;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,7 +77,10 @@ impl Aggregator {
 
     /// Makes `server` forward the requests of aggregated group versions. Only the first call has an effect.
     pub fn attach(self: &Arc<Self>, server: &ApiServer) {
-        let _ = server.aggregator.set(self.clone());
+        let this = self.clone();
+        let route =
+            move |info: &RequestInfo| this.route(info).map(|route| Arc::new(route) as Arc<dyn Handler>);
+        let _ = server.gate.aggregated.set(Box::new(route));
     }
 
     /// Checks the aggregated servers, and maintains the ConfigMap with which they authenticate this server, until the future is

@@ -2,14 +2,15 @@
 
 use super::peers::OpenApi3;
 use super::{Aggregator, Peers};
-use crate::documents::{Document, accepted, form};
-use crate::endpoints::text_response;
-use crate::hooks::{AuthorizedRequest, Body, Handler};
+use crate::gate::{AuthorizedRequest, Handler};
+use crate::http::document::{Document, accepted, form};
+use crate::http::response::text_response;
 use bytes::Bytes;
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::Value;
 use skep_api::openapi::gnostic::v3;
 use skep_object::{GroupVersion, Status};
+use skep_registry::hooks::Body;
 use std::sync::Arc;
 
 impl Aggregator {

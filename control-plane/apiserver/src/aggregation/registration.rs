@@ -1,10 +1,10 @@
 //! The APIServices, indexed by group and version.
 
-use crate::apiservices::{GROUP, RESOURCE};
-use crate::cache::Index;
+use crate::aggregation::apiservices::{GROUP, RESOURCE};
 use crate::conditions;
 use serde_json::Value;
 use skep_object::{GroupVersion, Object};
+use skep_registry::cache::Index;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -10,13 +10,13 @@ mod tests;
 pub use plan::{Claim, Plan, PortRange, plan};
 pub use range::{Cidr, CidrError, Pools, Ranges};
 
-use crate::cache::Caches;
-use crate::hooks::{TxnExtras, TxnHook, WriteRequest};
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use skep_object::labels::OF_SERVICES;
 use skep_object::{GroupResource, Object, Status};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
 use skep_store::{Compare, Op};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl Claim {
 fn address_key(claim: &Claim) -> Option<Bytes> {
     let Claim::Ip(ip) = claim else { return None };
     let resource = GroupResource::new("networking.k8s.io", "ipaddresses");
-    Some(crate::cache::store_key(&resource, "", &ip.to_string()).into())
+    Some(skep_registry::cache::store_key(&resource, "", &ip.to_string()).into())
 }
 
 /// The IPAddress object of a Service's address.

@@ -60,18 +60,6 @@ impl Cidr {
         (value & host_bits == 0).then_some(Cidr { base, bits })
     }
 
-    /// Parses a CIDR of any size, for [`Cidr::covers`].
-    pub fn any(text: &str) -> Option<Self> {
-        Cidr::parse(text, 0..=32, 0..=128)
-    }
-
-    /// Whether an address has the prefix, be it usable or not.
-    pub fn covers(&self, ip: IpAddr) -> bool {
-        let ((base, width), (value, _)) = (number(self.base), number(ip));
-        let prefix = (base ^ value).checked_shr(width - u32::from(self.bits));
-        ip.is_ipv4() == self.base.is_ipv4() && prefix.unwrap_or(0) == 0
-    }
-
     /// Number of usable addresses: all except the network address and, for IPv4, the broadcast address.
     pub fn size(&self) -> u64 {
         let (_, width) = number(self.base);

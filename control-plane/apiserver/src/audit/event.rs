@@ -1,11 +1,11 @@
 //! Audit events (`audit.k8s.io/v1` `Event`) and their text.
 
 use super::policy::{Level, Stage};
-use crate::request::UserInfo;
 use bytes::Bytes;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
+use skep_registry::request::UserInfo;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -1,9 +1,9 @@
 //! What the head of a request says.
 
 use super::event::ObjectReference;
-use crate::request::RequestInfo;
 use http::HeaderMap;
 use http::header::{HeaderName, USER_AGENT};
+use skep_registry::request::RequestInfo;
 use std::net::IpAddr;
 
 /// Header with the audit ID, in requests and responses.

@@ -3,7 +3,6 @@
 //! The policy decides about each request, a recorder collects what its handlers know, and [`Audit`] writes the events. Without an
 //! [`Audit`], a request costs one comparison.
 
-mod client;
 mod config;
 mod counters;
 mod event;
@@ -19,17 +18,15 @@ mod recorder;
 mod tests;
 mod webhook;
 
-pub(crate) use client::client;
 pub use config::{Batch, Config, Format, LogConfig, Mode, Rotation, WebhookConfig};
 pub(crate) use incoming::{AUDIT_ID, Incoming};
 pub(crate) use recorder::{Recorder, RequestAudit};
 
-use crate::auth::reload::{self, ConfigurationFile};
-use crate::server::ApiServer;
 use counters::{Counters, Plugin};
 use event::Event;
 use parking_lot::{Mutex, RwLock};
 use policy::{Level, Policy};
+use skep_auth::reload::{self, ConfigurationFile};
 use skep_metrics::Exposition;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -174,15 +171,6 @@ impl Audit {
     /// Appends the metrics.
     pub(crate) fn expose(&self, out: &mut Exposition) {
         self.shared.counters.expose(out);
-    }
-}
-
-impl ApiServer {
-    /// Records the requests of this server. Call it before [`ApiServer::local_client`], whose clients are recorded only from then on.
-    pub fn record_with(&self, audit: Arc<Audit>) {
-        if self.audit.set(audit.clone()).is_ok() {
-            self.metrics.include(move |out| audit.expose(out));
-        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The audit policy: which requests are recorded, and how much of them. Pure; [`read`](super::read) decodes it.
 
-use crate::request::{RequestInfo, UserInfo};
+use skep_registry::request::{RequestInfo, UserInfo};
 
 /// How much of a request is recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

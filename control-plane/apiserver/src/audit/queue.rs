@@ -2,7 +2,7 @@
 
 use super::Shared;
 use super::config::Batch;
-use crate::throttle::Throttle;
+use skep_registry::throttle::Throttle;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};

@@ -1,8 +1,8 @@
 //! Decodes audit policies: every mistake is reported with its place.
 
 use super::policy::{Extent, GroupResources, Level, Policy, Rule, Stage, Stages};
-use crate::auth::document::{self, Node, UNKNOWN};
-use crate::auth::text;
+use skep_auth::document::{self, Node, UNKNOWN};
+use skep_auth::text;
 use skep_object::decode::{Format, decode};
 use skep_object::{FieldError, names};
 

@@ -91,9 +91,9 @@ fn revise(mut have: Value, desired: &Value, is_mandatory: bool) -> Option<Value>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::UserInfo;
     use crate::tests::secure::{ROOT, secure};
     use serde_json::json;
+    use skep_registry::request::UserInfo;
 
     fn find(list: Vec<Value>, name: &str) -> Value {
         list.into_iter().find(|object| object["metadata"]["name"] == name).unwrap()

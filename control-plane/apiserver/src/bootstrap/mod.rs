@@ -9,12 +9,12 @@ mod tests;
 pub(crate) use flow_control::maintain as maintain_flow_control;
 
 use crate::administrators;
-use crate::authz::defaults;
-use crate::cache::{Caches, store_key};
 use futures::{TryStreamExt, stream};
 use serde_json::Value;
+use skep_auth::authz::defaults;
 use skep_client::{Client, ClientExt, Collection, DeleteOptions, ListOptions, WriteOptions};
 use skep_object::{GroupResource, Status};
+use skep_registry::cache::{Caches, store_key};
 use skep_store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
 //! Reconciles existing objects with their defaults; the functions return none if nothing must change.
 
-use crate::authz::defaults::AUTOUPDATE;
 use serde_json::Value;
+use skep_auth::authz::defaults::AUTOUPDATE;
 
 fn is_auto_updated(have: &Value) -> bool {
     have.pointer("/metadata/annotations").and_then(|a| a.get(AUTOUPDATE)).and_then(Value::as_str)

@@ -1,6 +1,6 @@
 use super::{Config, objects, reconcile};
-use crate::authz::defaults;
 use serde_json::{Value, json};
+use skep_auth::authz::defaults;
 
 fn role() -> Value {
     json!({"metadata": {"name": "r", "labels": {"a": "b"}, "annotations": {defaults::AUTOUPDATE: "true"}},

@@ -1,9 +1,9 @@
 //! Computes the status of CustomResourceDefinitions.
 
 use crate::conditions::{Condition, all, find, set};
-use crate::registry::meta::text;
 use serde_json::Value;
 use skep_api::custom::{Names, Structural, validate_structure};
+use skep_registry::registry::meta::text;
 use std::collections::BTreeSet;
 
 /// Finalizer that keeps a definition until its objects are deleted.

@@ -1,10 +1,10 @@
 //! Conversion between the versions of a custom resource.
 
 use super::review;
-use crate::webhook::{TIMEOUT, Target, Webhooks, review_version};
 use serde_json::Value;
 use skep_api::custom::Custom;
 use skep_api::resource::{Convert, Converting};
+use skep_dial::webhook::{TIMEOUT, Target, Webhooks, review_version};
 use skep_object::{GroupVersion, GroupVersionKind, Status};
 use std::collections::HashMap;
 use std::sync::Arc;

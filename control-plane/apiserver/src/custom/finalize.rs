@@ -3,14 +3,14 @@
 use super::conditions::{self, Cleanup, FINALIZER, is_true};
 use super::{CustomResources, collection};
 use crate::conditions::changed;
-use crate::hooks::Origin;
-use crate::registry::Call;
-use crate::request::UserInfo;
 use crate::server::ApiServer;
 use serde_json::{Value, json};
 use skep_api::Resource;
 use skep_client::{Client, DeleteOptions, Patch, WriteOptions};
 use skep_object::Status;
+use skep_registry::hooks::Origin;
+use skep_registry::registry::Call;
+use skep_registry::request::UserInfo;
 use skep_store::Term;
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -5,7 +5,6 @@
 //! table, so a definition is `Established` only once its resources are served. A table may be a moment behind the definitions;
 //! requests wait for it ([`catch_up`]).
 
-pub(crate) mod catch_up;
 mod conditions;
 mod convert;
 mod finalize;
@@ -14,10 +13,8 @@ mod rows;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use crate::cache::{Caches, Lagged, Watcher};
-use crate::dial::{Dialer, Services};
+use crate::gate::catch_up::definitions;
 use crate::server::ApiServer;
-use crate::webhook::Webhooks;
 use conditions::UsedNames;
 use parking_lot::Mutex;
 use rows::ServedRows;
@@ -26,8 +23,11 @@ use skep_api::custom::Names;
 use skep_api::custom::rules::Compiler;
 use skep_api::{Resource, ResourceTable};
 use skep_client::{Client, Collection, WriteOptions};
+use skep_dial::webhook::Webhooks;
+use skep_dial::{Dialer, Services};
 use skep_kinds::custom::CustomResourceDefinition;
 use skep_object::{GroupResource, Object, Status};
+use skep_registry::cache::{Caches, Lagged, Watcher};
 use skep_store::{StoreError, Term};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -35,11 +35,6 @@ use std::time::Duration;
 
 /// Delay before a retry.
 const RETRY: Duration = Duration::from_millis(500);
-
-/// The resource of definitions.
-fn definitions() -> GroupResource {
-    GroupResource::new("apiextensions.k8s.io", "customresourcedefinitions")
-}
 
 fn collection() -> Collection {
     Collection::of("apiextensions.k8s.io", "v1", "customresourcedefinitions")
@@ -316,7 +311,7 @@ impl StatusController {
 
     /// Writes a status. Conflicts and deletions are ignored, because they trigger another round.
     async fn write_status(&self, new: Value) -> Result<(), Status> {
-        let name = crate::registry::meta::text(&new, "name").to_owned();
+        let name = skep_registry::registry::meta::text(&new, "name").to_owned();
         let target = collection().object(&name).sub("status");
         match self.client.update(&target, new, &WriteOptions::default()).await {
             Err(status) if !status.is_conflict() && !status.is_not_found() => {
@@ -357,10 +352,10 @@ fn drain(watcher: &mut Watcher) -> Result<(), Lagged> {
 impl CustomResources {
     /// The remaining objects of a definition, at most `limit` (0 means all).
     fn remaining(&self, row: &Resource, limit: usize) -> Result<Vec<Arc<Object>>, Status> {
-        let prefix = crate::cache::prefix_of(&row.stored_in());
+        let prefix = skep_registry::cache::prefix_of(&row.stored_in());
         let end = skep_store::prefix_end(prefix.as_bytes());
         let read = self.caches.store().range(prefix.as_bytes(), &end, limit, None);
-        let read = read.map_err(crate::cache::store_status)?;
+        let read = read.map_err(skep_registry::cache::store_status)?;
         read.kvs.iter().map(|kv| self.caches.object(row, kv)).collect()
     }
 }

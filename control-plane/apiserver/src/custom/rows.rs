@@ -2,12 +2,12 @@
 
 use super::conditions::is_true;
 use super::convert::{ConversionStrategy, VersionConverter, Versions};
-use crate::webhook::{Target, Webhooks};
 use serde_json::Value;
 use skep_api::custom::rules::Compiler;
 use skep_api::custom::{Conversion, Custom, Definition, Version};
 use skep_api::resource::{CustomRow, Stored};
 use skep_api::{Resource, SchemaRef, Subresource, compiling};
+use skep_dial::webhook::{Target, Webhooks};
 use skep_object::{GroupResource, GroupVersionKind};
 use std::sync::Arc;
 

@@ -3,9 +3,9 @@
 use super::keyfile::KeyFile;
 use super::provider::Provider;
 use super::{Encryption, EncryptionError, KMS_WAIT, Settings, configuration, plan};
-use crate::pki::PkiError;
-use crate::pki::files::write_file;
 use serde::{Deserialize, Serialize};
+use skep_pki::PkiError;
+use skep_pki::files::write_file;
 use skep_store::DataFormat;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

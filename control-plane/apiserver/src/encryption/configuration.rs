@@ -3,9 +3,9 @@
 
 use super::kms::Plugin;
 use super::provider::Provider;
-use crate::auth::document::{self, Node, joined};
-use crate::cache::{REGISTRY, prefix_of};
+use skep_auth::document::{self, Node, joined};
 use skep_object::{FieldError, GroupResource};
+use skep_registry::cache::{REGISTRY, prefix_of};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -25,7 +25,6 @@ mod wire;
 
 pub use commands::{enable, rotate, status};
 
-use crate::auth::reload::{ConfigurationFile, INTERVAL};
 use crate::endpoints::Check;
 use cipher::{Cipher, Keys};
 use configuration::Group;
@@ -34,6 +33,7 @@ use keyfile::{KeyFile, Record};
 use parking_lot::Mutex;
 use provider::Provider;
 use seal::{DataKey, KeyId};
+use skep_auth::reload::{ConfigurationFile, INTERVAL};
 use skep_store::{DataDir, DataFormat, Store, StoreError};
 use std::collections::HashMap;
 use std::fmt::Write;

@@ -32,7 +32,7 @@ fn dangling_condition(schema: &Value, exists: impl Fn(&str) -> bool, now: Timest
 }
 
 /// Runs the controller.
-pub(super) async fn run(client: Arc<dyn Client>) {
+pub(crate) async fn run(client: Arc<dyn Client>) {
     let levels = Informer::all(client.clone(), Collection::of(GROUP, "v1", "prioritylevelconfigurations"));
     let exists = |name: &str| levels.get("", name).is_some();
     let options =

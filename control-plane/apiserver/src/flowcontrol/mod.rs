@@ -14,16 +14,15 @@ pub(crate) use limiter::Classification;
 pub(crate) use pages::PAGES;
 pub(crate) use seat::Seat;
 
-use crate::bootstrap;
-use crate::cache::{Caches, Watcher};
-use crate::request::{RequestInfo, UserInfo};
-use crate::server::Limits;
+pub(crate) use dangling::run as maintain_conditions;
 use http::{HeaderMap, HeaderName};
 use limiter::{Clock, FlowSchema, Limiter, Outcome, PriorityLevel, list_seats};
 use parking_lot::Mutex;
 use skep_client::Client;
 use skep_metrics::Exposition;
 use skep_object::{GroupResource, Object, Status};
+use skep_registry::cache::{Caches, Watcher};
+use skep_registry::request::{RequestInfo, UserInfo};
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -38,11 +37,6 @@ const LEVEL_UID: HeaderName = HeaderName::from_static("x-kubernetes-pf-priorityl
 const ADJUSTMENT: Duration = Duration::from_secs(10);
 /// Maximum time in a queue.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
-
-/// Maintains the `Dangling` condition of FlowSchemas and the default objects.
-pub async fn run(client: Arc<dyn Client>) {
-    tokio::join!(dangling::run(client.clone()), bootstrap::maintain_flow_control(client));
-}
 
 /// Limits the requests that are handled at a time.
 pub(crate) struct FlowControl {
@@ -87,14 +81,14 @@ fn too_many(delay: u32) -> Status {
 
 impl FlowControl {
     /// Starts to follow the configuration. Must be called within a tokio runtime.
-    pub(crate) fn start(caches: Arc<Caches>, limits: &Limits) -> Arc<Self> {
-        let limiter = Limiter::new(u32::try_from(limits.seats).unwrap_or(u32::MAX), Duration::ZERO);
+    pub(crate) fn start(caches: Arc<Caches>, seats: usize, timeout: Duration) -> Arc<Self> {
+        let limiter = Limiter::new(u32::try_from(seats).unwrap_or(u32::MAX), Duration::ZERO);
         let this = Arc::new(FlowControl {
             caches,
             state: Mutex::new(State { limiter, waiting: HashMap::new() }),
             began: Instant::now(),
             clock: Clock(jiff::Timestamp::now()),
-            longest: limits.timeout,
+            longest: timeout,
         });
         tokio::spawn(follow(Arc::downgrade(&this)));
         this

@@ -1,12 +1,13 @@
 //! The debug pages.
 
 use super::FlowControl;
-use crate::hooks::{AuthorizedRequest, Body, Handler, full};
-use crate::request::param;
+use crate::gate::{AuthorizedRequest, Handler};
 use async_trait::async_trait;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use skep_object::Status;
+use skep_registry::hooks::{Body, full};
+use skep_registry::request::param;
 
 /// Prefix of the paths of the debug pages.
 pub(crate) const PAGES: &str = "/debug/api_priority_and_fairness/";

@@ -1,12 +1,12 @@
 //! The seats of a request, from its start until its response has been sent.
 
 use super::FlowControl;
-use crate::hooks::{Body, BodyError};
-use crate::request::RequestInfo;
 use bytes::Bytes;
 use http::Response;
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use skep_registry::hooks::{Body, BodyError};
+use skep_registry::request::RequestInfo;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};

@@ -3,13 +3,14 @@
 use crate::server::Limits;
 use crate::tests::secure::{ROOT, SecureServer, secure};
 use crate::tests::{TestServer, test_server_with};
-use crate::{AuthorizedRequest, Body, Handler, Handlers, full};
+use crate::{AuthorizedRequest, Handler, Handlers};
 use async_trait::async_trait;
 use futures::FutureExt;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_object::Status;
+use skep_registry::hooks::{Body, full};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,25 +1,27 @@
 //! The gate that every request passes, over HTTP and in this process.
 //!
-//! [`ApiServer::resolve`] finds what serves a request, and [`ApiServer::admit`] authorizes it. Only that returns a [`Permit`], which the
+//! [`Gate::resolve`] finds what serves a request, and [`Gate::admit`] authorizes it. Only that returns a [`Permit`], which the
 //! verbs on objects need, and only a [`Handover`] makes the [`AuthorizedRequest`] that a [`Handler`] needs. Their fields are private to this
 //! module.
 
+pub(crate) mod catch_up;
+mod handlers;
 mod rights;
 mod routes;
 #[cfg(test)]
 mod tests;
 
-use crate::aggregation::Route;
-use crate::audit::Recorder;
-use crate::authz::forbidden;
-use crate::custom::catch_up;
-use crate::hooks::{Body, Decision, Handler};
-use crate::request::{RequestInfo, UserInfo};
-use crate::server::ApiServer;
+pub use handlers::{Handler, Handlers};
 use http::{Method, Request, Response};
 use skep_api::Resource;
-use skep_object::Status;
+use skep_auth::authz::forbidden;
+use skep_object::{GroupResource, Status};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{Authorizer, Body, Decision, Origin};
+use skep_registry::registry::Call;
+use skep_registry::request::{RequestInfo, UserInfo};
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 /// What serves a request.
 enum Endpoint {
@@ -30,7 +32,7 @@ enum Endpoint {
     /// The handler of a path without a resource.
     Path(Arc<dyn Handler>),
     /// An aggregated API server.
-    Aggregated(Route),
+    Aggregated(Arc<dyn Handler>),
 }
 
 /// A request that is resolved, but not yet authorized. Only those who may send it learn that nothing serves it.
@@ -45,7 +47,7 @@ impl Resolved {
     pub(crate) fn is_connection(&self) -> bool {
         match self.endpoint {
             Ok(Endpoint::Connection(..)) => true,
-            Ok(Endpoint::Aggregated(_)) => Route::is_long_running(&self.info),
+            Ok(Endpoint::Aggregated(_)) => is_long_running(&self.info),
             _ => false,
         }
     }
@@ -69,6 +71,14 @@ pub(crate) struct Permit<'a> {
 }
 
 impl Permit<'_> {
+    /// The call of a request; for cluster-scoped objects the namespace is empty, whatever the path contains.
+    pub(crate) fn call<'a>(&'a self, dry_run: bool, manager: &'a str) -> Call<'a> {
+        let (user, info, row) = (self.user(), self.info(), self.row());
+        let namespace = if row.namespaced() { info.namespace.as_str() } else { "" };
+        let (subresource, name, origin) = (&info.subresource, &info.name, Origin::Client(""));
+        Call { user, row, subresource, namespace, name, dry_run, manager, origin, term: None }
+    }
+
     /// The user.
     pub(crate) fn user(&self) -> &UserInfo {
         self.user
@@ -119,10 +129,22 @@ pub struct AuthorizedRequest {
     _admitted: Seal,
 }
 
-impl ApiServer {
+/// Finds the aggregated API server that serves a request.
+pub(crate) type Aggregated = Box<dyn Fn(&RequestInfo) -> Option<Arc<dyn Handler>> + Send + Sync>;
+
+/// Resolves and authorizes requests.
+pub(crate) struct Gate {
+    pub(crate) caches: Arc<Caches>,
+    pub(crate) handlers: Handlers,
+    pub(crate) authorizer: Arc<dyn Authorizer>,
+    /// Set once the aggregator is attached.
+    pub(crate) aggregated: OnceLock<Aggregated>,
+}
+
+impl Gate {
     /// Finds what serves a request.
     pub(crate) fn resolve(&self, method: Method, info: Arc<RequestInfo>) -> Resolved {
-        let endpoint = match self.aggregator.get().and_then(|aggregator| aggregator.route(&info)) {
+        let endpoint = match self.aggregated.get().and_then(|route| route(&info)) {
             Some(route) if !info.spelling.has_gap => Ok(Endpoint::Aggregated(route)),
             _ => self.own_endpoint(&method, &info),
         };
@@ -131,7 +153,7 @@ impl ApiServer {
 
     /// What serves a request in this server.
     fn own_endpoint(&self, method: &Method, info: &RequestInfo) -> Result<Endpoint, Status> {
-        let (caches, handlers) = (&self.registry.caches, &self.registry.handlers);
+        let (caches, handlers) = (&self.caches, &self.handlers);
         // A second spelling of a path would be unknown to proxies that filter by path.
         if info.spelling.has_gap {
             return Err(Status::unknown_path());
@@ -141,7 +163,7 @@ impl ApiServer {
             return Ok(Endpoint::Path(handler.clone()));
         }
         let row = caches.row(&info.group, &info.version, &info.resource).ok_or_else(|| {
-            let unavailable = crate::apiservices::aggregated_unavailable(caches, &info.group, &info.version);
+            let unavailable = aggregated_unavailable(caches, &info.group, &info.version);
             unavailable.unwrap_or_else(Status::unknown_path)
         })?;
         routes::check(&row, method, info)?;
@@ -159,13 +181,11 @@ impl ApiServer {
         &self,
         resolved: Resolved,
         user: &'a UserInfo,
-        recorder: Option<&Recorder>,
+        record: impl FnOnce(&Decision),
     ) -> Result<Admitted<'a>, Status> {
         let Resolved { method, mut info, mut endpoint } = resolved;
         let decision = rights::decide(&*self.authorizer, user, &info).await;
-        if let Some(recorder) = recorder {
-            recorder.decided(&decision);
-        }
+        record(&decision);
         allowed(decision, user, &info)?;
         if self.await_definition(&info, &endpoint).await {
             endpoint = self.own_endpoint(&method, &info);
@@ -182,7 +202,7 @@ impl ApiServer {
             Endpoint::Objects(row) => Admitted::Objects(permit(row)),
             Endpoint::Connection(row, handler) => Admitted::Connection(permit(row), handover(handler)),
             Endpoint::Path(handler) => Admitted::Handler(handover(handler)),
-            Endpoint::Aggregated(route) => Admitted::Handler(handover(Arc::new(route))),
+            Endpoint::Aggregated(route) => Admitted::Handler(handover(route)),
         })
     }
 
@@ -190,9 +210,9 @@ impl ApiServer {
     async fn await_definition(&self, info: &RequestInfo, endpoint: &Result<Endpoint, Status>) -> bool {
         match endpoint {
             Ok(Endpoint::Objects(row)) if row.custom.is_some() => {
-                catch_up::of_row(&self.registry.caches, row).await;
+                catch_up::of_row(&self.caches, row).await;
             }
-            Err(_) if info.is_resource => _ = catch_up::all(&self.registry.caches).await,
+            Err(_) if info.is_resource => _ = catch_up::all(&self.caches).await,
             _ => return false,
         }
         true
@@ -226,4 +246,24 @@ fn allowed(decision: Decision, user: &UserInfo, info: &RequestInfo) -> Result<()
         Decision::Allow(_) => Ok(()),
         Decision::Deny(why) => Err(forbidden(user, info, &why)),
     }
+}
+
+/// Subresources whose requests may take any time.
+const LONG_RUNNING: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
+
+/// Whether a request to an aggregated server may take any time: watches, logs, proxies and streams. Another one that asks for an upgrade has a seat and a time
+/// limit until the answer.
+pub(crate) fn is_long_running(info: &RequestInfo) -> bool {
+    info.is_resource && (info.verb == "watch" || LONG_RUNNING.contains(&info.subresource.as_str()))
+}
+
+/// 503 for a version that an APIService assigns to another server; none if there is no such APIService. Only clients in this process
+/// that do not reach aggregated servers get it.
+fn aggregated_unavailable(caches: &Caches, group: &str, version: &str) -> Option<Status> {
+    let resource = GroupResource::new("apiregistration.k8s.io", "apiservices");
+    let found = caches.peek(&resource, "", &format!("{version}.{group}"))?.value();
+    let service = &found["spec"]["service"];
+    let (namespace, name) = (service["namespace"].as_str()?, service["name"].as_str()?);
+    let why = format!("{group}/{version} is served by Service {namespace}/{name}");
+    Some(Status::unavailable(why))
 }

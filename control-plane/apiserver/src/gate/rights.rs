@@ -1,8 +1,8 @@
 //! The rights that a request needs: those of its attributes, except where Skep serves more than Kubernetes does.
 
-use crate::hooks::{Authorizer, Decision};
-use crate::request::{RequestInfo, UserInfo};
 use skep_client::node_keys::TRAFFIC_PATHS;
+use skep_registry::hooks::{Authorizer, Decision};
+use skep_registry::request::{RequestInfo, UserInfo};
 
 /// Skep's own paths. They hand out the keys of the cluster, and change its servers.
 const OWN_PATHS: &str = "/skep/v1/";

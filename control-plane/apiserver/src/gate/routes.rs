@@ -1,9 +1,9 @@
 //! Which paths and methods a resource has, as pure functions of its row.
 
-use crate::request::RequestInfo;
 use http::Method;
 use skep_api::Resource;
 use skep_object::Status;
+use skep_registry::request::RequestInfo;
 
 /// The methods that a `proxy` subresource passes on.
 const PROXIED: [Method; 7] =

@@ -1,15 +1,16 @@
 //! Routes and identities, generated from the resource table.
 
 use super::routes;
-use crate::admission::BuiltIn;
-use crate::hooks::{AuthorizedRequest, Body, Handler, full};
-use crate::request::RequestInfo;
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::tests::secure::{NODE, ROOT, SecureServer, secure_with};
 use async_trait::async_trait;
 use http::{Method, Response};
 use serde_json::{Value, json};
+use skep_admission::BuiltIn;
 use skep_api::Resource;
 use skep_object::Status;
+use skep_registry::hooks::{Body, full};
+use skep_registry::request::RequestInfo;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -114,7 +115,7 @@ fn installed(row: &Resource) -> BTreeSet<String> {
 
 #[test]
 fn resources_have_the_routes_of_their_verbs_and_no_others() {
-    let table = skep_kinds::table();
+    let table = skep_api::resource::table();
     for row in table.rows() {
         let prefix = prefix(row);
         let beginnings = ["/", "/watch/", "/proxy/", "//"].map(|verb| format!("{prefix}{verb}"));
@@ -148,7 +149,7 @@ async fn rights_in_a_namespace_reach_nothing_outside_of_it() {
     server.make("/api/v1/nodes", json!({"metadata": {"name": "d"}})).await;
     assert_eq!(server.code("tenant", "GET", "/api/v1/namespaces/d").await, 200);
     assert_eq!(server.code("tenant", "GET", "/api/v1/namespaces/d/pods/d/proxy").await, REACHED);
-    let table = skep_kinds::table();
+    let table = skep_api::resource::table();
     for row in table.rows().filter(|row| !row.namespaced()) {
         for target in targets(row) {
             for method in &METHODS[..6] {

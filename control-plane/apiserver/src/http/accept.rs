@@ -149,7 +149,7 @@ impl AcceptedFormats {
             });
             ranges
         });
-        let requested = crate::request::param(query, "pretty").filter(|text| !text.is_empty());
+        let requested = skep_registry::request::param(query, "pretty").filter(|text| !text.is_empty());
         let pretty = match requested {
             Some(text) => Some(matches!(text.as_str(), "1" | "t" | "T" | "true" | "TRUE" | "True")),
             None => {

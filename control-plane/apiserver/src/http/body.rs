@@ -1,8 +1,5 @@
 //! Reads request bodies.
 
-use crate::bodies;
-use crate::hooks::Body;
-use crate::registry::{large, meta};
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
@@ -14,6 +11,9 @@ use skep_api::protobuf::{self, ProtobufError};
 use skep_object::budget::TooManyValues;
 use skep_object::decode::{Format, decode};
 use skep_object::{GroupVersionKind, Status};
+use skep_registry::bodies;
+use skep_registry::hooks::Body;
+use skep_registry::registry::{large, meta};
 
 const ACCEPTED: [&str; 3] = ["application/json", "application/yaml", protobuf::MEDIA_TYPE];
 

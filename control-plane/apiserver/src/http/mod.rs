@@ -1,17 +1,13 @@
-//! HTTP: connections, request chain, content negotiation, request and response bodies.
+//! The formats of HTTP: content negotiation, options, request and response bodies, tables.
 
 pub(crate) mod accept;
 pub(crate) mod body;
-mod chain;
-mod coalesce;
-pub(crate) mod duration;
-mod metrics;
+pub(crate) mod document;
 pub(crate) mod options;
+pub(crate) mod order;
+mod peer;
 pub(crate) mod response;
-mod route;
-mod serve;
-mod watch;
+pub mod table;
+pub(crate) mod websocket;
 
-pub(crate) use chain::Peer;
-pub use duration::parse as parse_duration;
-pub use metrics::Metrics;
+pub(crate) use peer::Peer;

@@ -1,15 +1,14 @@
 //! Parses request options from queries and bodies.
 
-use super::duration;
-use crate::registry::{ListQuery, ReadVersion, Selection, Token, WatchQuery, WatchStart};
-use crate::request::{RequestInfo, is_true, param, params};
 use http::HeaderMap;
 use http::header::USER_AGENT;
 use serde_json::Value;
 use skep_api::Resource;
 use skep_api::schema::FieldValidation;
 use skep_client::{DeleteOptions, Propagation};
-use skep_object::{FieldError, GroupVersionKind, Status};
+use skep_object::{FieldError, GroupVersionKind, Status, duration};
+use skep_registry::registry::{ListQuery, ReadVersion, Selection, Token, WatchQuery, WatchStart};
+use skep_registry::request::{RequestInfo, is_true, param, params};
 use std::time::Duration;
 
 /// Maximum length of a field manager, in bytes.
@@ -51,7 +50,7 @@ fn cached_revision(text: &str) -> Result<u64, Status> {
 }
 
 /// The timeout of a request: as requested, but at most the server's.
-pub(super) fn deadline(query: &str, longest: Duration) -> Result<Duration, Status> {
+pub(crate) fn deadline(query: &str, longest: Duration) -> Result<Duration, Status> {
     let text = param(query, "timeout").unwrap_or_default();
     if text.is_empty() {
         return Ok(longest);

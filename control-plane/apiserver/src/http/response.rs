@@ -1,10 +1,8 @@
 //! Builds responses: objects, lists and statuses in the negotiated format.
 
 use super::accept::{Accept, Form, Media};
-use crate::discovery::Ordered;
-use crate::hooks::{Body, BodyError, full};
-use crate::registry::{Listing, Token, status_value};
-use crate::table::{self, Columns, IncludeObject, partial, table, write_partial};
+use crate::http::order::Ordered;
+use crate::http::table::{self, Columns, IncludeObject, partial, table, write_partial};
 use bytes::{BufMut, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -18,6 +16,8 @@ use skep_api::protobuf::{self, ListMeta, Message};
 use skep_api::{Resource, Strategy};
 use skep_kinds::scale::Scale;
 use skep_object::{Object, Status, yaml};
+use skep_registry::hooks::{Body, BodyError, full};
+use skep_registry::registry::{Listing, Token, status_value};
 use std::collections::HashSet;
 use std::io::Write;
 use std::sync::Arc;
@@ -479,6 +479,19 @@ impl Iterator for ListPieces {
     }
 }
 
+/// A response with this media type and text.
+pub(crate) fn text_response(
+    code: StatusCode,
+    kind: &str,
+    text: impl Into<Bytes>,
+) -> Result<Response<Body>, Status> {
+    Response::builder()
+        .status(code)
+        .header(CONTENT_TYPE, kind)
+        .body(full(text.into()))
+        .map_err(Status::internal)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -504,7 +517,7 @@ mod tests {
 
     #[tokio::test]
     async fn tables_are_the_same_in_chunks() {
-        let resources = skep_kinds::table();
+        let resources = skep_api::resource::table();
         let row = resources.get("", "v1", "configmaps").unwrap();
         let shape = Shape { row, subresource: "", include: IncludeObject::Object };
         let body = |n: usize| json!({"metadata": {"name": format!("n{n}")}, "data": {"d": "x".repeat(3000)}});

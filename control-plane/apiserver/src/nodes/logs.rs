@@ -1,14 +1,14 @@
 //! Logs over WebSocket: an empty message first, then the log as it is written.
 
 use crate::audit::Recorder;
-use crate::hooks::Body;
-use crate::websocket;
+use crate::http::websocket;
 use base64::Engine;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use skep_object::{Reason, Status};
+use skep_registry::hooks::Body;
 use skep_streams::upgrade::is_websocket;
 use skep_streams::websocket::{Handshake, Message};
 
@@ -20,7 +20,7 @@ pub(super) fn respond(mut request: Request<Body>, log: Response<Body>) -> Result
     if !is_websocket(request.headers()) {
         return Ok(log);
     }
-    let offers = websocket::protocols(request.headers());
+    let offers = skep_auth::authn::browser::protocols(request.headers());
     let chosen = PROTOCOLS.into_iter().find(|(name, _)| offers.contains(name));
     if chosen.is_none() && !offers.is_empty() {
         let why = format!("requested protocol(s) are not supported: {}", offers.join(", "));

@@ -8,18 +8,19 @@ mod options;
 #[cfg(test)]
 mod tests;
 
-use crate::authz::forbidden;
-use crate::cache::Caches;
-use crate::dial::{Dialer, Services, Target, agent, backend_failure, incoming};
-use crate::hooks::{AuthorizedRequest, Authorizer, Body, Decision, Handler, Handlers, full};
-use crate::request::{RequestInfo, UserInfo, param, params};
+use crate::gate::{AuthorizedRequest, Handler, Handlers};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
+use skep_auth::authz::forbidden;
+use skep_dial::{Dialer, Services, Target, agent, backend_failure, incoming};
 use skep_object::{Reason, Status};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{Authorizer, Body, Decision, full};
+use skep_registry::request::{RequestInfo, UserInfo, param, params};
 use std::sync::Arc;
 
 /// Maximum size of an agent's error message.

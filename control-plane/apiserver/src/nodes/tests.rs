@@ -1,11 +1,11 @@
 //! Responses of agents, and logs over WebSocket.
 
 use super::*;
-use crate::dial::Security;
-use crate::dial::tests::dialer;
+use crate::tests::dial::dialer;
 use futures::StreamExt;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use skep_dial::Security;
 use skep_streams::websocket::Message;
 use std::convert::Infallible;
 use tokio::net::{TcpListener, TcpStream};

@@ -1,14 +1,15 @@
 //! The `proxy` subresources.
 
 use super::path::Route;
-use crate::cache::Caches;
-use crate::dial::{Dialer, ProxyName, Services, Target, node, pod};
-use crate::hooks::{AuthorizedRequest, Body, Handler, Handlers};
-use crate::request::{RequestInfo, param};
+use crate::gate::{AuthorizedRequest, Handler, Handlers};
 use async_trait::async_trait;
 use http::{Request, Response};
 use serde_json::{Value, json};
+use skep_dial::{Dialer, ProxyName, Services, Target, node, pod};
 use skep_object::{GroupResource, Status};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::Body;
+use skep_registry::request::{RequestInfo, param};
 use std::sync::Arc;
 
 /// Number of path segments up to `proxy`, for namespaced and for cluster-scoped objects.

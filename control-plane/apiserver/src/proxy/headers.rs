@@ -1,11 +1,11 @@
 //! Filters headers of proxied requests and responses.
 
-use crate::aggregation::remove_identity;
-use crate::websocket::TOKEN_PROTOCOL;
+use crate::proxy::identity::remove as remove_identity;
 use http::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap, HeaderName, HeaderValue,
     PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
+use skep_auth::authn::browser::TOKEN_PROTOCOL;
 use skep_streams::upgrade::values;
 use std::net::IpAddr;
 

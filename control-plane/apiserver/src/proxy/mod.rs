@@ -5,6 +5,7 @@
 mod handlers;
 mod headers;
 mod html;
+pub(crate) mod identity;
 mod links;
 mod path;
 #[cfg(test)]
@@ -14,8 +15,6 @@ pub(crate) use handlers::{register, reject_dry_run};
 pub(crate) use headers::response as filter_response_headers;
 
 use crate::audit::Recorder;
-use crate::dial::{Dialer, Target, backend_failure, incoming, unreachable};
-use crate::hooks::{Body, full};
 use crate::http::Peer;
 use bytes::Bytes;
 use flate2::Compression;
@@ -28,7 +27,9 @@ use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use links::Links;
 use path::Route;
+use skep_dial::{Dialer, Target, backend_failure, incoming, unreachable};
 use skep_object::{Reason, Status};
+use skep_registry::hooks::{Body, full};
 use skep_streams::splice::splice;
 use std::io::{self, Write};
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! Splits the path of a proxied request into the proxy's own path and the target's.
 
-use crate::request::decode;
+use skep_registry::request::decode;
 
 /// The path of a proxied request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,10 +1,10 @@
 //! Requests through the proxy to a server that echoes them.
 
 use super::*;
-use crate::dial::Security;
-use crate::dial::tests::dialer;
+use crate::tests::dial::dialer;
 use flate2::read::GzDecoder;
 use hyper::service::service_fn;
+use skep_dial::Security;
 use std::convert::Infallible;
 use std::io::Read;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,16 +1,16 @@
 //! Asks the agents of nodes for resource usage, and keeps the answers for a short time.
 
 use super::summary::{self, NodeUsage};
-use crate::dial::{Dialer, agent};
-use crate::hooks::full;
 use bytes::Bytes;
 use http::Request;
 use http::header::HOST;
 use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use serde_json::Value;
+use skep_dial::{Dialer, agent};
 use skep_object::Object;
 use skep_object::conditions::is_ready;
+use skep_registry::hooks::full;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -200,7 +200,7 @@ mod tests {
         let runtime =
             || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         let (server, reader) = (runtime(), runtime());
-        let agents = server.block_on(async { Arc::new(Agents::new(crate::dial::tests::dialer())) });
+        let agents = server.block_on(async { Arc::new(Agents::new(crate::tests::dial::dialer())) });
         reader.block_on(async { drop(agents.state("n")) });
         drop(reader);
         assert_eq!(agents.states.lock().len(), 1);

@@ -8,13 +8,14 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
-use crate::cache::Caches;
-use crate::dial::Dialer;
-use crate::hooks::{Handlers, Source, SourceObjects, SourceQuery};
+use crate::gate::Handlers;
 use agents::Agents;
 use jiff::Timestamp;
+use skep_dial::Dialer;
 use skep_kinds::metrics::{node_metrics, pod_metrics};
 use skep_object::{GroupResource, Object, Status};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{Source, SourceObjects, SourceQuery};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -1,16 +1,15 @@
 //! Requests to a server and to agents over real TLS.
 
 use super::*;
-use crate::hooks::{Body, full};
-use crate::pki::{Pki, ServingNames};
 use crate::server::Limits;
 use crate::tests::{TestServer, names, test_server_with_caches};
-use crate::tls;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use skep_pki::{Pki, ServingNames, tls};
+use skep_registry::hooks::{Body, full};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::net::TcpListener;

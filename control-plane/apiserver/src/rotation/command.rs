@@ -4,12 +4,12 @@
 use super::handler::NextStep;
 use super::{PATH, Progress, holders};
 use crate::administrators::{self, LocalServer};
-use crate::pki::{Pki, Stage, Subject, administrator_group};
 use http::Method;
 use serde_json::{Value, json};
 use skep_client::HttpClient;
 use skep_client::node_keys::{Request, Task};
 use skep_object::{Reason, Status};
+use skep_pki::{Pki, Stage, Subject, administrator_group};
 use std::time::Duration;
 
 /// Delay between two passes.

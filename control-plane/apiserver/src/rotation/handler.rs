@@ -1,11 +1,9 @@
 //! Answers the requests for `/skep/v1/rotation`.
 
 use super::{KEYS, Rotation, blocking};
-use crate::cache::store_status;
-use crate::hooks::{AuthorizedRequest, Body, Handler};
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::http::accept::Accept;
 use crate::http::{body, response};
-use crate::pki::{Pki, Step, Subject};
 use crate::servers::id_text;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,6 +12,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skep_object::{Reason, Status};
+use skep_pki::{Pki, Step, Subject};
+use skep_registry::cache::store_status;
+use skep_registry::hooks::Body;
 use skep_store::{Compare, Op, Txn, TxnOutcome};
 use std::sync::Arc;
 

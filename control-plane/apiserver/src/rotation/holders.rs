@@ -1,13 +1,13 @@
 //! The objects that hold what an old key has signed, or that give away a new one.
 
-use crate::auth::jwt::{Keys, Token};
-use crate::auth::legacy::{FORMER_TOKEN, token_digest};
-use crate::pki::Pki;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
+use skep_auth::authn::jwt::{Keys, Token};
+use skep_auth::authn::legacy::{FORMER_TOKEN, token_digest};
 use skep_client::node_keys::{ANSWER, REQUEST, Request, SERVER_TOKENS};
 use skep_client::{Client, Collection, DeleteOptions, HttpClient, ListOptions, Patch, WriteOptions};
 use skep_object::{Object, Status, token_secret};
+use skep_pki::Pki;
 use std::sync::Arc;
 
 /// Number of objects in a response.

@@ -17,18 +17,18 @@ mod holders;
 
 pub use handler::{PATH, Progress};
 
-use crate::auth::Authn;
-use crate::auth::jwt::Keys;
-use crate::cache::{Caches, store_status};
-use crate::dial::Dialer;
-use crate::pki::{RotatedKeys, ServerCertificates};
+use crate::administrators;
 use crate::servers::id_text;
-use crate::{administrators, tls};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_auth::authn::Authn;
+use skep_auth::authn::jwt::Keys;
+use skep_dial::Dialer;
 use skep_object::Status;
+use skep_pki::{RotatedKeys, ServerCertificates, tls};
+use skep_registry::cache::{Caches, store_status};
 use skep_store::{MemberId, Op, Store, Txn};
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,6 +201,6 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Why no rotation can begin while that of `other` is under way.
-fn unfinished(other: crate::pki::Subject) -> String {
+fn unfinished(other: skep_pki::Subject) -> String {
     format!("another rotation is not finished: run `skep-server rotate {}` first", other.name())
 }

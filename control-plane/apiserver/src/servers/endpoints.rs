@@ -5,9 +5,9 @@
 
 use super::{RECORDS, RETRY, Record, SILENCE, Servers, id_text};
 use crate::bootstrap::set_endpoints;
-use crate::cache::Caches;
 use skep_client::Client;
 use skep_object::{GroupResource, Object, Status};
+use skep_registry::cache::Caches;
 use skep_store::{Compare, MemberId, Op, Term, Txn};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

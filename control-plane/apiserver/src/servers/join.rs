@@ -6,9 +6,6 @@
 //! is interrupted can be repeated.
 
 use super::{ClusterKeys, PATH, Record, id_text};
-use crate::dial::{DialError, Dialer, Security, Target};
-use crate::hooks::full;
-use crate::pki::{Pki, PkiError, files};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::header::HOST;
@@ -18,8 +15,11 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_client::{Config, ConfigError, Credentials, HttpClient};
+use skep_dial::{DialError, Dialer, Security, Target};
 use skep_object::Status;
 use skep_object::decode::{Format, decode};
+use skep_pki::{Pki, PkiError, files};
+use skep_registry::hooks::full;
 use skep_store::{Store, StoreError};
 pub use skep_streams::pin::Pin;
 use skep_streams::pin::{self, PinError};

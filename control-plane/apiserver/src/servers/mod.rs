@@ -19,8 +19,6 @@ mod paths;
 #[cfg(test)]
 mod tests;
 
-use crate::cache::store_status;
-use crate::pki::{Pki, PkiBundle};
 use crate::server::ApiServer;
 use bytes::Bytes;
 use endpoints::Endpoints;
@@ -28,6 +26,8 @@ use serde::{Deserialize, Serialize};
 use skep_client::Client;
 use skep_metrics::{Exposition, Kind};
 use skep_object::Status;
+use skep_pki::{Pki, PkiBundle};
+use skep_registry::cache::store_status;
 use skep_store::{Member, MemberId, Op, Store, Term, Txn, prefix_end};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The path of the requests.
-pub const PATH: &str = "/skep/v1/servers";
+pub const PATH: &str = skep_auth::authn::SERVERS_PATH;
 /// Beginning of the keys with the records of servers; the number of the server follows.
 const RECORDS: &str = "/skep/servers/";
 /// A server without an answer for this time does not answer. The leader asks each of them three times a second.

@@ -1,13 +1,9 @@
 //! Answers the requests below `/skep/v1/servers`.
 
 use super::{ClusterKeys, PATH, Record, Server, Servers, id_text, parse_id};
-use crate::cache::store_status;
-use crate::dial::{Dialer, Security, Target, incoming};
-use crate::hooks::{AuthorizedRequest, Body, Handler, full};
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::http::accept::Accept;
 use crate::http::{body, response};
-use crate::request::{is_true, param};
-use crate::tls::{self, CurrentCertificate};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
@@ -16,7 +12,12 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, request};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use skep_dial::{Dialer, Security, Target, incoming};
 use skep_object::{Reason, Status};
+use skep_pki::tls::{self, CurrentCertificate};
+use skep_registry::cache::store_status;
+use skep_registry::hooks::{Body, full};
+use skep_registry::request::{is_true, param};
 use skep_store::{MemberId, StoreError};
 use std::net::SocketAddr;
 

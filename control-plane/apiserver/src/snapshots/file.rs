@@ -1,15 +1,16 @@
 //! The format of snapshot files.
 
 use super::{SnapshotError, failed};
-use crate::cache::REGISTRY;
-use crate::encryption::{Settings, backup::KeyFiles};
-use crate::pki::{Pki, PkiBundle};
+use crate::encryption::Settings;
+use crate::encryption::backup::KeyFiles;
 use bytes::Bytes;
 use futures::StreamExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
+use skep_pki::{Pki, PkiBundle};
+use skep_registry::cache::REGISTRY;
 use skep_store::{ChunkStream, StoreError, inspect_snapshot};
 use skep_streams::pin;
 use std::collections::BTreeSet;

@@ -1,9 +1,8 @@
 //! Sends a snapshot of the running server: `GET /skep/v1/snapshot`, for administrators.
 
 use super::{SnapshotError, of_server};
-use crate::cache::store_status;
 use crate::encryption::Settings;
-use crate::hooks::{AuthorizedRequest, Body, BodyError, Handler};
+use crate::gate::{AuthorizedRequest, Handler};
 use async_trait::async_trait;
 use futures::StreamExt;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
@@ -11,6 +10,8 @@ use http::{HeaderValue, Method, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use skep_object::Status;
+use skep_registry::cache::store_status;
+use skep_registry::hooks::{Body, BodyError};
 use skep_store::Store;
 
 /// The path of the request. A role that permits it permits everything, since a snapshot has the keys of the cluster.

@@ -32,8 +32,8 @@ pub use save::{of_server, save, write};
 pub use schedule::{SnapshotSchedule, newest};
 
 use crate::encryption::EncryptionError;
-use crate::pki::PkiError;
 use skep_object::Status;
+use skep_pki::PkiError;
 use skep_store::StoreError;
 use skep_streams::pin::PinError;
 use std::io;

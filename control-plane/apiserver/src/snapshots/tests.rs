@@ -3,13 +3,13 @@
 use super::*;
 use crate::Handlers;
 use crate::encryption::{self, Settings};
-use crate::hooks::full;
-use crate::pki::Pki;
 use crate::server::Limits;
 use crate::tests::test_server_with;
 use http::Request;
 use http_body_util::BodyExt;
 use jiff::Timestamp;
+use skep_pki::Pki;
+use skep_registry::hooks::full;
 use skep_store::{Config, KeyValue, Op, Store, Txn};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,12 +1,12 @@
 //! Server-side apply and field ownership.
 
 use super::{Answer, TestServer, test_server, version};
-use crate::hooks::full;
-use crate::request::UserInfo;
 use http::Request;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_client::{Collection, Patch, WriteOptions};
+use skep_registry::hooks::full;
+use skep_registry::request::UserInfo;
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/d/deployments";
 

@@ -1,20 +1,21 @@
 //! Authentication by client certificate.
 
 use super::secure::{SecureServer, secure};
-use crate::admission::BuiltIn;
-use crate::auth::{Authn, jwt::Keys};
-use crate::authz::Rbac;
-use crate::dial::{Dialer, Security, Target};
-use crate::hooks::{Authenticator, CertificateIdentity, full};
-use crate::pki::{Identity, Pki, ServingNames};
-use crate::request::UserInfo;
+use crate::Handlers;
 use crate::server::{ApiServer, Limits, Parts};
-use crate::{Handlers, tls};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
 use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
+use skep_admission::BuiltIn;
+use skep_auth::authn::Authn;
+use skep_auth::authn::jwt::Keys;
+use skep_auth::authz::Rbac;
+use skep_dial::{Dialer, Security, Target};
+use skep_pki::{Identity, Pki, ServingNames, tls};
+use skep_registry::hooks::{Authenticator, CertificateIdentity, full};
+use skep_registry::request::UserInfo;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 
@@ -59,7 +60,7 @@ async fn requests_with_an_invalid_client_certificate_are_unauthorized() {
     let admin = |ca: &Pki, issued| ca.client("ann", &["system:masters".to_owned()], issued).unwrap();
     assert_eq!(status(admin(&ca, now)).await, 200);
     assert_eq!(status(ca.kubelet_client(now).unwrap()).await, 401, "for agents");
-    let released = ca.client(crate::pki::KUBELET_CLIENT, &["system:masters".to_owned()], now).unwrap();
+    let released = ca.client(skep_pki::KUBELET_CLIENT, &["system:masters".to_owned()], now).unwrap();
     assert_eq!(status(released).await, 401, "for agents, of an earlier release");
     assert_eq!(status(admin(&other, now)).await, 401, "of another CA");
     let year = SignedDuration::from_hours(24 * 366);

@@ -11,7 +11,7 @@ const BUDGETS: &str = "/apis/policy/v1/namespaces/d/poddisruptionbudgets";
 
 async fn cluster() -> TestServer {
     let mut handlers = Handlers::default();
-    crate::subresources::register(&mut handlers);
+    crate::server::subresources::register(&mut handlers);
     test_server_with(Limits::default(), handlers).await
 }
 

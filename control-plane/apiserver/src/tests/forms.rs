@@ -1,12 +1,12 @@
 //! Responses in protobuf and YAML, as tables and as partial object metadata.
 
 use super::{TestServer, test_server};
-use crate::hooks::full;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_api::protobuf;
 use skep_object::yaml;
+use skep_registry::hooks::full;
 
 const MAPS: &str = "/api/v1/namespaces/d/configmaps";
 const PB: &str = protobuf::MEDIA_TYPE;
@@ -18,7 +18,7 @@ async fn send(
     path: &str,
     accept: &str,
     body: Vec<u8>,
-) -> Response<crate::Body> {
+) -> Response<skep_registry::hooks::Body> {
     let request = Request::builder().method(method).uri(path).header("accept", accept);
     let kind = if body.starts_with(&protobuf::MAGIC) { PB } else { "application/json" };
     server.raw(request.header("content-type", kind).body(full(body)).unwrap()).await
@@ -158,7 +158,7 @@ async fn unsupported_formats_are_not_acceptable() {
 
 /// The events of a protobuf watch.
 struct Frames {
-    body: crate::Body,
+    body: skep_registry::hooks::Body,
     rest: Vec<u8>,
 }
 

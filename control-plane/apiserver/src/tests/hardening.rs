@@ -1,9 +1,8 @@
 //! The settings of admission that harden a cluster.
 
 use super::secure::{ROOT, SecureServer, secure, secure_with};
-use crate::admission::{BuiltIn, Plugin, Settings};
-use crate::alloc::Cidr;
 use serde_json::{Value, json};
+use skep_admission::{BuiltIn, Plugin, Settings};
 use skep_kinds::podsecurity::Level;
 use std::sync::Arc;
 
@@ -28,7 +27,7 @@ fn pod(security: Value) -> Value {
 
 #[tokio::test]
 async fn external_ips_come_from_the_allowed_ranges() {
-    let ranges = ["192.0.2.0/25", "198.51.100.7/32", "2001:db8::/32"].map(|text| Cidr::any(text).unwrap());
+    let ranges = ["192.0.2.0/25", "198.51.100.7/32", "2001:db8::/32"].map(|text| text.parse().unwrap());
     let limited = server(Settings { external_ip_ranges: Some(ranges.into()), ..Settings::default() }).await;
     for (addresses, code) in [
         (&[][..], 201),

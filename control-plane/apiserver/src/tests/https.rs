@@ -1,6 +1,5 @@
 //! An HTTPS server for tests of webhooks.
 
-use crate::full;
 use base64::Engine;
 use http::{Request, Response};
 use http_body_util::BodyExt;
@@ -9,6 +8,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use skep_registry::hooks::full;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

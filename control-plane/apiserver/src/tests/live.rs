@@ -1,19 +1,19 @@
 //! Resources that are added and removed at runtime, and kinds with several versions.
 
 use super::{TestServer, names, test_server, version};
-use crate::cache::store_key;
-use crate::registry::{WatchEvent, WatchQuery, WatchStart};
 use serde_json::{Value, json};
 use skep_api::Resource;
 use skep_api::resource::{Pure, Stored};
 use skep_object::{GroupResource, GroupVersionKind};
+use skep_registry::cache::store_key;
+use skep_registry::registry::{WatchEvent, WatchQuery, WatchStart};
 use skep_store::{Op, Txn};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A kind like ConfigMap, in its own API group.
 fn widgets(version: &'static str) -> Resource {
-    let table = skep_kinds::table();
+    let table = skep_api::resource::table();
     let like = table.get("", "v1", "configmaps").unwrap();
     Resource {
         gvk: GroupVersionKind::new("example.com", version, "Widget"),
@@ -71,7 +71,7 @@ fn withdraw(server: &TestServer, version: &str) {
     server.server.registry().caches().change_table(|table| table.retain(keep)).unwrap();
 }
 
-async fn watch(server: &TestServer, version: &str, begin: WatchStart) -> crate::registry::Watch {
+async fn watch(server: &TestServer, version: &str, begin: WatchStart) -> skep_registry::registry::Watch {
     let row = server.server.registry().caches().row("example.com", version, "widgets").unwrap();
     let query = WatchQuery {
         namespace: String::new(),
@@ -154,7 +154,7 @@ async fn new_resource_is_complete_during_concurrent_writes() {
     }
     serve(&server, vec![widgets("v1")]).await;
     let cached = names(&server.get(&path("v1", "?resourceVersion=0")).await.body);
-    let prefix = crate::cache::prefix_of(&resource);
+    let prefix = skep_registry::cache::prefix_of(&resource);
     let stored =
         server.store.range(prefix.as_bytes(), &skep_store::prefix_end(prefix.as_bytes()), 0, None).unwrap();
     assert_eq!(cached.len(), stored.kvs.len());
@@ -283,7 +283,7 @@ async fn conversions_are_cached_with_the_object() {
     let registry = server.server.registry();
     let row = registry.caches().row("example.com", "v2", "widgets").unwrap();
     registry.caches().fresh().await.unwrap();
-    let get = || registry.get(&row, "d", "a", crate::registry::ReadVersion::Latest);
+    let get = || registry.get(&row, "d", "a", skep_registry::registry::ReadVersion::Latest);
     let (one, other) = (get().await.unwrap(), get().await.unwrap());
     assert!(Arc::ptr_eq(&one, &other));
 }

@@ -1,9 +1,12 @@
 //! Requests to a server with a real store.
 
+pub(crate) mod admission;
 mod applying;
+pub(crate) mod auth;
 mod budget;
 mod certificates;
 mod devices;
+pub(crate) mod dial;
 mod differential;
 mod evictions;
 mod forms;
@@ -19,13 +22,9 @@ mod requests;
 pub(crate) mod secure;
 mod storage;
 mod watches;
+mod webhook_calls;
 
 use crate::Handlers;
-use crate::cache::Caches;
-use crate::hooks::{
-    Admission, Authenticator, Authorizer, Body, CertificateIdentity, Decision, WriteRequest, full,
-};
-use crate::request::{RequestInfo, UserInfo};
 use crate::server::{ApiServer, Limits, Parts};
 use async_trait::async_trait;
 use http::{Request, Response};
@@ -33,6 +32,11 @@ use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
 use skep_object::{Object, Status};
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{
+    Admission, Authenticator, Authorizer, Body, CertificateIdentity, Decision, WriteRequest, full,
+};
+use skep_registry::request::{RequestInfo, UserInfo};
 use skep_store::{Config, Store};
 use std::sync::Arc;
 
@@ -87,7 +91,7 @@ impl Admission for AllowAll {
     }
 }
 
-pub(crate) struct TestServer {
+pub struct TestServer {
     pub(crate) server: Arc<ApiServer>,
     pub(crate) store: Store,
     _dir: tempfile::TempDir,
@@ -110,13 +114,13 @@ pub(crate) async fn test_server_with(limits: Limits, handlers: Handlers) -> Test
 }
 
 /// A server whose handlers use the caches.
-pub(crate) async fn test_server_with_caches(
+pub async fn test_server_with_caches(
     limits: Limits,
     handlers: impl FnOnce(Arc<Caches>) -> Handlers,
 ) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
+    let caches = Caches::start(store.clone(), skep_api::resource::table()).await.unwrap();
     let handlers = handlers(caches.clone());
     let server = ApiServer::new(Parts {
         caches,
@@ -172,7 +176,7 @@ impl TestServer {
 }
 
 /// The names of a list's items.
-pub(crate) fn names(list: &Value) -> Vec<String> {
+pub fn names(list: &Value) -> Vec<String> {
     list["items"]
         .as_array()
         .unwrap()

@@ -2,8 +2,8 @@
 
 use super::watches::Lines;
 use super::{TestServer, names, test_server, version};
-use crate::registry::{WatchEvent, WatchQuery, WatchStart};
 use serde_json::{Value, json};
+use skep_registry::registry::{WatchEvent, WatchQuery, WatchStart};
 use std::time::Duration;
 
 const POD: &str = "/api/v1/namespaces/d/pods/a";

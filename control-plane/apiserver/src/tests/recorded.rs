@@ -1,10 +1,11 @@
 //! Compares authorization decisions with those of a kube-apiserver for the same objects and requests.
 
 use super::secure::{ROOT, secure};
-use crate::authz::{self, defaults, rbac::Rule};
-use crate::request::UserInfo;
 use serde_json::{Value, json};
+use skep_auth::authz::rbac::Rule;
+use skep_auth::authz::{self, defaults};
 use skep_client::Client;
+use skep_registry::request::UserInfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

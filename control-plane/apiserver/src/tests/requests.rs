@@ -1,13 +1,14 @@
 //! Requests and their responses.
 
 use super::{names, test_server, test_server_with, version};
-use crate::hooks::{AuthorizedRequest, Body, Handler, full};
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::{Handlers, Limits};
 use async_trait::async_trait;
 use http::{Request, Response};
 use serde_json::{Value, json};
 use skep_object::Status;
 use skep_object::decode::levels;
+use skep_registry::hooks::{Body, full};
 use std::sync::Arc;
 
 const MAPS: &str = "/api/v1/namespaces/d/configmaps";

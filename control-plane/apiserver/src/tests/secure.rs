@@ -2,11 +2,6 @@
 
 use super::Answer;
 use super::hardening::plugin;
-use crate::admission::{BuiltIn, Plugin, Settings};
-use crate::authz::Rbac;
-use crate::cache::Caches;
-use crate::hooks::{Admission, Authenticator, CertificateIdentity, full};
-use crate::request::UserInfo;
 use crate::server::{ApiServer, Limits, Parts};
 use crate::{Handlers, bootstrap, reviews};
 use async_trait::async_trait;
@@ -14,8 +9,13 @@ use http::Request;
 use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
+use skep_admission::{BuiltIn, Plugin, Settings};
+use skep_auth::authz::Rbac;
 use skep_client::Client;
 use skep_object::Status;
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{Admission, Authenticator, CertificateIdentity, full};
+use skep_registry::request::UserInfo;
 use skep_store::{Config, Store};
 use std::sync::Arc;
 
@@ -58,13 +58,14 @@ pub(crate) async fn secure_with(
 ) -> SecureServer {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
+    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
     let rbac = Arc::new(Rbac::new(caches.clone()));
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der();
-    let keys = Arc::new(crate::auth::jwt::Keys::from_pkcs8(&key).unwrap());
-    let authn = Arc::new(crate::auth::Authn::new(keys.clone(), caches.clone(), rbac.clone()));
+    let keys = Arc::new(skep_auth::authn::jwt::Keys::from_pkcs8(&key).unwrap());
+    let authn = Arc::new(skep_auth::authn::Authn::new(keys.clone(), caches.clone(), rbac.clone()));
     let mut handlers = Handlers::default();
-    let tokens = crate::auth::token::TokenRequests { keys, caches: caches.clone(), extends_expiration: true };
+    let tokens =
+        skep_auth::authn::token::TokenRequests { keys, caches: caches.clone(), extends_expiration: true };
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));
     let range = "10.96.0.0/16".parse().unwrap();
     handlers.txn_hook("", "services", Arc::new(crate::alloc::Services::new(caches.clone(), range)));

@@ -1,8 +1,6 @@
 //! Watches over HTTP and by in-process clients.
 
 use super::{TestServer, test_server, version};
-use crate::hooks::{BodyError, full};
-use crate::request::UserInfo;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use http::Request;
@@ -12,6 +10,8 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use skep_client::{Collection, ListOptions, WatchEvent, WatchOptions};
+use skep_registry::hooks::{BodyError, full};
+use skep_registry::request::UserInfo;
 use skep_streams::websocket::Message;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const MAPS: &str = "/api/v1/namespaces/d/configmaps";
 
 /// An open watch over HTTP, which sends one event per line.
 pub(super) struct Lines {
-    body: crate::Body,
+    body: skep_registry::hooks::Body,
     rest: Vec<u8>,
 }
 
@@ -223,19 +223,20 @@ async fn watch_reports_revisions_that_it_cannot_start_from_and_ends_after_its_ti
         server.config_map(&format!("c{n}"), json!({})).await;
     }
     // A cache that starts now has no earlier events.
-    let caches = crate::cache::Caches::start(server.store.clone(), server.server.registry().caches().table())
-        .await
-        .unwrap();
+    let caches =
+        skep_registry::cache::Caches::start(server.store.clone(), server.server.registry().caches().table())
+            .await
+            .unwrap();
     let cache = caches.cache(&skep_object::GroupResource::new("", "configmaps")).unwrap();
     assert!(cache.watch(1).is_none());
     let registry =
-        crate::registry::Registry::new(caches, Arc::new(super::AllowAll), crate::Handlers::default());
+        skep_registry::registry::Registry::new(caches, Arc::new(super::AllowAll), crate::Handlers::default());
     let table = server.server.registry().caches().table();
     let row = table.get("", "v1", "configmaps").unwrap();
-    let query = crate::registry::WatchQuery {
+    let query = skep_registry::registry::WatchQuery {
         namespace: String::new(),
         selection: Default::default(),
-        begin: crate::registry::WatchStart::After(1),
+        begin: skep_registry::registry::WatchStart::After(1),
         mark_initial_end: false,
         bookmarks: false,
         timeout: std::time::Duration::from_secs(60),
@@ -258,7 +259,7 @@ async fn watch_reports_revisions_that_it_cannot_start_from_and_ends_after_its_ti
 
 #[tokio::test]
 async fn bookmarks_of_a_watch_by_name_pass_the_changes_of_other_objects() {
-    use crate::registry::{Selection, WatchEvent, WatchQuery, WatchStart};
+    use skep_registry::registry::{Selection, WatchEvent, WatchQuery, WatchStart};
     let server = test_server().await;
     let registry = server.server.registry();
     let row = registry.caches().row("", "v1", "configmaps").unwrap();

@@ -11,6 +11,7 @@ pub mod decode;
 pub mod device_claims;
 pub mod disruption;
 pub mod domain;
+pub mod duration;
 pub mod field;
 pub mod go;
 pub mod group;

@@ -8,7 +8,7 @@ mod chain;
 pub mod signature;
 #[cfg(test)]
 mod tests;
-mod unverified;
+pub mod unverified;
 
 pub use authorities::Authorities;
 pub use unverified::{AnyServer, unverified};

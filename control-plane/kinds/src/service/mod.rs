@@ -1,7 +1,7 @@
 //! Services.
 
 mod allocate;
-mod families;
+pub mod families;
 mod print;
 mod validate;
 

@@ -1,7 +1,7 @@
 //! Webhooks that an aggregated server serves. Their configuration names the Service of this server.
 
 use super::*;
-use crate::webhook::{Target, Webhooks};
+use skep_dial::webhook::{Target, Webhooks};
 
 #[tokio::test]
 async fn webhook_of_an_aggregated_server_is_called_by_the_service_of_this_one() {

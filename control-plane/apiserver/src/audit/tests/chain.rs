@@ -1,13 +1,7 @@
 //! What events say about requests.
 
 use super::{policy, site, site_with, stages};
-use crate::admission::BuiltIn;
-use crate::authz::Rbac;
-use crate::cache::Caches;
-use crate::hooks::{
-    Authenticator, AuthorizedRequest, Body, CertificateIdentity, Handler, ImpersonatedUser, full,
-};
-use crate::request::{RequestInfo, UserInfo};
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::server::{ApiServer, Limits, Parts};
 use crate::{Handlers, audit};
 use async_trait::async_trait;
@@ -15,8 +9,13 @@ use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
+use skep_admission::BuiltIn;
+use skep_auth::authz::Rbac;
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, WatchOptions, WriteOptions};
 use skep_object::Status;
+use skep_registry::cache::Caches;
+use skep_registry::hooks::{Authenticator, Body, CertificateIdentity, ImpersonatedUser, full};
+use skep_registry::request::{RequestInfo, UserInfo};
 use skep_store::{Config, Store};
 use std::sync::Arc;
 
@@ -270,7 +269,7 @@ impl Authenticator for Impersonation {
 async fn both_users_of_an_impersonation_are_recorded() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path().join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
+    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
     let rbac = Arc::new(Rbac::new(caches.clone()));
     let server = ApiServer::new(Parts {
         caches: caches.clone(),

@@ -3,7 +3,7 @@
 use super::super::policy::{Extent, Level, Stage};
 use super::super::read;
 use super::{policy, site};
-use crate::request::{RequestInfo, UserInfo};
+use skep_registry::request::{RequestInfo, UserInfo};
 
 /// The example of Kubernetes' documentation.
 const EXAMPLE: &str = r#"

@@ -1,12 +1,12 @@
 //! Conversion between the versions of a kind: with strategy `None`, and by a webhook.
 
 use super::*;
-use crate::registry::{WatchEvent, WatchQuery, WatchStart};
 use crate::tests::https::https_server;
 use crate::tests::names;
+use skep_registry::registry::{WatchEvent, WatchQuery, WatchStart};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-async fn watch(server: &TestServer, group: &str, version: &str) -> crate::registry::Watch {
+async fn watch(server: &TestServer, group: &str, version: &str) -> skep_registry::registry::Watch {
     let row = server.server.registry().caches().row(group, version, "crontabs").unwrap();
     let query = WatchQuery {
         namespace: String::new(),
@@ -22,7 +22,7 @@ async fn watch(server: &TestServer, group: &str, version: &str) -> crate::regist
 /// The stored object.
 fn stored(server: &TestServer, group: &str, name: &str) -> Value {
     let resource = skep_object::GroupResource::new(group.to_owned(), "crontabs");
-    let key = crate::cache::store_key(&resource, "d", name);
+    let key = skep_registry::cache::store_key(&resource, "d", name);
     serde_json::from_slice(&server.store.get(key.as_bytes()).unwrap().value).unwrap()
 }
 

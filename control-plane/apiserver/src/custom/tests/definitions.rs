@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::custom::CustomResources;
-use crate::dial::Services;
 use crate::discovery;
-use crate::webhook::Webhooks;
 use skep_api::schema::Schemas;
 use skep_api::{Resource, openapi};
+use skep_dial::Services;
+use skep_dial::webhook::Webhooks;
 use skep_object::GroupVersion;
 use skep_store::StoreError;
 
@@ -100,7 +100,7 @@ async fn names_are_unique_within_a_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_definitions_that_changed_or_wait_for_names_are_checked() {
     let server = test_server().await;
-    let dialer = crate::dial::tests::dialer();
+    let dialer = crate::tests::dial::dialer();
     let definitions = crate::custom::start(&server.server, Arc::new(NoRules), dialer).await.unwrap();
     let client = server.server.local_client(UserInfo::new("system:apiserver", &["system:masters"]));
     let controller = definitions.controller(client, None);
@@ -164,7 +164,7 @@ async fn built_in_resources_cannot_be_redefined() {
     let row = table(&server).get(group, "v1", "leases").cloned().unwrap();
     assert!(row.custom.is_none());
     // Deleting the definition does not delete the objects of the built-in resource.
-    let key = crate::cache::store_key(&row.group_resource(), "d", "kept");
+    let key = skep_registry::cache::store_key(&row.group_resource(), "d", "kept");
     let op = skep_store::Op::Put {
         key: key.clone().into(),
         value: b"{\"metadata\":{\"name\":\"kept\"}}".to_vec().into(),
@@ -230,17 +230,18 @@ async fn definitions_are_served_after_a_restart() {
     define(&server, crontabs(group, json!([version("v1", true, json!({"cron": {"type": "string"}}))]))).await;
     create(&server, group, "v1", crontab(group, "v1", "a", json!({"cron": "x"}))).await;
     // Another server over the same store.
-    let caches = crate::cache::Caches::start(server.store.clone(), skep_kinds::table()).await.unwrap();
+    let caches =
+        skep_registry::cache::Caches::start(server.store.clone(), skep_api::resource::table()).await.unwrap();
     let other = crate::ApiServer::new(crate::Parts {
         caches,
         authenticator: server.server.authenticator.clone(),
-        authorizer: server.server.authorizer.clone(),
+        authorizer: server.server.gate.authorizer.clone(),
         admission: server.server.registry().admission.clone(),
         handlers: Default::default(),
         limits: Default::default(),
     });
-    super::super::start(&other, Arc::new(NoRules), crate::dial::tests::dialer()).await.unwrap();
-    let request = http::Request::get(path(group, "v1", "/a")).body(crate::full("")).unwrap();
+    super::super::start(&other, Arc::new(NoRules), crate::tests::dial::dialer()).await.unwrap();
+    let request = http::Request::get(path(group, "v1", "/a")).body(skep_registry::hooks::full("")).unwrap();
     assert_eq!(other.clone().answer_to(request).await.status(), 200);
     assert!(discovery::one_group(&other.registry().caches().table(), group).is_some());
 }
@@ -250,8 +251,9 @@ async fn definitions_are_tried_again_until_they_are_served() {
     let server = served().await;
     define(&server, crontabs("again.example.com", json!([version("v1", true, json!({}))]))).await;
     // Another server knows the definition, but cannot load its objects.
-    let caches = crate::cache::Caches::start(server.store.clone(), skep_kinds::table()).await.unwrap();
-    let webhooks = Webhooks::new(Services::new(caches.clone()), crate::dial::tests::dialer());
+    let caches =
+        skep_registry::cache::Caches::start(server.store.clone(), skep_api::resource::table()).await.unwrap();
+    let webhooks = Webhooks::new(Services::new(caches.clone()), crate::tests::dial::dialer());
     let resources = CustomResources {
         caches,
         compiler: Arc::new(NoRules),

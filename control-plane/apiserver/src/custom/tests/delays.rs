@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::aggregation::Aggregator;
-use crate::auth::jwt::Keys;
 use crate::custom::{CustomResources, Definitions};
-use crate::dial::Services;
-use crate::dial::tests::dialer;
 use crate::endpoints::Endpoints;
+use crate::tests::dial::dialer;
 use crate::tests::test_server_with_caches;
-use crate::webhook::Webhooks;
 use crate::{Handlers, Limits};
+use skep_auth::authn::jwt::Keys;
+use skep_dial::Services;
+use skep_dial::webhook::Webhooks;
 
 const GROUP: &str = "late.example.com";
 

@@ -5,11 +5,11 @@ mod definitions;
 mod delays;
 mod objects;
 
-use crate::request::UserInfo;
 use crate::server::ApiServer;
 use crate::tests::{Answer, TestServer, test_server};
 use serde_json::{Value, json};
 use skep_api::custom::rules::{Compiler, NoRules};
+use skep_registry::request::UserInfo;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const APPLY: &str = "application/apply-patch+yaml";
 
 /// Serves custom resources, and maintains their definitions.
 pub(crate) async fn serve(server: &Arc<ApiServer>, compiler: Arc<dyn Compiler>) {
-    let definitions = super::start(server, compiler, crate::dial::tests::dialer()).await.unwrap();
+    let definitions = super::start(server, compiler, crate::tests::dial::dialer()).await.unwrap();
     let client = server.local_client(UserInfo::new("system:apiserver", &["system:masters"]));
     tokio::spawn(definitions.maintain(client, None));
 }

@@ -143,7 +143,7 @@ async fn printer_columns_and_selectable_fields_are_used() {
     assert_eq!(names(&y), ["b"]);
     assert_eq!(server.get(&format!("{all}?fieldSelector=spec.replicas%3D1")).await.code, 400);
     let request = http::Request::get(&all).header("accept", "application/json;as=Table;v=v1;g=meta.k8s.io");
-    let response = server.raw(request.body(crate::full("")).unwrap()).await;
+    let response = server.raw(request.body(skep_registry::hooks::full("")).unwrap()).await;
     let bytes = http_body_util::BodyExt::collect(response.into_body()).await.unwrap().to_bytes();
     let table: Value = serde_json::from_slice(&bytes).unwrap();
     let columns: Vec<&str> =

@@ -1,8 +1,8 @@
 //! Snapshots of a server whose keys are encrypted by a key management service.
 
 use super::*;
-use crate::pki::Pki;
 use crate::snapshots::{of_server, restore, write};
+use skep_pki::Pki;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_readable_only_with_the_service_that_encrypted_its_keys() {

@@ -1,7 +1,7 @@
 //! Which requests match a FlowSchema.
 
 use super::config::{Account, FlowSchema, PathRule, ResourceRule, Rule, Subject};
-use crate::request::{RequestInfo, UserInfo};
+use skep_registry::request::{RequestInfo, UserInfo};
 
 const ALL: &str = "*";
 

@@ -26,13 +26,13 @@ pub(super) use config::{FlowSchema, PriorityLevel};
 pub(super) use dump::Clock;
 pub(super) use width::list_seats;
 
-use crate::request::{RequestInfo, UserInfo};
 use config::{CATCH_ALL, Distinguisher, LimitResponse};
 use demand::Demand;
 use http::HeaderValue;
 use queues::{Arrival, Queues};
 use retry::RetryDelay;
 use shares::Bounds;
+use skep_registry::request::{RequestInfo, UserInfo};
 use statistics::Statistics;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! How many seats a request needs: lists and the start of watches by the size of their objects, writes by the number of watchers
 //! that get an event.
 
-use crate::request::{RequestInfo, is_true, param};
 use skep_object::FieldSelector;
+use skep_registry::request::{RequestInfo, is_true, param};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

@@ -3,13 +3,13 @@
 use super::{ClusterServer, Machine, PATIENCE, end, until};
 use crate::background::administrator;
 use crate::bootstrap;
-use crate::pki::Pki;
 use crate::servers::PATH;
 use crate::servers::join::{self, PendingJoin, Pin};
 use http::Method;
 use jiff::Timestamp;
 use serde_json::json;
 use skep_client::{Client, Collection, Config, Credentials, HttpClient, WriteOptions};
+use skep_pki::Pki;
 use skep_streams::pin;
 use std::sync::Arc;
 

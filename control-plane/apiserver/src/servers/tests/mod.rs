@@ -5,22 +5,22 @@ mod members;
 mod objects;
 
 use super::Servers;
-use crate::admission::BuiltIn;
+use crate::Handlers;
 use crate::alloc::Services;
-use crate::auth::Authn;
-use crate::auth::jwt::Keys;
-use crate::authz::Rbac;
-use crate::cache::Caches;
 use crate::custom::{self, Definitions};
-use crate::dial::Dialer;
-use crate::pki::{Pki, ServingNames};
 use crate::server::{ApiServer, Limits, Parts};
-use crate::{Handlers, tls};
 use jiff::Timestamp;
 use serde_json::json;
+use skep_admission::BuiltIn;
 use skep_api::custom::rules::NoRules;
+use skep_auth::authn::Authn;
+use skep_auth::authn::jwt::Keys;
+use skep_auth::authz::Rbac;
 use skep_client::{Client, Collection, Config, Credentials, HttpClient, WriteOptions};
+use skep_dial::Dialer;
 use skep_peers::GrpcTransport;
+use skep_pki::{Pki, ServingNames, tls};
+use skep_registry::cache::Caches;
 use skep_store::{Replication, Store, Term, Timing};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -127,7 +127,7 @@ struct ClusterServer {
 impl ClusterServer {
     async fn start(machine: Machine, peer: Peer, pki: Pki) -> ClusterServer {
         let (pki, now) = (Arc::new(pki), Timestamp::now());
-        let caches = Caches::start(peer.store.clone(), skep_kinds::table()).await.unwrap();
+        let caches = Caches::start(peer.store.clone(), skep_api::resource::table()).await.unwrap();
         let rbac = Arc::new(Rbac::new(caches.clone()));
         let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
         let authn = Authn::new(keys, caches.clone(), rbac.clone()).with_client_ca(pki.ca_pem()).unwrap();

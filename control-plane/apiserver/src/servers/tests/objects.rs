@@ -126,7 +126,7 @@ async fn a_resource_that_one_server_has_defined_is_served_by_all() {
     for (at, server) in cluster.servers.iter().enumerate() {
         let caches = server.api.registry().caches();
         // It gives up where that takes a second.
-        until("a server has caught up", async || crate::custom::catch_up::all(caches).await).await;
+        until("a server has caught up", async || crate::gate::catch_up::all(caches).await).await;
         let widget = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": format!("of-{at}")}});
         server.client.create(&widgets, widget, &WriteOptions::default()).await.unwrap();
     }

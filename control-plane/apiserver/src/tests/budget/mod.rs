@@ -6,14 +6,14 @@ mod sites;
 mod stored;
 
 use super::{TestServer, test_server};
-use crate::cache::store_key;
-use crate::hooks::full;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_allocations::{Meter, Usage};
 use skep_api::Resource;
 use skep_object::Object;
+use skep_registry::cache::store_key;
+use skep_registry::hooks::full;
 use skep_store::{Op, Txn, TxnOutcome};
 use std::sync::Arc;
 
@@ -83,7 +83,7 @@ fn widgets() -> Value {
 async fn server() -> TestServer {
     let server = test_server().await;
     server.plant(&server.row("customresourcedefinitions"), widgets()).await;
-    let (rules, dialer) = (Arc::new(skep_cel::Rules), crate::dial::tests::dialer());
+    let (rules, dialer) = (Arc::new(skep_cel::Rules), crate::tests::dial::dialer());
     crate::custom::start(&server.server, rules, dialer).await.unwrap();
     server
 }
@@ -122,7 +122,7 @@ impl TestServer {
         let name = object["metadata"]["name"].as_str().unwrap().to_owned();
         object["apiVersion"] = row.gvk.api_version().into();
         object["kind"] = row.gvk.kind.as_ref().into();
-        crate::registry::meta::set_text(&mut object, "namespace", namespace);
+        skep_registry::registry::meta::set_text(&mut object, "namespace", namespace);
         object["metadata"]["uid"] = "u".into();
         let key = store_key(&row.stored_in(), namespace, &name).into();
         let ops = vec![Op::Put { key, value: Object::canonical(object).unwrap() }];

@@ -13,14 +13,14 @@ mod webhooks;
 use super::Answer;
 use super::recorded::check_recorded_version;
 use super::secure::{SecureServer, secure, secure_with};
-use crate::admission::{AdmissionWebhooks, BuiltIn};
 use crate::aggregation::Aggregator;
-use crate::hooks::full;
-use crate::request::UserInfo;
 use http::Request;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use skep_admission::{AdmissionWebhooks, BuiltIn};
 use skep_cel::Rules;
+use skep_registry::hooks::full;
+use skep_registry::request::UserInfo;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -77,7 +77,7 @@ async fn send(replica: &Replica, step: &Value) -> (Answer, Vec<String>) {
 async fn with_admission() -> SecureServer {
     secure_with(|_, caches, rbac| {
         let built_in = Arc::new(BuiltIn::new(caches.clone(), rbac.clone()));
-        let dialer = crate::dial::tests::dialer();
+        let dialer = crate::tests::dial::dialer();
         Arc::new(AdmissionWebhooks::new(built_in, caches, rbac, Arc::new(Rules), dialer))
     })
     .await
@@ -98,8 +98,8 @@ async fn start_server(head: &Value, name: &str) -> Replica {
         let dir = tempfile::tempdir().unwrap();
         let (_, certificates) = crate::aggregation::tests::certificates(dir.path());
         let caches = cluster.server.registry().caches().clone();
-        let aggregator = Aggregator::new(caches, crate::dial::tests::dialer(), &certificates);
-        tokio::spawn(crate::availability::run(client, aggregator));
+        let aggregator = Aggregator::new(caches, crate::tests::dial::dialer(), &certificates);
+        tokio::spawn(crate::aggregation::availability::run(client, aggregator));
     }
     let replica = Replica { cluster, webhooks };
     for step in head["before"].as_array().unwrap() {

@@ -1,0 +1,32 @@
+//! DefaultIngressClass: an Ingress without a class gets the default one; if there are several, the newest.
+
+use super::is;
+use serde_json::Value;
+use skep_kinds::networking::DEFAULT_INGRESS_CLASS;
+use skep_object::Object;
+use skep_object::classes::newest_marked;
+use skep_registry::hooks::{Operation, WriteRequest};
+use std::sync::Arc;
+
+/// API group of Ingresses and their classes.
+pub(crate) const GROUP: &str = "networking.k8s.io";
+/// Legacy annotation with the name of the class.
+const ANNOTATION: &str = "kubernetes.io/ingress.class";
+
+/// Whether the write creates an Ingress without a class.
+pub(crate) fn needs_default(request: &WriteRequest<'_>, ingress: &Value) -> bool {
+    let annotated =
+        || ingress.pointer("/metadata/annotations").is_some_and(|all| all.get(ANNOTATION).is_some());
+    request.operation == Operation::Create
+        && is(request, GROUP, "ingresses")
+        && !annotated()
+        && ingress.pointer("/spec/ingressClassName").is_none_or(Value::is_null)
+}
+
+/// Sets the default class.
+pub(crate) fn admit(ingress: &mut Value, all: &[Arc<Object>]) {
+    let newest = newest_marked(all, &[DEFAULT_INGRESS_CLASS]);
+    if let (Some(name), Some(spec)) = (newest, ingress.get_mut("spec").and_then(Value::as_object_mut)) {
+        spec.insert("ingressClassName".into(), name.into());
+    }
+}

@@ -1,0 +1,194 @@
+//! PodSecurity: enforces the pod security levels in a namespace's labels. Violations of `enforce` are rejected (pods only),
+//! violations of `warn` produce warnings, and those of `audit` annotations in the audit log (pods and workloads). Without a label
+//! for `enforce`, the default level of the cluster applies.
+
+use super::{Settings, forbidden, is, text};
+use serde_json::Value;
+use skep_kinds::podsecurity::{self, Level, LevelVersion, Policy};
+use skep_object::{FieldError, Object, Status};
+use skep_registry::annotations::annotate;
+use skep_registry::hooks::{Operation, WriteRequest};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+/// Maximum number of existing pods that are checked when the level of a namespace changes.
+const MOST_PODS: usize = 3000;
+
+/// Kinds that contain a pod template, and its path.
+const TEMPLATES: [(&str, &str, &str); 9] = [
+    ("", "pods", ""),
+    ("", "replicationcontrollers", "/spec/template"),
+    ("", "podtemplates", "/template"),
+    ("apps", "replicasets", "/spec/template"),
+    ("apps", "deployments", "/spec/template"),
+    ("apps", "statefulsets", "/spec/template"),
+    ("apps", "daemonsets", "/spec/template"),
+    ("batch", "jobs", "/spec/template"),
+    ("batch", "cronjobs", "/spec/jobTemplate/spec/template"),
+];
+
+/// Subresources of pods that do not affect pod security.
+const HARMLESS: [&str; 8] =
+    ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
+
+/// The path of the pod template in the written object; none if pod security does not apply.
+pub(crate) fn applies_to(request: &WriteRequest<'_>) -> Option<&'static str> {
+    let row = request.resource;
+    let (_, plural, at) =
+        TEMPLATES.iter().find(|(group, plural, _)| row.gvk.group == *group && row.plural == *plural)?;
+    let skipped = if *plural == "pods" {
+        HARMLESS.contains(&request.subresource)
+    } else {
+        !request.subresource.is_empty()
+    };
+    (request.operation != Operation::Delete && !skipped).then_some(*at)
+}
+
+/// Audit annotations: the enforced level, and the violations of `audit`.
+const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
+
+/// The label with the enforced level of a namespace.
+const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+
+/// The policy of a namespace with these labels, and the errors of invalid ones.
+fn policy_of(labels: &BTreeMap<Box<str>, Box<str>>, default: Option<Level>) -> (Policy, Vec<FieldError>) {
+    let Some(default) = default.filter(|_| !labels.contains_key(ENFORCE)) else {
+        return Policy::of_labels(labels);
+    };
+    let mut labels = labels.clone();
+    labels.insert(ENFORCE.into(), default.to_string().into());
+    Policy::of_labels(&labels)
+}
+
+/// Checks a pod or a pod template against the levels of its namespace.
+pub(crate) fn check(
+    request: &WriteRequest<'_>,
+    at: &str,
+    new: &Value,
+    old: Option<&Object>,
+    namespace: Option<&Object>,
+    settings: &Settings,
+    warnings: &mut Vec<String>,
+) -> Result<(), Status> {
+    let Some(namespace) = namespace else {
+        return Err(Status::internal(format!("failed to lookup namespace {:?}", request.namespace)));
+    };
+    let (policy, _) = policy_of(&namespace.meta().labels, settings.pod_security(request.namespace));
+    let pod = at.is_empty();
+    if pod && policy.is_unrestricted() {
+        annotate(ENFORCED.to_owned(), || policy.enforce.to_string());
+        return Ok(());
+    }
+    if !pod && [policy.audit, policy.warn].iter().all(|mode| mode.level == Level::Privileged) {
+        return Ok(());
+    }
+    let Some(tree) = new.pointer(at).filter(|tree| !tree.is_null()) else { return Ok(()) };
+    let spec = tree.get("spec").unwrap_or(&Value::Null);
+    if pod
+        && let Some(old) = old
+        && !podsecurity::may_change_violations(spec, old.value().get("spec").unwrap_or(&Value::Null))
+    {
+        return Ok(());
+    }
+    let broken = |level: LevelVersion| {
+        let found = podsecurity::violations(level, tree.pointer("/metadata/annotations"), spec);
+        (!found.is_empty()).then(|| format!("PodSecurity \"{level}\": {}", podsecurity::detailed(&found)))
+    };
+    if let Some(why) = broken(policy.audit) {
+        annotate(VIOLATIONS.to_owned(), || format!("would violate {why}"));
+    }
+    if pod {
+        annotate(ENFORCED.to_owned(), || policy.enforce.to_string());
+        if let Some(why) = broken(policy.enforce) {
+            return Err(forbidden(request, format!("violates {why}")));
+        }
+    }
+    warnings.extend(broken(policy.warn).map(|why| format!("would violate {why}")));
+    Ok(())
+}
+
+/// Validates the pod security labels of a namespace. `pods` lists its pods.
+pub(crate) fn check_namespace(
+    request: &WriteRequest<'_>,
+    new: &Value,
+    old: Option<&Object>,
+    pods: impl FnOnce() -> Vec<Arc<Object>>,
+    settings: &Settings,
+    warnings: &mut Vec<String>,
+) -> Result<(), Status> {
+    if request.operation == Operation::Delete || !is(request, "", "namespaces") {
+        return Ok(());
+    }
+    let labels: BTreeMap<Box<str>, Box<str>> = new
+        .pointer("/metadata/labels")
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+        .filter_map(|(key, value)| Some((key.as_str().into(), value.as_str()?.into())))
+        .collect();
+    let default = settings.pod_security(request.name);
+    let (policy, errors) = policy_of(&labels, default);
+    let before = old.map(|old| policy_of(&old.meta().labels, default));
+    // Existing errors may stay.
+    if !errors.is_empty() && before.as_ref().is_none_or(|(_, old)| *old != errors) {
+        return Err(Status::invalid(&request.resource.gvk, request.name, &errors));
+    }
+    let Some((before, _)) = before else { return Ok(()) };
+    let (enforce, was) = (policy.enforce, before.enforce);
+    if enforce == was
+        || enforce.level == Level::Privileged
+        || (enforce.version == was.version && enforce.level <= was.level)
+    {
+        return Ok(());
+    }
+    warnings.extend(existing_pod_warnings(request.name, enforce, pods()));
+    Ok(())
+}
+
+/// Warnings about existing pods when a namespace gets a stricter level.
+fn existing_pod_warnings(namespace: &str, enforce: LevelVersion, pods: Vec<Arc<Object>>) -> Vec<String> {
+    // One pod per controller first: the others most likely have the same spec.
+    let mut seen = HashSet::new();
+    let (first, rest): (Vec<_>, Vec<_>) = pods.into_iter().partition(|pod| match pod.meta().controller() {
+        Some(owner) => seen.insert(owner.uid.clone()),
+        None => true,
+    });
+    let (all, mut found) = (first.len() + rest.len(), BTreeMap::<String, (String, usize)>::new());
+    for pod in first.iter().chain(&rest).take(MOST_PODS) {
+        let tree = pod.value();
+        let spec = tree.get("spec").unwrap_or(&Value::Null);
+        let broken = podsecurity::violations(enforce, tree.pointer("/metadata/annotations"), spec);
+        if broken.is_empty() {
+            continue;
+        }
+        let name = text(&tree, "/metadata/name").to_owned();
+        let (least, count) = found.entry(podsecurity::reasons(&broken)).or_insert((name.clone(), 0));
+        *count += 1;
+        if name < *least {
+            *least = name;
+        }
+    }
+    let mut out = Vec::new();
+    if all > MOST_PODS {
+        out.push(format!(
+            "new PodSecurity enforce level only checked against the first {MOST_PODS} of {all} existing pods"
+        ));
+    }
+    if !found.is_empty() {
+        out.push(format!(
+            "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{enforce}\""
+        ));
+    }
+    let mut lines: Vec<String> = found
+        .into_iter()
+        .map(|(reasons, (name, count))| match count {
+            1 => format!("{name}: {reasons}"),
+            2 => format!("{name} (and 1 other pod): {reasons}"),
+            _ => format!("{name} (and {} other pods): {reasons}", count - 1),
+        })
+        .collect();
+    lines.sort();
+    out.append(&mut lines);
+    out
+}

@@ -1,0 +1,247 @@
+//! Cache of OpenAPI and aggregated discovery documents, which are generated on first request after a change of the resource
+//! table or of the documents of aggregated servers, and kept compressed.
+
+use crate::aggregation::Peers;
+use crate::discovery;
+use crate::http::document::Document;
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::{GzDecoder, GzEncoder};
+use http::header::{
+    ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH,
+    LAST_MODIFIED, VARY,
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use skep_api::openapi::{self, gnostic};
+use skep_api::schema::Schemas;
+use skep_api::{Resource, ResourceTable, protobuf};
+use skep_object::{GroupVersion, Status};
+use skep_registry::hooks::{Body, full};
+use std::collections::HashMap;
+use std::io::Write;
+use std::sync::Arc;
+use tokio::sync::OnceCell;
+
+/// Shorter documents are not compressed.
+const COMPRESS_FROM: usize = 1400;
+
+/// Identifies a document.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum DocumentKind {
+    /// OpenAPI 2, as JSON or in protobuf.
+    V2 { protobuf: bool },
+    /// The index of the OpenAPI 3 documents.
+    V3Index,
+    /// OpenAPI 3 of one group version, as JSON or in protobuf.
+    V3 { gv: GroupVersion, protobuf: bool },
+    /// Aggregated discovery: of the core group or of the others, in which version, as JSON or in protobuf.
+    Discovery { core: bool, version: &'static str, protobuf: bool },
+}
+
+type Slot = Arc<OnceCell<Option<Arc<Document>>>>;
+
+/// All requested documents. OpenAPI 3 documents survive changes of the table that do not affect them.
+#[derive(Default)]
+pub(crate) struct Documents {
+    cache: Mutex<DocumentCache>,
+}
+
+#[derive(Default)]
+struct DocumentCache {
+    table: ResourceTable,
+    peers: Arc<Peers>,
+    /// URLs of the OpenAPI 3 documents, from the index.
+    urls: Option<Arc<Urls>>,
+    /// Documents with the URL that they were generated for.
+    slots: HashMap<DocumentKind, (String, Slot)>,
+}
+
+type Urls = HashMap<String, String>;
+
+/// The rows that this server documents itself.
+fn rows<'a>(table: &'a ResourceTable, peers: &Peers) -> Vec<&'a Resource> {
+    let own = table.rows().filter(|row| row.announced() && !peers.contains(&row.gvk.group_version()));
+    own.map(|row| &**row).collect()
+}
+
+fn urls(table: &ResourceTable, peers: &Peers) -> Urls {
+    let tree = openapi::v3_index(&rows(table, peers));
+    let paths = tree.get("paths").and_then(Value::as_object);
+    let url = |entry: &Value| Some(entry.get("serverRelativeURL")?.as_str()?.to_owned());
+    paths.into_iter().flatten().filter_map(|(path, entry)| Some((path.clone(), url(entry)?))).collect()
+}
+
+/// Generates a document; none if the group version is not served.
+fn write(which: &DocumentKind, table: &ResourceTable, peers: &Peers) -> Option<Bytes> {
+    let rows = || rows(table, peers);
+    let v2 = || peers.add_to_swagger(openapi::v2(&rows(), Schemas::builtin()));
+    match which {
+        DocumentKind::V2 { protobuf: false } => Some(v2()),
+        DocumentKind::V2 { protobuf: true } => {
+            let tree = serde_json::from_slice(&v2()).ok()?;
+            Some(gnostic::document(&tree).into())
+        }
+        DocumentKind::V3Index => {
+            let mut tree = openapi::v3_index(&rows());
+            for (path, url) in peers.openapi_urls() {
+                tree["paths"][path] = json!({"serverRelativeURL": url});
+            }
+            Some(tree.to_string().into())
+        }
+        DocumentKind::V3 { gv, protobuf } => {
+            let json = openapi::v3(&rows(), Schemas::builtin(), gv)?;
+            if !protobuf {
+                return Some(json);
+            }
+            let tree = serde_json::from_slice(&json).ok()?;
+            Some(gnostic::v3::document(&tree).into())
+        }
+        DocumentKind::Discovery { core, version, protobuf } => {
+            let mut tree = discovery::aggregated(table, *core, version);
+            if !core {
+                peers.add_to_discovery(&mut tree);
+            }
+            if *protobuf {
+                protobuf::tree(&tree).ok().map(Bytes::from)
+            } else {
+                serde_json::to_vec(&crate::http::order::Ordered::new(&tree)).ok().map(Bytes::from)
+            }
+        }
+    }
+}
+
+impl Documents {
+    /// URL of a group version's document, including its hash; none if it is not served.
+    pub(crate) fn url(&self, table: &ResourceTable, peers: &Arc<Peers>, gv: &GroupVersion) -> Option<String> {
+        self.cache.lock().of(table, peers).urls().get(&openapi::v3_path(gv)).cloned()
+    }
+
+    /// The document for a resource table; 404 if the group version is not served.
+    pub(crate) async fn get(
+        &self,
+        table: &ResourceTable,
+        peers: &Arc<Peers>,
+        which: DocumentKind,
+    ) -> Result<Arc<Document>, Status> {
+        let slot = self.cache.lock().of(table, peers).slot(&which).ok_or_else(Status::unknown_path)?;
+        let document = slot
+            .get_or_try_init(|| async {
+                let (table, peers) = (table.clone(), peers.clone());
+                let work = move || write(&which, &table, &peers).and_then(Document::new).map(Arc::new);
+                tokio::task::spawn_blocking(work).await.map_err(Status::internal)
+            })
+            .await?;
+        document.clone().ok_or_else(Status::unknown_path)
+    }
+}
+
+impl DocumentCache {
+    /// Drops documents that are outdated for this table and these aggregated servers.
+    fn of(&mut self, table: &ResourceTable, peers: &Arc<Peers>) -> &mut Self {
+        if !self.table.is_same(table) || !Arc::ptr_eq(&self.peers, peers) {
+            self.table = table.clone();
+            self.peers = peers.clone();
+            self.urls = None;
+            let urls = self.urls();
+            self.slots.retain(|which, (url, _)| match which {
+                DocumentKind::V3 { gv, .. } => urls.get(&openapi::v3_path(gv)) == Some(url),
+                _ => false,
+            });
+        }
+        self
+    }
+
+    fn urls(&mut self) -> Arc<Urls> {
+        let (table, peers) = (&self.table, &self.peers);
+        self.urls.get_or_insert_with(|| Arc::new(urls(table, peers))).clone()
+    }
+
+    /// The cache slot of a document; none if it does not exist.
+    fn slot(&mut self, which: &DocumentKind) -> Option<Slot> {
+        let url = match which {
+            DocumentKind::V3 { gv, .. } => self.urls().get(&openapi::v3_path(gv))?.clone(),
+            _ => String::new(),
+        };
+        Some(self.slots.entry(which.clone()).or_insert_with(|| (url, Slot::default())).1.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body_util::BodyExt;
+
+    async fn body(response: Response<Body>) -> Bytes {
+        response.into_body().collect().await.unwrap().to_bytes()
+    }
+
+    #[tokio::test]
+    async fn documents_honour_etag_and_accepted_encoding() {
+        for length in [20, 20_000] {
+            let text = Bytes::from("x".repeat(length));
+            let document = Document::new(text.clone()).unwrap();
+            let plain = document.respond("text/plain", &HeaderMap::new()).unwrap();
+            assert_eq!(plain.status(), 200);
+            let mut headers = HeaderMap::new();
+            headers.insert(IF_NONE_MATCH, plain.headers()[ETAG].clone());
+            assert_eq!(document.respond("text/plain", &headers).unwrap().status(), 304);
+            assert_eq!(body(plain).await, text);
+            let other = Document::new("other".into()).unwrap();
+            assert_eq!(other.respond("text/plain", &headers).unwrap().status(), 200);
+            let mut headers = HeaderMap::new();
+            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("br, gzip"));
+            let zipped = document.respond("text/plain", &headers).unwrap();
+            assert_eq!(zipped.headers().contains_key(CONTENT_ENCODING), length > COMPRESS_FROM);
+            if length > COMPRESS_FROM {
+                let mut decoder = GzDecoder::new(Vec::new());
+                decoder.write_all(&body(zipped).await).unwrap();
+                assert_eq!(decoder.finish().unwrap(), text);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn documents_are_generated_once_per_table() {
+        let documents = Documents::default();
+        let table = skep_api::resource::table();
+        let apps = || DocumentKind::V3 { gv: GroupVersion::new("apps", "v1"), protobuf: false };
+        let json = DocumentKind::V2 { protobuf: false };
+        let peers = Arc::default();
+        let v2 = documents.get(&table, &peers, json.clone()).await.unwrap();
+        let v3 = documents.get(&table, &peers, apps()).await.unwrap();
+        assert!(Arc::ptr_eq(&v2, &documents.get(&table, &peers, json.clone()).await.unwrap()));
+        assert!(Arc::ptr_eq(&v3, &documents.get(&table, &peers, apps()).await.unwrap()));
+        let url = documents.url(&table, &peers, &GroupVersion::new("apps", "v1")).unwrap();
+        assert!(url.starts_with("/openapi/v3/apis/apps/v1?hash="));
+
+        let less = table.retain(|row| row.gvk.group != "batch");
+        let fewer = documents.get(&less, &peers, json).await.unwrap();
+        let text = body(fewer.respond("text/plain", &HeaderMap::new()).unwrap()).await;
+        assert!(!String::from_utf8(text.to_vec()).unwrap().contains("/apis/batch/v1/"));
+        let batch = DocumentKind::V3 { gv: GroupVersion::new("batch", "v1"), protobuf: true };
+        assert_eq!(documents.get(&less, &peers, batch).await.unwrap_err().code, 404);
+        // Changes of other groups do not replace a group's document.
+        assert!(Arc::ptr_eq(&v3, &documents.get(&less, &peers, apps()).await.unwrap()));
+    }
+
+    #[test]
+    fn openapi_media_type_is_negotiated() {
+        for (accept, want) in [
+            (&[][..], Some(false)),
+            (&["application/json"], Some(false)),
+            (&["application/com.github.proto-openapi.spec.v2@v1.0+protobuf"], Some(true)),
+            (&["application/com.github.proto-openapi.spec.v2.v1.0+protobuf, application/json"], Some(true)),
+            (&["*/*", "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"], Some(true)),
+            (&["text/html, */*"], Some(false)),
+            (&["text/html"], None),
+        ] {
+            assert_eq!(form(accept, &gnostic::MEDIA_TYPES).map(|form| form.1), want, "{accept:?}");
+            let v3_accept: Vec<String> =
+                accept.iter().map(|text| text.replace("spec.v2", "spec.v3")).collect();
+            let v3_accept: Vec<&str> = v3_accept.iter().map(String::as_str).collect();
+            assert_eq!(form(&v3_accept, &gnostic::v3::MEDIA_TYPES).map(|form| form.1), want, "{accept:?}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Large generated documents, kept compressed and served with validators.
+
+/// A generated document.
+#[derive(Debug)]
+pub(crate) struct Document {
+    bytes: Bytes,
+    zipped: bool,
+    tag: HeaderValue,
+    modified: HeaderValue,
+}
+
+impl Document {
+    /// A document with its hash as ETag.
+    pub(crate) fn new(text: Bytes) -> Option<Document> {
+        let digest = ring::digest::digest(&ring::digest::SHA256, &text);
+        let tag: String = digest.as_ref().iter().map(|b| format!("{b:02X}")).collect();
+        let tag = HeaderValue::from_str(&format!("\"{tag}\"")).ok()?;
+        let modified = jiff::Timestamp::now().strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+        let modified = HeaderValue::from_str(&modified).ok()?;
+        let zipped = text.len() >= COMPRESS_FROM;
+        let bytes = if zipped {
+            let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+            encoder.write_all(&text).ok()?;
+            encoder.finish().ok()?.into()
+        } else {
+            text
+        };
+        Some(Document { bytes, zipped, tag, modified })
+    }
+
+    /// The response for a media type; 304 if the client already has the document.
+    pub(crate) fn respond(&self, kind: &str, headers: &HeaderMap) -> Result<Response<Body>, Status> {
+        let mut response = Response::new(full(Bytes::new()));
+        let out = response.headers_mut();
+        out.insert(CONTENT_TYPE, HeaderValue::from_str(kind).map_err(Status::internal)?);
+        out.insert(ETAG, self.tag.clone());
+        out.insert(LAST_MODIFIED, self.modified.clone());
+        out.insert(VARY, HeaderValue::from_static("Accept, Accept-Encoding"));
+        out.insert(CACHE_CONTROL, HeaderValue::from_static("public"));
+        let client_tags = headers.get_all(IF_NONE_MATCH).iter().filter_map(|v| v.to_str().ok());
+        if client_tags.flat_map(|v| v.split(',')).any(|tag| tag.trim().trim_start_matches("W/") == self.tag) {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            return Ok(response);
+        }
+        let codings = headers.get(ACCEPT_ENCODING).and_then(|v| v.to_str().ok()).unwrap_or_default();
+        let accepts_gzip = codings.split(',').any(|c| c.trim() == "gzip" || c.trim().starts_with("gzip;"));
+        let body = match (self.zipped, accepts_gzip) {
+            (true, true) => {
+                out.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+                self.bytes.clone()
+            }
+            (true, false) => {
+                let mut decoder = GzDecoder::new(Vec::new());
+                decoder.write_all(&self.bytes).map_err(Status::internal)?;
+                decoder.finish().map_err(Status::internal)?.into()
+            }
+            (false, _) => self.bytes.clone(),
+        };
+        *response.body_mut() = full(body);
+        Ok(response)
+    }
+}
+
+/// The `Accept` headers.
+pub(crate) fn accepted(headers: &HeaderMap) -> Vec<&str> {
+    headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect()
+}
+
+/// Negotiates the media type of an OpenAPI document, and whether it is protobuf, which has the two names `protobuf`; none if the
+/// client accepts neither.
+pub(crate) fn form<'a>(accept: &[&str], protobuf: &[&'a str; 2]) -> Option<(&'a str, bool)> {
+    let json = (openapi::MEDIA_TYPE, false);
+    if accept.is_empty() {
+        return Some(json);
+    }
+    let ranges = accept.iter().flat_map(|text| text.split(','));
+    let names = ranges.map(|range| range.split(';').next().unwrap_or_default().trim());
+    let mut any = None;
+    for name in names {
+        match name {
+            openapi::MEDIA_TYPE => return Some(json),
+            name if protobuf.contains(&name) => return Some((protobuf[0], true)),
+            "*/*" | "application/*" => any = Some(json),
+            _ => {}
+        }
+    }
+    any
+}

@@ -1,0 +1,329 @@
+//! The in-process client: a fixed user, the same authorization and verbs as over HTTP, and shared objects instead of JSON.
+
+use crate::gate::Permit;
+use crate::http::options;
+use crate::server::ApiServer;
+use async_trait::async_trait;
+use futures::StreamExt;
+use http::Method;
+use serde_json::Value;
+use skep_api::patch::PatchType;
+use skep_api::schema::FieldValidation;
+use skep_client::{
+    Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchEvent, WatchOptions,
+    WatchStream, WriteOptions,
+};
+use skep_object::{Object, Status};
+use skep_registry::bodies;
+use skep_registry::registry::{
+    self, Call, Configuration, Deleted, ListQuery, PatchBody, ReadVersion, Selection, Token, Watch,
+    WatchQuery, WatchStart,
+};
+use skep_registry::request::{RequestInfo, UserInfo};
+use skep_store::Term;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+struct LocalClient {
+    server: Arc<ApiServer>,
+    user: UserInfo,
+    /// The term of the leader whose actor this is.
+    term: Option<Term>,
+}
+
+impl ApiServer {
+    /// A client in this process that acts as `user`.
+    pub fn local_client(self: &Arc<Self>, user: UserInfo) -> Arc<dyn Client> {
+        self.extended_client(user, None, |client| client)
+    }
+
+    /// The same for an actor of the leader, of which there must be one in the cluster: its writes fail when this term is over. Until then
+    /// this server has every acknowledged write, so that reads need no quorum.
+    pub fn actor_client(self: &Arc<Self>, user: UserInfo, term: Term) -> Arc<dyn Client> {
+        self.extended_client(user, Some(term), |client| client)
+    }
+
+    /// Either of them with an extension, whose requests are recorded, too.
+    pub(crate) fn extended_client(
+        self: &Arc<Self>,
+        user: UserInfo,
+        term: Option<Term>,
+        extend: impl FnOnce(Arc<dyn Client>) -> Arc<dyn Client>,
+    ) -> Arc<dyn Client> {
+        let client = extend(Arc::new(LocalClient { server: self.clone(), user: user.clone(), term }));
+        let agent = component(&user.name).to_owned();
+        crate::server::audited(self, user, &agent, client)
+    }
+}
+
+impl LocalClient {
+    /// Passes the gate, as a request over HTTP does.
+    async fn admit(&self, method: Method, path: &str, query: &str) -> Result<Permit<'_>, Status> {
+        self.server.gate.admit_local(&self.user, method, path, query).await
+    }
+
+    fn call<'a>(&'a self, permit: &'a Permit<'_>, dry_run: bool) -> Call<'a> {
+        Call { term: self.term, ..permit.call(dry_run, component(&self.user.name)) }
+    }
+
+    fn write_call<'a>(&'a self, permit: &'a Permit<'_>, options: &'a WriteOptions) -> Call<'a> {
+        let call = self.call(permit, options.dry_run);
+        Call { manager: options.field_manager.as_deref().unwrap_or(call.manager), ..call }
+    }
+}
+
+/// The field manager of a user: the component's name, as in its user agent. All controllers are part of the controller manager.
+fn component(user: &str) -> &str {
+    match user.strip_prefix("system:") {
+        Some("apiserver") => "kube-apiserver",
+        Some(name) if name.starts_with("serviceaccount:kube-system:") => "kube-controller-manager",
+        Some(name) => name,
+        None => user,
+    }
+}
+
+/// Counts a write in the metrics of clients, where alerts look for the failures of controllers.
+fn counted<T>(method: &str, began: Instant, result: Result<T, Status>) -> Result<T, Status> {
+    let code = result.as_ref().map_or_else(|status| status.code, |_| 200);
+    skep_client::metrics::count_request("in-process", method, code.try_into().ok(), began.elapsed());
+    result
+}
+
+fn log_warnings(warnings: &[String], info: &RequestInfo) {
+    for text in warnings {
+        tracing::debug!(path = %info.path, text, "warning for an in-process client");
+    }
+}
+
+#[async_trait]
+impl Client for LocalClient {
+    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
+        let permit = self.admit(Method::GET, &target.path(), "").await?;
+        let call = self.call(&permit, false);
+        self.server.get_object(&call, call.latest()).await
+    }
+
+    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
+        let permit = self.admit(Method::GET, &collection.path(), "").await?;
+        let query = list_query(&self.call(&permit, false), permit.info(), options)?;
+        let listing = self.server.registry.list(permit.row(), &query).await?;
+        Ok(ObjectList {
+            items: listing.items,
+            revision: listing.revision,
+            continue_token: listing.token.map(|token| token.encode()),
+        })
+    }
+
+    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
+        let permit = self.admit(Method::GET, &collection.path(), "watch=true").await?;
+        let begin = match (options.revision, options.send_initial_events) {
+            (None, _) if self.term.is_some() => {
+                WatchStart::NotOlderThan(self.server.registry.caches.store().revision())
+            }
+            (None, _) => WatchStart::Latest,
+            (Some(0), _) => WatchStart::Cached,
+            (Some(revision), true) => WatchStart::NotOlderThan(revision),
+            (Some(revision), false) => WatchStart::After(revision),
+        };
+        let timeout =
+            options.timeout_seconds.map_or_else(options::watch_timeout, |s| Duration::from_secs(s.into()));
+        let query = WatchQuery {
+            namespace: permit.info().namespace.clone(),
+            selection: Selection::parse(permit.row(), &options.label_selector, &options.field_selector)?,
+            begin,
+            mark_initial_end: options.send_initial_events,
+            bookmarks: options.bookmarks,
+            timeout,
+        };
+        let watch = self.server.registry.watch(permit.row(), query).await?;
+        let events =
+            Events { watch, pending: VecDeque::new(), stop: self.server.stopping.subscribe(), failed: false };
+        Ok(futures::stream::unfold(events, |mut events| async move {
+            events.next().await.map(|event| (event, events))
+        })
+        .boxed())
+    }
+
+    async fn create(
+        &self,
+        collection: &Collection,
+        body: Value,
+        options: &WriteOptions,
+    ) -> Result<Arc<Object>, Status> {
+        let permit = self.admit(Method::POST, &collection.path(), "").await?;
+        counted("POST", Instant::now(), self.post(&permit, body, options).await)
+    }
+
+    async fn create_subresource(
+        &self,
+        target: &Target,
+        body: Value,
+        options: &WriteOptions,
+    ) -> Result<Arc<Object>, Status> {
+        let permit = self.admit(Method::POST, &target.path(), "").await?;
+        counted("POST", Instant::now(), self.post(&permit, body, options).await)
+    }
+
+    async fn update(
+        &self,
+        target: &Target,
+        mut body: Value,
+        options: &WriteOptions,
+    ) -> Result<Arc<Object>, Status> {
+        let permit = self.admit(Method::PUT, &target.path(), "").await?;
+        let call = self.write_call(&permit, options);
+        let mut warnings =
+            bodies::check(permit.row(), call.subresource, &mut body, &[], FieldValidation::Ignore)?;
+        let written = counted(
+            "PUT",
+            Instant::now(),
+            self.server.update_object(&call, permit.info(), body, &mut warnings).await,
+        )?;
+        log_warnings(&warnings, permit.info());
+        Ok(written.object)
+    }
+
+    async fn patch(
+        &self,
+        target: &Target,
+        patch: &Patch,
+        options: &WriteOptions,
+    ) -> Result<Arc<Object>, Status> {
+        let permit = self.admit(Method::PATCH, &target.path(), "").await?;
+        let media_type = patch.content_type();
+        let call = self.write_call(&permit, options);
+        let mut warnings = Vec::new();
+        let ignore = FieldValidation::Ignore;
+        if media_type == PatchType::APPLY {
+            if options.field_manager.is_none() {
+                return Err(options::no_manager());
+            }
+            let config = Configuration {
+                tree: patch.body(),
+                duplicates: &[],
+                validation: ignore,
+                force: options.force,
+            };
+            let written = counted(
+                "PATCH",
+                Instant::now(),
+                self.server.apply_object(&call, permit.info(), config, &mut warnings).await,
+            )?;
+            log_warnings(&warnings, permit.info());
+            return Ok(written.object);
+        }
+        let sent = PatchBody { tree: patch.body(), duplicates: &[], validation: ignore };
+        let kind = PatchType::parse(media_type)
+            .filter(|_| call.row.patches().contains(&media_type))
+            .ok_or_else(|| Status::unsupported_media_type(call.row.patches()))?;
+        let written = counted(
+            "PATCH",
+            Instant::now(),
+            self.server.patch_object(&call, kind, sent, &mut warnings).await,
+        )?;
+        log_warnings(&warnings, permit.info());
+        Ok(written.object)
+    }
+
+    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
+        let permit = self.admit(Method::DELETE, &target.path(), "").await?;
+        let call = self.call(&permit, options.dry_run);
+        let mut warnings = Vec::new();
+        let deleted = counted(
+            "DELETE",
+            Instant::now(),
+            self.server.delete_object(&call, options, &mut warnings).await,
+        )?;
+        log_warnings(&warnings, permit.info());
+        Ok(match deleted {
+            Deleted::Gone(_) => None,
+            Deleted::Stays(object) => Some(object),
+        })
+    }
+
+    async fn delete_collection(
+        &self,
+        collection: &Collection,
+        selectors: &ListOptions,
+        options: &DeleteOptions,
+    ) -> Result<(), Status> {
+        let permit = self.admit(Method::DELETE, &collection.path(), "").await?;
+        let call = self.call(&permit, options.dry_run);
+        let query = list_query(&call, permit.info(), selectors)?;
+        self.server.registry.delete_collection(&call, &query, options, &mut Vec::new()).await?;
+        Ok(())
+    }
+}
+
+impl LocalClient {
+    async fn post(
+        &self,
+        permit: &Permit<'_>,
+        mut body: Value,
+        options: &WriteOptions,
+    ) -> Result<Arc<Object>, Status> {
+        let (call, info) = (self.write_call(permit, options), permit.info());
+        let mut warnings =
+            bodies::check(call.row, call.subresource, &mut body, &[], FieldValidation::Ignore)?;
+        let object = match self.server.perform_action(&call, info, &body, &mut warnings).await? {
+            Some(result) => Object::from_value(result, 0, &[]).map(Arc::new).map_err(Status::internal)?,
+            None => self.server.create_object(&call, body, &mut warnings).await?.object,
+        };
+        log_warnings(&warnings, info);
+        Ok(object)
+    }
+}
+
+fn list_query(call: &Call<'_>, info: &RequestInfo, options: &ListOptions) -> Result<ListQuery, Status> {
+    let read_version = match options.revision {
+        None => call.latest(),
+        Some(0) => ReadVersion::Cached,
+        Some(revision) => ReadVersion::NotOlderThan(revision),
+    };
+    Ok(ListQuery {
+        namespace: info.namespace.clone(),
+        selection: Selection::parse(call.row, &options.label_selector, &options.field_selector)?,
+        read_version,
+        limit: options.limit,
+        token: options.continue_token.as_deref().map(Token::decode).transpose()?,
+    })
+}
+
+struct Events {
+    watch: Watch,
+    pending: VecDeque<registry::WatchEvent>,
+    stop: tokio::sync::watch::Receiver<bool>,
+    failed: bool,
+}
+
+impl Events {
+    async fn next(&mut self) -> Option<Result<WatchEvent, Status>> {
+        loop {
+            if let Some(event) = self.pending.pop_front() {
+                return Some(Ok(match event {
+                    registry::WatchEvent::Added(object, _) => WatchEvent::Added(object),
+                    registry::WatchEvent::Modified(object, _) => WatchEvent::Modified(object),
+                    registry::WatchEvent::Deleted(object, _) => WatchEvent::Deleted(object),
+                    registry::WatchEvent::Bookmark { revision, initial_end } => {
+                        WatchEvent::Bookmark { revision, initial_events_end: initial_end }
+                    }
+                }));
+            }
+            if self.failed {
+                return None;
+            }
+            let batch = tokio::select! {
+                batch = self.watch.next() => batch?,
+                _ = self.stop.wait_for(|stop| *stop) => return None,
+            };
+            match batch {
+                Ok(batch) => self.pending.extend(batch),
+                Err(status) => {
+                    self.failed = true;
+                    return Some(Err(status));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Compilation of expressions in the background.
+
+use skep_admission::compilation::*;
+use skep_registry::cache::Index;
+
+/// The names of all ConfigMaps.
+#[derive(Default)]
+struct Names(Vec<String>);
+
+impl Index for Names {
+    type Kind = ();
+
+    const RESOURCES: &'static [(&'static str, &'static str, ())] = &[("", "configmaps", ())];
+
+    fn put(&mut self, (): (), object: &Object) {
+        self.0.push(object.meta().name.to_string());
+    }
+
+    fn remove(&mut self, (): (), _: &Object) {}
+}
+
+#[tokio::test]
+async fn changes_are_compiled_without_a_request() {
+    let server = crate::tests::test_server().await;
+    let caches = server.server.registry().caches().clone();
+    let index = Arc::new(CachedIndex::<Names>::new(caches.clone()));
+    let (compiled, mut states) = tokio::sync::mpsc::unbounded_channel();
+    let compile = move |names: &Names| compiled.send(names.0.clone()).unwrap();
+    let _compiling = compile_changes(&index, &caches, compile);
+    assert!(states.recv().await.unwrap().is_empty());
+    server.config_map("a", serde_json::json!({})).await;
+    while states.recv().await.unwrap() != ["a"] {}
+}

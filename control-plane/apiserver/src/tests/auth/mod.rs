@@ -1,0 +1,13 @@
+//! Authentication and authorization in a server.
+mod credentials;
+mod impersonation;
+mod issuers;
+mod requests;
+mod reviews;
+mod token_use;
+mod webhooks;
+
+fn keys() -> Keys {
+    let dir = tempfile::tempdir().unwrap();
+    Keys::from_pkcs8(&Pki::open_or_create(dir.path(), now()).unwrap().service_account_key().unwrap()).unwrap()
+}

@@ -1,0 +1,296 @@
+//! Authorization webhook: asks another service about requests, by SubjectAccessReviews.
+
+use super::chain::{Inquiry, Opinion, Verdict};
+use super::configuration::WebhookConfiguration;
+use super::rbac::Access;
+use crate::document::joined;
+use crate::metrics::{Calls, digest};
+use crate::recent::RecentAnswers;
+use crate::reviewer::{CallResult, Reviewer};
+use parking_lot::Mutex;
+use serde_json::{Map, Value, json};
+use skep_api::expressions::ResultType;
+use skep_api::expressions::identity::{IdentityCompiler, IdentityExpression, Variable};
+use skep_object::{FieldError, FieldSelector, Path};
+use std::time::{Duration, Instant};
+
+/// Maximum number of remembered answers.
+const MAX_ANSWERS: usize = 8192;
+/// Answers for requests with longer attributes, which users choose, are not remembered.
+const MAX_ATTRIBUTES: usize = 10_000;
+
+/// Calls to all webhooks, with the labels `name` and `result`.
+pub(super) struct WebhookMetrics {
+    /// All calls.
+    pub(super) calls: Calls,
+    /// Failed calls after which the next authorizer was asked.
+    pub(super) ignored: Calls,
+}
+
+impl Default for WebhookMetrics {
+    fn default() -> Self {
+        const LABELS: &[&str] = &["name", "result"];
+        WebhookMetrics { calls: Calls::new(LABELS), ignored: Calls::new(LABELS) }
+    }
+}
+
+/// A webhook.
+pub(super) struct Webhook {
+    name: String,
+    configuration: WebhookConfiguration,
+    conditions: Vec<Box<dyn IdentityExpression>>,
+    reviewer: Reviewer,
+    answers: RecentAnswers<Verdict>,
+}
+
+impl Webhook {
+    /// Compiles the conditions and reads the kubeconfig. `at` is the path of the authorizer.
+    pub(super) fn open(
+        name: &str,
+        configuration: &WebhookConfiguration,
+        compiler: &dyn IdentityCompiler,
+        at: &Path,
+    ) -> Result<Self, String> {
+        let (mut conditions, mut errors) = (Vec::new(), Vec::new());
+        for (index, text) in configuration.conditions.iter().enumerate() {
+            match compiler.compile(text, Variable::Request, ResultType::Bool) {
+                Ok(condition) => conditions.push(condition),
+                Err(why) => {
+                    let path = at.child("matchConditions").index(index).child("expression");
+                    errors.push(FieldError::invalid(path, text.as_str().into(), why));
+                }
+            }
+        }
+        if !errors.is_empty() {
+            return Err(joined(&errors));
+        }
+        let reviewer = Reviewer::open(&configuration.kubeconfig, configuration.timeout)
+            .map_err(|why| format!("authorization webhook {name:?}: {why}"))?;
+        Ok(Webhook {
+            name: name.to_owned(),
+            configuration: configuration.clone(),
+            conditions,
+            reviewer,
+            answers: RecentAnswers::new(MAX_ANSWERS),
+        })
+    }
+
+    /// The verdict on a request.
+    pub(super) async fn decide(&self, inquiry: &Inquiry<'_>, metrics: &WebhookMetrics) -> Verdict {
+        let spec = spec(inquiry);
+        match self.matches(&spec) {
+            Ok(true) => {}
+            Ok(false) => return Verdict::default(),
+            Err(error) => {
+                tracing::warn!(
+                    webhook = self.name,
+                    error,
+                    "match condition of an authorization webhook failed"
+                );
+                return self.failure();
+            }
+        }
+        let key = digest(spec.to_string().as_bytes());
+        if let Some(known) = self.answers.get(&key, Instant::now()) {
+            return known;
+        }
+        let attributes = spec.get("resourceAttributes").or_else(|| spec.get("nonResourceAttributes"));
+        let size = attributes.map_or(0, |attributes| attributes.to_string().len());
+        let last = Mutex::new(CallResult::Error);
+        let observe = |result: CallResult, took: Duration| {
+            metrics.calls.observe(&[self.name.as_str(), result.label()], took);
+            *last.lock() = result;
+        };
+        let answered = self.reviewer.review(&review(&self.configuration.version, spec), observe).await;
+        let verdict = match answered {
+            Ok(answer) => read(&answer, &self.name),
+            Err(error) => {
+                tracing::error!(webhook = self.name, error, "authorization webhook failed");
+                if self.configuration.failure_policy != "Deny" {
+                    let last = *last.lock();
+                    metrics.ignored.observe(&[self.name.as_str(), last.label()], Duration::ZERO);
+                }
+                return self.failure();
+            }
+        };
+        if size < MAX_ATTRIBUTES {
+            let time = if verdict.opinion == Opinion::Allow {
+                self.configuration.authorized_ttl
+            } else {
+                self.configuration.unauthorized_ttl
+            };
+            self.answers.put(key, verdict.clone(), Instant::now(), time);
+        }
+        verdict
+    }
+
+    /// Whether all conditions hold. If one is false, errors of others do not matter.
+    fn matches(&self, spec: &Value) -> Result<bool, String> {
+        if self.conditions.is_empty() {
+            return Ok(true);
+        }
+        let (request, mut failure) = (condition_input(spec), None);
+        for (condition, text) in self.conditions.iter().zip(&self.configuration.conditions) {
+            match condition.evaluate(&request) {
+                Ok(Value::Bool(true)) => {}
+                Ok(_) => return Ok(false),
+                Err(why) => {
+                    let why = format!("cel evaluation error: expression '{text}' resulted in error: {why}");
+                    failure.get_or_insert(why);
+                }
+            }
+        }
+        failure.map_or(Ok(true), Err)
+    }
+
+    /// The verdict if the webhook cannot be asked. The cause is in the log only, since users see the verdict.
+    fn failure(&self) -> Verdict {
+        let denies = self.configuration.failure_policy == "Deny";
+        Verdict {
+            opinion: if denies { Opinion::Deny } else { Opinion::None },
+            reason: String::new(),
+            error: format!("authorization webhook {:?} failed; see the server's log", self.name),
+        }
+    }
+}
+
+/// The `spec` of a SubjectAccessReview in version v1.
+fn spec(inquiry: &Inquiry<'_>) -> Value {
+    let user = inquiry.user;
+    let mut spec = json!({"user": user.name, "groups": user.groups});
+    if !user.uid.is_empty() {
+        spec["uid"] = user.uid.as_str().into();
+    }
+    if !user.extra.is_empty() {
+        spec["extra"] = json!(user.extra);
+    }
+    match inquiry.access {
+        Access::Path { verb, path } => spec["nonResourceAttributes"] = json!({"path": path, "verb": verb}),
+        Access::Resource { verb, group, resource, subresource, namespace, name, fields } => {
+            let mut attributes = Map::new();
+            for (key, value) in [
+                ("namespace", namespace),
+                ("verb", verb),
+                ("group", group),
+                ("version", inquiry.version),
+                ("resource", resource),
+                ("subresource", subresource),
+                ("name", name),
+            ] {
+                if !value.is_empty() {
+                    attributes.insert(key.to_owned(), value.into());
+                }
+            }
+            let selector = FieldSelector::parse(fields).unwrap_or_default();
+            if !selector.is_everything() {
+                let requirement = |it: &skep_object::selector::FieldRequirement| {
+                    let operator = if it.negate { "NotIn" } else { "In" };
+                    json!({"key": it.path, "operator": operator, "values": [it.value]})
+                };
+                let requirements: Vec<Value> = selector.0.iter().map(requirement).collect();
+                attributes.insert("fieldSelector".to_owned(), json!({ "requirements": requirements }));
+            }
+            spec["resourceAttributes"] = attributes.into();
+        }
+    }
+    spec
+}
+
+/// The value of `request` in conditions: the spec with all texts, also empty ones.
+fn condition_input(spec: &Value) -> Value {
+    let mut request = json!({"user": "", "uid": "", "groups": [], "extra": {}});
+    if spec.get("resourceAttributes").is_some() {
+        request["resourceAttributes"] = json!({
+            "namespace": "", "verb": "", "group": "", "version": "", "resource": "", "subresource": "", "name": "",
+        });
+    }
+    for (key, value) in spec.as_object().into_iter().flatten() {
+        match (&mut request[key.as_str()], value) {
+            (Value::Object(all), Value::Object(set)) => {
+                all.extend(set.iter().map(|(key, value)| (key.clone(), value.clone())));
+            }
+            (field, value) => *field = value.clone(),
+        }
+    }
+    request
+}
+
+/// The review to send.
+fn review(version: &str, mut spec: Value) -> Value {
+    if version == "v1beta1"
+        && let Some(fields) = spec.as_object_mut()
+        && let Some(groups) = fields.remove("groups")
+    {
+        fields.insert("group".to_owned(), groups);
+    }
+    json!({
+        "apiVersion": format!("authorization.k8s.io/{version}"), "kind": "SubjectAccessReview", "metadata": {}, "spec": spec,
+        "status": {"allowed": false},
+    })
+}
+
+/// Reads the answer of a webhook.
+fn read(answer: &Value, name: &str) -> Verdict {
+    let flag =
+        |field: &str| answer.pointer(&format!("/status/{field}")).and_then(Value::as_bool) == Some(true);
+    let reason = answer.pointer("/status/reason").and_then(Value::as_str).unwrap_or_default().to_owned();
+    let (opinion, error) = match (flag("allowed"), flag("denied")) {
+        (true, true) => {
+            let why = format!("authorization webhook {name:?} returned both allow and deny response");
+            (Opinion::Deny, why)
+        }
+        (false, true) => (Opinion::Deny, String::new()),
+        (true, false) => (Opinion::Allow, String::new()),
+        (false, false) => (Opinion::None, String::new()),
+    };
+    Verdict { opinion, reason, error }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_registry::request::UserInfo;
+
+    #[test]
+    fn review_has_the_attributes_of_the_request() {
+        let mut user = UserInfo::new("ann", &["a"]);
+        user.extra.insert("k".into(), vec!["v".into()]);
+        let access = Access::Resource {
+            verb: "list",
+            group: "",
+            resource: "pods",
+            subresource: "",
+            namespace: "d",
+            name: "",
+            fields: "spec.nodeName=n1,status.phase!=Failed",
+        };
+        let spec = spec(&Inquiry { user: &user, access, version: "v1" });
+        let requirements = json!([
+            {"key": "spec.nodeName", "operator": "In", "values": ["n1"]},
+            {"key": "status.phase", "operator": "NotIn", "values": ["Failed"]},
+        ]);
+        let attributes = json!({"namespace": "d", "verb": "list", "version": "v1", "resource": "pods",
+            "fieldSelector": {"requirements": requirements}});
+        let groups = json!(["a", "system:authenticated"]);
+        let wanted =
+            json!({"user": "ann", "groups": groups, "extra": {"k": ["v"]}, "resourceAttributes": attributes});
+        assert_eq!(spec, wanted);
+        assert_eq!(condition_input(&spec)["resourceAttributes"]["name"], "");
+        assert_eq!(condition_input(&spec)["uid"], "");
+        let old = review("v1beta1", spec);
+        assert_eq!(
+            (&old["apiVersion"], &old["spec"]["group"]),
+            (&json!("authorization.k8s.io/v1beta1"), &groups)
+        );
+    }
+
+    #[test]
+    fn denial_outweighs_approval() {
+        let opinion = |status: Value| read(&json!({ "status": status }), "hook").opinion;
+        assert_eq!(opinion(json!({"allowed": true})), Opinion::Allow);
+        assert_eq!(opinion(json!({"denied": true})), Opinion::Deny);
+        assert_eq!(opinion(json!({"allowed": true, "denied": true})), Opinion::Deny);
+        assert_eq!(opinion(json!({"allowed": false})), Opinion::None);
+        assert_eq!(opinion(Value::Null), Opinion::None);
+    }
+}

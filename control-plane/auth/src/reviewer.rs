@@ -1,0 +1,91 @@
+//! Sends reviews to the webhook that a kubeconfig names.
+
+use http::Method;
+use serde_json::Value;
+use skep_client::{Config, HttpClient};
+use skep_dial::webhook::MAX_RESPONSE;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// Delay before the first retry; each further delay is 1.5 times as long.
+const FIRST_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of calls for one review.
+const ATTEMPTS: u32 = 5;
+
+/// The outcome of one call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallResult {
+    /// The webhook answered.
+    Success,
+    /// It did not answer in time.
+    Timeout,
+    /// The call failed.
+    Error,
+}
+
+impl CallResult {
+    /// The label in upstream's metrics.
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            CallResult::Success => "success",
+            CallResult::Timeout => "timeout",
+            CallResult::Error => "error",
+        }
+    }
+}
+
+/// A client of the webhook that is the current cluster of a kubeconfig. Changes of the file take effect by themselves.
+pub fn webhook_client(kubeconfig: &Path, user_agent: &str) -> Result<HttpClient, String> {
+    let named = |why: &dyn std::fmt::Display| format!("{}: {why}", kubeconfig.display());
+    let config = Config::from_file(kubeconfig).map_err(|why| named(&why))?;
+    if !config.server.starts_with("https://") {
+        return Err(named(&format!("the webhook's URL {:?} must begin with https://", config.server)));
+    }
+    let client = HttpClient::new(&config, user_agent).map_err(|why| named(&why))?;
+    Ok(client.with_max_response(MAX_RESPONSE))
+}
+
+/// A webhook that answers reviews.
+pub(crate) struct Reviewer {
+    client: HttpClient,
+    timeout: Duration,
+}
+
+impl Reviewer {
+    /// The webhook that a kubeconfig names.
+    pub(crate) fn open(kubeconfig: &Path, timeout: Duration) -> Result<Self, String> {
+        Ok(Reviewer { client: webhook_client(kubeconfig, "kube-apiserver")?, timeout })
+    }
+
+    /// Sends a review and returns the answer. Overload and internal errors of the webhook are tried again. `observe` gets each
+    /// call with its duration.
+    pub(crate) async fn review(
+        &self,
+        review: &Value,
+        observe: impl Fn(CallResult, Duration) + Send + Sync,
+    ) -> Result<Value, String> {
+        let (mut delay, mut attempt) = (FIRST_DELAY, 1);
+        loop {
+            let began = Instant::now();
+            let call = self.client.json(Method::POST, "", "application/json", Some(review));
+            let status = match tokio::time::timeout(self.timeout, call).await {
+                Ok(Ok(answer)) => {
+                    observe(CallResult::Success, began.elapsed());
+                    return Ok(answer);
+                }
+                Ok(Err(status)) => status,
+                Err(_) => {
+                    observe(CallResult::Timeout, began.elapsed());
+                    return Err(format!("no answer within {:?}", self.timeout));
+                }
+            };
+            let result = if status.code == 504 { CallResult::Timeout } else { CallResult::Error };
+            observe(result, began.elapsed());
+            if attempt >= ATTEMPTS || !matches!(status.code, 429 | 500 | 504) {
+                return Err(status.message);
+            }
+            tokio::time::sleep(delay).await;
+            (delay, attempt) = (delay * 3 / 2, attempt + 1);
+        }
+    }
+}

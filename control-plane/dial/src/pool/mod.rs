@@ -1,0 +1,176 @@
+//! Connections that stay open for further requests to the same server. Each carries one request at a time.
+
+use super::service::Endpoint;
+use super::{DialError, Stream};
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use skep_registry::hooks::Body;
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::runtime::{self, Handle};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// Maximum number of connections in the pool.
+const MAX_CONNECTIONS: usize = 256;
+/// How long an unused connection stays open: less than the 90 seconds after which many servers close it, so that no request arrives
+/// at that moment.
+const MAX_IDLE: Duration = Duration::from_secs(60);
+/// Interval between searches for unused connections.
+const CLEANING: Duration = Duration::from_secs(15);
+
+/// A server, and how its identity is verified. Only requests to equal ones share connections.
+#[derive(Clone, Debug)]
+pub struct Destination {
+    /// Its address, and the pod that has it: another pod may get the same address.
+    pub(crate) endpoint: Endpoint,
+    /// The name that its certificate must have.
+    pub(crate) name: ServerName<'static>,
+    /// The authorities that this server trusts, and its own certificate.
+    pub(crate) tls: Arc<ClientConfig>,
+}
+
+impl PartialEq for Destination {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.tls, &other.tls) && self.endpoint == other.endpoint && self.name == other.name
+    }
+}
+
+/// A connection after its last request, whose response may not be complete yet.
+struct IdleConnection {
+    to: Destination,
+    sender: SendRequest<Body>,
+    /// The runtime that drives it, which may end while others go on.
+    runtime: runtime::Id,
+    since: Instant,
+}
+
+#[derive(Default)]
+struct Connections {
+    /// The one that was used last is at the end.
+    idle: VecDeque<IdleConnection>,
+    /// Closes unused connections while there are any.
+    cleaner: Option<JoinHandle<()>>,
+}
+
+impl Connections {
+    /// Removes connections that are closed, or unused for long.
+    fn clean(&mut self) {
+        let now = Instant::now();
+        let is_usable = |one: &IdleConnection| !one.sender.is_closed() && now < one.since + MAX_IDLE;
+        self.idle.retain(is_usable);
+    }
+}
+
+/// The connections to all servers.
+#[derive(Default)]
+pub(crate) struct Pool(Mutex<Connections>);
+
+impl Pool {
+    /// Sends a request on an idle connection, or else on a new one, for which `connect` gives the stream. If the server has closed the
+    /// idle one before the request was sent, the request is sent again on a new one.
+    pub(crate) async fn send(
+        self: &Arc<Self>,
+        to: &Destination,
+        mut request: Request<Body>,
+        connect: impl Future<Output = Result<Box<dyn Stream>, DialError>> + Send,
+    ) -> Result<Response<Incoming>, DialError> {
+        if let Some(mut sender) = self.take(to) {
+            let answered = {
+                let mut attempt = Attempt { pool: self, to, is_answered: false };
+                let answered = sender.try_send_request(request).await;
+                attempt.is_answered = answered.is_ok();
+                answered
+            };
+            match answered {
+                Ok(response) => {
+                    self.put(to, sender);
+                    return Ok(response);
+                }
+                // Without the request, the server may have received it.
+                Err(mut error) => match error.take_message() {
+                    Some(unsent) => request = unsent,
+                    None => return Err(error.into_error().into()),
+                },
+            }
+        }
+        let (mut sender, connection) = handshake(TokioIo::new(connect.await?)).await?;
+        tokio::spawn(async move {
+            if let Err(why) = connection.await {
+                tracing::debug!(error = %why, "connection closed with an error");
+            }
+        });
+        let response = sender.send_request(request).await?;
+        self.put(to, sender);
+        Ok(response)
+    }
+
+    /// An idle connection; that which was used last, so that the others can expire.
+    fn take(&self, to: &Destination) -> Option<SendRequest<Body>> {
+        let runtime = Handle::current().id();
+        let mut all = self.0.lock();
+        all.clean();
+        let is_usable =
+            |one: &IdleConnection| one.sender.is_ready() && one.runtime == runtime && one.to == *to;
+        let index = all.idle.iter().rposition(is_usable)?;
+        all.idle.remove(index).map(|one| one.sender)
+    }
+
+    fn put(self: &Arc<Self>, to: &Destination, sender: SendRequest<Body>) {
+        let mut all = self.0.lock();
+        if all.idle.len() >= MAX_CONNECTIONS {
+            all.idle.pop_front();
+        }
+        let (runtime, since) = (Handle::current().id(), Instant::now());
+        all.idle.push_back(IdleConnection { to: to.clone(), sender, runtime, since });
+        // A runtime that ended has ended its tasks.
+        if all.cleaner.as_ref().is_none_or(JoinHandle::is_finished) {
+            all.cleaner = Some(tokio::spawn(clean_regularly(Arc::downgrade(self))));
+        }
+    }
+
+    /// Closes unused connections. Returns whether there are others.
+    fn clean(&self) -> bool {
+        let mut all = self.0.lock();
+        all.clean();
+        if all.idle.is_empty() {
+            all.cleaner = None;
+        }
+        !all.idle.is_empty()
+    }
+}
+
+/// Closes unused connections until there are none.
+async fn clean_regularly(pool: Weak<Pool>) {
+    loop {
+        tokio::time::sleep(CLEANING).await;
+        if !pool.upgrade().is_some_and(|pool| pool.clean()) {
+            return;
+        }
+    }
+}
+
+/// A request on an idle connection. If it gets no answer, the other idle connections to the server are closed, too: a server
+/// without power or network does not close them.
+struct Attempt<'a> {
+    pool: &'a Pool,
+    to: &'a Destination,
+    is_answered: bool,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if !self.is_answered {
+            self.pool.0.lock().idle.retain(|one| one.to != *self.to);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

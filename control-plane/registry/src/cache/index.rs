@@ -1,0 +1,103 @@
+//! An index over the objects of several resources, updated from the watch cache on each access.
+
+use super::{Caches, Lagged, Watcher};
+use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use skep_object::{GroupResource, Object};
+use std::sync::Arc;
+
+/// An index that is maintained incrementally.
+pub trait Index: Default + Send + Sync + 'static {
+    /// Distinguishes the indexed resources.
+    type Kind: Copy + Send + Sync + 'static;
+
+    /// Group, plural name and kind of the indexed resources. Resources that are not served are skipped.
+    const RESOURCES: &'static [(&'static str, &'static str, Self::Kind)];
+
+    /// Adds or updates an object.
+    fn put(&mut self, kind: Self::Kind, object: &Object);
+
+    /// Removes an object; `object` is its last version.
+    fn remove(&mut self, kind: Self::Kind, object: &Object);
+}
+
+/// An index with its position in the watch cache.
+pub struct CachedIndex<I: Index> {
+    caches: Arc<Caches>,
+    state: RwLock<State<I>>,
+}
+
+struct State<I: Index> {
+    index: I,
+    sources: Vec<Source<I::Kind>>,
+}
+
+struct Source<K> {
+    kind: K,
+    resource: GroupResource,
+    watcher: Watcher,
+    /// Revision of the last indexed change.
+    seen: u64,
+}
+
+impl<I: Index> CachedIndex<I> {
+    /// Indexes the cached objects.
+    pub fn new(caches: Arc<Caches>) -> Self {
+        let state = RwLock::new(State::load(&caches));
+        CachedIndex { caches, state }
+    }
+
+    /// The index, up to date with the watch cache.
+    pub fn current(&self) -> MappedRwLockReadGuard<'_, I> {
+        RwLockReadGuard::map(self.fresh(), |state| &state.index)
+    }
+
+    fn fresh(&self) -> RwLockReadGuard<'_, State<I>> {
+        let state = self.state.read();
+        if state.sources.iter().all(|s| self.caches.changed(&s.resource) == s.seen) {
+            return state;
+        }
+        drop(state);
+        let mut state = self.state.write();
+        if state.catch_up(&self.caches).is_err() {
+            *state = State::load(&self.caches);
+        }
+        RwLockWriteGuard::downgrade(state)
+    }
+}
+
+impl<I: Index> State<I> {
+    fn load(caches: &Caches) -> Self {
+        let mut state = State { index: I::default(), sources: Vec::new() };
+        for &(group, plural, kind) in I::RESOURCES {
+            let resource = GroupResource::new(group, plural);
+            let Some(cache) = caches.cache(&resource) else { continue };
+            let seen = cache.last_change();
+            let (view, watcher) = cache.view_and_watch(0, "");
+            view.items.iter().for_each(|object| state.index.put(kind, object));
+            state.sources.push(Source { kind, resource, watcher, seen });
+        }
+        state
+    }
+
+    fn catch_up(&mut self, caches: &Caches) -> Result<(), Lagged> {
+        const BATCH: usize = 256;
+        for source in &mut self.sources {
+            let seen = caches.changed(&source.resource);
+            loop {
+                let changes = source.watcher.take(BATCH)?;
+                for change in &changes {
+                    if change.deleted {
+                        self.index.remove(source.kind, &change.object);
+                    } else {
+                        self.index.put(source.kind, &change.object);
+                    }
+                }
+                if changes.len() < BATCH {
+                    break;
+                }
+            }
+            source.seen = seen;
+        }
+        Ok(())
+    }
+}

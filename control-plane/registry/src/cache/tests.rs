@@ -1,0 +1,166 @@
+//! Which changes wake a watcher, which ones it may miss, and which objects are found without reading all.
+
+use super::resource::Cache;
+use super::{Lagged, Property, Trigger, Watcher};
+use bytes::Bytes;
+use futures::FutureExt;
+use serde_json::json;
+use skep_object::Object;
+use skep_store::{Event, EventKind};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A cache of pods, to which changes are applied as the feed does.
+struct Pods {
+    cache: Arc<Cache>,
+    node_name: Property,
+    revision: u64,
+}
+
+impl Pods {
+    fn new() -> Self {
+        let table = skep_api::resource::table();
+        let row = table.get("", "v1", "pods").unwrap();
+        let index = row.selectable_fields.iter().position(|path| path == "spec.nodeName").unwrap();
+        Pods { cache: Arc::new(Cache::new(row)), node_name: Property::Field(index), revision: 0 }
+    }
+
+    fn put(&mut self, name: &str, node: &str, text: &str) {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "d"},
+            "spec": {"nodeName": node}, "status": {"message": text}});
+        self.apply(name, EventKind::Put, Object::canonical(pod).unwrap());
+    }
+
+    fn delete(&mut self, name: &str) {
+        self.apply(name, EventKind::Delete, Bytes::new());
+    }
+
+    fn apply(&mut self, name: &str, kind: EventKind, value: Bytes) {
+        self.revision += 1;
+        let event = Event { key: Bytes::new(), value, kind, revision: self.revision, prev: None };
+        self.cache.apply(&format!("d/{name}"), &event);
+    }
+
+    fn watch(&self, after: u64, property: Property, value: &str) -> Watcher {
+        let trigger = Trigger { property, value: value.into() };
+        self.cache.watch(after).unwrap().limited_to(Some(trigger))
+    }
+
+    /// The names of the selected pods from a key on; none if all pods would have to be read.
+    fn select(&self, namespace: &str, start: &str, property: Property, value: &str) -> Option<Vec<String>> {
+        let trigger = Trigger { property, value: value.into() };
+        let view = self.cache.select(0, namespace, start, &trigger)?;
+        Some(view.items.iter().map(|pod| pod.meta().name.to_string()).collect())
+    }
+
+    /// A watcher of the pods of a node.
+    fn watch_node(&self, after: u64, node: &str) -> Watcher {
+        self.watch(after, self.node_name, node)
+    }
+}
+
+fn is_woken(watcher: &mut Watcher) -> bool {
+    watcher.wait().now_or_never().is_some()
+}
+
+/// The names and event types of the next changes.
+fn taken(watcher: &mut Watcher) -> Vec<String> {
+    let changes = watcher.take(100).unwrap();
+    changes.iter().map(|change| format!("{} {}", change.event_type(), change.object.meta().name)).collect()
+}
+
+#[test]
+fn a_change_wakes_only_the_watchers_that_it_concerns() {
+    let mut pods = Pods::new();
+    let mut nodes = ["n1", "n2", "n3"].map(|node| pods.watch_node(0, node));
+    let mut named = pods.watch(0, Property::Name, "b");
+    let mut all = pods.cache.watch(0).unwrap();
+    let mut woken = |pods: &mut Pods, change: &dyn Fn(&mut Pods)| {
+        change(pods);
+        let watchers = nodes.iter_mut().chain([&mut named, &mut all]);
+        watchers.map(|watcher| (is_woken(watcher), taken(watcher).len())).collect::<Vec<_>>()
+    };
+    let (no, yes) = ((false, 0), (true, 1));
+    assert_eq!(woken(&mut pods, &|pods| pods.put("a", "n1", "")), [yes, no, no, no, yes]);
+    assert_eq!(woken(&mut pods, &|pods| pods.put("b", "n2", "")), [no, yes, no, yes, yes]);
+    // Both the old and the new value count.
+    assert_eq!(woken(&mut pods, &|pods| pods.put("a", "n3", "")), [yes, no, yes, no, yes]);
+    assert_eq!(woken(&mut pods, &|pods| pods.delete("b")), [no, yes, no, yes, yes]);
+}
+
+#[test]
+fn a_watcher_gets_the_changes_since_its_revision_whoever_watched_before() {
+    let mut pods = Pods::new();
+    for (name, node) in [("a", "n1"), ("b", "n2"), ("c", "n1")] {
+        pods.put(name, node, "");
+    }
+    let mut late = pods.watch_node(2, "n1");
+    let mut early = pods.watch_node(0, "n1");
+    pods.put("d", "n1", "");
+    assert_eq!(taken(&mut late), ["ADDED c", "ADDED d"]);
+    assert_eq!(taken(&mut early), ["ADDED a", "ADDED c", "ADDED d"]);
+    drop((late, early));
+    pods.put("e", "n1", "");
+    assert_eq!(taken(&mut pods.watch_node(4, "n1")), ["ADDED e"]);
+}
+
+#[test]
+fn a_watcher_only_falls_behind_if_a_change_that_concerns_it_is_dropped() {
+    let mut pods = Pods::new();
+    pods.put("a", "n1", "");
+    let (mut quiet, mut slow) = (pods.watch_node(1, "n1"), pods.watch_node(1, "n2"));
+    let mut all = pods.cache.watch(1).unwrap();
+    pods.put("b", "n2", "");
+    // More than are kept.
+    let text = "x".repeat(300 << 10);
+    (0..80).for_each(|_| pods.put("c", "n3", &text));
+    assert!(matches!(all.take(100), Err(Lagged)));
+    assert!(matches!(slow.take(100), Err(Lagged)));
+    assert!(!is_woken(&mut quiet) && taken(&mut quiet).is_empty());
+    pods.put("a", "n1", "more");
+    assert!(is_woken(&mut quiet));
+    assert_eq!(taken(&mut quiet), ["MODIFIED a"]);
+
+    pods.cache.reset(Vec::new(), pods.revision);
+    assert!(is_woken(&mut quiet), "it has to begin again");
+    assert!(matches!(quiet.take(100), Err(Lagged)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn old_changes_are_dropped_except_for_the_latest() {
+    let mut pods = Pods::new();
+    (0..100).for_each(|_| pods.put("a", "n1", ""));
+    tokio::time::advance(Duration::from_secs(601)).await;
+    assert!(pods.cache.watch(0).is_some());
+    pods.put("a", "n1", "");
+    assert!(pods.cache.watch(36).is_none());
+    assert_eq!(pods.cache.watch(37).unwrap().take(100).unwrap().len(), 64);
+    (0..100).for_each(|_| pods.put("a", "n1", ""));
+    assert_eq!(pods.cache.watch(101).unwrap().take(1000).unwrap().len(), 100, "new changes are kept");
+}
+
+#[test]
+fn objects_are_found_by_name_and_by_a_field_that_many_watch() {
+    let mut pods = Pods::new();
+    for (name, node) in [("a", "n1"), ("b", "n2"), ("c", "n1")] {
+        pods.put(name, node, "");
+    }
+    let found = |names: &[&str]| Some(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
+    assert_eq!(pods.select("d", "", Property::Name, "b"), found(&["b"]));
+    assert_eq!(pods.select("d", "", Property::Name, "x"), found(&[]));
+    assert_eq!(pods.select("", "", Property::Name, "b"), None, "each namespace may have one");
+    let node = pods.node_name;
+    assert_eq!(pods.select("d", "", node, "n1"), None);
+    let watchers: Vec<Watcher> = (1..=8).map(|n| pods.watch_node(0, &format!("n{n}"))).collect();
+    assert_eq!(pods.select("d", "", node, "n1"), found(&["a", "c"]));
+    pods.put("a", "n2", "");
+    pods.put("d", "n1", "");
+    pods.delete("c");
+    assert_eq!(pods.select("", "", node, "n1"), found(&["d"]));
+    assert_eq!(pods.select("d", "", node, "n2"), found(&["a", "b"]));
+    assert_eq!(pods.select("d", "d/b", node, "n2"), found(&["b"]), "from a key on");
+    assert_eq!(pods.select("other", "", node, "n2"), found(&[]));
+    assert_eq!(pods.select("d", "", node, "n9"), found(&[]), "a node without pods and watchers");
+    drop(watchers);
+    assert_eq!(pods.select("d", "", node, "n1"), None);
+}
