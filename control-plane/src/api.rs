@@ -30,7 +30,7 @@ pub(crate) async fn api_server(
 ) -> anyhow::Result<(Background, Arc<Rotation>)> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
-    let caches = Caches::start(store.clone(), skep_api::resource::table()).await?;
+    let caches = Caches::start(store.clone(), skep_kinds::table()).await?;
     let rbac = Arc::new(identity.authorizer(Rbac::new(caches.clone()))?);
     let keys = &keyring.keys;
     let token_uses = TokenUses::default();

@@ -68,7 +68,7 @@ async fn start_cluster() -> Cluster {
 async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(skep_store::Config::new(dir.path().join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
+    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let pki = Pki::open_or_create(&dir.path().join("pki"), Timestamp::now()).unwrap();
     let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
     let rbac = Arc::new(Rbac::new(caches.clone()));

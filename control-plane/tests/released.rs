@@ -26,7 +26,7 @@ const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released.tar.x
 
 async fn api_server(dir: &Path) -> Arc<ApiServer> {
     let store = Store::open(skep_store::Config::new(dir.join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
+    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let now = Timestamp::now();
     let pki = Arc::new(Pki::open_or_create(&dir.join("pki"), now).unwrap());
     let admin = (dir.join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());

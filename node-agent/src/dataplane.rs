@@ -4,7 +4,7 @@ use crate::policies::Policies;
 use crate::service_translation::ServiceTranslation;
 use async_trait::async_trait;
 use skep_dataplane::{Dataplane, PodAttachment, SocketScope, Tunnel, Uplinks};
-use skep_pods::network::{self, Attachment};
+use skep_network::Attachment;
 use std::sync::Arc;
 
 /// Shared handle of the node's dataplane, with async wrappers for its blocking calls.
@@ -58,7 +58,7 @@ impl PodInterfaces {
 }
 
 #[async_trait]
-impl network::Dataplane for PodInterfaces {
+impl skep_network::Dataplane for PodInterfaces {
     fn attach(&self, a: &Attachment) -> Result<(), String> {
         let pod = PodAttachment {
             ifindex: a.ifindex,

@@ -8,19 +8,21 @@ use clap::Parser;
 use jiff::SignedDuration;
 use serde_json::Value;
 use skep_dataplane::{Ipv4Cidr, Ipv6Cidr, LbMode, TunnelSenders, XdpMode};
-use skep_pods::assignments::{cpu_topology, numa};
-use skep_pods::core::alignment::{Alignment, Distances, Scope};
-use skep_pods::core::assignment::Inventory;
-use skep_pods::core::cgroups::Driver;
-use skep_pods::core::cpus::{CpuPolicy, CpuSet};
-use skep_pods::core::eviction::thresholds::{DEFAULT_HARD, GracePeriods, Limits, Policy, Reclaims, duration};
-use skep_pods::core::memory::{MemoryPolicy, MemoryTable, ReservedMemory};
-use skep_pods::core::policy_options::{CpuOptions, TopologyOptions};
-use skep_pods::core::registration::{Label, Taint};
-use skep_pods::core::shutdown;
-use skep_pods::core::sysctl::SysctlPattern;
-use skep_pods::log_rotation::LogSize;
+use skep_object::duration;
+use skep_pods::devices::core::alignment::{Alignment, Distances, Scope};
+use skep_pods::devices::core::assignment::Inventory;
+use skep_pods::devices::core::cpus::CpuPolicy;
+use skep_pods::devices::core::memory::{MemoryPolicy, MemoryTable, ReservedMemory};
+use skep_pods::devices::core::policy_options::{CpuOptions, TopologyOptions};
+use skep_pods::devices::{numa, topology};
+use skep_pods::eviction::core::thresholds::{DEFAULT_HARD, GracePeriods, Limits, Policy, Reclaims};
+use skep_pods::machine::cpu_set::CpuSet;
 use skep_pods::node::MAX_PODS;
+use skep_pods::node::core::registration::{Label, Taint};
+use skep_pods::pod::cgroups::Driver;
+use skep_pods::pod::sysctl::SysctlPattern;
+use skep_pods::shutdown::plan;
+use skep_pods::workers::log_rotation::LogSize;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -209,10 +211,10 @@ pub(crate) struct Flags {
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ImageFlags {
     /// Minimum age of images that are removed to free space.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse_signed)]
     pub(crate) minimum_image_ttl_duration: SignedDuration,
     /// Time after which unused images are removed however much space is free, such as 168h; 0 for never.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_signed)]
     pub(crate) image_maximum_gc_age: SignedDuration,
     /// Pull one image after the other.
     #[arg(long, value_name = "BOOL", default_value_t = false, action = clap::ArgAction::Set)]
@@ -258,7 +260,7 @@ pub(crate) struct EvictionFlags {
     #[arg(long, value_name = "SECONDS", default_value_t = 0, allow_negative_numbers = true)]
     pub(crate) eviction_max_pod_grace_period: i32,
     /// How long the node reports pressure after the last shortage.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse_signed)]
     pub(crate) eviction_pressure_transition_period: SignedDuration,
 }
 
@@ -283,21 +285,20 @@ impl EvictionFlags {
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ShutdownFlags {
     /// How long a shutdown of the machine waits for pods to end. Needs systemd-logind; 0 does not wait.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_signed)]
     pub(crate) shutdown_grace_period: SignedDuration,
     /// The part of --shutdown-grace-period that is kept for critical pods, which end last.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_signed)]
     pub(crate) shutdown_grace_period_critical_pods: SignedDuration,
     /// Instead of --shutdown-grace-period: a time for the pods from each priority on, such as 0=20s,100000=5s. Lower ones end first.
     #[arg(long, value_name = "PRIORITY=DURATION,…")]
-    pub(crate) shutdown_grace_period_by_pod_priority: Option<shutdown::Policy>,
+    pub(crate) shutdown_grace_period_by_pod_priority: Option<plan::Policy>,
 }
 
 impl ShutdownFlags {
     /// How long a shutdown waits for which pods.
-    pub(crate) fn policy(&self) -> Result<shutdown::Policy, String> {
-        let simple =
-            shutdown::Policy::new(self.shutdown_grace_period, self.shutdown_grace_period_critical_pods)?;
+    pub(crate) fn policy(&self) -> Result<plan::Policy, String> {
+        let simple = plan::Policy::new(self.shutdown_grace_period, self.shutdown_grace_period_critical_pods)?;
         match &self.shutdown_grace_period_by_pod_priority {
             Some(_) if simple.total() > 0 => {
                 Err("--shutdown-grace-period-by-pod-priority replaces --shutdown-grace-period: set only one"
@@ -347,7 +348,7 @@ pub(crate) struct AssignmentFlags {
 impl AssignmentFlags {
     /// What this machine has to assign.
     pub(crate) fn inventory(&self) -> Result<Inventory, String> {
-        let system = Path::new(cpu_topology::SYSTEM);
+        let system = Path::new(topology::SYSTEM);
         let topology_options = self.topology_manager_policy_options.unwrap_or_default();
         let reserved = self.reserved_memory.clone().unwrap_or_default();
         let assigns_memory = self.memory_manager_policy == MemoryPolicy::Static;
@@ -357,7 +358,7 @@ impl AssignmentFlags {
             None
         };
         let inventory = Inventory {
-            topology: cpu_topology::read(system),
+            topology: topology::read(system),
             cpu_policy: self.cpu_manager_policy,
             cpu_options: self.cpu_manager_policy_options.unwrap_or_default(),
             reserved: self.reserved_cpus.clone().unwrap_or_default(),

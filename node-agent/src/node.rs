@@ -8,33 +8,32 @@ use crate::node_report::NodeReporter;
 use crate::trace::Tracer;
 use crate::{host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
 use anyhow::Context as _;
-use skep_pods::allocations::Allocations;
+use skep_network::Network;
 use skep_pods::api::Api;
-use skep_pods::assignments::{Assignments, pod_resources};
-use skep_pods::context::Context;
-use skep_pods::core::admit::{self, Machine, NodeView};
-use skep_pods::core::cgroups::{self, Driver};
-use skep_pods::core::registration::Registration;
-use skep_pods::core::reserved::Reserved;
-use skep_pods::core::sandbox::Node;
 use skep_pods::cri::Runtime;
-use skep_pods::csi::DriverRegistration;
-use skep_pods::device_claims::DeviceClaims;
-use skep_pods::eviction::{Evictor, NodePressure};
-use skep_pods::garbage::ImageCollector;
-use skep_pods::host_files;
+use skep_pods::devices::claims::DeviceClaims;
+use skep_pods::devices::manager::Assignments;
+use skep_pods::eviction::Evictor;
+use skep_pods::eviction::images::ImageCollector;
 use skep_pods::images::Images;
-use skep_pods::local_volumes::LocalVolumeWorker;
-use skep_pods::log_rotation;
-use skep_pods::manager::Pods;
-use skep_pods::network::Network;
+use skep_pods::node::core::registration::Registration;
 use skep_pods::node::{Facts, NodeObject};
 use skep_pods::plugins::{self, PluginHandler};
-use skep_pods::server::Server;
+use skep_pods::pod::admit::{self, Machine, NodeView};
+use skep_pods::pod::cgroups::{self, Driver};
+use skep_pods::pod::reserved::Reserved;
+use skep_pods::pod::sandbox::Node;
+use skep_pods::pressure::NodePressure;
+use skep_pods::server::{Server, pod_resources};
 use skep_pods::shutdown::ShutdownWatcher;
-use skep_pods::static_pods::Manifests;
-use skep_pods::user_namespaces::UserNamespaces;
+use skep_pods::volumes::drivers::DriverRegistration;
+use skep_pods::volumes::local::LocalVolumeWorker;
 use skep_pods::volumes::{Volumes, create_pods_directory, make_shared};
+use skep_pods::workers::checkpoints::Allocations;
+use skep_pods::workers::context::Context;
+use skep_pods::workers::static_pods::Manifests;
+use skep_pods::workers::user_namespaces::UserNamespaces;
+use skep_pods::workers::{Pods, host_files, log_rotation};
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -52,7 +51,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let inventory = flags.assignment.inventory().map_err(anyhow::Error::msg)?;
     let reserved = flags
         .pods
-        .reserved(skep_pods::node::capacity(), skep_pods::node::pid_capacity())
+        .reserved(skep_pods::machine::capacity(), skep_pods::machine::pid_capacity())
         .map_err(anyhow::Error::msg)?;
     let pressure = NodePressure::default();
     let (shutdown, is_shutting_down) = watch::channel(false);
@@ -235,7 +234,7 @@ async fn learn_cgroup_driver(rt: &Runtime, node: &Node, flag: Option<Driver>) ->
 /// Configuration of the node for its pods.
 fn node_config(agent: &Agent, reserved: Reserved) -> Node {
     let flags = &agent.flags;
-    let (memory, cores) = skep_pods::node::capacity();
+    let (memory, cores) = skep_pods::machine::capacity();
     let mut settings = flags.pods.settings();
     let own_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if settings.swap.is_some() && !agent.cgroups.can_limit_swap(&own_cgroup) {
@@ -245,7 +244,7 @@ fn node_config(agent: &Agent, reserved: Reserved) -> Node {
         );
         settings.swap = None;
     }
-    let huge_pages = skep_pods::node::available_huge_pages().into_iter();
+    let huge_pages = skep_pods::machine::available_huge_pages().into_iter();
     Node {
         name: flags.node_name.clone(),
         ips: agent.node_ip.to_strings(),
@@ -253,12 +252,12 @@ fn node_config(agent: &Agent, reserved: Reserved) -> Node {
         log_links: flags.container_log_link_dir.clone().filter(|dir| !dir.as_os_str().is_empty()),
         data_dir: flags.data_dir.clone(),
         memory,
-        swap: skep_pods::node::swap_space(),
+        swap: skep_pods::machine::swap_space(),
         cpu_milli: cores * 1000,
         reserved,
         allocatable: OnceLock::new(),
         huge_pages: huge_pages.filter(|(_, count)| *count > 0).map(|(kib, _)| kib).collect(),
-        masked_paths: skep_pods::node::thermal_directories(),
+        masked_paths: skep_pods::machine::thermal_directories(),
         max_pods: flags.max_pods,
         settings,
         cgroup: agent.cgroup.clone(),

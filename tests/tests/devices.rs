@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use skep_pods::core::pod_resources::{ListPodResourcesRequest, PodResources};
+use skep_pods::devices::core::pod_resources::{ListPodResourcesRequest, PodResources};
 use skep_pods::grpc;
 use skep_tests::drivers::DriverProcess;
 use skep_tests::{TestCluster, objects};

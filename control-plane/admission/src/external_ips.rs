@@ -22,7 +22,9 @@ pub(crate) fn check(
     let before: HashSet<&str> = list(&old, "/spec/externalIPs").iter().filter_map(Value::as_str).collect();
     let is_allowed = |address: &str| {
         before.contains(address)
-            || address.parse().is_ok_and(|ip| ranges.iter().any(|range| range.contains(&ip)))
+            || address
+                .parse::<std::net::IpAddr>()
+                .is_ok_and(|ip| ranges.iter().any(|range| range.contains(&ip)))
     };
     let Some(refused) = addresses.iter().filter_map(Value::as_str).find(|address| !is_allowed(address))
     else {

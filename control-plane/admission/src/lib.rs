@@ -4,6 +4,7 @@
 //! the devices of claims cannot; upstream has them in their storage.
 
 mod certificates;
+mod chain;
 mod classes;
 pub mod compilation;
 mod devices;
@@ -29,10 +30,10 @@ mod storage;
 mod tests;
 mod tolerations;
 mod topology;
-pub mod webhooks;
+mod webhooks;
 
+pub use chain::AdmissionWebhooks;
 pub use settings::{Plugin, Settings};
-pub use webhooks::AdmissionWebhooks;
 
 use async_trait::async_trait;
 use event_rate::EventRate;

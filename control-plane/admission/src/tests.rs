@@ -20,7 +20,7 @@ fn write<T>(
     let mut parts = what.split('/');
     let (group, plural, subresource) =
         (parts.next().unwrap(), parts.next().unwrap(), parts.next().unwrap_or(""));
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     let resource = table.get(group, "v1", plural).unwrap();
     let namespace = if resource.namespaced() { "d" } else { "" };
     check(&WriteRequest {
@@ -538,7 +538,7 @@ async fn admission_uses_stored_ranges_and_classes() {
 
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store.clone(), skep_api::resource::table()).await.unwrap();
+    let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
     let put = |group: &'static str, plural: &'static str, namespace: &str, object: Value| Op::Put {
         key: store_key(&skep_object::GroupResource::new(group, plural), namespace, "a").into(),
         value: object.to_string().into(),
@@ -582,7 +582,7 @@ async fn admission_uses_stored_ranges_and_classes() {
     store.txn(Txn { compare: Vec::new(), ops: vec![namespace, account] }).await.unwrap();
     caches.fresh().await.unwrap();
     let admission = super::BuiltIn::new(caches.clone(), Arc::new(skep_auth::authz::Rbac::new(caches)));
-    let (user, table) = (root(), skep_api::resource::table());
+    let (user, table) = (root(), skep_kinds::table());
     let request = |resource| WriteRequest {
         user: &user,
         resource,

@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn both_documents_list_exactly_the_served_resources() {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let mut old: Vec<String> = Vec::new();
         let mut new: Vec<String> = Vec::new();
         let mut want: Vec<String> = Vec::new();
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn unknown_groups_have_no_document() {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         assert_eq!(one_group(&table, "nope"), None);
         assert_eq!(resource_list(&table, "apps", "v9"), None);
         assert_eq!(one_group(&table, "apps").unwrap()["preferredVersion"]["groupVersion"], "apps/v1");
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn storage_version_hashes_match_upstream() {
         // From a kube-apiserver 1.36.
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let list = resource_list(&table, "apps", "v1").unwrap();
         let hash = |name: &str| {
             let all = list["resources"].as_array().unwrap();

@@ -7,7 +7,7 @@ use skep_auth::authn::{Authn, jwt};
 use skep_auth::authz::rbac::Access;
 use skep_auth::authz::{Opinion, Rbac};
 use skep_object::{FieldSelector, LabelSelector, Status};
-use skep_registry::hooks::{Action, ActionRequest};
+use skep_registry::action::{Action, ActionRequest};
 use skep_registry::registry::meta;
 use skep_registry::request::{UserInfo, user_value};
 use std::collections::BTreeMap;

@@ -22,9 +22,9 @@ static NULL: Value = Value::Null;
 #[derive(Clone, Debug)]
 pub struct Node<'a> {
     /// Its path.
-    pub(crate) path: Path,
+    pub path: Path,
     /// As it is in the file; null if it is absent.
-    pub(crate) value: &'a Value,
+    pub value: &'a Value,
     /// Whether errors show the value.
     is_shown: bool,
     errors: &'a RefCell<Vec<FieldError>>,
@@ -78,12 +78,12 @@ pub fn joined(errors: &[FieldError]) -> String {
 
 impl<'a> Node<'a> {
     /// Adds a mistake.
-    pub(crate) fn report(&self, error: FieldError) {
+    pub fn report(&self, error: FieldError) {
         self.errors.borrow_mut().push(error);
     }
 
     /// Reports the value as invalid.
-    pub(crate) fn invalid(&self, why: impl Into<String>) {
+    pub fn invalid(&self, why: impl Into<String>) {
         self.report(if self.is_shown {
             FieldError::invalid(&self.path, self.value.clone(), why)
         } else {
@@ -96,12 +96,12 @@ impl<'a> Node<'a> {
     }
 
     /// The same value, which may hold secrets: errors name its fields, but do not show what they contain.
-    pub(crate) fn confidential(&self) -> Self {
+    pub fn confidential(&self) -> Self {
         Node { is_shown: false, ..self.clone() }
     }
 
     /// The same value if it is an object. Its fields must be among these.
-    pub(crate) fn object(&self, known: &[&str]) -> Option<Self> {
+    pub fn object(&self, known: &[&str]) -> Option<Self> {
         let Value::Object(fields) = self.value else {
             self.mismatch("an object");
             return None;
@@ -114,7 +114,7 @@ impl<'a> Node<'a> {
     }
 
     /// The same value: an object with these fields, or absent.
-    pub(crate) fn only(&self, known: &[&str]) -> Self {
+    pub fn only(&self, known: &[&str]) -> Self {
         if self.exists() {
             self.object(known);
         }
@@ -122,7 +122,7 @@ impl<'a> Node<'a> {
     }
 
     /// Whether the file has the value.
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         !self.value.is_null()
     }
 
@@ -131,13 +131,13 @@ impl<'a> Node<'a> {
     }
 
     /// A field; null if it is absent.
-    pub(crate) fn field(&self, name: &str) -> Node<'a> {
+    pub fn field(&self, name: &str) -> Node<'a> {
         let value = self.value.get(name).unwrap_or(&NULL);
         self.part(self.path.child(name), value)
     }
 
     /// A string; empty if it is absent.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         match self.value {
             Value::Null => String::new(),
             Value::String(text) => text.clone(),
@@ -154,7 +154,7 @@ impl<'a> Node<'a> {
     }
 
     /// A boolean, if it is there.
-    pub(crate) fn flag(&self) -> Option<bool> {
+    pub fn flag(&self) -> Option<bool> {
         match self.value {
             Value::Null => None,
             Value::Bool(flag) => Some(*flag),
@@ -166,7 +166,7 @@ impl<'a> Node<'a> {
     }
 
     /// A duration such as `30s`; zero if it is absent.
-    pub(crate) fn duration(&self) -> Duration {
+    pub fn duration(&self) -> Duration {
         if !self.exists() {
             return Duration::ZERO;
         }
@@ -177,7 +177,7 @@ impl<'a> Node<'a> {
     }
 
     /// The items of a list; none if it is absent.
-    pub(crate) fn items(&self) -> Vec<Node<'a>> {
+    pub fn items(&self) -> Vec<Node<'a>> {
         match self.value {
             Value::Null => Vec::new(),
             Value::Array(items) => {
@@ -192,7 +192,7 @@ impl<'a> Node<'a> {
     }
 
     /// The strings of a list.
-    pub(crate) fn texts(&self) -> Vec<String> {
+    pub fn texts(&self) -> Vec<String> {
         let text = |item: &Node<'_>| {
             let text = item.value.as_str();
             if text.is_none() {

@@ -45,7 +45,7 @@ struct State {
 
 impl ConfigurationFile {
     /// Reads the file for the first time and applies its content.
-    pub(crate) fn open<T>(
+    pub fn open<T>(
         path: PathBuf,
         subsystem: &'static str,
         apply: impl FnOnce(&[u8]) -> Result<T, String>,
@@ -57,14 +57,14 @@ impl ConfigurationFile {
     }
 
     /// A file whose content `text` is in force.
-    pub(crate) fn new(path: PathBuf, subsystem: &'static str, text: &[u8]) -> Self {
+    pub fn new(path: PathBuf, subsystem: &'static str, text: &[u8]) -> Self {
         let read = digest_label(text);
         let state = State { in_force: read.clone(), read: Some(read), ..State::default() };
         ConfigurationFile { path, subsystem, state: Mutex::new(state) }
     }
 
     /// Reads the file again and applies its content if it has changed. After an error the old configuration stays in force.
-    pub(crate) fn reload(&self, apply: impl FnOnce(&[u8]) -> Result<(), String>) {
+    pub fn reload(&self, apply: impl FnOnce(&[u8]) -> Result<(), String>) {
         let (read, outcome) = match std::fs::read(&self.path) {
             Ok(text) => {
                 let read = digest_label(&text);

@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn expressions_with_wrong_types_are_reported_for_each_kind() {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let warnings = |policy: &Json| expression_warnings(policy, &table);
         let valid = policy(json!(["deployments"]), "object.spec.replicas > 1", "");
         assert_eq!(warnings(&valid), Vec::<Json>::new());

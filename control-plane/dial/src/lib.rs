@@ -83,7 +83,7 @@ pub enum DialError {
 
 impl DialError {
     /// The answer to a client: 400 for an address that is not allowed, otherwise that of `failure`.
-    pub(crate) fn status(self, failure: impl FnOnce(Self) -> Status) -> Status {
+    pub fn status(self, failure: impl FnOnce(Self) -> Status) -> Status {
         match self {
             DialError::Address => Status::bad_request(self.to_string()),
             other => failure(other),
@@ -124,7 +124,7 @@ impl Dialer {
     }
 
     /// Replaces the TLS configuration for new connections to node agents, in all clones.
-    pub(crate) fn set_agents(&self, agents: Arc<rustls::ClientConfig>) {
+    pub fn set_agents(&self, agents: Arc<rustls::ClientConfig>) {
         *self.agents.write() = agents.into();
     }
 
@@ -139,7 +139,7 @@ impl Dialer {
     }
 
     /// Sends a request that may take any time or ask for an upgrade, on a connection of its own. `services` knows the endpoint.
-    pub(crate) async fn send_alone(
+    pub async fn send_alone(
         &self,
         services: &Services,
         to: &Destination,
@@ -149,7 +149,7 @@ impl Dialer {
     }
 
     /// Sends a short request, on a connection that may have served others. `services` knows the endpoint.
-    pub(crate) async fn send_shared(
+    pub async fn send_shared(
         &self,
         services: &Services,
         to: &Destination,

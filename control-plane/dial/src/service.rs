@@ -28,7 +28,7 @@ struct PodReference {
 
 /// An endpoint of a Service, or another host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub struct Endpoint {
     host: String,
     port: u16,
     namespace: String,
@@ -119,7 +119,7 @@ impl Services {
     /// ExternalName Service leads to the host that it names.
     ///
     /// 404 without the Service; 503 without the port or a ready endpoint.
-    pub(crate) fn endpoint(&self, namespace: &str, name: &str, port: u16) -> Result<Endpoint, Status> {
+    pub fn endpoint(&self, namespace: &str, name: &str, port: u16) -> Result<Endpoint, Status> {
         let service = self
             .service(namespace, name)
             // As upstream: the message names `service`.

@@ -42,7 +42,7 @@ pub struct Waits(Arc<AtomicU64>);
 
 impl Waits {
     /// The sum so far.
-    pub(crate) fn total(&self) -> Duration {
+    pub fn total(&self) -> Duration {
         Duration::from_nanos(self.0.load(Ordering::Relaxed))
     }
 }

@@ -21,6 +21,7 @@ pub mod namespace;
 pub mod networking;
 pub mod node;
 pub mod peer;
+mod placement;
 pub mod pod;
 pub mod podsecurity;
 pub mod policy;
@@ -49,13 +50,13 @@ pub use reset::reset_fields;
 pub use rows::builtin;
 
 use serde_json::{Map, Value};
-use skep_api::resource::table;
+use skep_api::ResourceTable;
 use skep_api::{Context, Strategy};
 use skep_object::validation::same;
 
 /// The table of the built-in kinds.
-pub fn table() -> table::ResourceTable {
-    table::ResourceTable::new(builtin())
+pub fn table() -> ResourceTable {
+    ResourceTable::new(builtin())
 }
 
 /// A kind that needs no rules beyond its schema.

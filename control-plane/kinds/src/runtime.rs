@@ -25,7 +25,7 @@ impl Strategy for RuntimeClass {
         }
         labels(&mut errors, &scheduling.get("nodeSelector"));
         let tolerations = scheduling.get("tolerations");
-        super::pod::tolerations(&mut errors, &tolerations);
+        crate::placement::tolerations(&mut errors, &tolerations);
         let key = |at: &At<'_, '_>| {
             ["key", "operator", "value", "effect"].map(|field| at.get(field).text().to_owned())
         };

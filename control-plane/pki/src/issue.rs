@@ -284,7 +284,7 @@ fn matches_request(found: &Identity, request: &Request, ca_pem: &str, now: Times
     Some(
         subject.name == request.common_name
             && subject.groups == skep_registry::request::UserInfo::new("", &expected).groups
-            && now < super::renewal::due(found)
+            && now < due(found)
             && !is_early
             && names == request.names
             && cert.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
@@ -297,4 +297,15 @@ pub(crate) fn matches_key(cert_pem: &str, key: &KeyPair) -> bool {
     let Ok(der) = CertificateDer::from_pem_slice(cert_pem.as_bytes()) else { return false };
     x509_parser::parse_x509_certificate(&der)
         .is_ok_and(|(_, cert)| cert.public_key().subject_public_key.data.as_ref() == key.public_key_raw())
+}
+
+/// Renewal time of a certificate; in the past if it cannot be parsed.
+pub(crate) fn due(identity: &Identity) -> Timestamp {
+    let seconds = validity(identity).map_or(0, |(from, until)| renewal_time(from, until));
+    Timestamp::from_second(seconds).unwrap_or_default()
+}
+
+/// Renewal time of a certificate with this validity period: two thirds of its lifetime.
+pub(crate) fn renewal_time(not_before: i64, not_after: i64) -> i64 {
+    not_before + (not_after - not_before) / 3 * 2
 }

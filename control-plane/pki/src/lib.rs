@@ -206,7 +206,7 @@ impl Pki {
     }
 
     /// Issues a certificate that permits everything, for skep-server's own requests. It cannot be revoked, so it is never stored.
-    pub(crate) fn superuser(&self, now: Timestamp) -> Result<Identity, PkiError> {
+    pub fn superuser(&self, now: Timestamp) -> Result<Identity, PkiError> {
         self.client("skep-server", &[MASTERS.to_owned()], now)
     }
 

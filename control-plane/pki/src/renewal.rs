@@ -2,6 +2,7 @@
 
 use super::kubeconfig::{admin_kubeconfig, administrator_group};
 use super::{Identity, Pki, PkiError, RotatedKeys, ServingNames, issue};
+use crate::issue::due;
 use crate::tls::{CurrentCertificate, TlsError};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -145,7 +146,7 @@ impl ServerCertificates {
 
     /// Stores the keys of a later step of a rotation, and replaces the certificates of a CA that does not sign any more. After an error it
     /// can be repeated.
-    pub(crate) fn adopt(&self, keys: &RotatedKeys, now: Timestamp) -> Result<Arc<Pki>, RenewalError> {
+    pub fn adopt(&self, keys: &RotatedKeys, now: Timestamp) -> Result<Arc<Pki>, RenewalError> {
         let pki = Arc::new(self.pki().adopt(keys)?);
         *self.pki.lock() = pki.clone();
         let authorities = Authorities::of(&pki, now)?;
@@ -229,20 +230,10 @@ impl ServerCertificates {
     }
 }
 
-/// Renewal time of a certificate with this validity period: two thirds of its lifetime.
-pub(crate) fn renewal_time(not_before: i64, not_after: i64) -> i64 {
-    not_before + (not_after - not_before) / 3 * 2
-}
-
-/// Renewal time of a certificate; in the past if it cannot be parsed.
-pub(crate) fn due(identity: &Identity) -> Timestamp {
-    let seconds = issue::validity(identity).map_or(0, |(from, until)| renewal_time(from, until));
-    Timestamp::from_second(seconds).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::issue::renewal_time;
     use crate::tls;
     use jiff::SignedDuration;
     use rustls_pki_types::{CertificateDer, ServerName};

@@ -105,7 +105,7 @@ impl std::fmt::Debug for RotatedKeys {
 
 impl RotatedKeys {
     /// Parses the document. The error does not quote it.
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, &'static str> {
+    pub fn parse(text: &[u8]) -> Result<Self, &'static str> {
         match serde_json::from_slice::<Self>(text) {
             Ok(keys) if keys.format == FORMAT => Ok(keys),
             _ => Err("it is damaged, or of a later release; use that release, or restore a backup"),
@@ -113,7 +113,7 @@ impl RotatedKeys {
     }
 
     /// The document.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         serde_json::json!(self).to_string()
     }
 
@@ -161,7 +161,7 @@ impl RotatedKeys {
     }
 
     /// During a rotation of the CAs: the new cluster CA, its cross-certificate, and the old one.
-    pub(crate) fn cluster_ca_change(&self) -> Option<[&str; 3]> {
+    pub fn cluster_ca_change(&self) -> Option<[&str; 3]> {
         let Slot { new, old } = self.slots.get("ca")?;
         Some([&new.certificate, &new.cross, &old.as_ref()?.certificate])
     }
@@ -182,7 +182,7 @@ impl Pki {
     }
 
     /// The keys after the next step of the rotation that is not finished, or after the first step of one of `subject`.
-    pub(crate) fn next_step(&self, subject: Subject, now: Timestamp) -> Result<RotatedKeys, PkiError> {
+    pub fn next_step(&self, subject: Subject, now: Timestamp) -> Result<RotatedKeys, PkiError> {
         let mut next =
             RotatedKeys { format: FORMAT, version: self.rotated.version + 1, ..self.rotated.clone() };
         next.step = match self.rotated.step {

@@ -13,7 +13,7 @@ use skep_api::Resource;
 use skep_client::DeleteOptions;
 use skep_metrics::Exposition;
 use skep_object::{Object, Status};
-use skep_store::{Compare, Op, Term};
+use skep_store::{Compare, Op};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -289,40 +289,13 @@ pub trait TxnHook: Send + Sync + 'static {
     ) -> Result<TxnExtras, Status>;
 }
 
-/// A post whose body has been read, checked against the schema of its kind and defaulted.
-pub struct ActionRequest<'a> {
-    /// The user.
-    pub user: &'a UserInfo,
-    /// Attributes of the request.
-    pub info: &'a RequestInfo,
-    /// Row of the resource.
-    pub resource: &'a Arc<Resource>,
-    /// The body.
-    pub body: Value,
-    /// Whether this is a dry run.
-    pub dry_run: bool,
-    /// Field manager, for `managedFields`.
-    pub manager: &'a str,
-    /// The term of the leader, if one of its actors posts.
-    pub term: Option<Term>,
-    /// The registry, to read and change objects.
-    pub registry: &'a crate::registry::Registry,
-}
-
-/// Handles a POST whose body is not stored: reviews, `token`, `binding`, `eviction`.
-#[async_trait]
-pub trait Action: Send + Sync + 'static {
-    /// The response body, sent with 201.
-    async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status>;
-}
-
 /// The objects that a request reads of a resource that is not stored.
 #[derive(Clone, Copy, Debug)]
 pub struct SourceQuery<'a> {
     /// Namespace, or empty for all.
     pub namespace: &'a str,
     /// Label and field selectors, also for the name of a single object.
-    pub selection: &'a crate::registry::Selection,
+    pub selection: &'a crate::selection::Selection,
 }
 
 /// The objects that a [`Source`] computes.

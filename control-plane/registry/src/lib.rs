@@ -2,10 +2,12 @@
 //!
 //! The traits of [`hooks`] are what the crates above add: authentication, authorization, admission.
 
+pub mod action;
 pub mod annotations;
 pub mod bodies;
 pub mod cache;
 pub mod hooks;
 pub mod registry;
 pub mod request;
+pub mod selection;
 pub mod throttle;

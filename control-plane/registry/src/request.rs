@@ -1,8 +1,8 @@
 //! Request attributes ([`RequestInfo`]), parsed by upstream's rules (`apiserver/pkg/endpoints/request`), and the user
 //! ([`UserInfo`]).
 
-use skep_api::expressions::conditions::Access;
 use serde_json::{Value, json};
+use skep_api::expressions::conditions::Access;
 use std::collections::BTreeMap;
 
 /// A user (`authentication.k8s.io` `UserInfo`).
@@ -228,7 +228,6 @@ pub fn user_value(user: &UserInfo) -> Value {
     }
     out
 }
-
 
 impl<'a> From<&'a RequestInfo> for Access<'a> {
     fn from(info: &'a RequestInfo) -> Self {

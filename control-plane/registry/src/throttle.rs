@@ -12,7 +12,8 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    pub(crate) fn new(rate: f64, burst: u32, now: Instant) -> Self {
+    /// A full bucket of `burst` tokens that gains `rate` each second.
+    pub fn new(rate: f64, burst: u32, now: Instant) -> Self {
         Throttle { rate, burst: burst.into(), tokens: burst.into(), last: now }
     }
 
@@ -22,14 +23,14 @@ impl Throttle {
     }
 
     /// Takes a token; returns how long to wait for it.
-    pub(crate) fn delay(&mut self, now: Instant) -> Duration {
+    pub fn delay(&mut self, now: Instant) -> Duration {
         self.refill(now);
         self.tokens -= 1.0;
         Duration::try_from_secs_f64(-self.tokens / self.rate).unwrap_or_default()
     }
 
     /// Takes a token if there is one.
-    pub(crate) fn take(&mut self, now: Instant) -> bool {
+    pub fn take(&mut self, now: Instant) -> bool {
         self.refill(now);
         let has_one = self.tokens >= 1.0;
         self.tokens -= f64::from(u8::from(has_one));
@@ -37,7 +38,7 @@ impl Throttle {
     }
 
     /// Whether the bucket is as a new one.
-    pub(crate) fn is_full(&mut self, now: Instant) -> bool {
+    pub fn is_full(&mut self, now: Instant) -> bool {
         self.refill(now);
         self.tokens >= self.burst
     }

@@ -1,6 +1,6 @@
 //! Requests of the node agent to the API server, and its events.
 
-use crate::core::resize::{IN_PROGRESS, PENDING};
+use crate::pod::resize::{IN_PROGRESS, PENDING};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::Mutex;

@@ -18,11 +18,11 @@ use crate::{policies, qdiscs, routes, tasks};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
 use skep_dataplane::SocketScope;
+use skep_network::Network;
+use skep_network::veth::Sources;
 use skep_pods::api::Api;
-use skep_pods::limiter;
-use skep_pods::network::veth::Sources;
-use skep_pods::network::{self, Network};
 use skep_pods::server::AgentEndpoints;
+use skep_pods::workers::limiter;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -175,7 +175,7 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     if flags.role() == Role::Network {
         let config = network_config(flags, Sources { v4: None, v6: None }, None);
-        match network::uninstall(&config) {
+        match skep_network::uninstall(&config) {
             Ok(0) => {}
             Ok(pods) => tracing::warn!(
                 pods,

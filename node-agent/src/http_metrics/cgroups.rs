@@ -1,6 +1,6 @@
 //! Finds the cgroups of pods, whether this agent or a kubelet has made them.
 
-use skep_pods::core::cgroups::{Driver, uid};
+use skep_pods::pod::cgroups::{Driver, uid};
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::os::unix::fs::DirEntryExt;

@@ -488,7 +488,7 @@ mod tests {
 
     #[test]
     fn reconciling_5000_unchanged_nodes_causes_no_notification() {
-        use skep_pods::network::monitor::Monitor;
+        use skep_network::monitor::Monitor;
         isolated(async || {
             interface("eth0", "192.0.2.1/24").await;
             let remote = (1..5000u16).map(|number| {
@@ -551,7 +551,7 @@ mod tests {
 
     #[test]
     fn removed_route_is_restored() {
-        use skep_pods::network::monitor::Monitor;
+        use skep_network::monitor::Monitor;
         isolated(async || {
             interface("eth0", "192.0.2.1/24").await;
             reconcile("a", &nodes()[..2], &settings(), None, async |_| Ok(())).await.unwrap();

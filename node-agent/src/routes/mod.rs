@@ -25,7 +25,7 @@ use plan::NodeView;
 use reach::Peers;
 use rtnetlink::MulticastGroup;
 use skep_client::{Change, Informer};
-use skep_pods::network::monitor::{Monitor, RepairBackoff};
+use skep_network::monitor::{Monitor, RepairBackoff};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -80,7 +80,7 @@ pub(crate) async fn follow(
     events: NodeEvents,
 ) {
     // With `ipv6.disable=1` the kernel rejects IPv6 routes.
-    settings.cluster.retain(|net| !net.is_ipv6() || skep_pods::network::veth::has_ipv6());
+    settings.cluster.retain(|net| !net.is_ipv6() || skep_network::veth::has_ipv6());
     let mut changes = nodes.subscribe();
     let mut monitor = Monitor::open(&WATCHED);
     let (peers, checked) = watch::channel(Peers::default());

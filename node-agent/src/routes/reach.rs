@@ -158,7 +158,7 @@ async fn create_probe_interface(ip: Ipv4Addr) -> io::Result<File> {
     let other = |e: rtnetlink::Error| io::Error::other(format!("interface {NAME}: {e}"));
     let (connection, handle, _) = rtnetlink::new_connection()?;
     tokio::spawn(connection);
-    let namespace = skep_pods::network::netns::create()?;
+    let namespace = skep_network::netns::create()?;
     if let Ok(of_former_agent) = nix::net::if_::if_nametoindex(NAME) {
         // The kernel may remove it at any moment.
         let _ = handle.link().del(of_former_agent).execute().await;

@@ -17,7 +17,7 @@ use skep_client::{Change, Client, Collection, Informer};
 use skep_dataplane::k8s::{self, EndpointSlice, NodeTopology, SERVICE_NAME_LABEL, Service};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
-use skep_pods::core::env;
+use skep_pods::pod::env;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

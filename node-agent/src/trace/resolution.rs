@@ -6,9 +6,9 @@ use hickory_proto::rr::RecordType;
 use skep_dataplane::Protocol;
 use skep_dataplane::trace::{Choice, Client, Direction, FirstPacket, LiveMaps, PodConnection};
 use skep_observe::TraceStep;
-use skep_pods::core::dns::{Resolver, resolver_of};
-use skep_pods::core::sandbox::Node;
-use skep_pods::host_files;
+use skep_pods::pod::dns::{Resolver, resolver_of};
+use skep_pods::pod::sandbox::Node;
+use skep_pods::workers::host_files;
 use std::net::{IpAddr, SocketAddr};
 
 const STAGE: &str = "name";

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_pods::core::device_plugin::{
+use skep_pods::devices::core::device_plugin::{
     AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions, DeviceSpec,
     HEALTHY, ListAndWatchRequest, ListAndWatchResponse, OptionsRequest, RegisterRequest, VERSION,
 };
-use skep_pods::core::rpc::Call;
+use skep_pods::grpc::rpc::Call;
 use skep_pods::grpc::{self, HttpRequest, HttpResponse};
 use tokio::time::sleep;
 use tonic::server::{Grpc, ServerStreamingService};

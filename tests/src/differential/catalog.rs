@@ -128,7 +128,7 @@ impl Example {
 /// # Errors
 /// When a document is not YAML or has an unknown kind.
 pub fn examples() -> anyhow::Result<Vec<Example>> {
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     let mut all = Vec::new();
     for (file, text) in FILES {
         for document in text.split("\n---\n") {

@@ -5,7 +5,7 @@ use skep_api::expressions::conditions::{BUDGET, RequestValues};
 use skep_api::expressions::policies::OutOfBudget;
 
 /// Whether all conditions hold. If one is false, errors of others do not matter; an error has upstream's words.
-pub(super) fn all_hold(conditions: &[Condition], values: &RequestValues<'_>) -> Result<bool, String> {
+pub(crate) fn all_hold(conditions: &[Condition], values: &RequestValues<'_>) -> Result<bool, String> {
     let mut budget = BUDGET;
     let mut outcomes = Vec::with_capacity(conditions.len());
     for condition in conditions {

@@ -30,34 +30,34 @@ pub(crate) enum Step {
 #[derive(Debug, Default)]
 pub(crate) struct Rule {
     /// `CREATE`, …; `*` means all.
-    pub(super) operations: Vec<String>,
+    pub(crate) operations: Vec<String>,
     /// API groups; `*` means all.
-    pub(super) groups: Vec<String>,
+    pub(crate) groups: Vec<String>,
     /// API versions; `*` means all.
-    pub(super) versions: Vec<String>,
+    pub(crate) versions: Vec<String>,
     /// `RESOURCE` or `RESOURCE/SUBRESOURCE`; each part may be `*`.
-    pub(super) resources: Vec<String>,
+    pub(crate) resources: Vec<String>,
     /// `Cluster`, `Namespaced`, or `*` for both.
-    pub(super) scope: String,
+    pub(crate) scope: String,
     /// Names of objects; empty means all.
-    pub(super) names: Vec<String>,
+    pub(crate) names: Vec<String>,
 }
 
 /// Which requests a webhook, a policy or its binding sees.
 #[derive(Debug)]
 pub(crate) struct Constraints {
     /// Those that match one of these rules.
-    pub(super) rules: Vec<Rule>,
+    pub(crate) rules: Vec<Rule>,
     /// Those that match one of these rules are not visible.
-    pub(super) excluded: Vec<Rule>,
+    pub(crate) excluded: Vec<Rule>,
     /// Whether no rules means all requests.
-    pub(super) rules_are_optional: bool,
+    pub(crate) rules_are_optional: bool,
     /// Whether rules also match requests for other versions of their resources.
-    pub(super) equivalent: bool,
+    pub(crate) equivalent: bool,
     /// The namespaces whose objects are visible; none selects nothing.
-    pub(super) namespaces: Option<LabelSelector>,
+    pub(crate) namespaces: Option<LabelSelector>,
     /// The visible objects; none selects nothing.
-    pub(super) objects: Option<LabelSelector>,
+    pub(crate) objects: Option<LabelSelector>,
 }
 
 impl Constraints {
@@ -81,36 +81,36 @@ impl Constraints {
 }
 
 /// A match condition.
-pub(super) struct Condition {
+pub(crate) struct Condition {
     /// The CEL expression.
-    pub(super) expression: String,
+    pub(crate) expression: String,
     /// The compiled expression, or why it does not compile.
-    pub(super) compiled: Result<Box<dyn RequestCondition>, String>,
+    pub(crate) compiled: Result<Box<dyn RequestCondition>, String>,
 }
 
 /// A webhook.
-pub(super) struct Webhook {
+pub(crate) struct Webhook {
     /// Its name.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Name of its configuration.
-    pub(super) configuration: Box<str>,
+    pub(crate) configuration: Box<str>,
     /// The requests that it sees.
-    pub(super) constraints: Constraints,
+    pub(crate) constraints: Constraints,
     /// The CEL expressions of its match conditions.
     expressions: Vec<String>,
     conditions: Compilation<Vec<Condition>>,
     /// Its address, or why that is invalid.
-    pub(super) target: Result<Target, String>,
+    pub(crate) target: Result<Target, String>,
     /// Timeout of a call.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
     /// The versions of AdmissionReview that it supports, the preferred one first.
-    pub(super) review_versions: Vec<String>,
+    pub(crate) review_versions: Vec<String>,
     /// `None`, `NoneOnDryRun` or another value; only the first two permit dry runs.
-    pub(super) side_effects: String,
+    pub(crate) side_effects: String,
     /// Whether a request is allowed if the call fails.
-    pub(super) ignores_failure: bool,
+    pub(crate) ignores_failure: bool,
     /// Whether it is called again if the object changes after its call.
-    pub(super) reinvoke_if_needed: bool,
+    pub(crate) reinvoke_if_needed: bool,
 }
 
 /// The strings of the list at a path.
@@ -133,7 +133,7 @@ impl Rule {
 
 impl Webhook {
     /// Reads an entry of a configuration's `webhooks`, which was validated when it was stored.
-    pub(super) fn read(tree: &Value, configuration: &str) -> Self {
+    pub(crate) fn read(tree: &Value, configuration: &str) -> Self {
         let seconds = tree.get("timeoutSeconds").and_then(Value::as_u64).unwrap_or(TIMEOUT);
         let conditions = list(tree, "/matchConditions").iter();
         Webhook {
@@ -152,7 +152,7 @@ impl Webhook {
     }
 
     /// The match conditions.
-    pub(super) fn conditions(self: &Arc<Self>, compiler: &Arc<dyn Compiler>) -> Compiled<Vec<Condition>> {
+    pub(crate) fn conditions(self: &Arc<Self>, compiler: &Arc<dyn Compiler>) -> Compiled<Vec<Condition>> {
         let (webhook, compiler) = (self.clone(), compiler.clone());
         self.conditions.start(move || {
             let compile = |expression: &String| Condition {
@@ -174,14 +174,14 @@ struct Webhooks {
 
 /// All configured webhooks.
 #[derive(Default)]
-pub(super) struct Configurations {
+pub(crate) struct Configurations {
     mutating: Webhooks,
     validating: Webhooks,
 }
 
 impl Configurations {
     /// The webhooks of a step, in the order of their calls.
-    pub(super) fn webhooks(&self, step: Step) -> Arc<[Arc<Webhook>]> {
+    pub(crate) fn webhooks(&self, step: Step) -> Arc<[Arc<Webhook>]> {
         match step {
             Step::Mutating => self.mutating.in_order.clone(),
             Step::Validating => self.validating.in_order.clone(),
@@ -189,7 +189,7 @@ impl Configurations {
     }
 
     /// Compiles the match conditions of all webhooks.
-    pub(super) fn compile(&self, compiler: &Arc<dyn Compiler>) {
+    pub(crate) fn compile(&self, compiler: &Arc<dyn Compiler>) {
         for webhook in self.mutating.in_order.iter().chain(&*self.validating.in_order) {
             drop(webhook.conditions(compiler));
         }

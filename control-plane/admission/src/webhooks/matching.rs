@@ -11,18 +11,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Labels of an object.
-pub(super) type Labels = BTreeMap<Box<str>, Box<str>>;
+pub(crate) type Labels = BTreeMap<Box<str>, Box<str>>;
 
 /// Looks up what the decision depends on besides the request.
-pub(super) struct Lookup<'a> {
+pub(crate) struct Lookup<'a> {
     /// The other versions of the requested resource ([`other_versions`]).
-    pub(super) versions: &'a dyn Fn() -> &'a [Arc<Resource>],
+    pub(crate) versions: &'a dyn Fn() -> &'a [Arc<Resource>],
     /// The labels of a namespace.
-    pub(super) namespace_labels: &'a dyn Fn(&str) -> Result<Labels, Status>,
+    pub(crate) namespace_labels: &'a dyn Fn(&str) -> Result<Labels, Status>,
 }
 
 /// The rows that serve the objects of a request's resource in another version.
-pub(super) fn other_versions(table: &ResourceTable, request: &WriteRequest<'_>) -> Vec<Arc<Resource>> {
+pub(crate) fn other_versions(table: &ResourceTable, request: &WriteRequest<'_>) -> Vec<Arc<Resource>> {
     let is_other = |row: &&Arc<Resource>| {
         row.gvk != request.resource.gvk
             && row.is_version_of(request.resource)
@@ -42,7 +42,7 @@ pub(crate) fn namespace_of<'a>(request: &WriteRequest<'a>) -> &'a str {
 }
 
 /// Whether a request is for the Scale of an object.
-pub(super) fn is_scale(request: &WriteRequest<'_>) -> bool {
+pub(crate) fn is_scale(request: &WriteRequest<'_>) -> bool {
     let found = request.resource.subresource(request.subresource);
     found.is_some_and(|subresource| subresource.name == "scale" && subresource.kind != request.resource.gvk)
 }
@@ -95,7 +95,7 @@ fn matched_row(
 }
 
 /// The row in whose version a request is visible; none if it is not. `new` is null for a deletion.
-pub(super) fn find(
+pub(crate) fn find(
     constraints: &Constraints,
     request: &WriteRequest<'_>,
     new: &Value,
@@ -179,7 +179,7 @@ mod tests {
         run: impl FnOnce(&WriteRequest<'_>, &ResourceTable) -> T,
     ) -> T {
         let parts: Vec<&str> = what.split('/').collect();
-        let (table, user) = (skep_api::resource::table(), UserInfo::new("jane", &[]));
+        let (table, user) = (skep_kinds::table(), UserInfo::new("jane", &[]));
         let resource = table.get(parts[0], parts[1], parts[2]).unwrap();
         let request = WriteRequest {
             user: &user,

@@ -16,7 +16,7 @@ const MAX_CODE: u16 = 600;
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// The request was allowed.
     Allowed,
     /// The webhook denied the request with this code.
@@ -90,7 +90,7 @@ impl Inner {
 
 /// The metrics of all webhooks.
 #[derive(Default)]
-pub(super) struct Metrics {
+pub(crate) struct Metrics {
     inner: Mutex<Inner>,
 }
 
@@ -103,7 +103,7 @@ fn step_label(step: Step) -> &'static str {
 
 impl Metrics {
     /// Counts a call.
-    pub(super) fn observe(
+    pub(crate) fn observe(
         &self,
         webhook: &str,
         step: Step,
@@ -128,7 +128,7 @@ impl Metrics {
     }
 
     /// Appends all metrics.
-    pub(super) fn expose(&self, out: &mut Exposition) {
+    pub(crate) fn expose(&self, out: &mut Exposition) {
         let inner = self.inner.lock();
         let rejected_label = |rejected: bool| if rejected { "true" } else { "false" };
         let mut family = out.family(

@@ -9,7 +9,7 @@ use skep_registry::bodies;
 
 /// Why a patch cannot be applied.
 #[derive(Debug, PartialEq)]
-pub(super) enum PatchFailure {
+pub(crate) enum PatchFailure {
     /// It is no JSON patch, which counts as a failed call.
     Malformed(String),
     /// It does not fit the object.
@@ -17,7 +17,7 @@ pub(super) enum PatchFailure {
 }
 
 /// Applies a patch to an object in the version of `row`, and completes it as [`complete`] does.
-pub(super) fn apply_patch(
+pub(crate) fn apply_patch(
     row: &Resource,
     subresource: &str,
     object: &Value,
@@ -83,7 +83,7 @@ const SERVER_SET_FIELDS: [&str; 7] = [
 ];
 
 /// Removes from a new object the metadata that mutating webhooks do not see, and returns it.
-pub(super) fn hide_metadata(object: &mut Value, generated_name: bool) -> Map<String, Value> {
+pub(crate) fn hide_metadata(object: &mut Value, generated_name: bool) -> Map<String, Value> {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return Map::new() };
     let name = generated_name.then_some("name");
     let keys = SERVER_SET_FIELDS.into_iter().chain(name);
@@ -91,7 +91,7 @@ pub(super) fn hide_metadata(object: &mut Value, generated_name: bool) -> Map<Str
 }
 
 /// Adds the hidden metadata again; a webhook may only have set a name of its own.
-pub(super) fn restore_metadata(object: &mut Value, hidden: Map<String, Value>) {
+pub(crate) fn restore_metadata(object: &mut Value, hidden: Map<String, Value>) {
     let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
     for key in SERVER_SET_FIELDS {
         metadata.remove(key);
@@ -111,7 +111,7 @@ mod tests {
         patch: Value,
         warnings: &mut Vec<String>,
     ) -> Result<Option<Value>, PatchFailure> {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let row = table.get("", "v1", "configmaps").unwrap();
         apply_patch(row, "", object, patch.to_string().as_bytes(), warnings)
     }

@@ -64,7 +64,7 @@ fn add_deletion(options: &mut Value, deletion: &DeleteOptions) {
 
 /// An AdmissionRequest without UID and objects, as match conditions see it. `object` is the new object or null, and `row` that of
 /// the version in which the webhook sees it.
-pub(super) fn attributes(request: &WriteRequest<'_>, row: &Resource, object: &Value) -> Value {
+pub(crate) fn attributes(request: &WriteRequest<'_>, row: &Resource, object: &Value) -> Value {
     let own = request.resource;
     let kind =
         |row: &Resource| kind_value(bodies::subresource_kind(row, request.subresource).unwrap_or(&row.gvk));
@@ -91,7 +91,7 @@ pub(super) fn attributes(request: &WriteRequest<'_>, row: &Resource, object: &Va
 }
 
 /// Builds a review; `request` are its [`attributes`].
-pub(super) fn review(version: &str, uid: &str, request: &Value, new: &Value, old: &Value) -> Value {
+pub(crate) fn review(version: &str, uid: &str, request: &Value, new: &Value, old: &Value) -> Value {
     let mut request = request.clone();
     for (key, value) in [("uid", &Value::from(uid)), ("object", new), ("oldObject", old)] {
         request[key] = value.clone();
@@ -121,30 +121,30 @@ enum EncodedBytes {
 
 /// A webhook's answer.
 #[derive(Debug, PartialEq)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     /// Whether the request is allowed.
-    pub(super) allowed: bool,
+    pub(crate) allowed: bool,
     /// The reason of a denial: a `Status`, or null.
-    pub(super) status: Value,
+    pub(crate) status: Value,
     /// The patch as text; empty if there is none.
-    pub(super) patch: Vec<u8>,
+    pub(crate) patch: Vec<u8>,
     /// The type of the patch, `JSONPatch` if there is one.
-    pub(super) patch_type: String,
+    pub(crate) patch_type: String,
     /// Warnings for the client.
-    pub(super) warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
     /// Annotations for the audit log, without the webhook's name.
-    pub(super) audit_annotations: BTreeMap<String, String>,
+    pub(crate) audit_annotations: BTreeMap<String, String>,
 }
 
 impl Answer {
     /// Whether its patch has no operations. Go writes an empty list as `null`.
-    pub(super) fn changes_nothing(&self) -> bool {
+    pub(crate) fn changes_nothing(&self) -> bool {
         self.patch.is_empty() || serde_json::from_slice::<Option<[(); 0]>>(&self.patch).is_ok()
     }
 }
 
 /// Reads an answer; an error has upstream's words.
-pub(super) fn read(answer: &Value, version: &str, uid: &str, step: Step) -> Result<Answer, String> {
+pub(crate) fn read(answer: &Value, version: &str, uid: &str, step: Step) -> Result<Answer, String> {
     let response = answer.get("response").filter(|response| !response.is_null());
     let response = response.ok_or("webhook response was absent")?;
     let response = Response::deserialize(response).map_err(|why| why.to_string())?;
@@ -203,7 +203,7 @@ fn check_patch(step: Step, patch: &[u8], patch_type: Option<&str>) -> Result<(),
 }
 
 /// The error for a denied request: the webhook's status with upstream's message.
-pub(super) fn denial(webhook: &str, status: &Value) -> Status {
+pub(crate) fn denial(webhook: &str, status: &Value) -> Status {
     let mut denial = Status::from_value(status, 0);
     // Other codes are no errors, or cannot be sent.
     if !(400..=999).contains(&denial.code) {
@@ -218,7 +218,7 @@ pub(super) fn denial(webhook: &str, status: &Value) -> Status {
 }
 
 /// The error for a dry run that a webhook does not support.
-pub(super) fn no_dry_run(webhook: &str) -> Status {
+pub(crate) fn no_dry_run(webhook: &str) -> Status {
     Status::bad_request(format!("admission webhook {webhook:?} does not support dry run"))
 }
 
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn attributes_describe_the_request_and_its_options() {
-        let (table, user) = (skep_api::resource::table(), UserInfo::new("jane", &["g"]));
+        let (table, user) = (skep_kinds::table(), UserInfo::new("jane", &["g"]));
         let resource = table.get("apps", "v1", "deployments").unwrap();
         let request = WriteRequest {
             user: &user,

@@ -106,7 +106,7 @@ impl Connections {
         let to = Destination { endpoint, name, tls };
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
         let info = RequestInfo::parse(request.method().as_str(), path, query);
-        let sent = if Route::is_long_running(&info) || is_upgrade(request.headers()) {
+        let sent = if crate::gate::is_long_running(&info) || is_upgrade(request.headers()) {
             self.dialer.send_alone(&self.services, &to, request).await
         } else {
             self.dialer.send_shared(&self.services, &to, request).await

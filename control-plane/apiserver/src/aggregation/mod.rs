@@ -80,6 +80,7 @@ impl Aggregator {
         let this = self.clone();
         let route =
             move |info: &RequestInfo| this.route(info).map(|route| Arc::new(route) as Arc<dyn Handler>);
+        let _ = server.aggregator.set(self.clone());
         let _ = server.gate.aggregated.set(Box::new(route));
     }
 

@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn groups_are_sorted_by_the_priority_of_their_apiservices() {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let mut list = discovery::group_list(&table);
         peers().add_to_groups(&mut list);
         let found = names(list["groups"].as_array().unwrap(), "/name");
@@ -305,7 +305,7 @@ mod tests {
 
     #[test]
     fn aggregated_discovery_marks_versions_that_were_not_read() {
-        let mut document = discovery::aggregated(&skep_api::resource::table(), false, "v2");
+        let mut document = discovery::aggregated(&skep_kinds::table(), false, "v2");
         peers().add_to_discovery(&mut document);
         let find = |group: &str, version: &str| {
             let groups = document["items"].as_array().unwrap();

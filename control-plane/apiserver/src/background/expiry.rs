@@ -107,7 +107,7 @@ mod tests {
             };
             store.txn(Txn { compare: Vec::new(), ops: vec![op] }).await.unwrap();
         }
-        let caches = Caches::start(store.clone(), skep_api::resource::table()).await.unwrap();
+        let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
         let term = store.leadership().borrow().term.unwrap();
         sweep(&caches, &events, now, term).await;
         caches.fresh().await.unwrap();

@@ -24,9 +24,6 @@ use std::io::Write;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// Shorter documents are not compressed.
-const COMPRESS_FROM: usize = 1400;
-
 /// Identifies a document.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum DocumentKind {
@@ -205,7 +202,7 @@ mod tests {
     #[tokio::test]
     async fn documents_are_generated_once_per_table() {
         let documents = Documents::default();
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let apps = || DocumentKind::V3 { gv: GroupVersion::new("apps", "v1"), protobuf: false };
         let json = DocumentKind::V2 { protobuf: false };
         let peers = Arc::default();

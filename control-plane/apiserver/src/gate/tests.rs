@@ -115,7 +115,7 @@ fn installed(row: &Resource) -> BTreeSet<String> {
 
 #[test]
 fn resources_have_the_routes_of_their_verbs_and_no_others() {
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     for row in table.rows() {
         let prefix = prefix(row);
         let beginnings = ["/", "/watch/", "/proxy/", "//"].map(|verb| format!("{prefix}{verb}"));
@@ -149,7 +149,7 @@ async fn rights_in_a_namespace_reach_nothing_outside_of_it() {
     server.make("/api/v1/nodes", json!({"metadata": {"name": "d"}})).await;
     assert_eq!(server.code("tenant", "GET", "/api/v1/namespaces/d").await, 200);
     assert_eq!(server.code("tenant", "GET", "/api/v1/namespaces/d/pods/d/proxy").await, REACHED);
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     for row in table.rows().filter(|row| !row.namespaced()) {
         for target in targets(row) {
             for method in &METHODS[..6] {

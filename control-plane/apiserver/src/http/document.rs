@@ -1,5 +1,21 @@
 //! Large generated documents, kept compressed and served with validators.
 
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::{GzDecoder, GzEncoder};
+use http::header::{
+    ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_NONE_MATCH,
+    LAST_MODIFIED, VARY,
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use skep_api::openapi;
+use skep_object::Status;
+use skep_registry::hooks::{Body, full};
+use std::io::Write;
+
+/// Shorter documents are not compressed.
+const COMPRESS_FROM: usize = 1400;
+
 /// A generated document.
 #[derive(Debug)]
 pub(crate) struct Document {

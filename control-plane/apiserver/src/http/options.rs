@@ -7,8 +7,9 @@ use skep_api::Resource;
 use skep_api::schema::FieldValidation;
 use skep_client::{DeleteOptions, Propagation};
 use skep_object::{FieldError, GroupVersionKind, Status, duration};
-use skep_registry::registry::{ListQuery, ReadVersion, Selection, Token, WatchQuery, WatchStart};
+use skep_registry::registry::{ListQuery, ReadVersion, Token, WatchQuery, WatchStart};
 use skep_registry::request::{RequestInfo, is_true, param, params};
+use skep_registry::selection::Selection;
 use std::time::Duration;
 
 /// Maximum length of a field manager, in bytes.

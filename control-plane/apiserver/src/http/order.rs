@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn resources_can_be_found_in_the_text() {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let text = |document: &Value| serde_json::to_string(&Ordered::new(document)).unwrap();
         let core = text(&resource_list(&table, "", "v1").unwrap());
         assert!(core.starts_with(

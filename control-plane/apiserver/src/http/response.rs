@@ -517,7 +517,7 @@ mod tests {
 
     #[tokio::test]
     async fn tables_are_the_same_in_chunks() {
-        let resources = skep_api::resource::table();
+        let resources = skep_kinds::table();
         let row = resources.get("", "v1", "configmaps").unwrap();
         let shape = Shape { row, subresource: "", include: IncludeObject::Object };
         let body = |n: usize| json!({"metadata": {"name": format!("n{n}")}, "data": {"d": "x".repeat(3000)}});

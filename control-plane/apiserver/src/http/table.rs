@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn table_rows_contain_the_requested_part_of_objects() {
-        let resources = skep_api::resource::table();
+        let resources = skep_kinds::table();
         let row = resources.get("", "v1", "secrets").unwrap();
         let value = json!({"apiVersion": "v1", "kind": "Secret", "type": "x", "metadata": {"name": "a"}});
         let object = Arc::new(Object::from_value(value, 4, &[]).unwrap());
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn rows_of_finished_pods_are_marked() {
-        let resources = skep_api::resource::table();
+        let resources = skep_kinds::table();
         let row = resources.get("", "v1", "pods").unwrap();
         let conditions = |phase: &str| {
             let value = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "status": {"phase": phase}});

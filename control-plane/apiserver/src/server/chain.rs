@@ -344,7 +344,7 @@ mod tests {
     async fn tokens_that_wait_for_a_webhook_keep_only_each_other_out() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(Config::new(dir.path())).await.unwrap();
-        let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
+        let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
         let rbac = Arc::new(Rbac::new(caches.clone()));
         let server = ApiServer::new(Parts {
             caches: caches.clone(),

@@ -16,10 +16,11 @@ use skep_client::{
 use skep_object::{Object, Status};
 use skep_registry::bodies;
 use skep_registry::registry::{
-    self, Call, Configuration, Deleted, ListQuery, PatchBody, ReadVersion, Selection, Token, Watch,
-    WatchQuery, WatchStart,
+    self, Call, Configuration, Deleted, ListQuery, PatchBody, ReadVersion, Token, Watch, WatchQuery,
+    WatchStart,
 };
 use skep_registry::request::{RequestInfo, UserInfo};
+use skep_registry::selection::Selection;
 use skep_store::Term;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -53,7 +54,7 @@ impl ApiServer {
     ) -> Arc<dyn Client> {
         let client = extend(Arc::new(LocalClient { server: self.clone(), user: user.clone(), term }));
         let agent = component(&user.name).to_owned();
-        crate::server::audited(self, user, &agent, client)
+        super::audited::client(self, user, &agent, client)
     }
 }
 

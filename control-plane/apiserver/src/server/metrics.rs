@@ -273,7 +273,7 @@ mod tests {
     fn requests_are_counted_by_verb_and_resource() {
         let metrics = Metrics::default();
         let info = RequestInfo::parse("GET", "/api/v1/pods", "");
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let pods = table.get("", "v1", "pods").map(|row| &**row);
         metrics.observe(&info, pods, 200, Duration::from_millis(20), Duration::ZERO);
         metrics.observe(&info, pods, 200, Duration::from_secs(70), Duration::ZERO);
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn latencies_do_not_include_waits() {
         let metrics = Metrics::default();
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let pods = table.get("", "v1", "pods").map(|row| &**row);
         let (took, waited) = (Duration::from_secs(7), Duration::from_millis(6500));
         for (method, path) in [

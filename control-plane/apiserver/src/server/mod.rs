@@ -5,7 +5,7 @@ mod chain;
 mod coalesce;
 mod eviction;
 mod local;
-mod metrics;
+pub(crate) mod metrics;
 mod route;
 mod serve;
 pub mod subresources;
@@ -16,13 +16,13 @@ use crate::audit::Audit;
 use crate::flowcontrol::{self, FlowControl};
 use crate::gate::{Gate, Handlers};
 use crate::server::metrics::Metrics;
+use skep_dial::webhook::Aggregated;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Admission, Authenticator, Authorizer};
 use skep_registry::registry::Registry;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::watch;
 
 /// Limits of the server.
 #[derive(Clone, Debug)]
@@ -65,10 +65,12 @@ pub struct ApiServer {
     pub(crate) limits: Limits,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) metrics: Arc<Metrics>,
+    /// Reaches the webhooks of aggregated API servers, once the aggregator is attached.
+    pub(crate) aggregator: OnceLock<Arc<dyn Aggregated>>,
     /// The audit log, if there is one.
     pub(crate) audit: OnceLock<Arc<Audit>>,
     /// Set when the server stops.
-    pub(crate) stopping: watch::Sender<bool>,
+    pub(crate) stopping: tokio::sync::watch::Sender<bool>,
 }
 
 impl ApiServer {
@@ -104,8 +106,9 @@ impl ApiServer {
             limits: parts.limits,
             flow_control,
             metrics,
+            aggregator: OnceLock::new(),
             audit: OnceLock::new(),
-            stopping: watch::channel(false).0,
+            stopping: tokio::sync::watch::channel(false).0,
         })
     }
 

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 use skep_api::Resource;
 use skep_kinds::pod;
 use skep_object::{GroupVersionKind, Status};
-use skep_registry::hooks::{Action, ActionRequest, Origin};
+use skep_registry::action::{Action, ActionRequest};
+use skep_registry::hooks::Origin;
 use skep_registry::registry::Call;
 use std::sync::Arc;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// A kind like ConfigMap, in its own API group.
 fn widgets(version: &'static str) -> Resource {
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     let like = table.get("", "v1", "configmaps").unwrap();
     Resource {
         gvk: GroupVersionKind::new("example.com", version, "Widget"),

@@ -120,7 +120,7 @@ pub async fn test_server_with_caches(
 ) -> TestServer {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store.clone(), skep_api::resource::table()).await.unwrap();
+    let caches = Caches::start(store.clone(), skep_kinds::table()).await.unwrap();
     let handlers = handlers(caches.clone());
     let server = ApiServer::new(Parts {
         caches,

@@ -58,7 +58,7 @@ pub(crate) async fn secure_with(
 ) -> SecureServer {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path())).await.unwrap();
-    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
+    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let rbac = Arc::new(Rbac::new(caches.clone()));
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der();
     let keys = Arc::new(skep_auth::authn::jwt::Keys::from_pkcs8(&key).unwrap());

@@ -259,7 +259,8 @@ async fn watch_reports_revisions_that_it_cannot_start_from_and_ends_after_its_ti
 
 #[tokio::test]
 async fn bookmarks_of_a_watch_by_name_pass_the_changes_of_other_objects() {
-    use skep_registry::registry::{Selection, WatchEvent, WatchQuery, WatchStart};
+    use skep_registry::registry::{WatchEvent, WatchQuery, WatchStart};
+    use skep_registry::selection::Selection;
     let server = test_server().await;
     let registry = server.server.registry();
     let row = registry.caches().row("", "v1", "configmaps").unwrap();

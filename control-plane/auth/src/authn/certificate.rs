@@ -4,7 +4,6 @@ use jiff::Timestamp;
 use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject};
 use skep_pki::tls::TlsError;
-use skep_registry::request::UserInfo;
 use std::sync::Arc;
 
 /// The CAs of client certificates, the newest first.

@@ -96,7 +96,7 @@ impl Authn {
     }
 
     /// Accepts client certificates of these CAs and of no others, also on connections that are open.
-    pub(crate) fn set_client_ca(&self, ca_pem: &str) -> Result<(), TlsError> {
+    pub fn set_client_ca(&self, ca_pem: &str) -> Result<(), TlsError> {
         let authorities = ClientAuthorities::new(ca_pem)?;
         *self.clients.write() = authorities;
         Ok(())

@@ -6,9 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_object::time::rfc3339;
 use skep_object::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Object, Status};
+use skep_registry::action::{Action, ActionRequest};
 use skep_registry::annotations::annotate;
 use skep_registry::cache::Caches;
-use skep_registry::hooks::{Action, ActionRequest};
 use std::sync::Arc;
 
 /// Lifetime that projected volumes request, in seconds. Such a token is valid for [`EXTENDED`], but clients are expected to

@@ -148,7 +148,6 @@ pub async fn keep_begin(client: Arc<dyn Client>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_registry::request::UserInfo;
 
     #[test]
     fn a_use_is_written_once_a_day() {

@@ -50,11 +50,11 @@ pub enum Opinion {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// The opinion.
-    pub(crate) opinion: Opinion,
+    pub opinion: Opinion,
     /// The reason; may be empty.
-    pub(crate) reason: String,
+    pub reason: String,
     /// Errors on the way; may be empty.
-    pub(crate) error: String,
+    pub error: String,
 }
 
 impl Verdict {

@@ -92,7 +92,7 @@ impl Rbac {
     }
 
     /// Decides on a request, in this version of the resource if it is known.
-    pub(crate) async fn verdict(&self, user: &UserInfo, access: &Access<'_>, version: &str) -> Verdict {
+    pub async fn verdict(&self, user: &UserInfo, access: &Access<'_>, version: &str) -> Verdict {
         match &self.chain {
             None => self.decide_built_in(user, access).into(),
             Some(chain) => chain.decide(self, &Inquiry { user, access: *access, version }).await,
@@ -136,7 +136,7 @@ impl Rbac {
     }
 
     /// What a SelfSubjectRulesReview lists: all known rules that apply to a user in a namespace, and why there may be more.
-    pub(crate) fn listed_rules(&self, user: &UserInfo, namespace: &str) -> (Vec<Rule>, Vec<String>) {
+    pub fn listed_rules(&self, user: &UserInfo, namespace: &str) -> (Vec<Rule>, Vec<String>) {
         if let Some(chain) = &self.chain {
             return chain.rules_for(self, user, namespace);
         }

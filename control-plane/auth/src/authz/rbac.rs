@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 pub use skep_api::expressions::conditions::Access;
-use skep_registry::request::{RequestInfo, UserInfo};
+use skep_registry::request::UserInfo;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -33,7 +33,6 @@ pub struct Rule {
 fn list<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Box<str>>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
-
 
 fn has(set: &[Box<str>], value: &str) -> bool {
     set.iter().any(|s| **s == *"*" || **s == *value)

@@ -8,7 +8,7 @@ use skep_registry::cache::Index;
 
 /// The indexed resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// `clusterroles` and `roles`.
     Role,
     /// `clusterrolebindings` and `rolebindings`.

@@ -1,5 +1,6 @@
-//! Parses durations in Go's format: `1h30m`, `1.5s`.
+//! Durations in Go's format: `1h30m`, `1.5s`.
 
+use jiff::SignedDuration;
 use std::time::Duration;
 
 /// Units by their names, in seconds.
@@ -46,6 +47,32 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         return Ok(Duration::ZERO);
     }
     Duration::try_from_secs_f64(seconds).map_err(|_| invalid())
+}
+
+/// Parses a duration in a setting or an annotation, which must not be negative. It also accepts forms such as `1h 30m` and `PT1H`.
+pub fn parse_signed(text: &str) -> Result<SignedDuration, String> {
+    if text == "0" {
+        return Ok(SignedDuration::ZERO);
+    }
+    let parsed = text.parse::<SignedDuration>().ok().filter(|time| !time.is_negative());
+    parsed.ok_or_else(|| format!("{text:?} is no duration such as 30s or 1m30s"))
+}
+
+/// Formats a duration like Go does (`10s`, `1m20s`, `5m0s`).
+pub fn format(d: SignedDuration) -> String {
+    let (s, millis) = (d.as_secs(), d.subsec_millis());
+    if s == 0 && millis != 0 {
+        return format!("{millis}ms");
+    }
+    let fraction = format!(".{millis:03}");
+    let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
+    if s < 60 {
+        format!("{s}{fraction}s")
+    } else if s < 3600 {
+        format!("{}m{}{fraction}s", s / 60, s % 60)
+    } else {
+        format!("{}h{}m{}{fraction}s", s / 3600, s / 60 % 60, s % 60)
+    }
 }
 
 #[cfg(test)]

@@ -190,7 +190,7 @@ fn node_fields(errors: &mut Errors, at: &At<'_, '_>, flags: &[&'static str]) -> 
     }
     if nodes.present() {
         set.push("`nodeSelector`".to_owned());
-        crate::pod::node_selector(errors, &nodes);
+        crate::placement::node_selector(errors, &nodes);
     }
     for flag in flags {
         let given = at.get(flag);

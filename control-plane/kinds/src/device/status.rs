@@ -115,7 +115,7 @@ fn check_allocation(errors: &mut Errors, allocation: &At<'_, '_>, names: &Names<
     }
     let nodes = allocation.get("nodeSelector");
     if nodes.present() {
-        crate::pod::node_selector(errors, &nodes);
+        crate::placement::node_selector(errors, &nodes);
     }
 }
 

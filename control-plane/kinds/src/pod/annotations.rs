@@ -1,7 +1,8 @@
 //! Annotations of pods and templates that have a meaning: security profiles, the mark of mirror pods, the cost of a deletion.
 
+use super::security;
 use super::spec::for_each_container;
-use super::{placement, security};
+use crate::placement;
 use serde_json::{Value, json};
 use skep_object::FieldError;
 use skep_object::labels::DELETION_COST;

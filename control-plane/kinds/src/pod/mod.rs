@@ -6,7 +6,6 @@ mod container;
 mod defaults;
 mod env;
 mod keys;
-mod placement;
 mod print;
 mod probe;
 mod resize;
@@ -19,11 +18,10 @@ mod volume;
 mod warnings;
 mod windows;
 
+pub(crate) use crate::placement::EFFECTS;
 pub use binding::{bind, validate as validate_binding};
 pub(crate) use container::PROTOCOLS;
 pub(crate) use defaults::spec as default_spec;
-pub(crate) use placement::EFFECTS;
-pub(crate) use placement::{node_selector, tolerations};
 pub(crate) use spec::validate as validate_spec;
 pub(crate) use warnings::pod as warnings_of;
 

@@ -2,7 +2,8 @@
 
 use super::container::{self, Pod};
 use super::volume::Volumes;
-use super::{placement, security, windows};
+use super::{security, windows};
+use crate::placement;
 use skep_object::FieldError;
 use skep_object::budget::{MAX_TEXT, cut_owned};
 use skep_object::names::{dns1123_label, dns1123_subdomain, dns1123_subdomain_with_underscores};

@@ -1,6 +1,6 @@
 //! Which fields of an existing pod are mutable.
 
-use super::placement;
+use crate::placement;
 use serde_json::{Value, json};
 use skep_object::validation::resources::quantity;
 use skep_object::validation::{At, Errors, same};

@@ -142,7 +142,7 @@ impl Strategy for PersistentVolume {
         let affinity = spec.get("nodeAffinity");
         let required = affinity.get("required");
         if required.present() {
-            crate::pod::node_selector(&mut errors, &required);
+            crate::placement::node_selector(&mut errors, &required);
         } else if affinity.present() {
             errors.required(&required, "must specify required node constraints");
         }

@@ -48,7 +48,7 @@ impl CurrentCertificate {
     }
 
     /// The certificate for new connections.
-    pub(crate) fn current(&self) -> Arc<CertifiedKey> {
+    pub fn current(&self) -> Arc<CertifiedKey> {
         self.0.read().clone()
     }
 

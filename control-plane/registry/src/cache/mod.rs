@@ -118,7 +118,7 @@ impl Caches {
     }
 
     /// Revision of the last definition of a custom resource that the table includes; sent again with each update of the table.
-    pub(crate) fn defined(&self) -> &watch::Sender<u64> {
+    pub fn defined(&self) -> &watch::Sender<u64> {
         &self.defined
     }
 

@@ -261,7 +261,7 @@ impl Cache {
     }
 
     /// The number of objects, and their size in bytes.
-    pub(crate) fn size(&self) -> (u64, u64) {
+    pub fn size(&self) -> (u64, u64) {
         let state = self.state.read();
         (state.objects.len() as u64, state.size as u64)
     }

@@ -19,7 +19,7 @@ struct Pods {
 
 impl Pods {
     fn new() -> Self {
-        let table = skep_api::resource::table();
+        let table = skep_kinds::table();
         let row = table.get("", "v1", "pods").unwrap();
         let index = row.selectable_fields.iter().position(|path| path == "spec.nodeName").unwrap();
         Pods { cache: Arc::new(Cache::new(row)), node_name: Property::Field(index), revision: 0 }

@@ -24,7 +24,7 @@ pub struct Configuration<'a> {
 
 impl Configuration<'_> {
     /// 409 if the configuration has a UID although there is no such object: it was deleted, and must not be created again.
-    pub(crate) fn check_new(&self, call: &Call<'_>) -> Result<(), Status> {
+    pub fn check_new(&self, call: &Call<'_>) -> Result<(), Status> {
         let uid = meta::text(self.tree, "uid");
         if uid.is_empty() {
             return Ok(());

@@ -37,7 +37,7 @@ fn tenant(user: &UserInfo) -> &str {
 }
 
 /// The queue of work on large inputs.
-pub(crate) struct LargeWork {
+pub struct LargeWork {
     slots: Semaphore,
     /// The shares of the tenants that have such work.
     shares: Mutex<HashMap<String, Weak<Semaphore>>>,
@@ -60,12 +60,7 @@ impl LargeWork {
 
     /// Does a user's work on an input with this size in bytes. Work on a large input waits for free slots and keeps them until it ends,
     /// as it does its memory. Work within such work needs no further slots.
-    pub(crate) async fn run<F: Future>(
-        &self,
-        user: &UserInfo,
-        bytes: usize,
-        mut work: Pin<&mut F>,
-    ) -> F::Output {
+    pub async fn run<F: Future>(&self, user: &UserInfo, bytes: usize, mut work: Pin<&mut F>) -> F::Output {
         if !is_large(bytes) || ADMITTED.try_with(|()| ()).is_ok() {
             return work.await;
         }

@@ -13,12 +13,12 @@ mod patch;
 mod pipeline;
 mod read;
 pub mod scale;
-mod selection;
 mod size;
 mod versions;
 mod watch;
 mod write;
 
+use crate::selection::Selection;
 pub use apply::Configuration;
 pub use continue_token::Token;
 pub use continue_token::status_value;
@@ -26,13 +26,11 @@ pub use delete::Deleted;
 pub use patch::PatchBody;
 pub use read::{ListQuery, Listing, ReadVersion};
 pub use scale::ScaleChange;
-pub use selection::Selection;
 pub use watch::{Watch, WatchEvent, WatchQuery, WatchStart};
 pub use write::{Change, Written, schema_of};
 
 use crate::cache::Caches;
-use crate::hooks::Extensions;
-use crate::hooks::{Admission, Origin};
+use crate::hooks::{Admission, Extensions, Origin};
 use crate::request::UserInfo;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::Expression;
@@ -46,10 +44,13 @@ use std::time::Duration;
 
 /// Reads and writes objects.
 pub struct Registry {
-    pub(crate) caches: Arc<Caches>,
-    pub(crate) admission: Arc<dyn Admission>,
+    /// The store and its watch caches.
+    pub caches: Arc<Caches>,
+    /// Admission control.
+    pub admission: Arc<dyn Admission>,
     pub(crate) extensions: Extensions,
-    pub(crate) large: large::LargeWork,
+    /// The queue of work on large objects.
+    pub large: large::LargeWork,
     /// Locks for contended keys: a writer that hits a conflict takes the lock before it retries.
     key_locks: Vec<tokio::sync::Mutex<()>>,
     /// Compiler for expressions in objects, once it is set.
@@ -90,7 +91,7 @@ pub struct Call<'a> {
 impl<'a> Call<'a> {
     /// The version to read for this call so that it sees every acknowledged write. The leader has them all, so its actors need not ask
     /// the other servers; if it has lost its term without noticing, what they write afterwards fails.
-    pub(crate) fn latest(&self) -> ReadVersion {
+    pub fn latest(&self) -> ReadVersion {
         if self.term.is_some() { ReadVersion::Local } else { ReadVersion::Latest }
     }
 }
@@ -115,7 +116,7 @@ impl Registry {
     }
 
     /// Makes sure, before a write, that preconditions, admission and allocation see every acknowledged write.
-    pub(crate) async fn begin(&self, call: &Call<'_>) -> Result<(), Status> {
+    pub async fn begin(&self, call: &Call<'_>) -> Result<(), Status> {
         if call.term.is_none() {
             self.caches.confirm().await?;
         }
@@ -123,7 +124,7 @@ impl Registry {
     }
 
     /// Sets the compiler for expressions in objects; only the first call has an effect.
-    pub(crate) fn compile_with(&self, compiler: Arc<dyn Compiler>) {
+    pub fn compile_with(&self, compiler: Arc<dyn Compiler>) {
         let _ = self.compiler.set(compiler);
     }
 
@@ -138,7 +139,7 @@ impl Registry {
     }
 
     /// The size of the object that a call names, in bytes; 0 if there is none.
-    pub(crate) fn stored_size(&self, call: &Call<'_>) -> usize {
+    pub fn stored_size(&self, call: &Call<'_>) -> usize {
         let object = self.caches.peek(&call.row.stored_in(), call.namespace, call.name);
         object.map_or(0, |object| object.body().len())
     }

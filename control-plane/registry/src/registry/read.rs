@@ -3,9 +3,9 @@
 use super::Registry;
 use super::continue_token::Token;
 use super::conversion::{all_to_served, to_served};
-use super::selection::Selection;
 use crate::cache::{Cache, View, local_key, prefix_of, store_status, too_large};
 use crate::hooks::{Source, SourceQuery};
+use crate::selection::Selection;
 use skep_api::Resource;
 use skep_object::{GroupResource, Object, Status};
 use skep_store::{StoreError, prefix_end};

@@ -2,8 +2,8 @@
 
 use super::Registry;
 use super::conversion::all_to_served;
-use super::selection::Selection;
 use crate::cache::{Caches, Change, Watcher};
+use crate::selection::Selection;
 use skep_api::Resource;
 use skep_object::{Object, Status};
 use std::sync::Arc;

@@ -54,7 +54,8 @@ pub(super) struct Update<'a> {
 }
 
 impl Call<'_> {
-    pub(crate) fn write<'a>(&'a self, operation: Operation, name: &'a str) -> WriteRequest<'a> {
+    /// This call as admission sees it.
+    pub fn write<'a>(&'a self, operation: Operation, name: &'a str) -> WriteRequest<'a> {
         WriteRequest {
             user: self.user,
             resource: self.row,

@@ -1,15 +1,16 @@
 //! Client of the container runtime interface (CRI), and conversion of its results.
 
+pub mod containerd_task;
 mod operations;
 mod stop_signal;
 
-use crate::core::cgroups::Driver;
-use crate::core::observed::{Container, ObservedPod, Sandbox, State};
-use crate::core::pod_restart;
-use crate::core::resources::CgroupSettings;
-use crate::core::runtime_features::RuntimeFeatures;
-use crate::core::spec::{IMAGE_ANNOTATION, MESSAGE_POLICY, NAME_LABEL};
 use crate::grpc::Client;
+use crate::pod::cgroups::Driver;
+use crate::pod::observed::{Container, ObservedPod, Sandbox, State};
+use crate::pod::resources::CgroupSettings;
+use crate::pod::restart_all;
+use crate::pod::runtime_features::RuntimeFeatures;
+use crate::pod::spec::{IMAGE_ANNOTATION, MESSAGE_POLICY, NAME_LABEL};
 use futures::future::BoxFuture;
 use k8s_cri::v1 as cri;
 use k8s_cri::v1::image_service_client::ImageServiceClient;
@@ -515,7 +516,7 @@ fn convert(c: &cri::Container, st: cri::ContainerStatus) -> Container {
         image: st.image.map(|i| i.image).unwrap_or_default(),
         image_ref: st.image_ref,
         spec_image: c.annotations.get(IMAGE_ANNOTATION).cloned(),
-        pod_restarts: c.annotations.get(pod_restart::ANNOTATION).and_then(|n| n.parse().ok()).unwrap_or(0),
+        pod_restarts: c.annotations.get(restart_all::ANNOTATION).and_then(|n| n.parse().ok()).unwrap_or(0),
         read_only_trees: {
             let all = st.mounts.into_iter().filter(|mount| mount.recursive_read_only);
             all.map(|mount| mount.container_path).collect()
@@ -550,7 +551,7 @@ impl MessageFiles {
         let fallback = c.annotations.get(MESSAGE_POLICY).is_some_and(|p| p == "FallbackToLogsOnError");
         if text.is_empty() && fallback && container.exit_code != 0 {
             let log = self.logs.join(&container.name).join(format!("{}.log", container.attempt));
-            text = crate::server::logs::tail_text(&log, 80, 2048).await;
+            text = crate::logs::tail_text(&log, 80, 2048).await;
         }
         if !text.is_empty() {
             container.message = text;
@@ -574,7 +575,7 @@ async fn read_end(path: &Path, limit: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::rpc::Call;
+    use crate::grpc::rpc::Call;
     use crate::grpc::{HttpRequest, listen, serve, unary};
 
     impl Call for cri::ListContainerStatsRequest {

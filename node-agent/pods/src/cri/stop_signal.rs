@@ -2,8 +2,8 @@
 //! containerd itself sends these.
 
 use super::{Result, Runtime, state};
-use crate::core::containerd_task::KillRequest;
-use crate::core::observed::State;
+use crate::cri::containerd_task::KillRequest;
+use crate::pod::observed::State;
 use std::time::{Duration, Instant};
 use tonic::Code;
 

@@ -1,7 +1,7 @@
 //! Measures the directories and logs of pods: one pod after the other, on a thread of its own, and each at most once a minute.
 
-use crate::core::eviction::{DiskUsage, sum};
-use crate::core::sandbox::{Node, id};
+use crate::eviction::core::{DiskUsage, sum};
+use crate::pod::sandbox::{Node, id};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};

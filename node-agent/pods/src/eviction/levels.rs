@@ -1,11 +1,11 @@
 //! Reads how much memory, disk and process ids the machine has left.
 
-use crate::cgroup::Cgroups;
-use crate::context::Context;
-use crate::core::eviction::{Level, Levels, Signal};
-use crate::core::resources::Qos;
-use crate::core::sandbox::qos_cgroup;
-use crate::usage;
+use crate::cgroup::{Cgroups, usage};
+use crate::eviction::core::{Levels, Signal};
+use crate::machine::{Level, pids};
+use crate::pod::resources::Qos;
+use crate::pod::sandbox::qos_cgroup;
+use crate::workers::context::Context;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -25,23 +25,6 @@ impl ImageDisk {
         let is_separate = device(&path)? != device(&cx.node.data_dir)?;
         Some(Self { path, is_separate })
     }
-}
-
-fn number(path: &str) -> Option<u64> {
-    std::fs::read_to_string(path).ok()?.trim().parse().ok()
-}
-
-/// The fourth field of `/proc/loadavg`: running and existing processes and threads.
-fn processes(loadavg: &str) -> Option<u64> {
-    loadavg.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()
-}
-
-/// Process ids that are free, and how many there may be.
-pub(crate) fn pids() -> Option<Level> {
-    let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
-    let capacity = limits.into_iter().filter_map(number).min()?;
-    let used = processes(&std::fs::read_to_string("/proc/loadavg").ok()?)?;
-    Some(Level { available: capacity.saturating_sub(used), capacity })
 }
 
 /// Free bytes and inodes. Some file systems have no fixed number of inodes and report 0.
@@ -87,8 +70,6 @@ mod tests {
 
     #[test]
     fn memory_and_process_ids_are_limited() {
-        assert_eq!(processes("0.20 0.18 0.12 1/80 11206\n"), Some(80));
-        assert_eq!(processes(""), None);
         assert!(pids().is_some_and(|level| level.available < level.capacity));
         assert!(memory().is_some_and(|level| 0 < level.available && level.available < level.capacity));
     }

@@ -1,30 +1,29 @@
 //! Node-pressure eviction: ends pods when the node runs short of memory, disk or process ids, or when they exceed their limits
-//! for disk. The decisions are pure functions in [`crate::core::eviction`].
+//! for disk. The decisions are pure functions in [`crate::eviction::core`].
 
+pub mod core;
 mod disk;
+pub mod images;
 mod levels;
-mod report;
 
-use crate::admission::{has_released_volumes, has_terminated};
-use crate::core::eviction::thresholds::{Policy, Threshold};
-use crate::core::eviction::victim::{self, Annotations, Candidate};
-use crate::core::eviction::{
-    Condition, ContainerUsage, DiskUsage, EVICTED, Level, Levels, PodUsage, Signal, pressure, storage,
-};
-use crate::core::observed::State;
-use crate::core::rules;
-use crate::core::sandbox::{self, id};
-use crate::garbage::ImageCollector;
-use crate::manager::Pods;
-use crate::usage;
-use crate::worker::{Message, Termination};
+use crate::cgroup::usage;
+use crate::eviction::core::thresholds::{Policy, Threshold};
+use crate::eviction::core::victim::{self, Annotations, Candidate};
+use crate::eviction::core::{ContainerUsage, DiskUsage, Levels, PodUsage, Signal, pressure, storage};
+use crate::eviction::images::ImageCollector;
+use crate::machine::Level;
+use crate::pod::observed::State;
+use crate::pod::rules;
+use crate::pod::sandbox::{self, id};
+use crate::pressure::{Condition, EVICTED, NodePressure};
+use crate::workers::Pods;
+use crate::workers::admission::{has_released_volumes, has_terminated};
+use crate::workers::worker::{Message, Termination};
 pub(crate) use disk::Meter;
 use jiff::SignedDuration;
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::Pod;
 use levels::ImageDisk;
-pub(crate) use levels::pids;
-pub use report::NodePressure;
 use skep_client::Severity;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Calls to services on Unix sockets.
 
-use crate::core::rpc::Call;
+use crate::grpc::rpc::Call;
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
 use std::error::Error;

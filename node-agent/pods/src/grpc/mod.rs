@@ -2,6 +2,7 @@
 
 mod authority;
 mod client;
+pub mod rpc;
 mod server;
 
 pub use client::{CallError, Client, call, channel};

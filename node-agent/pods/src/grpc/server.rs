@@ -1,7 +1,7 @@
 //! Services on Unix sockets.
 
 use super::authority;
-use crate::core::rpc::Call;
+use crate::grpc::rpc::Call;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};

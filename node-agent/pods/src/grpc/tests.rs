@@ -1,7 +1,7 @@
 use super::*;
-use crate::core::plugins::InfoRequest;
-use crate::core::pod_resources::{GetPodResourcesRequest, GetPodResourcesResponse, PodResources};
-use crate::core::rpc::Call;
+use crate::devices::core::pod_resources::{GetPodResourcesRequest, GetPodResourcesResponse, PodResources};
+use crate::grpc::rpc::Call;
+use crate::plugins::messages::InfoRequest;
 use prost::Message;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,20 +1,21 @@
 //! Makes images available: pull policy, credentials, backoff, and the number of pulls at once. Source: kubelet
 //! `images/image_manager.go`.
 
+pub mod core;
 mod durability;
 mod program;
 mod providers;
 mod records;
 
 use crate::api::Api;
-use crate::core::backoff::{self, Backoff, go_duration};
-use crate::core::observed::StartError;
-use crate::core::pull::access::{PodCredentials, Standing, Verdict, Verification};
-use crate::core::pull::keyring::{Credential, Keyring};
-use crate::core::pull::name::ImageName;
-use crate::core::pull::provider::Provider;
-use crate::core::spec::ImageUser;
 use crate::cri::Runtime;
+use crate::images::core::access::{PodCredentials, Standing, Verdict, Verification};
+use crate::images::core::keyring::{Credential, Keyring};
+use crate::images::core::name::ImageName;
+use crate::images::core::provider::Provider;
+use crate::pod::backoff::{self, Backoff};
+use crate::pod::observed::StartError;
+use crate::pod::spec::ImageUser;
 use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp};
 use k8s_cri::v1 as cri;
@@ -24,6 +25,7 @@ use providers::Providers;
 pub use providers::check_programs;
 use records::Records;
 use skep_client::Severity::{Normal, Warning};
+use skep_object::duration;
 use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -272,7 +274,8 @@ impl Images {
         let error = match self.pull_or_cancel(name, credentials.found, sandbox).await {
             Ok(pulled) => {
                 self.0.failures.lock().remove(&key);
-                let text = |time: Duration| go_duration(SignedDuration::try_from(time).unwrap_or_default());
+                let text =
+                    |time: Duration| duration::format(SignedDuration::try_from(time).unwrap_or_default());
                 let message = format!(
                     "Successfully pulled image {requested:?} in {} ({} including waiting). Image size: {} bytes.",
                     text(pulled.took),
@@ -419,7 +422,7 @@ fn ready(image: &cri::Image) -> AvailableImage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::pull::keyring::Origin;
+    use crate::images::core::keyring::Origin;
 
     #[test]
     fn image_without_user_runs_as_root() {

@@ -1,6 +1,6 @@
 //! Runs credential providers, with a time limit.
 
-use crate::volumes::command::kill;
+use crate::command::kill;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};

@@ -2,8 +2,8 @@
 
 use super::program;
 use crate::api::Api;
-use crate::core::pull::keyring::{Credential, Keyring, Origin, Owner};
-use crate::core::pull::provider::{Cache, CacheType, Logins, Provider, Request, Response, TokenAttributes};
+use crate::images::core::keyring::{Credential, Keyring, Origin, Owner};
+use crate::images::core::provider::{Cache, CacheType, Logins, Provider, Request, Response, TokenAttributes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeMap;

@@ -3,10 +3,10 @@
 //! An image without any record was on the node before, or was imported. That is why the beginning of a pull is recorded, too: if the
 //! agent is killed, the image must not look like one of these.
 
-use crate::allocations::write;
-use crate::core::pull::access::{FORMAT, PulledImage, Standing, Verification, standing};
-use crate::core::pull::keyring::Credential;
-use crate::core::pull::name::ImageName;
+use crate::images::core::access::{FORMAT, PulledImage, Standing, Verification, standing};
+use crate::images::core::keyring::Credential;
+use crate::images::core::name::ImageName;
+use crate::record::write;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;

@@ -3,9 +3,9 @@
 mod http;
 
 use self::http::Url;
-use crate::core::observed::Outcome;
-use crate::core::probe::Kind;
 use crate::cri::Runtime;
+use crate::pod::observed::Outcome;
+use crate::pod::probe::Kind;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use std::collections::BTreeMap;

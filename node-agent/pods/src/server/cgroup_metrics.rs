@@ -4,10 +4,10 @@ use super::metrics::{ContainerLabels, cadvisor_labels};
 use super::stats::Stats;
 use super::summary_details::field;
 use crate::cgroup::Cgroups;
-use crate::core::cgroups::{Driver, of_sandbox};
-use crate::core::resize::CurrentLimits;
-use crate::core::resources::PERIOD_US;
-use crate::usage::number;
+use crate::cgroup::usage::number;
+use crate::pod::cgroups::{Driver, of_sandbox};
+use crate::pod::resize::CurrentLimits;
+use crate::pod::resources::PERIOD_US;
 use skep_metrics::{Exposition, Kind};
 
 /// What the kernel counts for a container, with times in seconds.

@@ -2,8 +2,8 @@
 
 use super::query::Query;
 use super::{Body, Server, json, text};
-use crate::core::sandbox::id;
-use crate::core::spec::find;
+use crate::pod::sandbox::id;
+use crate::pod::spec::find;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;

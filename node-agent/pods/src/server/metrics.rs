@@ -1,8 +1,7 @@
 //! Metrics with the kubelet's names.
 
 use super::stats::{ContainerStats, PodStats, Stats};
-use super::traffic;
-use super::volume_stats;
+use super::{traffic, volume_stats};
 use crate::prober::ProbeCounters;
 use skep_metrics::{Exposition, Kind as Metric};
 
@@ -232,8 +231,8 @@ mod tests {
     use super::super::stats::tests::sample;
     use super::super::traffic::InterfaceTraffic;
     use super::*;
-    use crate::core::observed::Outcome;
-    use crate::core::probe::Kind;
+    use crate::pod::observed::Outcome;
+    use crate::pod::probe::Kind;
     use crate::prober::Key;
     use std::collections::HashMap;
 

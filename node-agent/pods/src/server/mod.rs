@@ -7,7 +7,8 @@ mod checkpoint;
 mod endpoints;
 mod files;
 mod keep_alive;
-pub mod logs;
+pub mod pod_resources;
+use crate::logs;
 pub mod metrics;
 pub mod query;
 pub mod rates;
@@ -22,14 +23,13 @@ mod volume_stats;
 
 pub use keep_alive::keep_alive;
 
-use crate::core::backoff::go_duration;
-use crate::core::log_request;
-use crate::core::observed::{Container, State};
-use crate::core::sandbox::id;
-use crate::core::swap::SwapBehavior;
 use crate::eviction::Meter;
-use crate::manager::Pods;
-use crate::worker::PodSnapshot;
+use crate::pod::log_request;
+use crate::pod::observed::{Container, State};
+use crate::pod::sandbox::id;
+use crate::pod::swap::SwapBehavior;
+use crate::workers::Pods;
+use crate::workers::worker::PodSnapshot;
 use access::{Access, Refusal};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -42,6 +42,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_cri::v1 as cri;
 use query::Query;
 use rates::Rates;
+use skep_object::duration;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -340,7 +341,7 @@ impl Server {
             "cpuCFSQuota": settings.has_cpu_quota,
             "singleProcessOOMKill": settings.single_process_oom_kill || !node.cgroup_v2,
             "memorySwap": {"swapBehavior": settings.swap.map_or("", SwapBehavior::as_str)},
-            "crashLoopBackOff": {"maxContainerRestartPeriod": go_duration(settings.longest_backoff)},
+            "crashLoopBackOff": {"maxContainerRestartPeriod": duration::format(settings.longest_backoff)},
             "podLogsDir": node.log_dir,
             "cgroupRoot": node.cgroup,
             "cgroupDriver": node.driver().to_string(),
@@ -375,7 +376,7 @@ impl Server {
             Ok(s) => s,
             Err(r) => return *r,
         };
-        let known = s.pod.spec.as_ref().is_some_and(|p| crate::core::spec::find(p, container).is_some());
+        let known = s.pod.spec.as_ref().is_some_and(|p| crate::pod::spec::find(p, container).is_some());
         if !known {
             let m = format!("container {container:?} not found in pod {name:?}\n");
             return text(StatusCode::NOT_FOUND, &m);
@@ -477,7 +478,7 @@ impl Server {
             .pod
             .spec
             .as_ref()
-            .and_then(|p| crate::core::spec::find(p, &c.name))
+            .and_then(|p| crate::pod::spec::find(p, &c.name))
             .is_some_and(|c| c.tty == Some(true));
         let request = cri::AttachRequest {
             container_id: c.id,

@@ -1,16 +1,15 @@
 //! Resource usage of the node and its pods, for metrics and the stats summary.
 
 use super::rates::{Count, Rate, Rates};
-use super::system_containers;
 use super::traffic::{self, InterfaceTraffic, NodeInterface};
-use super::volume_stats;
-use crate::core::cgroups;
-use crate::core::eviction::DiskUsage;
-use crate::core::observed::State;
-use crate::core::sandbox::{self, id};
-use crate::manager::Pods;
-use crate::usage::{self, Usage};
+use super::{system_containers, volume_stats};
+use crate::cgroup::usage::{self, Usage};
+use crate::eviction::core::DiskUsage;
+use crate::pod::cgroups;
+use crate::pod::observed::State;
+use crate::pod::sandbox::{self, id};
 use crate::volumes::VolumeUsage;
+use crate::workers::Pods;
 use k8s_cri::v1 as cri;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};

@@ -2,11 +2,11 @@
 
 use super::stats::Stats;
 use crate::cgroup::Cgroups;
-use crate::context::Context;
-use crate::core::cgroups::of_sandbox;
-use crate::core::eviction::DiskUsage;
-use crate::eviction::pids;
-use crate::usage::number;
+use crate::cgroup::usage::number;
+use crate::eviction::core::DiskUsage;
+use crate::machine::pids;
+use crate::pod::cgroups::of_sandbox;
+use crate::workers::context::Context;
 use k8s_cri::v1 as cri;
 use nix::sys::statvfs::statvfs;
 use serde_json::{Value, json};

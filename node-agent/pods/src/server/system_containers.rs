@@ -1,10 +1,10 @@
 //! System containers of the kubelet API: the agent, the container runtime, and all pods.
 
 use super::stats::SystemContainerStats;
-use crate::context::Context;
-use crate::core::resources::Qos;
-use crate::core::sandbox::qos_cgroup;
-use crate::usage::{self, Usage};
+use crate::cgroup::usage::{self, Usage};
+use crate::pod::resources::Qos;
+use crate::pod::sandbox::qos_cgroup;
+use crate::workers::context::Context;
 use skep_metrics::ProcessUsage;
 
 /// Measures all system containers. `booted`: when the machine started, in seconds since the epoch.

@@ -2,8 +2,8 @@
 
 use super::stats::Stats;
 use crate::eviction::Meter;
-use crate::manager::Pods;
 use crate::volumes::{VolumeUsage, Volumes};
+use crate::workers::Pods;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};

@@ -7,7 +7,7 @@ mod message;
 #[cfg(test)]
 mod tests;
 
-use crate::core::resources::{CgroupSettings, PERIOD_US, weight};
+use crate::pod::resources::{CgroupSettings, PERIOD_US, weight};
 use message::{HEAD, Message, Method, Value, Writer, call, length};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;

@@ -1,9 +1,9 @@
 //! Makes the sources of volumes available at paths: directories, disks and NFS exports.
 
-use super::command::run;
 use super::directory::{host_path, is_mount_point};
 use super::{disk, ownership};
-use crate::core::persistent::{ClaimedVolume, Export, PersistentVolume, Source};
+use crate::command::run;
+use crate::volumes::core::persistent::{ClaimedVolume, Export, PersistentVolume, Source};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::ffi::OsStr;
 use std::fs;

@@ -3,10 +3,10 @@
 use super::attach::{Group, attach, path};
 use super::csi::PodVolume;
 use super::{Volumes, device_links};
-use crate::core::admit::NodeView;
-use crate::core::csi::layout;
-use crate::core::persistent::{ClaimReference, ClaimedVolume, PersistentVolume, Source, check_mode};
-use crate::core::sandbox::id;
+use crate::pod::admit::NodeView;
+use crate::pod::sandbox::id;
+use crate::volumes::core::csi::layout;
+use crate::volumes::core::persistent::{ClaimReference, ClaimedVolume, PersistentVolume, Source, check_mode};
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use std::io;
 use std::os::unix::fs::FileTypeExt;

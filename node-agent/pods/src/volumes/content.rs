@@ -3,8 +3,8 @@
 use super::Volumes;
 use super::atomic::{File, Payload};
 use crate::api::ObjectKind;
-use crate::core::env::{self, Sources};
-use crate::core::sandbox::id;
+use crate::pod::env::{self, Sources};
+use crate::pod::sandbox::id;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod, Volume, VolumeProjection};
@@ -191,7 +191,7 @@ impl Volumes {
             let value = if let Some(f) = &i.field_ref {
                 env::field(pod, &f.field_path, &src)
             } else if let Some(r) = &i.resource_field_ref {
-                let d = r.divisor.as_ref().and_then(crate::core::resources::milli).unwrap_or(0);
+                let d = r.divisor.as_ref().and_then(crate::pod::resources::milli).unwrap_or(0);
                 env::resource(pod, "", r.container_name.as_deref(), &r.resource, d, &src)
             } else {
                 None

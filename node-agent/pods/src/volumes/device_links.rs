@@ -1,7 +1,7 @@
 //! Links to the block devices of a pod, beside its volumes. Backup programs and others look there, as with a kubelet.
 //! Source: `MapDevice` in `pkg/volume/util/volumepathhandler`.
 
-use crate::core::persistent::{PersistentVolume, Source};
+use crate::volumes::core::persistent::{PersistentVolume, Source};
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};

@@ -1,6 +1,6 @@
 //! Directories of volumes.
 
-use crate::core::huge_pages::Medium;
+use crate::pod::huge_pages::Medium;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::ffi::OsString;

@@ -1,7 +1,7 @@
 //! Local volumes that are block devices: an empty one gets a file system, which is mounted and grows with the device.
 //! Source: `SafeFormatAndMount` in `k8s.io/mount-utils`.
 
-use super::command::{Exit, run, run_with_input};
+use crate::command::{Exit, run, run_with_input};
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
 use std::io::Read;

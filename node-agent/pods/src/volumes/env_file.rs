@@ -4,7 +4,7 @@
 //! opened, since others can block the agent or act on the machine.
 
 use super::{VolumeError, Volumes};
-use crate::core::sandbox::id;
+use crate::pod::sandbox::id;
 use k8s_openapi::api::core::v1::Pod;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, open, openat2};
 use nix::sys::stat::{Mode, SFlag, fstat};

@@ -1,9 +1,9 @@
 //! Volumes of type `local` whose claims request more. For CSI volumes, the drivers do this.
 
 use super::{Volumes, disk};
-use crate::core::csi::expansion::{Failure, begun, due, failed, finished, requested};
-use crate::core::persistent::ClaimedVolume;
-use crate::core::sandbox::id;
+use crate::pod::sandbox::id;
+use crate::volumes::core::csi::expansion::{Failure, begun, due, failed, finished, requested};
+use crate::volumes::core::persistent::ClaimedVolume;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;

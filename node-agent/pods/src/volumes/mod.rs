@@ -3,16 +3,18 @@
 pub mod atomic;
 mod attach;
 mod claims;
-pub(crate) mod command;
 mod content;
+pub mod core;
 mod csi;
 mod device_links;
 mod directory;
 mod disk;
+pub mod drivers;
 mod env_file;
 mod growth;
 #[cfg(test)]
 mod isolation;
+pub mod local;
 mod mounts;
 mod ownership;
 mod propagation;
@@ -22,11 +24,11 @@ mod sub_path;
 mod usage;
 
 use crate::api::Api;
-use crate::core::huge_pages::{self, Medium};
-use crate::core::persistent::{ClaimReference, Export, type_of, unsupported};
-use crate::core::sandbox::{Node, hosts_file, id};
-use crate::core::volume_mount::{is_used, uses};
-use crate::csi::Drivers;
+use crate::pod::huge_pages::{self, Medium};
+use crate::pod::sandbox::{Node, hosts_file, id};
+use crate::pod::volume_mount::{is_used, uses};
+use crate::volumes::core::persistent::{ClaimReference, Export, type_of, unsupported};
+use crate::volumes::drivers::Drivers;
 use claims::ClaimError;
 use content::Tokens;
 use csi::{InUse, RefusedSizes, Sizes, Turns};
@@ -228,7 +230,7 @@ impl Volumes {
             return host_path(&dir, h.type_.as_deref().unwrap_or(""));
         }
         if let Some(e) = &v.empty_dir {
-            let limit = e.size_limit.as_ref().and_then(crate::core::resources::units);
+            let limit = e.size_limit.as_ref().and_then(crate::pod::resources::units);
             let medium = pod.spec.as_ref().map_or(Ok(Medium::Disk), |spec| {
                 huge_pages::medium(e.medium.as_deref().unwrap_or_default(), spec)
             })?;

@@ -2,10 +2,9 @@
 
 use super::directory::has_labels;
 use super::{VolumeError, Volumes, sub_path};
-use crate::core::env;
-use crate::core::image_volume;
-use crate::core::sandbox::id;
-use crate::core::volume_mount::recursive_read_only;
+use crate::pod::sandbox::id;
+use crate::pod::volume_mount::recursive_read_only;
+use crate::pod::{env, image_volume};
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice};
 use std::collections::BTreeMap;

@@ -1,9 +1,9 @@
 //! Records of the claims that were set up for pods: one file per pod, in the pod's directory.
 
-use crate::allocations::write;
-use crate::core::csi::CsiRecord;
-use crate::core::csi::layout::sha256;
-use crate::core::persistent::{ClaimRecord, ClaimedVolume, FORMAT};
+use crate::record::write;
+use crate::volumes::core::csi::CsiRecord;
+use crate::volumes::core::csi::layout::sha256;
+use crate::volumes::core::persistent::{ClaimRecord, ClaimedVolume, FORMAT};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::fs;

@@ -45,7 +45,7 @@ impl Sample {
 pub(super) fn samples() -> Result<Vec<Sample>> {
     let file =
         skep_object::decode(fixture("samples.yaml")?.as_bytes(), Format::Yaml).context("samples.yaml")?.value;
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     let own = |section: &str| -> Result<Vec<Example>> {
         let objects = file[section].as_array().into_iter().flatten();
         objects.map(|object| example(&table, "samples", object.clone())).collect()

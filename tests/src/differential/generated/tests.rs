@@ -30,7 +30,7 @@ fn recording_has_all_formats_and_several_users() {
 fn every_kind_that_can_be_created_has_a_sample() {
     let kinds: BTreeSet<_> =
         samples::samples().unwrap().into_iter().map(|sample| sample.example.gvk).collect();
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     let missing = table.rows().filter(|row| row.verbs.contains(&"create") && !kinds.contains(&row.gvk));
     assert_eq!(missing.map(|row| &*row.gvk.kind).collect::<Vec<_>>(), [""; 0]);
 }

@@ -269,7 +269,7 @@ impl Authenticator for Impersonation {
 async fn both_users_of_an_impersonation_are_recorded() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(Config::new(dir.path().join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_api::resource::table()).await.unwrap();
+    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let rbac = Arc::new(Rbac::new(caches.clone()));
     let server = ApiServer::new(Parts {
         caches: caches.clone(),

@@ -231,7 +231,7 @@ async fn definitions_are_served_after_a_restart() {
     create(&server, group, "v1", crontab(group, "v1", "a", json!({"cron": "x"}))).await;
     // Another server over the same store.
     let caches =
-        skep_registry::cache::Caches::start(server.store.clone(), skep_api::resource::table()).await.unwrap();
+        skep_registry::cache::Caches::start(server.store.clone(), skep_kinds::table()).await.unwrap();
     let other = crate::ApiServer::new(crate::Parts {
         caches,
         authenticator: server.server.authenticator.clone(),
@@ -252,7 +252,7 @@ async fn definitions_are_tried_again_until_they_are_served() {
     define(&server, crontabs("again.example.com", json!([version("v1", true, json!({}))]))).await;
     // Another server knows the definition, but cannot load its objects.
     let caches =
-        skep_registry::cache::Caches::start(server.store.clone(), skep_api::resource::table()).await.unwrap();
+        skep_registry::cache::Caches::start(server.store.clone(), skep_kinds::table()).await.unwrap();
     let webhooks = Webhooks::new(Services::new(caches.clone()), crate::tests::dial::dialer());
     let resources = CustomResources {
         caches,

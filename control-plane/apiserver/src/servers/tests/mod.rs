@@ -127,7 +127,7 @@ struct ClusterServer {
 impl ClusterServer {
     async fn start(machine: Machine, peer: Peer, pki: Pki) -> ClusterServer {
         let (pki, now) = (Arc::new(pki), Timestamp::now());
-        let caches = Caches::start(peer.store.clone(), skep_api::resource::table()).await.unwrap();
+        let caches = Caches::start(peer.store.clone(), skep_kinds::table()).await.unwrap();
         let rbac = Arc::new(Rbac::new(caches.clone()));
         let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
         let authn = Authn::new(keys, caches.clone(), rbac.clone()).with_client_ca(pki.ca_pem()).unwrap();

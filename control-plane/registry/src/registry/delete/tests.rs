@@ -20,7 +20,7 @@ impl Strategy for Held {
 }
 
 fn row(strategy: impl Strategy) -> Resource {
-    let table = skep_api::resource::table();
+    let table = skep_kinds::table();
     let row = table.by_kind(&GroupVersionKind::new("", "v1", "ConfigMap")).unwrap();
     Resource { strategy: Arc::new(strategy), ..Resource::clone(row) }
 }
@@ -73,7 +73,7 @@ fn finalizers_delay_deletion() {
 
 #[test]
 fn jobs_orphan_dependents_by_default() {
-    let jobs = skep_api::resource::table();
+    let jobs = skep_kinds::table();
     let jobs = jobs.get("batch", "v1", "jobs").unwrap();
     let object = json!({"metadata": {"name": "a"}});
     let Step::Mark(marked) = step(jobs, &object, &options(None, None), at(0)) else { panic!("not marked") };

@@ -1,11 +1,11 @@
 //! Attached volumes: the agent tells the control plane which ones it uses, and waits for new ones.
 
-use crate::core::admit::Rejection;
-use crate::core::csi::attachment::{exceeds_limit, is_listed, metadata, ready};
-use crate::core::csi::request::Texts;
-use crate::core::csi::{CsiRecord, layout};
-use crate::core::sandbox::id;
+use crate::pod::admit::Rejection;
+use crate::pod::sandbox::id;
 use crate::volumes::Volumes;
+use crate::volumes::core::csi::attachment::{exceeds_limit, is_listed, metadata, ready};
+use crate::volumes::core::csi::request::Texts;
+use crate::volumes::core::csi::{CsiRecord, layout};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_client::{ClientExt, Collection, Informer, Patch, WriteOptions};

@@ -2,9 +2,9 @@
 
 use super::PodVolume;
 use crate::api::ObjectKind;
-use crate::core::csi::request::{TOKENS, Texts, pod_attributes, tokens_text};
-use crate::core::csi::{DriverPolicy, SecretName};
 use crate::volumes::Volumes;
+use crate::volumes::core::csi::request::{TOKENS, Texts, pod_attributes, tokens_text};
+use crate::volumes::core::csi::{DriverPolicy, SecretName};
 use k8s_openapi::api::core::v1::Pod;
 use skep_client::{ClientExt, Collection};
 

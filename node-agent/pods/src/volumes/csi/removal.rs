@@ -1,12 +1,12 @@
 //! Unmounts CSI volumes: for the pod, and for the node after the last pod.
 
 use super::turns::Step;
-use crate::core::csi::messages::{NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
-use crate::core::csi::{CsiRecord, layout};
-use crate::core::persistent::ClaimedVolume;
-use crate::csi::Driver;
 use crate::grpc::CallError;
 use crate::volumes::Volumes;
+use crate::volumes::core::csi::messages::{NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
+use crate::volumes::core::csi::{CsiRecord, layout};
+use crate::volumes::core::persistent::ClaimedVolume;
+use crate::volumes::drivers::Driver;
 use crate::volumes::records::is_only_staged;
 use std::io::{Error, ErrorKind};
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! How full CSI volumes are, as far as their drivers know.
 
-use crate::core::csi::CsiRecord;
-use crate::core::csi::messages::{NodeGetVolumeStatsRequest, unit};
-use crate::core::persistent::ClaimedVolume;
+use crate::volumes::core::csi::CsiRecord;
+use crate::volumes::core::csi::messages::{NodeGetVolumeStatsRequest, unit};
+use crate::volumes::core::persistent::ClaimedVolume;
 use crate::volumes::{VolumeUsage, Volumes};
 use std::path::PathBuf;
 use std::time::Duration;

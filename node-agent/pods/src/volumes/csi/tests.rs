@@ -2,15 +2,15 @@
 
 use super::*;
 use crate::api::Api;
-use crate::core::csi::Capabilities;
-use crate::core::csi::messages::{
+use crate::grpc::rpc::{Call, Empty};
+use crate::grpc::{HttpRequest, HttpResponse, listen, serve, unary, unknown};
+use crate::plugins::messages::Plugin;
+use crate::pod::sandbox::Node;
+use crate::volumes::REFRESHES;
+use crate::volumes::core::csi::Capabilities;
+use crate::volumes::core::csi::messages::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodePublishVolumeRequest, NodeUnpublishVolumeRequest,
 };
-use crate::core::plugins::Plugin;
-use crate::core::rpc::{Call, Empty};
-use crate::core::sandbox::Node;
-use crate::grpc::{HttpRequest, HttpResponse, listen, serve, unary, unknown};
-use crate::volumes::REFRESHES;
 use async_trait::async_trait;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource};

@@ -2,11 +2,11 @@
 
 use super::turns::Step;
 use super::{PodVolume, Setup};
-use crate::core::csi::expansion::{
+use crate::pod::sandbox::id;
+use crate::volumes::core::csi::expansion::{
     Failure, begun, due, failed, finished, is_announced, missed, requested, size,
 };
-use crate::core::persistent::ClaimReference;
-use crate::core::sandbox::id;
+use crate::volumes::core::persistent::ClaimReference;
 use crate::volumes::{VolumeError, Volumes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};

@@ -10,8 +10,8 @@ use crate::tests::secure::{ROOT, SecureServer, secure_with};
 use base64::Engine;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use skep_admission::AdmissionWebhooks;
 use skep_admission::BuiltIn;
-use skep_admission::webhooks::AdmissionWebhooks;
 use std::sync::Arc;
 
 pub(crate) const CONFIG_MAPS: &str = "/api/v1/namespaces/d/configmaps";

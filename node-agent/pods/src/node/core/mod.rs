@@ -1,0 +1,4 @@
+//! What the Node object says.
+
+pub mod health;
+pub mod registration;

@@ -1,0 +1,145 @@
+//! Shutdown of the machine: it waits until the pods have ended, the critical ones last.
+
+pub mod plan;
+
+use crate::pod::admit::{NODE_SHUTDOWN, is_static};
+use crate::pod::rules::terminal_phase;
+use crate::pod::sandbox::id;
+use crate::shutdown::plan::{MESSAGE, Policy, REASON};
+use crate::systemd::logind::{DelayLock, Logind};
+use crate::workers::Pods;
+use crate::workers::admission::has_released_volumes;
+use crate::workers::worker::{Message, Termination};
+use skep_client::Severity;
+use std::io;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Time until the next attempt to reach systemd-logind.
+const RETRY: Duration = Duration::from_secs(10);
+/// How long to wait until the API server has the status of the ended pods.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Ends the node's pods when the machine shuts down.
+pub struct ShutdownWatcher {
+    /// The pods.
+    pub pods: Pods,
+    /// How long to wait for them.
+    pub policy: Policy,
+    /// Whether the machine is shutting down.
+    pub state: watch::Sender<bool>,
+}
+
+impl ShutdownWatcher {
+    /// Spawns the task, which runs until the agent exits, or until it is clear that shutdowns do not wait.
+    pub fn spawn(self) {
+        tokio::spawn(self.run());
+    }
+
+    async fn run(self) {
+        if self.policy.total() == 0 {
+            return;
+        }
+        let Some(logind) = Logind::find() else {
+            tracing::warn!("systemd-logind is not running: a shutdown does not wait for pods");
+            return;
+        };
+        let mut last = String::new();
+        loop {
+            let error = match self.follow(&logind).await {
+                Ok(()) => "the connection was lost".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if error != last {
+                tracing::warn!(%error, "cannot follow shutdowns of the machine; retrying");
+                last = error;
+            }
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Follows shutdowns until the connection is lost.
+    async fn follow(&self, logind: &Logind) -> io::Result<()> {
+        let (logind, seconds) = (logind.clone(), self.policy.total());
+        let (mut announcements, lock) = blocking(move || {
+            logind.allow_delay(seconds)?;
+            // First, so that no announcement is missed.
+            let announcements = logind.announcements()?;
+            Ok((announcements, DelayLock::take()?))
+        })
+        .await?;
+        let mut lock = Some(lock);
+        tracing::info!(seconds, "a shutdown of the machine waits for pods");
+        while let Some(begins) = announcements.recv().await {
+            let what = if begins { "event" } else { "cancellation" };
+            let message = format!("Shutdown manager detected shutdown {what}");
+            self.pods.context().api.node_event(Severity::Normal, NODE_SHUTDOWN, message);
+            self.state.send_replace(begins);
+            if begins {
+                tracing::info!("the machine is shutting down; ending pods");
+                self.end_pods().await;
+                let held = lock.take();
+                blocking(move || {
+                    drop(held);
+                    Ok(())
+                })
+                .await?;
+            } else if lock.is_none() {
+                lock = Some(blocking(DelayLock::take).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends all pods, one group after the other.
+    async fn end_pods(&self) {
+        let pods = self.pods.active("");
+        for (seconds, group) in self.policy.groups(&pods) {
+            for pod in &group {
+                let termination = Termination {
+                    reason: REASON.into(),
+                    message: MESSAGE.into(),
+                    disruption: Some(MESSAGE.into()),
+                    grace: Some(seconds.into()),
+                    discard: false,
+                };
+                self.pods.send(id(pod).2, Message::Terminate(termination));
+            }
+            let node = &self.pods.context().node;
+            let has_ended = |uid: &str| {
+                self.pods.by_uid(uid).is_none_or(|snapshot| has_released_volumes(&snapshot, node))
+            };
+            let time = Duration::from_secs(seconds.into());
+            if !until(time, || group.iter().all(|pod| has_ended(id(pod).2))).await {
+                tracing::warn!(seconds, "pods have not ended in time");
+            }
+        }
+        let is_reported = || {
+            let workers = self.pods.workers.lock();
+            let has_final_phase = |uid: &str| {
+                let pod = workers.get(uid).map(|h| h.pod.clone());
+                pod.is_none_or(|pod| terminal_phase(pod.status.as_ref().and_then(|s| s.phase.as_deref())))
+            };
+            pods.iter().all(|pod| is_static(pod) || has_final_phase(id(pod).2))
+        };
+        if !until(REPORT_TIMEOUT, is_reported).await {
+            tracing::warn!("the API server does not have the last status of all pods");
+        }
+    }
+}
+
+/// Waits until `done` returns true; returns false at the time limit.
+async fn until(limit: Duration, done: impl Fn() -> bool) -> bool {
+    let end = tokio::time::Instant::now() + limit;
+    while !done() {
+        if tokio::time::Instant::now() >= end {
+            return false;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    true
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

@@ -1,0 +1,4 @@
+//! Decisions about claims and CSI volumes.
+
+pub mod csi;
+pub mod persistent;

@@ -1,0 +1,172 @@
+//! The directory with the local volumes of a node.
+
+use super::plan::Work;
+use crate::record::write;
+use crate::volumes::remove_tree;
+use serde::{Deserialize, Serialize};
+use skep_object::local_volumes::is_volume_name;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Error, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// Name of the file with the [`Record`], in the agent's data directory.
+const FILE: &str = "local-volumes.json";
+/// Version of the format of [`Record`].
+const FORMAT: u32 = 1;
+
+/// Which directory has the volumes. The same path leads to another one while its disk is not mounted.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    format: u32,
+    path: PathBuf,
+    inode: u64,
+}
+
+/// The directory that contains the volumes.
+#[derive(Debug, Clone)]
+pub(super) struct Directory {
+    path: PathBuf,
+    record: PathBuf,
+}
+
+impl Directory {
+    pub(super) fn new(path: PathBuf, data_dir: &Path) -> Self {
+        Self { path, record: data_dir.join(FILE) }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Creates the directory if it is missing, and returns the free bytes.
+    pub(super) fn prepare(&self) -> io::Result<u64> {
+        self.check()?;
+        // Everybody may write to volumes, but only containers that mount them can reach them.
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
+        let found = nix::sys::statvfs::statvfs(&self.path)?;
+        Ok(found.blocks_available().saturating_mul(found.fragment_size()))
+    }
+
+    /// Fails if the disk with the volumes is not mounted: new volumes would disappear below it later, and the data of deleted ones
+    /// would stay.
+    fn check(&self) -> io::Result<()> {
+        let record = match fs::read(&self.record) {
+            Ok(text) => serde_json::from_slice::<Record>(&text)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        let is_same = || fs::metadata(&self.path).is_ok_and(|found| found.ino() == record.inode);
+        if record.format == FORMAT && (record.path != self.path || is_same()) {
+            return Ok(());
+        }
+        Err(Error::other(format!(
+            "the volumes of this node are not there: mount their disk, or delete {} if they were moved or are lost",
+            self.record.display()
+        )))
+    }
+
+    /// Creates or removes a volume. Can be repeated.
+    pub(super) fn carry_out(&self, name: &str, work: Work) -> Result<(), String> {
+        if !is_volume_name(name) {
+            return Err(format!("{name:?} is not the name of a local volume"));
+        }
+        let done = match work {
+            Work::Create => self.create(name),
+            Work::Remove => self.check().and_then(|()| remove_tree(&self.path.join(name))),
+        };
+        // The control plane acts on the answer, so it must survive a loss of power.
+        let synced = done.and_then(|()| File::open(&self.path)?.sync_all());
+        synced.map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+
+    /// Creates a volume that every user can write to. An existing one is not touched.
+    fn create(&self, name: &str) -> io::Result<()> {
+        self.prepare()?;
+        let inode = fs::metadata(&self.path)?.ino();
+        write(&self.record, &Record { format: FORMAT, path: self.path.clone(), inode })?;
+        let volume = self.path.join(name);
+        match fs::symlink_metadata(&volume) {
+            Ok(found) if found.is_dir() => return Ok(()),
+            Ok(_) => return Err(Error::new(ErrorKind::AlreadyExists, format!("{name} is not a directory"))),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            Err(_) => {}
+        }
+        // It gets its name last, so that a volume with that name has its permissions.
+        let unfinished = self.path.join(format!(".{name}"));
+        match fs::create_dir(&unfinished) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        fs::set_permissions(&unfinished, Permissions::from_mode(0o777))?;
+        fs::rename(unfinished, volume)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    #[test]
+    fn volumes_are_writable_for_everybody_and_keep_their_content() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("a/volumes");
+        let volumes = Directory::new(dir.clone(), root.path());
+        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        assert_eq!(fs::metadata(dir.join("pvc-1")).unwrap().mode() & 0o7777, 0o777);
+        assert_eq!(fs::metadata(&dir).unwrap().mode() & 0o7777, 0o700);
+        fs::write(dir.join("pvc-1/file"), "kept").unwrap();
+        fs::set_permissions(dir.join("pvc-1"), Permissions::from_mode(0o750)).unwrap();
+        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        assert_eq!(fs::metadata(dir.join("pvc-1")).unwrap().mode() & 0o7777, 0o750);
+        assert_eq!(fs::read_to_string(dir.join("pvc-1/file")).unwrap(), "kept");
+        volumes.carry_out("pvc-1", Work::Remove).unwrap();
+        volumes.carry_out("pvc-1", Work::Remove).unwrap();
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn nothing_outside_of_the_directory_is_removed() {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, outside) = (root.path().join("volumes"), root.path().join("outside"));
+        fs::create_dir(&dir).unwrap();
+        fs::create_dir(&outside).unwrap();
+        fs::write(outside.join("file"), "kept").unwrap();
+        symlink(&outside, dir.join("pvc-2")).unwrap();
+        let volumes = Directory::new(dir, root.path());
+        for name in ["../outside", "pvc-2", "", "."] {
+            assert!(volumes.carry_out(name, Work::Remove).is_err(), "{name:?}");
+        }
+        assert!(volumes.carry_out("pvc-2", Work::Create).is_err());
+        assert!(outside.join("file").exists());
+    }
+
+    #[test]
+    fn without_its_disk_the_directory_is_not_used() {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, disk) = (root.path().join("volumes"), root.path().join("disk"));
+        let volumes = Directory::new(dir.clone(), root.path());
+        volumes.prepare().unwrap();
+        // Until there are volumes, another disk can be mounted.
+        fs::rename(&dir, root.path().join("unused")).unwrap();
+        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        fs::rename(&dir, &disk).unwrap();
+        let refuse_all = || {
+            let error = volumes.prepare().unwrap_err().to_string();
+            assert!(error.contains("mount their disk") && error.contains(FILE), "{error}");
+            for work in [Work::Create, Work::Remove] {
+                assert!(volumes.carry_out("pvc-1", work).is_err(), "{work:?}");
+            }
+        };
+        refuse_all();
+        assert!(!dir.exists());
+        // The empty mount point.
+        fs::create_dir(&dir).unwrap();
+        refuse_all();
+        assert!(Directory::new(root.path().join("other"), root.path()).prepare().is_ok());
+        fs::remove_dir(&dir).unwrap();
+        fs::rename(&disk, &dir).unwrap();
+        volumes.carry_out("pvc-1", Work::Remove).unwrap();
+    }
+}

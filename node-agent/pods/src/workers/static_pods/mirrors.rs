@@ -1,0 +1,117 @@
+//! Keeps the mirror pods: creates and deletes them, and writes the status of the static pods to them.
+
+use crate::api::difference;
+use crate::pod::admit::is_static;
+use crate::pod::sandbox::id;
+use crate::workers::Pods;
+use crate::workers::static_pods::plan::{self, Change, StaticPod, mirrored};
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Value, json};
+use skep_client::{Collection, Informer, WriteOptions};
+use skep_object::Status;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Interval between comparisons.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Mirror pods at the API server, and what was done about them.
+#[derive(Default)]
+struct Mirrors {
+    /// Mirror pods by uid.
+    pods: BTreeMap<String, Arc<Pod>>,
+    /// Last status changes sent, by uid. The API server may store a value in another form, which is no reason to send it again.
+    sent: BTreeMap<String, Value>,
+    /// Last errors by name, to log each one once.
+    errors: BTreeMap<String, String>,
+}
+
+impl Mirrors {
+    fn follow(&mut self, change: &skep_client::Change) {
+        if let Some(old) = &change.old {
+            self.pods.remove(&*old.meta().uid);
+        }
+        let new = change.new.as_ref().and_then(|object| skep_client::typed::decode::<Pod>(object).ok());
+        if let Some(pod) = new.filter(|pod| mirrored(pod).is_some()) {
+            self.pods.insert(id(&pod).2.to_owned(), Arc::new(pod));
+        }
+        self.sent.retain(|uid, _| self.pods.contains_key(uid));
+    }
+}
+
+impl Pods {
+    /// Runs forever. `pods` contains the pods bound to this node.
+    pub(crate) async fn keep_mirrors(self, pods: Informer) {
+        let mut changes = pods.subscribe();
+        pods.synced().await;
+        let mut mirrors = Mirrors::default();
+        loop {
+            while let Ok(change) = changes.try_recv() {
+                mirrors.follow(&change);
+            }
+            self.mirrors.store(mirrors.pods.len(), Ordering::Relaxed);
+            self.update_mirrors(&mut mirrors).await;
+            tokio::time::sleep(PERIOD).await;
+        }
+    }
+
+    async fn update_mirrors(&self, mirrors: &mut Mirrors) {
+        let own: Vec<(Arc<Pod>, bool)> = {
+            let workers = self.workers.lock();
+            let of_files = workers.values().filter(|h| is_static(&h.pod));
+            of_files.map(|h| (h.snapshot.read().pod.clone(), h.ended)).collect()
+        };
+        let own: Vec<StaticPod<'_>> =
+            own.iter().map(|(pod, is_ending)| StaticPod { pod, is_ending: *is_ending }).collect();
+        let existing: Vec<Arc<Pod>> = mirrors.pods.values().cloned().collect();
+        let existing: Vec<&Pod> = existing.iter().map(|pod| &**pod).collect();
+        for change in plan::changes(&own, &existing) {
+            let (what, pod, done) = match change {
+                Change::Create(pod) => ("create", pod, self.create_mirror(pod).await),
+                Change::Delete(pod) => ("delete", pod, self.cx.api.delete_pod(pod).await),
+                Change::Report { pod, mirror } => {
+                    ("update", mirror, self.report_static(pod, mirror, mirrors).await)
+                }
+            };
+            let name = format!("{}/{}", id(pod).0, id(pod).1);
+            match done {
+                Ok(()) => drop(mirrors.errors.remove(&name)),
+                Err(error) if mirrors.errors.get(&name) == Some(&error.message) => {}
+                Err(error) => {
+                    tracing::warn!(pod = %name, error = %error.message, "cannot {what} a mirror pod; retrying");
+                    mirrors.errors.insert(name, error.message);
+                }
+            }
+        }
+    }
+
+    async fn create_mirror(&self, pod: &Pod) -> Result<(), Status> {
+        let api = &self.cx.api;
+        let Some(node) = api.get_node().await? else {
+            return Err(Status::unavailable("the node is not registered yet"));
+        };
+        let uid = node["metadata"]["uid"].as_str().unwrap_or_default();
+        let object = plan::object(pod, api.node(), uid);
+        let collection = Collection::core("pods").within(id(pod).0);
+        match api.client().create(&collection, object, &WriteOptions::default()).await {
+            // The watch has not reported it yet.
+            Err(status) if status.is_already_exists() => Ok(()),
+            created => created.map(drop),
+        }
+    }
+
+    /// Writes the status of a static pod to its mirror pod if it has changed.
+    async fn report_static(&self, pod: &Pod, mirror: &Pod, mirrors: &mut Mirrors) -> Result<(), Status> {
+        let Some(status) = &pod.status else { return Ok(()) };
+        let Some(change) = difference(&json!(mirror.status), &json!(status)) else { return Ok(()) };
+        let uid = id(mirror).2;
+        if mirrors.sent.get(uid) == Some(&change) {
+            return Ok(());
+        }
+        self.cx.api.patch_status(mirror, status).await?;
+        mirrors.sent.insert(uid.to_owned(), change);
+        Ok(())
+    }
+}
