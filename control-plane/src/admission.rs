@@ -1,8 +1,8 @@
 //! Flags of the built-in admission plugins.
 
 use clap::Args;
-use ipnet::IpNet;
 use skep_admission::{Plugin, Settings};
+use skep_base::cidr::IpNet;
 use skep_kinds::podsecurity::Level;
 
 /// Flags of admission.
@@ -54,9 +54,7 @@ fn ranges(text: &str) -> Result<List<IpNet>, String> {
     let invalid = |range: &str| {
         format!("{range} is no CIDR: expected one such as 192.0.2.0/24, or 192.0.2.7/32 for one address")
     };
-    list(text, |range| {
-        range.parse::<IpNet>().ok().filter(|net| *net == net.trunc()).ok_or_else(|| invalid(range))
-    })
+    list(text, |range| skep_base::cidr::parse_exact(range).ok_or_else(|| invalid(range)))
 }
 
 impl AdmissionFlags {

@@ -5,18 +5,17 @@ use serde_json::Value;
 use skep_kinds::networking::DEFAULT_INGRESS_CLASS;
 use skep_object::Object;
 use skep_object::classes::newest_marked;
+use skep_object::well_known::INGRESS_CLASS;
 use skep_registry::hooks::{Operation, WriteRequest};
 use std::sync::Arc;
 
 /// API group of Ingresses and their classes.
 pub(crate) const GROUP: &str = "networking.k8s.io";
-/// Legacy annotation with the name of the class.
-const ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// Whether the write creates an Ingress without a class.
 pub(crate) fn needs_default(request: &WriteRequest<'_>, ingress: &Value) -> bool {
     let annotated =
-        || ingress.pointer("/metadata/annotations").is_some_and(|all| all.get(ANNOTATION).is_some());
+        || ingress.pointer("/metadata/annotations").is_some_and(|all| all.get(INGRESS_CLASS).is_some());
     request.operation == Operation::Create
         && is(request, GROUP, "ingresses")
         && !annotated()

@@ -7,7 +7,7 @@ use skep_auth::authz::Rbac;
 use skep_auth::authz::rbac::Access;
 use skep_object::device_claims::{ADMIN_ACCESS, GROUP, allocation};
 use skep_object::validation::same;
-use skep_object::{FieldError, Object, Path, Status};
+use skep_object::{FieldError, Object, Path, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use skep_registry::request::UserInfo;
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,7 +138,7 @@ fn runs_on_node_of(user: &UserInfo, claim: &Value) -> bool {
     let ([field], []) = (list(term, "/matchFields"), list(term, "/matchExpressions")) else { return false };
     let is_name = text(field, "/key") == "metadata.name" && text(field, "/operator") == "In";
     let ([node], Some([own])) =
-        (list(field, "/values"), user.extra.get("authentication.kubernetes.io/node-name").map(Vec::as_slice))
+        (list(field, "/values"), user.extra.get(well_known::AUTHENTICATED_NODE).map(Vec::as_slice))
     else {
         return false;
     };

@@ -1,8 +1,8 @@
 //! DenyServiceExternalIPs, with exceptions: a Service with `externalIPs` gets the traffic of all pods and nodes to these addresses.
 
 use super::{forbidden, is, list};
-use ipnet::IpNet;
 use serde_json::Value;
+use skep_base::cidr::IpNet;
 use skep_object::{Object, Status};
 use skep_registry::hooks::WriteRequest;
 use std::collections::HashSet;

@@ -2,9 +2,8 @@
 
 use super::{list_mut, text};
 use serde_json::{Value, json};
+use skep_object::well_known::NOT_READY;
 use skep_registry::hooks::{Operation, WriteRequest};
-
-const NOT_READY: &str = "node.kubernetes.io/not-ready";
 
 /// Adds the `not-ready` taint to a new node.
 pub(crate) fn taint(request: &WriteRequest<'_>, node: &mut Value) {

@@ -9,7 +9,7 @@ use skep_auth::authz::rbac::Access;
 use skep_object::certificates::{Request, signers};
 use skep_object::pod::refs;
 use skep_object::validation::same;
-use skep_object::{GroupResource, Object, Status};
+use skep_object::{GroupResource, Object, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,17 +29,17 @@ pub(crate) struct Lookup<'a> {
 
 /// Labels in the `kubernetes.io` and `k8s.io` domains that an agent may set on its node.
 const LABELS: [&str; 11] = [
-    "kubernetes.io/hostname",
-    "topology.kubernetes.io/zone",
-    "topology.kubernetes.io/region",
-    "failure-domain.beta.kubernetes.io/zone",
-    "failure-domain.beta.kubernetes.io/region",
-    "beta.kubernetes.io/instance-type",
-    "node.kubernetes.io/instance-type",
-    "kubernetes.io/os",
-    "kubernetes.io/arch",
-    "beta.kubernetes.io/os",
-    "beta.kubernetes.io/arch",
+    well_known::HOSTNAME,
+    well_known::ZONE,
+    well_known::REGION,
+    well_known::BETA_ZONE,
+    well_known::BETA_REGION,
+    well_known::BETA_INSTANCE_TYPE,
+    well_known::INSTANCE_TYPE,
+    well_known::OS,
+    well_known::ARCH,
+    well_known::BETA_OS,
+    well_known::BETA_ARCH,
 ];
 /// Label domains that an agent may use.
 const LABEL_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];

@@ -1,6 +1,6 @@
 //! What administrators can choose about the built-in plugins.
 
-use ipnet::IpNet;
+use skep_base::cidr::IpNet;
 use skep_kinds::podsecurity::Level;
 use std::collections::BTreeSet;
 use std::str::FromStr;

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_object::classes::newest_marked;
 use skep_object::validation::resources::quantity;
 use skep_object::volume::{DEFAULT_STORAGE_CLASS, class_of, names_class};
-use skep_object::{Object, Quantity, Status};
+use skep_object::{Object, Quantity, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use std::sync::Arc;
 
@@ -28,9 +28,9 @@ pub(crate) fn default_class(claim: &mut Value, all: &[Arc<Object>]) {
 /// Adds the protection finalizer to new volumes, claims and volume attributes classes.
 pub(crate) fn protect(request: &WriteRequest<'_>, object: &mut Value) {
     const FINALIZERS: [(&str, &str, &str); 3] = [
-        ("", "persistentvolumes", "kubernetes.io/pv-protection"),
-        ("", "persistentvolumeclaims", "kubernetes.io/pvc-protection"),
-        (GROUP, "volumeattributesclasses", "kubernetes.io/vac-protection"),
+        ("", "persistentvolumes", well_known::PV_PROTECTION),
+        ("", "persistentvolumeclaims", well_known::PVC_PROTECTION),
+        (GROUP, "volumeattributesclasses", well_known::VAC_PROTECTION),
     ];
     let row = FINALIZERS.iter().find(|(group, resource, _)| is(request, group, resource));
     let Some((_, _, finalizer)) = row.filter(|_| request.operation == Operation::Create) else { return };

@@ -2,9 +2,10 @@
 
 use super::{is, list_mut, text};
 use serde_json::{Value, json};
+use skep_object::well_known;
 use skep_registry::hooks::{Operation, WriteRequest};
 
-const TAINTS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
+const TAINTS: [&str; 2] = [well_known::NOT_READY, well_known::UNREACHABLE];
 const SECONDS: i64 = 300;
 
 pub(crate) fn admit(request: &WriteRequest<'_>, pod: &mut Value) {

@@ -3,11 +3,11 @@
 
 use super::{is, text};
 use serde_json::{Map, Value};
-use skep_object::Object;
+use skep_object::{Object, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use skep_registry::registry::meta;
 
-const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+const LABELS: [&str; 2] = [well_known::REGION, well_known::ZONE];
 
 /// The node of a pod that is created or bound; none for other writes.
 pub(crate) fn node<'a>(request: &WriteRequest<'_>, new: &'a Value) -> Option<&'a str> {

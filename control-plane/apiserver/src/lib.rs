@@ -14,7 +14,6 @@ pub mod alloc;
 pub mod audit;
 pub mod background;
 pub mod bootstrap;
-mod conditions;
 pub mod custom;
 pub mod discovery;
 pub mod encryption;
@@ -31,6 +30,7 @@ pub mod rotation;
 pub mod server;
 pub mod servers;
 pub mod snapshots;
+mod status_updates;
 
 pub use gate::{AuthorizedRequest, Handler, Handlers};
 pub use server::metrics::Metrics;

@@ -11,11 +11,11 @@ use crate::views::{self, Pod};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions, typed};
-use skep_object::{Object, Status};
+use skep_object::{Object, Status, well_known};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-const MANAGED_BY: (&str, &str) = ("endpoints.kubernetes.io/managed-by", "endpoint-controller");
+const MANAGED_BY: (&str, &str) = (well_known::ENDPOINTS_MANAGED_BY, "endpoint-controller");
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
 struct Controller {

@@ -8,9 +8,9 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Collection, DeleteOptions, Informer, Patch, WriteOptions};
-use skep_object::Status;
 use skep_object::pod::refs;
 use skep_object::token_secret::{ACCOUNT, INVALID_SINCE, LAST_USED, TRACKING, TYPE};
+use skep_object::{Status, well_known};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,7 @@ fn action(
     let is_unused =
         label(secret, LAST_USED).is_none_or(|last| day(last).is_some_and(|last| last < day_of(limit)));
     // Only generated tokens are listed in their account.
-    let uid = annotation(secret, "kubernetes.io/service-account.uid");
+    let uid = annotation(secret, well_known::SERVICE_ACCOUNT_UID);
     let account = account.filter(|account| uid.is_empty() || text(account, "/metadata/uid") == uid);
     let listed = account.and_then(|account| account["secrets"].as_array());
     let name = text(secret, "/metadata/name");

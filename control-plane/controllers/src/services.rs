@@ -3,13 +3,12 @@
 use crate::views::Pod;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_object::Meta;
+use skep_object::{Meta, well_known};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
-pub(crate) const NOT_COPIED_LABELS: &[&str] =
-    &["kubernetes.io/service-name", "endpointslice.kubernetes.io/managed-by"];
+pub(crate) const NOT_COPIED_LABELS: &[&str] = &[well_known::SERVICE_NAME, well_known::SLICE_MANAGED_BY];
 
 /// The fields read of a Service.
 #[derive(Clone, Debug, Default, Deserialize)]

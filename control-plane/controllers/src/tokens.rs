@@ -8,10 +8,9 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions};
 use skep_object::token_secret::{ACCOUNT, TYPE};
+use skep_object::well_known::SERVICE_ACCOUNT_UID;
 use skep_object::{Object, Status};
 use std::sync::Arc;
-
-const UID: &str = "kubernetes.io/service-account.uid";
 
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
@@ -54,7 +53,7 @@ fn account_of(secret: &Value) -> Option<(String, String)> {
         annotations.and_then(|all| all.get(key)).and_then(Value::as_str).unwrap_or_default().to_owned()
     };
     let name = annotation(ACCOUNT);
-    (secret["type"] == TYPE && !name.is_empty()).then(|| (name, annotation(UID)))
+    (secret["type"] == TYPE && !name.is_empty()).then(|| (name, annotation(SERVICE_ACCOUNT_UID)))
 }
 
 /// Removes a deleted Secret from the accounts that list it.
@@ -153,7 +152,7 @@ fn completed(
         secret["data"]["token"] = STANDARD.encode(token()?).into();
     }
     secret["metadata"]["annotations"][ACCOUNT] = of.account.into();
-    secret["metadata"]["annotations"][UID] = of.uid.into();
+    secret["metadata"]["annotations"][SERVICE_ACCOUNT_UID] = of.uid.into();
     Ok(Some(secret))
 }
 

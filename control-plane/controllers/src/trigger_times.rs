@@ -6,16 +6,15 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
 use skep_object::Object;
+use skep_object::well_known::LAST_CHANGE_TRIGGER_TIME;
 use std::collections::HashMap;
-
-const ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
 /// Sets the annotation, or removes that of an earlier change.
 pub(crate) fn annotate(tree: &mut Value, at: Option<Timestamp>) {
     if let Some(at) = at {
-        tree["metadata"]["annotations"][ANNOTATION] = at.to_string().into();
+        tree["metadata"]["annotations"][LAST_CHANGE_TRIGGER_TIME] = at.to_string().into();
     } else if let Some(all) = tree.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
-        all.remove(ANNOTATION);
+        all.remove(LAST_CHANGE_TRIGGER_TIME);
     }
 }
 
@@ -89,7 +88,7 @@ mod tests {
     fn the_time_of_an_earlier_change_is_removed() {
         let mut tree = json!({"metadata": {"name": "s"}});
         annotate(&mut tree, Some("2026-01-01T00:00:00.5Z".parse().unwrap()));
-        assert_eq!(tree["metadata"]["annotations"][ANNOTATION], "2026-01-01T00:00:00.5Z");
+        assert_eq!(tree["metadata"]["annotations"][LAST_CHANGE_TRIGGER_TIME], "2026-01-01T00:00:00.5Z");
         annotate(&mut tree, None);
         assert_eq!(tree["metadata"]["annotations"], json!({}));
     }

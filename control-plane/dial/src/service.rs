@@ -2,13 +2,12 @@
 
 use super::target::{ProxyName, Security, Target, list, relay, text};
 use serde_json::Value;
+use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-
-const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// A backend of a Service port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,7 +105,7 @@ impl Services {
     fn slices(&self, namespace: &str, name: &str) -> Vec<Value> {
         let resource = GroupResource::new("discovery.k8s.io", "endpointslices");
         let all = self.caches.peek_all(&resource, Some(namespace));
-        let of = |o: &&Arc<Object>| o.meta().labels.get(SERVICE_LABEL).is_some_and(|v| **v == *name);
+        let of = |o: &&Arc<Object>| o.meta().labels.get(SERVICE_NAME).is_some_and(|v| **v == *name);
         all.iter().filter(of).map(|o| o.value()).collect()
     }
 

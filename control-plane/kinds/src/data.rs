@@ -8,7 +8,7 @@ use serde_json::Value;
 use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::validation::{At, Errors, same, text};
-use skep_object::{FieldError, Path, token_secret};
+use skep_object::{FieldError, Path, token_secret, well_known};
 
 /// Maximum size of the data in a ConfigMap or Secret, in bytes.
 pub const DATA_MAX: usize = 1 << 20;
@@ -65,8 +65,8 @@ pub struct Secret;
 
 /// Types of Secrets with the keys that `data` must have.
 const TYPES: &[(&str, &[&str])] = &[
-    ("kubernetes.io/dockercfg", &[".dockercfg"]),
-    ("kubernetes.io/dockerconfigjson", &[".dockerconfigjson"]),
+    (well_known::DOCKERCFG, &[".dockercfg"]),
+    (well_known::DOCKER_CONFIG_JSON, &[".dockerconfigjson"]),
     ("kubernetes.io/ssh-auth", &["ssh-privatekey"]),
     (TLS, &["tls.crt", "tls.key"]),
 ];

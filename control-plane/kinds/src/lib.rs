@@ -125,7 +125,6 @@ mod testing {
     use skep_object::FieldError;
 
     use skep_api::Context;
-    use skep_object::FieldError;
     /// The time at which tests print tables.
     pub(crate) fn now() -> jiff::Timestamp {
         "2026-05-01T12:00:00Z".parse().unwrap()

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
+use skep_object::duration;
 use skep_object::quantity::QuantityFormat;
 use skep_object::time::rfc3339;
 use skep_object::{Meta, Quantity};
@@ -51,7 +52,7 @@ fn object(kind: &str, of: &Meta, measured: &Usage, now: Timestamp) -> Value {
     }
     json!({
         "apiVersion": "metrics.k8s.io/v1beta1", "kind": kind, "metadata": metadata,
-        "timestamp": rfc3339(measured.at), "window": duration(measured.window),
+        "timestamp": rfc3339(measured.at), "window": duration::format(measured.window.try_into().unwrap_or_default()),
     })
 }
 
@@ -69,22 +70,6 @@ pub fn pod_metrics(pod: &Meta, containers: &[(Box<str>, Usage)], now: Timestamp)
     metrics["containers"] =
         containers.iter().map(|(name, usage)| json!({"name": name, "usage": usage.resources()})).collect();
     Some(metrics)
-}
-
-/// A duration of whole milliseconds as Go writes it: `1m3.5s`.
-fn duration(length: Duration) -> String {
-    let millis = length.as_millis();
-    let (minutes, rest) = (millis / 60_000, millis % 60_000);
-    if minutes == 0 && rest > 0 && rest < 1000 {
-        return format!("{rest}ms");
-    }
-    let seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
-    let seconds = seconds.trim_end_matches('0').trim_end_matches('.');
-    match (minutes / 60, minutes % 60) {
-        (0, 0) => format!("{seconds}s"),
-        (0, minutes) => format!("{minutes}m{seconds}s"),
-        (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
-    }
 }
 
 /// The columns of metrics-server.
@@ -183,21 +168,5 @@ mod tests {
             [("a".into(), usage(5, 100_000_000, 1 << 20)), ("b".into(), usage(5, 50_000_000, 1 << 20))];
         let pod = pod_metrics(&meta(json!({"name": "p", "namespace": "d"})), &containers, now()).unwrap();
         assert_eq!(PodMetrics.cells(&pod, now()), ["p", "150m", "2Mi", "15.25s"].map(Value::from));
-    }
-
-    #[test]
-    fn durations_are_written_like_gos() {
-        for (millis, text) in [
-            (0, "0s"),
-            (250, "250ms"),
-            (1_000, "1s"),
-            (10_000, "10s"),
-            (15_001, "15.001s"),
-            (60_000, "1m0s"),
-            (63_500, "1m3.5s"),
-            (3_600_000, "1h0m0s"),
-        ] {
-            assert_eq!(duration(Duration::from_millis(millis)), text);
-        }
     }
 }

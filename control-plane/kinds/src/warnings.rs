@@ -1,8 +1,8 @@
 //! Warnings that several kinds share (`k8s.io/apimachinery/pkg/util/validation`, `pkg/api/service`).
 
 use serde_json::Value;
-use skep_object::Quantity;
 use skep_object::validation::At;
+use skep_object::{Quantity, well_known};
 use std::net::{IpAddr, Ipv6Addr};
 
 /// Warns about an address in a format that other programs may interpret differently.
@@ -100,9 +100,9 @@ pub(crate) fn service(object: &Value) -> Vec<String> {
     let spec = root.get("spec");
     let text = |field: &'static str| spec.get(field).text().to_owned();
     let mut warnings = Vec::new();
-    let old_hints = "service.kubernetes.io/topology-aware-hints";
+    let old_hints = well_known::TOPOLOGY_AWARE_HINTS;
     if root.get("metadata").get("annotations").key(old_hints).present() {
-        let new = "service.kubernetes.io/topology-mode";
+        let new = well_known::TOPOLOGY_MODE;
         warnings.push(format!("annotation {old_hints} is deprecated, please use {new} instead"));
     }
     let external_name = text("type") == "ExternalName";
@@ -144,7 +144,7 @@ pub(crate) fn service(object: &Value) -> Vec<String> {
 /// Warnings about Endpoints, except for those of the controller, whose addresses are canonical.
 pub(crate) fn endpoints(object: &Value) -> Vec<String> {
     let root = At::root(object);
-    if managed_by(&root, "endpoints.kubernetes.io/managed-by", &["endpoint-controller"]) {
+    if managed_by(&root, well_known::ENDPOINTS_MANAGED_BY, &["endpoint-controller"]) {
         return Vec::new();
     }
     let subsets = root.get("subsets");
@@ -165,7 +165,7 @@ pub(crate) fn endpoint_slice(object: &Value, new: bool) -> Vec<String> {
         warnings.push("spec.addressType: FQDN endpoints are deprecated".into());
     }
     let controllers = ["endpointslice-controller.k8s.io", "endpointslicemirroring-controller.k8s.io"];
-    if !managed_by(&root, "endpointslice.kubernetes.io/managed-by", &controllers) {
+    if !managed_by(&root, well_known::SLICE_MANAGED_BY, &controllers) {
         let endpoints = root.get("endpoints");
         for endpoint in endpoints.items() {
             warnings.extend(endpoint.get("addresses").items().flat_map(|at| address(&at)));

@@ -1,9 +1,10 @@
 //! Reads and writes the files of the PKI directory.
 
 use super::{Identity, PkiError};
-use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use skep_base::file::{self, Durability};
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> PkiError + use<> {
@@ -35,20 +36,5 @@ pub(crate) fn read_pair(cert: &Path, key: &Path) -> Result<Option<Identity>, Pki
 
 /// Replaces a file atomically, also across a crash.
 pub fn write_file(path: &Path, text: &[u8], mode: u32) -> Result<(), PkiError> {
-    let dir = path.parent().unwrap_or(Path::new("."));
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let new = dir.join(name);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(mode)
-        .open(&new)
-        .map_err(failed("write", &new))?;
-    // A file left over from a crash may have another mode.
-    file.set_permissions(fs::Permissions::from_mode(mode)).map_err(failed("write", &new))?;
-    file.write_all(text).and_then(|()| file.sync_all()).map_err(failed("write", &new))?;
-    fs::rename(&new, path).map_err(failed("write", path))?;
-    File::open(dir).and_then(|d| d.sync_all()).map_err(failed("sync", dir))
+    file::replace(path, text, mode, Durability::New).map_err(failed("write", path))
 }

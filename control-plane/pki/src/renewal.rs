@@ -1,8 +1,7 @@
 //! Certificate rotation on the server: renews its own certificates at runtime.
 
 use super::kubeconfig::{admin_kubeconfig, administrator_group};
-use super::{Identity, Pki, PkiError, RotatedKeys, ServingNames, issue};
-use crate::issue::due;
+use super::{Identity, Pki, PkiError, RotatedKeys, ServingNames};
 use crate::tls::{CurrentCertificate, TlsError};
 use jiff::Timestamp;
 use parking_lot::Mutex;

@@ -1,6 +1,7 @@
 //! The user that a client certificate names.
 
 use rustls_pki_types::CertificateDer;
+use skep_object::well_known;
 use skep_registry::request::UserInfo;
 
 /// The user that a certificate names; none without a common name.
@@ -13,6 +14,6 @@ pub fn certificate_user(der: &CertificateDer<'_>) -> Option<UserInfo> {
     let mut user = UserInfo::new(name, &groups);
     let digest = ring::digest::digest(&ring::digest::SHA256, der);
     let id = digest.as_ref().iter().fold("X509SHA256=".to_owned(), |id, byte| id + &format!("{byte:02x}"));
-    user.extra.insert("authentication.kubernetes.io/credential-id".to_owned(), vec![id]);
+    user.extra.insert(well_known::CREDENTIAL_ID.to_owned(), vec![id]);
     Some(user)
 }

@@ -1,21 +1,20 @@
 //! Volume binding: a cache of PersistentVolumes in which volumes are assumed to be bound from the scheduling decision on, and
 //! the writes that bind them.
 
-use crate::core::claims::{self, ClaimState, ClaimStates, SELECTED_NODE, claim_state, own_claim_problem};
+use crate::core::claims::{self, ClaimState, ClaimStates, claim_state, own_claim_problem};
 use crate::core::model::{Node, Pod};
 use crate::{Scheduler, State};
 use serde_json::{Value, json};
 use skep_client::{Change, Collection, Patch, WriteOptions};
 use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
+use skep_object::well_known::{BOUND_BY_CONTROLLER, SELECTED_NODE};
 use skep_object::{Object, Status, local_volumes};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// Annotation of a volume that was bound to its claim by Kubernetes, not by its creator.
-const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// How long to wait until the claims of a pod are bound (`bindTimeoutSeconds`).
 const BIND_TIMEOUT: Duration = Duration::from_secs(600);
 

@@ -3,69 +3,42 @@
 //! One file per attachment (sandbox and interface name), replaced atomically.
 
 use serde::{Deserialize, Serialize};
+use skep_base::cidr::{self, IpNet};
+use skep_base::file::{self, Durability};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-/// A CIDR range of one family.
+/// A pod CIDR of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Range {
-    base: u128,
-    v4: bool,
-    prefix: u8,
-}
-
-fn number(ip: IpAddr) -> u128 {
-    match ip {
-        IpAddr::V4(ip) => u32::from(ip).into(),
-        IpAddr::V6(ip) => ip.into(),
-    }
-}
+pub struct Range(IpNet);
 
 impl Range {
     /// Parses `a.b.c.d/n`, with `n` up to 30, or `a:b::/n`, with `n` up to 126.
     pub fn parse(s: &str) -> Option<Self> {
-        let (ip, prefix) = s.split_once('/')?;
-        let (ip, prefix): (IpAddr, u8) = (ip.parse().ok()?, prefix.parse().ok()?);
-        let width: u8 = if ip.is_ipv4() { 32 } else { 128 };
-        if prefix == 0 || prefix > width - 2 {
-            return None;
-        }
-        let base = number(ip) & (u128::MAX << (width - prefix));
-        Some(Self { base, v4: ip.is_ipv4(), prefix })
-    }
-
-    fn size(&self) -> u128 {
-        1 << (if self.v4 { 32 } else { 128 } - u32::from(self.prefix))
-    }
-
-    fn address(&self, number: u128) -> IpAddr {
-        // Addresses in a range fit its family.
-        if self.v4 { Ipv4Addr::from(number as u32).into() } else { Ipv6Addr::from(number).into() }
+        let net = cidr::parse(s)?.trunc();
+        (1..=net.max_prefix_len() - 2).contains(&net.prefix_len()).then_some(Self(net))
     }
 
     /// Whether it is an IPv4 range.
     pub fn is_ipv4(&self) -> bool {
-        self.v4
+        self.0.addr().is_ipv4()
     }
 
     /// Whether it contains the address.
     pub fn contains(&self, ip: IpAddr) -> bool {
-        ip.is_ipv4() == self.v4 && number(ip) & !(self.size() - 1) == self.base
-    }
-
-    /// Addresses for pods: without the first two (network and tunnel) and the last one (broadcast).
-    fn usable(&self) -> std::ops::Range<u128> {
-        self.base + 2..self.base + (self.size() - 1)
+        self.0.contains(&ip)
     }
 
     /// The first free address after `last`, with wraparound.
     pub fn next_free(&self, last: Option<IpAddr>, used: &BTreeSet<IpAddr>) -> Option<IpAddr> {
-        let r = self.usable();
-        let last = last.filter(|ip| ip.is_ipv4() == self.v4).map(number);
-        let from = last.map(|l| l.saturating_add(1)).filter(|n| r.contains(n)).unwrap_or(r.start);
-        (from..r.end).chain(r.start..from).map(|n| self.address(n)).find(|ip| !used.contains(ip))
+        // Without the first two addresses (network and tunnel) and the last one (broadcast).
+        let usable = 2..cidr::last_offset(&self.0);
+        let next = last.and_then(|ip| cidr::offset(&self.0, ip)).map(|offset| offset + 1);
+        let from = next.filter(|offset| usable.contains(offset)).unwrap_or(usable.start);
+        let offsets = (from..usable.end).chain(usable.start..from);
+        offsets.map(|offset| cidr::nth(&self.0, offset)).find(|ip| !used.contains(ip))
     }
 }
 
@@ -124,7 +97,7 @@ impl Ranges {
     /// Parses `spec.podCIDRs` in any order; `None` without an IPv4 range.
     pub fn of<'a>(cidrs: impl IntoIterator<Item = &'a str>) -> Option<Self> {
         let all: Vec<Range> = cidrs.into_iter().filter_map(Range::parse).collect();
-        let first = |v4: bool| all.iter().copied().find(|range| range.v4 == v4);
+        let first = |v4: bool| all.iter().copied().find(|range| range.is_ipv4() == v4);
         Some(Self { v4: first(true)?, v6: first(false) })
     }
 
@@ -167,7 +140,8 @@ impl Ipam {
         for e in std::fs::read_dir(dir)? {
             let path = e?.path();
             match path.extension().and_then(|x| x.to_str()) {
-                Some("tmp") => std::fs::remove_file(&path)?,
+                // Earlier versions named unfinished files `.tmp`.
+                Some("new" | "tmp") => std::fs::remove_file(&path)?,
                 Some("json") => {
                     let r: Record = serde_json::from_slice(&std::fs::read(&path)?)
                         .map_err(|e| io::Error::other(format!("{}: {e}", path.display())))?;
@@ -251,7 +225,7 @@ impl Ipam {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        sync_dir(&self.dir)?;
+        file::sync_directory(&self.dir)?;
         self.records.remove(&(sandbox.to_owned(), ifname.to_owned()));
         Ok(Some(r))
     }
@@ -279,17 +253,8 @@ impl Allocation {
 }
 
 fn write(dir: &Path, r: &Record) -> io::Result<()> {
-    let name = file_name(&r.sandbox, &r.ifname);
-    let tmp = dir.join(format!("{name}.tmp"));
-    let mut f = std::fs::File::create(&tmp)?;
-    f.write_all(&serde_json::to_vec(r).map_err(io::Error::other)?)?;
-    f.sync_all()?;
-    std::fs::rename(&tmp, dir.join(name))?;
-    sync_dir(dir)
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    std::fs::File::open(dir)?.sync_all()
+    let record = serde_json::to_vec(r).map_err(io::Error::other)?;
+    file::replace(&dir.join(file_name(&r.sandbox, &r.ifname)), &record, 0o644, Durability::New)
 }
 
 /// File name of an attachment. (Sandbox ids contain no dots.)

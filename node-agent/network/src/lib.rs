@@ -14,13 +14,13 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use ipam::{Ipam, MAIN_INTERFACE, Ranges, Record, valid_id, valid_ifname};
 use serde_json::{Value, json};
+use skep_base::file::{self, Durability};
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Mutex, RwLock};
@@ -107,8 +107,6 @@ type Connected = BTreeMap<String, Vec<IpAddr>>;
 const MAX_MESSAGE: usize = 1 << 20;
 /// CNI error code for "try again later".
 const TRY_AGAIN_LATER: u32 = 11;
-/// Delay before connections are accepted again after an error.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 impl Network {
     /// Opens the network with existing allocations.
@@ -265,15 +263,7 @@ impl Network {
         std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o600))?;
         std::fs::rename(&fresh, at)?;
         loop {
-            let stream = match listener.accept().await {
-                Ok((stream, _)) => stream,
-                Err(error) => {
-                    // Probably out of file descriptors.
-                    tracing::warn!(%error, "cannot accept a request of the CNI plugin; retrying");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
-                    continue;
-                }
-            };
+            let (stream, _) = skep_base::accept(|| listener.accept()).await;
             let this = self.clone();
             tokio::spawn(async move {
                 if let Err(error) = this.handle_connection(stream).await {
@@ -564,15 +554,8 @@ fn replace(at: &Path, data: &[u8], mode: u32) -> io::Result<()> {
     if std::fs::read(at).is_ok_and(|have| have == data) {
         return Ok(());
     }
-    let mut name = at.file_name().unwrap_or_default().to_os_string();
-    name.push(".new");
-    // The runtime ignores this suffix: it reads .conf, .conflist and .json.
-    let tmp = at.with_file_name(name);
-    let mut file = std::fs::File::create(&tmp)?;
-    file.write_all(data)?;
-    file.set_permissions(std::fs::Permissions::from_mode(mode))?;
-    file.sync_all()?;
-    std::fs::rename(&tmp, at)
+    // The runtime ignores the unfinished file: it reads .conf, .conflist and .json.
+    file::replace(at, data, mode, Durability::OldOrNew)
 }
 
 fn with_context(what: &str) -> impl Fn(rtnetlink::Error) -> io::Error + '_ {

@@ -7,6 +7,7 @@ use rtnetlink::packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use skep_base::Backoff;
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -106,7 +107,7 @@ impl RepairBackoff {
 
     /// Records a repair.
     pub fn repaired(&mut self, now: Instant) {
-        self.0 = Some((now, (self.pause(now) * 2).min(Self::LONGEST)));
+        self.0 = Some((now, Backoff::new(Self::SHORTEST, Self::LONGEST).after(Some(self.pause(now)))));
     }
 }
 

@@ -1,14 +1,13 @@
 //! What other parts of the agent see of shortages and evictions.
 
-use crate::pod::admit::Rejection;
-use crate::pod::admit::is_critical;
-use crate::pod::resources::Qos;
-use crate::pod::resources::qos;
+use crate::pod::admit::{Rejection, is_critical};
+use crate::pod::resources::{Qos, qos};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_metrics::{Exposition, Kind};
 use skep_object::taint::{Taint, Toleration};
+use skep_object::well_known;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -84,7 +83,7 @@ pub fn refusal(pod: &Pod, conditions: &BTreeSet<Condition>) -> Option<Rejection>
     }
     if conditions.iter().all(|condition| *condition == Condition::Memory) {
         let taint = Taint {
-            key: "node.kubernetes.io/memory-pressure".into(),
+            key: well_known::MEMORY_PRESSURE.into(),
             effect: "NoSchedule".into(),
             ..Taint::default()
         };

@@ -1,24 +1,21 @@
 //! Records that the agent keeps on disk.
 
 use serde::Serialize;
+use skep_base::file::{self, Durability};
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 /// Replaces a file by a record as JSON, which is synced first.
 pub(crate) fn write<T: Serialize>(path: &Path, r: &T) -> io::Result<()> {
-    replace(path, r, true)
+    replace(path, r, Durability::OldOrNew)
 }
 
-pub(crate) fn replace<T: Serialize>(path: &Path, r: &T, is_synced: bool) -> io::Result<()> {
-    let unfinished = path.with_extension("tmp");
+/// Replaces a file by a record as JSON, and creates its directory if necessary. Only root may read it: specs of pods may contain
+/// passwords.
+pub(crate) fn replace<T: Serialize>(path: &Path, r: &T, durability: Durability) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    let mut file = fs::File::create(&unfinished)?;
-    file.write_all(&serde_json::to_vec(r)?)?;
-    if is_synced {
-        file.sync_data()?;
-    }
-    fs::rename(unfinished, path)
+    file::replace(path, &serde_json::to_vec(r)?, 0o600, durability)
 }

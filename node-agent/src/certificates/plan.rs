@@ -3,6 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
+use skep_object::certificates::signers;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -74,21 +75,11 @@ impl Template {
     pub(crate) fn new(kind: Kind, node: &str, names: Names) -> Self {
         let agent = format!("system:node:{node}");
         let (common_name, organization, names, signer, usage) = match kind {
-            Kind::Client => (
-                agent,
-                "system:nodes",
-                Names::default(),
-                "kubernetes.io/kube-apiserver-client-kubelet",
-                "client auth",
-            ),
-            Kind::Serving => (agent, "system:nodes", names, "kubernetes.io/kubelet-serving", "server auth"),
-            Kind::Dns => (
-                format!("skep:dns:{node}"),
-                "skep:dns",
-                Names::default(),
-                "kubernetes.io/kube-apiserver-client",
-                "client auth",
-            ),
+            Kind::Client => (agent, "system:nodes", Names::default(), signers::KUBELET_CLIENT, "client auth"),
+            Kind::Serving => (agent, "system:nodes", names, signers::KUBELET_SERVING, "server auth"),
+            Kind::Dns => {
+                (format!("skep:dns:{node}"), "skep:dns", Names::default(), signers::CLIENT, "client auth")
+            }
         };
         Self { common_name, organization, names, signer, usage }
     }

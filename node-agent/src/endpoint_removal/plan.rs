@@ -1,12 +1,11 @@
 //! What EndpointSlices, Node objects and answers of other agents mean for a pod that is being deleted. Pure functions.
 
 use serde::Deserialize;
+use skep_object::well_known::SLICE_MANAGED_BY;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The label of EndpointSlices with the controller that manages them.
-const MANAGER: &str = "endpointslice.kubernetes.io/managed-by";
 /// The controller of Services with a selector.
 const OF_SELECTORS: &str = "endpointslice-controller.k8s.io";
 /// How long an agent that did not answer is left out.
@@ -18,7 +17,7 @@ const FRESH: Duration = Duration::from_secs(2);
 /// Whether an EndpointSlice with these labels changes when one of its pods is deleted. Those that people write, also by Endpoints, keep a
 /// deleted pod.
 pub(super) fn follows_pods(labels: &BTreeMap<Box<str>, Box<str>>) -> bool {
-    labels.get(MANAGER).is_some_and(|manager| **manager == *OF_SELECTORS)
+    labels.get(SLICE_MANAGED_BY).is_some_and(|manager| **manager == *OF_SELECTORS)
 }
 
 /// The fields of an EndpointSlice that matter here.
@@ -193,7 +192,7 @@ mod tests {
 
     #[test]
     fn slices_that_keep_deleted_pods_are_not_waited_for() {
-        let managed_by = |manager: &str| follows_pods(&[(MANAGER.into(), manager.into())].into());
+        let managed_by = |manager: &str| follows_pods(&[(SLICE_MANAGED_BY.into(), manager.into())].into());
         assert!(managed_by("endpointslice-controller.k8s.io"));
         assert!(!managed_by("endpointslicemirroring-controller.k8s.io") && !follows_pods(&BTreeMap::new()));
     }

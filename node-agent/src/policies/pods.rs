@@ -2,6 +2,7 @@
 
 use serde::Deserialize;
 use skep_dataplane::{PodAttachment, Protocol};
+use skep_object::pod::refs::MIRROR;
 use skep_object::{Object, ObjectError};
 use skep_policy::{Labels, NamedPort, Pod};
 use std::collections::{BTreeMap, HashSet};
@@ -11,8 +12,6 @@ use std::sync::Arc;
 /// The annotation that lets a pod send packets from addresses of others, as routers and VPN gateways do, and the label of namespaces
 /// in which it counts.
 const ANY_SOURCE: &str = "skep.dev/allow-any-source";
-/// The annotation of the API object of a static pod, with the UID that the kubelet and the container runtime know.
-const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Minimum number of shared values before unused ones are searched for.
 const MIN_SHARED: usize = 64;

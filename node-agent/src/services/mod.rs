@@ -17,14 +17,12 @@ use skep_client::{Change, Client, Collection, Informer};
 use skep_dataplane::k8s::{self, EndpointSlice, NodeTopology, SERVICE_NAME_LABEL, Service};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
+use skep_object::well_known::ZONE;
 use skep_pods::pod::env;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
-
-/// Well-known label with the zone of a node.
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// Informers that the dataplane's view is computed from.
 #[derive(Clone)]
@@ -62,7 +60,7 @@ impl Informers {
     /// The node's zone; empty if it has none.
     fn zone(&self, node: &str) -> String {
         let own = self.nodes.get("", node);
-        own.and_then(|own| own.meta().labels.get(ZONE_LABEL).map(ToString::to_string)).unwrap_or_default()
+        own.and_then(|own| own.meta().labels.get(ZONE).map(ToString::to_string)).unwrap_or_default()
     }
 
     /// The dataplane's configuration of a Service; `None` if there is nothing to configure.

@@ -180,7 +180,7 @@ static OBJECT: LazyLock<Value> = LazyLock::new(|| {
             "tolerations": [{"key": "k"}]}})
 });
 
-static TABLE: LazyLock<ResourceTable> = LazyLock::new(skep_api::resource::table);
+static TABLE: LazyLock<ResourceTable> = LazyLock::new(skep_kinds::table);
 
 fn patch(bytes: &[u8]) {
     let Some(patch) = tree(bytes, Format::Json) else { return };

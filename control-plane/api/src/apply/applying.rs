@@ -8,11 +8,11 @@ use crate::schema::{Schema, inspect};
 use serde_json::Value;
 use skep_object::budget::{MAX_MESSAGES, MAX_PATH, MAX_VALUES, TooManyValues, cut, values};
 use skep_object::status::StatusDetails;
+use skep_object::well_known::LAST_APPLIED;
 use skep_object::{Reason, Status, StatusCause};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The field manager that takes over fields of its client-side applies.
 const KUBECTL: &str = "kubectl";
 const BEFORE: &str = "before-first-apply";

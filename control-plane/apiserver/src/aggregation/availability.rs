@@ -3,20 +3,20 @@
 
 use crate::aggregation::apiservices::{GROUP, RESOURCE};
 use crate::aggregation::{Aggregator, Backend};
-use crate::conditions::{self, Condition, StatusUpdate};
+use crate::status_updates::{self, StatusUpdate};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_api::openapi::v3_path;
 use skep_client::{Change, Client, Collection, Informer, Patch, WorkQueue, WriteOptions};
 use skep_metrics::{Exposition, Kind, Numbers};
+use skep_object::conditions::Condition;
+use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupVersion, Object};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Field manager of the condition.
 const MANAGER: &str = "kube-apiserver";
-/// The label of EndpointSlices that names their Service.
-const SERVICE: &str = "kubernetes.io/service-name";
 /// Maximum time between two checks of an aggregated server.
 const INTERVAL: Duration = Duration::from_secs(30);
 
@@ -74,7 +74,7 @@ fn address(backend: &Backend, service: &Value) -> String {
 
 /// The patch that sets the condition; none if nothing changes.
 fn status_patch(object: &Object, tree: &Value, new: &Condition) -> Option<Patch> {
-    let changed = conditions::changed(tree, new, Timestamp::now())?;
+    let changed = skep_object::conditions::changed(tree, new, Timestamp::now())?;
     Some(Patch::Merge(json!({
         "metadata": {"resourceVersion": object.revision().to_string()},
         "status": {"conditions": changed["status"]["conditions"]},
@@ -104,7 +104,8 @@ static FAILURES: Numbers<2> = Numbers::counter(
 );
 
 fn is_available(registration: &Value) -> bool {
-    conditions::find(registration, "Available").is_some_and(|condition| condition["status"] == "True")
+    skep_object::conditions::find(registration, "Available")
+        .is_some_and(|condition| condition["status"] == "True")
 }
 
 /// Appends the metrics of aggregated servers.
@@ -148,7 +149,7 @@ impl Checker {
         let (queue, aggregator) = (self.queue.clone(), self.aggregator.clone());
         self.slices.add_event_handler(move |change| {
             let Some(meta) = change.latest().map(|object| object.meta()) else { return };
-            let Some(service) = meta.labels.get(SERVICE) else { return };
+            let Some(service) = meta.labels.get(SERVICE_NAME) else { return };
             aggregator.served_by(&meta.namespace, service).into_iter().for_each(|name| queue.add(name));
         });
     }
@@ -180,7 +181,7 @@ impl Checker {
         let spec = tree.get("spec").unwrap_or(&Value::Null);
         let Some(backend) = Backend::read(spec) else { return Ok(false) };
         let service = self.services.get(&backend.namespace, &backend.name).map(|service| service.value());
-        let slices = self.slices.labelled(&backend.namespace, SERVICE, &backend.name);
+        let slices = self.slices.labelled(&backend.namespace, SERVICE_NAME, &backend.name);
         let slices: Vec<Value> = slices.iter().map(|slice| slice.value()).collect();
         let mut failure = None;
         let new = match obstacle(&backend, service.as_ref(), &slices) {
@@ -241,7 +242,7 @@ async fn check_aggregated(client: Arc<dyn Client>, aggregator: Arc<Aggregator>) 
 
 /// Maintains the condition of the versions that this server serves itself.
 async fn maintain_local(client: Arc<dyn Client>) {
-    conditions::run(client, Collection::of(GROUP, "v1", RESOURCE), &[], &options(), local_update).await;
+    status_updates::run(client, Collection::of(GROUP, "v1", RESOURCE), &[], &options(), local_update).await;
 }
 
 /// Runs the controllers.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http::header::{ETAG, HeaderValue};
 use serde_json::Value;
 use skep_api::openapi::v3_path;
+use skep_base::{Backoff, jitter};
 use skep_client::{Client, Collection, Informer};
 use skep_object::GroupVersion;
 use skep_registry::request::UserInfo;
@@ -29,12 +30,8 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 const OPENAPI_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between two readings.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Delay of the first retry; it doubles up to [`INTERVAL`].
-const RETRY: Duration = Duration::from_millis(500);
-
-fn retry_delay(failures: u32) -> Duration {
-    RETRY.saturating_mul(1 << failures.min(8)).min(INTERVAL)
-}
+/// Delays of retries.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), INTERVAL);
 
 /// The user of requests for documents.
 fn reader(name: &str, groups: &[&str]) -> UserInfo {
@@ -228,7 +225,7 @@ impl Aggregator {
                 }
                 Err(why) => {
                     tracing::debug!(%version, error = why, "cannot read the documents of an aggregated API server; retrying");
-                    tokio::time::sleep(retry_delay(failures)).await;
+                    tokio::time::sleep(jitter(RETRY.delay(failures))).await;
                     failures += 1;
                 }
             }
@@ -243,7 +240,7 @@ mod tests {
 
     #[test]
     fn retries_become_as_rare_as_regular_readings() {
-        let delays: Vec<u64> = [0, 1, 7, 1000].map(|n| retry_delay(n).as_millis() as u64).into();
+        let delays: Vec<u64> = [0, 1, 7, 1000].map(|n| RETRY.delay(n).as_millis() as u64).into();
         assert_eq!(delays, [500, 1000, 60_000, 60_000]);
     }
 

@@ -1,7 +1,7 @@
 //! The APIServices, indexed by group and version.
 
 use crate::aggregation::apiservices::{GROUP, RESOURCE};
-use crate::conditions;
+use crate::status_updates;
 use serde_json::Value;
 use skep_object::{GroupVersion, Object};
 use skep_registry::cache::Index;
@@ -66,7 +66,8 @@ impl Registration {
     fn read(object: &Value) -> Option<Self> {
         let spec = object.get("spec")?;
         let number = |key: &str| spec.get(key).and_then(Value::as_i64).unwrap_or_default();
-        let condition = conditions::find(object, "Available").and_then(|condition| condition.get("status"));
+        let condition =
+            skep_object::conditions::find(object, "Available").and_then(|condition| condition.get("status"));
         Some(Registration {
             version: group_version(spec),
             priorities: (number("groupPriorityMinimum"), number("versionPriority")),

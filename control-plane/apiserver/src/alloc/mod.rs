@@ -8,12 +8,12 @@ mod range;
 mod tests;
 
 pub use plan::{Claim, Plan, PortRange, plan};
-pub use range::{Cidr, CidrError, Pools, Ranges};
+pub use range::{CidrError, Pools, Ranges, ServiceRange};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::{Value, json};
-use skep_object::labels::OF_SERVICES;
+use skep_object::well_known::OF_SERVICES;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};

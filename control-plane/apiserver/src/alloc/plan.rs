@@ -1,6 +1,6 @@
 //! Computes the allocations of a Service from its old and new version and the allocated addresses and ports.
 
-use super::{Cidr, Pools};
+use super::{Pools, ServiceRange};
 use serde_json::{Value, json};
 use skep_kinds::service::families;
 use skep_object::FieldError;
@@ -233,11 +233,16 @@ fn addresses(
 }
 
 /// The requested address at `i`, if it is free; a free address of the first CIDR that has one if none is requested.
-fn allocate_ip(ips: &[String], i: usize, cidrs: &[Cidr], search: &Search<'_>) -> Result<IpAddr, FieldError> {
+fn allocate_ip(
+    ips: &[String],
+    i: usize,
+    cidrs: &[ServiceRange],
+    search: &Search<'_>,
+) -> Result<IpAddr, FieldError> {
     let refuse = |why: String| FieldError::invalid("spec.clusterIPs", json!(ips), why);
     let explicit = ips[i].as_str();
     if explicit.is_empty() {
-        let any = |cidr: &Cidr| {
+        let any = |cidr: &ServiceRange| {
             let low = low_band(cidr.size());
             let high = search.any(cidr.size() - low, |n| Claim::Ip(cidr.nth(low + n)));
             high.or_else(|| search.any(low, |n| Claim::Ip(cidr.nth(n))))

@@ -1,5 +1,5 @@
 use super::plan::{allocations_of, plan};
-use super::{Cidr, Claim, Plan, Pools, PortRange, Ranges};
+use super::{Claim, Plan, Pools, PortRange, Ranges, ServiceRange};
 use serde_json::{Value, json};
 use skep_api::{Context, Strategy};
 use skep_kinds::service::Service;
@@ -47,7 +47,7 @@ fn ip(text: &str) -> Claim {
 
 #[test]
 fn service_cidrs_are_parsed_and_bounded() {
-    let wide: Cidr = "10.96.0.0/16".parse().unwrap();
+    let wide: ServiceRange = "10.96.0.0/16".parse().unwrap();
     assert_eq!((wide.first().to_string(), wide.size()), ("10.96.0.1".into(), 65_534));
     for (text, inside) in [
         ("10.96.0.0", false),
@@ -71,9 +71,9 @@ fn service_cidrs_are_parsed_and_bounded() {
         "fd00::1/112",
         "",
     ] {
-        assert!(bad.parse::<Cidr>().is_err(), "{bad}");
+        assert!(bad.parse::<ServiceRange>().is_err(), "{bad}");
     }
-    let six: Cidr = "fd00::/112".parse().unwrap();
+    let six: ServiceRange = "fd00::/112".parse().unwrap();
     assert_eq!(
         (six.first().to_string(), six.size(), six.to_string()),
         ("fd00::1".into(), 65_535, "fd00::/112".into())
@@ -82,7 +82,7 @@ fn service_cidrs_are_parsed_and_bounded() {
     {
         assert_eq!(six.contains(text.parse().unwrap()), inside, "{text}");
     }
-    let widest: Cidr = "fd00::/64".parse().unwrap();
+    let widest: ServiceRange = "fd00::/64".parse().unwrap();
     assert_eq!(
         (widest.size(), widest.nth(u64::MAX - 1).to_string()),
         (u64::MAX, "fd00::ffff:ffff:ffff:ffff".into())

@@ -99,7 +99,7 @@ pub(crate) async fn set_endpoints(
     let names: BTreeSet<String> = endpoints.iter().map(|(_, object)| name(object)).collect();
     ensure_fields(client, endpoints).await?;
     let slices = Collection::of("discovery.k8s.io", "v1", "endpointslices").within("default");
-    let selector = format!("{}={}", objects::SERVICE_LABEL, objects::SERVICE);
+    let selector = format!("{}={}", skep_object::well_known::SERVICE_NAME, objects::SERVICE);
     for slice in client.list(&slices, &ListOptions::labels(selector)).await?.items {
         let name = &*slice.meta().name;
         if names.contains(name) || !objects::is_for_port(name) {

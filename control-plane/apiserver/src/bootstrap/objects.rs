@@ -4,6 +4,8 @@ use super::Config;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use skep_client::Collection;
+use skep_object::well_known;
+use skep_object::well_known::SERVICE_NAME;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,8 +13,6 @@ use std::net::{IpAddr, SocketAddr};
 pub(super) const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 /// The Service of the API servers.
 pub(super) const SERVICE: &str = "kubernetes";
-/// The label of EndpointSlices that names their Service.
-pub(super) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 const PORT_NAME: &str = "https";
 /// The ConfigMap with the settings that all machines share.
 pub(super) const SETTINGS: &str = "skep-config";
@@ -42,7 +42,7 @@ pub(super) fn priority_classes() -> Vec<Value> {
 pub(super) fn service_range(cidrs: &[String]) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "spec": {"cidrs": cidrs},
-        "metadata": {"name": SERVICE, "finalizers": ["networking.k8s.io/service-cidr-finalizer"]},
+        "metadata": {"name": SERVICE, "finalizers": [well_known::SERVICE_CIDR_FINALIZER]},
     })
 }
 
@@ -112,7 +112,7 @@ pub(super) fn endpoints(servers: &BTreeSet<SocketAddr>) -> Vec<(Collection, Valu
     let endpoints = json!({
         "apiVersion": "v1", "kind": "Endpoints", "subsets": subsets,
         "metadata": {
-            "name": SERVICE, "namespace": "default", "labels": {"endpointslice.kubernetes.io/skip-mirror": "true"},
+            "name": SERVICE, "namespace": "default", "labels": {well_known::SKIP_MIRROR: "true"},
         },
     });
     let slice = |(at, (port, ips)): (usize, (&u16, &Vec<IpAddr>))| {
@@ -121,7 +121,7 @@ pub(super) fn endpoints(servers: &BTreeSet<SocketAddr>) -> Vec<(Collection, Valu
         let name = if at == 0 { SERVICE.to_owned() } else { format!("{SERVICE}-{port}") };
         let slice = json!({
             "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
-            "metadata": {"name": name, "namespace": "default", "labels": {SERVICE_LABEL: SERVICE}},
+            "metadata": {"name": name, "namespace": "default", "labels": {SERVICE_NAME: SERVICE}},
             "addressType": if ips.iter().all(IpAddr::is_ipv4) { "IPv4" } else { "IPv6" },
             "endpoints": endpoints, "ports": ports(port),
         });

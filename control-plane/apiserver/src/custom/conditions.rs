@@ -1,8 +1,8 @@
 //! Computes the status of CustomResourceDefinitions.
 
-use crate::conditions::{Condition, all, find, set};
 use serde_json::Value;
 use skep_api::custom::{Names, Structural, validate_structure};
+use skep_object::conditions::{Condition, all, find, set};
 use skep_registry::registry::meta::text;
 use std::collections::BTreeSet;
 

@@ -2,12 +2,12 @@
 
 use super::conditions::{self, Cleanup, FINALIZER, is_true};
 use super::{CustomResources, collection};
-use crate::conditions::changed;
 use crate::server::ApiServer;
 use serde_json::{Value, json};
 use skep_api::Resource;
 use skep_client::{Client, DeleteOptions, Patch, WriteOptions};
 use skep_object::Status;
+use skep_object::conditions::changed;
 use skep_registry::hooks::Origin;
 use skep_registry::registry::Call;
 use skep_registry::request::UserInfo;

@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use skep_base::file::{self, Durability};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -131,19 +132,11 @@ impl KeyFile {
         let document =
             Document { version: VERSION, keys: self.records.iter().map(StoredRecord::from).collect() };
         let dir = self.path.parent().unwrap_or(Path::new("."));
-        let new = self.path.with_extension("json.new");
         let write = || -> std::io::Result<()> {
             let mut text = serde_json::to_vec_pretty(&document)?;
             text.push(b'\n');
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-            let mut file =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-            // A file left by a crash may have another mode.
-            file.set_permissions(Permissions::from_mode(0o600))?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&new, &self.path)?;
-            File::open(dir)?.sync_all()
+            file::replace(&self.path, &text, 0o600, Durability::New)
         };
         write().map_err(|source| EncryptionError::Io { action: "write", path: self.path.clone(), source })
     }

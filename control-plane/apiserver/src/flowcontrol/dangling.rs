@@ -1,10 +1,11 @@
 //! Controller for the `Dangling` condition of FlowSchemas: whether their priority level is missing.
 
 use super::GROUP;
-use crate::conditions::{self, Condition, StatusUpdate, find};
+use crate::status_updates::{self, StatusUpdate};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
+use skep_object::conditions::{Condition, find};
 use std::sync::Arc;
 
 /// Field manager of the condition.
@@ -23,7 +24,11 @@ fn dangling_condition(schema: &Value, exists: impl Fn(&str) -> bool, now: Timest
         true => ("False", "Found", format!("{names} and it exists")),
         false => ("True", "NotFound", format!("{names} but there is no such object")),
     };
-    let changed = conditions::changed(schema, &Condition { kind: DANGLING, status, reason, message }, now)?;
+    let changed = skep_object::conditions::changed(
+        schema,
+        &Condition { kind: DANGLING, status, reason, message },
+        now,
+    )?;
     Some(json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "FlowSchema",
         "metadata": {"name": text(schema, "/metadata/name")},
@@ -37,7 +42,7 @@ pub(crate) async fn run(client: Arc<dyn Client>) {
     let exists = |name: &str| levels.get("", name).is_some();
     let options =
         WriteOptions { field_manager: Some(MANAGER.into()), force: true, ..WriteOptions::default() };
-    conditions::run(client, Collection::of(GROUP, "v1", "flowschemas"), &[&levels], &options, |schema| {
+    status_updates::run(client, Collection::of(GROUP, "v1", "flowschemas"), &[&levels], &options, |schema| {
         match dangling_condition(&schema.value(), exists, Timestamp::now()) {
             Some(applied) => StatusUpdate::Patch(Patch::Apply(applied)),
             None => StatusUpdate::None,

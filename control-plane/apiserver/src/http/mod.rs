@@ -7,7 +7,7 @@ pub(crate) mod options;
 pub(crate) mod order;
 mod peer;
 pub(crate) mod response;
-pub mod table;
+pub(crate) mod table;
 pub(crate) mod websocket;
 
 pub(crate) use peer::Peer;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// How much of its object a table row contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum IncludeObject {
+pub(crate) enum IncludeObject {
     /// Nothing.
     None,
     /// Its metadata.
@@ -20,7 +20,7 @@ pub enum IncludeObject {
 
 impl IncludeObject {
     /// Parses the parameter; empty means the default.
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         match text {
             "None" => Some(Self::None),
             "" | "Metadata" => Some(Self::Metadata),
@@ -32,17 +32,17 @@ impl IncludeObject {
 
 /// Parameters of a table.
 #[derive(Clone, Copy, Debug)]
-pub struct Columns {
+pub(crate) struct Columns {
     /// How much of its object a row contains.
-    pub include: IncludeObject,
+    pub(crate) include: IncludeObject,
     /// Whether to include column definitions; in a watch only the first event has them.
-    pub headers: bool,
+    pub(crate) headers: bool,
     /// Version of the meta group.
-    pub api_version: &'static str,
+    pub(crate) api_version: &'static str,
 }
 
 /// The PartialObjectMetadata of an object.
-pub fn partial(api_version: &str, object: &Object) -> Value {
+pub(crate) fn partial(api_version: &str, object: &Object) -> Value {
     partial_of(api_version, &object.value())
 }
 
@@ -54,7 +54,7 @@ fn partial_of(api_version: &str, value: &Value) -> Value {
 }
 
 /// Appends [`partial`] as JSON, copied from the object's bytes.
-pub fn write_partial(api_version: &str, object: &Object, out: &mut BytesMut) {
+pub(crate) fn write_partial(api_version: &str, object: &Object, out: &mut BytesMut) {
     let (_, tail) = object.parts();
     let metadata = tail.get(..members(tail)).unwrap_or_default();
     out.reserve(metadata.len() + 128);
@@ -90,7 +90,7 @@ fn members(text: &[u8]) -> usize {
 }
 
 /// The column definitions of a table; null if they are not shown.
-pub fn definitions(strategy: &dyn Strategy, show: Columns) -> Value {
+pub(crate) fn definitions(strategy: &dyn Strategy, show: Columns) -> Value {
     let definition = |column: &Column| {
         json!({
             "name": column.name, "type": column.kind, "format": column.format,
@@ -101,7 +101,7 @@ pub fn definitions(strategy: &dyn Strategy, show: Columns) -> Value {
 }
 
 /// The row of an object.
-pub fn row(strategy: &dyn Strategy, object: &Object, show: Columns, now: jiff::Timestamp) -> Value {
+pub(crate) fn row(strategy: &dyn Strategy, object: &Object, show: Columns, now: jiff::Timestamp) -> Value {
     let value = object.value();
     let mut row = json!({"cells": strategy.cells(&value, now)});
     if let Some((reason, message)) = strategy.completion(&value) {
@@ -117,7 +117,7 @@ pub fn row(strategy: &dyn Strategy, object: &Object, show: Columns, now: jiff::T
 }
 
 /// A table of objects, with the columns of `strategy`; `metadata` is that of the list.
-pub fn table(
+pub(crate) fn table(
     strategy: &dyn Strategy,
     objects: &[Arc<Object>],
     metadata: Value,

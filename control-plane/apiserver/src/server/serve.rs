@@ -75,16 +75,9 @@ impl ApiServer {
             tokio::select! {
                 () = &mut stop => break,
                 Some(_) = connections.join_next(), if !connections.is_empty() => {}
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => {
-                        connections.spawn(self.clone().connection(acceptor.clone(), stream));
-                    }
-                    Err(why) => {
-                        // Probably out of file descriptors: wait for other connections to end.
-                        tracing::warn!(error = %why, "cannot accept a connection; retrying");
-                        tokio::time::sleep(Duration::from_millis(50)).await;
-                    }
-                },
+                (stream, _) = skep_base::accept(|| listener.accept()) => {
+                    connections.spawn(self.clone().connection(acceptor.clone(), stream));
+                }
             }
         }
         drop(listener);

@@ -6,7 +6,7 @@
 use super::{RECORDS, RETRY, Record, SILENCE, Servers, id_text};
 use crate::bootstrap::set_endpoints;
 use skep_client::Client;
-use skep_object::{GroupResource, Object, Status};
+use skep_object::{GroupResource, Object, Status, well_known};
 use skep_registry::cache::Caches;
 use skep_store::{Compare, MemberId, Op, Term, Txn};
 use std::collections::BTreeSet;
@@ -122,7 +122,7 @@ impl Servers {
 /// Whether the Service leads to an address, as far as this server knows. Nodes use its EndpointSlices, which are written last.
 fn is_listed(caches: &Caches, address: SocketAddr) -> bool {
     let of_service = |slice: &&Arc<Object>| {
-        let service = slice.meta().labels.get("kubernetes.io/service-name");
+        let service = slice.meta().labels.get(well_known::SERVICE_NAME);
         service.is_some_and(|service| &**service == "kubernetes")
     };
     let (ip, port) = (address.ip().to_string(), address.port());

@@ -117,7 +117,8 @@ pub async fn write(path: &Path, mut content: ChunkStream) -> Result<SnapshotInfo
 /// Checks an incomplete file and gives it its name, durably.
 fn complete(partial: &PartialFile, path: &Path) -> Result<SnapshotInfo, SnapshotError> {
     let info = check(&partial.0)?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::rename(&partial.0, path).and_then(|()| File::open(dir)?.sync_all()).map_err(failed("write", path))?;
+    fs::rename(&partial.0, path)
+        .and_then(|()| skep_base::file::sync_parent(path))
+        .map_err(failed("write", path))?;
     Ok(info)
 }

@@ -3,12 +3,12 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_object::well_known::BOOTSTRAP_TOKEN;
 use skep_registry::request::UserInfo;
 use std::collections::BTreeSet;
 
 /// Namespace of the Secrets.
 pub(super) const NAMESPACE: &str = "kube-system";
-const TYPE: &str = "bootstrap.kubernetes.io/token";
 const GROUP: &str = "system:bootstrappers";
 
 /// Splits a bootstrap token into id and secret; none for other tokens.
@@ -36,7 +36,7 @@ pub(super) fn user(object: &Value, id: &str, secret: &str, now: Timestamp) -> Op
         // An unreadable time counts as expired.
         text.parse::<Timestamp>().map_or(true, |at| at <= now)
     });
-    let valid = object.get("type").and_then(Value::as_str) == Some(TYPE)
+    let valid = object.get("type").and_then(Value::as_str) == Some(BOOTSTRAP_TOKEN)
         && !deleting
         && same
         && field("token-id").as_deref() == Some(id)
@@ -80,7 +80,7 @@ mod tests {
             .iter()
             .map(|(key, value)| (key.clone(), STANDARD.encode(value.as_str().unwrap()).into()))
             .collect();
-        json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": TYPE, "data": data})
+        json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": BOOTSTRAP_TOKEN, "data": data})
     }
 
     #[test]

@@ -7,6 +7,7 @@ use crate::authz::{Rbac, forbidden};
 use crate::metrics::digest;
 use crate::recent::RecentAnswers;
 use http::{HeaderMap, HeaderValue};
+use skep_object::well_known::AUTHENTICATED_NODE;
 use skep_object::{Status, names};
 use skep_registry::hooks::{Authorizer, Decision, ImpersonatedUser};
 use skep_registry::request::{RequestInfo, UserInfo, decode};
@@ -16,8 +17,6 @@ use std::time::{Duration, Instant};
 
 const EXTRA: &str = "impersonate-extra-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
-/// Extra field of a pod's service account: the node on which the pod runs.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 /// Extra field with the names of the others, in the checks of [`Mode::AssociatedNode`].
 const EXTRA_KEYS: &str = "authentication.kubernetes.io/associated-node-keys";
 
@@ -164,7 +163,7 @@ impl Impersonation {
         let (node, is_account) = (node(&self.user), service_account(&self.user).is_some());
         match mode {
             Mode::AssociatedNode => {
-                let own = by.extra.get(NODE_NAME).filter(|_| service_account(&by.name).is_some());
+                let own = by.extra.get(AUTHENTICATED_NODE).filter(|_| service_account(&by.name).is_some());
                 has_only_name && node.is_some_and(|node| own.is_some_and(|own| *own == [node]))
             }
             Mode::ArbitraryNode => has_only_name && node.is_some(),

@@ -8,9 +8,9 @@ use std::fmt;
 /// The permissions of a user.
 pub struct UserPermissions<'a> {
     /// The authorizer.
-    pub(crate) rbac: &'a Rbac,
+    pub rbac: &'a Rbac,
     /// The user.
-    pub(crate) user: &'a UserInfo,
+    pub user: &'a UserInfo,
 }
 
 impl fmt::Debug for UserPermissions<'_> {

@@ -3,6 +3,7 @@
 
 use crate::{Client, Collection, ListOptions, ObjectList, WatchEvent, WatchOptions, WatchStream};
 use futures::StreamExt;
+use skep_base::{Backoff, Delays};
 use skep_object::{Object, Reason, Status};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::time::Instant;
 
 /// Minimum and maximum delay before a failed list or watch is retried; it doubles after each failure. A watch that has lasted longer is
 /// continued at once, since another server may serve it.
-pub(crate) const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(15));
+pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(15));
 
 /// What a [`Follower`] receives.
 #[derive(Clone, Debug)]
@@ -43,7 +44,7 @@ pub struct Follower {
     position: Position,
     reached: u64,
     /// Delay after the next failure.
-    delay: Duration,
+    delays: Delays,
     /// When the next request may be sent.
     retry_at: Option<Instant>,
     is_forbidden: bool,
@@ -58,7 +59,7 @@ impl Follower {
             list,
             position: Position::List { token: None },
             reached: 0,
-            delay: BACKOFF.0,
+            delays: BACKOFF.delays(),
             retry_at: None,
             is_forbidden: false,
         }
@@ -112,18 +113,19 @@ impl Follower {
                             return Ok(CollectionUpdate::Event(event));
                         }
                         Some(Err(status)) => {
-                            let has_lasted = since.elapsed() > self.delay;
+                            let has_lasted = since.elapsed() > self.delays.upcoming();
                             let status = self.failed(status);
                             if !has_lasted {
                                 return Err(status);
                             }
-                            (self.delay, self.retry_at) = (BACKOFF.0, None);
+                            self.delays.reset();
+                            self.retry_at = None;
                         }
                         None => {
                             self.position = Position::Watch;
-                            self.delay = BACKOFF.0;
+                            self.delays.reset();
                             // Avoids a tight loop if the server ends watches immediately.
-                            self.retry_at = (self.reached == from).then_some(since + BACKOFF.0);
+                            self.retry_at = (self.reached == from).then_some(since + BACKOFF.first);
                         }
                     }
                 }
@@ -136,7 +138,8 @@ impl Follower {
             // Later pages show the same revision.
             self.reached = page.revision;
         }
-        (self.delay, self.is_forbidden) = (BACKOFF.0, false);
+        self.delays.reset();
+        self.is_forbidden = false;
         let is_last = page.continue_token.is_none();
         self.position = match page.continue_token {
             None => Position::Watch,
@@ -160,8 +163,7 @@ impl Follower {
         let must_list =
             matches!(self.position, Position::List { .. }) || status.is_expired() || status.code == 404;
         self.position = if must_list { Position::List { token: None } } else { Position::Watch };
-        self.retry_at = Some(Instant::now() + self.delay);
-        self.delay = (self.delay * 2).min(BACKOFF.1);
+        self.retry_at = Some(Instant::now() + self.delays.failed());
         status
     }
 }

@@ -3,16 +3,15 @@
 
 use crate::metrics::{ADDS, DEPTH, RETRIES, WAITS, WORK};
 use parking_lot::Mutex;
+use skep_base::Backoff;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Delay of the first retry; it doubles after each failure.
-const MIN_BACKOFF: Duration = Duration::from_millis(5);
-/// Maximum delay of a retry, shorter than the 1,000 s of `workqueue.DefaultControllerRateLimiter`.
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// Delays of retries. The longest is shorter than the 1,000 s of `workqueue.DefaultControllerRateLimiter`.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(300));
 
 struct State<K> {
     /// In metrics; a queue without a name has none.
@@ -193,7 +192,7 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
             state.name.inspect(|name| RETRIES.add([name], 1));
             let failures = state.failures.entry(key.clone()).or_insert(0);
             *failures += 1;
-            MIN_BACKOFF.saturating_mul(1 << (*failures - 1).min(20)).min(MAX_BACKOFF)
+            BACKOFF.delay(*failures - 1)
         };
         self.add_after(key.clone(), delay);
     }

@@ -102,4 +102,20 @@ mod tests {
             assert_eq!(parse(text), Err(why.to_owned()));
         }
     }
+
+    #[test]
+    fn durations_are_written_like_gos() {
+        for (millis, text) in [
+            (0, "0s"),
+            (250, "250ms"),
+            (1_000, "1s"),
+            (10_000, "10s"),
+            (15_001, "15.001s"),
+            (60_000, "1m0s"),
+            (63_500, "1m3.5s"),
+            (3_600_000, "1h0m0s"),
+        ] {
+            assert_eq!(format(SignedDuration::from_millis(millis)), text);
+        }
+    }
 }

@@ -16,7 +16,6 @@ pub mod field;
 pub mod go;
 pub mod group;
 pub mod indexes;
-pub mod labels;
 pub mod load_balancer;
 pub mod local_volumes;
 pub mod meta;
@@ -34,6 +33,7 @@ pub mod time;
 pub mod token_secret;
 pub mod validation;
 pub mod volume;
+pub mod well_known;
 pub mod yaml;
 
 pub use decode::decode;

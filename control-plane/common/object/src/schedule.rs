@@ -124,7 +124,8 @@ impl Schedule {
         }
         let rule = match text.strip_prefix("@every ") {
             Some(every) => {
-                let wait = duration(every).ok_or_else(|| ScheduleError::Every(every.to_owned()))?;
+                let wait =
+                    crate::duration::parse(every).map_err(|_| ScheduleError::Every(every.to_owned()))?;
                 Rule::Every(Duration::from_secs(wait.as_secs().max(1)))
             }
             None if text.starts_with('@') => {
@@ -255,31 +256,6 @@ fn plain_number(text: &str) -> Result<u32, ScheduleError> {
         Ok(number) => u32::try_from(number).map_err(|_| ScheduleError::Number(text.to_owned())),
         Err(_) => Err(ScheduleError::Number(text.to_owned())),
     }
-}
-
-/// Parses a Go duration: `1h30m`, `1.5h`, `90s`. Negative ones become zero.
-fn duration(text: &str) -> Option<Duration> {
-    const UNITS: &[(&str, f64)] =
-        &[("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-    let negative = text.starts_with('-');
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest == "0" {
-        return Some(Duration::ZERO);
-    }
-    if rest.is_empty() {
-        return None;
-    }
-    let mut seconds = 0.0;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (digits, tail) = rest.split_at(end);
-        let amount: f64 = digits.parse().ok()?;
-        let end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(end);
-        seconds += amount * UNITS.iter().find(|(name, _)| *name == unit)?.1;
-        rest = tail;
-    }
-    if negative { Some(Duration::ZERO) } else { Duration::try_from_secs_f64(seconds).ok() }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const SIGNED: (&str, &str) = ("kube-public", "cluster-info");
 
 /// Starts the controller that deletes expired tokens.
 pub(crate) fn start_cleaner(context: &Context) {
-    let secrets = context.informers.secrets_of_type(plan::TYPE);
+    let secrets = context.informers.secrets_of_type(skep_object::well_known::BOOTSTRAP_TOKEN);
     let queue = Queue::default();
     enqueue(&secrets, &queue, |change| {
         token_secret(change).map(|secret| Key::of(secret)).into_iter().collect()
@@ -31,7 +31,7 @@ pub(crate) fn start_cleaner(context: &Context) {
 
 /// Starts the controller that signs `cluster-info`.
 pub(crate) fn start_signer(context: &Context) {
-    let secrets = context.informers.secrets_of_type(plan::TYPE);
+    let secrets = context.informers.secrets_of_type(skep_object::well_known::BOOTSTRAP_TOKEN);
     let (namespace, name) = SIGNED;
     let published = Informer::start(
         context.client("kube-controller-manager"),

@@ -3,11 +3,10 @@
 use base64::{Engine, engine::general_purpose::STANDARD, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
+use skep_object::well_known::BOOTSTRAP_TOKEN;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Type of the token Secrets.
-pub(super) const TYPE: &str = "bootstrap.kubernetes.io/token";
 /// Prefix of the Secrets' names, followed by the token id.
 const NAME_PREFIX: &str = "bootstrap-token-";
 /// The signed key of the ConfigMap.
@@ -22,7 +21,7 @@ fn field(secret: &Value, key: &str) -> Option<String> {
 
 /// Whether a Secret holds a bootstrap token.
 pub(super) fn is_token(secret: &Value) -> bool {
-    secret["type"] == TYPE
+    secret["type"] == BOOTSTRAP_TOKEN
 }
 
 /// Time until a token expires: zero if it has, `None` if it never does. A token with an invalid expiration counts as expired.
@@ -88,7 +87,7 @@ mod tests {
         for value in data.as_object_mut().unwrap().values_mut() {
             *value = STANDARD.encode(value.as_str().unwrap()).into();
         }
-        json!({"metadata": {"name": format!("{NAME_PREFIX}{id}")}, "type": TYPE, "data": data})
+        json!({"metadata": {"name": format!("{NAME_PREFIX}{id}")}, "type": BOOTSTRAP_TOKEN, "data": data})
     }
 
     #[test]

@@ -6,6 +6,7 @@ use serde_json::Value;
 use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};
 use skep_object::certificates::{Request, signers};
 use skep_object::conditions::is_ready;
+use skep_object::well_known::CONTROL_PLANE;
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -15,8 +16,6 @@ const DNS_GROUP: &str = "skep:dns";
 /// Names of the API server in every cluster. No node gets a certificate for the longer one or a name below it; the shorter one
 /// is only for a node of that name.
 const SERVER: (&str, &str) = ("kubernetes", "kubernetes.default");
-/// The label of the machines on which API servers run. Nodes are not allowed to set it themselves.
-const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 /// Names and addresses that belong to others than the requesting node.
 #[derive(Default)]

@@ -4,9 +4,9 @@ use crate::replicaset::pod_from;
 use crate::views::{Pod, PodMeta, controller_reference, scaled};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use skep_object::Meta;
 use skep_object::scheduling::RequiredNodeAffinity;
 use skep_object::taint::{Taint, Toleration, find_untolerated};
+use skep_object::{Meta, well_known};
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "DaemonSet";
@@ -19,15 +19,15 @@ const NODE_NAME: &str = "metadata.name";
 
 /// Taints that every daemon pod tolerates: key and effect (`AddOrUpdateDaemonPodTolerations`).
 const TOLERATED: [(&str, &str); 6] = [
-    ("node.kubernetes.io/not-ready", "NoExecute"),
-    ("node.kubernetes.io/unreachable", "NoExecute"),
-    ("node.kubernetes.io/disk-pressure", "NoSchedule"),
-    ("node.kubernetes.io/memory-pressure", "NoSchedule"),
-    ("node.kubernetes.io/pid-pressure", "NoSchedule"),
-    ("node.kubernetes.io/unschedulable", "NoSchedule"),
+    (well_known::NOT_READY, "NoExecute"),
+    (well_known::UNREACHABLE, "NoExecute"),
+    (well_known::DISK_PRESSURE, "NoSchedule"),
+    (well_known::MEMORY_PRESSURE, "NoSchedule"),
+    (well_known::PID_PRESSURE, "NoSchedule"),
+    (well_known::UNSCHEDULABLE, "NoSchedule"),
 ];
 /// Tolerated by pods in the host network only.
-const TOLERATED_BY_HOST: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
+const TOLERATED_BY_HOST: (&str, &str) = (well_known::NETWORK_UNAVAILABLE, "NoSchedule");
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

@@ -4,7 +4,7 @@ use crate::views::scaled;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
-use skep_object::Meta;
+use skep_object::{Meta, well_known};
 use std::collections::BTreeMap;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -15,7 +15,7 @@ pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
 pub(super) const ROLLBACK: &str = "deprecated.deployment.rollback.to";
 /// Annotations of a Deployment that are not copied to its ReplicaSets.
 pub(super) const NOT_COPIED: &[&str] =
-    &["kubectl.kubernetes.io/last-applied-configuration", REVISION, REVISION_HISTORY, DESIRED, MAX, ROLLBACK];
+    &[well_known::LAST_APPLIED, REVISION, REVISION_HISTORY, DESIRED, MAX, ROLLBACK];
 pub(super) const HASH_LABEL: &str = "pod-template-hash";
 
 pub(super) type Annotations = BTreeMap<String, String>;

@@ -1,9 +1,10 @@
 //! The Service `kube-dns` and its EndpointSlices: a pure function of the nodes.
 
 use super::ClusterDns;
-use crate::endpointslice::{MANAGER, Plan, SERVICE, Slice, ZONE};
+use crate::endpointslice::{Plan, Slice};
 use crate::views::controller_reference;
 use serde_json::{Value, json};
+use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -198,7 +199,7 @@ fn distribute(
 
 fn slice(dns: &ClusterDns, service: &Value, family: &str, endpoints: Vec<Value>) -> Value {
     let mut labels: BTreeMap<&str, &str> = LABELS.into();
-    labels.extend([(SERVICE, NAME), (MANAGER, MANAGED_BY)]);
+    labels.extend([(SERVICE_NAME, NAME), (SLICE_MANAGED_BY, MANAGED_BY)]);
     let uid = service.pointer("/metadata/uid").and_then(Value::as_str).unwrap_or_default();
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",

@@ -4,17 +4,15 @@ use super::plan::{Group, Plan, Slice, group_of, identity, same_list};
 use crate::subsets::{MAX, read, repack};
 use crate::views::controller_reference;
 use serde_json::{Map, Value, json};
+use skep_object::well_known;
+use skep_object::well_known::{SERVICE_NAME, SKIP_MIRROR, SLICE_MANAGED_BY};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 pub(super) const MANAGED_BY: &str = "endpointslicemirroring-controller.k8s.io";
-const SERVICE: &str = "kubernetes.io/service-name";
-const MANAGER: &str = "endpointslice.kubernetes.io/managed-by";
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Annotations that describe the Endpoints object itself and are not copied.
-const OWN_ANNOTATIONS: &[&str] =
-    &["endpoints.kubernetes.io/last-change-trigger-time", "kubectl.kubernetes.io/last-applied-configuration"];
+const OWN_ANNOTATIONS: &[&str] = &[well_known::LAST_CHANGE_TRIGGER_TIME, well_known::LAST_APPLIED];
 
 /// The actions to take, and the addresses left out.
 #[derive(Debug, Default, PartialEq)]
@@ -29,7 +27,7 @@ pub(super) struct Mirror {
 /// Whether Endpoints are mirrored: not if they are a leader election lock or have the label that disables it.
 pub(super) fn should_mirror(endpoints: &Value) -> bool {
     let meta = &endpoints["metadata"];
-    meta["labels"][SKIP] != "true" && meta["annotations"].get(LEADER).is_none()
+    meta["labels"][SKIP_MIRROR] != "true" && meta["annotations"].get(LEADER).is_none()
 }
 
 /// Computes the slices: one for each subset and family.
@@ -105,8 +103,8 @@ fn slice(endpoints: &Value, (family, ports): &Group, addresses: Vec<Value>) -> V
     let text = |key: &str| meta[key].as_str().unwrap_or_default();
     let map = |key: &str| meta[key].as_object().cloned().unwrap_or_default();
     let mut labels = map("labels");
-    labels.insert(SERVICE.into(), text("name").into());
-    labels.insert(MANAGER.into(), MANAGED_BY.into());
+    labels.insert(SERVICE_NAME.into(), text("name").into());
+    labels.insert(SLICE_MANAGED_BY.into(), MANAGED_BY.into());
     let annotations: Map<String, Value> =
         map("annotations").into_iter().filter(|(key, _)| !OWN_ANNOTATIONS.contains(&key.as_str())).collect();
     json!({
@@ -246,7 +244,7 @@ mod tests {
     #[test]
     fn locks_and_endpoints_with_the_skip_label_are_not_mirrored() {
         assert!(should_mirror(&endpoints(json!([]))));
-        assert!(!should_mirror(&json!({"metadata": {"labels": {SKIP: "true"}}})));
+        assert!(!should_mirror(&json!({"metadata": {"labels": {SKIP_MIRROR: "true"}}})));
         assert!(!should_mirror(&json!({"metadata": {"annotations": {LEADER: "{}"}}})));
     }
 }

@@ -18,18 +18,16 @@ use serde_json::json;
 use skep_client::{
     Change, Client, Collection, DeleteOptions, Informer, Recorder, Reference, WriteOptions, typed,
 };
+use skep_object::well_known;
+use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
 use skep_object::{LabelSelector, Object, Status};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use topology::{Capacity, set_hints, shares};
 
-pub(crate) const SERVICE: &str = "kubernetes.io/service-name";
-pub(crate) const MANAGER: &str = "endpointslice.kubernetes.io/managed-by";
-pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
 /// Annotations that request topology hints; the first is deprecated and takes precedence.
-const TOPOLOGY_MODE: [&str; 2] =
-    ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
+const TOPOLOGY_MODE: [&str; 2] = [well_known::TOPOLOGY_AWARE_HINTS, well_known::TOPOLOGY_MODE];
 /// Delay before a Service with a pod on an unknown node is reconciled again.
 const NODE_RETRY: Duration = Duration::from_secs(1);
 
@@ -213,8 +211,8 @@ impl Controller {
 
 /// The EndpointSlices of a Service that a controller manages.
 pub(crate) fn slices_of(slices: &Informer, key: &Key, manager: &str) -> Vec<Slice> {
-    let own = slices.labelled(&key.namespace, SERVICE, &key.name).into_iter().filter(|slice| {
-        slice.meta().labels.get(MANAGER).is_some_and(|m| **m == *manager) && !slice.meta().deleting()
+    let own = slices.labelled(&key.namespace, SERVICE_NAME, &key.name).into_iter().filter(|slice| {
+        slice.meta().labels.get(SLICE_MANAGED_BY).is_some_and(|m| **m == *manager) && !slice.meta().deleting()
     });
     own.map(|slice| Slice { name: slice.meta().name.to_string(), tree: slice.value() }).collect()
 }
@@ -222,8 +220,11 @@ pub(crate) fn slices_of(slices: &Informer, key: &Key, manager: &str) -> Vec<Slic
 /// Queues the Service of each changed EndpointSlice that `manager` manages.
 pub(crate) fn enqueue_services_of_slices(slices: &Informer, queue: &Queue, manager: &'static str) {
     enqueue(slices, queue, move |change| {
-        let slice = change.latest().filter(|s| s.meta().labels.get(MANAGER).is_some_and(|m| **m == *manager));
-        let service = slice.and_then(|s| Some(Key::new(&s.meta().namespace, s.meta().labels.get(SERVICE)?)));
+        let slice = change
+            .latest()
+            .filter(|s| s.meta().labels.get(SLICE_MANAGED_BY).is_some_and(|m| **m == *manager));
+        let service =
+            slice.and_then(|s| Some(Key::new(&s.meta().namespace, s.meta().labels.get(SERVICE_NAME)?)));
         service.into_iter().collect()
     });
 }

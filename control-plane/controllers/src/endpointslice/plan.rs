@@ -5,6 +5,7 @@ use crate::trigger_times;
 use crate::views::{Pod, controller_reference};
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_object::well_known;
 use std::collections::{BTreeMap, HashMap};
 
 /// `maxEndpointsPerSlice`.
@@ -210,8 +211,8 @@ pub(super) fn same_list(a: &Value, b: &Value) -> bool {
 fn slice(service: &Service, (family, ports): &Group, endpoints: Vec<Value>) -> Value {
     let meta = &service.metadata;
     let mut labels = service.labels();
-    labels.insert("kubernetes.io/service-name".into(), (*meta.name).into());
-    labels.insert("endpointslice.kubernetes.io/managed-by".into(), MANAGED_BY.into());
+    labels.insert(well_known::SERVICE_NAME.into(), (*meta.name).into());
+    labels.insert(well_known::SLICE_MANAGED_BY.into(), MANAGED_BY.into());
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {

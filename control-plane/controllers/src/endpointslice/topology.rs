@@ -1,18 +1,18 @@
 //! Topology hints for Services with the annotation `service.kubernetes.io/topology-mode: Auto` (KEP-2433): each zone gets a share of
 //! the endpoints that corresponds to its share of the processors, from its own endpoints as far as possible.
 
-use super::ZONE;
 use super::plan::{Desired, Slice, identity};
 use serde_json::{Value, json};
-use skep_object::Object;
 use skep_object::conditions::is_ready;
 use skep_object::scheduling::quantities;
+use skep_object::well_known::ZONE;
+use skep_object::{Object, well_known};
 use std::collections::{BTreeMap, HashMap};
 
 /// How much more than its share an endpoint may get.
 const OVERLOAD: f64 = 0.2;
 /// Nodes with these labels do not count.
-const EXCLUDED: [&str; 2] = ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
+const EXCLUDED: [&str; 2] = [well_known::CONTROL_PLANE, "node-role.kubernetes.io/master"];
 
 /// What a node contributes to its zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

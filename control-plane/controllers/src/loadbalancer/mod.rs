@@ -5,7 +5,6 @@ mod model;
 mod plan;
 
 use crate::Context;
-use crate::endpointslice::SERVICE;
 use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, work};
 use jiff::Timestamp;
 use model::{Cluster, MANAGER, Node, Service, nodes_of_endpoints};
@@ -14,6 +13,7 @@ use plan::{Decision, Problem, plan};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, Recorder, Reference, WriteOptions};
 use skep_object::load_balancer::{NodePorts, PORTS, read_ports, render_ports};
+use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Object, Status};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -75,7 +75,7 @@ fn note(services: &Services, old: Option<&Object>, new: Option<&Object>) -> bool
 
 /// Whether the addresses of the Service depend on its endpoints.
 fn follows_endpoints(services: &Services, slice: &Object) -> bool {
-    let Some(name) = slice.meta().labels.get(SERVICE) else { return false };
+    let Some(name) = slice.meta().labels.get(SERVICE_NAME) else { return false };
     let key = Key::new(&slice.meta().namespace, name);
     services.lock().get(&key).is_some_and(|(_, service)| service.is_balanced && service.is_local)
 }
@@ -186,7 +186,7 @@ impl Controller {
         }
         let local = services.iter().filter(|(_, service)| service.is_balanced && service.is_local);
         let endpoints = local.map(|(key, _)| {
-            let slices = self.slices.labelled(&key.namespace, SERVICE, &key.name);
+            let slices = self.slices.labelled(&key.namespace, SERVICE_NAME, &key.name);
             let slices: Vec<Value> = slices.iter().map(|slice| slice.value()).collect();
             (key.clone(), nodes_of_endpoints(&slices))
         });

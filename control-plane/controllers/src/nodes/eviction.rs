@@ -255,9 +255,9 @@ pub(crate) async fn evict(
 
 #[cfg(test)]
 mod tests {
-    use super::super::taints::UNREACHABLE;
     use super::*;
     use crate::testing::Api;
+    use skep_object::well_known::UNREACHABLE;
 
     fn toleration(value: serde_json::Value) -> Toleration {
         serde_json::from_value(value).unwrap()

@@ -7,6 +7,7 @@ use crate::{Context, views};
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Collection, DeleteOptions, Informer, Patch, WriteOptions};
 use skep_object::conditions::is_ready;
+use skep_object::well_known::OUT_OF_SERVICE;
 use skep_object::{Object, Status};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,8 +21,6 @@ const PERIOD: Duration = Duration::from_secs(20);
 const QUARANTINE: Duration = Duration::from_secs(40);
 /// Maximum number of finished pods; evicted ones are deleted first, then the oldest (`--terminated-pod-gc-threshold`).
 const FINISHED_MAX: usize = 12_500;
-/// Taint of a node that was shut down permanently.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 struct Controller {
     client: Arc<dyn Client>,

@@ -4,20 +4,18 @@ use super::zones::Eviction;
 use crate::views::{self, Condition};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-
-pub(super) const NOT_READY: &str = "node.kubernetes.io/not-ready";
-pub(super) const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+use skep_object::well_known;
+use skep_object::well_known::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
 
 /// Conditions with the status and key of the `NoSchedule` taint that they cause.
 const TAINTS: &[(&str, &str, &str)] = &[
     ("Ready", "False", NOT_READY),
     ("Ready", "Unknown", UNREACHABLE),
-    ("MemoryPressure", "True", "node.kubernetes.io/memory-pressure"),
-    ("DiskPressure", "True", "node.kubernetes.io/disk-pressure"),
-    ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
-    ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
+    ("MemoryPressure", "True", well_known::MEMORY_PRESSURE),
+    ("DiskPressure", "True", well_known::DISK_PRESSURE),
+    ("PIDPressure", "True", well_known::PID_PRESSURE),
+    ("NetworkUnavailable", "True", well_known::NETWORK_UNAVAILABLE),
 ];
-const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
 /// Whether this is a taint of a node that is not ready, which evicts its pods.
 pub(super) fn is_not_ready_taint(key: &str, effect: &str) -> bool {

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use plan::{ServiceCidr, can_be_deleted};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, Recorder, Reference, WriteOptions};
-use skep_object::labels::OF_SERVICES;
+use skep_object::well_known::{OF_SERVICES, SERVICE_CIDR_FINALIZER};
 use skep_object::{Object, Status};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use std::time::Duration;
 const ACCOUNT: &str = "service-cidrs-controller";
 /// Component in events and field manager.
 const NAME: &str = "service-cidr-controller";
-const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 /// How long after its deletion a ServiceCIDR is kept at least, so that API servers stop using it before (`deletionGracePeriod`).
 const GRACE: Duration = Duration::from_secs(10);
 
@@ -88,13 +87,13 @@ impl Controller {
     /// Adds or removes the finalizer.
     async fn set_finalizer(&self, object: &Object, wanted: bool) -> Result<(), Status> {
         let mut finalizers: Vec<&str> = object.meta().finalizers.iter().map(|name| &**name).collect();
-        if finalizers.contains(&FINALIZER) == wanted {
+        if finalizers.contains(&SERVICE_CIDR_FINALIZER) == wanted {
             return Ok(());
         }
         if wanted {
-            finalizers.push(FINALIZER);
+            finalizers.push(SERVICE_CIDR_FINALIZER);
         } else {
-            finalizers.retain(|name| *name != FINALIZER);
+            finalizers.retain(|name| *name != SERVICE_CIDR_FINALIZER);
         }
         let revision = object.revision().to_string();
         let patch =
@@ -193,16 +192,16 @@ mod tests {
         api.put("servicecidrs", range(&["example.com/f"], None));
         controller(&api).await.reconcile(&Key::new("", "r")).await.unwrap();
         let stored = stored(&api).await;
-        assert_eq!(stored["metadata"]["finalizers"], json!(["example.com/f", FINALIZER]));
+        assert_eq!(stored["metadata"]["finalizers"], json!(["example.com/f", SERVICE_CIDR_FINALIZER]));
         assert_eq!(stored["status"]["conditions"][0]["status"], "True");
     }
 
     #[tokio::test]
     async fn of_two_equal_service_cidrs_in_use_only_one_can_be_deleted() {
         let api = Api::start();
-        let mut other = range(&[FINALIZER], None);
+        let mut other = range(&[SERVICE_CIDR_FINALIZER], None);
         other["metadata"]["name"] = "other".into();
-        api.put("servicecidrs", range(&[FINALIZER], Some("2026-01-01T00:00:00Z")));
+        api.put("servicecidrs", range(&[SERVICE_CIDR_FINALIZER], Some("2026-01-01T00:00:00Z")));
         api.put("servicecidrs", other.clone());
         let labels = json!({OF_SERVICES.0: OF_SERVICES.1});
         api.put("ipaddresses", json!({"metadata": {"name": "10.0.0.9", "labels": labels}}));
@@ -216,7 +215,7 @@ mod tests {
     #[tokio::test]
     async fn a_deleted_service_cidr_is_kept_while_services_use_it() {
         let api = Api::start();
-        api.put("servicecidrs", range(&[FINALIZER], Some("2026-01-01T00:00:00Z")));
+        api.put("servicecidrs", range(&[SERVICE_CIDR_FINALIZER], Some("2026-01-01T00:00:00Z")));
         let labels = json!({OF_SERVICES.0: OF_SERVICES.1});
         api.put("ipaddresses", json!({"metadata": {"name": "10.0.0.9", "labels": labels}}));
         controller(&api).await.reconcile(&Key::new("", "r")).await.unwrap();
@@ -228,6 +227,6 @@ mod tests {
         .await
         .unwrap();
         controller(&api).await.reconcile(&Key::new("", "r")).await.unwrap();
-        assert!(!stored(&api).await["metadata"]["finalizers"].to_string().contains(FINALIZER));
+        assert!(!stored(&api).await["metadata"]["finalizers"].to_string().contains(SERVICE_CIDR_FINALIZER));
     }
 }

@@ -6,22 +6,16 @@ use serde_json::{Value, json};
 use skep_object::validation::resources::quantity;
 use skep_object::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch, volume_mode};
 use skep_object::volume::names_class;
+use skep_object::well_known::{
+    BIND_COMPLETED, BOUND_BY_CONTROLLER, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE,
+};
 use skep_object::{Object, Quantity};
 
-/// Annotation of a claim that was bound completely.
-pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Annotation of an object that was bound by this controller and not by its creator.
-pub(super) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Annotation with the node that the scheduler selected for the first consumer.
-pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Annotations with the provisioner for a claim, current and beta.
 pub(super) const PROVISIONER: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
-/// Annotation of a volume with the provisioner that created it and will delete it.
-pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Annotation of a volume that was enlarged, with the size that its file system still has.
 const FORMER_SIZE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
-const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 /// Reason of the event about a claim that no pod uses yet.
 pub(super) const FIRST_CONSUMER: &str = "WaitForFirstConsumer";
 

@@ -5,7 +5,7 @@ use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use serde_json::Value;
 use skep_client::{Client, ClientExt, Collection, ListOptions, WriteOptions};
-use skep_object::{Object, Status};
+use skep_object::{Object, Status, well_known};
 use std::sync::Arc;
 
 /// A kind of protected objects.
@@ -16,12 +16,12 @@ struct Protected {
 }
 
 const CLAIMS: Protected =
-    Protected { controller: "pvc-protection-controller", finalizer: "kubernetes.io/pvc-protection" };
+    Protected { controller: "pvc-protection-controller", finalizer: well_known::PVC_PROTECTION };
 const VOLUMES: Protected =
-    Protected { controller: "pv-protection-controller", finalizer: "kubernetes.io/pv-protection" };
+    Protected { controller: "pv-protection-controller", finalizer: well_known::PV_PROTECTION };
 const CLASSES: Protected = Protected {
     controller: "volumeattributesclass-protection-controller",
-    finalizer: "kubernetes.io/vac-protection",
+    finalizer: well_known::VAC_PROTECTION,
 };
 
 /// Whether a pod may have claims. Most have none, and need not be parsed.

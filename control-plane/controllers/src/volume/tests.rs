@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use skep_client::{Client, Collection, DeleteOptions, Recorder};
 use skep_object::Object;
 use skep_object::volume::matching::NodeRef;
+use skep_object::well_known::{BOUND_BY_CONTROLLER, PROVISIONED_BY, SELECTED_NODE};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

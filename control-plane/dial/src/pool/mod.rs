@@ -29,11 +29,11 @@ const CLEANING: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug)]
 pub struct Destination {
     /// Its address, and the pod that has it: another pod may get the same address.
-    pub(crate) endpoint: Endpoint,
+    pub endpoint: Endpoint,
     /// The name that its certificate must have.
-    pub(crate) name: ServerName<'static>,
+    pub name: ServerName<'static>,
     /// The authorities that this server trusts, and its own certificate.
-    pub(crate) tls: Arc<ClientConfig>,
+    pub tls: Arc<ClientConfig>,
 }
 
 impl PartialEq for Destination {

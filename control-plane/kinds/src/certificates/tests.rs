@@ -1,6 +1,7 @@
 use super::*;
 use crate::testing::{complete, context, messages, now};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
+use skep_object::certificates::expiry_of_chain;
 
 /// A request as clients send it: PEM in base64.
 fn csr(common_name: &str, organization: &str, names: &[&str]) -> String {

@@ -7,6 +7,7 @@ use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_label, dns1123_subdomain, path_segment};
 use skep_object::validation::{At, Errors, IMMUTABLE, port_number, selector, text};
+use skep_object::well_known::INGRESS_CLASS;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -135,8 +136,6 @@ fn ip_block(errors: &mut Errors, at: &At<'_, '_>) {
 #[derive(Debug, Default)]
 pub struct Ingress;
 
-/// The annotation that `ingressClassName` replaces.
-const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// Sequences that the path of an Ingress must not contain.
 const NOT_IN_PATH: &[&str] = &["//", "/./", "/../", "%2f", "%2F"];
 /// Sequences that the path of an Ingress must not end with.
@@ -184,9 +183,9 @@ impl Strategy for Ingress {
         let root = At::root(object);
         let (metadata, spec) = (root.get("metadata"), root.get("spec"));
         let (class, annotations) = (spec.get("ingressClassName"), metadata.get("annotations"));
-        let annotation = annotations.get(CLASS_ANNOTATION);
+        let annotation = annotations.get(INGRESS_CLASS);
         if annotation.present() && class.present() && annotation.text() != class.text() {
-            let path = skep_object::Path::new("annotations").child(CLASS_ANNOTATION);
+            let path = skep_object::Path::new("annotations").child(INGRESS_CLASS);
             let why = "must match `ingressClassName` when both are specified";
             errors.push(FieldError::invalid(path, annotation.json(), why));
         }

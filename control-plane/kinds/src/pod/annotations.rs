@@ -5,9 +5,9 @@ use super::spec::for_each_container;
 use crate::placement;
 use serde_json::{Value, json};
 use skep_object::FieldError;
-use skep_object::labels::DELETION_COST;
 use skep_object::pod::refs::MIRROR;
 use skep_object::validation::{At, Errors, same, text};
+use skep_object::well_known::DELETION_COST;
 use std::collections::BTreeSet;
 
 /// Annotation with the AppArmor profile of a container, before its name.

@@ -3,22 +3,17 @@
 use crate::warnings::{address, fraction};
 use skep_object::budget::MAX_MESSAGES;
 use skep_object::validation::At;
+use skep_object::well_known;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Deprecated node labels and their replacements.
 const OLD_LABELS: [(&str, &str); 7] = [
-    ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
-    ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
+    (well_known::BETA_ARCH, "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
+    (well_known::BETA_OS, "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
+    (well_known::BETA_REGION, "deprecated since v1.17; use \"topology.kubernetes.io/region\" instead"),
+    (well_known::BETA_ZONE, "deprecated since v1.17; use \"topology.kubernetes.io/zone\" instead"),
     (
-        "failure-domain.beta.kubernetes.io/region",
-        "deprecated since v1.17; use \"topology.kubernetes.io/region\" instead",
-    ),
-    (
-        "failure-domain.beta.kubernetes.io/zone",
-        "deprecated since v1.17; use \"topology.kubernetes.io/zone\" instead",
-    ),
-    (
-        "beta.kubernetes.io/instance-type",
+        well_known::BETA_INSTANCE_TYPE,
         "deprecated since v1.17; use \"node.kubernetes.io/instance-type\" instead",
     ),
     ("app.kubernetes.io/created-by", "deprecated since v1.9"),

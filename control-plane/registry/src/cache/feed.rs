@@ -3,6 +3,7 @@
 use super::live::Live;
 use super::resource::Loaded;
 use super::{Cache, Caches, REGISTRY};
+use skep_base::Backoff;
 use skep_object::GroupResource;
 use skep_store::{Event, StoreError, WatchEnd, WatchItem, Watcher, prefix_end};
 use std::collections::HashMap;
@@ -93,7 +94,7 @@ pub(super) async fn follow(weak: Weak<Caches>, mut watcher: Watcher) {
 
 /// Loads the caches again, with retries; `None` if they were dropped.
 async fn reload(caches: &Weak<Caches>) -> Option<Watcher> {
-    let mut pause = Duration::from_millis(100);
+    let mut delays = Backoff::new(Duration::from_millis(100), MAX_PAUSE).delays();
     loop {
         match caches.upgrade()?.load() {
             Ok(watcher) => return Some(watcher),
@@ -102,7 +103,6 @@ async fn reload(caches: &Weak<Caches>) -> Option<Watcher> {
                 "cannot reload the watch cache, so lists and watches are outdated; retrying"
             ),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(MAX_PAUSE);
+        tokio::time::sleep(delays.failed()).await;
     }
 }

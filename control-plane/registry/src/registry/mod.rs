@@ -18,7 +18,6 @@ mod versions;
 mod watch;
 mod write;
 
-use crate::selection::Selection;
 pub use apply::Configuration;
 pub use continue_token::Token;
 pub use continue_token::status_value;

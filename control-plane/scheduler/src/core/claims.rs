@@ -7,13 +7,9 @@ use skep_object::selector::{NodeTerm, Requirement};
 use skep_object::validation::resources::quantity;
 use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
+use skep_object::well_known::{BIND_COMPLETED, NO_PROVISIONER, SELECTED_NODE};
 use skep_object::{LabelSelector, Meta, Quantity};
 
-const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Annotation of a claim: the node of its first consumer, for which a volume is provisioned.
-pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// StorageClasses with this provisioner only use existing PersistentVolumes.
-const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 const NO_VOLUMES: &str = "node(s) didn't find available persistent volumes to bind";
 
 /// Node selector terms of a volume, of which one must match; `None` if every node can access it.

@@ -3,13 +3,14 @@
 use super::model::{ImageId, Labels, Node, Pod};
 use super::plugins::limits::CsiState;
 use super::resources::Resources;
+use skep_object::well_known;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 /// Labels of a node's region; the deprecated one takes precedence, as upstream (`GetZoneKey`).
-pub const REGION: [&str; 2] = ["failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"];
+pub const REGION: [&str; 2] = [well_known::BETA_REGION, well_known::REGION];
 /// Labels of a node's zone, likewise.
-pub const ZONE: [&str; 2] = ["failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"];
+pub const ZONE: [&str; 2] = [well_known::BETA_ZONE, well_known::ZONE];
 
 /// Region and zone, empty where the node has none.
 type Zone = [Box<str>; 2];

@@ -3,11 +3,9 @@
 //! Objects are decoded to partial structs and stored in a compact form.
 
 use serde::{Deserialize, Serialize};
+use skep_object::well_known::SERVICE_NAME;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-
-/// Label of a slice with the name of its Service (discovery/v1 `LabelServiceName`).
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

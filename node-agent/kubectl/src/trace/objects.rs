@@ -5,10 +5,8 @@ use super::service::{self, ServicePort, ServiceView};
 use anyhow::{Context as _, Result, anyhow};
 use serde_json::Value;
 use skep_client::{Client as _, ClientExt as _, Collection, HttpClient, ListOptions};
+use skep_object::well_known::SERVICE_NAME;
 use std::net::IpAddr;
-
-/// Label of EndpointSlices with the name of their Service.
-const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// The objects of a cluster.
 pub(super) struct Objects<'a>(pub(super) &'a HttpClient);

@@ -15,7 +15,7 @@ use crate::machine::Level;
 use crate::pod::observed::State;
 use crate::pod::rules;
 use crate::pod::sandbox::{self, id};
-use crate::pressure::{Condition, EVICTED, NodePressure};
+use crate::pressure::{Condition, EVICTED};
 use crate::workers::Pods;
 use crate::workers::admission::{has_released_volumes, has_terminated};
 use crate::workers::worker::{Message, Termination};

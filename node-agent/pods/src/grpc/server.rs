@@ -11,7 +11,6 @@ use std::future::ready;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream};
 use tonic::body::Body;
 use tonic::server::Grpc;
@@ -24,8 +23,6 @@ pub type HttpRequest = http::Request<Incoming>;
 /// An encoded response.
 pub type HttpResponse = http::Response<Body>;
 
-/// Delay before connections are accepted again after an error.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 /// How many bytes of a connection are buffered in each direction.
 const BUFFER: usize = 64 << 10;
 
@@ -47,16 +44,8 @@ where
     F: Future<Output = HttpResponse> + Send + 'static,
 {
     loop {
-        match listener.accept().await {
-            Ok((client, _)) => {
-                tokio::spawn(connection(client, service.clone()));
-            }
-            Err(error) => {
-                // Probably out of file descriptors.
-                tracing::warn!(%error, "cannot accept a connection of a plugin; retrying");
-                tokio::time::sleep(ACCEPT_RETRY).await;
-            }
-        }
+        let (client, _) = skep_base::accept(|| listener.accept()).await;
+        tokio::spawn(connection(client, service.clone()));
     }
 }
 

@@ -9,8 +9,7 @@ use crate::devices::core::memory::{MEMORY, Sizes};
 use crate::devices::manager::Assignments;
 use crate::eviction::core::Signal;
 use crate::eviction::core::thresholds::Policy;
-use crate::machine::cpu_set::CpuSet;
-use crate::machine::{available_huge_pages, capacity, meminfo, read};
+use crate::machine::{available_huge_pages, meminfo, read};
 use crate::node::core::health::{Health, conditions, of_runtime};
 use crate::node::core::registration::Registration;
 use crate::pod::admit::NodeView;
@@ -24,7 +23,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::{ClientExt, Collection, Patch, Severity, WriteOptions};
 use skep_network::Network;
-use skep_object::{Quantity, Status, declared_features};
+use skep_object::{Quantity, Status, declared_features, well_known};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -214,11 +213,11 @@ impl NodeObject {
     /// Labels that the agent detects.
     fn labels(&self) -> [(&str, &str); 5] {
         [
-            ("kubernetes.io/hostname", &self.node.name),
-            ("kubernetes.io/os", "linux"),
-            ("kubernetes.io/arch", ARCH),
-            ("beta.kubernetes.io/os", "linux"),
-            ("beta.kubernetes.io/arch", ARCH),
+            (well_known::HOSTNAME, &self.node.name),
+            (well_known::OS, "linux"),
+            (well_known::ARCH, ARCH),
+            (well_known::BETA_OS, "linux"),
+            (well_known::BETA_ARCH, ARCH),
         ]
     }
 
@@ -281,7 +280,7 @@ impl NodeObject {
             "apiVersion": "v1", "kind": "Node",
             "metadata": {
                 "name": self.node.name, "labels": self.registration.labels(&self.labels()),
-                "annotations": {"volumes.kubernetes.io/controller-managed-attach-detach": "true"},
+                "annotations": {well_known::CONTROLLER_MANAGED_ATTACH: "true"},
             },
             "spec": self.registration.spec(),
             "status": self.status(&first, &Value::Null, &[]),
@@ -478,7 +477,7 @@ fn new_lease(node: &Value, now: &str) -> Value {
 /// Whether a Node has the labels by which pods for other processors or systems are kept away.
 fn has_platform(node: &Value) -> bool {
     let labels = &node["metadata"]["labels"];
-    labels["kubernetes.io/os"] == "linux" && labels["kubernetes.io/arch"] == ARCH
+    labels[well_known::OS] == "linux" && labels[well_known::ARCH] == ARCH
 }
 
 /// Adds the features of the runtime. Without an answer, those that the node reported before stay.
@@ -535,6 +534,8 @@ fn without_heartbeat(status: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::capacity;
+    use crate::machine::cpu_set::CpuSet;
 
     #[test]
     fn retries_become_rare_and_do_not_come_in_step() {

@@ -7,6 +7,7 @@ use super::resources::is_extended_resource;
 use super::sysctl::{self, SysctlPattern};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
+use skep_object::pod::refs;
 use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests, quantities};
 use skep_object::taint::{Taint, Toleration, find_untolerated};
 use std::collections::{BTreeMap, HashMap};
@@ -155,7 +156,7 @@ pub fn is_static(pod: &Pod) -> bool {
 
 /// Whether a pod is the API object (mirror pod) of a static pod.
 pub fn is_mirror(pod: &Pod) -> bool {
-    pod.metadata.annotations.as_ref().is_some_and(|a| a.contains_key("kubernetes.io/config.mirror"))
+    pod.metadata.annotations.as_ref().is_some_and(|a| a.contains_key(refs::MIRROR))
 }
 
 /// Whether a pod is critical: static, mirror or of system priority.

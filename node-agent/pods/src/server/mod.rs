@@ -147,10 +147,7 @@ impl Server {
     async fn run(self, listener: TcpListener, tls: Arc<Tls>) {
         tokio::spawn(tls.clone().follow());
         loop {
-            let Ok((stream, client)) = listener.accept().await else {
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-                continue;
-            };
+            let (stream, client) = skep_base::accept(|| listener.accept()).await;
             let (this, tls) = (self.clone(), tls.acceptor());
             tokio::spawn(async move {
                 let _ = stream.set_nodelay(true);

@@ -1,7 +1,6 @@
 //! Order and time limits for pods when the machine shuts down.
 //! Source: kubelet `nodeshutdown/nodeshutdown_manager_linux.go`.
 
-use crate::pod::admit::Rejection;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Pod;
 use skep_object::duration;

@@ -6,12 +6,12 @@
 //! disk because of it.
 
 use crate::pod::allocation::{Actuated, FORMAT, PodRecord};
-use crate::record::{replace, write};
+use crate::record::replace;
 use parking_lot::Mutex;
-use serde::Serialize;
+use skep_base::file::Durability;
 use std::collections::HashMap;
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -115,7 +115,8 @@ impl Allocations {
 
     fn save(&self, uid: &str, file: &str, r: &PodRecord, is_synced: bool) {
         let path = self.dir.join(uid).join(file);
-        if let Err(error) = replace(&path, r, is_synced) {
+        let durability = if is_synced { Durability::OldOrNew } else { Durability::Unsynced };
+        if let Err(error) = replace(&path, r, durability) {
             // The pod keeps running; only after a restart the agent would see the old record.
             tracing::error!(path = %path.display(), %error, "cannot write allocated resources of a pod");
         }

@@ -8,9 +8,9 @@ use crate::pod::sandbox::id;
 use k8s_openapi::api::core::v1::Pod;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use skep_base::file::{self, Durability};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -100,12 +100,7 @@ impl SavedPods {
 
 /// Replaces a file atomically. Only root may read it: specs of pods may contain passwords.
 fn replace<T: Serialize>(path: &Path, record: &T) -> io::Result<()> {
-    let unfinished = path.with_extension("tmp");
-    let bytes = serde_json::to_vec(record)?;
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-    file.write_all(&bytes)?;
-    fs::rename(unfinished, path)
+    file::replace(path, &serde_json::to_vec(record)?, 0o600, Durability::Unsynced)
 }
 
 #[cfg(test)]

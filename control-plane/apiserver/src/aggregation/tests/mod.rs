@@ -136,7 +136,7 @@ impl Cluster {
         let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/v1alpha1.{group}");
         eventually(async || {
             let found = self.server.get(&path).await.body;
-            let condition = crate::conditions::find(&found, "Available")?.clone();
+            let condition = skep_object::conditions::find(&found, "Available")?.clone();
             (condition["status"] == status).then_some(condition)
         })
         .await

@@ -3,12 +3,11 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_api::expressions::identity::IdentityExpression;
+use skep_object::well_known::CREDENTIAL_ID;
 use skep_registry::request::UserInfo;
 
 /// Clock skew allowed for the start of the validity, in seconds.
 const LEEWAY: i64 = 60;
-/// The extra field with the id of a token.
-const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 /// A compiled expression with its text.
 pub(super) struct Expression {

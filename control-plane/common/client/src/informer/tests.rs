@@ -162,7 +162,7 @@ async fn a_watch_that_has_lasted_is_continued_without_delay() {
     assert_eq!(*script.watched_from.lock(), [Some(7); 4], "the collection is listed once");
     let started = script.watched_at.lock();
     // The clock of this test stands still while anything runs.
-    assert!(started.windows(2).all(|pair| pair[1] - pair[0] < silence + BACKOFF.0), "{started:?}");
+    assert!(started.windows(2).all(|pair| pair[1] - pair[0] < silence + BACKOFF.first), "{started:?}");
 }
 
 #[tokio::test(start_paused = true)]

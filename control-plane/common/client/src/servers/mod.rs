@@ -6,9 +6,10 @@ pub mod short_lived;
 use crate::{Client, Collection, HttpClient, Informer, ListOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_object::Object;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use skep_base::file::Durability;
+use skep_object::{Object, well_known};
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -124,18 +125,14 @@ fn load(file: &Path) -> io::Result<Vec<SocketAddr>> {
 
 /// Replaces the file atomically.
 fn save(file: &Path, document: &Document) -> io::Result<()> {
-    let temporary = file.with_extension("json.new");
-    let mut out = File::create(&temporary)?;
-    out.write_all(&serde_json::to_vec(document)?)?;
-    out.sync_data()?;
-    fs::rename(&temporary, file)
+    skep_base::file::replace(file, &serde_json::to_vec(document)?, 0o644, Durability::OldOrNew)
 }
 
 /// Whether an EndpointSlice belongs to the Service of the API servers.
 fn lists_api_servers(slice: &Object) -> bool {
     let (namespace, name) = SERVICE;
     let meta = slice.meta();
-    let service = meta.labels.get("kubernetes.io/service-name");
+    let service = meta.labels.get(well_known::SERVICE_NAME);
     &*meta.namespace == namespace && service.is_some_and(|service| &**service == name)
 }
 

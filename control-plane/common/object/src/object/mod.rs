@@ -7,8 +7,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use std::any::Any;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Why JSON is not a valid object.
 #[derive(Debug, thiserror::Error)]
@@ -48,11 +49,23 @@ pub enum View {
 /// Maximum number of cached conversions per object, the latest ones.
 const VIEWS_MAX: usize = 4;
 
-type CachedViews = Box<Mutex<Vec<(u64, View)>>>;
-
-/// Cached conversions, which live as long as the object. A clone starts without any.
+/// What was derived from one version of an object.
 #[derive(Default)]
-struct Views(OnceLock<CachedViews>);
+struct Derived {
+    conversions: Vec<(u64, View)>,
+    /// At most one value of each type.
+    decoded: Vec<Arc<dyn Any + Send + Sync>>,
+}
+
+/// Cached conversions and decoded values, which live as long as the object. A clone starts without any.
+#[derive(Default)]
+struct Views(OnceLock<Box<Mutex<Derived>>>);
+
+impl Views {
+    fn lock(&self) -> MutexGuard<'_, Derived> {
+        self.0.get_or_init(Box::default).lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Clone for Views {
     fn clone(&self) -> Self {
@@ -204,6 +217,29 @@ impl Object {
         Ok(serde_json::from_slice(&self.body)?)
     }
 
+    /// The value of type `T` that `derive` makes of this version. It is made once, and shared by all holders of the object.
+    pub fn derived<T: Any + Send + Sync>(&self, derive: impl FnOnce(&Object) -> T) -> Arc<T> {
+        let find =
+            |derived: &Derived| derived.decoded.iter().find(|one| one.is::<T>())?.clone().downcast().ok();
+        if let Some(known) = find(&self.views.lock()) {
+            return known;
+        }
+        // Without the lock, since `derive` may ask for another type. Of two threads that race, the first result is kept.
+        let new = Arc::new(derive(self));
+        let mut derived = self.views.lock();
+        find(&derived).unwrap_or_else(|| {
+            derived.decoded.push(new.clone());
+            new
+        })
+    }
+
+    /// Frees what [`Object::derived`] has kept, for a version that is replaced but stays in the history of watches.
+    pub fn forget_derived(&self) {
+        if self.views.0.get().is_some() {
+            self.views.lock().decoded = Vec::new();
+        }
+    }
+
     /// Whether the JSON contains a text, such as a field name in quotes, which never has escapes. This takes much less time than
     /// [`Object::read`], so it can rule out most objects first.
     pub fn contains(&self, text: &str) -> bool {
@@ -212,14 +248,13 @@ impl Object {
 
     /// The cached result of the conversion with this id.
     pub fn cached_conversion(&self, conversion: u64) -> Option<View> {
-        let kept = self.views.0.get()?.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.iter().find(|(id, _)| *id == conversion).map(|(_, view)| view.clone())
+        self.views.0.get()?;
+        self.views.lock().conversions.iter().find(|(id, _)| *id == conversion).map(|(_, view)| view.clone())
     }
 
     /// Caches the result of a conversion.
     pub fn cache_conversion(&self, conversion: u64, view: View) {
-        let mut kept =
-            self.views.0.get_or_init(CachedViews::default).lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = &mut self.views.lock().conversions;
         kept.retain(|(id, _)| *id != conversion);
         if kept.len() == VIEWS_MAX {
             kept.remove(0);
@@ -282,6 +317,17 @@ mod tests {
         let object = Object::from_value(pod(), 42, &[]).unwrap();
         assert_eq!(object.read::<Part<'_>>().unwrap().spec["nodeName"], "n1");
         assert!(object.read::<Vec<u8>>().is_err());
+    }
+
+    #[test]
+    fn a_value_is_derived_once_for_each_type() {
+        let object = Object::from_value(pod(), 42, &[]).unwrap();
+        let first = object.derived(|object| *object.derived(Object::revision) as u8);
+        assert!(Arc::ptr_eq(&first, &object.derived(|_| -> u8 { unreachable!() })));
+        assert_eq!(*object.derived(|_| 0_u64), 42);
+        assert_eq!(*object.at_revision(43).derived(Object::revision), 43);
+        object.forget_derived();
+        assert_eq!(*object.derived(|_| 1_u8), 1);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_client::{Change, Client, Collection, Informer, Patch, Recorder, WriteOptions};
 use skep_object::taint::Taint;
-use skep_object::{Meta, Object, Status};
+use skep_object::{Meta, Object, Status, well_known};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ const REPORTED: &[&str] = &["Ready", "MemoryPressure", "DiskPressure", "PIDPress
 /// Nodes with this label are not counted in the health of their zone.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 /// Zone and region labels, the current ones first.
-const ZONE: [&str; 2] = ["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"];
-const REGION: [&str; 2] = ["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"];
+const ZONE: [&str; 2] = [well_known::ZONE, well_known::BETA_ZONE];
+const REGION: [&str; 2] = [well_known::REGION, well_known::BETA_REGION];
 
 /// The fields read of each version of a Node.
 #[derive(Default, Deserialize)]

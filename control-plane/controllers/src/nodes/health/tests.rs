@@ -1,6 +1,6 @@
-use super::super::taints::UNREACHABLE;
 use super::*;
 use crate::testing::Api;
+use skep_object::well_known::UNREACHABLE;
 
 fn node(revision: u64, ready: &str, beat: &str) -> Object {
     let conditions: Vec<Value> = REPORTED

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::Meta;
-use skep_object::labels::DELETION_COST;
+use skep_object::well_known::DELETION_COST;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;

@@ -21,6 +21,7 @@ use skep_client::{
     Change, Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, WriteOptions,
 };
 use skep_object::conditions::is_ready;
+use skep_object::well_known::{CONTROLLER_MANAGED_ATTACH, OUT_OF_SERVICE};
 use skep_object::{Object, Status};
 use state::{AttachAttempt, State};
 use std::collections::{BTreeMap, HashSet};
@@ -30,10 +31,6 @@ use tokio::time::Instant;
 
 const NAME: &str = "attachdetach-controller";
 const FAILED: &str = "FailedAttachVolume";
-/// Annotation of nodes whose kubelet leaves attaching to this controller.
-const MANAGED: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
-/// Taint of a node that was shut down permanently.
-const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// How long a driver may take to attach a volume before that is reported.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before claims that are not bound are looked up again (`DesiredStateOfWorldPopulatorLoopSleepPeriod`).
@@ -355,7 +352,7 @@ fn read_node(name: &str, object: Option<&Arc<Object>>) -> Node {
     Node {
         name: name.to_owned(),
         exists: true,
-        managed: super::annotation(&tree, MANAGED).is_some(),
+        managed: super::annotation(&tree, CONTROLLER_MANAGED_ATTACH).is_some(),
         ready: is_ready(&tree),
         out_of_service: list("/spec/taints").iter().any(|taint| taint["key"] == OUT_OF_SERVICE),
         attached: list("/status/volumesAttached"),

@@ -10,7 +10,7 @@ fn volume(name: &str, modes: &[&str]) -> Value {
 }
 
 fn node(in_use: &[&str], ready: &str, taints: Value) -> Value {
-    json!({"metadata": {"name": "n1", "annotations": {MANAGED: "true"}}, "spec": {"taints": taints},
+    json!({"metadata": {"name": "n1", "annotations": {skep_object::well_known::CONTROLLER_MANAGED_ATTACH: "true"}}, "spec": {"taints": taints},
         "status": {"volumesInUse": in_use, "conditions": [{"type": "Ready", "status": ready}]}})
 }
 

@@ -8,7 +8,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use super::plan::SELECTED_NODE;
 use super::{claims, text, volumes};
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, work};
@@ -23,6 +22,7 @@ use skep_client::{
 };
 use skep_object::local_volumes::{self, render_requests};
 use skep_object::volume::class_of;
+use skep_object::well_known::SELECTED_NODE;
 use skep_object::{Object, Status};
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,15 +1,14 @@
 //! Nodes, claims and volumes as the plan sees them; pure functions.
 
-use crate::volume::plan::{PROVISIONED_BY, PROVISIONER, SELECTED_NODE};
+use crate::volume::plan::PROVISIONER;
 use crate::volume::{annotation, text};
 use serde_json::{Value, json};
 use skep_object::Quantity;
 use skep_object::local_volumes::{self, LocalVolumes, Requests, read_requests};
 use skep_object::validation::resources::quantity;
 use skep_object::volume::class_of;
+use skep_object::well_known::{HOSTNAME, PROVISIONED_BY, SELECTED_NODE};
 
-/// The label by which volumes and storage capacities select their node.
-pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
 /// Annotation of a PersistentVolume: the name of the node that has its directory.
 const NODE: &str = "skep.dev/local-volume-node";
 /// Keeps a PersistentVolume until its directory is deleted. The name is that of external provisioners.

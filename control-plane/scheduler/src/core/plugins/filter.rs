@@ -4,8 +4,7 @@ use super::limits;
 use crate::core::model::{Node, Pod};
 use crate::core::state::NodeInfo;
 use skep_object::taint::{Taint, find_untolerated};
-
-const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+use skep_object::well_known::UNSCHEDULABLE;
 
 /// The filters, by the plugin of kube-scheduler that decides the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -5,11 +5,10 @@ use crate::core::model::{Node, Pod, Spread};
 use crate::core::state::Cluster;
 use serde_json::Value;
 use skep_object::selector::Requirement;
+use skep_object::well_known::{HOSTNAME, ZONE};
 use skep_object::{GroupVersion, LabelSelector};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
-const ZONE: &str = "topology.kubernetes.io/zone";
 const MISMATCH: &str = "node(s) didn't match pod topology spread constraints";
 
 /// The controllers whose pods spread by default: group, kind and resource.

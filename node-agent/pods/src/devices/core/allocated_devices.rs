@@ -7,7 +7,7 @@ use super::device_health::HealthReports;
 use crate::pod::observed::AllocatedDevices;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceHealth, ResourceStatus};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Devices that plugins offer.
 pub fn of_plugins(assigned: &PodAssignments, inventory: &Inventory) -> AllocatedDevices {
@@ -75,6 +75,7 @@ mod tests {
     use super::super::dra_plugin::ClaimedDevice;
     use super::*;
     use serde_json::json;
+    use std::collections::BTreeMap;
 
     fn shown(all: &AllocatedDevices, container: &str) -> Vec<String> {
         let statuses = all.get(container).into_iter().flatten();

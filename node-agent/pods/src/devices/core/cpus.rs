@@ -1,12 +1,8 @@
 //! Which containers have CPUs for themselves. Source: kubelet `cm/cpumanager/policy_static.go`.
 
-use crate::machine::cpu_set::CpuSet;
 use crate::pod::allocation::Size;
 use crate::pod::resources::{Qos, qos};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::fmt;
 use std::str::FromStr;
 
 /// Whether containers can have processors for themselves.
@@ -50,6 +46,7 @@ pub fn exclusive(spec: &PodSpec, c: &Container) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::machine::cpu_set::CpuSet;
     use serde_json::json;
 
     fn set(text: &str) -> CpuSet {

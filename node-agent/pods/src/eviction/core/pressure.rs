@@ -2,13 +2,8 @@
 
 use super::Levels;
 use super::thresholds::{Policy, Threshold};
-use crate::pod::admit::{Rejection, is_critical};
-use crate::pod::resources::{Qos, qos};
-use crate::pressure::{Condition, EVICTED};
+use crate::pressure::Condition;
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
-use skep_object::taint::{Taint, Toleration};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is remembered about earlier shortages. Times are those of a monotonic clock.
@@ -64,7 +59,9 @@ mod tests {
     use super::*;
     use crate::machine::Level;
     use crate::pressure::refusal;
+    use k8s_openapi::api::core::v1::Pod;
     use serde_json::Value;
+    use serde_json::json;
 
     fn at(seconds: i64) -> SignedDuration {
         SignedDuration::from_secs(1_000_000 + seconds)

@@ -5,7 +5,7 @@ use base64::Engine;
 use k8s_cri::v1 as cri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_object::go;
+use skep_object::{go, well_known};
 use std::cmp::Reverse;
 
 /// An object in a namespace.
@@ -73,8 +73,8 @@ impl Keyring {
     /// Adds the logins in a Secret; those of other types have none.
     pub fn add_secret(&mut self, secret: &Value) -> Result<(), String> {
         let key = match secret["type"].as_str() {
-            Some("kubernetes.io/dockerconfigjson") => ".dockerconfigjson",
-            Some("kubernetes.io/dockercfg") => ".dockercfg",
+            Some(well_known::DOCKER_CONFIG_JSON) => ".dockerconfigjson",
+            Some(well_known::DOCKERCFG) => ".dockercfg",
             _ => return Ok(()),
         };
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

@@ -3,22 +3,23 @@
 
 use serde_json::{Value, json};
 use skep_object::selector::{is_label_value, is_qualified_name};
+use skep_object::well_known;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
 /// Labels in Kubernetes' namespaces that a node may set on itself; they are also kept up to date.
 const ALLOWED: [&str; 11] = [
-    "beta.kubernetes.io/arch",
-    "beta.kubernetes.io/instance-type",
-    "beta.kubernetes.io/os",
-    "failure-domain.beta.kubernetes.io/region",
-    "failure-domain.beta.kubernetes.io/zone",
-    "kubernetes.io/arch",
-    "kubernetes.io/hostname",
-    "kubernetes.io/os",
-    "node.kubernetes.io/instance-type",
-    "topology.kubernetes.io/region",
-    "topology.kubernetes.io/zone",
+    well_known::BETA_ARCH,
+    well_known::BETA_INSTANCE_TYPE,
+    well_known::BETA_OS,
+    well_known::BETA_REGION,
+    well_known::BETA_ZONE,
+    well_known::ARCH,
+    well_known::HOSTNAME,
+    well_known::OS,
+    well_known::INSTANCE_TYPE,
+    well_known::REGION,
+    well_known::ZONE,
 ];
 /// Prefixes in Kubernetes' namespaces below which a node may set any label.
 const PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];

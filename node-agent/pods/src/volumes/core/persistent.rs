@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_object::local_volumes;
 use skep_object::volume::matching::{NodeRef, is_accessible, node_affinity};
+use skep_object::well_known::{PROVISIONED_BY, PVC_PROTECTION};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -39,7 +40,7 @@ impl ClaimReference {
     pub fn check<'a>(&self, pod: &Pod, claim: &'a Value) -> Result<&'a str, String> {
         let deleted = !text(claim, "/metadata/deletionTimestamp").is_empty();
         let finalizers = claim.pointer("/metadata/finalizers").and_then(Value::as_array);
-        let protected = finalizers.is_some_and(|all| all.iter().any(|one| one == PROTECTION));
+        let protected = finalizers.is_some_and(|all| all.iter().any(|one| one == PVC_PROTECTION));
         if deleted && !protected {
             return Err("PVC is being deleted".into());
         }
@@ -56,9 +57,6 @@ impl ClaimReference {
         }
     }
 }
-
-/// The finalizer that keeps a claim while pods use it.
-const PROTECTION: &str = "kubernetes.io/pvc-protection";
 
 pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
     tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
@@ -162,9 +160,6 @@ pub fn type_of(v: &Volume) -> String {
     let mut names = fields.as_object().into_iter().flat_map(|fields| fields.keys());
     names.find(|name| *name != "name").cloned().unwrap_or_default()
 }
-
-/// Annotation of a volume with its provisioner.
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 
 /// Annotation of a volume with the group that may use its files.
 const GROUP: &str = "pv.beta.kubernetes.io/gid";
@@ -368,7 +363,7 @@ mod tests {
             (json!({"/status/phase": "Pending"}), Err("PVC is not bound")),
             (json!({"/spec/volumeName": ""}), Err("PVC has empty pvc.Spec.VolumeName")),
             (json!({"/metadata/deletionTimestamp": at}), Err("PVC is being deleted")),
-            (json!({"/metadata/deletionTimestamp": at, "/metadata/finalizers": [PROTECTION]}), Ok("pv")),
+            (json!({"/metadata/deletionTimestamp": at, "/metadata/finalizers": [PVC_PROTECTION]}), Ok("pv")),
         ] {
             let claim = claim(changes);
             let found = data.check(&pod, &claim);

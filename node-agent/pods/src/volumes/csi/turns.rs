@@ -1,6 +1,7 @@
 //! One operation at a time for each volume, with growing delays after failures, also if several pods need the volume.
 
 use parking_lot::Mutex;
+use skep_base::Backoff;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +86,7 @@ impl Turns {
                 Ok(done)
             }
             Err(why) => {
-                let length = delay.as_ref().map_or(DELAY, |delay| (delay.length * 2).min(DELAY_MAX));
+                let length = Backoff::new(DELAY, DELAY_MAX).after(delay.as_ref().map(|delay| delay.length));
                 *delay = Some(Delay { length, end: Instant::now() + length, why: why.clone() });
                 Err(Failure { why, is_repeated: false })
             }

@@ -1,8 +1,9 @@
 use super::*;
 use crate::volume::local::model::{has_finalizer, is_elsewhere, without_finalizer};
-use crate::volume::plan::{PROVISIONER, SELECTED_NODE};
+use crate::volume::plan::PROVISIONER;
 use serde_json::json;
 use skep_object::local_volumes::{self, LocalVolumes};
+use skep_object::well_known::SELECTED_NODE;
 
 const NAME: &str = "pvc-0a1";
 

@@ -1,0 +1,11 @@
+//! Helpers that have nothing to do with Kubernetes, one of each for all programs.
+
+#[cfg(feature = "accept")]
+mod accept;
+mod backoff;
+pub mod cidr;
+pub mod file;
+
+#[cfg(feature = "accept")]
+pub use accept::accept;
+pub use backoff::{Backoff, Delays, jitter};
