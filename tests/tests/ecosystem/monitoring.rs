@@ -86,7 +86,12 @@ fn prometheus_finds_what_the_usual_rules_ask_for_and_no_false_alarm() -> Result<
     });
     let mut files = json!({"prometheus.yaml": config.to_string(), "skep.rules": values["additionalPrometheusRulesMap"]["skep"].to_string()});
     if let Some(file) = std::env::var_os(MORE_RULES) {
-        files["more.rules"] = fs::read_to_string(file)?.into();
+        let mut rules: Value = serde_saphyr::from_str(&fs::read_to_string(file)?)?;
+        // Otherwise a group is first evaluated at some time within its interval, which may be minutes.
+        for group in rules["groups"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+            group.remove("interval");
+        }
+        files["more.rules"] = rules.to_string().into();
     }
     let arguments =
         ["--config.file=/config/prometheus.yaml", "--storage.tsdb.path=/tmp", "--web.listen-address=:8080"];
