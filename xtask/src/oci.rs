@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 /// Content and configuration of an image.
 pub struct Image<'a> {
-    /// Full reference, e.g. `localhost/skep-demo:0.1.0`.
+    /// Full reference, e.g. `localhost/skep-demo:0.2.0`.
     pub reference: &'a str,
     /// Files of its only layer.
     pub files: Files<'a>,
