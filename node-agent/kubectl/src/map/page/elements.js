@@ -6,8 +6,18 @@
 const SVG = "http://www.w3.org/2000/svg";
 
 const byId = (id) => document.getElementById(id);
+const inputById = (id) => /** @type {HTMLInputElement} */ (byId(id));
+const childrenOf = (id) => /** @type {(HTMLElement | SVGElement)[]} */ ([...byId(id).children]);
 
-/** A new element with a class and children. */
+/** @param {Event} event */
+const targetOf = (event) => /** @type {HTMLElement} */ (event.target);
+
+/**
+ * A new element with a class and children.
+ * @template {keyof HTMLElementTagNameMap} Name
+ * @param {Name} name
+ * @param {(Node | string)[]} children
+ */
 function element(name, className = "", children = []) {
   const created = document.createElement(name);
   created.className = className;
@@ -15,6 +25,11 @@ function element(name, className = "", children = []) {
   return created;
 }
 
+/**
+ * @template {keyof SVGElementTagNameMap} Name
+ * @param {Name} name
+ * @param {Node[]} children
+ */
 function svgElement(name, children = []) {
   const created = document.createElementNS(SVG, name);
   created.append(...children);
@@ -45,14 +60,16 @@ const childrenByKey = new WeakMap();
 
 /**
  * Gives `parent` one child for each item, in their order.
+ * @template Item
+ * @template {Element} Child
  * @param {Element} parent
- * @param {object[]} items
- * @param {(item: object) => string} keyOf what tells items apart
- * @param {(item: object) => Element} create makes the child of a new item
- * @param {(child: Element, item: object) => void} update shows an item
+ * @param {Item[]} items
+ * @param {(item: Item) => string} keyOf the identity of an item
+ * @param {(item: Item) => Child} create creates the child of a new item
+ * @param {(child: Child, item: Item) => void} update shows an item
  */
 function showItems(parent, items, keyOf, create, update) {
-  const focused = document.activeElement;
+  const focused = /** @type {HTMLElement} */ (document.activeElement);
   const before = childrenByKey.get(parent) ?? new Map();
   const now = new Map();
   for (const item of items) {

@@ -45,7 +45,7 @@ function layersOf(ids, links) {
   }
   targets.forEach((list) => list.sort(compare));
   // Those that nobody calls come first, so that cycles are entered from outside.
-  const roots = [...ids].sort((a, b) => called.has(a) - called.has(b) || compare(a, b));
+  const roots = [...ids].sort((a, b) => Number(called.has(a)) - Number(called.has(b)) || compare(a, b));
   const state = new Map();
   const order = [];
   for (const root of roots) {

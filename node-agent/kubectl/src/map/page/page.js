@@ -15,7 +15,7 @@ const state = {
   isTable: parameters.get("view") === "table",
 };
 
-/** The last answer of the server. */
+/** @type {Graph | null} The last response of the server. */
 let data = null;
 let timer = 0;
 /** Counts requests: an answer that a later one has overtaken is ignored. */
@@ -99,9 +99,9 @@ function showNamespaces() {
     return element("label", "", [box, " ", name]);
   };
   showItems(byId("namespaces"), [...names].sort(compare), (name) => name, create, (label, name) => {
-    label.firstChild.checked = state.namespaces?.has(name) ?? false;
+    label.querySelector("input").checked = state.namespaces?.has(name) ?? false;
   });
-  byId("all-namespaces").checked = state.namespaces === null;
+  inputById("all-namespaces").checked = state.namespaces === null;
   const chosen = [...(state.namespaces ?? [])];
   const text = chosen.length === 1 ? chosen[0] : `${chosen.length} namespaces`;
   setText(byId("namespace-summary"), chosen.length === 0 ? "All namespaces" : text);
@@ -153,7 +153,7 @@ document.addEventListener("visibilitychange", () => {
   }
 });
 
-for (const [id, isTable] of [["show-map", false], ["show-table", true]]) {
+for (const [id, isTable] of Object.entries({ "show-map": false, "show-table": true })) {
   byId(id).addEventListener("click", () => {
     state.isTable = isTable;
     keepState();
@@ -161,7 +161,7 @@ for (const [id, isTable] of [["show-map", false], ["show-table", true]]) {
   });
 }
 
-const search = byId("search");
+const search = inputById("search");
 search.value = state.search;
 search.addEventListener("input", () => {
   state.search = search.value;
@@ -180,16 +180,16 @@ search.addEventListener("keydown", (event) => {
   }
 });
 
-const menu = byId("namespace-menu");
-document.addEventListener("click", ({ target }) => {
-  if (!menu.contains(target)) {
+const menu = /** @type {HTMLDetailsElement} */ (byId("namespace-menu"));
+document.addEventListener("click", (event) => {
+  if (!menu.contains(targetOf(event))) {
     menu.open = false;
   }
 });
 byId("all-namespaces").addEventListener("change", () => chooseNamespaces(null));
-byId("dns").checked = state.dns;
+inputById("dns").checked = state.dns;
 byId("dns").addEventListener("change", () => {
-  state.dns = byId("dns").checked;
+  state.dns = inputById("dns").checked;
   keepState();
   draw(true);
 });

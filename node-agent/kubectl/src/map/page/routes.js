@@ -1,6 +1,11 @@
 // The lines between vertices, the places of their labels, and the vertex next to another one. Pure, as layout.js.
 "use strict";
 
+/**
+ * @typedef {{x: number, y: number}} Point
+ * @typedef {Point & {width: number, height: number}} Box
+ */
+
 /** How far lines in the same lane are apart at most. */
 const LANE = 10;
 
@@ -62,7 +67,8 @@ function bend(from, to) {
 
 /**
  * The curves of a link, each with a start, two control points and an end.
- * @param layout a result of `layOut`
+ * @param {{from: string, to: string}} link
+ * @param {ReturnType<typeof layOut>} layout
  */
 function routeOf({ from, to }, layout) {
   const [a, b] = [layout.boxes.get(from), layout.boxes.get(to)];
@@ -87,7 +93,11 @@ function pathOf(curves) {
   return `M${text(curves[0][0])}` + curves.map(([, ...points]) => `C${points.map(text).join(" ")}`).join("");
 }
 
-/** The point of a curve at a time from 0 to 1. */
+/**
+ * The point of a curve at a time from 0 to 1.
+ * @param {Point[]} curve
+ * @param {number} time
+ */
 function pointOn([a, b, c, d], time) {
   const rest = 1 - time;
   const [wa, wb, wc, wd] = [rest ** 3, 3 * rest ** 2 * time, 3 * rest * time ** 2, time ** 3];
@@ -122,9 +132,9 @@ function space() {
 
 /**
  * The centers of labels on their links. Links whose label would cover another one or a vertex have none.
- * @param {Map<string, object[][]>} routes curves by link
- * @param {Iterable<object>} boxes what must not be covered
- * @returns {Map<string, {x: number, y: number}>}
+ * @param {Map<string, Point[][]>} routes curves by link
+ * @param {Iterable<Box>} boxes what must not be covered
+ * @returns {Map<string, Point>}
  */
 function labelCenters(routes, boxes) {
   const taken = space();
@@ -148,7 +158,7 @@ function labelCenters(routes, boxes) {
 
 /**
  * The closest vertex in a direction, for the arrow keys.
- * @param {Map<string, object>} boxes
+ * @param {Map<string, Box>} boxes
  * @param {string} id
  * @param {[number, number]} direction such as [1, 0] for right
  * @returns {string | undefined}

@@ -21,6 +21,7 @@ const linkKey = ({ from, to }) => `${from} ${to}`;
 function createScene(select) {
   const [map, scene] = [byId("map"), byId("scene")];
   const view = { x: 0, y: 0, scale: 1 };
+  /** @type {ShownGraph} */
   let graph = { vertices: [], links: [] };
   let layout = layOut(graph, null);
   let [routes, centers] = [new Map(), new Map()];
@@ -82,7 +83,7 @@ function createScene(select) {
   function emphasize() {
     const focus = layout.boxes.has(hovered) ? hovered : selected;
     const near = new Set([focus]);
-    for (const node of [...byId("links").children, ...byId("labels").children]) {
+    for (const node of [...childrenOf("links"), ...childrenOf("labels")]) {
       const { from, to } = node.dataset;
       const isNear = from === focus || to === focus;
       node.classList.toggle("near", isNear);
@@ -91,7 +92,7 @@ function createScene(select) {
       }
     }
     scene.classList.toggle("focused", layout.boxes.has(selected));
-    for (const node of byId("vertices").children) {
+    for (const node of childrenOf("vertices")) {
       node.classList.toggle("near", near.has(node.dataset.id));
       setAttributes(node, { "aria-pressed": node.dataset.id === selected });
     }
@@ -126,7 +127,7 @@ function createScene(select) {
 
   function reach(id) {
     reachable = id;
-    for (const node of byId("vertices").children) {
+    for (const node of childrenOf("vertices")) {
       setAttributes(node, { tabindex: node.dataset.id === id ? 0 : -1 });
     }
   }
@@ -150,6 +151,10 @@ function createScene(select) {
     return node;
   }
 
+  /**
+   * @param {SVGElement} node
+   * @param {Link} link
+   */
   function updateLink(node, link) {
     const isFailing = failedShare(link) > 0;
     const width = 1.4 + 1.3 * Math.log10(1 + link.opened);
@@ -159,7 +164,7 @@ function createScene(select) {
       "marker-end": isFailing ? "url(#arrow-failing)" : "url(#arrow)",
     });
     node.classList.toggle("failing", isFailing);
-    node.style.setProperty("--life", lifeOf(link.idle));
+    node.style.setProperty("--life", String(lifeOf(link.idle)));
     setText(node.firstChild, tooltipText(link));
   }
 
@@ -169,6 +174,10 @@ function createScene(select) {
     return node;
   }
 
+  /**
+   * @param {SVGElement} node
+   * @param {Link} link
+   */
   function updateLabel(node, link) {
     const { x, y } = centers.get(linkKey(link));
     const lines = labelLines(link);
@@ -177,7 +186,7 @@ function createScene(select) {
       setText(node.children[index], line);
       setAttributes(node.children[index], { x: Math.round(x), y: Math.round(first + 13 * index) });
     });
-    node.style.setProperty("--life", lifeOf(link.idle));
+    node.style.setProperty("--life", String(lifeOf(link.idle)));
   }
 
   function placeGroup(node, [, { x, y, width, height }]) {
@@ -194,7 +203,7 @@ function createScene(select) {
 
   /**
    * Shows a graph.
-   * @param shown a result of `shownGraph`
+   * @param {ShownGraph} shown
    * @param {string} search what vertices have to match in order not to fade
    * @param {boolean} isNew whether to place everything anew
    */
@@ -220,7 +229,7 @@ function createScene(select) {
     const present = new Set(graph.vertices.map(({ group }) => group));
     const namespaces = [...layout.groups].filter(([name]) => present.has(name) && !name.includes("/"));
     const idOf = ({ id }) => id;
-    const nameOf = ([name]) => name;
+    const nameOf = (group) => group[0];
     showItems(byId("groups"), namespaces, nameOf, () => element("div", "group"), placeGroup);
     showItems(byId("titles"), namespaces, nameOf, () => element("div", "title"), updateTitle);
     showItems(byId("vertices"), graph.vertices, idOf, createVertex, (node, vertex) =>
@@ -240,7 +249,7 @@ function createScene(select) {
   let pressed = null;
   map.addEventListener("pointerdown", (event) => {
     hasDragged = false;
-    if (event.button === 0 && !event.target.closest(".zoom")) {
+    if (event.button === 0 && !targetOf(event).closest(".zoom")) {
       pressed = { x: event.clientX, y: event.clientY, from: { ...view } };
     }
   });
@@ -262,7 +271,7 @@ function createScene(select) {
     }
   });
   map.addEventListener("click", (event) => {
-    if (!hasDragged && selected !== "" && !event.target.closest("button")) {
+    if (!hasDragged && selected !== "" && !targetOf(event).closest("button")) {
       select("");
     }
   });
@@ -284,11 +293,11 @@ function createScene(select) {
   );
   map.addEventListener("keydown", (event) => {
     const direction = ARROWS[event.key];
-    const id = event.target.dataset.id;
+    const id = targetOf(event).dataset.id;
     if (direction && id) {
       event.preventDefault();
       const next = neighbour(layout.boxes, id, direction);
-      [...byId("vertices").children].find((node) => node.dataset.id === next)?.focus();
+      childrenOf("vertices").find((node) => node.dataset.id === next)?.focus();
     }
   });
 

@@ -1,7 +1,10 @@
 // The table of all links, and the details of the selected vertex.
 "use strict";
 
-/** Columns with figures, from left to right: title, text, and the value by which rows are sorted. */
+/**
+ * Columns with figures, from left to right: title, text, and the value by which rows are sorted.
+ * @type {[string, (link: Figures) => string, (link: Figures) => number][]}
+ */
 const FIGURES = [
   ["Connections", (link) => rateText(link.opened), (link) => link.opened],
   ["Failed", (link) => failedText(link).replace(" failed", "") || "–", failedShare],
@@ -130,6 +133,7 @@ function createDetails(select) {
     body.parentElement.classList.toggle("without-rows", links.length === 0);
   }
 
+  /** @param {Selected | undefined} selected */
   function showMembers(selected) {
     const create = () => {
       const name = element("th");
@@ -150,6 +154,7 @@ function createDetails(select) {
     showText(byId("members-more"), selected?.more > 0 ? `and ${selected.more} more, which have less to do` : "");
   }
 
+  /** @param {Selected | undefined} selected */
   function dnsText(selected) {
     const codes = Object.entries(selected?.dns ?? {}).filter(([, rate]) => rate >= 0.005);
     if (codes.length === 0) {
@@ -162,7 +167,9 @@ function createDetails(select) {
   return {
     /**
      * Shows a vertex of the graph, or nothing.
-     * @param selected what the server says about it; missing until its next answer
+     * @param {VertexRow | undefined} vertex
+     * @param {ShownGraph} shown
+     * @param {Selected | undefined} selected what the server says about it; missing until its next answer
      */
     show(vertex, { vertices, links }, selected) {
       byId("details").hidden = vertex === undefined;

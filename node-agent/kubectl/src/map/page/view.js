@@ -1,6 +1,20 @@
 // What of the data is shown, and in which words. Pure, as layout.js.
 "use strict";
 
+/**
+ * The server's response: the types of the same names in `graph/mod.rs`.
+ * @typedef {{opened: number, failed: number, retransmitted: number, sentBytes: number, receivedBytes: number, open: number,
+ *   connectSeconds: number | null, rttSeconds: number | null}} Figures
+ * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number}} Link
+ * @typedef {{id: string, kind: string, namespace: string, name: string, members: number}} VertexRow
+ * @typedef {{name: string, client: Figures | null, server: Figures | null}} Member
+ * @typedef {{id: string, members: Member[], more: number, dns: Record<string, number>, dnsSeconds: number | null}} Selected
+ * @typedef {{nodes: number, problems: {node: string, message: string}[], error: string | null, omitted: number,
+ *   vertices: VertexRow[], links: Link[], selected: Selected | null}} Graph
+ */
+
+/** @typedef {{vertices: (VertexRow & {group: string, isLast: boolean})[], links: Link[]}} ShownGraph */
+
 /** Seconds without a change after which a link fades, and after which it is almost gone. */
 const FADING = [15, 120];
 
@@ -49,7 +63,10 @@ function failedText(figures) {
   return `${share < 1 ? "<1" : share.toFixed(0)} % failed`;
 }
 
-/** The lines of a link's label. Its time is that to connect, or the round-trip time if there are only older connections. */
+/**
+ * The lines of a link's label. Its time is that to connect, or the round-trip time if there are only older connections.
+ * @param {Link} link
+ */
 function labelLines(link) {
   const after = (seconds) => (seconds ? ` · ${timeText(seconds)}` : "");
   if (link.opened < 0.005 && link.failed < 0.005) {
@@ -59,7 +76,10 @@ function labelLines(link) {
   return [rateText(link.opened < 0.005 ? link.failed : link.opened) + after(link.connectSeconds), failedText(link)];
 }
 
-/** What is shown of a link that somebody points at. */
+/**
+ * What is shown of a link that somebody points at.
+ * @param {Link} link
+ */
 function tooltipText(link) {
   const roundTrip = link.rttSeconds ? `round trip ${timeText(link.rttSeconds)}` : "";
   return [...labelLines(link), roundTrip, link.ports.join(", ")].filter((line) => line !== "").join("\n");
@@ -67,7 +87,10 @@ function tooltipText(link) {
 
 const countText = (count, one, many) => (count === 1 ? `1 ${one}` : `${count} ${many}`);
 
-/** Name and description of a vertex. */
+/**
+ * Name and description of a vertex.
+ * @param {VertexRow} vertex
+ */
 function wordsFor({ id, kind, name, members }) {
   const type = id.split("/", 1)[0];
   const pods = countText(members, "pod", "pods");
@@ -85,7 +108,10 @@ function wordsFor({ id, kind, name, members }) {
   }
 }
 
-/** A vertex in a table: `shop/web`. */
+/**
+ * A vertex in a table: `shop/web`.
+ * @param {VertexRow} vertex
+ */
 function fullName(vertex) {
   const { name, detail } = wordsFor(vertex);
   const type = vertex.id.startsWith("service/") ? "Service " : "";
@@ -100,9 +126,9 @@ function lifeOf(idle) {
 
 /**
  * The part of the graph that is shown.
- * @param graph the data of the server
+ * @param {Graph} graph
  * @param {{namespaces: Set<string> | null, dns: boolean}} state the namespaces to show, or all. What is connected to them is shown, too
- * @returns vertices and links as `layOut` expects them, with the server's fields
+ * @returns {ShownGraph} vertices and links as `layOut` expects them, with the server's fields
  */
 function shownGraph(graph, { namespaces, dns }) {
   const namespaceOf = new Map(graph.vertices.map(({ id, namespace }) => [id, namespace]));
@@ -123,8 +149,9 @@ function shownGraph(graph, { namespaces, dns }) {
 
 /**
  * Why there is nothing to see.
- * @param graph the data of the server
- * @param shown the result of `shownGraph`
+ * @param {Graph} graph
+ * @param {ShownGraph} shown
+ * @param {{search: string, namespaces: Set<string> | null}} state
  */
 function emptyText(graph, shown, { search, namespaces }) {
   if (graph.links.length === 0) {
@@ -140,7 +167,11 @@ function emptyText(graph, shown, { search, namespaces }) {
     : "The chosen namespaces have no connections at the moment.";
 }
 
-/** Whether a vertex matches what was typed into the search field. */
+/**
+ * Whether a vertex matches what was typed into the search field.
+ * @param {VertexRow} vertex
+ * @param {string} search
+ */
 function matches(vertex, search) {
   const text = `${fullName(vertex)} ${vertex.kind}`.toLowerCase();
   return search.toLowerCase().split(/\s+/).every((word) => text.includes(word));
