@@ -5,7 +5,7 @@ set -eu
 
 # Runs a function in new namespaces, and in new cgroups below the present ones.
 in_namespaces() {
-    local line name mount at=() work
+    local line name mount at=()
     while IFS=: read -r _ name line; do
         name=${name#name=}
         mount=/sys/fs/cgroup/${name:-unified}
@@ -22,7 +22,7 @@ in_namespaces() {
         exec unshare --net --mount --cgroup --pid --fork --uts --ipc --kill-child bash -eu -c "$(declare -f); $*"
     ) && status=0 || status=$?
     for cgroup in "${at[@]}"; do find "$cgroup" -depth -type d -exec rmdir {} + || true; done
-    return $status
+    return "$status"
 }
 
 # A root directory that shows the machine's and keeps all changes in memory.

@@ -1,6 +1,7 @@
 #!/bin/bash
 # The steps of the test of whole machines: `bash steps.sh STEP [ARGUMENT…]` runs one as root. Each does what a user would do, and fails
-# with a message that says what is wrong. To start a process takes 50 ms of processor time under emulation, and kubectl takes 2 s.
+# with a message that says what is wrong. Starting a process takes 50 ms of CPU time under emulation, and kubectl takes 2 s.
+# shellcheck disable=SC2329 # `await` calls functions by name.
 set -eu -o pipefail
 export KUBECONFIG=/etc/kubernetes/admin.conf LC_ALL=C DEBIAN_FRONTEND=noninteractive
 PATH=$PATH:/test
@@ -112,7 +113,7 @@ step_pods() {
 
 # The machine and a pod reach pods by address, the Service by address and by name.
 step_connectivity() {
-    local objects kind name ip service='' urls=() names=() requests=() expected=() answers
+    local objects name ip service='' urls=() names=() requests=() expected=() answers
     objects=$(kubectl get pods,services \
         --output 'jsonpath={range .items[*]}{.kind}/{.metadata.name} {.status.podIP}{.spec.clusterIP}{"\n"}{end}')
     while read -r name ip; do
@@ -148,7 +149,7 @@ step_dns() {
 # What tools on a node expect: logs, network namespaces, the machine's name servers.
 step_node() {
     local log servers
-    log=$(ls /var/log/containers/web-*.log | head -n 1)
+    log=$(find /var/log/containers -name 'web-*.log' -print -quit)
     [[ $(readlink "$log") == /var/log/pods/default_web-* ]] || fail "$log is no link into /var/log/pods"
     grep -q 'stdout F web-.* serves on' "$log" || fail "$log lacks the container's output: $(cat "$log")"
     [[ $(echo /run/netns/*) == /run/netns/cni-* ]] || fail "the network namespaces of pods are not in /run/netns"
@@ -268,7 +269,7 @@ step_spread() {
     await_pods 600
     local nodes
     nodes=$(kubectl get pods --selector app=web --output 'jsonpath={range .items[*]}{.spec.nodeName}{"\n"}{end}' | sort -u)
-    [ "$(wc -l <<<"$nodes")" = "$1" ] || fail "the pods run only on" $nodes
+    [ "$(wc -l <<<"$nodes")" = "$1" ] || fail "the pods run only on ${nodes//$'\n'/ }"
 }
 
 step_rollout() { kubectl set env deployment/web ROLLOUT=1; }
@@ -362,7 +363,7 @@ step_own_name() {
 
 # A pod on the second machine writes to a directory that the first one exports.
 step_nfs() {
-    mkdir -p -m 777 /srv/shared
+    install -d -m 777 /srv/shared
     echo '/srv/shared *(rw,no_subtree_check)' >/etc/exports
     systemctl start nfs-server
     kubectl run nfs --image=localhost/imported:1 --override-type=strategic --overrides='{"spec": {"nodeName": "machine2",
