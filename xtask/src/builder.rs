@@ -5,17 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use serde_json::Value;
 
-use crate::cluster::containerd::replace;
-use crate::ebpf::{self, EbpfOptions};
-use crate::kernels::Guest;
-use crate::kernels::table::TESTS;
+use crate::ebpf::{self, EbpfOptions, embedded};
+use crate::file;
 use crate::layout::Layout;
 use crate::lints;
-use crate::package::{embedded, paths::Prefixes};
+use crate::prefixes::Prefixes;
 use crate::prereq;
-use crate::run::{captured, cargo, passthrough};
+use crate::run::{cargo, passthrough};
 
 /// Packages and their binaries.
 pub(crate) const BINARIES: &[(&str, &str)] = &[
@@ -150,50 +147,16 @@ pub fn build_static(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Builds the programs for virtual machines that test other kernels: `init`, and `with_tests` most of the dataplane's tests. All are
-/// linked statically. The eBPF object is that of the last build.
-///
-/// # Errors
-/// When cargo fails.
-pub fn build_guest(layout: &Layout, with_tests: bool) -> Result<Guest> {
-    eprintln!("... building the programs for other kernels (static)");
-    passthrough(static_cargo(layout, "build")?.args(["--package", "skep-guest"]))?;
-    let init = static_dir(layout).join("skep-guest");
-    let object = layout.bin().join("skep-ebpf.o");
-    if !with_tests {
-        return Ok(Guest { init, object, tests: Vec::new() });
-    }
-    let mut build = static_cargo(layout, "test")?;
-    build.args(["--no-run", "--package", "skep-dataplane", "--message-format", "json"]);
-    build.args(TESTS.iter().flat_map(|name| ["--test", name]));
-    let output = captured(&mut build)?;
-    let tests = test_programs(&String::from_utf8_lossy(&output.stdout));
-    Ok(Guest { init, object, tests })
-}
-
-/// Names and paths of integration tests, from cargo's messages.
-fn test_programs(messages: &str) -> Vec<(String, PathBuf)> {
-    let of = |line: &str| {
-        let message: Value = serde_json::from_str(line).ok()?;
-        let target = &message["target"];
-        if target["kind"][0] != "test" {
-            return None;
-        }
-        Some((target["name"].as_str()?.to_owned(), PathBuf::from(message["executable"].as_str()?)))
-    };
-    messages.lines().filter_map(of).collect()
-}
-
 fn static_target() -> String {
     format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
 }
 
-fn static_dir(layout: &Layout) -> PathBuf {
+pub(crate) fn static_dir(layout: &Layout) -> PathBuf {
     layout.target.join(static_target()).join("release")
 }
 
 /// Cargo with flags for static linking.
-fn static_cargo(layout: &Layout, subcommand: &str) -> Result<Command> {
+pub(crate) fn static_cargo(layout: &Layout, subcommand: &str) -> Result<Command> {
     let mut build = cargo();
     // With an explicit target the flags do not reach build scripts, which must stay dynamic.
     build.current_dir(&layout.root).args([subcommand, "--release", "--locked", "--target", &static_target()]);
@@ -225,28 +188,9 @@ pub fn build_ebpf(layout: &Layout) -> Result<()> {
     ebpf::build_ebpf(&layout.root, &options).map(|_| ())
 }
 
-/// Copies a file into the folder of finished binaries. An identical file is not replaced, because `up` restarts processes whose
-/// program file was replaced.
+/// Copies a file into the folder of finished binaries.
 fn collect(layout: &Layout, from: &Path) -> Result<()> {
     let bin = layout.bin();
     fs::create_dir_all(&bin)?;
-    let to = bin.join(from.file_name().context("a binary has a name")?);
-    let fresh = fs::read(from).with_context(|| format!("{}", from.display()))?;
-    if fs::read(&to).is_ok_and(|old| old == fresh) {
-        return Ok(());
-    }
-    replace(from, &to)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn test_programs_are_found_among_cargos_messages() {
-        let messages = "{\"reason\":\"compiler-artifact\",\"target\":{\"kind\":[\"lib\"],\"name\":\"a\"},\"executable\":null}\n\
-            {\"reason\":\"compiler-artifact\",\"target\":{\"kind\":[\"test\"],\"name\":\"packets\"},\"executable\":\"/t/packets-1\"}\n\
-            {\"reason\":\"build-finished\",\"success\":true}\n";
-        assert_eq!(test_programs(messages), [("packets".to_owned(), PathBuf::from("/t/packets-1"))]);
-    }
+    file::copy(from, &bin.join(from.file_name().context("the path of a binary has no file name")?))
 }

@@ -11,6 +11,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use crate::bench::{self, BenchContext};
 use crate::cluster::{self, Config, containerd, demo, down, node_exec, status, traffic, up};
 use crate::conformance::{self, ConformanceArgs};
+use crate::ebpf;
 use crate::fuzz::{self, FuzzArgs};
 use crate::layout::Layout;
 use crate::load::{self, LoadArgs};
@@ -52,8 +53,8 @@ Run `cargo xtask COMMAND --help` for the options of a command.
 
 #[derive(Subcommand)]
 enum Task {
-    /// Build, start a cluster, wait until its nodes are Ready, and run a demo. If the cluster exists, start the processes that
-    /// do not run, and replace those whose program was rebuilt.
+    /// Build, start a cluster, wait until its nodes are Ready, and run a demo. If the cluster exists, start its stopped
+    /// processes, and restart the processes whose program was rebuilt.
     Up(UpArgs),
     /// Remove a cluster and everything that `up` changed: processes, pods, namespaces, interfaces, pins, cgroups, mounts.
     Down {
@@ -86,13 +87,13 @@ enum Task {
     },
     /// Build release binaries, the programs of the images, and the eBPF object, into target/skep/bin.
     Build {
-        /// The eBPF object alone, and the copy of it that is compiled into skep-agent.
+        /// Build only the eBPF object, and update the copy that is compiled into skep-agent.
         #[arg(long)]
         ebpf: bool,
     },
     /// Build the packages for users: .deb, .rpm, tarball and container image, into target/package.
     Package {
-        /// For tests: programs of the dev profile, and no compression.
+        /// Build packages for tests: with the dev profile, and without compression.
         #[arg(long)]
         dev: bool,
         /// Sign SHA256SUMS, the digests of all packages, with this key of GnuPG: a fingerprint or a user ID.
@@ -101,12 +102,12 @@ enum Task {
     },
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
-    /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, machines, unit, bpf, api, e2e, and with --long also
-    /// kernels.
+    /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, machines, ruff, scripts, doc, unit, bpf, api and e2e, and
+    /// with --long also ecosystem and kernels.
     Test {
         /// Run only these groups.
         groups: Vec<String>,
-        /// Use larger samples, and run the group `kernels`, too.
+        /// Use larger samples, and run the groups `ecosystem` and `kernels`, too.
         #[arg(long)]
         long: bool,
         /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
@@ -119,7 +120,7 @@ enum Task {
     Tidy,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
-    /// Run Kubernetes' conformance tests, or its tests of network policies, against a new cluster and record the results in `docs`.
+    /// Run Kubernetes' conformance tests, or its tests of network policies, against a new cluster and record the results in `tests/conformance`.
     /// Exits with 1 if a test fails.
     Conformance(ConformanceArgs),
     /// Fuzz all parsers with libFuzzer; the targets are in `tests/fuzz`. Exits with 1 if a target fails.
@@ -138,10 +139,10 @@ enum Task {
         /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, kube-proxy for `dataplane`.
         #[arg(long)]
         against: Option<PathBuf>,
-        /// The etcd that `store` is compared with [default: the one in --against, or on PATH, or else that of Debian].
+        /// The etcd that `store` is compared with [default: the one in --against, or on PATH, or else Debian's].
         #[arg(long, value_name = "PATH")]
         etcd: Option<PathBuf>,
-        /// Duration of the load of `node-port`, and the least time for which `store` keeps Skep's members under load, first one member and then three.
+        /// Duration of the load in `node-port`; minimum duration of each load on Skep's store in `store`.
         #[arg(long, value_name = "MINUTES", value_parser = minutes, default_value = "1")]
         churn: Duration,
     },
@@ -156,15 +157,15 @@ struct UpArgs {
     /// Port of the API server [default: 6443, or the next free one].
     #[arg(long)]
     port: Option<u16>,
-    /// Number of nodes in network namespaces, instead of the machine itself as the only node. They are connected with each other
-    /// and this machine only, so they cannot pull images.
+    /// Number of nodes in network namespaces, instead of the machine itself as the only node. Such nodes reach only each
+    /// other and this machine, so they cannot pull images.
     #[arg(long, value_name = "N")]
     agents: Option<u8>,
-    /// Number of API servers: 1, 3 or 5 [default: 1]. Three survive the loss of one, five that of two. All but the first one are in
-    /// network namespaces, and so are the nodes: one, unless there is --agents.
+    /// Number of API servers: 1, 3 or 5 [default: 1]. Three tolerate one failure, five tolerate two. With several servers, all but the
+    /// first run in network namespaces, and so do the nodes (one, unless --agents is given).
     #[arg(long, value_name = "N")]
     servers: Option<u8>,
-    /// Number of networks between these nodes, with a router that has no routes to pods.
+    /// Number of networks over which the nodes of --agents are distributed. The router between the networks has no routes to pods.
     #[arg(long, value_name = "N", requires = "agents", default_value_t = 1)]
     networks: u8,
     /// Argument for all agents, such as `--lb-mode=dsr`; can be repeated (see `skep-agent --help`).
@@ -223,7 +224,7 @@ fn run(task: Task) -> Result<ExitCode> {
             } else {
                 builder::build(&layout, builder::Profile::Release)?;
             }
-            package::embedded::refresh(&layout.root, &layout.bin().join("skep-ebpf.o"))?;
+            ebpf::embedded::refresh(&layout.root, &layout.bin().join("skep-ebpf.o"))?;
             eprintln!("ok  everything is in {}", layout.bin().display());
         }
         Task::Package { dev, sign } => {
@@ -341,7 +342,8 @@ fn difference(config: &Config, args: &UpArgs) -> Option<String> {
         return Some(format!("the cluster in {dir} has --servers {}", config.servers));
     }
     let other_arguments = !args.agent_args.is_empty() && args.agent_args != config.agent_args;
-    other_arguments.then(|| format!("the agents of the cluster in {dir} have other arguments"))
+    other_arguments
+        .then(|| format!("the agents of the cluster in {dir} were started with different arguments"))
 }
 
 fn remove_cluster(dir: &Path, keep_data: bool) -> Result<ExitCode> {

@@ -19,7 +19,7 @@ use crate::ui::Table;
 /// Arguments of `cargo xtask load`.
 #[derive(Debug, Clone, Default, Args)]
 pub struct LoadArgs {
-    /// Build the programs with log records, and print these.
+    /// Build the programs with logging, and print their log records.
     #[arg(long)]
     pub log: bool,
     /// Attach the interface programs to this interface until Ctrl-C.
@@ -67,7 +67,7 @@ pub fn load(args: LoadArgs) -> Result<()> {
     }
     if attached.is_empty() {
         if args.iface.is_some() || args.cgroup.is_some() {
-            bail!("no loaded program can be attached there");
+            bail!("none of the loaded programs can be attached to this interface or cgroup");
         }
         println!("\nNothing is attached; use --iface or --cgroup to attach the programs.");
         return Ok(());

@@ -96,6 +96,27 @@ pub const GPG: Prerequisite = Prerequisite {
     is_present: || which("gpg").is_some() && which("gpg-agent").is_some(),
 };
 
+const PYTHON: Prerequisite = Prerequisite {
+    name: "python3 with venv",
+    why: "the Python client and two linters come from PyPI",
+    package: "python3-venv",
+    is_present: || {
+        let import = command("python3").args(["-c", "import ensurepip, venv"]).output();
+        import.is_ok_and(|output| output.status.success())
+    },
+};
+
+/// For the linters of scripts.
+pub const LINTERS: &[Prerequisite] = &[
+    PYTHON,
+    Prerequisite {
+        name: "Node.js with npm",
+        why: "ESLint and TypeScript check the JavaScript of `kubectl skep map`",
+        package: "npm",
+        is_present: || which("node").is_some() && which("npm").is_some(),
+    },
+];
+
 /// For unit tests and end-to-end tests.
 pub const TEST: &[Prerequisite] = &[
     GPG,
@@ -118,15 +139,7 @@ pub const TEST: &[Prerequisite] = &[
         package: "nftables",
         is_present: || which("nft").is_some(),
     },
-    Prerequisite {
-        name: "python3 with venv",
-        why: "a test runs the Python client",
-        package: "python3-venv",
-        is_present: || {
-            let import = command("python3").args(["-c", "import ensurepip, venv"]).output();
-            import.is_ok_and(|output| output.status.success())
-        },
-    },
+    PYTHON,
     Prerequisite {
         name: "chromium",
         why: "a test opens the page of `kubectl skep map`",

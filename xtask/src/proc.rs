@@ -158,7 +158,7 @@ pub fn daemon(command: &std::process::Command, log: &Path) -> Result<Process> {
     let pid = i32::try_from(child.id())?;
     match Process::now(pid) {
         Some(process) => Ok(process),
-        None => bail!("{} ended at once: {}", crate::run::describe(command), last_message(log)),
+        None => bail!("{} exited immediately: {}", crate::run::describe(command), last_message(log)),
     }
 }
 

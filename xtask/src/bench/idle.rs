@@ -22,10 +22,10 @@ pub(super) const TICKS: f64 = 100.0;
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let config = released_cluster(context)?;
-    let node = config.nodes.first().context("a cluster without nodes")?;
+    let node = config.nodes.first().context("the cluster has no nodes")?;
     let processes = [SERVER.to_owned(), process_name(AGENT.name, node)].map(|name| {
         let process = Process::read(&config.pid_file(&name))?.filter(Process::alive);
-        process.with_context(|| format!("{name} has ended: see {}", config.log(&name).display()))
+        process.with_context(|| format!("{name} has exited: see {}", config.log(&name).display()))
     });
     let [server, agent] = processes;
     let (server, agent) = (server?, agent?);
@@ -43,7 +43,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     let used = (ticks(server)? - before.0, ticks(agent)? - before.1);
     step.done("");
     let share = |ticks: u64| ticks as f64 / TICKS / window * 100.0;
-    let resident = |process: Process| status::resident(process.pid).context("a process ended").map(mib);
+    let resident = |process: Process| status::resident(process.pid).context("a daemon exited").map(mib);
     let (server_memory, agent_memory) = (resident(server)?, resident(agent)?);
     let maps =
         skep_dataplane::status_from_pins(Path::new("/sys/fs/bpf"), &config.name, &node.name)?.map_bytes();
@@ -68,7 +68,7 @@ pub(super) fn ticks(process: Process) -> Result<u64> {
     Stat::of(process.pid)
         .filter(|stat| stat.started == process.started)
         .map(|stat| stat.ticks)
-        .context("a process ended")
+        .context("a daemon exited")
 }
 
 /// Age of a process that started `started` ticks after boot.

@@ -36,10 +36,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let config = released_cluster(context)?;
-    let node = config.nodes.first().context("a cluster without nodes")?;
+    let node = config.nodes.first().context("the cluster has no nodes")?;
     let name = process_name(AGENT.name, node);
     let agent = Process::read(&config.pid_file(&name))?.filter(Process::alive);
-    let agent = agent.with_context(|| format!("{name} has ended: see {}", config.log(&name).display()))?;
+    let agent = agent.with_context(|| format!("{name} has exited: see {}", config.log(&name).display()))?;
     let pods = Pods { api: Api::open(&config.kubeconfig())?, node: node.name.clone() };
     let _removal = pods.create_namespace()?;
     measure(&pods, agent, figures)
@@ -77,7 +77,7 @@ fn measure(pods: &Pods, agent: Process, figures: &mut Vec<Figure>) -> Result<()>
     thread::sleep(WINDOW);
     let seconds = (ticks(agent)? - before) as f64 / TICKS;
     let share = seconds / begun.elapsed().as_secs_f64() * 100.0;
-    let resident = status::resident(agent.pid).context("the agent ended")?;
+    let resident = status::resident(agent.pid).context("the agent exited")?;
     step.done("");
     figures.extend([
         Figure::new(&format!("skep-agent resident, {FULL} pods"), mib(resident), "MiB", Goal::AtMost(50.0)),

@@ -36,8 +36,8 @@ pub(super) fn read(
         .with_context(|| format!("cannot start {name}"))?;
     let process = Process::now(i32::try_from(child.id())?);
     let _end = process.map(kill_at_end).transpose()?;
-    let output = child.stdout.take().context("a program without standard output")?;
-    let errors = child.stderr.take().context("a program without standard error")?;
+    let output = child.stdout.take().context("the benchmark has no standard output")?;
+    let errors = child.stderr.take().context("the benchmark has no standard error")?;
     let errors = thread::spawn(move || io::read_to_string(errors));
     let (sender, lines) = mpsc::channel();
     thread::spawn(move || {
@@ -52,7 +52,7 @@ pub(super) fn read(
                 last = Instant::now();
             }
             Err(RecvTimeoutError::Timeout) if last.elapsed() > LIMIT => bail!(
-                "{name} had no result within {} s: end other programs that use the disk or the processors",
+                "{name} had no result within {} s: stop other programs that use the disk or the CPUs",
                 LIMIT.as_secs()
             ),
             Err(RecvTimeoutError::Timeout) => {}

@@ -228,15 +228,8 @@ impl Config {
     /// When that fails.
     pub fn save(&self) -> Result<()> {
         fs::create_dir_all(&self.dir).with_context(|| format!("{}", self.dir.display()))?;
-        let file = self.dir.join(CONFIGURATION);
-        let new = file.with_extension("new");
-        // Replaced at once: if the disk is full, `down` still needs the old one.
-        let written =
-            fs::write(&new, serde_json::to_vec_pretty(self)?).and_then(|()| fs::rename(&new, &file));
-        if written.is_err() {
-            let _ = fs::remove_file(&new);
-        }
-        written.with_context(|| format!("{}", file.display()))
+        // Atomically: if the disk is full, `down` still needs the old configuration.
+        crate::file::update(&self.dir.join(CONFIGURATION), &serde_json::to_vec_pretty(self)?, 0o644)
     }
 
     /// Directory for what does not survive a reboot: sockets, containerd's state, network namespaces.
@@ -367,7 +360,7 @@ mod tests {
         let former = Config::new(&dir).unwrap();
         former.save().unwrap();
         // Takes the place of the new file.
-        fs::create_dir(dir.join("cluster.new")).unwrap();
+        fs::create_dir(skep_base::file::unfinished(&dir.join(CONFIGURATION))).unwrap();
         assert!(Config { name: "other".into(), ..former.clone() }.save().is_err());
         assert_eq!(Config::load(&dir).unwrap(), Some(former));
         fs::remove_dir_all(dir).unwrap();

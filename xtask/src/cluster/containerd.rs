@@ -59,7 +59,7 @@ pub fn prepare(config: &Config, node: &Node) -> Result<Command> {
     }
     let loopback = loopback_plugin()
         .context("the CNI plugin `loopback` is missing: install containernetworking-plugins")?;
-    replace(&loopback, &bin.join("loopback"))?;
+    crate::file::copy(&loopback, &bin.join("loopback"))?;
     let file = dir.join("containerd.toml");
     let program = which("containerd").context("containerd is missing: install the package containerd")?;
     let output = text(command(&program).arg("--version"))?;
@@ -83,16 +83,6 @@ pub fn prepare(config: &Config, node: &Node) -> Result<Command> {
 #[must_use]
 pub fn is_ready(config: &Config, node: &Node) -> bool {
     captured(ctr(config, node).args(["plugins", "ls"])).is_ok()
-}
-
-/// Replaces a program that may be running: the new file gets the name, and the running process keeps the old inode.
-///
-/// # Errors
-/// I/O errors.
-pub fn replace(from: &Path, to: &Path) -> Result<()> {
-    let new = to.with_extension("new");
-    fs::copy(from, &new).with_context(|| format!("cannot copy {} to {}", from.display(), new.display()))?;
-    fs::rename(&new, to).with_context(|| format!("{}", to.display()))
 }
 
 /// `ctr` for a node's containerd, in the namespace of CRI.

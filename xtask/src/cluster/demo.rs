@@ -236,7 +236,7 @@ fn send_from_pod(api: &Api, service: &str) -> Result<Outcome> {
 fn send_from_host(config: &Config, layout: &Layout, service: &str) -> Result<Outcome> {
     let mut client = command(layout.bin().join("skep-demo"));
     client.args(["load", service, "--requests", &REQUESTS.to_string()]);
-    let node = config.nodes.first().context("a cluster without nodes")?;
+    let node = config.nodes.first().context("the cluster has no nodes")?;
     let output = on_node(config, node, &client)
         .output()
         .with_context(|| format!("cannot start {}", describe(&client)))?;

@@ -186,7 +186,7 @@ fn is_free(port: u16) -> bool {
 pub fn ensure_free(port: u16) -> Result<()> {
     ensure!(
         is_free(port),
-        "another program listens on port {port} of this cluster: end it (`ss -ltnp sport = :{port}` shows it), or start a new cluster in another directory with --dir"
+        "another program listens on port {port} of this cluster: stop that program (`ss -ltnp sport = :{port}` shows it), or start a new cluster in another directory with --dir"
     );
     Ok(())
 }

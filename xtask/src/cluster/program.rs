@@ -88,7 +88,7 @@ pub fn await_process(
     });
     if ended || !in_time {
         let limit = START_TIMEOUT.as_secs();
-        let what = if ended { "ended".to_owned() } else { format!("was not ready within {limit} s") };
+        let what = if ended { "exited".to_owned() } else { format!("was not ready within {limit} s") };
         let log = config.log(name);
         bail!("{name} {what}: {} (log: {})", proc::last_message(&log), log.display());
     }

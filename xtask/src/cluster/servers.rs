@@ -208,7 +208,7 @@ pub fn start_all(config: &Config, layout: &Layout) -> Result<String> {
         await_ready(config, server, *process)?;
     }
     for server in &joining {
-        let through = members.first().context("no server runs that others could join")?;
+        let through = members.first().context("no server is running for the new server to join")?;
         join::fetch_keys(config, server, through, layout)?;
         start(config, server, layout)?;
     }
@@ -230,7 +230,7 @@ pub fn members(api: &Api) -> Result<Vec<Member>> {
 }
 
 fn read_members(mut answer: Value) -> Result<Vec<Member>> {
-    serde_json::from_value(answer["servers"].take()).context("the list of servers has an unknown form")
+    serde_json::from_value(answer["servers"].take()).context("the list of servers has an unknown format")
 }
 
 /// A client of the first server that answers.

@@ -167,7 +167,7 @@ fn server_states(config: &Config, api: Option<&Api>) -> Vec<ServerStatus> {
     config.all_servers().map(status).collect()
 }
 
-/// What the server with this address is in the cluster.
+/// The role of the server with this address.
 fn role(members: Option<&[Member]>, address: &str) -> &'static str {
     let Some(members) = members else { return "unknown" };
     match members.iter().find(|member| member.address == address) {

@@ -12,7 +12,7 @@ pub enum Group {
     #[default]
     Conformance,
     /// The tests of network policies, which are not part of conformance. Three need SCTP in the kernel: `--skip SCTPConnectivity`
-    /// leaves them out.
+    /// skips them.
     NetworkPolicy,
     /// The tests that every node should pass, `[NodeConformance]`.
     Node,
@@ -41,14 +41,14 @@ impl Group {
         matches!(self, Self::Conformance | Self::Node)
     }
 
-    /// Checks that its tests can run on so many nodes.
+    /// Checks that its tests can run on this number of nodes.
     ///
     /// # Errors
     /// When they cannot.
     pub fn check_nodes(self, nodes: u8) -> Result<()> {
         ensure!(
             self != Self::Storage || nodes == 1,
-            "--group storage needs one node, because the suite expects the agent's directory at the same path on all: omit --agents"
+            "--group storage needs one node, because the suite expects the agent's directory at the same path on all nodes: omit --agents"
         );
         Ok(())
     }

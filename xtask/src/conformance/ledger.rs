@@ -11,7 +11,7 @@ use super::beside_kubelet::Role;
 use super::group::Group;
 use super::report::Report;
 use crate::json;
-use crate::tidy::Fault;
+use crate::repository::Fault;
 
 /// The record of a group's tests, as a path in the repository. With each role of the agent beside a kubelet, they have another one. `None` if
 /// the tests are not for an agent with this role.
@@ -22,7 +22,7 @@ pub const fn file_of(group: Group, role: Option<Role>) -> Option<&'static str> {
         (Group::Conformance, Some(Role::Network)) => Some("tests/conformance/conformance-network.json"),
         (Group::Conformance, Some(Role::Services)) => Some("tests/conformance/conformance-services.json"),
         (Group::NetworkPolicy, None) => Some("tests/conformance/network-policy.json"),
-        (Group::NetworkPolicy, Some(Role::Network)) => Some("docs/network-policy-network.json"),
+        (Group::NetworkPolicy, Some(Role::Network)) => Some("tests/conformance/network-policy-network.json"),
         (Group::Node, None) => Some("tests/conformance/conformance-node.json"),
         (Group::Storage, None) => Some("tests/conformance/conformance-storage.json"),
         (Group::NetworkPolicy, Some(Role::Services)) | (Group::Node | Group::Storage, Some(_)) => None,

@@ -29,22 +29,22 @@ use suite::{Selection, Suite, Target};
 /// Arguments of `cargo xtask conformance`.
 #[derive(Args)]
 pub struct ConformanceArgs {
-    /// Program of the suite: `e2e.test` of Kubernetes 1.36. `kubectl`, and `ginkgo` for parallel tests, are found in the same
+    /// Test binary of the suite: `e2e.test` of Kubernetes 1.36. `kubectl`, and `ginkgo` for parallel tests, are found in the same
     /// folder or on PATH.
     #[arg(long)]
     suite: PathBuf,
-    /// Folder with the programs of the suite's images (`agnhost`, `etcd`, `images/…`) [default: that of the suite, if it has `agnhost`].
-    /// The images are built from them and from the distribution's packages.
+    /// Folder with the programs of the suite's images (`agnhost`, `etcd`, `images/…`) [default: the folder of --suite, if it has `agnhost`].
+    /// The images are built from these programs and from the distribution's packages.
     #[arg(long, conflicts_with = "images")]
     programs: Option<PathBuf>,
     /// Folder with the suite's images as OCI archives (`*.tar`).
     #[arg(long)]
     images: Option<PathBuf>,
-    /// Test Skep's agent in a cluster of Kubernetes' own programs, which are in this folder: etcd, and of Kubernetes 1.33 or later
-    /// kube-apiserver, kube-controller-manager, kube-scheduler and kubelet. The chart installs the agent.
+    /// Test Skep's agent in an upstream cluster, started from this folder: etcd, and kube-apiserver, kube-controller-manager,
+    /// kube-scheduler and kubelet of Kubernetes 1.33 or later. The chart installs the agent.
     #[arg(long, value_name = "DIR", requires = "role")]
     against: Option<PathBuf>,
-    /// What the agent does there.
+    /// Role of the agent in the `--against` cluster.
     #[arg(long, value_enum, requires = "against")]
     role: Option<Role>,
     /// Which tests to run and record.
@@ -59,7 +59,7 @@ pub struct ConformanceArgs {
     /// Skip tests whose name matches this regular expression.
     #[arg(long)]
     skip: Option<String>,
-    /// Run only the tests in this file, which has a name per line.
+    /// Run only the tests in this file, one name per line.
     #[arg(long)]
     tests: Option<PathBuf>,
     /// Number of parallel processes. Tests marked [Serial] run alone, after the others.
@@ -71,13 +71,13 @@ pub struct ConformanceArgs {
     /// File or folder with objects that the tests need, such as the definitions and the controller of VolumeSnapshots.
     #[arg(long, value_name = "PATH")]
     apply: Option<PathBuf>,
-    /// The setting `hardening` of the cluster. `cis` leaves out AlwaysPullImages, since the images are imported.
+    /// The setting `hardening` of the cluster. `cis` omits AlwaysPullImages, since the images are imported.
     #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = skep::hardening::LEVELS, conflicts_with = "against")]
     hardening: String,
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
-    /// Directory of the cluster; the reports are beside it [default: target/conformance].
+    /// Directory of the cluster; the reports are written next to it [default: target/conformance].
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Keep the cluster after the tests. `cargo xtask down --dir …` removes it.
@@ -86,7 +86,7 @@ pub struct ConformanceArgs {
     /// Use the binaries of the last build.
     #[arg(long)]
     no_build: bool,
-    /// Do not record the results in `docs`.
+    /// Do not record the results in `tests/conformance`.
     #[arg(long)]
     no_ledger: bool,
 }

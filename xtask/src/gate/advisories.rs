@@ -10,8 +10,8 @@ use serde::Deserialize;
 use crate::cannot_run::NotChecked;
 use crate::layout::Layout;
 use crate::lock_file::{self, Locked};
+use crate::repository::Fault;
 use crate::run::{captured, command, text};
-use crate::tidy::Fault;
 
 /// Where the database is published.
 const REPOSITORY: &str = "https://github.com/rustsec/advisory-db";
@@ -142,7 +142,7 @@ fn find(database: &Path, crates: &[Locked], ignored: &[Ignored]) -> Result<Findi
 /// An advisory with its title, if it applies to a version.
 fn applies(advisory: &str, version: &str) -> Result<Option<(Document, String)>> {
     let parts = advisory.trim_start().strip_prefix("```toml").and_then(|rest| rest.split_once("\n```"));
-    let (head, description) = parts.context("it does not begin with TOML")?;
+    let (head, description) = parts.context("the advisory does not begin with TOML")?;
     let (document, version): (Document, _) = (toml::from_str(head)?, Version::parse(version)?);
     for safe in document.versions.patched.iter().chain(&document.versions.unaffected) {
         if VersionReq::parse(safe)?.matches(&version) {

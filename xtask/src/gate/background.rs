@@ -33,7 +33,7 @@ impl<'a> Background<'a> {
         let log = layout.target.join(format!("test-{}.log", group.name));
         let file = fs::File::create(&log).with_context(|| format!("{}", log.display()))?;
         eprintln!(
-            "... running in the background; its output is printed when it has ended, and is in {}",
+            "... running in the background; its output is printed when it finishes, and is in {}",
             log.display()
         );
         // The build may have replaced this program's file. This path leads to the running program.

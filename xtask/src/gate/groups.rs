@@ -11,6 +11,7 @@ use crate::at_end::AtEnd;
 use crate::cannot_run::CannotRun;
 use crate::kernels::verifier::{self, Ledger};
 use crate::layout::Layout;
+use crate::repository::Fault;
 use crate::run::{captured, cargo, command, passthrough, which};
 use crate::tools::CARGO_DENY;
 use crate::{builder, helm, kernel, kernels, kubectl, lints, machines, prereq, python, tidy};
@@ -112,11 +113,24 @@ pub(super) fn ruff(gate: &Gate) -> Result<()> {
     ]))
 }
 
+pub(super) fn scripts(gate: &Gate) -> Result<()> {
+    super::scripts::check(&gate.layout)
+}
+
+/// Builds the documentation of all libraries into `target/doc` and runs its examples, which nextest does not. Compiles no library
+/// again after the group `clippy`.
+pub(super) fn doc(gate: &Gate) -> Result<()> {
+    let mut doc = gate.cargo(&["test", "--doc", "--workspace", "--locked", "--no-fail-fast"]);
+    lints::add_if_kept(&mut doc, &gate.layout)?;
+    doc.env("RUSTDOC", gate.layout.root.join("xtask/src/gate/rustdoc.sh"));
+    passthrough(doc.env("SKEP_DOC_DIR", gate.layout.target.join("doc")))
+}
+
 pub(super) fn rules(gate: &Gate) -> Result<()> {
     no_faults(&tidy::check(&gate.layout)?)
 }
 
-fn no_faults(faults: &[tidy::Fault]) -> Result<()> {
+fn no_faults(faults: &[Fault]) -> Result<()> {
     for fault in faults {
         eprintln!("{}: {}", fault.at, fault.what);
     }
@@ -169,10 +183,10 @@ pub(super) fn bpf(gate: &Gate) -> Result<()> {
     let mounted = kernel::ensure_mounted("bpf", Path::new("/sys/fs/bpf"))?;
     let pool = bpf_pool(&gate.layout);
     fs::create_dir_all(&pool).with_context(|| format!("{}", pool.display()))?;
-    // A gate that was killed has left its own.
+    // A killed gate may have left its mount.
     kernel::unmount_below(&pool);
     kernel::ensure_mounted("bpf", &pool)?;
-    // The kernel unloads what is only in there.
+    // Unmounting unloads the programs that are pinned only there.
     let unmount = AtEnd::new(move || kernel::unmount_below(&pool))?;
     let result = gate.tests("package(skep-dataplane) and kind(test)", &["--package", "skep-dataplane"]);
     drop(unmount);
@@ -203,7 +217,7 @@ pub(super) fn whole_machines(gate: &Gate) -> Result<()> {
 /// them run at the same time.
 const WITH_NODES: &str = "(package(skep-tests) or package(skep-operator)) and kind(test) and not binary(operator) \
     and not test(/^(bad_input|clients|controllers|paging|policies|traffic)::/)";
-/// How many clusters these tests run at a time, if there are enough processors.
+/// How many clusters these tests run at a time, if there are enough CPUs.
 const CLUSTERS: u64 = 3;
 
 pub(super) fn api(gate: &Gate) -> Result<()> {
@@ -236,7 +250,7 @@ fn with_clients(gate: &Gate, filter: &str, fallback: &[&str]) -> Result<()> {
     eprintln!("kubectl: {}", kubectl.display());
     builder::build(&gate.layout, builder::Profile::Tests)?;
     python::with_client(&gate.layout).map_err(CannotRun::because)?;
-    // Two tests at a time must not install it. Those that need it say why it is missing.
+    // Installed here, so that parallel tests do not race. The tests that need Helm report a failure.
     let _ = helm::both_versions(&gate.layout);
     gate.tests(filter, fallback)
 }
@@ -252,7 +266,7 @@ mod tests {
     const ALONE: &str = "containerd|down|dual_stack|networks|nodes|rotation|servers";
     /// Those of tests whose nodes are in network namespaces. The tests of the operator have such nodes, too.
     const IN_NAMESPACES: &str = "beside_kubelet|csi|helm|isolation|kubectl|matrix|network_policy::policies|pressure\
-        |server_kill|services::load|services::rolling|static_pods|trace|volumes";
+        |server_kill|services::load|services::rolling|static_pods|trace|tutorial|volumes";
 
     #[test]
     fn nextest_runs_only_clusters_together_that_do_not_disturb_each_other() {

@@ -5,6 +5,7 @@ mod background;
 pub mod databases;
 pub mod ecosystem;
 mod groups;
+mod scripts;
 
 use std::thread;
 use std::time::Instant;
@@ -40,9 +41,9 @@ enum Schedule {
     First,
     /// After the previous group.
     Next,
-    /// In the background, because it leaves processors idle and measures no time.
+    /// In the background, because it leaves CPUs idle and measures no time.
     Background,
-    /// After the previous group and all in the background, because its tests need the processors.
+    /// After the previous group and all in the background, because its tests need the CPUs.
     Clusters,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
@@ -91,11 +92,23 @@ pub const GROUPS: &[Group] = &[
         groups::whole_machines,
     ),
     group("ruff", "lints of the Python programs of the tests", Schedule::Next, groups::ruff),
+    group(
+        "scripts",
+        "lints of shell scripts, lints and types of JavaScript",
+        Schedule::Next,
+        groups::scripts,
+    ),
+    group(
+        "doc",
+        "documentation of the libraries, warnings denied, and its examples",
+        Schedule::Next,
+        groups::doc,
+    ),
     group("unit", "tests of single crates", Schedule::Next, groups::unit),
     group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
     group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
     group("e2e", "clusters with containerd and kubectl", Schedule::Clusters, groups::e2e),
-    group("ecosystem", "other people's programs in and against clusters", Schedule::Long, groups::ecosystem),
+    group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
         "kernels",
         "the eBPF programs on other kernels, under emulation",
@@ -138,7 +151,7 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
         if group.schedule != Schedule::First
             && let Some(thread) = preparation.take()
         {
-            // This group may install or build the same.
+            // This group may install or build the same things as the thread.
             let _ = thread.join();
         }
         if group.schedule.is_alone() {
@@ -154,7 +167,7 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
     }
     background.into_iter().for_each(|process| process.finish(&mut report));
     println!("\n{}", report.table.render());
-    // Again, because the end of a long log is read first, or all that is kept of it.
+    // Repeated here, because CI systems may keep only the end of a long log.
     report.reasons.iter().for_each(|reason| eprintln!("{reason}\n"));
     if !report.failed.is_empty() {
         let why = if ci { " (with CI=true a group that cannot run is a failure)" } else { "" };
@@ -164,12 +177,15 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
     Ok(())
 }
 
-/// Installs and builds what these groups need, while the workspace is compiled: the compiler leaves a processor idle when only one large
-/// crate is left. What fails here is tried again by the group that needs it, which says why.
+/// Installs and builds what these groups need, while the workspace is compiled: the compiler leaves a CPU idle when only one large
+/// crate is left. After a failure here, the group that needs the step repeats it and reports the error.
 fn prepare(layout: &Layout, groups: &[&str], long: bool) {
     let needs = |names: &[&str]| names.iter().any(|name| groups.contains(name));
     if needs(&["unit", "api", "e2e"]) {
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST]);
+    }
+    if needs(&["scripts"]) {
+        let _ = scripts::Linters::ensure(layout);
     }
     if needs(&["machines"]) {
         let _ = prepare_machines(layout, long);
@@ -206,10 +222,10 @@ fn prepare_machines(layout: &Layout, long: bool) -> Result<()> {
 /// The result of a group that this machine cannot run.
 const CANNOT_RUN: &str = "cannot run here";
 
-/// How the groups ended.
+/// The results of the groups.
 struct Report {
     table: Table,
-    /// Names of the groups because of which the command fails.
+    /// Names of the groups that make the command fail.
     failed: Vec<&'static str>,
     /// Why groups failed.
     reasons: Vec<String>,

@@ -2,13 +2,14 @@
 //! kernel boots with one static program as its `init` (`xtask/guest`), which loads all eBPF programs and runs the tests.
 
 pub mod fetch;
+mod guest;
 pub mod initramfs;
 pub mod report;
 pub mod table;
 pub mod verifier;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -21,7 +22,7 @@ use crate::layout::Layout;
 use crate::run::describe;
 use crate::ui::{Step, Table};
 use fetch::{Emulator, KernelFiles};
-use initramfs::Archive;
+use guest::Guest;
 use report::Report;
 use table::{KERNELS, Kernel};
 use verifier::{Ledger, running};
@@ -50,7 +51,7 @@ pub fn test(layout: &Layout, record: bool) -> Result<()> {
         }
     }
     builder::provide_ebpf(layout)?;
-    let guest = builder::build_guest(layout, !record)?;
+    let guest = guest::build(layout, !record)?;
     let mut ledger = Ledger::read(layout)?;
     let reports = boot_all(layout, &emulator, &guest, &ready)?;
 
@@ -94,42 +95,6 @@ pub fn test(layout: &Layout, record: bool) -> Result<()> {
     }
     verifier::ensure_no_faults(&grown)?;
     if missing.is_empty() { Ok(()) } else { Err(CannotRun(missing.join("; ")).into()) }
-}
-
-/// Files for the virtual machines.
-pub struct Guest {
-    /// The program `init`.
-    pub init: PathBuf,
-    /// The eBPF object.
-    pub object: PathBuf,
-    /// Names and paths of test programs.
-    pub tests: Vec<(String, PathBuf)>,
-}
-
-impl Guest {
-    fn test_names(&self) -> Vec<String> {
-        self.tests.iter().map(|(name, _)| name.clone()).collect()
-    }
-
-    fn archive(&self, modules: &[PathBuf]) -> Result<Vec<u8>> {
-        let read = |path: &Path| fs::read(path).with_context(|| format!("{}", path.display()));
-        let mut archive = Archive::default();
-        for name in ["proc", "sys", "dev", "tmp", "modules", "tests", "bin"] {
-            archive.directory(name);
-        }
-        let init = read(&self.init)?;
-        archive.file("init", &init);
-        archive.file("bin/sleep", &init);
-        archive.file("skep-ebpf.o", &read(&self.object)?);
-        for module in modules {
-            let name = module.file_name().unwrap_or_default().to_string_lossy();
-            archive.file(&format!("modules/{name}"), &read(module)?);
-        }
-        for (name, program) in &self.tests {
-            archive.file(&format!("tests/{name}"), &read(program)?);
-        }
-        Ok(archive.finish())
-    }
 }
 
 fn log_dir(layout: &Layout) -> PathBuf {

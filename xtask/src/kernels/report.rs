@@ -91,7 +91,7 @@ pub fn faults(kernel: &Kernel, report: &Report, programs: &[String]) -> Vec<Stri
             None => faults.push(format!("the tests of {program} did not end")),
             // The exit code is 101 if tests failed, which are reported below.
             Some(0 | 101) => {}
-            Some(code) => faults.push(format!("the tests of {program} ended with exit code {code}")),
+            Some(code) => faults.push(format!("the tests of {program} exited with code {code}")),
         }
     }
     for (test, passed) in &report.tests {

@@ -134,7 +134,7 @@ impl KubeApiserver {
             authority.is_some() || !process.alive()
         });
         if !process.alive() {
-            bail!("kube-apiserver ended: {}", proc::last_message(&log));
+            bail!("kube-apiserver exited: {}", proc::last_message(&log));
         }
         let authority = authority.with_context(|| {
             let limit = START_TIMEOUT.as_secs();

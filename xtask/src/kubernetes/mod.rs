@@ -72,7 +72,7 @@ impl Cluster {
         for dir in [&*config.dir, programs] {
             ensure!(
                 !kubelet::OWN_DIRECTORIES.iter().any(|own| dir.starts_with(own)),
-                "{}: choose a directory outside of {}, which each node has for itself",
+                "{}: choose a directory outside of {}, which is private to each node",
                 dir.display(),
                 kubelet::OWN_DIRECTORIES.join(", ")
             );

@@ -16,7 +16,7 @@ pub(super) fn install(config: &Config, node: &Node, pods: &str) -> Result<()> {
     let loopback = containerd::loopback_plugin().context("the CNI plugin `loopback` is missing")?;
     for name in PROGRAMS {
         let program = loopback.with_file_name(name);
-        containerd::replace(&program, &dir.join("bin").join(name))
+        crate::file::copy(&program, &dir.join("bin").join(name))
             .context("install containernetworking-plugins")?;
     }
     let file = dir.join("net.d/10-ptp.conflist");

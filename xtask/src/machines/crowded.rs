@@ -33,7 +33,7 @@ pub(super) fn test(layout: &Layout, emulator: &Emulator, files: &Path) -> Result
 }
 
 fn scenario(machines: &mut [Machine]) -> Result<()> {
-    let [first, second] = machines else { bail!("there are not two machines") };
+    let [first, second] = machines else { bail!("expected two machines") };
     let prepare = |machine: &mut Machine, numbers: [&str; 2], other: &Check| {
         run(machine, &NETWORK, &numbers[..1])?;
         run(machine, &INSTALL, &[])?;

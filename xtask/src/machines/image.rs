@@ -135,11 +135,11 @@ impl Image {
 
     fn kernel(&self, tree: &Path) -> Result<()> {
         let mut releases = fs::read_dir(tree.join("usr/lib/modules"))?.flatten();
-        let release = releases.next().context("the packages hold no kernel")?.file_name();
+        let release = releases.next().context("the packages contain no kernel")?.file_name();
         let release = release.to_string_lossy().into_owned();
         let images = [format!("boot/vmlinuz-{release}"), format!("usr/lib/modules/{release}/vmlinuz")];
         let image = images.iter().map(|image| tree.join(image)).find(|image| image.is_file());
-        fs::copy(image.context("the packages hold no kernel")?, self.dir.join("vmlinuz"))?;
+        fs::copy(image.context("the packages contain no kernel")?, self.dir.join("vmlinuz"))?;
 
         let mut initial = Archive::default();
         for name in ["dev", "disk", "modules", "bin"] {
@@ -203,7 +203,7 @@ impl Image {
         let _ = child.kill();
         child.wait()?;
         let what = match ended {
-            Some(status) => format!("the emulator ended ({status})"),
+            Some(status) => format!("the emulator exited ({status})"),
             None if started => "the machine's state could not be saved".to_owned(),
             None => format!("the machine did not boot within {} s", START.as_secs()),
         };

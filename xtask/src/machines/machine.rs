@@ -112,7 +112,7 @@ impl Machine {
                 Some(status) => {
                     let last = output[output.len().saturating_sub(25)..].join("\n");
                     match status {
-                        "124" | "137" => bail!("{step} did not end within {} s:\n{last}", limit.as_secs()),
+                        "124" | "137" => bail!("{step} did not finish within {} s:\n{last}", limit.as_secs()),
                         _ => bail!("{step} failed:\n{last}"),
                     }
                 }
@@ -185,7 +185,7 @@ impl Machine {
             match self.port.read(&mut bytes) {
                 Ok(0) => {
                     let logs = ["console", "emulator"].map(|log| tail(&self.dir.join(log), 12)).join("\n");
-                    bail!("the machine ended:\n{logs}");
+                    bail!("the emulator exited:\n{logs}");
                 }
                 Ok(length) => self.partial_line.extend_from_slice(&bytes[..length]),
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {

@@ -83,7 +83,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
         return Err(CannotRun(why.to_owned()).into());
     }
     if !nix::unistd::geteuid().is_root() {
-        return Err(CannotRun("making a machine's disk needs root".to_owned()).into());
+        return Err(CannotRun("creating a machine's disk needs root".to_owned()).into());
     }
     let emulator = prereq::ensure(&[prereq::MACHINES]).and_then(|()| Emulator::ensure(layout));
     let emulator = emulator.map_err(CannotRun::because)?;

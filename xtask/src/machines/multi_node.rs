@@ -69,7 +69,7 @@ pub(super) fn on_one_network(
 }
 
 fn scenario(machines: &mut [Machine]) -> Result<()> {
-    let [first, second, third] = machines else { bail!("there are not {MACHINES} machines") };
+    let [first, second, third] = machines else { bail!("expected {MACHINES} machines") };
     let prepare = |machine: &mut Machine, number: &str| {
         run(machine, &NETWORK, &[number])?;
         run(machine, &INSTALL, &[])?;

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use super::embedded::without_dwarf;
-use super::paths::Prefixes;
 use super::{man, sbom};
 use crate::builder::Profile;
 use crate::cluster::containerd;
+use crate::ebpf::embedded::without_dwarf;
 use crate::layout::Layout;
+use crate::prefixes::Prefixes;
 use crate::run::{captured, command, text};
 
 /// Programs in `/usr/bin`.
@@ -90,7 +90,7 @@ fn no_foreign_paths(folder: &Path, prefixes: &Prefixes) -> Result<()> {
         if let Some(path) = prefixes.find_in(&file) {
             bail!(
                 "{} contains the path {} of this machine, so a build on another machine would differ: find the build script or \
-                 library that wrote it (`strings`), and map it in xtask/src/package/paths.rs",
+                 library that wrote it (`strings`), and map it in xtask/src/prefixes.rs",
                 file.display(),
                 path.display()
             );

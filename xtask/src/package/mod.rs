@@ -3,9 +3,7 @@
 
 mod contents;
 mod deb;
-pub mod embedded;
 mod man;
-pub mod paths;
 mod sbom;
 mod signature;
 
@@ -198,7 +196,7 @@ mod tests {
 
     #[test]
     fn preinst_knows_the_format_of_the_store() {
-        let files = Layout::find().root.join("control-plane/store/src/files/mod.rs");
+        let files = Layout::find().root.join("control-plane/store/src/datadir/mod.rs");
         let source = fs::read_to_string(files).unwrap();
         let versions = source.lines().filter_map(|line| {
             let (_, value) = line.strip_prefix("const ")?.split_once("VERSION: u32 = ")?;

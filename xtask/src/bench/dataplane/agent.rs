@@ -120,7 +120,7 @@ impl Cluster<'_> {
     fn wait_gone(&self) -> Result<()> {
         ensure!(
             self.agent()?.wait_gone(SYNC_TIMEOUT),
-            "the agent did not end within {} s",
+            "the agent did not exit within {} s",
             SYNC_TIMEOUT.as_secs()
         );
         Ok(())
@@ -191,7 +191,7 @@ impl Cluster<'_> {
             json!({"metadata": {"name": "changing"}, "spec": {"ports": [{"port": 80, "targetPort": 80}]}});
         let service = self.api.create(SERVICES, &service)?.success()?;
         self.api.create(SLICES, &slice("changing", "198.18.0.1"))?.success()?;
-        Ok(format!("{}:80", service["spec"]["clusterIP"].as_str().context("a Service without address")?))
+        Ok(format!("{}:80", service["spec"]["clusterIP"].as_str().context("the Service has no ClusterIP")?))
     }
 
     /// Changes the Service's only endpoint a thousand times in a minute, while a client records which backend responds.
@@ -236,7 +236,7 @@ impl Cluster<'_> {
     }
 
     fn measure_memory(&self, of: &str) -> Result<Vec<Figure>> {
-        let resident = mib(status::resident(self.agent()?.pid).context("the agent ended")?);
+        let resident = mib(status::resident(self.agent()?.pid).context("the agent exited")?);
         let maps = mib(self.maps()?.1);
         let name = format!("agent {of} {MANY} Services");
         Ok(vec![

@@ -100,7 +100,7 @@ impl Cluster<'_> {
             condition(&pod, "Ready") == Some("True")
         });
         ensure!(ready, "pod {name} was not Ready within {} s: {pod}", TIMEOUT.as_secs());
-        pod["status"]["podIP"].as_str().map(str::to_owned).context("a pod without address")
+        pod["status"]["podIP"].as_str().map(str::to_owned).context("the pod has no IP address")
     }
 }
 

@@ -61,7 +61,7 @@ impl Members {
                 id = fs::read_to_string(&file).ok().filter(|text| text.ends_with('\n'));
                 id.is_some() || !process.alive()
             });
-            let id = id.with_context(|| format!("{name} has chosen no number: {}", members.messages()))?;
+            let id = id.with_context(|| format!("{name} reported no member ID: {}", members.messages()))?;
             others.push(format!("{}={}", id.trim(), peers[number]));
         }
         members.start(dir, "member-0", &clients[0], |data| {

@@ -34,8 +34,9 @@ impl Lan {
         let routes6 = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
         let free = |lan: Lan| !lan.overlaps(&routes) && !lan.overlaps_ipv6(&routes6);
         let mut all = (0..=255 - networks.saturating_sub(1)).map(|third| Lan([10, 245, third]));
-        all.find(|lan| (0..networks).all(|number| free(lan.nth(number))))
-            .context("this machine has routes to all networks of 10.245.0.0/16, which nodes need: remove a cluster with `cargo xtask down`")
+        all.find(|lan| (0..networks).all(|number| free(lan.nth(number)))).context(
+            "no subnet of 10.245.0.0/16 is free for the nodes: remove a cluster with `cargo xtask down`",
+        )
     }
 
     /// Whether the network overlaps with a route in the content of `/proc/net/route`, apart from the default route.

@@ -28,7 +28,7 @@ impl Worker {
     /// Starts `program` in the role `server` or `client`, in the pod that has the process `pid`.
     pub(super) fn start(program: &Path, role: &str, pid: i32, service: &str) -> Result<Self> {
         let mount = kernel::mounted("cgroup2").context("cgroup2 is not mounted")?;
-        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).context("the pod has ended")?;
+        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).context("the pod has exited")?;
         let cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/"));
         let cgroup = mount.join(cgroup.context("the pod has no cgroup")?);
         let mut inside = command("nsenter");

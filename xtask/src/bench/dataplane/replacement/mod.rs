@@ -159,7 +159,7 @@ pub(super) fn measure(layout: &Layout, programs: &Path, dir: &Path) -> Result<Ve
         "spec": {"selector": {"app": "server"}, "ports": [{"port": client::PORT, "targetPort": client::PORT}]},
     });
     let service = cluster.api.create("/api/v1/namespaces/default/services", &service)?.success()?;
-    let address = service["spec"]["clusterIP"].as_str().context("a Service without clusterIP")?;
+    let address = service["spec"]["clusterIP"].as_str().context("the Service has no ClusterIP")?;
     let program = super::program(layout);
     let _server = Worker::start(&program, "server", server, address)?;
     // Each proxy has a client pod of its own: the node's conntrack table keeps closed connections for ten seconds, and drops the first packet of

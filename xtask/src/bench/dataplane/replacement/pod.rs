@@ -32,7 +32,7 @@ pub(super) fn create(cluster: &Cluster, name: &str) -> Result<i32> {
     });
     ensure!(
         ready,
-        "the pod {name} did not get Ready within {} s: {}\n{}",
+        "the pod {name} did not become Ready within {} s: {}\n{}",
         POD_TIMEOUT.as_secs(),
         found["status"],
         cluster.logs()

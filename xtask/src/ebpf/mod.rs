@@ -3,6 +3,8 @@
 //! `core` is compiled for `bpfel-unknown-none`, so the toolchain needs the source of its standard library in its own version:
 //! rustup's component `rust-src`, or a distribution's package. It need not be the toolchain that builds the other crates.
 
+pub mod embedded;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,8 +13,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::cluster::containerd::replace;
-use crate::package::paths::Prefixes;
+use crate::file;
+use crate::prefixes::Prefixes;
 use crate::prereq;
 use crate::run::{captured, command, text, which};
 use crate::tools::Tool;
@@ -64,9 +66,7 @@ pub fn build_ebpf(root: &Path, options: &EbpfOptions) -> Result<PathBuf> {
     fs::create_dir_all(&bin)?;
     let to = bin.join(if options.log { "skep-ebpf-log.o" } else { "skep-ebpf.o" });
     let fresh = fs::read(&built).with_context(|| format!("{}", built.display()))?;
-    if !fs::read(&to).is_ok_and(|old| old == fresh) {
-        replace(&built, &to)?;
-    }
+    file::update(&to, &fresh, 0o644)?;
     step.done(&format!("{} ({} KiB)", to.display(), fresh.len() / 1024));
     Ok(to)
 }

@@ -12,7 +12,8 @@ use flate2::read::GzDecoder;
 use flate2::{Compression, GzBuilder};
 use ring::digest::{SHA256, digest};
 
-use crate::tidy::{Fault, Source};
+use crate::file::update;
+use crate::repository::{Fault, Source, read_tree};
 
 /// The file, relative to the repository.
 const FILE: &str = "node-agent/embedded/skep-ebpf.o.gz";
@@ -28,7 +29,7 @@ const COMMAND: &str = "cargo xtask build --ebpf";
 /// # Errors
 /// When the object is not a 64-bit ELF file, and I/O errors.
 pub fn refresh(root: &Path, object: &Path) -> Result<()> {
-    let sources = sources(root, &crate::tidy::read_tree(root)?)?;
+    let sources = sources(root, &read_tree(root)?)?;
     let file = root.join(FILE);
     if recorded(&file).as_deref() == Some(&*sources) {
         return Ok(());
@@ -36,9 +37,7 @@ pub fn refresh(root: &Path, object: &Path) -> Result<()> {
     let bytes = fs::read(object).with_context(|| format!("{}", object.display()))?;
     let mut gz = GzBuilder::new().mtime(0).comment(sources).write(Vec::new(), Compression::best());
     gz.write_all(&without_dwarf(&bytes)?)?;
-    let new = file.with_extension("new");
-    fs::write(&new, gz.finish()?).with_context(|| format!("{}", new.display()))?;
-    fs::rename(&new, &file).with_context(|| format!("{}", file.display()))?;
+    update(&file, &gz.finish()?, 0o644)?;
     eprintln!("ok  {FILE} was updated: commit it together with its sources");
     Ok(())
 }
@@ -50,9 +49,7 @@ pub fn refresh(root: &Path, object: &Path) -> Result<()> {
 /// When the embedded copy is damaged, and I/O errors.
 pub fn unpack(root: &Path, object: &Path) -> Result<bool> {
     let file = root.join(FILE);
-    if !cfg!(target_arch = "x86_64")
-        || recorded(&file) != Some(sources(root, &crate::tidy::read_tree(root)?)?)
-    {
+    if !cfg!(target_arch = "x86_64") || recorded(&file) != Some(sources(root, &read_tree(root)?)?) {
         return Ok(false);
     }
     let mut bytes = Vec::new();
@@ -60,12 +57,7 @@ pub fn unpack(root: &Path, object: &Path) -> Result<bool> {
     GzDecoder::new(packed)
         .read_to_end(&mut bytes)
         .with_context(|| format!("{} is damaged", file.display()))?;
-    // A running agent may be reading the existing file, so it is replaced atomically.
-    if !fs::read(object).is_ok_and(|existing| existing == bytes) {
-        let new = object.with_extension("new");
-        fs::write(&new, bytes).with_context(|| format!("{}", new.display()))?;
-        fs::rename(&new, object).with_context(|| format!("{}", object.display()))?;
-    }
+    update(object, &bytes, 0o644)?;
     Ok(true)
 }
 
@@ -113,7 +105,7 @@ const NOBITS: usize = 8;
 ///
 /// # Errors
 /// When it is not a little-endian 64-bit ELF file.
-pub(super) fn without_dwarf(elf: &[u8]) -> Result<Vec<u8>> {
+pub(crate) fn without_dwarf(elf: &[u8]) -> Result<Vec<u8>> {
     ensure!(elf.starts_with(b"\x7fELF\x02\x01"), "the eBPF object is not a little-endian 64-bit ELF file");
     let number = |at: usize, length: usize| -> Result<usize> {
         let bytes = elf.get(at..at + length).context("the eBPF object is shorter than its header says")?;
@@ -150,7 +142,7 @@ pub(super) fn without_dwarf(elf: &[u8]) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tidy::source;
+    use crate::repository::source;
 
     #[test]
     fn only_changed_code_makes_the_embedded_object_stale() {
