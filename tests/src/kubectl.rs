@@ -106,6 +106,18 @@ impl TestCluster {
         self.kubectl_input(&["apply", "-f", "-"], &object.to_string())
     }
 
+    /// Runs a shell script in which `kubectl` and `kubectl skep` use this cluster. Its standard error is part of its standard output.
+    ///
+    /// # Errors
+    /// When the shell cannot be started.
+    pub fn shell(&self, script: &str) -> Result<Output> {
+        let script = format!("exec 2>&1; PATH=$1:$PATH; kubectl() {{ command \"$0\" \"$@\"; }}\n{script}");
+        let bin = self.layout.bin();
+        let arguments = [OsStr::new("-c"), OsStr::new(&script), self.kubectl.as_os_str(), bin.as_os_str()];
+        let mut shell = wrapped(Command::new("sh"), arguments, &self.kubectl_command(&[]));
+        Ok(shell.stdin(Stdio::null()).output().context("sh")?.into())
+    }
+
     /// Starts kubectl in the background, with its output in `file` of the cluster's directory.
     ///
     /// # Errors

@@ -24,6 +24,7 @@ pub mod reach;
 pub mod servers;
 mod state;
 pub mod traffic;
+pub mod transcript;
 mod volumes;
 
 pub use builds::another_build;

@@ -38,4 +38,5 @@ mod status;
 mod streams;
 mod trace;
 mod traffic;
+mod tutorial;
 mod volumes;
