@@ -75,8 +75,8 @@ fn named_paths(line: &str) -> impl Iterator<Item = &str> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::source;
     use super::*;
+    use crate::repository::source;
 
     #[test]
     fn terms_that_a_search_does_not_find_are_reported() {

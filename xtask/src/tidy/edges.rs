@@ -9,122 +9,75 @@ use super::Fault;
 use crate::layout::Layout;
 use crate::run::{cargo, text};
 
-/// For each crate, the crates of this workspace that it may depend on outside of tests.
-const ALLOWED: &[(&str, &[&str])] = &[
-    ("skep-abi", &[]),
-    ("skep-allocations", &[]),
-    ("skep-tls", &[]),
-    ("skep-api", &["skep-tls"]),
-    ("skep-store", &[]),
-    ("skep-cel", &["skep-api"]),
-    ("skep-client", &["skep-api", "skep-metrics", "skep-tls"]),
-    ("skep-metrics", &[]),
-    ("skep-streams", &[]),
-    ("skep-peers", &["skep-store"]),
-    (
-        "skep-apiserver",
-        &["skep-api", "skep-client", "skep-metrics", "skep-peers", "skep-store", "skep-streams", "skep-tls"],
-    ),
-    ("skep-scheduler", &["skep-api", "skep-client", "skep-metrics"]),
-    ("skep-controllers", &["skep-api", "skep-client"]),
-    (
-        "skep-server",
-        &[
-            "skep-api",
-            "skep-apiserver",
-            "skep-cel",
-            "skep-client",
-            "skep-controllers",
-            "skep-peers",
-            "skep-scheduler",
-            "skep-store",
-        ],
-    ),
-    ("skep-pods", &["skep-api", "skep-client", "skep-metrics", "skep-streams", "skep-tls"]),
-    ("skep-dataplane", &["skep-abi"]),
-    ("skep-observe", &["skep-abi", "skep-dataplane", "skep-metrics"]),
-    ("skep-policy", &["skep-abi", "skep-api", "skep-dataplane"]),
-    ("skep-import", &[]),
-    ("skep-local-peer", &[]),
-    (
-        "skep-agent",
-        &[
-            "skep-abi",
-            "skep-api",
-            "skep-client",
-            "skep-dataplane",
-            "skep-import",
-            "skep-local-peer",
-            "skep-metrics",
-            "skep-observe",
-            "skep-pods",
-            "skep-policy",
-        ],
-    ),
-    ("skep-kubectl", &["skep-client", "skep-observe"]),
-    ("skep-cni", &[]),
-    ("skep-dns", &["skep-api", "skep-client", "skep-local-peer", "skep-metrics", "skep-observe"]),
-    ("skep", &["skep-client", "skep-dataplane", "skep-streams", "skep-tls"]),
-    ("skep-bench", &["skep-abi", "skep-client", "skep-dataplane", "skep-peers", "skep-store"]),
-    ("skep-features", &[]),
-    ("skep-images", &[]),
-    ("skep-rpm", &[]),
-    ("skep-guest", &["skep-dataplane"]),
-    (
-        "xtask",
-        &[
-            "skep",
-            "skep-api",
-            "skep-client",
-            "skep-dataplane",
-            "skep-features",
-            "skep-images",
-            "skep-import",
-            "skep-observe",
-            "skep-streams",
-        ],
-    ),
-    ("skep-fuzz", &["skep-allocations", "skep-api", "skep-apiserver", "skep-cel", "skep-dns"]),
-    ("skep-operator", &[]),
-    ("skep-reference", &[]),
-    ("skep-tests", &["skep-api", "skep-client", "skep-dataplane", "skep-images", "skep-pods", "xtask"]),
+/// The bottom layer: all that code outside `control-plane/` may import from there.
+const COMMON: &str = "control-plane/common/";
+
+/// For the crates below a folder, the folders of this workspace that they may depend on outside of tests. The first row that matches
+/// applies. Cargo itself refuses cycles.
+const LAYERS: &[(&str, &[&str])] = &[
+    (COMMON, &[COMMON]),
+    // They are clients of the API server.
+    ("control-plane/controllers/", &[COMMON]),
+    ("control-plane/scheduler/", &[COMMON, "control-plane/api/"]),
+    // It is independent of Kubernetes.
+    ("control-plane/store/", &["control-plane/common/base/"]),
+    ("control-plane/", &["control-plane/"]),
+    ("ebpf/", &["ebpf/"]),
+    ("node-agent/", &[COMMON, "ebpf/", "node-agent/"]),
+    // They are not shipped.
+    ("tests/", &[""]),
+    ("xtask/", &[""]),
 ];
 
-/// Direct dependencies that a crate must not have, with the reason.
-const FOREIGN: &[(&str, &[&str], &str)] = &[
-    ("skep-api", &["tokio", "hyper", "k8s-openapi", "openraft", "sled"], "the object model does no I/O"),
-    ("skep-cel", &["tokio", "hyper", "k8s-openapi"], "evaluating expressions does no I/O"),
-    ("skep-store", &["hyper", "k8s-openapi", "axum"], "the store is independent of Kubernetes"),
-    ("skep-abi", &["tokio", "serde", "aya"], "the eBPF programs use it, without an allocator"),
+/// The one exception: static pods get the defaults and the validation of the API server.
+const EXCEPTION: (&str, &str) = ("skep-agent", "skep-kinds");
+
+/// What pure crates must not use.
+const RUNTIMES: &[&str] = &["tokio", "hyper", "k8s-openapi", "openraft", "sled"];
+
+/// Direct dependencies that crates must not have, with the reason.
+const FOREIGN: &[(&[&str], &[&str], &str)] = &[
+    (&["skep-object", "skep-api", "skep-kinds", "skep-cel"], RUNTIMES, "it does no I/O"),
+    (&["skep-store"], &["hyper", "k8s-openapi", "axum"], "the store is independent of Kubernetes"),
+    (&["skep-abi"], &["tokio", "serde", "aya"], "the eBPF programs use it, without an allocator"),
     (
-        "skep-cni",
+        &["skep-cni"],
         &["tokio", "hyper", "aya", "k8s-openapi", "tonic"],
         "containerd starts it for each pod, so it must be small",
     ),
-    ("skep-scheduler", &["skep-store", "openraft", "sled"], "only the API server uses the store"),
-    ("skep-controllers", &["skep-store", "openraft", "sled"], "only the API server uses the store"),
+    (&["skep-scheduler", "skep-controllers"], &["openraft", "sled"], "only the API server uses the store"),
     (
-        "skep-dataplane",
+        &["skep-dataplane"],
         &["skep-client", "hyper", "tonic"],
         "it is independent of the API server and containerd",
     ),
 ];
 
-/// The dependencies of each crate.
-pub type Edges = BTreeMap<String, BTreeSet<String>>;
+/// A crate of the workspace.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Its folder relative to the repository, with a slash at the end.
+    folder: String,
+    /// Its dependencies, without those of tests.
+    dependencies: BTreeSet<String>,
+}
 
-/// The workspace's crates with their dependencies, without those of tests.
+/// The crates of the workspace by name.
+pub type Members = BTreeMap<String, Member>;
+
+/// Reads the crates of the workspace.
 ///
 /// # Errors
 /// When `cargo metadata` fails.
-pub fn workspace(layout: &Layout) -> Result<Edges> {
+pub fn workspace(layout: &Layout) -> Result<Members> {
     let mut metadata = cargo();
     metadata.current_dir(&layout.root).args(["metadata", "--no-deps", "--format-version", "1"]);
     parse(&serde_json::from_str(&text(&mut metadata)?)?).context("cargo metadata has an unknown shape")
 }
 
-fn parse(metadata: &Value) -> Option<Edges> {
-    let mut edges = Edges::new();
+fn parse(metadata: &Value) -> Option<Members> {
+    let root = metadata["workspace_root"].as_str()?;
+    let mut members = Members::new();
     for package in metadata["packages"].as_array()? {
         // Dependencies of build scripts count only if they are crates of this workspace.
         let counts = |one: &&Value| match one["kind"].as_str() {
@@ -133,30 +86,32 @@ fn parse(metadata: &Value) -> Option<Edges> {
             Some(_) => false,
         };
         let dependencies = package["dependencies"].as_array()?.iter().filter(counts);
-        let names = dependencies.filter_map(|one| one["name"].as_str().map(str::to_owned)).collect();
-        edges.insert(package["name"].as_str()?.to_owned(), names);
+        let dependencies = dependencies.filter_map(|one| one["name"].as_str().map(str::to_owned)).collect();
+        let manifest = package["manifest_path"].as_str()?.strip_prefix(root)?;
+        let folder = manifest.strip_prefix('/')?.strip_suffix("Cargo.toml")?.to_owned();
+        members.insert(package["name"].as_str()?.to_owned(), Member { folder, dependencies });
     }
-    Some(edges)
+    Some(members)
 }
 
 /// Finds forbidden dependencies.
 #[must_use]
-pub fn check(edges: &Edges) -> Vec<Fault> {
+pub fn check(members: &Members) -> Vec<Fault> {
     let mut faults = Vec::new();
-    for (name, dependencies) in edges {
+    for (name, Member { folder, dependencies }) in members {
         let fault = |what: String| Fault { at: name.clone(), what };
-        let Some((_, allowed)) = ALLOWED.iter().find(|(of, _)| of == name) else {
-            faults.push(fault(
-                "add this crate to the table of allowed dependencies (xtask/src/tidy/edges.rs)".to_owned(),
-            ));
+        let Some((_, allowed)) = LAYERS.iter().find(|(below, _)| folder.starts_with(below)) else {
+            faults.push(fault(format!("{folder} is in no layer (xtask/src/tidy/edges.rs)")));
             continue;
         };
-        for dependency in dependencies.iter().filter(|one| edges.contains_key(*one)) {
-            if !allowed.contains(&dependency.as_str()) {
-                faults.push(fault(format!("must not depend on {dependency}")));
+        for (dependency, other) in dependencies.iter().filter_map(|name| members.get_key_value(name)) {
+            let is_allowed = allowed.iter().any(|below| other.folder.starts_with(below));
+            if !is_allowed && (name.as_str(), dependency.as_str()) != EXCEPTION {
+                faults
+                    .push(fault(format!("must not depend on {dependency}, only on {}", allowed.join(", "))));
             }
         }
-        for (_, foreign, why) in FOREIGN.iter().filter(|(of, ..)| of == name) {
+        for (_, foreign, why) in FOREIGN.iter().filter(|(of, ..)| of.contains(&name.as_str())) {
             for library in foreign.iter().filter(|library| dependencies.contains(**library)) {
                 faults.push(fault(format!("must not depend on {library}: {why}")));
             }
@@ -171,35 +126,44 @@ mod tests {
 
     use super::*;
 
-    fn edges(list: &[(&str, &[&str])]) -> Edges {
-        list.iter()
-            .map(|(name, to)| ((*name).to_owned(), to.iter().map(|&one| one.to_owned()).collect()))
-            .collect()
+    fn members(list: &[(&str, &str, &[&str])]) -> Members {
+        let member = |(name, folder, to): &(&str, &str, &[&str])| {
+            let dependencies = to.iter().map(|&one| one.to_owned()).collect();
+            ((*name).to_owned(), Member { folder: (*folder).to_owned(), dependencies })
+        };
+        list.iter().map(member).collect()
     }
 
     #[test]
     fn forbidden_dependencies_are_reported() {
-        let faults = check(&edges(&[
-            ("skep-api", &["serde", "tokio"]),
-            ("skep-scheduler", &["skep-store"]),
-            ("skep-store", &[]),
+        let faults = check(&members(&[
+            ("skep-api", "control-plane/api/", &["serde", "tokio"]),
+            ("skep-client", "control-plane/common/client/", &["skep-api", "tokio"]),
+            ("skep-novel", "node-agent/novel/", &["skep-api", "skep-client"]),
+            ("skep-scheduler", "control-plane/scheduler/", &["skep-api", "skep-store"]),
+            ("skep-store", "control-plane/store/", &[]),
         ]));
-        let messages: Vec<&str> = faults.iter().map(|fault| fault.what.as_str()).collect();
-        assert_eq!(faults.len(), 3, "{messages:?}");
-        assert!(messages[0].contains("tokio") && messages[1].contains("skep-store"), "{messages:?}");
+        let found: Vec<String> = faults.iter().map(|fault| format!("{} {}", fault.at, fault.what)).collect();
+        let expected = [
+            "skep-api must not depend on tokio",
+            "skep-client must not depend on skep-api",
+            "skep-novel must not depend on skep-api",
+            "skep-scheduler must not depend on skep-store",
+        ];
+        assert_eq!(found.len(), expected.len(), "{found:?}");
+        assert!(found.iter().zip(expected).all(|(found, start)| found.starts_with(start)), "{found:?}");
     }
 
     #[test]
-    fn crate_without_a_row_is_reported() {
-        assert_eq!(check(&edges(&[("skep-novel", &[])])).len(), 1);
-        assert_eq!(check(&edges(&[("skep-client", &["skep-api", "tokio"]), ("skep-api", &[])])), []);
+    fn crate_outside_of_the_layers_is_reported() {
+        assert_eq!(check(&members(&[("skep-novel", "novel/", &[])])).len(), 1);
     }
 
     #[test]
     fn dependencies_of_tests_and_build_scripts_are_ignored() {
-        let metadata = json!({"packages": [{"name": "a", "dependencies": [
+        let metadata = json!({"workspace_root": "/r", "packages": [{"name": "a", "manifest_path": "/r/x/a/Cargo.toml", "dependencies": [
             {"name": "b", "kind": "dev"}, {"name": "c", "kind": null},
             {"name": "d", "kind": "build"}, {"name": "skep-d", "kind": "build"}]}]});
-        assert_eq!(parse(&metadata), Some(edges(&[("a", &["c", "skep-d"])])));
+        assert_eq!(parse(&metadata), Some(members(&[("a", "x/a/", &["c", "skep-d"])])));
     }
 }

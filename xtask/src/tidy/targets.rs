@@ -29,8 +29,8 @@ pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::source;
     use super::*;
+    use crate::repository::source;
 
     #[test]
     fn tests_that_are_never_compiled_are_reported() {
