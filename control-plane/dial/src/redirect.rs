@@ -9,14 +9,13 @@ pub const MAX_REDIRECTS: usize = 10;
 /// The URL in the `Location` header of the response to a request for `base`; none if there is no valid one.
 pub fn location(base: &Uri, headers: &HeaderMap) -> Option<Uri> {
     let to = headers.get(LOCATION)?.to_str().ok()?;
-    let (scheme, server, path) = (base.scheme_str()?, base.authority()?, base.path());
+    let to = to.split('#').next()?;
+    let (scheme, server, path) = (base.scheme_str()?, base.authority()?, base.path_and_query()?.as_str());
     let has_scheme = to.split(['/', '?']).next().is_some_and(|first| first.ends_with(':'));
     let url = match to.as_bytes() {
         _ if has_scheme => to.to_owned(),
         [b'/', b'/', ..] => format!("{scheme}:{to}"),
-        [b'/', ..] => format!("{scheme}://{server}{to}"),
-        [b'?', ..] => format!("{scheme}://{server}{path}{to}"),
-        _ => format!("{scheme}://{server}{}/{}", path.rsplit_once('/')?.0, to.trim_start_matches("./")),
+        _ => format!("{scheme}://{server}{}", skep_base::url_path::resolve(path, to)),
     };
     url.parse().ok()
 }
@@ -39,6 +38,7 @@ mod tests {
             ("/c?u=https://x/", "https://h:443/c?u=https://x/", true),
             ("b/", "https://h:443/a/b/", true),
             ("./c", "https://h:443/a/c", true),
+            ("../c#f", "https://h:443/c", true),
             ("?p", "https://h:443/a/b?p", true),
             ("https://H/c", "https://h/c", true),
             ("//other/c", "https://other/c", false),

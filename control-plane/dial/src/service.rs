@@ -169,7 +169,7 @@ impl Services {
     }
 
     /// The target of a connection to an endpoint; pods are reached through the agent of their node.
-    pub(crate) fn target_of(&self, endpoint: &Endpoint) -> Target {
+    pub fn target_of(&self, endpoint: &Endpoint) -> Target {
         let pod = endpoint.pod.as_ref().and_then(|pod| self.pod(&endpoint.namespace, &pod.name));
         let relay = pod.and_then(|pod| self.agent_of(&pod));
         Target { host: endpoint.host.clone(), port: endpoint.port, security: Security::Plain, relay }

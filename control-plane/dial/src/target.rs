@@ -281,4 +281,18 @@ mod tests {
         assert_eq!(relay(&json!({"spec": {"hostNetwork": true}}), &it), None);
         assert_eq!(agent(&json!({})).unwrap_err().code, 500);
     }
+
+    #[test]
+    fn agents_have_routable_or_loopback_addresses() {
+        let agent = Security::Agent("n1".into());
+        for (address, expected) in [
+            ("10.0.0.1", true),
+            ("127.0.0.1", true),
+            ("169.254.0.1", false),
+            ("fe80::1", false),
+            ("0.0.0.0", false),
+        ] {
+            assert_eq!(agent.permits(address.parse().unwrap()), expected, "{address}");
+        }
+    }
 }

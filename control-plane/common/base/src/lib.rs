@@ -5,6 +5,7 @@ mod accept;
 mod backoff;
 pub mod cidr;
 pub mod file;
+pub mod url_path;
 
 #[cfg(feature = "accept")]
 pub use accept::accept;

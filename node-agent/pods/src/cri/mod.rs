@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::{Duration, Instant};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tonic::Code;
 use tonic::transport::Channel;
 
 /// Error of a CRI call.
@@ -35,16 +36,14 @@ pub struct CriError {
     pub call: &'static str,
     /// Message of the runtime or of the connection.
     pub message: String,
-    /// Whether the object does not exist.
-    pub not_found: bool,
-    /// Whether the runtime does not implement the call.
-    pub unimplemented: bool,
+    /// The gRPC code, which tells a missing object (`NotFound`) or call (`Unimplemented`) from a runtime that is down (`Unavailable`).
+    pub code: Code,
 }
 
 impl CriError {
     /// A response without the expected content.
     fn empty(call: &'static str) -> Self {
-        CriError { call, message: "empty response".into(), not_found: false, unimplemented: false }
+        CriError { call, message: "empty response".into(), code: Code::Internal }
     }
 }
 
@@ -52,8 +51,7 @@ fn failed(call: &'static str) -> impl Fn(tonic::Status) -> CriError {
     move |s| CriError {
         call,
         message: format!("rpc error: code = {:?} desc = {}", s.code(), s.message()),
-        not_found: s.code() == tonic::Code::NotFound,
-        unimplemented: s.code() == tonic::Code::Unimplemented,
+        code: s.code(),
     }
 }
 
@@ -105,8 +103,7 @@ impl Runtime {
         let bad = |e: tonic::transport::Error| CriError {
             call: "connect",
             message: e.to_string(),
-            not_found: false,
-            unimplemented: false,
+            code: Code::InvalidArgument,
         };
         let process = Arc::default();
         let channel = crate::grpc::channel(path, Arc::clone(&process)).map_err(bad)?;
@@ -219,7 +216,7 @@ impl Runtime {
                             .collect()
                     })
                     .unwrap_or_default(),
-                Err(e) if e.not_found => continue,
+                Err(e) if e.code == Code::NotFound => continue,
                 Err(e) => return Err(e),
             };
             out.sandboxes.push(Sandbox {
@@ -244,7 +241,7 @@ impl Runtime {
                     }
                     out.containers.push(container);
                 }
-                Err(e) if e.not_found => {}
+                Err(e) if e.code == Code::NotFound => {}
                 Err(e) => return Err(e),
             }
         }
@@ -457,7 +454,7 @@ impl Runtime {
                     return Ok(Some(if systemd { Driver::Systemd } else { Driver::Cgroupfs }));
                 }
             }
-            Err(e) if e.unimplemented => {}
+            Err(e) if e.code == Code::Unimplemented => {}
             Err(e) => return Err(e),
         }
         Ok(self.configuration().await?.as_ref().and_then(Driver::of_containerd))
@@ -486,7 +483,7 @@ fn labels_of(uid: &str) -> HashMap<String, String> {
 
 fn ignore_missing(r: Result<()>) -> Result<()> {
     match r {
-        Err(e) if e.not_found => Ok(()),
+        Err(e) if e.code == Code::NotFound => Ok(()),
         other => other,
     }
 }

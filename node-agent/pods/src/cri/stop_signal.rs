@@ -26,7 +26,7 @@ impl Runtime {
                 if error.code != Code::NotFound {
                     tracing::warn!(
                         container = %id, signal, %error,
-                        "cannot send a container the stop signal of its pod; it gets that of its image"
+                        "cannot send a container the stop signal from its pod's spec; using the signal of its image"
                     );
                 }
                 return self.stop_container(id, grace).await;
@@ -44,7 +44,7 @@ impl Runtime {
     async fn is_running(&self, id: &str) -> Result<bool> {
         match self.container_status(id).await {
             Ok(status) => Ok(state(status.state) == State::Running),
-            Err(error) if error.not_found => Ok(false),
+            Err(error) if error.code == Code::NotFound => Ok(false),
             Err(error) => Err(error),
         }
     }

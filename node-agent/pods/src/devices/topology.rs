@@ -1,4 +1,4 @@
-//! Reads the processors of the machine and their places from `/sys`.
+//! Reads the CPUs of the machine and their places from `/sys`.
 
 use super::numa;
 use crate::devices::core::cpu_topology::{CpuTopology, Processor};
@@ -6,10 +6,10 @@ use crate::machine::cpu_set::CpuSet;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Where the kernel describes processors and NUMA nodes.
+/// Where the kernel describes CPUs and NUMA nodes.
 pub const SYSTEM: &str = "/sys/devices/system";
 
-/// The processors that are online. A missing place counts as 0, and a core of its own.
+/// The CPUs that are online. A missing place counts as 0, and a core of its own.
 pub fn read(system: &Path) -> CpuTopology {
     let text = |path: String| std::fs::read_to_string(system.join(path)).unwrap_or_default();
     let list = |path: String| text(path).parse::<CpuSet>().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Measures the directories and logs of pods: one pod after the other, on a thread of its own, and each at most once a minute.
 
 use crate::eviction::core::{DiskUsage, sum};
-use crate::pod::sandbox::{Node, id};
+use crate::pod::sandbox::{Node, PodId, id};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -52,9 +52,9 @@ impl Meter {
         }
         let due: Vec<Arc<Pod>> = {
             let mut measured = self.measured.lock();
-            measured.retain(|uid, _| pods.iter().any(|pod| id(pod).2 == uid));
+            measured.retain(|uid, _| pods.iter().any(|pod| id(pod).uid == uid));
             let is_recent =
-                |pod: &Pod| measured.get(id(pod).2).is_some_and(|(at, _)| at.elapsed() < INTERVAL);
+                |pod: &Pod| measured.get(id(pod).uid).is_some_and(|(at, _)| at.elapsed() < INTERVAL);
             pods.iter().filter(|pod| !is_recent(pod)).cloned().collect()
         };
         if due.is_empty() {
@@ -64,7 +64,7 @@ impl Meter {
         self.task = Some(tokio::task::spawn_blocking(move || {
             for pod in due {
                 let files = pod_files(&node, &pod);
-                measured.lock().insert(id(&pod).2.to_owned(), (Instant::now(), files));
+                measured.lock().insert(id(&pod).uid.to_owned(), (Instant::now(), files));
             }
         }));
         self.is_idle().await;
@@ -96,7 +96,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> {
 }
 
 fn pod_files(node: &Node, pod: &Pod) -> PodFiles {
-    let (namespace, name, uid) = id(pod);
+    let PodId { namespace, name, uid } = id(pod);
     let below = |folder: PathBuf, except: &[&str]| {
         let device = device(&folder);
         let measure = move |entry: DirEntry| {

@@ -14,7 +14,7 @@ use crate::eviction::images::ImageCollector;
 use crate::machine::Level;
 use crate::pod::observed::State;
 use crate::pod::rules;
-use crate::pod::sandbox::{self, id};
+use crate::pod::sandbox::{self, PodId, id};
 use crate::pressure::{Condition, EVICTED};
 use crate::workers::Pods;
 use crate::workers::admission::{has_released_volumes, has_terminated};
@@ -109,7 +109,7 @@ impl Evictor {
             return Vec::new();
         };
         let all: Vec<Arc<Pod>> =
-            self.pods.active("").into_iter().filter(|pod| !self.evicted.contains_key(id(pod).2)).collect();
+            self.pods.active("").into_iter().filter(|pod| !self.evicted.contains_key(id(pod).uid)).collect();
         self.evicted.retain(|uid, _| self.pods.by_uid(uid).is_some());
         let shortage = shortages.first().copied();
         let by_disk = shortage.is_some_and(|one| one.signal.condition() == Condition::Disk);
@@ -127,7 +127,7 @@ impl Evictor {
         if by_disk && self.free_disk(&threshold, separate).await {
             return Vec::new();
         }
-        if by_disk && all.iter().any(|pod| self.meter.files(id(pod).2).is_none()) {
+        if by_disk && all.iter().any(|pod| self.meter.files(id(pod).uid).is_none()) {
             // Without the usage of all pods, the wrong one might be evicted.
             tracing::info!("measuring the disk usage of all pods before one is evicted");
             return Vec::new();
@@ -147,7 +147,7 @@ impl Evictor {
             if let Some(excess) = storage::exceeded(pod, usage, separate) {
                 self.evict(pod, excess.message, None, Some(IMMEDIATE));
                 self.pods.context().pressure.count(excess.signal);
-                out.push(id(pod).2.to_owned());
+                out.push(id(pod).uid.to_owned());
             }
         }
         out
@@ -176,12 +176,12 @@ impl Evictor {
         let grace = if threshold.is_hard() { Some(IMMEDIATE) } else { self.policy.max_grace };
         self.evict(first.pod, message, Some(annotations), grace);
         self.pods.context().pressure.count(threshold.signal.as_str());
-        Some(id(first.pod).2.to_owned())
+        Some(id(first.pod).uid.to_owned())
     }
 
     /// Evicts a pod: because of its limits, or of a shortage, which the event describes by annotations.
     fn evict(&mut self, pod: &Pod, message: String, shortage: Option<Annotations>, grace: Option<i64>) {
-        let (namespace, name, uid) = id(pod);
+        let PodId { namespace, name, uid } = id(pod);
         tracing::warn!(%namespace, %name, %message, "evicting pod");
         let disruption = shortage.is_some().then(|| message.clone());
         let annotations = shortage.unwrap_or_default();
@@ -212,7 +212,7 @@ impl Evictor {
             all.filter(|s| has_terminated(s) && !s.observed.containers.is_empty()).collect::<Vec<_>>()
         };
         for snapshot in left() {
-            self.pods.send(id(&snapshot.pod).2, Message::Discard);
+            self.pods.send(id(&snapshot.pod).uid, Message::Discard);
         }
         let end = tokio::time::Instant::now() + DISCARD_TIMEOUT;
         while !left().is_empty() && tokio::time::Instant::now() < end {
@@ -254,7 +254,7 @@ impl Evictor {
         let by_id: HashMap<&str, &cri::ContainerStats> =
             stats.iter().filter_map(|one| Some((one.attributes.as_ref()?.id.as_str(), one))).collect();
         let of_pod = |pod: &Arc<Pod>| {
-            let uid = id(pod).2;
+            let uid = id(pod).uid;
             let files = self.meter.files(uid).unwrap_or_default();
             let observed = self.pods.by_uid(uid).map(|snapshot| snapshot.observed).unwrap_or_default();
             let running = observed.containers.iter().filter(|c| c.state == State::Running);

@@ -62,10 +62,10 @@ where
     let serving = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(far), responses);
     let (served, relayed) = tokio::join!(serving, authority::relay(client, near));
     if let Err(error) = served {
-        tracing::debug!(%error, "connection of a plugin ended");
+        tracing::debug!(%error, "connection of a plugin closed");
     }
     if let Err(error) = relayed {
-        tracing::debug!(%error, "connection of a plugin ended");
+        tracing::debug!(%error, "connection of a plugin closed");
     }
 }
 

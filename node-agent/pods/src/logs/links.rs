@@ -1,7 +1,7 @@
 //! Links to container logs in one directory, with names from which log collectors read pod and container.
 //! Source: kubelet `kuberuntime/legacy.go`, `kuberuntime_gc.go`.
 
-use crate::pod::sandbox::{Node, id};
+use crate::pod::sandbox::{Node, PodId, id};
 use k8s_openapi::api::core::v1::Pod;
 use std::io;
 use std::os::unix::fs::symlink;
@@ -13,7 +13,7 @@ const MAX_NAME: usize = 255;
 
 /// Path of the link to a container's log; `None` if links are not configured.
 fn link_path(node: &Node, pod: &Pod, container: &str, runtime_id: &str) -> Option<PathBuf> {
-    let (namespace, name, _) = id(pod);
+    let PodId { namespace, name, .. } = id(pod);
     let mut file = format!("{name}_{namespace}_{container}-{runtime_id}");
     file.truncate(file.floor_char_boundary(MAX_NAME - END.len()));
     Some(node.log_links.as_ref()?.join(file + END))
@@ -22,7 +22,7 @@ fn link_path(node: &Node, pod: &Pod, container: &str, runtime_id: &str) -> Optio
 /// Creates or updates the link to a container's log.
 pub(crate) fn create(node: &Node, pod: &Pod, container: &str, attempt: u32, runtime_id: &str) {
     let Some(link) = link_path(node, pod, container, runtime_id) else { return };
-    let (namespace, name, uid) = id(pod);
+    let PodId { namespace, name, uid } = id(pod);
     let log = node.pod_logs(namespace, name, uid).join(container).join(format!("{attempt}{END}"));
     if std::fs::read_link(&link).is_ok_and(|to| to == log) {
         return;

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-/// Highest accepted number of a processor; Linux supports fewer.
+/// Highest accepted number of a CPU; Linux supports fewer.
 const HIGHEST: u32 = 65_535;
 
-/// Numbers of processors or NUMA nodes, written as `0-3,8`.
+/// Numbers of CPUs or NUMA nodes, written as `0-3,8`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct CpuSet(BTreeSet<u32>);
@@ -39,19 +39,19 @@ impl CpuSet {
         self.0.is_subset(&other.0)
     }
 
-    /// The processors of both.
+    /// The CPUs of both.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         self.0.union(&other.0).copied().collect()
     }
 
-    /// The processors that `other` has, too.
+    /// The CPUs that `other` has, too.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         self.0.intersection(&other.0).copied().collect()
     }
 
-    /// The processors that `other` lacks.
+    /// The CPUs that `other` lacks.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         self.0.difference(&other.0).copied().collect()
@@ -68,7 +68,7 @@ impl FromStr for CpuSet {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("invalid list of processors {text:?}; use numbers and ranges, such as 0-1,8");
+        let bad = || format!("invalid list of CPUs {text:?}; use numbers and ranges, such as 0-1,8");
         let number = |word: &str| word.trim().parse::<u32>().ok().filter(|cpu| *cpu <= HIGHEST);
         let mut out = BTreeSet::new();
         for part in text.trim().split(',').filter(|part| !part.is_empty()) {

@@ -52,7 +52,7 @@ pub fn available_huge_pages() -> Vec<(u64, u64)> {
     out
 }
 
-/// The directories in which the kernel counts how often each processor became too hot. A container could conclude from them what others
+/// The directories in which the kernel counts how often each CPU became too hot. A container could conclude from them what others
 /// compute.
 pub fn thermal_directories() -> Vec<String> {
     find_thermal_directories(Path::new("/sys/devices/system/cpu"))

@@ -121,7 +121,7 @@ impl Facts {
     }
 
     /// Capacity of the node. With `kept`, only what is left to pods: without the memory of huge pages, what the system has for itself,
-    /// among it so many processors and so much memory of NUMA nodes, and what the hard thresholds for evictions keep free.
+    /// among it so many CPUs and so much memory of NUMA nodes, and what the hard thresholds for evictions keep free.
     fn resources(&self, node: &Node, kept: Option<(&Policy, usize, &Sizes)>) -> Value {
         let mut out = serde_json::Map::new();
         let system = kept.map(|_| node.reserved).unwrap_or_default();
@@ -474,7 +474,7 @@ fn new_lease(node: &Value, now: &str) -> Value {
     })
 }
 
-/// Whether a Node has the labels by which pods for other processors or systems are kept away.
+/// Whether a Node has the labels by which pods for other CPUs or systems are kept away.
 fn has_platform(node: &Value) -> bool {
     let labels = &node["metadata"]["labels"];
     labels[well_known::OS] == "linux" && labels[well_known::ARCH] == ARCH
@@ -535,7 +535,6 @@ fn without_heartbeat(status: &Value) -> Value {
 mod tests {
     use super::*;
     use crate::machine::capacity;
-    use crate::machine::cpu_set::CpuSet;
 
     #[test]
     fn retries_become_rare_and_do_not_come_in_step() {
@@ -655,7 +654,7 @@ mod tests {
         };
         assert_eq!(resources(None), ["4", "2097152Ki", "4194304Ki"]);
         assert_eq!(resources(Some((&policy, 0, &none))), ["3500m", "1048576Ki", "3145728Ki"]);
-        assert_eq!(resources(Some((&policy, 1, &none)))[0], "3", "whole processors replace the amount");
+        assert_eq!(resources(Some((&policy, 1, &none)))[0], "3", "whole CPUs replace the amount");
     }
 
     #[test]

@@ -105,7 +105,7 @@ pub fn of_sandbox(driver: Driver, pod: &str, sandbox: &str) -> String {
     }
 }
 
-/// Cgroup settings of all pods together: what the system has for itself is theirs neither in CPU time, when processors are busy, nor in
+/// Cgroup settings of all pods together: what the system has for itself is theirs neither in CPU time, when CPUs are busy, nor in
 /// memory. `processors`: how many are reserved.
 pub fn of_all_pods(node: &Node, processors: usize) -> CgroupSettings {
     let cpu = node.cpu_milli.saturating_sub(node.reserved.cpu(processors));

@@ -36,7 +36,7 @@ pub fn find(text: &str, name: &str) -> Result<Option<String>, String> {
             (rest, _) = lines.next().ok_or_else(|| invalid("has no closing quote"))?;
         };
         if !end.is_empty() && !end.starts_with('#') {
-            return Err(invalid("goes on after the closing quote"));
+            return Err(invalid("has text after the closing quote"));
         }
         if found == name {
             return Ok(Some(value).filter(|value| !value.is_empty()));

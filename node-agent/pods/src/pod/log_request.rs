@@ -22,7 +22,7 @@ pub fn instance<'a>(
     name: &str,
     previous: bool,
 ) -> Result<&'a Container, String> {
-    let (status, pod_name) = (status_of(pod, name), id(pod).1);
+    let (status, pod_name) = (status_of(pod, name), id(pod).name);
     if previous {
         let last = status.and_then(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_deref());
         let found = observed.containers.iter().find(|c| last == Some(container_id(&c.id).as_str()));

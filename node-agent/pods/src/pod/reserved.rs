@@ -19,7 +19,7 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    /// CPU in millicores that pods cannot use, if so many whole processors are reserved: they replace the amount.
+    /// CPU in millicores that pods cannot use, if so many whole CPUs are reserved: they replace the amount.
     pub fn cpu(self, processors: usize) -> i64 {
         let whole = i64::try_from(processors).unwrap_or(0).saturating_mul(1000);
         if whole > 0 { whole } else { self.cpu_milli }

@@ -1,6 +1,6 @@
 //! Rules about restart policies, grace periods and phases.
 
-use super::observed::{Container as ObservedContainer, FailureCause, ObservedPod, State, WorkerState};
+use super::observed::{FailureCause, ObservedPod, State, WorkerState};
 use super::restart_all;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
@@ -89,15 +89,6 @@ pub fn should_start(
 /// Whether any regular container has been created.
 pub fn any_regular_created(spec: &PodSpec, observed: &ObservedPod) -> bool {
     spec.containers.iter().any(|c| observed.container(&c.name).is_some())
-}
-
-/// Whether an init container has failed.
-pub fn init_failed(s: &ObservedContainer) -> bool {
-    match s.state {
-        State::Exited => s.exit_code != 0,
-        State::Unknown => true,
-        _ => false,
-    }
 }
 
 /// Whether the pod uses the host network.

@@ -93,19 +93,9 @@ impl Node {
     }
 }
 
-/// Namespace, name and uid of a pod.
-pub fn id(pod: &Pod) -> (&str, &str, &str) {
-    let m = &pod.metadata;
-    (
-        m.namespace.as_deref().unwrap_or_default(),
-        m.name.as_deref().unwrap_or_default(),
-        m.uid.as_deref().unwrap_or_default(),
-    )
-}
-
 /// Labels that identify the pod of a sandbox or container.
 pub fn labels(pod: &Pod) -> HashMap<String, String> {
-    let (ns, name, uid) = id(pod);
+    let PodId { namespace: ns, name, uid } = id(pod);
     HashMap::from([
         ("io.kubernetes.pod.namespace".to_owned(), ns.to_owned()),
         ("io.kubernetes.pod.name".to_owned(), name.to_owned()),
@@ -259,7 +249,7 @@ pub fn groups_policy(of_pod: Option<&PodSecurityContext>) -> i32 {
 /// Cgroup of a pod, relative to the hierarchy's mount point.
 pub fn cgroup(pod: &Pod, node: &Node) -> String {
     let class = pod.spec.as_ref().map_or(Qos::BestEffort, qos);
-    cgroups::of_pod(node.driver(), &node.cgroup, class, id(pod).2)
+    cgroups::of_pod(node.driver(), &node.cgroup, class, id(pod).uid)
 }
 
 /// Cgroup of a QoS class, relative to the hierarchy's mount point.
@@ -281,7 +271,7 @@ pub fn linux_resources(k: &CgroupSettings, oom: i64) -> cri::LinuxContainerResou
 
 /// CRI configuration of a pod's sandbox; `users` has the IDs of a pod with a user namespace.
 pub fn config(pod: &Pod, attempt: u32, node: &Node, users: Option<Mapping>) -> cri::PodSandboxConfig {
-    let (ns, name, uid) = id(pod);
+    let PodId { namespace: ns, name, uid } = id(pod);
     let empty = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&empty);
     let sc = spec.security_context.as_ref();
@@ -361,4 +351,25 @@ pub fn config(pod: &Pod, attempt: u32, node: &Node, users: Option<Mapping>) -> c
 
 fn to_hash(m: Option<&BTreeMap<String, String>>) -> HashMap<String, String> {
     m.into_iter().flatten().map(|(k, v)| (k.clone(), v.clone())).collect()
+}
+
+/// What identifies a pod.
+#[derive(Debug, Clone, Copy)]
+pub struct PodId<'a> {
+    /// Its namespace.
+    pub namespace: &'a str,
+    /// Its name.
+    pub name: &'a str,
+    /// Its uid.
+    pub uid: &'a str,
+}
+
+/// Namespace, name and uid of a pod.
+pub fn id(pod: &Pod) -> PodId<'_> {
+    let metadata = &pod.metadata;
+    PodId {
+        namespace: metadata.namespace.as_deref().unwrap_or_default(),
+        name: metadata.name.as_deref().unwrap_or_default(),
+        uid: metadata.uid.as_deref().unwrap_or_default(),
+    }
 }

@@ -36,7 +36,7 @@ impl Default for PodSettings {
 }
 
 impl PodSettings {
-    /// Cgroup settings without a CPU quota where none applies. A container with processors for itself has none: nothing else could use
+    /// Cgroup settings without a CPU quota where none applies. A container with CPUs for itself has none: nothing else could use
     /// the time in which a quota stops it.
     pub fn throttled(&self, settings: CgroupSettings, has_own_cpus: bool) -> CgroupSettings {
         if self.has_cpu_quota && !has_own_cpus { settings } else { CgroupSettings { quota: -1, ..settings } }

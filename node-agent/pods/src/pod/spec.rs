@@ -229,7 +229,7 @@ pub struct Parts {
     pub target: Option<String>,
     /// Users and groups of a pod with a user namespace.
     pub users: Option<Mapping>,
-    /// Whether the container has processors for itself.
+    /// Whether the container has CPUs for itself.
     pub has_own_cpus: bool,
 }
 
@@ -258,7 +258,7 @@ pub fn config(
     }
     resources.unified.extend(swap::limit(pod, c, node));
     resources.hugepage_limits = limits(&limited, &node.huge_pages);
-    let (_, _, uid) = id(pod);
+    let uid = id(pod).uid;
     let security_context = security(pod, spec, c, &parts, node)?;
     let mut mounts = parts.mounts;
     let message_path = c

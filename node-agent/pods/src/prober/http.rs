@@ -5,6 +5,7 @@ use http::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::HTTPHeader;
+use skep_base::url_path;
 use std::fmt::{Display, Formatter};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -52,47 +53,15 @@ impl Url {
         };
         let after_scheme = scheme.map_or(location, |scheme| &location[scheme.len() + 1..]);
         let Some(rest) = after_scheme.strip_prefix("//") else {
-            let path = if scheme.is_some() { return None } else { relative(&self.path, location) };
+            let path = if scheme.is_some() { return None } else { url_path::resolve(&self.path, location) };
             return Some((Self { path, ..self.clone() }, false));
         };
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
         let authority: http::uri::Authority = authority.parse().ok()?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();
         let port = authority.port_u16().unwrap_or(if https { 443 } else { 80 });
-        Some((Self { https, host, port, path: relative("/", path) }, true))
+        Some((Self { https, host, port, path: url_path::resolve("/", path) }, true))
     }
-}
-
-/// Resolves a relative reference (RFC 3986, 5.2), with queries.
-fn relative(base: &str, to: &str) -> String {
-    let (base_path, _) = base.split_once('?').unwrap_or((base, ""));
-    if to.is_empty() {
-        return base.to_owned();
-    }
-    let (path, query) = to.split_at(to.find('?').unwrap_or(to.len()));
-    if path.is_empty() {
-        return format!("{base_path}{query}");
-    }
-    let directory =
-        if path.starts_with('/') { "" } else { base_path.rsplit_once('/').map_or("", |(d, _)| d) };
-    let mut segments: Vec<&str> = Vec::new();
-    let whole = format!("{directory}/{}", path.trim_start_matches('/'));
-    let mut parts = whole.split('/').skip(1).peekable();
-    while let Some(part) = parts.next() {
-        let is_last = parts.peek().is_none();
-        match part {
-            "." | ".." => {
-                if part == ".." {
-                    segments.pop();
-                }
-                if is_last {
-                    segments.push("");
-                }
-            }
-            _ => segments.push(part),
-        }
-    }
-    format!("/{}{query}", segments.join("/"))
 }
 
 /// Response of the last request.

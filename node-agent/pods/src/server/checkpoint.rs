@@ -2,7 +2,7 @@
 
 use super::query::Query;
 use super::{Body, Server, json, text};
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use crate::pod::spec::find;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 fn new_file(data_dir: &Path, pod: &Pod, container: &str, now: Timestamp) -> io::Result<PathBuf> {
     let directory = data_dir.join("checkpoints");
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-    let (namespace, name, _) = id(pod);
+    let PodId { namespace, name, .. } = id(pod);
     let time = now.strftime("%Y-%m-%dT%H:%M:%SZ");
     Ok(directory.join(format!("checkpoint-{name}_{namespace}-{container}-{time}.tar")))
 }

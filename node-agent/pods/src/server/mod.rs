@@ -382,7 +382,7 @@ impl Server {
             Ok(c) => c,
             Err(why) => return text(StatusCode::BAD_REQUEST, &format!("{why}\n")),
         };
-        let (_, _, uid) = id(&s.pod);
+        let uid = id(&s.pod).uid;
         let log = self
             .pods
             .context()

@@ -37,7 +37,7 @@ async fn answer(pods: Pods, request: HttpRequest) -> HttpResponse {
 
 fn resources(pods: &Pods, pod: &Pod) -> PodResources {
     pods.cx.assignments.read(|inventory, record| {
-        let assigned = record.pods.get(id(pod).2).cloned().unwrap_or_default();
+        let assigned = record.pods.get(id(pod).uid).cloned().unwrap_or_default();
         pods.cx.device_claims.read(|claims| of_pod(pod, &assigned, inventory, claims))
     })
 }

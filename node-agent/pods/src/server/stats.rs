@@ -7,7 +7,7 @@ use crate::cgroup::usage::{self, Usage};
 use crate::eviction::core::DiskUsage;
 use crate::pod::cgroups;
 use crate::pod::observed::State;
-use crate::pod::sandbox::{self, id};
+use crate::pod::sandbox::{self, PodId, id};
 use crate::volumes::VolumeUsage;
 use crate::workers::Pods;
 use k8s_cri::v1 as cri;
@@ -223,7 +223,7 @@ fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> 
         .collect();
     out.sandboxes = all.iter().filter(|s| s.observed.any_sandbox_ready()).count();
     for snapshot in &all {
-        let (namespace, name, uid) = id(&snapshot.pod);
+        let PodId { namespace, name, uid } = id(&snapshot.pod);
         let cgroup = sandbox::cgroup(&snapshot.pod, &cx.node);
         let (mut containers, mut unmeasured) = (Vec::new(), Vec::new());
         for c in snapshot.observed.containers.iter().filter(|c| c.state == State::Running) {

@@ -103,15 +103,15 @@ impl ShutdownWatcher {
                     grace: Some(seconds.into()),
                     discard: false,
                 };
-                self.pods.send(id(pod).2, Message::Terminate(termination));
+                self.pods.send(id(pod).uid, Message::Terminate(termination));
             }
             let node = &self.pods.context().node;
             let has_ended = |uid: &str| {
                 self.pods.by_uid(uid).is_none_or(|snapshot| has_released_volumes(&snapshot, node))
             };
             let time = Duration::from_secs(seconds.into());
-            if !until(time, || group.iter().all(|pod| has_ended(id(pod).2))).await {
-                tracing::warn!(seconds, "pods have not ended in time");
+            if !until(time, || group.iter().all(|pod| has_ended(id(pod).uid))).await {
+                tracing::warn!(seconds, "pods have not terminated in time");
             }
         }
         let is_reported = || {
@@ -120,7 +120,7 @@ impl ShutdownWatcher {
                 let pod = workers.get(uid).map(|h| h.pod.clone());
                 pod.is_none_or(|pod| terminal_phase(pod.status.as_ref().and_then(|s| s.phase.as_deref())))
             };
-            pods.iter().all(|pod| is_static(pod) || has_final_phase(id(pod).2))
+            pods.iter().all(|pod| is_static(pod) || has_final_phase(id(pod).uid))
         };
         if !until(REPORT_TIMEOUT, is_reported).await {
             tracing::warn!("the API server does not have the last status of all pods");

@@ -51,7 +51,7 @@ impl Volumes {
         v: &Volume,
         reference: ClaimReference,
     ) -> Result<(), ClaimError> {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         if self.claims.get(uid, &v.name).is_some_and(|claimed| claimed.is_ready && is_in_place(&claimed)) {
             return Ok(());
         }
@@ -106,7 +106,7 @@ impl Volumes {
         reference: &ClaimReference,
     ) -> Result<PodVolume, String> {
         let volume = self.resolve(pod, v, reference).await?;
-        let claimed = self.claimed(id(pod).2, reference, &volume);
+        let claimed = self.claimed(id(pod).uid, reference, &volume);
         csi_volume(v, &claimed, &volume).ok_or_else(|| format!("PV {} is no CSI volume", volume.name))
     }
 
@@ -117,7 +117,7 @@ impl Volumes {
         v: &Volume,
         reference: &ClaimReference,
     ) -> Result<PersistentVolume, String> {
-        let namespace = id(pod).0;
+        let namespace = id(pod).namespace;
         let failed = |why: String| format!("error processing PVC {namespace}/{}: {why}", reference.name);
         let claim = self.api.claim(namespace, &reference.name).await;
         let claim =

@@ -39,7 +39,7 @@ impl Volumes {
 
     /// The files of a volume.
     pub(super) async fn payload(&self, pod: &Pod, v: &Volume, ips: &[String]) -> Result<Payload, String> {
-        let (ns, _, _) = id(pod);
+        let ns = id(pod).namespace;
         let mut out = Payload::new();
         let mode = |m: Option<i32>| m.and_then(|m| u32::try_from(m).ok()).unwrap_or(0o644);
         if let Some(c) = &v.config_map {
@@ -89,7 +89,7 @@ impl Volumes {
         mode: u32,
         ips: &[String],
     ) -> Result<Payload, String> {
-        let (ns, _, _) = id(pod);
+        let ns = id(pod).namespace;
         let mut out = Payload::new();
         if let Some(c) = &s.config_map {
             let items = c.items.as_ref();
@@ -120,7 +120,7 @@ impl Volumes {
         audience: Option<&str>,
         seconds: i64,
     ) -> Result<(String, Timestamp), String> {
-        let (_, _, uid) = id(pod);
+        let uid = id(pod).uid;
         let key = (uid.to_owned(), volume.to_owned(), audience.unwrap_or_default().to_owned());
         let now = Timestamp::now();
         let since = self.tokens.lock().since;

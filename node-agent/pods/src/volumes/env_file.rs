@@ -49,7 +49,7 @@ impl Volumes {
     ) -> Result<Option<String>, VolumeError> {
         let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let volume = volumes.find(|volume| volume.name == name && volume.empty_dir.is_some());
-        let dir = volume.and_then(|volume| self.dir(id(pod).2, volume));
+        let dir = volume.and_then(|volume| self.dir(id(pod).uid, volume));
         let dir =
             dir.ok_or_else(|| VolumeError::Mount(format!("no emptyDir volume with the name {name:?}")))?;
         let path = file.to_owned();

@@ -33,7 +33,7 @@ impl Volumes {
 
     /// Enlarges the local volumes of a pod; failures are retried at the next call.
     pub(super) async fn grow_local(&self, pod: &Pod) {
-        for (name, claimed) in self.claims.of_pod(id(pod).2) {
+        for (name, claimed) in self.claims.of_pod(id(pod).uid) {
             if may_grow(&claimed)
                 && let Err(error) = self.grow_volume(pod, claimed).await
             {
@@ -43,7 +43,8 @@ impl Volumes {
     }
 
     async fn grow_volume(&self, pod: &Pod, claimed: ClaimedVolume) -> Result<(), String> {
-        let (namespace, name, volume_name) = (id(pod).0, claimed.claim.clone(), claimed.volume.clone());
+        let (namespace, name, volume_name) =
+            (id(pod).namespace, claimed.claim.clone(), claimed.volume.clone());
         let claim = self.api.claim(namespace, &name).await.map_err(|status| status.message.clone())?;
         if due(&claim, requested(&claim)).is_none() {
             return Ok(());

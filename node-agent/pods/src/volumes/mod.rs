@@ -79,6 +79,24 @@ pub enum VolumeError {
     Mount(String),
 }
 
+/// Why the volumes of a pod are not removed yet.
+#[derive(Debug, thiserror::Error)]
+pub enum TearDownError {
+    /// A CSI driver has failed to unmount a volume.
+    #[error("UnmountVolume.TearDown failed for volume {volume:?} : {why}")]
+    Driver {
+        /// The volume.
+        volume: String,
+        /// What failed.
+        why: String,
+        /// Whether this is the error of an earlier attempt, and the next one has to wait.
+        is_repeated: bool,
+    },
+    /// Unmounting or removing files failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Volumes of all pods on the node.
 #[derive(Clone)]
 pub struct Volumes {
@@ -191,7 +209,7 @@ impl Volumes {
     /// Whether [`Volumes::refresh`] has to be called regularly for a pod.
     pub fn needs_refresh(&self, pod: &Pod) -> bool {
         let mut all = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-        all.any(refreshed) || self.has_csi(id(pod).2) || self.has_variable_sizes(id(pod).2)
+        all.any(refreshed) || self.has_csi(id(pod).uid) || self.has_variable_sizes(id(pod).uid)
     }
 
     /// Refreshes contents from the API and those of CSI drivers, and enlarges local volumes; failures are retried at the next call.
@@ -213,7 +231,7 @@ impl Volumes {
         ips: &[String],
         is_refresh: bool,
     ) -> Result<(), String> {
-        let (_, _, uid) = id(pod);
+        let uid = id(pod).uid;
         if v.image.is_some() {
             // The runtime mounts image volumes.
             return Ok(());
@@ -265,7 +283,7 @@ impl Volumes {
 
     /// Writes the pod's `/etc/hosts`.
     pub fn write_hosts(&self, pod: &Pod, ips: &[String]) -> std::io::Result<()> {
-        let (_, _, uid) = id(pod);
+        let uid = id(pod).uid;
         let dir = self.node.pod_dir(uid);
         std::fs::create_dir_all(&dir)?;
         let at = dir.join("etc-hosts");
@@ -278,9 +296,8 @@ impl Volumes {
         std::fs::write(&at, text)
     }
 
-    /// Unmounts and removes everything of a pod except its logs; persistent volumes keep their data. Idempotent. Errors of CSI drivers
-    /// have the kind `Other`, or `WouldBlock` while the next attempt has to wait.
-    pub async fn tear_down(&self, uid: &str) -> io::Result<()> {
+    /// Unmounts and removes everything of a pod except its logs; persistent volumes keep their data. Idempotent.
+    pub async fn tear_down(&self, uid: &str) -> Result<(), TearDownError> {
         self.tokens.lock().held.retain(|(u, _, _), _| u != uid);
         let dir = self.node.pod_dir(uid);
         let of_pod = dir.clone();
@@ -303,10 +320,10 @@ impl Volumes {
     }
 
     /// Removes the pod's directory after its object has been deleted.
-    pub async fn remove_dir(&self, uid: &str) -> io::Result<()> {
+    pub async fn remove_dir(&self, uid: &str) -> Result<(), TearDownError> {
         self.tear_down(uid).await?;
         let dir = self.node.pod_dir(uid);
-        blocking(move || remove_tree(&dir)).await
+        Ok(blocking(move || remove_tree(&dir)).await?)
     }
 }
 

@@ -20,7 +20,7 @@ impl Volumes {
         images: &image_volume::Images,
         recursive: bool,
     ) -> Result<Vec<cri::Mount>, VolumeError> {
-        let (_, _, uid) = id(pod);
+        let uid = id(pod).uid;
         let empty = Vec::new();
         let volumes = pod.spec.as_ref().and_then(|s| s.volumes.as_ref()).unwrap_or(&empty);
         let mut out = Vec::new();
@@ -101,7 +101,7 @@ impl Volumes {
 
     /// Block devices of a container.
     pub fn devices(&self, pod: &Pod, c: &Container) -> Result<Vec<cri::Device>, VolumeError> {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         let device = |d: &VolumeDevice| {
             let claimed =
                 self.claims.get(uid, &d.name).filter(|claimed| claimed.is_ready && claimed.is_block);

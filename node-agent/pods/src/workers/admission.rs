@@ -24,7 +24,7 @@ pub(crate) fn has_terminated(s: &PodSnapshot) -> bool {
 
 /// Whether the pod has terminated and none of its volumes is mounted any more. CSI drivers, which unmount them, are pods too.
 pub(crate) fn has_released_volumes(s: &PodSnapshot, node: &Node) -> bool {
-    has_terminated(s) && !node.pod_dir(id(&s.pod).2).join("volumes").exists()
+    has_terminated(s) && !node.pod_dir(id(&s.pod).uid).join("volumes").exists()
 }
 
 impl Pods {
@@ -61,7 +61,7 @@ impl Pods {
         if let Some(r) = admit::groups_refusal(pod, &node) {
             return Err(r);
         }
-        let others = self.active(id(pod).2);
+        let others = self.active(id(pod).uid);
         let used = self.requested.lock().sum(&others);
         let others: Vec<&Pod> = others.iter().map(|p| &**p).collect();
         let with_devices = |mut node: NodeView| {
@@ -75,12 +75,12 @@ impl Pods {
             refusals = admit::refusals(pod, &with_devices(NodeView::read(&node)), &others, &used);
         }
         let preempted = preempt::decide(pod, &refusals, &others)?;
-        Ok(preempted.into_iter().filter_map(|at| others.get(at)).map(|p| id(p).2.to_owned()).collect())
+        Ok(preempted.into_iter().filter_map(|at| others.get(at)).map(|p| id(p).uid.to_owned()).collect())
     }
 
     /// Decides on a pod that is new to this node; returns the uids of preempted pods.
     pub(crate) async fn admit(&self, pod: &Pod, runs: bool) -> Result<Vec<String>, Rejection> {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         let Some(spec) = pod.spec.as_ref().filter(|_| !rules::is_terminating(pod)) else {
             return Ok(Vec::new());
         };
@@ -139,7 +139,7 @@ impl Pods {
 
     /// Records whether the pod requests other resources than are allocated.
     pub(crate) fn track_resize(&self, pod: &Pod) {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         let Some(record) = self.cx.allocations.get(uid) else { return };
         let since = resize::ResizeConditions::read(pod).pending.map(|n| n.since);
         let mut waiting = self.waiting.lock();
@@ -159,7 +159,7 @@ impl Pods {
         };
         let (before, after) = (sizes(resize.allocated), sizes(resize.requested));
         let changes = |amount: fn(&Size) -> i64| before.iter().map(amount).ne(after.iter().map(amount));
-        let (uid, assignments) = (id(resize.requested).2, &self.cx.assignments);
+        let (uid, assignments) = (id(resize.requested).uid, &self.cx.assignments);
         let policy = if changes(|size| size.cpu_request) && assignments.has_cpus(uid) {
             "CPU Manager policy \"static\""
         } else if changes(|size| size.memory_request) && assignments.has_memory(uid) {
@@ -200,7 +200,7 @@ impl Pods {
             .collect();
         resize::order(&mut queue);
         for w in queue {
-            let uid = id(w.requested).2;
+            let uid = id(w.requested).uid;
             let verdict = match self.infeasible(&w) {
                 Some(refusal) => Err(refusal),
                 None => self.fits(w.requested).await,

@@ -9,7 +9,7 @@ use crate::images::Images;
 use crate::pod::admit::{Machine, NodeView, is_static};
 use crate::pod::env::{ServiceView, Sources, service_namespace};
 use crate::pod::observed::AllocatedDevices;
-use crate::pod::sandbox::{Node, id};
+use crate::pod::sandbox::{Node, PodId, id};
 use crate::pressure::NodePressure;
 use crate::prober::ProbeCounters;
 use crate::volumes::Volumes;
@@ -67,7 +67,7 @@ pub struct Context {
     pub machine: Arc<Machine>,
     /// User namespaces of pods.
     pub user_namespaces: UserNamespaces,
-    /// Processors and devices that containers have for themselves.
+    /// CPUs and devices that containers have for themselves.
     pub assignments: Assignments,
     /// ResourceClaims that drivers have prepared.
     pub device_claims: DeviceClaims,
@@ -91,7 +91,7 @@ impl Context {
 
     /// The Services for environment variables of a pod. While the API server is away, those of the pod's former containers.
     fn known_services(&self, pod: &Pod) -> Result<Vec<ServiceView>, String> {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         match (self.services)(service_namespace(pod)) {
             Some(services) => {
                 self.saved().put_services(uid, &services);
@@ -108,14 +108,14 @@ impl Context {
 
     /// Devices of a pod's containers with their health.
     pub(crate) fn allocated_devices(&self, pod: &Pod, now: Timestamp) -> AllocatedDevices {
-        let mut devices = self.assignments.devices(id(pod).2);
+        let mut devices = self.assignments.devices(id(pod).uid);
         self.device_claims.add_devices(&mut devices, pod, now);
         devices
     }
 
     /// Paths of termination messages and logs of a pod's containers.
     pub fn message_files(&self, pod: &Pod) -> MessageFiles {
-        let (ns, name, uid) = id(pod);
+        let PodId { namespace: ns, name, uid } = id(pod);
         MessageFiles {
             containers: self.node.pod_dir(uid).join("containers"),
             logs: self.node.pod_logs(ns, name, uid),

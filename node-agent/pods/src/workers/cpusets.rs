@@ -1,4 +1,4 @@
-//! Limits running containers to the processors that they may use. Those change when other pods start and end.
+//! Limits running containers to the CPUs that they may use. Those change when other pods start and end.
 
 use crate::pod::observed::State;
 use crate::pod::sandbox::id;
@@ -8,7 +8,7 @@ use k8s_cri::v1::LinuxContainerResources;
 use std::collections::HashSet;
 
 impl Pods {
-    /// Frees the processors and devices of pods that do not run any more.
+    /// Frees the CPUs and devices of pods that do not run any more.
     pub(crate) fn free_assignments(&self) {
         let workers = self.workers.lock();
         let is_used = |uid: &String| match workers.get(uid) {
@@ -25,7 +25,7 @@ impl Pods {
         self.cx.assignments.retain(&uids);
     }
 
-    /// Limits all running containers to their processors.
+    /// Limits all running containers to their CPUs.
     pub(crate) async fn limit_cpus(&self) {
         let assignments = &self.cx.assignments;
         if !assignments.limits_cpus() {
@@ -34,7 +34,7 @@ impl Pods {
         self.free_assignments();
         let (mut running, mut is_complete) = (HashSet::new(), true);
         for pod in self.list() {
-            let uid = id(&pod.pod).2;
+            let uid = id(&pod.pod).uid;
             for c in pod.observed.containers.iter().filter(|c| c.state == State::Running) {
                 running.insert(c.id.clone());
                 let Some(cpus) = assignments.missing_limit(uid, &c.name, &c.id) else { continue };
@@ -43,7 +43,7 @@ impl Pods {
                     Ok(()) => assignments.note_limit(&c.id, cpus),
                     Err(error) => {
                         is_complete = false;
-                        tracing::warn!(container = %c.id, %cpus, %error, "cannot limit a container to its processors");
+                        tracing::warn!(container = %c.id, %cpus, %error, "cannot limit a container to its CPUs");
                     }
                 }
             }

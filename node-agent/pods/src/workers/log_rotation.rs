@@ -2,7 +2,7 @@
 //! `logs/container_log_manager.go`.
 
 use crate::pod::observed::State;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use crate::workers::Pods;
 use skep_object::Quantity;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ impl Action {
 async fn rotate_all(pods: &Pods, size: u64, files: usize) {
     let cx = pods.context();
     for pod in pods.list() {
-        let (namespace, name, uid) = id(&pod.pod);
+        let PodId { namespace, name, uid } = id(&pod.pod);
         let dir = cx.node.pod_logs(namespace, name, uid);
         for container in pod.observed.containers.iter().filter(|c| c.state == State::Running) {
             let log = dir.join(&container.name).join(format!("{}.log", container.attempt));

@@ -40,9 +40,10 @@ use skep_client::{Change, Informer};
 use skep_object::Object;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc};
+use tonic::Code;
 
 pub(crate) struct Handle {
     tx: mpsc::UnboundedSender<Message>,
@@ -84,8 +85,6 @@ pub struct Pods {
     relist_now: Arc<Notify>,
     /// Notified when pods are added or removed.
     changed: Arc<Notify>,
-    /// Time of the runtime's last response in seconds since the epoch.
-    answered: Arc<AtomicI64>,
     /// Whether the stream of container events is open.
     events: Arc<AtomicBool>,
     /// Number of mirror pods at the API server.
@@ -103,7 +102,7 @@ const RELIST_MIN: Duration = Duration::from_millis(50);
 const RELIST_PAUSE: u32 = 4;
 /// Maximum interval between updates of the CPU weights; resizes cause no notification.
 const WEIGHT_PERIOD: Duration = Duration::from_secs(60);
-/// Interval between checks of the processors that containers may use.
+/// Interval between checks of the CPUs that containers may use.
 const CPU_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long to wait for the API server at the start before the agent goes on with the pods that it knows.
@@ -116,7 +115,7 @@ fn read(o: &Arc<Object>) -> Option<Arc<Pod>> {
     match skep_client::typed::decode::<Pod>(o) {
         Ok(mut p) => {
             adopt_api_pod(&mut p);
-            let uid = id(&p).2;
+            let uid = id(&p).uid;
             let is_valid = !uid.is_empty() && !uid.contains('/') && !uid.starts_with('.');
             (is_valid && !is_mirror(&p)).then(|| Arc::new(p))
         }
@@ -174,7 +173,6 @@ impl Pods {
             foreign: Arc::default(),
             relist_now: Arc::new(Notify::new()),
             changed: Arc::default(),
-            answered: Arc::new(AtomicI64::new(0)),
             events: Arc::new(AtomicBool::new(false)),
             mirrors: Arc::default(),
             removals: PodRemovals::default(),
@@ -184,11 +182,6 @@ impl Pods {
     /// Shared dependencies.
     pub fn context(&self) -> &Context {
         &self.cx
-    }
-
-    /// Time of the runtime's last response in seconds since the epoch; 0 for none.
-    pub fn runtime_answered(&self) -> i64 {
-        self.answered.load(Ordering::Relaxed)
     }
 
     /// The pod with that namespace and name.
@@ -231,7 +224,6 @@ impl Pods {
                 }
             }
         };
-        self.answered.store(jiff::Timestamp::now().as_second(), Ordering::Relaxed);
         *self.listed.lock() = listed.keys().cloned().collect();
         let mut is_connected = tokio::time::timeout(API_TIMEOUT, &mut connected).await.is_ok();
         let mut initial = if is_connected {
@@ -304,7 +296,7 @@ impl Pods {
     }
 
     fn origin(&self, pod: &Pod) -> Origin {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         let runs = self.listed.lock().contains(uid) || self.cx.allocations.get(uid).is_some();
         if runs { Origin::Running } else { Origin::New }
     }
@@ -324,7 +316,7 @@ impl Pods {
 
     /// A static pod with its last status, if it still runs.
     fn resumed(&self, pod: Arc<Pod>, listed: &HashMap<String, PodListing>) -> Arc<Pod> {
-        let uid = id(&pod).2;
+        let uid = id(&pod).uid;
         if !listed.get(uid).is_some_and(has_ready_sandbox) {
             return pod;
         }
@@ -336,7 +328,7 @@ impl Pods {
     async fn reconcile(&self, pods: &Informer) {
         let mut all = self.of_api(pods);
         let is_deleted = |uid: &str, h: &Handle| {
-            !is_static(&h.pod) && !h.ended && !all.iter().any(|(_, pod)| id(pod).2 == uid)
+            !is_static(&h.pod) && !h.ended && !all.iter().any(|(_, pod)| id(pod).uid == uid)
         };
         let deleted: Vec<String> = {
             let workers = self.workers.lock();
@@ -382,7 +374,7 @@ impl Pods {
 
     /// Handles a new or updated pod. `origin` matters only for a new one.
     pub(crate) async fn apply_pod(&self, pod: Arc<Pod>, origin: Origin) {
-        let uid = id(&pod).2.to_owned();
+        let uid = id(&pod).uid.to_owned();
         let known = self.workers.lock().get_mut(&uid).map(|h| h.pod = pod.clone()).is_some();
         if known {
             // Decide on a resize before the worker receives the new spec.
@@ -478,7 +470,6 @@ impl Pods {
                 return;
             }
         };
-        self.answered.store(jiff::Timestamp::now().as_second(), Ordering::Relaxed);
         *self.listed.lock() = all.keys().cloned().collect();
         let mut orphans = Vec::new();
         {
@@ -619,7 +610,7 @@ impl Pods {
                     }
                     self.events.store(false, Ordering::Relaxed);
                 }
-                Err(e) if e.unimplemented => return,
+                Err(e) if e.code == Code::Unimplemented => return,
                 Err(e) => tracing::debug!(error = %e, "cannot watch container events"),
             }
             tokio::time::sleep(pause).await;

@@ -6,9 +6,10 @@ use crate::pod::allocation::Size;
 use crate::pod::observed::{ObservedPod, Outcome, StartError};
 use crate::pod::resize::{self, Step};
 use crate::pod::resources::{pod_kernel, with_pod_limits};
-use crate::pod::sandbox::{self, id};
+use crate::pod::sandbox::{self, PodId, id};
 use crate::pod::{dns, env, huge_pages, image_volume, rules, spec, swap, volume_mount};
 use crate::prober::{self, Handler};
+use crate::volumes::TearDownError;
 use crate::workers::context::Context;
 use crate::workers::sandboxes;
 use crate::workers::start_guard::StartGuard;
@@ -56,7 +57,7 @@ async fn blocking<T: Send + 'static>(
 /// Creates the pod's cgroup. Returns when the pod's admission is on disk, too.
 async fn make_cgroup(cx: &Context, pod: &Pod, spec: &PodSpec) -> io::Result<()> {
     let (own, settings) = (sandbox::cgroup(pod, &cx.node), pod_kernel(spec));
-    let (allocations, uid) = (cx.allocations.clone(), id(pod).2.to_owned());
+    let (allocations, uid) = (cx.allocations.clone(), id(pod).uid.to_owned());
     let limits = cx.node.settings.throttled(settings, cx.assignments.has_cpus(&uid));
     let max_pids = cx.node.settings.max_pids;
     let huge_pages = huge_pages::pod_limits(spec, &cx.node.huge_pages);
@@ -77,7 +78,7 @@ async fn make_cgroup(cx: &Context, pod: &Pod, spec: &PodSpec) -> io::Result<()> 
 
 /// Creates volumes, cgroup and sandbox.
 pub async fn make_sandbox(cx: Context, pod: Arc<Pod>, attempt: u32, changed: bool) -> OpResult {
-    let (ns, name, uid) = id(&pod);
+    let PodId { namespace: ns, name, uid } = id(&pod);
     if changed {
         cx.api.normal(&pod, None, "SandboxChanged", "Pod sandbox changed, it will be killed and re-created.");
     }
@@ -194,7 +195,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
         Ok(devices) => devices,
         Err(e) => return fail("CreateContainerConfigError", "Failed", e),
     };
-    let (_, _, uid) = id(pod);
+    let uid = id(pod).uid;
     let hosts = if rules::host_network(pod_spec) { &cx.node.ips } else { &s.ips };
     if let Err(e) = cx.volumes.write_hosts(pod, hosts) {
         return fail("CreateContainerConfigError", "Failed", e.to_string());
@@ -367,7 +368,7 @@ async fn hook(
 
 /// Waits until no node sends new connections to a deleted pod, but not longer than `limit`.
 pub async fn await_endpoint_removal(cx: Context, pod: Arc<Pod>, limit: SignedDuration) -> OpResult {
-    let (namespace, _, uid) = id(&pod);
+    let PodId { namespace, uid, .. } = id(&pod);
     let removed = (cx.endpoint_removal)(namespace, uid);
     let limit = Duration::try_from(limit).unwrap_or(Duration::ZERO);
     if tokio::time::timeout(limit, removed).await.is_err() {
@@ -461,7 +462,7 @@ async fn memory_used(cx: &Context, uid: &str, changes: &[resize::Change]) -> BTr
 /// Applies the allocated resources to running containers and the pod's cgroup.
 pub async fn resize(cx: Context, pod: Arc<Pod>, observed: Arc<ObservedPod>) -> OpResult {
     let Some(spec) = pod.spec.as_ref() else { return OpResult::Succeeded };
-    let uid = id(&pod).2;
+    let uid = id(&pod).uid;
     let cgroup = sandbox::cgroup(&pod, &cx.node);
     let want = cx.node.settings.throttled(pod_kernel(spec), cx.assignments.has_cpus(uid));
     let now = cx.cgroups.now(&cgroup);
@@ -499,19 +500,18 @@ pub async fn resize(cx: Context, pod: Arc<Pod>, observed: Arc<ObservedPod>) -> O
 
 /// Releases the devices of a terminated pod, and removes its volumes, users and cgroup; logs and exited containers are kept.
 pub async fn finish(cx: Context, pod: Arc<Pod>) -> OpResult {
-    let uid = id(&pod).2;
+    let uid = id(&pod).uid;
     if let Err(why) = cx.device_claims.unprepare(uid).await {
         let m = format!("error killing pod: cannot release its dynamic resources: {why}");
         cx.api.warning(&pod, None, "FailedKillPod", m);
         return OpResult::Retry;
     }
     if let Err(error) = cx.volumes.tear_down(uid).await {
-        match error.kind() {
+        match &error {
             // This was reported after an earlier attempt.
-            io::ErrorKind::WouldBlock => return OpResult::Retry,
-            // A CSI driver refuses, or is missing.
-            io::ErrorKind::Other => cx.api.warning(&pod, None, "FailedUnMount", error.to_string()),
-            _ => {}
+            TearDownError::Driver { is_repeated: true, .. } => return OpResult::Retry,
+            TearDownError::Io(error) if error.kind() != io::ErrorKind::Other => {}
+            _ => cx.api.warning(&pod, None, "FailedUnMount", error.to_string()),
         }
         tracing::warn!(%uid, %error, "cannot remove volumes");
         return OpResult::Retry;
@@ -541,7 +541,7 @@ pub async fn collect(
     containers: Vec<(String, String, u32)>,
     sandboxes: Vec<String>,
 ) -> OpResult {
-    let (ns, name, uid) = id(&pod);
+    let PodId { namespace: ns, name, uid } = id(&pod);
     let logs = cx.node.pod_logs(ns, name, uid);
     for (cid, cname, attempt) in containers {
         if let Err(e) = cx.rt.remove_container(&cid).await {

@@ -57,19 +57,20 @@ impl PodState {
 fn metrics(pods: &[PodState], mirrors: usize) -> String {
     let mut out = Exposition::default();
     let count = |meets: &dyn Fn(&PodState) -> bool| pods.iter().filter(|pod| meets(pod)).count();
-    let help = "Number of pods that the node has to run. Static ones are not from the API server.";
+    let help = "Number of pods that the node has to run. Static pods come from manifests on the node.";
     let mut family = out.family("kubelet_desired_pods", Kind::Gauge, help);
     for (is_static, label) in SOURCES {
         family.sample(&[("static", label)], count(&|pod| pod.is_static == is_static && pod.is_desired));
     }
-    let help = "Number of pods whose requests count when another one is admitted.";
+    let help = "Number of pods whose requests count when a new pod is admitted.";
     let mut family = out.family("kubelet_active_pods", Kind::Gauge, help);
     for (is_static, label) in SOURCES {
         family.sample(&[("static", label)], count(&|pod| pod.is_static == is_static && pod.is_active()));
     }
     let help = "Number of API objects that stand for static pods.";
     out.family("kubelet_mirror_pods", Kind::Gauge, help).sample(&[], mirrors);
-    let help = "Number of pods that the node works on. The object or manifest of an orphan is gone.";
+    let help =
+        "Number of pods that the node works on. An orphan is a pod whose object or manifest was deleted.";
     let mut family = out.family("kubelet_working_pods", Kind::Gauge, help);
     for lifecycle in LIFECYCLES {
         for (is_desired, config) in [(true, "desired"), (false, "orphan")] {

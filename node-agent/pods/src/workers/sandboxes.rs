@@ -31,7 +31,7 @@ pub(crate) async fn prepare(cx: &Context, pod: &Pod) -> Result<(String, Option<M
     if let Some(why) = user_namespace::refusal(spec, &handler, &features, cx.machine.kernel) {
         return Err(why);
     }
-    let users = cx.user_namespaces.get_or_choose(id(pod).2)?;
+    let users = cx.user_namespaces.get_or_choose(id(pod).uid)?;
     Ok((handler, Some(users)))
 }
 
@@ -41,7 +41,7 @@ pub(crate) async fn users(cx: &Context, pod: &Pod, sandbox: &str) -> Result<Opti
     if !pod.spec.as_ref().is_some_and(user_namespace::is_required) {
         return Ok(None);
     }
-    if let Some(users) = cx.user_namespaces.get(id(pod).2)? {
+    if let Some(users) = cx.user_namespaces.get(id(pod).uid)? {
         return Ok(Some(users));
     }
     let status = cx.rt.sandbox_status(sandbox).await.map_err(|error| error.to_string())?;

@@ -42,12 +42,12 @@ impl SavedPods {
     pub(crate) fn put(&self, pod: &Pod) {
         let mut pod = pod.clone();
         pod.metadata.managed_fields = None;
-        self.write(id(&pod).2, POD, &pod);
+        self.write(id(&pod).uid, POD, &pod);
     }
 
     /// A saved pod.
     pub(crate) fn get(&self, uid: &str) -> Option<Arc<Pod>> {
-        self.read(uid, POD).filter(|pod: &Pod| id(pod).2 == uid).map(Arc::new)
+        self.read(uid, POD).filter(|pod: &Pod| id(pod).uid == uid).map(Arc::new)
     }
 
     /// Removes a pod that was deleted, so that it does not come back.

@@ -15,7 +15,7 @@ use crate::devices::core::dra_plugin::{
 use crate::grpc::call;
 use crate::plugins::PluginHandler;
 use crate::plugins::messages::Plugin;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use crate::record::write;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -143,7 +143,7 @@ impl DeviceClaims {
         let mut record = read(&file).unwrap_or_else(|error| {
             tracing::error!(
                 path = %file.display(), %error,
-                "cannot read which ResourceClaims are prepared; drivers are asked again for those of new containers"
+                "cannot read which ResourceClaims are prepared; drivers are asked again for the claims of new containers"
             );
             ClaimsRecord::default()
         });
@@ -224,7 +224,7 @@ impl DeviceClaims {
             if only.is_some_and(|only| only != driver) || self.is_running(driver).await {
                 continue;
             }
-            tracing::info!(driver, slice = %slice.meta().name, "deleting a ResourceSlice, since its driver is gone");
+            tracing::info!(driver, slice = %slice.meta().name, "deleting a ResourceSlice, since its driver is no longer registered");
             match client.delete(&slices.object(&*slice.meta().name), &DeleteOptions::default()).await {
                 Err(status) if !status.is_not_found() => return Err(status),
                 _ => {}
@@ -258,7 +258,7 @@ impl DeviceClaims {
 
     /// Has the drivers prepare the claims of a pod, unless they have done so already.
     pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), String> {
-        let (namespace, _, uid) = id(pod);
+        let PodId { namespace, uid, .. } = id(pod);
         for entry in claims_of(pod) {
             if entry.is_missing {
                 return Err(format!("the ResourceClaim for {} is not created yet", entry.entry));

@@ -1,4 +1,4 @@
-//! Alignment of processors, memory and devices on NUMA nodes. Source: kubelet `cm/topologymanager`.
+//! Alignment of CPUs, memory and devices on NUMA nodes. Source: kubelet `cm/topologymanager`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
@@ -194,12 +194,12 @@ mod tests {
 
     #[test]
     fn policies_differ_when_no_node_has_everything() {
-        // The free device is on the other node than the free processors.
+        // The free device is on the other node than the free CPUs.
         let apart = [hints(4, &[4, 4], &[4, 1]), hints(1, &[1, 1], &[0, 1])];
         assert_eq!(aligned(Alignment::Restricted, &apart), None);
         assert_eq!(aligned(Alignment::SingleNumaNode, &apart), None);
         assert_eq!(aligned(Alignment::BestEffort, &apart), Some(0b01));
-        // Six processors need both nodes on an empty machine, too.
+        // Six CPUs need both nodes on an empty machine, too.
         let large = [hints(6, &[4, 4], &[4, 4])];
         assert_eq!(aligned(Alignment::Restricted, &large), Some(0b11));
         assert_eq!(aligned(Alignment::SingleNumaNode, &large), None);

@@ -1,4 +1,4 @@
-//! Processors of the machine, and how some of them are chosen for one container alone.
+//! CPUs of the machine, and how some of them are chosen for one container alone.
 //! Source: kubelet `cm/cpumanager/cpu_assignment.go`.
 
 use super::alignment::{ANY, NodeMask, node_bit};
@@ -7,14 +7,14 @@ use crate::machine::cpu_set::CpuSet;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// A processor (a hardware thread), and where it is.
+/// A CPU (a hardware thread), and where it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Processor {
     /// Its number.
     pub cpu: u32,
     /// The lowest number among the threads of its core.
     pub core: u32,
-    /// The lowest number among the processors with the same last-level cache and NUMA node.
+    /// The lowest number among the CPUs with the same last-level cache and NUMA node.
     pub cache: u32,
     /// Its socket.
     pub socket: u32,
@@ -22,42 +22,42 @@ pub struct Processor {
     pub node: u32,
 }
 
-/// The processors of the machine.
+/// The CPUs of the machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CpuTopology {
     /// All that are online.
     pub processors: Vec<Processor>,
 }
 
-/// The smallest part of the free processors that is in one group and has `count` of them.
+/// The smallest part of the free CPUs that is in one group and has `count` of them.
 fn smallest(groups: &[CpuSet], free: &CpuSet, count: usize) -> Option<CpuSet> {
     let parts = groups.iter().map(|group| group.intersection(free));
     parts.filter(|part| part.len() >= count).min_by_key(CpuSet::len)
 }
 
 impl CpuTopology {
-    /// The numbers of all processors.
+    /// The numbers of all CPUs.
     pub fn all(&self) -> CpuSet {
         self.processors.iter().map(|p| p.cpu).collect()
     }
 
-    /// The NUMA nodes with processors.
+    /// The NUMA nodes with CPUs.
     pub fn nodes(&self) -> NodeMask {
         self.processors.iter().fold(0, |mask, p| mask | node_bit(p.node))
     }
 
-    /// The NUMA node of each of these processors.
+    /// The NUMA node of each of these CPUs.
     pub fn masks(&self, cpus: &CpuSet) -> Vec<NodeMask> {
         self.processors.iter().filter(|p| cpus.contains(p.cpu)).map(|p| node_bit(p.node)).collect()
     }
 
-    /// Those of the processors that are on one of these NUMA nodes.
+    /// Those of the CPUs that are on one of these NUMA nodes.
     pub fn within(&self, cpus: &CpuSet, nodes: NodeMask) -> CpuSet {
         let inside = |p: &&Processor| nodes == ANY || node_bit(p.node) & nodes != 0;
         self.processors.iter().filter(inside).map(|p| p.cpu).filter(|cpu| cpus.contains(*cpu)).collect()
     }
 
-    /// Those of the processors whose cores are among them with all threads.
+    /// Those of the CPUs whose cores are among them with all threads.
     pub fn whole_cores(&self, cpus: &CpuSet) -> CpuSet {
         let cores = self.groups(|p| p.core).into_iter().filter(|core| core.is_subset(cpus));
         cores.fold(CpuSet::default(), |all, core| all.union(&core))
@@ -68,7 +68,7 @@ impl CpuTopology {
         self.groups(|p| p.core).iter().map(CpuSet::len).max().unwrap_or(1)
     }
 
-    /// The processors by socket, NUMA node, cache or core.
+    /// The CPUs by socket, NUMA node, cache or core.
     fn groups(&self, group: fn(&Processor) -> u32) -> Vec<CpuSet> {
         let mut out: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         for p in &self.processors {
@@ -77,7 +77,7 @@ impl CpuTopology {
         out.into_values().map(|cpus| cpus.into_iter().collect()).collect()
     }
 
-    /// Chooses `count` of the free processors; `None` if too few are free.
+    /// Chooses `count` of the free CPUs; `None` if too few are free.
     pub fn take(&self, free: &CpuSet, count: usize, options: CpuOptions) -> Option<CpuSet> {
         if free.len() < count {
             return None;
@@ -192,7 +192,7 @@ mod tests {
         let topology = machine(2, 4, 1);
         let options = CpuOptions { by_cache: true, ..CpuOptions::default() };
         let take = |free: &str, count| topology.take(&set(free), count, options);
-        // The first node would be the smallest part, but its free processors have different caches.
+        // The first node would be the smallest part, but its free CPUs have different caches.
         assert_eq!(take("1-2,4-7", 2), Some(set("4-5")));
         // One cache whole, and the rest from one other.
         assert_eq!(take("1-7", 3), Some(set("1-3")));
@@ -215,7 +215,7 @@ mod tests {
         let mut parts = take(&all, 10, whole);
         parts.sort_unstable();
         assert_eq!(parts, [0, 0, 4, 6], "no core is divided");
-        // Node 1 has one processor less than its share.
+        // Node 1 has one CPU less than its share.
         assert_eq!(take(&set("0-3,4-6"), 7, options), [4, 3, 0, 0]);
     }
 

@@ -5,13 +5,13 @@ use crate::pod::resources::{Qos, qos};
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use std::str::FromStr;
 
-/// Whether containers can have processors for themselves.
+/// Whether containers can have CPUs for themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CpuPolicy {
-    /// All containers share all processors.
+    /// All containers share all CPUs.
     #[default]
     None,
-    /// Containers of Guaranteed pods that request whole processors have them alone.
+    /// Containers of Guaranteed pods that request whole CPUs have them alone.
     Static,
 }
 
@@ -27,14 +27,14 @@ impl FromStr for CpuPolicy {
     }
 }
 
-/// Whether the containers of a pod can have processors and memory for themselves: it has to be Guaranteed. What is requested for the pod
+/// Whether the containers of a pod can have CPUs and memory for themselves: it has to be Guaranteed. What is requested for the pod
 /// as a whole belongs to no container.
 pub fn is_assignable(spec: &PodSpec) -> bool {
     let of_pod = spec.resources.iter().flat_map(|r| [&r.limits, &r.requests]).flatten();
     of_pod.flatten().next().is_none() && qos(spec) == Qos::Guaranteed
 }
 
-/// How many processors a container has for itself: all that it requests, if the number is whole.
+/// How many CPUs a container has for itself: all that it requests, if the number is whole.
 pub fn exclusive(spec: &PodSpec, c: &Container) -> usize {
     let milli = Size::of(c.resources.as_ref()).cpu_request;
     if milli % 1000 != 0 || !is_assignable(spec) {

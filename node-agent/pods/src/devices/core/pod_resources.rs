@@ -9,7 +9,7 @@ use super::memory::MemoryTable;
 use crate::grpc::rpc::Call;
 use crate::machine::cpu_set::CpuSet;
 use crate::pod::rules::is_sidecar;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 /// A method of the API.
@@ -92,7 +92,7 @@ pub struct AllocatableResourcesResponse {
     /// Healthy devices.
     #[prost(message, repeated, tag = "1")]
     pub devices: Vec<ContainerDevices>,
-    /// Processors that containers can have for themselves.
+    /// CPUs that containers can have for themselves.
     #[prost(int64, repeated, tag = "2")]
     pub cpu_ids: Vec<i64>,
     /// Memory of NUMA nodes that containers can have for themselves.
@@ -123,7 +123,7 @@ pub struct ContainerResources {
     /// Its devices.
     #[prost(message, repeated, tag = "2")]
     pub devices: Vec<ContainerDevices>,
-    /// Its processors.
+    /// Its CPUs.
     #[prost(int64, repeated, tag = "3")]
     pub cpu_ids: Vec<i64>,
     /// Its memory, if that comes from certain NUMA nodes.
@@ -251,7 +251,7 @@ pub fn of_pod(
     inventory: &Inventory,
     claims: &ClaimsRecord,
 ) -> PodResources {
-    let (namespace, name, _) = id(pod);
+    let PodId { namespace, name, .. } = id(pod);
     let spec = pod.spec.iter();
     let containers = spec.flat_map(|spec| {
         spec.init_containers.iter().flatten().filter(|c| is_sidecar(c)).chain(&spec.containers)

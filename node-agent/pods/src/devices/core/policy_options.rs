@@ -8,11 +8,11 @@ use std::str::FromStr;
 pub struct CpuOptions {
     /// Containers get whole cores, so that no two share one.
     pub full_cores: bool,
-    /// If one NUMA node has too few processors, containers get equal parts of several.
+    /// If one NUMA node has too few CPUs, containers get equal parts of several.
     pub distributes: bool,
-    /// Containers get processors with as few last-level caches as possible.
+    /// Containers get CPUs with as few last-level caches as possible.
     pub by_cache: bool,
-    /// The reserved processors are not among those that containers share.
+    /// The reserved CPUs are not among those that containers share.
     pub strict_reservation: bool,
 }
 

@@ -1,4 +1,4 @@
-//! To which processors running containers are limited.
+//! To which CPUs running containers are limited.
 
 use super::Assignments;
 use crate::devices::core::cpus::CpuPolicy;
@@ -6,12 +6,12 @@ use crate::machine::cpu_set::CpuSet;
 use std::collections::HashSet;
 
 impl Assignments {
-    /// Whether containers are, or were, limited to some of the processors.
+    /// Whether containers are, or were, limited to some of the CPUs.
     pub(crate) fn limits_cpus(&self) -> bool {
         self.0.state.lock().record.limits_cpus
     }
 
-    /// The processors to which a running container has to be limited; `None` if it is.
+    /// The CPUs to which a running container has to be limited; `None` if it is.
     pub(crate) fn missing_limit(&self, uid: &str, name: &str, container_id: &str) -> Option<CpuSet> {
         let state = self.0.state.lock();
         let own = state.record.pods.get(uid).and_then(|pod| pod.get(name)).map(|assigned| &assigned.cpus);
@@ -30,7 +30,7 @@ impl Assignments {
         }
     }
 
-    /// Notes that a container was limited to these processors.
+    /// Notes that a container was limited to these CPUs.
     pub(crate) fn note_limit(&self, container_id: &str, cpus: CpuSet) {
         self.0.state.lock().applied.insert(container_id.to_owned(), cpus);
     }

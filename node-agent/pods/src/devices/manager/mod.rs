@@ -1,4 +1,4 @@
-//! Processors, devices and memory that containers have for themselves: assigned when a pod is admitted, kept on disk, and free again
+//! CPUs, devices and memory that containers have for themselves: assigned when a pod is admitted, kept on disk, and free again
 //! after the pod. The decisions are in [`crate::devices::core::assignment`].
 
 mod cpusets;
@@ -46,7 +46,7 @@ struct State {
     record: AssignmentRecord,
     /// The plugin of each resource.
     plugins: BTreeMap<String, Plugin>,
-    /// The processors to which running containers were limited, by id of the container.
+    /// The CPUs to which running containers were limited, by id of the container.
     applied: HashMap<String, CpuSet>,
 }
 
@@ -75,7 +75,7 @@ impl Assignments {
         let mut record = read(&file).unwrap_or_else(|error| {
             tracing::error!(
                 path = %file.display(), %error,
-                "cannot read which devices, processors and memory pods have; new pods may get the same ones until the old ones are deleted"
+                "cannot read which devices, CPUs and memory pods have; new pods may share them until the old pods are deleted"
             );
             AssignmentRecord::default()
         });
@@ -92,7 +92,7 @@ impl Assignments {
     pub(crate) fn save(&self, record: &AssignmentRecord) {
         if let Err(error) = crate::record::write(&self.0.file, record) {
             // The pods keep running; only after a restart the agent would not know what they have.
-            tracing::error!(path = %self.0.file.display(), %error, "cannot write devices, processors and memory of pods");
+            tracing::error!(path = %self.0.file.display(), %error, "cannot write devices, CPUs and memory of pods");
         }
     }
 
@@ -123,7 +123,7 @@ impl Assignments {
         state.record.pods.get(uid).map(|pod| of_plugins(pod, &state.inventory)).unwrap_or_default()
     }
 
-    /// Number of processors and sizes of memory that are kept for the system.
+    /// Number of CPUs and sizes of memory that are kept for the system.
     pub fn reserved(&self) -> (usize, Sizes) {
         let state = self.0.state.lock();
         (state.inventory.reserved.len(), state.inventory.reserved_memory.clone())
@@ -134,13 +134,13 @@ impl Assignments {
         self.0.state.lock().record.cover(allocatable);
     }
 
-    /// Whether a pod has processors for itself.
+    /// Whether a pod has CPUs for itself.
     pub fn has_cpus(&self, uid: &str) -> bool {
         let state = self.0.state.lock();
         state.record.pods.get(uid).is_some_and(|pod| pod.values().any(|assigned| !assigned.cpus.is_empty()))
     }
 
-    /// Whether a container has processors for itself.
+    /// Whether a container has CPUs for itself.
     pub fn has_own_cpus(&self, uid: &str, container: &str) -> bool {
         let state = self.0.state.lock();
         let own = state.record.pods.get(uid).and_then(|pod| pod.get(container));
@@ -176,10 +176,10 @@ impl Assignments {
         }
     }
 
-    /// Assigns processors, devices and memory to the containers of a new pod. Pods are admitted one after the other, so nothing else is
+    /// Assigns CPUs, devices and memory to the containers of a new pod. Pods are admitted one after the other, so nothing else is
     /// assigned meanwhile.
     pub(crate) async fn assign(&self, pod: &Pod) -> Result<(), Rejection> {
-        let uid = id(pod).2;
+        let uid = id(pod).uid;
         self.release(uid);
         let Some(spec) = &pod.spec else { return Ok(()) };
         let mut assigned = PodAssignments::new();
@@ -214,12 +214,12 @@ impl Assignments {
         Ok(Assignment { cpus: plan.cpus, devices, memory: plan.memory })
     }
 
-    /// What a container has, after the plugins have prepared its devices for the start. Its processors are those that it may use, or
+    /// What a container has, after the plugins have prepared its devices for the start. Its CPUs are those that it may use, or
     /// none if it may use all.
     pub(crate) async fn prepare(&self, pod: &Pod, container: &str) -> Result<Assignment, String> {
         let assigned = {
             let state = self.0.state.lock();
-            let own = state.record.pods.get(id(pod).2).and_then(|pod| pod.get(container));
+            let own = state.record.pods.get(id(pod).uid).and_then(|pod| pod.get(container));
             let mut assigned = own.cloned().unwrap_or_default();
             if assigned.cpus.is_empty() && state.inventory.cpu_policy == CpuPolicy::Static {
                 assigned.cpus = state.inventory.shared(&state.record);

@@ -141,7 +141,7 @@ impl Assignments {
             Ok(()) => "it closed the connection".to_owned(),
             Err(error) => error.to_string(),
         };
-        tracing::warn!(%resource, %reason, "device plugin ended; its devices are unhealthy until it registers again");
+        tracing::warn!(%resource, %reason, "device plugin disconnected; its devices are unhealthy until it registers again");
         let disable = |devices: &mut Devices| devices.values_mut().for_each(|device| device.healthy = false);
         self.update(&resource, true, disable);
         tokio::time::sleep(GRACE).await;

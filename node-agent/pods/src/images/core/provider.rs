@@ -110,7 +110,7 @@ pub fn check(providers: &[Provider]) -> Result<(), String> {
     for (index, provider) in providers.iter().enumerate() {
         provider.check().map_err(|why| format!("provider {:?}: {why}", provider.name))?;
         if providers.iter().take(index).any(|other| other.name == provider.name) {
-            return Err(format!("provider {:?} is there twice; remove one of them", provider.name));
+            return Err(format!("provider {:?} is listed twice; remove one entry", provider.name));
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 
 use super::csi::{CsiRecord, CsiSource, layout};
 use crate::pod::admit::NodeView;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod, PodSpec, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -32,7 +32,7 @@ impl ClaimReference {
             return Some(Self { name: claim.claim_name.clone(), read_only, is_ephemeral: false });
         }
         v.ephemeral.as_ref()?;
-        let name = format!("{}-{}", id(pod).1, v.name);
+        let name = format!("{}-{}", id(pod).name, v.name);
         Some(Self { name, read_only: false, is_ephemeral: true })
     }
 
@@ -47,7 +47,7 @@ impl ClaimReference {
         if text(claim, "/status/phase") != "Bound" {
             return Err("PVC is not bound".into());
         }
-        let (namespace, name, uid) = id(pod);
+        let PodId { namespace, name, uid } = id(pod);
         if self.is_ephemeral && !is_controlled_by(claim, uid) {
             return Err(format!("PVC was not created for pod {namespace}/{name} (pod is not owner)"));
         }

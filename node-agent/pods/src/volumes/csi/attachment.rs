@@ -1,7 +1,7 @@
 //! Attached volumes: the agent tells the control plane which ones it uses, and waits for new ones.
 
 use crate::pod::admit::Rejection;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use crate::volumes::Volumes;
 use crate::volumes::core::csi::attachment::{exceeds_limit, is_listed, metadata, ready};
 use crate::volumes::core::csi::request::Texts;
@@ -111,9 +111,9 @@ impl Volumes {
 
     /// Whether a pod is being deleted, as far as the API server answers.
     async fn is_ending(&self, pod: &Pod) -> bool {
-        let (namespace, name, uid) = id(pod);
+        let PodId { namespace, name, uid } = id(pod);
         match self.api.get_pod(namespace, name).await {
-            Ok(Some(found)) => found.metadata.deletion_timestamp.is_some() || id(&found).2 != uid,
+            Ok(Some(found)) => found.metadata.deletion_timestamp.is_some() || id(&found).uid != uid,
             Ok(None) => true,
             // A node may not ask for a pod that is gone.
             Err(status) => status.code == 403,
@@ -138,7 +138,7 @@ impl Volumes {
     /// Why a pod that waits for its volumes cannot run on this node: a driver has attached as many as it can. Another pod would be sent here
     /// again, unless the scheduler learns the driver's new maximum (`nodeAllocatableUpdatePeriodSeconds`).
     pub(crate) async fn attach_limit(&self, pod: &Pod) -> Option<Rejection> {
-        for (volume, claimed) in self.claims.of_pod(id(pod).2) {
+        for (volume, claimed) in self.claims.of_pod(id(pod).uid) {
             let Some(record) = claimed.csi.filter(|csi| csi.is_attached && !csi.is_mounted) else { continue };
             let policy = self.driver_policy(&record.driver).await.ok();
             if policy.is_none_or(|policy| policy.limit_period.is_none()) {

@@ -79,7 +79,7 @@ impl Volumes {
         v: &Volume,
         source: &CSIVolumeSource,
     ) -> Result<(), String> {
-        let known = self.claims.get(id(pod).2, &v.name);
+        let known = self.claims.get(id(pod).uid, &v.name);
         if known.is_some_and(|claimed| claimed.is_ready && is_in_place(&claimed)) {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl Volumes {
     }
 
     fn inline(&self, pod: &Pod, v: &Volume, source: &CSIVolumeSource) -> PodVolume {
-        let volumes = self.node.pod_dir(id(pod).2).join("volumes");
+        let volumes = self.node.pod_dir(id(pod).uid).join("volumes");
         let claimed = ClaimedVolume {
             path: layout::mount_path(&volumes, &v.name),
             is_mounted: true,
@@ -121,7 +121,7 @@ impl Volumes {
         policy.check_mode(source)?;
         let is_block = volume.claimed.is_block;
         let staging = layout::staging_path(&self.node.data_dir, source, volume.path_name(), is_block);
-        let before = self.claims.get(id(pod).2, &volume.name).and_then(|claimed| claimed.csi);
+        let before = self.claims.get(id(pod).uid, &volume.name).and_then(|claimed| claimed.csi);
         let record = CsiRecord {
             driver: source.driver.clone(),
             handle: source.handle.clone(),
@@ -149,7 +149,7 @@ impl Volumes {
         is_ready: bool,
     ) -> Result<(), String> {
         let claimed = ClaimedVolume { csi: Some(record.clone()), is_ready, ..volume.claimed.clone() };
-        let written = self.claims.put(id(pod).2, &volume.name, claimed);
+        let written = self.claims.put(id(pod).uid, &volume.name, claimed);
         written.map_err(|error| format!("cannot record the volume: {error}"))
     }
 
@@ -163,7 +163,7 @@ impl Volumes {
         let record_unmounted =
             || self.record(pod, volume, &CsiRecord { is_mounted: false, ..record.clone() }, false);
         if let Some(staging) = &record.staging {
-            let others = self.claims.mounted_for_others(id(pod).2, &volume.name, record);
+            let others = self.claims.mounted_for_others(id(pod).uid, &volume.name, record);
             if !others.iter().any(|other| other.is_ready && is_in_place(other)) {
                 let secrets = self.csi_secrets(volume.source.stage_secret.as_ref()).await?;
                 create_directory(staging)?;

@@ -2,20 +2,20 @@
 
 use super::turns::Step;
 use crate::grpc::CallError;
-use crate::volumes::Volumes;
 use crate::volumes::core::csi::messages::{NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest};
 use crate::volumes::core::csi::{CsiRecord, layout};
 use crate::volumes::core::persistent::ClaimedVolume;
 use crate::volumes::drivers::Driver;
 use crate::volumes::records::is_only_staged;
+use crate::volumes::{TearDownError, Volumes};
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 
 impl Volumes {
-    /// Asks the drivers to unmount the volumes of a pod. Returns whether it had any. An error of the kind `WouldBlock` was returned
-    /// before, and the next attempt has to wait. The volumes of other drivers are unmounted nevertheless, so that other nodes can have them.
-    pub(in crate::volumes) async fn release_csi(&self, uid: &str) -> std::io::Result<bool> {
-        let (mut has_any, mut failed) = (false, None::<Error>);
+    /// Asks the drivers to unmount the volumes of a pod. Returns whether it had any. After an error,
+    /// the volumes of other drivers are unmounted nevertheless, so that other nodes can have them.
+    pub(in crate::volumes) async fn release_csi(&self, uid: &str) -> Result<bool, TearDownError> {
+        let (mut has_any, mut failed) = (false, None);
         for (name, claimed) in self.claims.of_pod(uid) {
             let Some(record) = &claimed.csi else { continue };
             has_any = true;
@@ -25,11 +25,13 @@ impl Volumes {
             let work = self.unmount(uid, &name, &claimed, record);
             let done = self.turns.run(&record.unique_name(), Step::TearDown, work).await;
             if let Err(failure) = done
-                && failed.as_ref().is_none_or(|known| known.kind() == ErrorKind::WouldBlock)
+                && matches!(failed, None | Some(TearDownError::Driver { is_repeated: true, .. }))
             {
-                let kind = if failure.is_repeated { ErrorKind::WouldBlock } else { ErrorKind::Other };
-                let why = format!("UnmountVolume.TearDown failed for volume {name:?} : {}", failure.why);
-                failed = Some(Error::new(kind, why));
+                failed = Some(TearDownError::Driver {
+                    volume: name,
+                    why: failure.why,
+                    is_repeated: failure.is_repeated,
+                });
             }
         }
         failed.map_or(Ok(has_any), Err)

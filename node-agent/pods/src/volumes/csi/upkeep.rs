@@ -68,7 +68,7 @@ impl Volumes {
     /// Lets drivers refresh the volumes of a running pod; failures are retried at the next call.
     pub(in crate::volumes) async fn refresh_csi(&self, pod: &Pod) {
         for v in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
-            let claimed = self.claims.get(id(pod).2, &v.name);
+            let claimed = self.claims.get(id(pod).uid, &v.name);
             if claimed.is_some_and(|claimed| claimed.is_ready && claimed.csi.is_some())
                 && let Err(error) = self.refresh_volume(pod, v).await
             {
@@ -78,19 +78,19 @@ impl Volumes {
     }
 
     async fn refresh_volume(&self, pod: &Pod, v: &Volume) -> Result<(), String> {
-        let Some(claimed) = self.claims.get(id(pod).2, &v.name) else { return Ok(()) };
+        let Some(claimed) = self.claims.get(id(pod).uid, &v.name) else { return Ok(()) };
         let can_grow = claimed.can_grow();
         let Some(mut record) = claimed.csi else { return Ok(()) };
         let policy = self.driver_policy(&record.driver).await?;
         let republishes = policy.republishes;
         if record.is_attached && !policy.attaches {
-            self.allow_detaching(id(pod).2, &v.name).await?;
+            self.allow_detaching(id(pod).uid, &v.name).await?;
             record.is_attached = false;
         }
         let reference = ClaimReference::of(pod, v);
         let grows = match &reference {
             Some(reference) if can_grow && self.drivers.get(&record.driver)?.capabilities.expands => {
-                let claim = self.api.claim(id(pod).0, &reference.name).await;
+                let claim = self.api.claim(id(pod).namespace, &reference.name).await;
                 let claim = claim.map_err(|status| status.message.clone())?;
                 let name = record.unique_name();
                 let is_missed = missed(&claim, self.sizes.of(&name, &claim)).is_some();
@@ -112,7 +112,7 @@ impl Volumes {
         }
         let work = async {
             // The pod may have ended meanwhile. Nobody would unmount what is mounted now.
-            if !self.claims.get(id(pod).2, &v.name).is_some_and(|claimed| claimed.is_ready) {
+            if !self.claims.get(id(pod).uid, &v.name).is_some_and(|claimed| claimed.is_ready) {
                 return Ok(());
             }
             if republishes && let Err(error) = self.publish(pod, &volume, &prepared).await {
@@ -130,7 +130,7 @@ impl Volumes {
         if !volume.claimed.can_grow() || !prepared.driver.capabilities.expands {
             return Ok(());
         }
-        let (namespace, name) = (id(pod).0, &volume.claimed.claim);
+        let (namespace, name) = (id(pod).namespace, &volume.claimed.claim);
         let claim = self.api.claim(namespace, name).await.map_err(|status| status.message.clone())?;
         let volume_name = prepared.record.unique_name();
         let here = self.sizes.of(&volume_name, &claim);

@@ -3,7 +3,7 @@
 use super::removals::Removals;
 use crate::pod::manifest;
 use crate::pod::manifest::Admit;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeMap;
@@ -121,8 +121,8 @@ impl Manifests {
             }
         };
         let pod = content.clone()?;
-        let (namespace, name, _) = id(&pod);
-        let is_same = |other: &Pod| (id(other).0, id(other).1) == (namespace, name);
+        let PodId { namespace, name, .. } = id(&pod);
+        let is_same = |other: &Pod| (id(other).namespace, id(other).name) == (namespace, name);
         let mut others = others.iter().filter(|(other, _)| *other != path);
         match others.find(|(_, manifest)| manifest.pod.as_deref().is_some_and(is_same)) {
             Some((other, _)) => Err(format!("{} has a pod of the same name", other.display())),

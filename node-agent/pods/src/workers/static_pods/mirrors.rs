@@ -35,7 +35,7 @@ impl Mirrors {
         }
         let new = change.new.as_ref().and_then(|object| skep_client::typed::decode::<Pod>(object).ok());
         if let Some(pod) = new.filter(|pod| mirrored(pod).is_some()) {
-            self.pods.insert(id(&pod).2.to_owned(), Arc::new(pod));
+            self.pods.insert(id(&pod).uid.to_owned(), Arc::new(pod));
         }
         self.sent.retain(|uid, _| self.pods.contains_key(uid));
     }
@@ -75,7 +75,7 @@ impl Pods {
                     ("update", mirror, self.report_static(pod, mirror, mirrors).await)
                 }
             };
-            let name = format!("{}/{}", id(pod).0, id(pod).1);
+            let name = format!("{}/{}", id(pod).namespace, id(pod).name);
             match done {
                 Ok(()) => drop(mirrors.errors.remove(&name)),
                 Err(error) if mirrors.errors.get(&name) == Some(&error.message) => {}
@@ -94,7 +94,7 @@ impl Pods {
         };
         let uid = node["metadata"]["uid"].as_str().unwrap_or_default();
         let object = plan::object(pod, api.node(), uid);
-        let collection = Collection::core("pods").within(id(pod).0);
+        let collection = Collection::core("pods").within(id(pod).namespace);
         match api.client().create(&collection, object, &WriteOptions::default()).await {
             // The watch has not reported it yet.
             Err(status) if status.is_already_exists() => Ok(()),
@@ -106,7 +106,7 @@ impl Pods {
     async fn report_static(&self, pod: &Pod, mirror: &Pod, mirrors: &mut Mirrors) -> Result<(), Status> {
         let Some(status) = &pod.status else { return Ok(()) };
         let Some(change) = difference(&json!(mirror.status), &json!(status)) else { return Ok(()) };
-        let uid = id(mirror).2;
+        let uid = id(mirror).uid;
         if mirrors.sent.get(uid) == Some(&change) {
             return Ok(());
         }

@@ -6,7 +6,7 @@ pub mod plan;
 mod removals;
 
 use crate::pod::admit::is_static;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use crate::workers::pod_removals::PodRemovals;
 use crate::workers::{Handle, Origin, Pods};
 use k8s_openapi::api::core::v1::Pod;
@@ -19,8 +19,9 @@ const INVALID: &str = "InvalidManifest";
 
 /// Whether a static pod has to wait: one of these pods has its name, or something of an earlier one with its uid is being removed.
 fn waits(pod: &Pod, pods: impl IntoIterator<Item = Arc<Pod>>, removals: &PodRemovals) -> bool {
-    let (namespace, name, uid) = id(pod);
-    removals.contains(uid) || pods.into_iter().any(|other| (id(&other).0, id(&other).1) == (namespace, name))
+    let PodId { namespace, name, uid } = id(pod);
+    removals.contains(uid)
+        || pods.into_iter().any(|other| (id(&other).namespace, id(&other).name) == (namespace, name))
 }
 
 impl Pods {
@@ -37,7 +38,7 @@ impl Pods {
     /// Ends static pods that are not in the manifests any more, and starts new ones. One that replaces another waits for its end.
     pub(crate) async fn follow_manifests(&self, wanted: Vec<Arc<Pod>>) {
         let is_removed = |uid: &str, h: &Handle| {
-            is_static(&h.pod) && !h.ended && !wanted.iter().any(|pod| id(pod).2 == uid)
+            is_static(&h.pod) && !h.ended && !wanted.iter().any(|pod| id(pod).uid == uid)
         };
         let removed: Vec<String> = {
             let workers = self.workers.lock();

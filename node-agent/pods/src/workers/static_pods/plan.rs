@@ -1,7 +1,7 @@
 //! Mirror pods: the API objects of static pods.
 //! Source: kubelet `pod/mirror_client.go`, `tryReconcileMirrorPods`.
 
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_object::pod::refs::MIRROR;
@@ -37,7 +37,8 @@ pub fn mirrored(pod: &Pod) -> Option<&str> {
 }
 
 fn same_name(a: &Pod, b: &Pod) -> bool {
-    let ((namespace, name, _), (other_namespace, other, _)) = (id(a), id(b));
+    let (PodId { namespace, name, .. }, PodId { namespace: other_namespace, name: other, .. }) =
+        (id(a), id(b));
     namespace == other_namespace && name == other
 }
 
@@ -47,7 +48,7 @@ pub fn changes<'a>(pods: &[StaticPod<'a>], mirrors: &[&'a Pod]) -> Vec<Change<'a
     let mut out = Vec::new();
     for mirror in mirrors.iter().copied() {
         let own =
-            pods.iter().find(|one| mirrored(mirror) == Some(id(one.pod).2) && same_name(one.pod, mirror));
+            pods.iter().find(|one| mirrored(mirror) == Some(id(one.pod).uid) && same_name(one.pod, mirror));
         out.push(match own {
             Some(own) if mirror.metadata.deletion_timestamp.is_none() => {
                 Change::Report { pod: own.pod, mirror }
@@ -67,7 +68,7 @@ pub fn object(pod: &Pod, node: &str, node_uid: &str) -> Value {
         tree.remove("status");
     }
     let metadata = &mut tree["metadata"];
-    metadata["annotations"][MIRROR] = id(pod).2.into();
+    metadata["annotations"][MIRROR] = id(pod).uid.into();
     metadata["uid"] = Value::Null;
     metadata["ownerReferences"] =
         json!([{"apiVersion": "v1", "kind": "Node", "name": node, "uid": node_uid, "controller": true}]);

@@ -9,7 +9,7 @@ use crate::pod::manifest::adopt_api_pod;
 use crate::pod::observed::{FailureCause, NodeFailure, ObservedPod, Op, Outcome, State, WorkerState};
 use crate::pod::plan::{Action, Plan, View, plan};
 use crate::pod::probe::Kind;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use crate::pod::{endpoint_removal, resize, restart_all, rules};
 use crate::workers::context::Context;
 use crate::workers::limiter::Limiter;
@@ -196,7 +196,7 @@ impl Worker {
 
     /// Applies the allocated resources to the pod.
     fn apply_allocation(&mut self) {
-        let allocated = self.cx.allocations.get(id(&self.raw).2).map(|r| r.allocated);
+        let allocated = self.cx.allocations.get(id(&self.raw).uid).map(|r| r.allocated);
         self.pod = allocated.map_or_else(|| self.raw.clone(), |g| g.overlay(&self.raw));
     }
 
@@ -252,7 +252,7 @@ impl Worker {
     }
 
     async fn list_runtime(&mut self, all: bool) {
-        let uid = id(&self.pod).2.to_owned();
+        let uid = id(&self.pod).uid.to_owned();
         match self.cx.rt.list_pod(&uid).await {
             Ok(l) => {
                 self.read_at = Instant::now();
@@ -445,7 +445,7 @@ impl Worker {
     async fn step(&mut self) -> Option<Timestamp> {
         let now = Timestamp::now();
         let terminates = self.view(now).is_terminating();
-        self.state.actuated = self.cx.allocations.actuated(id(&self.pod).2);
+        self.state.actuated = self.cx.allocations.actuated(id(&self.pod).uid);
         self.state.devices = self.cx.allocated_devices(&self.pod, now);
         if !terminates && let Some(spec) = &self.pod.spec {
             let in_progress = !resize::changes(spec, &self.observed, &self.state.actuated).is_empty()
@@ -736,12 +736,12 @@ impl Worker {
     /// Removes the files and the cgroup of a deleted pod. May take seconds.
     async fn clean(&self) {
         let (cx, pod) = (self.cx.clone(), self.pod.clone());
-        let uid = id(&pod).2;
+        let uid = id(&pod).uid;
         if let Err(error) = cx.volumes.remove_dir(uid).await {
             tracing::warn!(%uid, %error, "cannot remove pod directory");
         }
         let work = move || {
-            let (ns, name, uid) = id(&pod);
+            let PodId { namespace: ns, name, uid } = id(&pod);
             let _ = std::fs::remove_dir_all(cx.node.pod_logs(ns, name, uid));
             let _ = cx.cgroups.remove(&crate::pod::sandbox::cgroup(&pod, &cx.node));
         };

@@ -3,6 +3,7 @@
 use super::{Message, Worker};
 use crate::pod::observed::{Container as ObservedContainer, Outcome, State};
 use crate::pod::probe::{self, Counter, Due, Kind, Timing};
+use crate::pod::sandbox::PodId;
 use crate::pod::{spec, status};
 use crate::prober::{self, Handler};
 use crate::workers::context::Context;
@@ -186,7 +187,7 @@ impl ProbeRunner {
 
     /// Labels of the probe in metrics.
     fn key(&self) -> prober::Key {
-        let (namespace, pod, uid) = crate::pod::sandbox::id(&self.pod);
+        let PodId { namespace, name: pod, uid } = crate::pod::sandbox::id(&self.pod);
         prober::Key {
             namespace: namespace.to_owned(),
             pod: pod.to_owned(),

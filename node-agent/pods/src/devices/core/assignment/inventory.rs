@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What the node has to assign, and by which policies.
 #[derive(Debug, Clone, Default)]
 pub struct Inventory {
-    /// Its processors.
+    /// Its CPUs.
     pub topology: CpuTopology,
-    /// Whether containers can have processors for themselves.
+    /// Whether containers can have CPUs for themselves.
     pub cpu_policy: CpuPolicy,
     /// How these are chosen.
     pub cpu_options: CpuOptions,
-    /// Processors that no container has for itself.
+    /// CPUs that no container has for itself.
     pub reserved: CpuSet,
     /// How the resources of a container are aligned.
     pub alignment: Alignment,
@@ -45,16 +45,12 @@ impl Inventory {
         let unknown = self.reserved.difference(&self.topology.all());
         if !unknown.is_empty() {
             let all = self.topology.all();
-            return Err(format!(
-                "--reserved-cpus names {unknown}, but this machine has the processors {all}"
-            ));
+            return Err(format!("--reserved-cpus names {unknown}, but this machine has the CPUs {all}"));
         }
         if self.cpu_policy == CpuPolicy::Static && self.reserved.is_empty() {
-            return Err(
-                "--cpu-manager-policy static needs processors that all containers share; name them with \
+            return Err("--cpu-manager-policy static needs CPUs that all containers share; name them with \
                         --reserved-cpus, such as 0"
-                    .into(),
-            );
+                .into());
         }
         if self.cpu_policy == CpuPolicy::None && self.cpu_options != CpuOptions::default() {
             return Err("--cpu-manager-policy-options needs --cpu-manager-policy static".into());
@@ -76,12 +72,12 @@ impl Inventory {
         Ok(())
     }
 
-    /// The NUMA nodes with processors or memory.
+    /// The NUMA nodes with CPUs or memory.
     pub(super) fn nodes(&self) -> NodeMask {
         self.topology.nodes() | self.memory.as_ref().map_or(0, MemoryTable::nodes)
     }
 
-    /// Processors that containers can have for themselves.
+    /// CPUs that containers can have for themselves.
     pub fn assignable(&self) -> CpuSet {
         match self.cpu_policy {
             CpuPolicy::None => CpuSet::default(),
@@ -89,7 +85,7 @@ impl Inventory {
         }
     }
 
-    /// Processors of the containers that have none for themselves.
+    /// CPUs of the containers that have none for themselves.
     pub fn shared(&self, record: &AssignmentRecord) -> CpuSet {
         let left = self.topology.all().difference(&record.in_use().cpus);
         let unreserved = left.difference(&self.reserved);

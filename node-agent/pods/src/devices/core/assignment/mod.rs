@@ -1,4 +1,4 @@
-//! Processors, devices and memory that containers have for themselves: what a container gets beside those that exist, and what the
+//! CPUs, devices and memory that containers have for themselves: what a container gets beside those that exist, and what the
 //! agent keeps on disk. Source: kubelet `cm/cpumanager`, `cm/devicemanager`, `cm/memorymanager`, `cm/topologymanager`.
 
 mod inventory;
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Assignment {
-    /// Its processors; without any, it shares those that are left.
+    /// Its CPUs; without any, it shares those that are left.
     pub cpus: CpuSet,
     /// Its devices by resource.
     pub devices: BTreeMap<String, AssignedDevices>,
@@ -104,7 +104,7 @@ pub struct AssignmentRecord {
     pub format: u32,
     /// Resources that a plugin has ever offered.
     pub resources: BTreeSet<String>,
-    /// Whether containers may be limited to some of the processors.
+    /// Whether containers may be limited to some of the CPUs.
     pub limits_cpus: bool,
     /// Assignments by uid of the pod.
     pub pods: BTreeMap<String, PodAssignments>,
@@ -116,7 +116,7 @@ impl Default for AssignmentRecord {
     }
 }
 
-/// Processors and devices in use.
+/// CPUs and devices in use.
 #[derive(Debug, Clone, Default)]
 struct Items {
     cpus: CpuSet,
@@ -161,7 +161,7 @@ impl AssignmentRecord {
 /// What a container gets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerPlan {
-    /// Its processors.
+    /// Its CPUs.
     pub cpus: CpuSet,
     /// Candidates for its devices.
     pub choices: Vec<Choice>,
@@ -169,14 +169,14 @@ pub struct ContainerPlan {
     pub memory: AssignedMemory,
 }
 
-/// The rejection of a pod whose processors, devices or memory cannot be assigned.
+/// The rejection of a pod whose CPUs, devices or memory cannot be assigned.
 pub fn unexpected(why: impl std::fmt::Display) -> Rejection {
     Rejection::new("UnexpectedAdmissionError", format!("Allocate failed due to {why}, which is unexpected"))
 }
 
 /// What a container of a new pod can choose from.
 struct Candidates {
-    /// Free processors, and those of ended init containers, which come first.
+    /// Free CPUs, and those of ended init containers, which come first.
     free: CpuSet,
     inherited: CpuSet,
     choices: Vec<Choice>,
@@ -300,7 +300,7 @@ impl Inventory {
         })
     }
 
-    /// Takes processors: inherited ones before free ones, those on the NUMA nodes first.
+    /// Takes CPUs: inherited ones before free ones, those on the NUMA nodes first.
     fn take(
         &self,
         (inherited, free): (&CpuSet, &CpuSet),

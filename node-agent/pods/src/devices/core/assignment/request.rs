@@ -1,4 +1,4 @@
-//! What containers and pods request for themselves: whole processors, devices and memory of certain NUMA nodes.
+//! What containers and pods request for themselves: whole CPUs, devices and memory of certain NUMA nodes.
 
 use super::super::cpus::{CpuPolicy, exclusive};
 use super::super::memory::{self, Sizes};
@@ -8,10 +8,10 @@ use crate::pod::rules::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Numbers of processors and devices, and sizes of memory.
+/// Numbers of CPUs and devices, and sizes of memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Request {
-    /// Number of processors.
+    /// Number of CPUs.
     pub(super) cpus: usize,
     /// Number of devices by resource.
     pub(super) devices: BTreeMap<String, usize>,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 const GPU: &str = "x.y/gpu";
 
-/// Eight processors without hyperthreading on two NUMA nodes, of which 0 is reserved, and one GPU on each node.
+/// Eight CPUs without hyperthreading on two NUMA nodes, of which 0 is reserved, and one GPU on each node.
 fn inventory(alignment: Alignment) -> Inventory {
     let processor = |cpu: u32| Processor { cpu, core: cpu, cache: cpu, socket: cpu / 4, node: cpu / 4 };
     let gpu = |(id, nodes): (&str, NodeMask)| (id.to_owned(), Device { healthy: true, nodes });
@@ -39,14 +39,14 @@ fn container(name: &str, cpus: u32, gpus: u32) -> Value {
     json!({"name": name, "resources": {"requests": amounts, "limits": amounts}})
 }
 
-/// A container that requests so many MiB of memory, and half a processor if it requests no whole ones.
+/// A container that requests so many MiB of memory, and half a CPU if it requests no whole ones.
 fn large(name: &str, cpus: u32, mebibytes: u32) -> Value {
     let cpu = if cpus == 0 { "500m".to_owned() } else { cpus.to_string() };
     let amounts = json!({"cpu": cpu, "memory": format!("{mebibytes}Mi")});
     json!({"name": name, "resources": {"requests": amounts, "limits": amounts}})
 }
 
-/// Assigns processors, devices and memory to all containers of a pod, as the agent does.
+/// Assigns CPUs, devices and memory to all containers of a pod, as the agent does.
 fn assign(
     inventory: &Inventory,
     record: &mut AssignmentRecord,
@@ -94,7 +94,7 @@ fn containers_take_over_what_ended_init_containers_had() {
 fn processors_and_devices_of_a_container_are_on_one_numa_node() {
     let (inventory, mut record) = (inventory(Alignment::SingleNumaNode), record());
     let one = |cpus, gpus| json!({"containers": [container("c", cpus, gpus)]});
-    // Node 0 has three assignable processors, so this needs node 1.
+    // Node 0 has three assignable CPUs, so this needs node 1.
     let first = assign(&inventory, &mut record, "u1", one(4, 1)).unwrap();
     assert_eq!(
         (first["c"].cpus.to_string().as_str(), &first["c"].devices[GPU].ids),
@@ -216,7 +216,7 @@ fn memory_comes_from_the_node_of_the_processors() {
     first["c"].clone().apply(&mut config);
     assert_eq!(config.linux.unwrap().resources.unwrap().cpuset_mems, "1");
     assign(&inventory, &mut record, "u2", one(1, 6)).unwrap();
-    // Free processors are on node 0 only, and enough memory on node 1.
+    // Free CPUs are on node 0 only, and enough memory on node 1.
     assert_eq!(assign(&inventory, &mut record, "u3", one(1, 4)).unwrap_err().reason, "TopologyAffinityError");
     let free = Inventory { alignment: Alignment::None, ..inventory };
     let third = assign(&free, &mut record, "u3", one(1, 4)).unwrap();

@@ -9,7 +9,7 @@ pub mod node_info;
 pub mod request;
 
 use super::persistent::{strings, text};
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use k8s_openapi::api::core::v1::{CSIVolumeSource, Pod};
 use layout::sha256;
 use messages::{NodeGetCapabilitiesResponse, rpc};
@@ -85,7 +85,7 @@ impl CsiSource {
 
     /// The inline volume of a pod with this name.
     pub fn inline(pod: &Pod, volume: &str, source: &CSIVolumeSource) -> Self {
-        let (namespace, _, uid) = id(pod);
+        let PodId { namespace, uid, .. } = id(pod);
         let secret = source.node_publish_secret_ref.as_ref();
         Self {
             driver: source.driver.clone(),

@@ -6,7 +6,7 @@ use super::messages::{
 };
 use super::{Capabilities, CsiSource};
 use crate::grpc::rpc::Empty;
-use crate::pod::sandbox::id;
+use crate::pod::sandbox::{PodId, id};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
@@ -124,7 +124,7 @@ fn access_mode(name: &str, capabilities: Capabilities) -> i32 {
 
 /// The attributes with the name of the pod, for drivers that want them.
 pub fn pod_attributes(pod: &Pod, is_inline: bool) -> Texts {
-    let (namespace, name, uid) = id(pod);
+    let PodId { namespace, name, uid } = id(pod);
     let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
     let attributes = [
         ("pod.name", name),
