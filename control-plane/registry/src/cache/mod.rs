@@ -198,7 +198,7 @@ impl Caches {
     }
 
     /// Waits until the caches contain everything that the store of this server does.
-    pub(crate) async fn settled(&self) -> Result<(), Status> {
+    pub async fn settled(&self) -> Result<(), Status> {
         self.wait(self.store.revision()).await
     }
 
@@ -269,9 +269,7 @@ pub fn store_status(error: StoreError) -> Status {
              without the continue parameter.",
         ),
         StoreError::FutureRevision { requested, current } => too_large(requested, current),
-        StoreError::NotLeader { .. } | StoreError::Closed | StoreError::Failed(_) => {
-            Status::unavailable(error.to_string())
-        }
+        error if error.is_temporary() => Status::unavailable(error.to_string()),
         other => Status::internal(other),
     }
 }

@@ -26,6 +26,9 @@ const RING_AGE: Duration = Duration::from_secs(600);
 const RING_LEAST: usize = 64;
 /// Maximum number of changes that are dropped at once, since readers wait for that.
 const DROPPED_AT_ONCE: usize = 256;
+/// For how many changes a replaced version keeps its decoded views. Informers in this process need them while they compare it with its
+/// successor; for the rest of the history they would only take memory.
+pub(super) const DECODED_CHANGES: usize = 256;
 
 /// Stored keys, values and revisions of a resource.
 pub(super) type Loaded = Vec<(Box<str>, Bytes, u64)>;
@@ -342,6 +345,11 @@ impl State {
         let now = change.at;
         let wakes = self.groups.add(self.first + self.ring.len() as u64, self.first, &change);
         self.ring.push_back(Arc::new(change));
+        let passed = self.ring.len().checked_sub(DECODED_CHANGES + 1).and_then(|at| self.ring.get(at));
+        if let Some(change) = passed {
+            let replaced = change.previous.iter().chain(change.deleted.then_some(&change.object));
+            replaced.for_each(|object| object.forget_derived());
+        }
         for _ in 0..DROPPED_AT_ONCE {
             let Some(oldest) = self.ring.front().filter(|_| self.ring.len() > RING_LEAST) else { break };
             let is_outdated = now.duration_since(oldest.at) > RING_AGE;

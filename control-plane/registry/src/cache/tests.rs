@@ -164,3 +164,16 @@ fn objects_are_found_by_name_and_by_a_field_that_many_watch() {
     drop(watchers);
     assert_eq!(pods.select("d", "", node, "n1"), None);
 }
+
+#[test]
+fn replaced_versions_lose_their_decoded_views_after_a_while() {
+    let mut pods = Pods::new();
+    let decoded = |pods: &Pods| Arc::downgrade(&pods.cache.get("d/a").unwrap().derived(|_| ()));
+    pods.put("a", "n", "first");
+    let replaced = decoded(&pods);
+    pods.put("a", "n", "second");
+    let current = decoded(&pods);
+    assert!(replaced.upgrade().is_some(), "informers have yet to compare both versions");
+    (0..super::resource::DECODED_CHANGES).for_each(|_| pods.put("b", "n", ""));
+    assert!(replaced.upgrade().is_none() && current.upgrade().is_some());
+}
