@@ -32,7 +32,7 @@ impl<T: Send + Sync + 'static> Compilation<T> {
 }
 
 /// Calls `compile` with the current state of an index, now and after each change, until the result is dropped.
-pub(crate) fn compile_changes<I: Index>(
+pub fn compile_changes<I: Index>(
     index: &Arc<CachedIndex<I>>,
     caches: &Caches,
     compile: impl Fn(&I) + Send + 'static,
@@ -64,7 +64,6 @@ pub(crate) fn compile_changes<I: Index>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_object::Object;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc;
 

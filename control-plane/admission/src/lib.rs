@@ -40,7 +40,6 @@ use event_rate::EventRate;
 use serde_json::Value;
 use skep_auth::authz::Rbac;
 use skep_object::{Object, Status};
-use skep_registry::annotations::{AuditAnnotations, PATCHES, annotate};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Admission, Operation, TxnExtras, WriteRequest};
 use std::sync::Arc;

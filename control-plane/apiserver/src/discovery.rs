@@ -1,7 +1,7 @@
 //! API discovery: builds the legacy documents (`APIGroupList`, `APIResourceList`) and the aggregated one
 //! (`apidiscovery.k8s.io/v2`) from the resource table.
-
-use crate::http::order::Ordered;
+//!
+//! Generic: it names no kind.
 
 use serde_json::{Map, Value, json};
 use skep_api::{Resource, ResourceTable, Scope};

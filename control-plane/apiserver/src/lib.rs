@@ -1,10 +1,9 @@
 //! The API server: serves the objects of the store over HTTPS.
 //!
-//! Generic code serves every kind by its row in the resource table. The traits of [`hooks`] add the rest: authentication
-//! ([`Authenticator`]), authorization ([`Authorizer`]), admission ([`Admission`]), further writes in an object's transaction
-//! ([`TxnHook`]), and handlers of special paths and subresources ([`Handlers`]).
+//! Generic code serves every kind by its row in the resource table. The traits of [`skep_registry::hooks`] add authentication,
+//! authorization and admission, and [`Handlers`] the special paths and subresources.
 //!
-//! Order of construction: [`cache::Caches::start`] over an open store; the hooks, which may read the caches;
+//! Order of construction: [`Caches::start`](skep_registry::cache::Caches::start) over an open store; the hooks, which may read the caches;
 //! [`ApiServer::new`]; then `ApiServer::serve(listener, tls, stop)` for the network and `ApiServer::local_client(user)` for
 //! clients in this process, which pass the same handler chain.
 
@@ -19,7 +18,7 @@ pub mod discovery;
 pub mod encryption;
 pub mod endpoints;
 pub mod flowcontrol;
-pub mod gate;
+mod gate;
 mod http;
 pub mod nodes;
 mod process_metrics;
@@ -37,4 +36,4 @@ pub use server::metrics::Metrics;
 pub use server::{ApiServer, Limits, Parts};
 
 #[cfg(test)]
-pub mod tests;
+mod tests;

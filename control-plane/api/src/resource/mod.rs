@@ -53,6 +53,23 @@ pub struct Context<'a> {
 /// [`prepare_create`](Self::prepare_create) or [`prepare_update`](Self::prepare_update),
 /// [`validate`](Self::validate) and [`validate_create`](Self::validate_create) or
 /// [`validate_update`](Self::validate_update).
+///
+/// ```
+/// use serde_json::{Value, json};
+/// use skep_api::Strategy;
+/// use skep_object::{FieldError, Path};
+///
+/// struct Widget;
+///
+/// impl Strategy for Widget {
+///     fn validate(&self, object: &Value) -> Vec<FieldError> {
+///         let missing = || FieldError::required(Path::new("spec").child("size"), "");
+///         object["spec"]["size"].is_null().then(missing).into_iter().collect()
+///     }
+/// }
+///
+/// assert_eq!(Widget.validate(&json!({}))[0].to_string(), "spec.size: Required value");
+/// ```
 pub trait Strategy: Send + Sync + 'static {
     /// Defaults that depend on other fields, beyond those in the schema.
     fn default(&self, _object: &mut Value) {}

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, WriteOptions};
 use skep_kinds::apiservice::{CUSTOM_PRIORITY, priority};
-use skep_object::{GroupResource, GroupVersion, Status};
+use skep_object::{GroupVersion, Status};
 use skep_registry::cache::Caches;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! Requests to aggregated servers: over TLS with the front-proxy client certificate, to an endpoint of their Service.
 
-use super::forward::Route;
 use super::registration::Backend;
 use crate::proxy::identity;
 use base64::{Engine, engine::general_purpose::STANDARD};

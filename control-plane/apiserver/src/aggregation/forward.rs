@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn requests_without_a_natural_end_have_no_time_limit() {
-        let long = |path: &str, query: &str| Route::is_long_running(&RequestInfo::parse("GET", path, query));
+        let long =
+            |path: &str, query: &str| crate::gate::is_long_running(&RequestInfo::parse("GET", path, query));
         assert!(long("/apis/g/v1/a", "watch=true"));
         assert!(long("/apis/g/v1/a/b/log", ""));
         assert!(!long("/apis/g/v1/a", ""));

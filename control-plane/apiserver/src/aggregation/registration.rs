@@ -1,7 +1,6 @@
 //! The APIServices, indexed by group and version.
 
 use crate::aggregation::apiservices::{GROUP, RESOURCE};
-use crate::status_updates;
 use serde_json::Value;
 use skep_object::{GroupVersion, Object};
 use skep_registry::cache::Index;

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 /// A CIDR of Services, such as `10.96.0.0/16` or `fd00:10:96::/108`.

@@ -36,7 +36,7 @@ impl Queue {
             Ok(()) => buffer.succeeded(),
             Err(mpsc::error::TrySendError::Full(_)) => buffer.failed(
                 1,
-                &"the buffer is full, since events arrive faster than they are written; a larger one is set with the flags --audit-log-batch-buffer-size and --audit-webhook-batch-buffer-size",
+                &"the buffer is full, since events arrive faster than they are written; enlarge it with the flags --audit-log-batch-buffer-size and --audit-webhook-batch-buffer-size",
             ),
             // The last requests are those of the server's own controllers.
             Err(mpsc::error::TrySendError::Closed(_)) => {

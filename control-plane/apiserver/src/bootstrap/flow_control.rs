@@ -73,7 +73,7 @@ fn revise(mut have: Value, desired: &Value, is_mandatory: bool) -> Option<Value>
     // Without the annotation, only an object that was never changed is updated.
     let updates = is_mandatory || annotation.unwrap_or_else(|| have["metadata"]["generation"] == 1);
     let mut spec = desired["spec"].clone();
-    // Administrators may change the shares of the level without limits.
+    // Administrators may change the shares of the exempt priority level.
     if let (Some(own), Some(default)) = (have.pointer("/spec/exempt"), spec.get_mut("exempt")) {
         default.clone_from(own);
     }

@@ -261,7 +261,7 @@ impl Encryption {
         let before = std::mem::replace(&mut *self.failure.lock(), failure.clone());
         match failure {
             Some(error) if before.as_ref() != Some(&error) => {
-                tracing::error!(error, "cannot update the encryption keys; the previous ones stay in use");
+                tracing::error!(error, "cannot update the encryption keys; the previous keys stay in use");
             }
             None if before.is_some() => tracing::info!("the encryption keys are up to date again"),
             _ => {}

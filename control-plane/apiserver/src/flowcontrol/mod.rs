@@ -18,7 +18,6 @@ pub(crate) use dangling::run as maintain_conditions;
 use http::{HeaderMap, HeaderName};
 use limiter::{Clock, FlowSchema, Limiter, Outcome, PriorityLevel, list_seats};
 use parking_lot::Mutex;
-use skep_client::Client;
 use skep_metrics::Exposition;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::{Caches, Watcher};

@@ -102,3 +102,58 @@ pub(crate) fn form<'a>(accept: &[&str], protobuf: &[&'a str; 2]) -> Option<(&'a 
     }
     any
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body_util::BodyExt;
+    use skep_api::openapi::gnostic;
+
+    async fn body(response: Response<Body>) -> Bytes {
+        response.into_body().collect().await.unwrap().to_bytes()
+    }
+
+    #[tokio::test]
+    async fn documents_honour_etag_and_accepted_encoding() {
+        for length in [20, 20_000] {
+            let text = Bytes::from("x".repeat(length));
+            let document = Document::new(text.clone()).unwrap();
+            let plain = document.respond("text/plain", &HeaderMap::new()).unwrap();
+            assert_eq!(plain.status(), 200);
+            let mut headers = HeaderMap::new();
+            headers.insert(IF_NONE_MATCH, plain.headers()[ETAG].clone());
+            assert_eq!(document.respond("text/plain", &headers).unwrap().status(), 304);
+            assert_eq!(body(plain).await, text);
+            let other = Document::new("other".into()).unwrap();
+            assert_eq!(other.respond("text/plain", &headers).unwrap().status(), 200);
+            let mut headers = HeaderMap::new();
+            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("br, gzip"));
+            let zipped = document.respond("text/plain", &headers).unwrap();
+            assert_eq!(zipped.headers().contains_key(CONTENT_ENCODING), length > COMPRESS_FROM);
+            if length > COMPRESS_FROM {
+                let mut decoder = GzDecoder::new(Vec::new());
+                decoder.write_all(&body(zipped).await).unwrap();
+                assert_eq!(decoder.finish().unwrap(), text);
+            }
+        }
+    }
+
+    #[test]
+    fn openapi_media_type_is_negotiated() {
+        for (accept, want) in [
+            (&[][..], Some(false)),
+            (&["application/json"], Some(false)),
+            (&["application/com.github.proto-openapi.spec.v2@v1.0+protobuf"], Some(true)),
+            (&["application/com.github.proto-openapi.spec.v2.v1.0+protobuf, application/json"], Some(true)),
+            (&["*/*", "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"], Some(true)),
+            (&["text/html, */*"], Some(false)),
+            (&["text/html"], None),
+        ] {
+            assert_eq!(form(accept, &gnostic::MEDIA_TYPES).map(|form| form.1), want, "{accept:?}");
+            let v3_accept: Vec<String> =
+                accept.iter().map(|text| text.replace("spec.v2", "spec.v3")).collect();
+            let v3_accept: Vec<&str> = v3_accept.iter().map(String::as_str).collect();
+            assert_eq!(form(&v3_accept, &gnostic::v3::MEDIA_TYPES).map(|form| form.1), want, "{accept:?}");
+        }
+    }
+}

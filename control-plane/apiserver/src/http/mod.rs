@@ -1,4 +1,6 @@
 //! The formats of HTTP: content negotiation, options, request and response bodies, tables.
+//!
+//! Generic: it names no kind.
 
 pub(crate) mod accept;
 pub(crate) mod body;

@@ -1,13 +1,10 @@
 //! WebSocket connections, which are how browsers stream: responses in messages.
 
 use crate::audit::Recorder;
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures::{SinkExt, Stream, StreamExt};
-use http::{HeaderMap, Response, StatusCode};
+use http::{Response, StatusCode};
 use skep_registry::hooks::{Body, BodyError, full};
-use skep_streams::upgrade::{is_websocket, offered};
 use skep_streams::websocket::{self, Handshake, Message, Socket};
 use std::pin::pin;
 use std::sync::Arc;

@@ -95,7 +95,7 @@ impl Command<'_> {
     async fn servers(&self) -> Result<Progress, Status> {
         self.until(PAUSE, async |_, client| {
             let progress = ask(client, Method::GET, None).await?;
-            let remedy = "each must run this release; remove one that is gone for good with `kubectl delete --raw /skep/v1/servers/ID`";
+            let remedy = "every server must run this release; remove a server that will not return with `kubectl delete --raw /skep/v1/servers/ID`";
             none_of("the servers", &progress.behind, remedy).map(|()| progress)
         })
         .await
@@ -142,7 +142,7 @@ impl Command<'_> {
         if subject == Subject::TokenKey && stage == Stage::Signing {
             self.until(NODES_PAUSE, async |pki, client| {
                 let open = holders::renew_secrets(pki, client).await?;
-                none_of("the Secrets", &open, "delete those that cannot be changed")
+                none_of("the Secrets", &open, "delete the objects that cannot be changed")
             })
             .await?;
         }

@@ -1,4 +1,6 @@
 //! The request chain: authentication, audit log, priority and fairness, the gate, handler, response, logging.
+//!
+//! Generic: it names no kind.
 
 use super::metrics::Metrics;
 use super::watch;
@@ -17,9 +19,8 @@ use skep_object::Status;
 use skep_registry::annotations::AuditAnnotations;
 use skep_registry::hooks::{Body, CertificateIdentity, Decision};
 use skep_registry::request::{RequestInfo, UserInfo};
-use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 

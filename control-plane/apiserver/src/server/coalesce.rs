@@ -3,6 +3,8 @@
 //! HTTP/2 flushes after every data frame, so one event for 50 watches of a connection would cost 50 TLS records and 50 system
 //! calls. While several watches run on a connection, writes are therefore buffered, the task yields once so that other watches
 //! can write too, and the buffer is sent at once. Connections with at most one watch are not buffered.
+//!
+//! Generic: it names no kind.
 
 use parking_lot::Mutex;
 use std::io;

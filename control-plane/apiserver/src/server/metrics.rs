@@ -1,4 +1,6 @@
 //! Metrics of the API server.
+//!
+//! Generic: it names no kind.
 
 use crate::flowcontrol::FlowControl;
 use crate::gate::{AuthorizedRequest, Handler};
@@ -97,7 +99,7 @@ type Exposer = Box<dyn Fn(&mut Exposition) + Send + Sync>;
 
 impl Default for Metrics {
     fn default() -> Self {
-        let help = "Requests that the server ended itself, because of overload or their time limit.";
+        let help = "Requests that the server aborted because of overload or a timeout.";
         let terminations = Numbers::counter("apiserver_request_terminations_total", ["code"], help);
         ["429", "504"].into_iter().for_each(|code| terminations.add([code], 0));
         let help = "Remaining life of the client certificates of requests.";

@@ -20,7 +20,6 @@ use skep_dial::webhook::Aggregated;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Admission, Authenticator, Authorizer};
 use skep_registry::registry::Registry;
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -88,11 +87,8 @@ impl ApiServer {
         let mut handlers = parts.handlers;
         handlers.path("/metrics", metrics.clone()).prefix(flowcontrol::PAGES, flow_control.clone());
         crate::server::subresources::register(&mut handlers);
-        let registry = Arc::new(Registry::new(
-            parts.caches.clone(),
-            parts.admission,
-            std::mem::take(&mut handlers.extensions),
-        ));
+        let registry =
+            Arc::new(Registry::new(parts.caches.clone(), parts.admission, handlers.extensions.clone()));
         let gate = Gate {
             caches: parts.caches,
             handlers,

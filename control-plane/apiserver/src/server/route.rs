@@ -1,4 +1,6 @@
 //! Handles resource requests: parses options and bodies, calls the verb, and builds the response.
+//!
+//! Generic: it names no kind.
 
 use super::watch;
 use crate::audit::Recorder;

@@ -1,4 +1,6 @@
 //! Accepts connections.
+//!
+//! Generic: it names no kind.
 
 use super::coalesce::coalesce;
 use crate::flowcontrol::FlowControl;

@@ -1,4 +1,6 @@
 //! The response body of a watch: JSON lines or protobuf frames.
+//!
+//! Generic: it names no kind.
 
 use super::metrics::Metrics;
 use crate::audit::Recorder;

@@ -101,7 +101,7 @@ pub enum JoinError {
 fn remedy(code: &u16) -> &'static str {
     match code {
         401 => "; the token is unknown or has expired: create a new one with `skep token create --server`",
-        403 => "; the token is not one for servers: create one with `skep token create --server`",
+        403 => "; the token is not for servers: create a token with `skep token create --server`",
         _ => "",
     }
 }

@@ -207,7 +207,7 @@ impl Servers {
             .sample(&[], self.store.members().len());
         let help = "Revision of the last write that this server has.";
         out.family("skep_server_applied_revision", Kind::Gauge, help).sample(&[], self.store.revision());
-        let help = "Time since another server has answered this one, which leads, in seconds.";
+        let help = "Seconds since a follower last answered the leader.";
         let mut answers = out.family("skep_server_last_answer_seconds", Kind::Gauge, help);
         for (id, since) in self.store.contacts() {
             if let Some(since) = since {

@@ -10,7 +10,7 @@ use http::Method;
 use http_body_util::BodyExt;
 use skep_store::{ChunkStream, DataDir, DataFormat, Store, StoreError};
 use std::ffi::OsString;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use tokio::io::AsyncWriteExt;

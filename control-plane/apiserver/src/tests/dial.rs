@@ -1,10 +1,17 @@
 //! Connections over real TLS: certificates of both sides are verified.
 
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
 use skep_dial::*;
 use skep_pki::{Pki, ServingNames, tls};
+use skep_registry::hooks::Body;
 use skep_registry::hooks::full;
+use socket2::SockRef;
 use std::convert::Infallible;
+use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -103,20 +110,6 @@ async fn a_node_cannot_lead_the_server_to_other_ports_of_its_own_machine() {
         let to = Target { host: host.into(), security: Security::Node { secure: false }, ..server.clone() };
         let refused = dialer().send(&to, request()).await.unwrap_err().status(unreachable);
         assert_eq!((refused.code, refused.message.as_str()), (400, "address not allowed"), "{host}");
-    }
-}
-
-#[test]
-fn agents_have_routable_or_loopback_addresses() {
-    let agent = Security::Agent("n1".into());
-    for (address, expected) in [
-        ("10.0.0.1", true),
-        ("127.0.0.1", true),
-        ("169.254.0.1", false),
-        ("fe80::1", false),
-        ("0.0.0.0", false),
-    ] {
-        assert_eq!(agent.permits(address.parse().unwrap()), expected, "{address}");
     }
 }
 

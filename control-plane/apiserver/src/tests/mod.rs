@@ -91,7 +91,7 @@ impl Admission for AllowAll {
     }
 }
 
-pub struct TestServer {
+pub(crate) struct TestServer {
     pub(crate) server: Arc<ApiServer>,
     pub(crate) store: Store,
     _dir: tempfile::TempDir,
@@ -114,7 +114,7 @@ pub(crate) async fn test_server_with(limits: Limits, handlers: Handlers) -> Test
 }
 
 /// A server whose handlers use the caches.
-pub async fn test_server_with_caches(
+pub(crate) async fn test_server_with_caches(
     limits: Limits,
     handlers: impl FnOnce(Arc<Caches>) -> Handlers,
 ) -> TestServer {
@@ -176,7 +176,7 @@ impl TestServer {
 }
 
 /// The names of a list's items.
-pub fn names(list: &Value) -> Vec<String> {
+pub(crate) fn names(list: &Value) -> Vec<String> {
     list["items"]
         .as_array()
         .unwrap()

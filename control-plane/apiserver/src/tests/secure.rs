@@ -89,7 +89,7 @@ pub(crate) async fn secure_with(
 impl SecureServer {
     /// The server after a restart with these settings of admission.
     pub(crate) fn with_admission(self, settings: Settings) -> Self {
-        let (caches, handlers) = (self.server.registry.caches.clone(), self.server.registry.handlers.clone());
+        let (caches, handlers) = (self.server.registry.caches.clone(), self.server.gate.handlers.clone());
         let rbac = Arc::new(Rbac::new(caches.clone()));
         let server = ApiServer::new(Parts {
             admission: Arc::new(BuiltIn::new(caches.clone(), rbac.clone()).with_settings(settings)),

@@ -230,7 +230,7 @@ async fn watch_reports_revisions_that_it_cannot_start_from_and_ends_after_its_ti
     let cache = caches.cache(&skep_object::GroupResource::new("", "configmaps")).unwrap();
     assert!(cache.watch(1).is_none());
     let registry =
-        skep_registry::registry::Registry::new(caches, Arc::new(super::AllowAll), crate::Handlers::default());
+        skep_registry::registry::Registry::new(caches, Arc::new(super::AllowAll), Default::default());
     let table = server.server.registry().caches().table();
     let row = table.get("", "v1", "configmaps").unwrap();
     let query = skep_registry::registry::WatchQuery {

@@ -1,6 +1,9 @@
 //! Connections to webhooks.
 
+use base64::Engine;
+use serde_json::Value;
 use serde_json::json;
+use skep_dial::Services;
 use skep_dial::webhook::*;
 
 #[tokio::test]

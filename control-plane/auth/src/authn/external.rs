@@ -59,10 +59,7 @@ pub struct ExternalUsers {
 
 impl ExternalUsers {
     /// Applies the settings and watches the configuration file. Needs a runtime.
-    pub(super) fn start(
-        settings: &Settings,
-        compiler: Arc<dyn IdentityCompiler>,
-    ) -> Result<Arc<Self>, String> {
+    pub fn start(settings: &Settings, compiler: Arc<dyn IdentityCompiler>) -> Result<Arc<Self>, String> {
         if settings.configuration.is_some() && settings.oidc.is_some() {
             return Err("authentication-config file and oidc-* flags are mutually exclusive".to_owned());
         }
@@ -108,7 +105,7 @@ impl ExternalUsers {
     }
 
     /// Reads the configuration file again if it has changed.
-    pub(super) fn reload(&self) {
+    pub fn reload(&self) {
         let Some(file) = &self.file else { return };
         file.reload(|text| {
             let configuration = Configuration::read(text)?;
@@ -133,7 +130,7 @@ impl ExternalUsers {
     }
 
     /// The user of a token that is not the cluster's own, and its audiences; none if nobody knows it.
-    pub(super) async fn user(
+    pub async fn user(
         &self,
         token: &str,
         audiences: &[String],

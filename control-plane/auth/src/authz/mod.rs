@@ -69,6 +69,13 @@ impl Authorizer for Rbac {
 }
 
 impl Rbac {
+    /// Reads the configuration file now if it has changed, instead of at the next interval.
+    pub fn reload(&self) {
+        if let Some(chain) = &self.chain {
+            chain.reload();
+        }
+    }
+
     /// An authorizer over the caches.
     pub fn new(caches: Arc<Caches>) -> Self {
         Rbac {

@@ -72,7 +72,20 @@ pub enum WatchEvent {
 pub type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 
 /// The Kubernetes API for scheduler, controllers and agents. Implementations: in process (with the same request chain, except
-/// authentication) and over HTTPS.
+/// authentication) and over HTTPS. Errors are the server's [`Status`], whose methods tell a missing object or a conflict from a failure.
+///
+/// ```
+/// use skep_client::{Client, Collection, WriteOptions};
+///
+/// async fn create_once(client: &dyn Client) -> Result<(), skep_object::Status> {
+///     let maps = Collection::core("configmaps").within("default");
+///     let map = serde_json::json!({"metadata": {"name": "greeting"}, "data": {"text": "hello"}});
+///     match client.create(&maps, map, &WriteOptions::default()).await {
+///         Err(status) if !status.is_already_exists() => Err(status),
+///         _ => Ok(()),
+///     }
+/// }
+/// ```
 #[async_trait]
 pub trait Client: Send + Sync + 'static {
     /// Reads an object or a subresource of one.

@@ -84,7 +84,7 @@ impl Authorities {
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<bool, CertificateError> {
-        let parsed = chain::parse(own)?;
+        let parsed = signature::parse(own)?;
         if self.bundle.iter().any(|trusted| **trusted == **own) {
             chain::check(&parsed, purpose, now)?;
         } else if chain::is_unusual(&parsed) {

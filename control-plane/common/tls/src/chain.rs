@@ -1,6 +1,6 @@
 //! Verifies the certificates that rustls refuses for their form: those of version 1, and those with the flag of a CA.
 
-use crate::signature::is_signed;
+use crate::signature::{is_signed, parse};
 use rustls::CertificateError;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::certificate::X509Certificate;
@@ -15,13 +15,6 @@ const MAX_INTERMEDIATES: usize = 4;
 pub(crate) enum Purpose {
     Server,
     Client,
-}
-
-pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
-    match x509_parser::parse_x509_certificate(der) {
-        Ok(([], certificate)) => Ok(certificate),
-        _ => Err(CertificateError::BadEncoding),
-    }
 }
 
 /// Whether rustls accepts a certificate of this form from no peer.

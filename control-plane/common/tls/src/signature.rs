@@ -12,6 +12,7 @@ use rustls_pki_types::{
 };
 use std::sync::LazyLock;
 use webpki::RawPublicKeyEntity;
+use x509_parser::certificate::X509Certificate;
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
@@ -92,7 +93,7 @@ pub(crate) fn of_tls12(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, rustls::Error> {
-    let key = crate::chain::parse(certificate)?.tbs_certificate.subject_pki.raw;
+    let key = parse(certificate)?.tbs_certificate.subject_pki.raw;
     // In this version, a scheme of ECDSA names only the hash.
     let named = ALGORITHMS
         .mapping
@@ -113,6 +114,13 @@ pub(crate) fn of_tls13(
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, rustls::Error> {
-    let key = crate::chain::parse(certificate)?.tbs_certificate.subject_pki.raw;
+    let key = parse(certificate)?.tbs_certificate.subject_pki.raw;
     verify_tls13_signature_with_raw_key(message, &key.into(), signed, &ALGORITHMS)
+}
+
+pub(crate) fn parse<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    match x509_parser::parse_x509_certificate(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        _ => Err(CertificateError::BadEncoding),
+    }
 }

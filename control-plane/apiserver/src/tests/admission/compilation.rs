@@ -1,7 +1,10 @@
 //! Compilation of expressions in the background.
 
-use skep_admission::compilation::*;
+use skep_admission::compilation::compile_changes;
+use skep_object::Object;
+use skep_registry::cache::CachedIndex;
 use skep_registry::cache::Index;
+use std::sync::Arc;
 
 /// The names of all ConfigMaps.
 #[derive(Default)]

@@ -2,6 +2,7 @@
 
 use crate::tests::secure::{ROOT, SecureServer, secure};
 use serde_json::{Value, json};
+use skep_object::device_claims::GROUP;
 
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 

@@ -1,4 +1,5 @@
 //! Admission plugins, webhooks and policies in a server.
+
 mod compilation;
 mod devices;
 mod escalation;

@@ -1,8 +1,11 @@
 //! Pod Security admission.
 
 use crate::tests::secure::{ROOT, secure};
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_registry::annotations::AuditAnnotations;
+
+const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+const VIOLATIONS: &str = "pod-security.kubernetes.io/audit-violations";
 
 #[tokio::test]
 async fn violations_are_annotated_for_the_audit_log() {

@@ -1,8 +1,13 @@
 //! Records of the use of tokens in Secrets.
 
 use crate::tests::secure::secure;
-use skep_auth::authn::token_use::*;
+use jiff::civil::Date;
+use serde_json::json;
+use skep_auth::authn::token_use::{TokenUses, keep_begin, write_labels};
+use skep_client::{Collection, WriteOptions};
+use skep_object::token_secret::{LAST_USED, TRACKING};
 use skep_registry::request::UserInfo;
+use std::time::Duration;
 
 #[tokio::test]
 async fn uses_and_the_first_day_are_recorded() {
@@ -15,7 +20,7 @@ async fn uses_and_the_first_day_are_recorded() {
     uses.record("d", "s");
     let running =
         [tokio::spawn(write_labels(client.clone(), uses)), tokio::spawn(keep_begin(client.clone()))];
-    let begin = Collection::core("configmaps").item(NAMESPACE, TRACKING);
+    let begin = Collection::core("configmaps").item("kube-system", TRACKING);
     loop {
         let secret = client.get(&secrets.object("s")).await.unwrap();
         let day = secret.meta().labels.get(LAST_USED).and_then(|day| day.parse::<Date>().ok());

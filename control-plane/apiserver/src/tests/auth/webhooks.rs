@@ -160,19 +160,18 @@ async fn changed_file_applies_unless_it_is_invalid() {
     std::fs::write(dir.path().join("webhook.yaml"), webhook.kubeconfig("/authorize")).unwrap();
     let settings = write(dir.path(), "Deny", &[]);
     let rbac = rbac(&server, &settings).unwrap();
-    let chain = rbac.chain.clone().unwrap();
     let pods = "/api/v1/namespaces/d/pods";
     write(dir.path(), "Deny", &["request.usr == 'ann'"]);
-    chain.reload();
+    rbac.reload();
     assert!(is_allowed(&decision(&rbac, "allowed", pods).await), "an unknown field");
     let path = settings.configuration.unwrap();
     write(dir.path(), "Deny", &[]);
     let mut shorter: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     shorter["authorizers"].as_array_mut().unwrap().pop();
     std::fs::write(&path, shorter.to_string()).unwrap();
-    chain.reload();
+    rbac.reload();
     assert!(is_allowed(&decision(&rbac, "allowed", pods).await), "RBAC is missing");
     write(dir.path(), "Deny", &["request.user == 'ann'"]);
-    chain.reload();
+    rbac.reload();
     assert!(!is_allowed(&decision(&rbac, "allowed", pods).await), "the webhook is for ann alone");
 }

@@ -94,7 +94,8 @@ async fn start_server(head: &Value, name: &str) -> Replica {
     // Patches were recorded after controllers had updated the object's status, other requests before.
     if name.starts_with("patch") {
         let client = cluster.server.local_client(UserInfo::new("system:apiserver", &["system:masters"]));
-        tokio::spawn(crate::flowcontrol::run(client.clone()));
+        tokio::spawn(crate::flowcontrol::maintain_conditions(client.clone()));
+        tokio::spawn(crate::bootstrap::maintain_flow_control(client.clone()));
         let dir = tempfile::tempdir().unwrap();
         let (_, certificates) = crate::aggregation::tests::certificates(dir.path());
         let caches = cluster.server.registry().caches().clone();

@@ -81,6 +81,17 @@ struct Shared {
 }
 
 /// A local cache of a collection; clones share it. It stops when the last clone is dropped.
+///
+/// ```
+/// use skep_client::{Client, Collection, Informer};
+///
+/// async fn print_changed_nodes(client: std::sync::Arc<dyn Client>) -> Informer {
+///     let nodes = Informer::all(client, Collection::core("nodes"));
+///     nodes.add_event_handler(|change| println!("{:?}", change.latest().map(|node| &node.meta().name)));
+///     nodes.synced().await;
+///     nodes
+/// }
+/// ```
 #[derive(Clone)]
 pub struct Informer {
     shared: Arc<Shared>,

@@ -195,7 +195,7 @@ impl Config {
         Config { server: server.into(), files: Vec::new(), ..self.clone() }
     }
 
-    /// Whether the certificates of servers are verified. Otherwise any machine at the address of one gets the credentials.
+    /// Whether the certificates of servers are verified. If not, anyone who impersonates a server receives the credentials.
     pub(crate) fn verifies_servers(&self) -> bool {
         self.connection.trust != Trust::Anything
     }
