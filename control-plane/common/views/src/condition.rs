@@ -1,0 +1,36 @@
+//! Conditions, for reading. [`skep_object::conditions`] writes them.
+
+use crate::Text;
+use crate::decode::Lenient;
+use jiff::Timestamp;
+use serde::de::DeserializeSeed;
+use serde::{Deserialize, Deserializer};
+
+strings! {
+    /// The status of a condition.
+    enum ConditionStatus { True, False, Unknown }
+}
+
+views! {
+    /// An entry of `status.conditions`.
+    struct Condition {
+        kind: Text = "type",
+        status: ConditionStatus = "status",
+        reason: Text = "reason",
+        message: Text = "message",
+        last_transition_time: Option<Timestamp> = "lastTransitionTime",
+    }
+}
+
+impl Condition {
+    /// The first condition with this type and status.
+    pub fn find<'a>(all: &'a [Condition], kind: &str, status: ConditionStatus) -> Option<&'a Condition> {
+        all.iter().find(|condition| condition.kind == kind && condition.status == status)
+    }
+}
+
+impl<'de> Deserialize<'de> for Condition {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Lenient::at(&[]).deserialize(deserializer)?.unwrap_or_default())
+    }
+}

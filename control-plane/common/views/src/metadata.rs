@@ -1,0 +1,54 @@
+//! The metadata that [`skep_object::Meta`] lacks.
+
+use crate::decode::{Field, Key, Lenient};
+use crate::{Text, TextMap};
+use jiff::Timestamp;
+use serde::de::{IgnoredAny, MapAccess};
+use serde_json::{Value, json};
+use skep_object::well_known::LAST_APPLIED;
+
+views! {
+    /// The metadata that [`skep_object::Meta`] lacks.
+    struct Metadata {
+        creation_timestamp: Option<Timestamp> = "creationTimestamp",
+        deletion_grace_period_seconds: Option<i64> = "deletionGracePeriodSeconds",
+        annotations: Annotations = "annotations",
+    }
+}
+
+impl Metadata {
+    /// An annotation, whose key must be one of those that [`Annotations`] keeps.
+    pub fn annotation(&self, key: &str) -> Option<&str> {
+        debug_assert!(is_kept(key), "views do not keep the annotation {key}");
+        self.annotations.0.get(key)
+    }
+
+    /// An object with only the annotations, for functions that read annotations from a JSON tree.
+    pub fn annotated_tree(&self) -> Value {
+        json!({"metadata": {"annotations": self.annotations.0}})
+    }
+}
+
+/// The annotations in the domains `kubernetes.io` and `skep.dev`, without the last applied configuration. No controller decides by the
+/// others, which may take 256 KiB.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Annotations(TextMap);
+
+fn is_kept(key: &str) -> bool {
+    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+    key != LAST_APPLIED && (domain.ends_with("kubernetes.io") || domain.ends_with("skep.dev"))
+}
+
+impl Field for Annotations {
+    fn from_map<'de, A: MapAccess<'de>>(mut map: A) -> Result<Option<Self>, A::Error> {
+        let mut entries: Vec<(Text, Text)> = Vec::new();
+        while let Some(Key(key)) = map.next_key()? {
+            if is_kept(&key) {
+                entries.extend(map.next_value_seed(Lenient::at(&[]))?.map(|value| ((&*key).into(), value)));
+            } else {
+                map.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(Some(Annotations(entries.into())))
+    }
+}
