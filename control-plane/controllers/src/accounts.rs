@@ -5,6 +5,7 @@ use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, WriteOptions};
 use skep_object::Status;
+use skep_views::collections::{CONFIG_MAPS, SERVICE_ACCOUNTS};
 use std::sync::Arc;
 
 const ACCOUNT: &str = "default";
@@ -15,7 +16,7 @@ pub(crate) fn start(context: &Context) {
     let accounts = NamespaceObject {
         client: context.client("service-account-controller"),
         namespaces: context.informers.namespaces.clone(),
-        collection: Collection::core("serviceaccounts"),
+        collection: SERVICE_ACCOUNTS,
         name: ACCOUNT,
         body: json!({"apiVersion": "v1", "kind": "ServiceAccount"}),
         restore: None,
@@ -32,7 +33,7 @@ pub(crate) fn start_root_ca(context: &Context) {
     let publisher = NamespaceObject {
         client: context.client("root-ca-cert-publisher"),
         namespaces: context.informers.namespaces.clone(),
-        collection: Collection::core("configmaps"),
+        collection: CONFIG_MAPS,
         name: ROOT_CA,
         body: json!({
             "apiVersion": "v1", "kind": "ConfigMap", "data": data,
@@ -43,7 +44,7 @@ pub(crate) fn start_root_ca(context: &Context) {
     // The publisher's role may create and update ConfigMaps but not list them.
     let published = Informer::start(
         context.client("kube-controller-manager"),
-        Collection::core("configmaps"),
+        CONFIG_MAPS,
         "",
         &format!("metadata.name={ROOT_CA}"),
     );

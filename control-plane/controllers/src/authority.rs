@@ -1,6 +1,5 @@
 //! Signing with the cluster's keys, which controllers never hold.
 
-use serde_json::Value;
 use skep_object::certificates::Request;
 use std::fmt;
 
@@ -29,10 +28,4 @@ pub trait Authority: fmt::Debug + Send + Sync {
 
     /// The names and addresses in the serving certificates of all API servers.
     fn server_names(&self) -> Vec<String>;
-}
-
-/// The strings of the list at `pointer`.
-pub(crate) fn texts<'a>(tree: &'a Value, pointer: &str) -> Vec<&'a str> {
-    let list = tree.pointer(pointer).and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(Value::as_str).collect()
 }

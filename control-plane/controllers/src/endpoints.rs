@@ -4,14 +4,15 @@
 use crate::Context;
 use crate::endpointslice::enqueue_services_of_pods;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
-use crate::services::{Service, addresses, target_ref};
+use crate::services::{addresses, endpoint_labels, hostname, ports_of, target_ref};
 use crate::subsets::{self, Subset, repack, truncate};
 use crate::trigger_times::{self, TriggerTimes};
-use crate::views::{self, Pod};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions, typed};
+use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::{Object, Status, well_known};
+use skep_views::collections::ENDPOINTS;
+use skep_views::{PodObject, ServiceObject};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -63,7 +64,7 @@ impl Controller {
         if !self.writes.observed(key, &self.endpoints) {
             return Ok(Some(CACHE_RETRY));
         }
-        let endpoints = Collection::core("endpoints").within(&*key.namespace);
+        let endpoints = ENDPOINTS.within(&*key.namespace);
         let present = self.endpoints.get(&key.namespace, &key.name);
         let Some(object) = self.services.get(&key.namespace, &key.name) else {
             let gone = self.gone.lock().contains(key);
@@ -78,12 +79,12 @@ impl Controller {
             return Ok(None);
         };
         self.gone.lock().remove(key);
-        let service: Service = typed::decode(&object)?;
-        if service.selector().is_none() {
+        let service = ServiceObject::new(object.clone());
+        if !service.selects_pods() {
             return Ok(None);
         }
         let candidates = self.pods.namespace(&key.namespace);
-        let pods = views::pods(candidates.into_iter().filter(|pod| service.selects(&pod.meta().labels)));
+        let pods = PodObject::all(candidates.into_iter().filter(|pod| service.selects(&pod.meta().labels)));
         let trigger = self.times.next(key, &object, &pods);
         let old = present.map(|e| e.value());
         let Some(mut new) = desired(&service, &pods, old.as_ref()) else { return Ok(None) };
@@ -103,13 +104,13 @@ fn ignore_missing(result: Result<(), Status>) -> Result<(), Status> {
 }
 
 /// The desired object; `None` if it is up to date.
-fn desired(service: &Service, pods: &[Pod], old: Option<&Value>) -> Option<Value> {
+fn desired(service: &ServiceObject, pods: &[PodObject], old: Option<&Value>) -> Option<Value> {
     let (new, truncated) = subsets(service, pods);
-    let mut labels = service.labels();
+    let mut labels = endpoint_labels(service);
     labels.insert(MANAGED_BY.0.into(), MANAGED_BY.1.into());
     let labels = Value::Object(labels);
     let mut tree = old.cloned().unwrap_or_else(|| {
-        let meta = &service.metadata;
+        let meta = service.meta();
         json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": meta.name, "namespace": meta.namespace}})
     });
     tree["metadata"]["labels"] = labels;
@@ -133,13 +134,14 @@ fn desired(service: &Service, pods: &[Pod], old: Option<&Value>) -> Option<Value
 }
 
 /// The subsets, and whether they were truncated.
-fn subsets(service: &Service, pods: &[Pod]) -> (Vec<Value>, bool) {
+fn subsets(service: &ServiceObject, pods: &[PodObject]) -> (Vec<Value>, bool) {
     let family = service.family();
-    let included =
-        |p: &&Pod| !p.is_finished() && (!p.meta().deleting() || service.spec.publish_not_ready_addresses);
-    let pod_subset = |pod: &Pod| -> Option<Subset> {
+    let included = |p: &&PodObject| {
+        !p.is_finished() && (!p.meta().deleting() || service.spec.publish_not_ready_addresses)
+    };
+    let pod_subset = |pod: &PodObject| -> Option<Subset> {
         let ip = addresses(pod, family).into_iter().next()?;
-        let ports = service.ports_of(pod);
+        let ports = ports_of(service, pod);
         if ports.is_empty() && !(service.spec.ports.is_empty() && service.headless()) {
             return None;
         }
@@ -147,7 +149,7 @@ fn subsets(service: &Service, pods: &[Pod]) -> (Vec<Value>, bool) {
         if !pod.spec.node_name.is_empty() {
             address["nodeName"] = pod.spec.node_name.as_str().into();
         }
-        if let Some(hostname) = service.hostname(pod) {
+        if let Some(hostname) = hostname(service, pod) {
             address["hostname"] = hostname.into();
         }
         let mut out = Subset { ports: endpoint_ports(ports), ..Subset::default() };
@@ -177,12 +179,12 @@ mod tests {
 
     #[test]
     fn ready_and_unready_addresses_share_a_subset() {
-        let service: Service = serde_json::from_value(json!({
+        let service: ServiceObject = serde_json::from_value(json!({
             "metadata": {"name": "s", "namespace": "d"},
             "spec": {"selector": {"a": "b"}, "clusterIP": "10.96.0.5", "ports": [{"protocol": "TCP", "port": 80, "targetPort": 8080}]},
         }))
         .unwrap();
-        let pod = |n: u8, ready: bool| -> Pod {
+        let pod = |n: u8, ready: bool| -> PodObject {
             serde_json::from_value(json!({
                 "metadata": {"name": format!("p{n}"), "namespace": "d", "uid": format!("u{n}"), "labels": {"a": "b"}},
                 "spec": {"nodeName": "n"},

@@ -7,10 +7,12 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
-use skep_client::{Client, ClientExt, Collection, DeleteOptions, Informer, Patch, WriteOptions};
+use skep_client::{Client, ClientExt, DeleteOptions, Informer, Patch, WriteOptions};
 use skep_object::pod::refs;
 use skep_object::token_secret::{ACCOUNT, INVALID_SINCE, LAST_USED, TRACKING, TYPE};
 use skep_object::{Status, well_known};
+use skep_views::collections::{CONFIG_MAPS, SECRETS};
+use skep_views::json::{annotation, text};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +24,8 @@ const UNUSED: Duration = Duration::from_secs(365 * DAY);
 const INTERVAL: Duration = Duration::from_secs(DAY);
 const DAY: u64 = 24 * 3600;
 
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
 fn label<'a>(secret: &'a Value, key: &str) -> Option<&'a str> {
     secret.pointer("/metadata/labels")?.get(key)?.as_str()
-}
-
-fn annotation<'a>(secret: &'a Value, key: &str) -> &'a str {
-    let annotations = secret.pointer("/metadata/annotations");
-    annotations.and_then(|all| all.get(key)).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// A day as labels have it: `2026-01-31`.
@@ -76,7 +69,7 @@ fn action(
     let is_unused =
         label(secret, LAST_USED).is_none_or(|last| day(last).is_some_and(|last| last < day_of(limit)));
     // Only generated tokens are listed in their account.
-    let uid = annotation(secret, well_known::SERVICE_ACCOUNT_UID);
+    let uid = annotation(secret, well_known::SERVICE_ACCOUNT_UID).unwrap_or_default();
     let account = account.filter(|account| uid.is_empty() || text(account, "/metadata/uid") == uid);
     let listed = account.and_then(|account| account["secrets"].as_array());
     let name = text(secret, "/metadata/name");
@@ -101,7 +94,7 @@ struct Controller {
 impl Controller {
     /// Cleans up once. A Secret that cannot be changed is tried again the next day.
     async fn clean(&self, now: Timestamp) -> Result<(), Status> {
-        let target = Collection::core("configmaps").item("kube-system", TRACKING);
+        let target = CONFIG_MAPS.item("kube-system", TRACKING);
         let tracking = self.client.find(&target).await?.map(|tracking| tracking.value()).unwrap_or_default();
         if !is_tracked(text(&tracking, "/data/since"), now) {
             return Ok(());
@@ -112,13 +105,13 @@ impl Controller {
             tokio::task::yield_now().await;
             let secret = object.value();
             let (namespace, name) = (&object.meta().namespace, &object.meta().name);
-            let account = self.accounts.get(namespace, annotation(&secret, ACCOUNT));
+            let account = self.accounts.get(namespace, annotation(&secret, ACCOUNT).unwrap_or_default());
             let account = account.map(|account| account.value());
             let is_mounted = || {
                 let names = mounted.entry(namespace.clone()).or_insert_with(|| self.mounted(namespace));
                 names.contains(&**name)
             };
-            let target = Collection::core("secrets").item(namespace, name);
+            let target = SECRETS.item(namespace, name);
             let result = match action(&secret, account.as_ref(), is_mounted, now) {
                 Action::Keep => continue,
                 Action::Invalidate => {

@@ -24,6 +24,7 @@ mod legacytokens;
 mod loadbalancer;
 mod namespace;
 mod nodes;
+mod objects;
 mod podowners;
 mod podwriter;
 mod policies;
@@ -43,7 +44,6 @@ mod subsets;
 mod testing;
 mod tokens;
 mod trigger_times;
-mod views;
 mod volume;
 
 pub use authority::{AccountToken, Authority};
@@ -53,13 +53,26 @@ pub use nodes::check_cluster_cidr;
 use parking_lot::Mutex;
 use podowners::PodsByOwner;
 pub use policies::PolicyChecker;
-use selection::{CLUSTER_DNS, CONTROLLERS, GARBAGE_COLLECTOR, LOAD_BALANCER, LOCAL_VOLUMES, OWN};
+use selection::{CONTROLLERS, GARBAGE_COLLECTOR, OWN};
 pub use selection::{Selection, is_own};
 use skep_client::{Client, Collection, Informer};
 use skep_object::GroupVersionKind;
+use skep_views::collections::{
+    DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, NAMESPACES, NODES, PODS, REPLICA_SETS, SECRETS,
+    SERVICE_ACCOUNTS, SERVICES,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Name of the controller of the cluster's DNS Service.
+const CLUSTER_DNS: &str = "cluster-dns-controller";
+
+/// Name of the controller of addresses for Services of type LoadBalancer.
+const LOAD_BALANCER: &str = "load-balancer-controller";
+
+/// Name of the provisioner of local volumes.
+const LOCAL_VOLUMES: &str = "local-volume-provisioner";
 
 /// A resource that the namespace controller and the garbage collector manage: any that can be listed, watched and deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,38 +132,24 @@ pub(crate) struct Informers {
 
 impl Informers {
     fn start(client: Arc<dyn Client>) -> Self {
-        let all = |collection: Collection| (collection.clone(), Informer::all(client.clone(), collection));
-        let core = |name| all(Collection::core(name));
-        let apps = |name| all(Collection::of("apps", "v1", name));
-        let (pods, nodes, namespaces) = (core("pods"), core("nodes"), core("namespaces"));
-        let (services, endpoints) = (core("services"), core("endpoints"));
-        let endpoint_slices = all(Collection::of("discovery.k8s.io", "v1", "endpointslices"));
-        let (replica_sets, deployments) = (apps("replicasets"), apps("deployments"));
-        let service_accounts = core("serviceaccounts");
-        let shared = [
-            &pods,
-            &nodes,
-            &namespaces,
-            &services,
-            &endpoints,
-            &endpoint_slices,
-            &replica_sets,
-            &deployments,
-            &service_accounts,
-        ];
-        let by_collection = shared.into_iter().cloned().collect();
+        let mut by_collection = HashMap::new();
+        let mut all = |collection: Collection| {
+            let informer = Informer::all(client.clone(), collection.clone());
+            by_collection.insert(collection, informer.clone());
+            informer
+        };
         Informers {
+            pods: all(PODS),
+            nodes: all(NODES),
+            namespaces: all(NAMESPACES),
+            services: all(SERVICES),
+            endpoints: all(ENDPOINTS),
+            endpoint_slices: all(ENDPOINT_SLICES),
+            replica_sets: all(REPLICA_SETS),
+            deployments: all(DEPLOYMENTS),
+            service_accounts: all(SERVICE_ACCOUNTS),
             by_collection: Mutex::new(by_collection),
             client,
-            pods: pods.1,
-            nodes: nodes.1,
-            namespaces: namespaces.1,
-            services: services.1,
-            endpoints: endpoints.1,
-            endpoint_slices: endpoint_slices.1,
-            replica_sets: replica_sets.1,
-            deployments: deployments.1,
-            service_accounts: service_accounts.1,
         }
     }
 
@@ -163,7 +162,15 @@ impl Informers {
 
     /// Starts an informer of the Secrets of one type. Others may be many and large, and would be parsed for each change.
     pub(crate) fn secrets_of_type(&self, kind: &str) -> Informer {
-        Informer::start(self.client.clone(), Collection::core("secrets"), "", &format!("type={kind}"))
+        Informer::start(self.client.clone(), SECRETS, "", &format!("type={kind}"))
+    }
+
+    /// Frees the views of replaced versions after all present handlers have run. Handlers that compare two versions decode the old one,
+    /// which stays in the history of the watch cache.
+    fn forget_replaced_views(&self) {
+        for informer in self.by_collection.lock().values() {
+            informer.add_event_handler(|change| change.old.iter().for_each(|old| old.forget_derived()));
+        }
     }
 
     async fn synced(&self) {
@@ -219,6 +226,7 @@ impl Controllers {
         for controller in CONTROLLERS.iter().filter(|controller| selection.includes(controller.name)) {
             (controller.start)(&self.0);
         }
+        self.0.informers.forget_replaced_views();
         if selection.includes(GARBAGE_COLLECTOR.0) {
             garbage::start(&self.0).await;
         }

@@ -1,9 +1,10 @@
 //! The pods of each controller, so that a reconcile does not read all pods of the namespace.
 
 use crate::index::Index;
-use crate::views::{self, Pod, controlled_by};
+use crate::objects::controlled_by;
 use skep_client::{Change, Informer};
 use skep_object::{LabelSelector, Object};
+use skep_views::PodObject;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -63,7 +64,7 @@ impl PodsByOwner {
     }
 
     /// The pods that an owner controls or may adopt, by name.
-    pub(crate) fn candidates(&self, namespace: &str, uid: &str, selector: &LabelSelector) -> Vec<Pod> {
+    pub(crate) fn candidates(&self, namespace: &str, uid: &str, selector: &LabelSelector) -> Vec<PodObject> {
         let names = self.names(namespace, &[Some(uid), None]);
         let pods = names.iter().filter_map(|name| self.pods.get(namespace, name));
         // The index may be newer or older than a pod.
@@ -71,7 +72,7 @@ impl PodsByOwner {
             Some(owner) => &*owner.uid == uid,
             None => selector.matches(&pod.meta().labels),
         };
-        views::pods(pods.filter(is_candidate))
+        PodObject::all(pods.filter(is_candidate))
     }
 }
 

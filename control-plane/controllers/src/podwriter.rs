@@ -2,11 +2,12 @@
 
 use crate::claim::{Claims, adoption, claim, release};
 use crate::runtime::{Key, ObservedWrites};
-use crate::views::Pod;
 use futures::future::join_all;
 use serde_json::Value;
-use skep_client::{Client, Collection, DeleteOptions, Patch, Recorder, Reference, Target, WriteOptions};
+use skep_client::{Client, DeleteOptions, Patch, Recorder, Reference, Target, WriteOptions};
 use skep_object::{Meta, Status};
+use skep_views::PodObject;
+use skep_views::collections::PODS;
 use std::sync::Arc;
 
 /// Writes pods on behalf of one controller.
@@ -18,7 +19,7 @@ pub(crate) struct PodWriter {
 }
 
 fn pod(key: &Key, name: &str) -> Target {
-    Collection::core("pods").item(&key.namespace, name)
+    PODS.item(&key.namespace, name)
 }
 
 impl PodWriter {
@@ -37,10 +38,10 @@ impl PodWriter {
         key: &Key,
         owner: &Meta,
         reference: &Value,
-        pods: Vec<Pod>,
+        pods: Vec<PodObject>,
         matches: impl Fn(&Meta) -> bool,
-    ) -> Result<Vec<Pod>, Status> {
-        let Claims { mut owned, adopt, release: released } = claim(owner, pods, Pod::meta, matches);
+    ) -> Result<Vec<PodObject>, Status> {
+        let Claims { mut owned, adopt, release: released } = claim(owner, pods, PodObject::meta, matches);
         for pod in released {
             self.patch(key, &pod.meta().name, release(owner)).await?;
         }
@@ -59,7 +60,7 @@ impl PodWriter {
         about: &Reference,
         pods: &[Value],
     ) -> Result<(), (usize, Status)> {
-        let collection = Collection::core("pods").within(&*key.namespace);
+        let collection = PODS.within(&*key.namespace);
         let options = WriteOptions::default();
         let (mut left, mut batch) = (pods, 1);
         while !left.is_empty() {

@@ -10,6 +10,7 @@ use skep_client::{Client, Collection, Informer, ListOptions, WriteOptions};
 use skep_object::quota::charge::recount;
 use skep_object::quota::usage;
 use skep_object::{GroupResource, Object};
+use skep_views::collections::RESOURCE_QUOTAS;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -49,8 +50,7 @@ fn group_resource(managed: &ManagedResource) -> GroupResource {
 
 impl Controller {
     async fn recalculate(&self, key: Key) -> Outcome {
-        let quotas = Collection::core("resourcequotas");
-        let target = quotas.item(&key.namespace, &key.name);
+        let target = RESOURCE_QUOTAS.item(&key.namespace, &key.name);
         let Some(found) = self.quotas.get(&key.namespace, &key.name) else { return Ok(None) };
         let mut quota = found.value();
         let known: Vec<(GroupResource, Collection)> = {
@@ -85,7 +85,7 @@ impl Controller {
 }
 
 pub(crate) fn start(context: &Context) {
-    let informer = context.informers.of(&Collection::core("resourcequotas"));
+    let informer = context.informers.of(&RESOURCE_QUOTAS);
     let queue = Queue::default();
     runtime::enqueue(&informer, &queue, |change| match &change.new {
         Some(new) if needs_recalculation(change.old.as_deref(), new) => vec![Key::of(new)],

@@ -1,9 +1,10 @@
 //! The controllers by name, and the selection of those that run.
 
 use crate::{
-    Context, accounts, autoscaler, bootstrap, certificates, cronjob, daemonset, deployment, disruption, dns,
-    endpoints, endpointslice, job, legacytokens, loadbalancer, namespace, nodes, policies, quota, replicaset,
-    resourceclaim, servicecidr, statefulset, tokens, volume,
+    CLUSTER_DNS, Context, LOAD_BALANCER, LOCAL_VOLUMES, accounts, autoscaler, bootstrap, certificates,
+    cronjob, daemonset, deployment, disruption, dns, endpoints, endpointslice, job, legacytokens,
+    loadbalancer, namespace, nodes, policies, quota, replicaset, resourceclaim, servicecidr, statefulset,
+    tokens, volume,
 };
 use std::str::FromStr;
 
@@ -22,15 +23,6 @@ const fn controller(name: &'static str, alias: &'static str, start: fn(&Context)
 
 /// Name and alias of the garbage collector, which starts after all others.
 pub(crate) const GARBAGE_COLLECTOR: (&str, &str) = ("garbage-collector-controller", "garbagecollector");
-
-/// Name of the controller of the cluster's DNS Service.
-pub(crate) const CLUSTER_DNS: &str = "cluster-dns-controller";
-
-/// Name of the controller of addresses for Services of type LoadBalancer.
-pub(crate) const LOAD_BALANCER: &str = "load-balancer-controller";
-
-/// Name of the provisioner of local volumes.
-pub(crate) const LOCAL_VOLUMES: &str = "local-volume-provisioner";
 
 /// The controllers that kube-controller-manager does not have.
 pub(crate) const OWN: &[Controller] = &[

@@ -4,6 +4,7 @@ use crate::index::Index;
 use crate::runtime::Key;
 use skep_client::{Change, Informer};
 use skep_object::{LabelSelector, Object};
+use skep_views::{View, Workload};
 use std::collections::{BTreeMap, HashMap};
 
 /// Reads an object's selector; `None` selects nothing.
@@ -74,9 +75,9 @@ impl Selectors {
     }
 }
 
-/// The selector at the usual place.
+/// The label selector in `spec.selector`.
 pub(crate) fn selector(object: &Object) -> Option<LabelSelector> {
-    LabelSelector::from_structure(object.value().pointer("/spec/selector"))
+    LabelSelector::from_structure(Some(&Workload::decode(object).spec.selector))
 }
 
 /// Whether a version of a pod exists and has the labels of another.

@@ -1,9 +1,11 @@
 //! For tests of plans: random scenarios in which users, controllers and pods act in random order.
 
-use crate::views::{Condition, ContainerState, ContainerStatus, Pod, Terminated};
+use crate::testing::set_meta;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
+use skep_views::pod::{ContainerState, ContainerStatus, Terminated};
+use skep_views::{Condition, PodObject, PodPhase};
 
 /// Maximum number of random steps in a scenario.
 const STEPS: usize = 80;
@@ -112,24 +114,24 @@ impl Scenario {
 /// The pods of one controller.
 #[derive(Default)]
 pub(crate) struct Pods {
-    pub(crate) list: Vec<Pod>,
+    pub(crate) list: Vec<PodObject>,
     created: usize,
 }
 
 impl Pods {
     /// Creates a pod. No other may have its name, which is generated if it has none.
     pub(crate) fn create(&mut self, body: &Value, now: Timestamp) {
-        let mut pod = Pod::deserialize(body).unwrap();
+        let mut pod = PodObject::deserialize(body).unwrap();
         self.created += 1;
-        if pod.metadata.meta.name.is_empty() {
+        if pod.meta().name.is_empty() {
             let prefix = body["metadata"]["generateName"].as_str().unwrap();
-            pod.metadata.meta.name = format!("{prefix}{}", self.created).into();
+            set_meta(&mut pod, "name", format!("{prefix}{}", self.created));
         }
-        let name = &pod.metadata.meta.name;
+        let name = &pod.meta().name;
         assert!(self.list.iter().all(|known| known.meta().name != *name), "pod {name} is created twice");
-        pod.metadata.meta.uid = format!("uid-{}", self.created).into();
+        set_meta(&mut pod, "uid", format!("uid-{}", self.created));
         pod.metadata.creation_timestamp = Some(now);
-        pod.status.phase = "Pending".into();
+        pod.status.phase = PodPhase::Pending;
         self.list.push(pod);
     }
 
@@ -137,14 +139,14 @@ impl Pods {
     pub(crate) fn delete(&mut self, name: &str, now: Timestamp) {
         let pod = self.list.iter_mut().find(|pod| *pod.meta().name == *name).unwrap();
         assert!(!pod.meta().deleting(), "pod {name} is deleted twice");
-        pod.metadata.meta.deletion_timestamp = Some(now.to_string().into());
+        set_meta(pod, "deletionTimestamp", now.to_string());
         self.remove_ended();
     }
 
     /// Removes the finalizers of a pod, if it still exists.
     pub(crate) fn remove_finalizers(&mut self, name: &str) {
         for pod in self.list.iter_mut().filter(|pod| *pod.meta().name == *name) {
-            pod.metadata.meta.finalizers.clear();
+            set_meta(pod, "finalizers", Value::Null);
         }
         self.remove_ended();
     }
@@ -162,9 +164,12 @@ impl Pods {
         let pod = &mut self.list[at];
         set_ready(pod, false, now);
         pod.status.phase = phase.into();
-        let state = ContainerState { terminated: Some(Terminated { exit_code, finished_at: Some(now) }) };
+        let state = ContainerState {
+            waiting: None,
+            terminated: Some(Terminated { exit_code, finished_at: Some(now) }),
+        };
         pod.status.container_statuses =
-            vec![ContainerStatus { name: "c".into(), state, ..ContainerStatus::default() }];
+            [ContainerStatus { name: "c".into(), state, ..ContainerStatus::default() }].into();
         self.remove_ended();
     }
 
@@ -174,15 +179,15 @@ impl Pods {
         let pod = &mut self.list[at];
         // The test itself binds pods with an affinity.
         let unbound = pod.spec.node_name.is_empty();
-        if pod.is_finished() || (unbound && !pod.spec.affinity.is_null()) {
+        if pod.is_finished() || (unbound && pod.spec.affinity.is_some()) {
             return false;
         }
         if pod.meta().deleting() {
             self.end(at, "Failed", 137, now);
         } else if unbound {
             pod.spec.node_name = "node".into();
-        } else if pod.status.phase == "Pending" {
-            pod.status.phase = "Running".into();
+        } else if pod.status.phase == PodPhase::Pending {
+            pod.status.phase = PodPhase::Running;
         } else if pod.is_ready() {
             return false;
         } else {
@@ -225,11 +230,12 @@ impl Pods {
     }
 }
 
-fn set_ready(pod: &mut Pod, ready: bool, now: Timestamp) {
-    pod.status.conditions = vec![Condition {
+fn set_ready(pod: &mut PodObject, ready: bool, now: Timestamp) {
+    pod.status.conditions = [Condition {
         kind: "Ready".into(),
         status: if ready { "True" } else { "False" }.into(),
         last_transition_time: Some(now),
         ..Condition::default()
-    }];
+    }]
+    .into();
 }

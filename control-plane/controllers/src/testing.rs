@@ -9,10 +9,28 @@ use skep_client::{
     WatchOptions, WatchStream, WriteOptions,
 };
 use skep_object::{GroupResource, Object, Status};
+use skep_views::{Decoded, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+
+/// An object that is not stored.
+pub(crate) fn object_of(tree: &Value) -> Arc<Object> {
+    Arc::new(Object::from_wire(tree.clone()).unwrap())
+}
+
+/// An object that is not stored, with its view.
+pub(crate) fn decoded<V: View>(tree: &Value) -> Decoded<V> {
+    Decoded::new(object_of(tree))
+}
+
+/// Sets a field of the [`skep_object::Meta`], and keeps the view with all assignments to it.
+pub(crate) fn set_meta<V>(of: &mut Decoded<V>, field: &str, value: impl Into<Value>) {
+    let mut metadata = of.object.value()["metadata"].take();
+    metadata[field] = value.into();
+    of.object = object_of(&json!({"metadata": metadata}));
+}
 
 /// Resource, namespace and name.
 type ObjectKey = (String, String, String);

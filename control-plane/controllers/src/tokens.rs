@@ -6,10 +6,11 @@ use crate::authority::{AccountToken, Authority};
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
-use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions};
+use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::token_secret::{ACCOUNT, TYPE};
 use skep_object::well_known::SERVICE_ACCOUNT_UID;
 use skep_object::{Object, Status};
+use skep_views::collections::{SECRETS, SERVICE_ACCOUNTS};
 use std::sync::Arc;
 
 /// Starts the controller.
@@ -48,10 +49,7 @@ pub(crate) fn start(context: &Context) {
 
 /// Name of the service account that a Secret belongs to, and its uid if specified.
 fn account_of(secret: &Value) -> Option<(String, String)> {
-    let annotation = |key: &str| {
-        let annotations = secret.pointer("/metadata/annotations");
-        annotations.and_then(|all| all.get(key)).and_then(Value::as_str).unwrap_or_default().to_owned()
-    };
+    let annotation = |key| skep_views::json::annotation(secret, key).unwrap_or_default().to_owned();
     let name = annotation(ACCOUNT);
     (secret["type"] == TYPE && !name.is_empty()).then(|| (name, annotation(SERVICE_ACCOUNT_UID)))
 }
@@ -66,7 +64,7 @@ async fn remove_references(client: &dyn Client, accounts: &Informer, secret: &Ke
         if listed.len() == before {
             continue;
         }
-        let target = Collection::core("serviceaccounts").item(&secret.namespace, &account.meta().name);
+        let target = SERVICE_ACCOUNTS.item(&secret.namespace, &account.meta().name);
         match client.update(&target, tree, &WriteOptions::default()).await {
             Err(status) if !status.is_not_found() => return Err(status),
             _ => {}
@@ -90,14 +88,13 @@ impl Worker {
         };
         let tree = secret.value();
         let Some((name, uid)) = account_of(&tree) else { return Ok(None) };
-        let target = Collection::core("secrets").item(&key.namespace, &key.name);
+        let target = SECRETS.item(&key.namespace, &key.name);
         // The informer may be outdated, and a wrong answer would delete the Secret.
-        let account =
-            match self.client.get(&Collection::core("serviceaccounts").item(&key.namespace, &name)).await {
-                Ok(account) => Some(account),
-                Err(status) if status.is_not_found() => None,
-                Err(status) => return Err(status),
-            };
+        let account = match self.client.get(&SERVICE_ACCOUNTS.item(&key.namespace, &name)).await {
+            Ok(account) => Some(account),
+            Err(status) if status.is_not_found() => None,
+            Err(status) => return Err(status),
+        };
         let account = account.filter(|account| uid.is_empty() || *account.meta().uid == *uid);
         let Some(account) = account else {
             let options =
@@ -170,7 +167,7 @@ mod tests {
         api.put("serviceaccounts", json!({"metadata": metadata, "secrets": secrets}));
         let accounts = api.informer("serviceaccounts").await;
         remove_references(&*api, &accounts, &Key::new("d", "gone")).await.unwrap();
-        let account = api.get(&Collection::core("serviceaccounts").item("d", "bot")).await.unwrap();
+        let account = api.get(&SERVICE_ACCOUNTS.item("d", "bot")).await.unwrap();
         assert_eq!(account.value()["secrets"], json!([{"name": "kept"}]));
     }
 

@@ -1,12 +1,12 @@
 //! The time of the change that caused a write of endpoints, from which monitoring computes how long Services take to follow their pods.
 
 use crate::runtime::Key;
-use crate::views::Pod;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
 use skep_object::Object;
 use skep_object::well_known::LAST_CHANGE_TRIGGER_TIME;
+use skep_views::{PodObject, Service, View};
 use std::collections::HashMap;
 
 /// Sets the annotation, or removes that of an earlier change.
@@ -44,10 +44,10 @@ pub(crate) struct TriggerTimes(Mutex<HashMap<Key, Changes>>);
 
 impl TriggerTimes {
     /// The time of the first change since the last call for this Service; `None` if there was none.
-    pub(crate) fn next(&self, key: &Key, service: &Object, pods: &[Pod]) -> Option<Timestamp> {
-        let created = service.value().pointer("/metadata/creationTimestamp").and_then(Value::as_str)?.parse();
+    pub(crate) fn next(&self, key: &Key, service: &Object, pods: &[PodObject]) -> Option<Timestamp> {
+        let created = Service::of(service).metadata.creation_timestamp?;
         let pods = pods.iter().filter_map(|pod| Some((pod.meta().name.clone(), pod.readiness_changed()?)));
-        let now = Changes { service: created.ok(), pods: pods.collect() };
+        let now = Changes { service: Some(created), pods: pods.collect() };
         let mut all = self.0.lock();
         let first = now.first_since(all.get(key));
         all.insert(key.clone(), now);
@@ -71,12 +71,12 @@ mod tests {
         let key = Key::new("d", "s");
         let service = json!({"metadata": {"name": "s", "creationTimestamp": "2026-01-01T00:00:00Z"}});
         let service = Object::from_value(service, 1, &[]).unwrap();
-        let pod = |name: &str, second: u8| -> Pod {
+        let pod = |name: &str, second: u8| -> PodObject {
             let conditions = json!([{"type": "Ready", "status": "False", "lastTransitionTime": format!("2026-01-02T00:00:{second:02}Z")}]);
             serde_json::from_value(json!({"metadata": {"name": name}, "status": {"conditions": conditions}}))
                 .unwrap()
         };
-        let next = |pods: &[Pod]| times.next(&key, &service, pods).map(|at| at.to_string());
+        let next = |pods: &[PodObject]| times.next(&key, &service, pods).map(|at| at.to_string());
         assert_eq!(next(&[pod("a", 1)]).unwrap(), "2026-01-01T00:00:00Z", "a new Service");
         assert_eq!(next(&[pod("a", 1)]), None);
         assert_eq!(next(&[pod("a", 9), pod("b", 5)]).unwrap(), "2026-01-02T00:00:05Z");

@@ -8,15 +8,12 @@ use crate::{Scheduler, State};
 use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
-use skep_object::volume::class_of;
+use skep_views::json::{list, text};
+use skep_views::{ClaimObject, StorageClass, View, VolumeAttachment};
 use std::collections::BTreeMap;
 
 /// Begins the handles of volumes that are not provisioned yet; drivers choose others.
 const UNBOUND: &str = "unbound:";
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 /// The driver and handle of a PersistentVolume; `None` if it is of another type.
 fn csi_volume(volume: &Value) -> Option<CsiVolume> {
@@ -27,21 +24,19 @@ fn csi_volume(volume: &Value) -> Option<CsiVolume> {
 
 /// The limits that a CSINode has.
 fn limits(csi_node: &Value) -> BTreeMap<String, usize> {
-    let drivers = csi_node.pointer("/spec/drivers").and_then(Value::as_array);
     let limit = |driver: &Value| {
         let count = driver.pointer("/allocatable/count")?.as_u64()?;
         Some((text(driver, "/name").to_owned(), usize::try_from(count).ok()?))
     };
-    drivers.into_iter().flatten().filter_map(limit).collect()
+    list(csi_node, "/spec/drivers").iter().filter_map(limit).collect()
 }
 
 /// Node and volume of a VolumeAttachment.
 fn attachment(object: &Object, volumes: &Volumes) -> Option<(String, CsiVolume)> {
-    let tree = object.value();
-    let volume = csi_volume(volumes.get(text(&tree, "/spec/source/persistentVolumeName"))?)?;
-    let attacher = text(&tree, "/spec/attacher").to_owned();
-    let node = text(&tree, "/spec/nodeName").to_owned();
-    (!attacher.is_empty()).then_some((node, CsiVolume { driver: attacher, ..volume }))
+    let spec = &VolumeAttachment::of(object).spec;
+    let volume = csi_volume(volumes.get(&spec.volume_name)?)?;
+    let attached = CsiVolume { driver: spec.attacher.to_string(), ..volume };
+    (!spec.attacher.is_empty()).then(|| (spec.node_name.to_string(), attached))
 }
 
 impl State {
@@ -89,13 +84,13 @@ impl Scheduler {
     /// The CSI volumes of a pod's claims. One that is not provisioned yet counts for the provisioner of its class.
     pub(crate) fn csi_volumes(&self, pod: &Pod, volumes: &Volumes) -> Vec<CsiVolume> {
         let volume = |name: &String| {
-            let claim = self.claims.get(&pod.meta.namespace, name)?.value();
-            if let Some(volume) = volumes.get(text(&claim, "/spec/volumeName")) {
+            let claim = ClaimObject::new(self.claims.get(&pod.meta.namespace, name)?);
+            if let Some(volume) = volumes.get(&claim.spec.volume_name) {
                 return csi_volume(volume);
             }
-            let class = self.storage_classes.get("", class_of(&claim))?.value();
+            let class = self.storage_classes.get("", claim.class())?;
             let handle = format!("{UNBOUND}{}/{name}", pod.meta.namespace);
-            Some(CsiVolume { driver: text(&class, "/provisioner").to_owned(), handle })
+            Some(CsiVolume { driver: StorageClass::of(&class).provisioner.to_string(), handle })
         };
         pod.claims.iter().filter_map(volume).collect()
     }

@@ -3,8 +3,9 @@
 use crate::core::model::{DISRUPTION_TARGET, PREEMPTED, Pod};
 use crate::{NAME, Scheduler, State, now, reference};
 use serde_json::{Value, json};
-use skep_client::{Collection, DeleteOptions, Patch, WriteOptions};
+use skep_client::{DeleteOptions, Patch, WriteOptions};
 use skep_object::Status;
+use skep_views::collections::PODS;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -93,7 +94,7 @@ impl Scheduler {
         if self.state.lock().cancel_binding(&victim.meta.uid) {
             return Ok(());
         }
-        let target = Collection::core("pods").item(&victim.meta.namespace, &victim.meta.name);
+        let target = PODS.item(&victim.meta.namespace, &victim.meta.name);
         let mut condition = json!({
             "type": DISRUPTION_TARGET, "status": "True", "reason": PREEMPTED, "lastTransitionTime": now(),
             "message": format!("{NAME}: preempting to accommodate a higher priority pod"),
@@ -108,7 +109,7 @@ impl Scheduler {
     }
 
     pub(crate) async fn patch_status(&self, pod: &Pod, patch: Value) -> Result<(), Status> {
-        let target = Collection::core("pods").item(&pod.meta.namespace, &pod.meta.name);
+        let target = PODS.item(&pod.meta.namespace, &pod.meta.name);
         let patch = Patch::Strategic(patch);
         self.client.patch(&target.sub("status"), &patch, &WriteOptions::default()).await.map(|_| ())
     }

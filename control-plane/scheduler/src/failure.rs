@@ -3,8 +3,10 @@
 use crate::core::model::Pod;
 use crate::{NAME, Scheduler, now, reference};
 use serde_json::{Value, json};
-use skep_client::{Collection, Patch, WriteOptions};
-use skep_object::{Meta, Object, Status};
+use skep_client::{Patch, WriteOptions};
+use skep_object::{Meta, Object, Status, conditions};
+use skep_views::collections::PODS;
+use skep_views::json::text;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,19 +68,17 @@ impl Failure {
     /// What to change in the status of the pod; `None` if it is up to date, or if the pod was bound after all.
     fn change(&self, pod: &Object) -> Option<Value> {
         let tree = pod.value();
-        if tree["spec"]["nodeName"].as_str().is_some_and(|node| !node.is_empty()) {
+        if !text(&tree, "/spec/nodeName").is_empty() {
             return None;
         }
-        let old = &tree["status"];
         let mut status = json!({});
-        let written = old["nominatedNodeName"].as_str().unwrap_or_default();
+        let written = text(&tree, "/status/nominatedNodeName");
         match &self.nomination {
             Nomination::Set(node) if node != written => status["nominatedNodeName"] = node.as_str().into(),
             Nomination::Clear if !written.is_empty() => status["nominatedNodeName"] = Value::Null,
             _ => {}
         }
-        let mut conditions = old["conditions"].as_array().into_iter().flatten();
-        let old = conditions.find(|condition| condition["type"] == "PodScheduled");
+        let old = conditions::find(&tree, "PodScheduled");
         let since = old.filter(|c| c["status"] == "False").map(|c| c["lastTransitionTime"].clone());
         let mut condition = json!({
             "type": "PodScheduled", "status": "False", "reason": self.reason, "message": self.message,
@@ -103,7 +103,7 @@ impl Scheduler {
     /// Whether a pod whose binding failed still needs a node. That depends on the pod, not on the error: a conflict can mean that it is bound
     /// already, or just that others changed it at the same time, and after a lost answer it may be bound.
     pub(crate) async fn needs_node(&self, pod: &Pod) -> bool {
-        let target = Collection::core("pods").item(&pod.meta.namespace, &pod.meta.name);
+        let target = PODS.item(&pod.meta.namespace, &pod.meta.name);
         match self.client.get(&target).await {
             Ok(present) => {
                 present.meta().uid == pod.meta.uid && Pod::read(&present).waits_for_scheduler(NAME)
@@ -123,7 +123,7 @@ impl Scheduler {
     }
 
     async fn write_failure(&self, pod: &Pod, failure: &Failure) -> Result<(), Status> {
-        let target = Collection::core("pods").item(&pod.meta.namespace, &pod.meta.name);
+        let target = PODS.item(&pod.meta.namespace, &pod.meta.name);
         let present = self.client.get(&target).await?;
         let Some(status) = failure.change(&present) else { return Ok(()) };
         let patch = Patch::Strategic(json!({"metadata": {"uid": pod.meta.uid}, "status": status}));

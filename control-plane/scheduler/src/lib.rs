@@ -37,6 +37,11 @@ use services::ServiceSelectors;
 use skep_api::expressions::devices::DeviceCompiler;
 use skep_client::{Change, Client, Collection, Informer, Recorder, Reference, WriteOptions};
 use skep_object::{GroupResource, Status};
+use skep_views::collections::{
+    CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS,
+    PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS, SERVICES, STORAGE_CLASSES, VOLUME_ATTACHMENTS,
+};
+use skep_views::{View, Workload};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -231,21 +236,20 @@ pub async fn run(
     selectors: Arc<dyn DeviceCompiler>,
     elected: impl Future<Output = ()> + Send,
 ) {
-    let nodes = Informer::all(client.clone(), Collection::core("nodes"));
-    let pods = Informer::all(client.clone(), Collection::core("pods"));
-    let services = Informer::all(client.clone(), Collection::core("services"));
-    let controllers = CONTROLLERS.map(|(group, _, resource)| {
-        (resource, Informer::all(client.clone(), Collection::of(group, "v1", resource)))
-    });
+    let all = |collection| Informer::all(client.clone(), collection);
+    let nodes = all(NODES);
+    let pods = all(PODS);
+    let services = all(SERVICES);
+    let controllers =
+        CONTROLLERS.map(|(group, _, resource)| (resource, all(Collection::of(group, "v1", resource))));
     let controllers = HashMap::from(controllers);
-    let claims = Informer::all(client.clone(), Collection::core("persistentvolumeclaims"));
-    let volumes = Informer::all(client.clone(), Collection::core("persistentvolumes"));
-    let namespaces = Informer::all(client.clone(), Collection::core("namespaces"));
-    let storage = |plural| Informer::all(client.clone(), Collection::of("storage.k8s.io", "v1", plural));
-    let storage_classes = storage("storageclasses");
-    let (csi_drivers, capacities) = (storage("csidrivers"), storage("csistoragecapacities"));
-    let (csi_nodes, attachments) = (storage("csinodes"), storage("volumeattachments"));
-    let budgets = Informer::all(client.clone(), Collection::of("policy", "v1", "poddisruptionbudgets"));
+    let claims = all(PERSISTENT_VOLUME_CLAIMS);
+    let volumes = all(PERSISTENT_VOLUMES);
+    let namespaces = all(NAMESPACES);
+    let storage_classes = all(STORAGE_CLASSES);
+    let (csi_drivers, capacities) = (all(CSI_DRIVERS), all(CSI_STORAGE_CAPACITIES));
+    let (csi_nodes, attachments) = (all(CSI_NODES), all(VOLUME_ATTACHMENTS));
+    let budgets = all(POD_DISRUPTION_BUDGETS);
     let devices = DeviceSources::start(&client, selectors);
     let storage = [&claims, &volumes, &storage_classes, &csi_drivers, &capacities, &csi_nodes, &attachments];
     let others = storage.into_iter().chain(controllers.values());
@@ -365,7 +369,12 @@ impl Scheduler {
             return state.queue.update(pod); // for the next attempt, if this one fails
         }
         let is_elsewhere = state.cluster.nomination(uid).is_some_and(|node| node != pod.nominated);
-        let was_nominated = || change.old.as_ref().is_some_and(|old| !Pod::read(old).nominated.is_empty());
+        let was_nominated = || {
+            change
+                .old
+                .as_ref()
+                .is_some_and(|old| !skep_views::Pod::decode(old).status.nominated_node_name.is_empty())
+        };
         if is_elsewhere && (!pod.nominated.is_empty() || was_nominated()) {
             state.end_nomination(uid); // changed through the API
         }
@@ -490,7 +499,8 @@ impl Scheduler {
     fn default_spread(&self, pod: &Pod, services: &ServiceSelectors) -> Vec<Spread> {
         let namespace = &pod.meta.namespace;
         let selector = default_selector(pod, services.of(namespace), |resource, name| {
-            Some(self.controllers.get(resource)?.get(namespace, name)?.value())
+            let controller = self.controllers.get(resource)?.get(namespace, name)?;
+            Some(json!({"spec": {"selector": Workload::of(&controller).spec.selector}}))
         });
         default_constraints(selector)
     }
@@ -510,7 +520,7 @@ impl Scheduler {
             "metadata": {"name": meta.name, "namespace": meta.namespace, "uid": meta.uid},
             "target": {"apiVersion": "v1", "kind": "Node", "name": node},
         });
-        let target = Collection::core("pods").item(&meta.namespace, &meta.name).sub("binding");
+        let target = PODS.item(&meta.namespace, &meta.name).sub("binding");
         let about = reference(&pod);
         let (mut cancelled, mut is_prepared) = (Some(cancelled), !needs_preparation(&pod, &devices));
         let bound = async {
@@ -569,7 +579,7 @@ impl Scheduler {
 
 /// The current time in seconds, as `metav1.Time` writes it.
 fn now() -> Value {
-    jiff::Timestamp::from_second(jiff::Timestamp::now().as_second()).unwrap_or_default().to_string().into()
+    skep_object::time::rfc3339(jiff::Timestamp::now()).into()
 }
 
 fn same_for_scheduling(a: &Node, b: &Node) -> bool {

@@ -281,7 +281,7 @@ fn seconds(start: Option<Instant>, end: Instant) -> u64 {
 
 /// The time that a pod waits after this number of failures.
 fn backoff(failures: u32) -> Duration {
-    MIN_BACKOFF.saturating_mul(1 << failures.saturating_sub(1).min(4)).min(MAX_BACKOFF)
+    skep_base::Backoff::new(MIN_BACKOFF, MAX_BACKOFF).delay(failures.saturating_sub(1))
 }
 
 #[cfg(test)]

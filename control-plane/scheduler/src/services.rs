@@ -1,9 +1,9 @@
 //! The selectors of Services, kept decoded: each pod that is scheduled is compared with all of its namespace.
 
 use crate::Scheduler;
-use crate::core::plugins::spread::label_map;
 use skep_client::Change;
 use skep_object::LabelSelector;
+use skep_views::{Service, View};
 use std::collections::{BTreeMap, HashMap};
 
 /// The selectors by namespace and name of the Service.
@@ -14,8 +14,7 @@ impl ServiceSelectors {
     /// Applies a change seen by the informer.
     fn apply(&mut self, change: &Change) {
         let Some(meta) = change.latest().map(|service| service.meta()) else { return };
-        let selector =
-            change.new.as_ref().map(|service| label_map(service.value().pointer("/spec/selector")));
+        let selector = change.new.as_ref().map(|service| Service::of(service).label_selector());
         let selectors = self.0.entry(meta.namespace.clone()).or_default();
         match selector.filter(|selector| !selector.is_everything()) {
             Some(selector) => selectors.insert(meta.name.clone(), selector),

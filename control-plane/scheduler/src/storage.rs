@@ -2,12 +2,12 @@
 
 use crate::core::claims::{largest_volume, size};
 use crate::core::plugins::filter::Plugin;
-use crate::volumes::claim_key;
 use crate::{Scheduler, State};
 use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
 use skep_object::volume::class_of;
+use skep_views::{PersistentVolume, View};
 use std::sync::Arc;
 
 impl State {
@@ -15,8 +15,8 @@ impl State {
     pub(crate) fn volume_changed(&mut self, change: &Change) {
         self.volumes.apply(change);
         let claim = |volume: &Arc<Object>| {
-            let tree = volume.value();
-            tree.pointer("/spec/claimRef").filter(|claim| !claim.is_null()).map(claim_key)
+            let claim = &PersistentVolume::of(volume).spec.claim_ref;
+            claim.as_ref().map(|claim| (claim.namespace.clone(), claim.name.clone()))
         };
         let [old, new] = [&change.old, &change.new].map(|volume| volume.as_ref().map(claim));
         if new == Some(None) {

@@ -5,13 +5,16 @@ use crate::core::claims::{self, ClaimState, ClaimStates, claim_state, own_claim_
 use crate::core::model::{Node, Pod};
 use crate::{Scheduler, State};
 use serde_json::{Value, json};
-use skep_client::{Change, Collection, Patch, WriteOptions};
+use skep_client::{Change, Patch, WriteOptions};
 use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
 use skep_object::well_known::{BOUND_BY_CONTROLLER, SELECTED_NODE};
 use skep_object::{Object, Status, local_volumes};
+use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use skep_views::{ClaimObject, CsiDriver, PersistentVolume, PersistentVolumeClaim, View, VolumePhase};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -69,7 +72,7 @@ impl VolumeList {
 type ClaimKey = (Box<str>, Box<str>);
 
 /// Reads the key from the metadata of a claim, or from a reference to it.
-pub(crate) fn claim_key(tree: &Value) -> ClaimKey {
+fn claim_key(tree: &Value) -> ClaimKey {
     let part = |field: &str| tree[field].as_str().unwrap_or_default().into();
     (part("namespace"), part("name"))
 }
@@ -239,8 +242,8 @@ impl Scheduler {
     /// All CSIStorageCapacities, if the driver of the class reports them.
     fn capacities(&self, class: &Value) -> Option<Vec<Value>> {
         let provisioner = class.get("provisioner")?.as_str()?;
-        let driver = || self.csi_drivers.get("", provisioner).map(|driver| driver.value());
-        let reports = |driver: Value| driver.pointer("/spec/storageCapacity").is_some_and(|on| on == true);
+        let driver = || self.csi_drivers.get("", provisioner);
+        let reports = |driver: Arc<Object>| CsiDriver::of(&driver).spec.storage_capacity;
         // Local volumes have no CSIDriver: no object can have a name with a slash.
         let reports = provisioner == local_volumes::PROVISIONER || driver().is_some_and(reports);
         reports.then(|| self.capacities.list().iter().map(|capacity| capacity.value()).collect())
@@ -270,17 +273,17 @@ impl Scheduler {
                 return Err(Status::unavailable(format!("PersistentVolume {} was deleted", choice.volume)));
             };
             // A volume that its creator reserved for the claim has a claimRef already.
-            if !volume.value()["spec"]["claimRef"].is_null() {
+            if PersistentVolume::of(&volume).spec.claim_ref.is_some() {
                 continue;
             }
             let patch = json!({
                 "metadata": {"resourceVersion": volume.revision().to_string(), "annotations": {BOUND_BY_CONTROLLER: "yes"}},
                 "spec": {"claimRef": choice.claim},
             });
-            let target = Collection::core("persistentvolumes").object(choice.volume.as_str());
+            let target = PERSISTENT_VOLUMES.object(choice.volume.as_str());
             self.client.patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await?;
         }
-        let claims = Collection::core("persistentvolumeclaims").within(&*pod.meta.namespace);
+        let claims = PERSISTENT_VOLUME_CLAIMS.within(&*pod.meta.namespace);
         let (provisioned, mut annotated) = (provisioned(pod, choices), 0);
         for name in &provisioned {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {SELECTED_NODE: node}}}));
@@ -289,8 +292,8 @@ impl Scheduler {
         }
         let progress = |name: &str| {
             let is_annotated = provisioned.contains(&name) && self.claims.reached() >= annotated;
-            let claim = self.claims.get(&pod.meta.namespace, name).map(|claim| claim.value());
-            progress(claim.as_ref(), is_annotated.then_some(node))
+            let claim = self.claims.get(&pod.meta.namespace, name);
+            progress(claim.as_deref(), is_annotated.then_some(node))
         };
         let all = async {
             while !waiting.iter().all(|name| progress(name) == Progress::Bound) {
@@ -315,9 +318,9 @@ impl Scheduler {
 
     /// Fails if the node cannot access the volume that was provisioned for a claim.
     async fn check_access(&self, namespace: &str, claim: &str, node: &str) -> Result<(), Status> {
-        let Some(claim) = self.claims.get(namespace, claim).map(|claim| claim.value()) else { return Ok(()) };
-        let name = claim["spec"]["volumeName"].as_str().unwrap_or_default();
-        let volume = self.client.get(&Collection::core("persistentvolumes").object(name)).await?;
+        let Some(claim) = self.claims.get(namespace, claim).map(ClaimObject::new) else { return Ok(()) };
+        let name = claim.spec.volume_name.as_str();
+        let volume = self.client.get(&PERSISTENT_VOLUMES.object(name)).await?;
         let affinity = node_affinity(&volume.value());
         let is_there = self.state.lock().cluster.node(node).is_some_and(|(node, _)| {
             is_accessible(affinity.as_deref(), NodeRef { name: &node.name, labels: &node.labels })
@@ -349,11 +352,11 @@ enum Progress {
 }
 
 /// `selected` is the node that the claim was given. A provisioner that gives up removes this annotation.
-fn progress(claim: Option<&Value>, selected: Option<&str>) -> Progress {
-    let Some(claim) = claim else { return Progress::Failed };
-    let node = claim.pointer("/metadata/annotations").and_then(|all| all.get(SELECTED_NODE)?.as_str());
-    match claim.pointer("/status/phase").and_then(Value::as_str) {
-        Some("Bound") => Progress::Bound,
+fn progress(claim: Option<&Object>, selected: Option<&str>) -> Progress {
+    let Some(claim) = claim.map(PersistentVolumeClaim::of) else { return Progress::Failed };
+    let node = claim.metadata.annotation(SELECTED_NODE);
+    match claim.status.phase {
+        VolumePhase::Bound => Progress::Bound,
         _ if selected.is_some() && node != selected => Progress::Failed,
         _ => Progress::Waiting,
     }
@@ -459,7 +462,8 @@ mod tests {
             (Some(free), None, Progress::Waiting),
             (None, None, Progress::Failed),
         ] {
-            assert_eq!(progress(claim.as_ref(), selected), expected, "{claim:?}");
+            let object = claim.clone().map(|claim| Object::from_value(claim, 1, &[]).unwrap());
+            assert_eq!(progress(object.as_ref(), selected), expected, "{claim:?}");
         }
     }
 }

@@ -7,19 +7,21 @@ mod model;
 mod plan;
 mod status;
 
+use crate::objects::reference;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
-use crate::views::reference;
 use crate::{Context, ManagedResource};
 use jiff::Timestamp;
 use limits::History;
 use metrics::Metrics;
-use model::{Pod, Scale, Spec};
+use model::{Scale, Spec};
 use parking_lot::Mutex;
 use plan::{BoundsCheck, Input, check_bounds, decide};
 use serde::Deserialize;
 use serde_json::Value;
 use skep_client::{Change, Client, Collection, Informer, Recorder, Target, WriteOptions, typed};
 use skep_object::{GroupVersion, LabelSelector, Object, Status};
+use skep_views::PodObject;
+use skep_views::collections::HORIZONTAL_POD_AUTOSCALERS;
 use status::StatusUpdate;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -53,12 +55,11 @@ struct Autoscaler {
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
     let client = context.client("horizontal-pod-autoscaler");
-    let autoscalers = Collection::of("autoscaling", "v2", "horizontalpodautoscalers");
     let period = context.config.autoscaler_period;
     let controller = Arc::new(Controller {
         events: Recorder::start(client.clone(), "horizontal-pod-autoscaler", ""),
         client,
-        autoscalers: context.informers.of(&autoscalers),
+        autoscalers: context.informers.of(&HORIZONTAL_POD_AUTOSCALERS),
         pods: context.informers.pods.clone(),
         resources: context.config.resources.clone(),
         period,
@@ -125,8 +126,8 @@ impl Controller {
     }
 
     async fn write(&self, object: &Object, tree: Value) -> Result<(), Status> {
-        let all = Collection::of("autoscaling", "v2", "horizontalpodautoscalers");
-        let target = all.item(&object.meta().namespace, &object.meta().name).sub("status");
+        let target =
+            HORIZONTAL_POD_AUTOSCALERS.item(&object.meta().namespace, &object.meta().name).sub("status");
         self.client.update(&target, tree, &WriteOptions::default()).await.map(|_| ())
     }
 
@@ -235,7 +236,7 @@ impl Controller {
         key: &Key,
         scale: &Scale,
         update: &mut StatusUpdate,
-    ) -> Result<Vec<Pod>, String> {
+    ) -> Result<Vec<PodObject>, String> {
         let text = &scale.status.selector;
         if text.is_empty() {
             let why = "selector is required";
@@ -270,7 +271,7 @@ impl Controller {
             update.condition("ScalingActive", false, "AmbiguousSelector", &why);
             return Err(why);
         }
-        Ok(own.iter().filter_map(|pod| typed::decode(pod).ok()).collect())
+        Ok(PodObject::all(own))
     }
 
     /// Reads the scale of the target from the first resource with its kind and group that serves one.

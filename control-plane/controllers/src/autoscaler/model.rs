@@ -1,10 +1,9 @@
-//! The fields that the autoscaler reads of its own objects, of scales, pods and metrics.
+//! The fields that the autoscaler reads of its own objects, of scales and metrics.
 
-use crate::views::Condition;
 use jiff::{SignedDuration, Timestamp};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
-use skep_object::{Meta, Quantity};
+use skep_object::Quantity;
 use std::collections::BTreeMap;
 
 /// A metric of one pod.
@@ -28,62 +27,6 @@ pub(super) enum Reading {
     Pods(Samples),
     /// Values that do not belong to pods, in thousandths.
     Values(Vec<i64>),
-}
-
-/// The fields read of a pod.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Pod {
-    pub(super) metadata: Meta,
-    pub(super) spec: PodSpec,
-    pub(super) status: PodStatus,
-}
-
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct PodSpec {
-    pub(super) containers: Vec<Container>,
-    pub(super) init_containers: Vec<Container>,
-    pub(super) resources: Resources,
-    pub(super) overhead: BTreeMap<String, String>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Container {
-    pub(super) name: String,
-    pub(super) resources: Resources,
-    pub(super) restart_policy: String,
-}
-
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct Resources {
-    pub(super) requests: BTreeMap<String, String>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct PodStatus {
-    pub(super) phase: String,
-    pub(super) start_time: Option<Timestamp>,
-    pub(super) conditions: Vec<Condition>,
-}
-
-impl Pod {
-    pub(super) fn ready_condition(&self) -> Option<&Condition> {
-        self.status.conditions.iter().find(|c| c.kind == "Ready")
-    }
-
-    pub(super) fn is_ready(&self) -> bool {
-        self.ready_condition().is_some_and(|c| c.status == "True")
-    }
-
-    /// Containers and sidecars.
-    pub(super) fn long_running(&self) -> impl Iterator<Item = &Container> {
-        let sidecars = self.spec.init_containers.iter().filter(|c| c.restart_policy == "Always");
-        self.spec.containers.iter().chain(sidecars)
-    }
 }
 
 /// `spec` of a HorizontalPodAutoscaler.

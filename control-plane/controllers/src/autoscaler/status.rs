@@ -1,15 +1,17 @@
 //! The new status of an autoscaler and its events.
 
-use crate::views::time;
+use crate::objects::time;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_object::conditions::{self, Condition};
 
 /// An event: whether it is a warning, its reason and message.
 pub(super) type Event = (bool, &'static str, String);
 
 /// A status update under construction.
 pub(super) struct StatusUpdate {
-    tree: Value,
+    /// An object with only the status.
+    object: Value,
     now: Timestamp,
     /// Events to record.
     pub(super) events: Vec<Event>,
@@ -19,7 +21,11 @@ impl StatusUpdate {
     /// Starts from the object's current status.
     pub(super) fn new(object: &Value, now: Timestamp) -> Self {
         let tree = object.get("status").filter(|status| status.is_object()).cloned();
-        StatusUpdate { tree: tree.unwrap_or_else(|| json!({})), now, events: Vec::new() }
+        StatusUpdate { object: json!({"status": tree.unwrap_or_else(|| json!({}))}), now, events: Vec::new() }
+    }
+
+    fn status(&mut self) -> &mut Value {
+        &mut self.object["status"]
     }
 
     pub(super) fn warn(&mut self, reason: &'static str, message: &str) {
@@ -27,48 +33,46 @@ impl StatusUpdate {
     }
 
     /// Sets a condition; `lastTransitionTime` changes only with the condition's status.
-    pub(super) fn condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
-        let state = if is_true { "True" } else { "False" };
-        let mut new = json!({"type": kind, "status": state, "reason": reason, "message": message});
-        if !self.tree["conditions"].is_array() {
-            self.tree["conditions"] = json!([]);
-        }
-        let Some(all) = self.tree["conditions"].as_array_mut() else { return };
-        let old = all.iter_mut().find(|c| c["type"] == kind);
-        let since =
-            old.as_ref().filter(|old| old["status"] == state).map(|old| old["lastTransitionTime"].clone());
-        new["lastTransitionTime"] = since.unwrap_or_else(|| time(self.now));
-        match old {
-            Some(old) => *old = new,
-            None => all.push(new),
-        }
+    pub(super) fn condition(
+        &mut self,
+        kind: &'static str,
+        is_true: bool,
+        reason: &'static str,
+        message: &str,
+    ) {
+        let status = if is_true { "True" } else { "False" };
+        conditions::set(
+            &mut self.object,
+            &Condition { kind, status, reason, message: message.to_owned() },
+            self.now,
+        );
     }
 
     /// Sets `currentMetrics`.
     pub(super) fn metrics(&mut self, metrics: Vec<Value>) {
-        self.tree["currentMetrics"] = if metrics.is_empty() { Value::Null } else { metrics.into() };
+        self.status()["currentMetrics"] = if metrics.is_empty() { Value::Null } else { metrics.into() };
     }
 
     /// Sets the current and, if known, the desired replica count.
     pub(super) fn replicas(&mut self, current: i64, desired: Option<i64>) {
-        self.tree["currentReplicas"] = current.into();
+        self.status()["currentReplicas"] = current.into();
         if let Some(desired) = desired {
-            self.tree["desiredReplicas"] = desired.into();
+            self.status()["desiredReplicas"] = desired.into();
         }
-        if self.tree["desiredReplicas"].is_null() {
-            self.tree["desiredReplicas"] = 0.into();
+        if self.status()["desiredReplicas"].is_null() {
+            self.status()["desiredReplicas"] = 0.into();
         }
     }
 
     /// Sets `lastScaleTime`.
     pub(super) fn scaled(&mut self) {
-        self.tree["lastScaleTime"] = time(self.now);
+        self.status()["lastScaleTime"] = time(self.now);
     }
 
     /// The object with the new status; `None` if it is unchanged.
     pub(super) fn written(&self, object: &Value) -> Option<Value> {
         let mut out = object.clone();
-        let mut tree = self.tree.clone();
+        let mut tree = self.object["status"].clone();
         if let Some(map) = tree.as_object_mut() {
             map.retain(|key, value| !value.is_null() && key != "observedGeneration");
         }

@@ -6,8 +6,9 @@ use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_client::{Change, Client, Collection, DeleteOptions, Informer, WriteOptions};
+use skep_client::{Change, Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::Object;
+use skep_views::collections::{CONFIG_MAPS, SECRETS};
 use std::sync::Arc;
 
 /// Namespace of the token Secrets.
@@ -35,7 +36,7 @@ pub(crate) fn start_signer(context: &Context) {
     let (namespace, name) = SIGNED;
     let published = Informer::start(
         context.client("kube-controller-manager"),
-        Collection::core("configmaps"),
+        CONFIG_MAPS,
         "",
         &format!("metadata.name={name},metadata.namespace={namespace}"),
     );
@@ -65,7 +66,7 @@ async fn clean(client: &Arc<dyn Client>, secrets: &Informer, key: &Key) -> Outco
         Some(_) => {
             let options =
                 DeleteOptions { uid: Some(secret.meta().uid.to_string()), ..DeleteOptions::default() };
-            let target = Collection::core("secrets").item(&key.namespace, &key.name);
+            let target = SECRETS.item(&key.namespace, &key.name);
             match client.delete(&target, &options).await {
                 Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status),
                 _ => Ok(None),
@@ -80,7 +81,7 @@ async fn sign(client: &Arc<dyn Client>, secrets: &Informer, published: &Informer
     let Some(map) = published.get(&key.namespace, &key.name) else { return Ok(None) };
     let tokens: Vec<Value> = secrets.namespace(TOKEN_NAMESPACE).iter().map(|secret| secret.value()).collect();
     if let Some(map) = plan::with_signatures(map.value(), &tokens, Timestamp::now()) {
-        let target = Collection::core("configmaps").item(&key.namespace, &key.name);
+        let target = CONFIG_MAPS.item(&key.namespace, &key.name);
         match client.update(&target, map, &WriteOptions::default()).await {
             Err(status) if !status.is_not_found() && !status.is_conflict() => return Err(status),
             _ => {}
@@ -109,9 +110,9 @@ mod tests {
         api.put("configmaps", json!({"metadata": metadata, "data": {"kubeconfig": "x"}}));
         let published = api.informer("configmaps").await;
         let client: Arc<dyn Client> = api.clone();
-        let secrets = Informer::all(client.clone(), Collection::core("secrets"));
+        let secrets = Informer::all(client.clone(), SECRETS);
         sign(&client, &secrets, &published, &Key::new(namespace, name)).await.unwrap();
-        let written = client.get(&Collection::core("configmaps").item(namespace, name)).await.unwrap();
+        let written = client.get(&CONFIG_MAPS.item(namespace, name)).await.unwrap();
         assert!(written.value()["data"]["jws-kubeconfig-abcdef"].is_string());
     }
 }

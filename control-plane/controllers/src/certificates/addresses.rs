@@ -1,15 +1,19 @@
 //! Index of the addresses that Nodes report, so that a node gets no certificate for another node's address.
 
 use super::nodes::normalize;
+use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use skep_client::Change;
 use skep_object::Object;
+use skep_views::{Node, View};
 use std::collections::{BTreeSet, HashMap};
 
-/// By address, the Nodes that report it: creation time and name, so that the oldest comes first.
+/// Creation time and name of a Node, so that the oldest comes first.
+type Reporter = (Option<Timestamp>, String);
+
+/// By address, the Nodes that report it.
 #[derive(Default)]
-pub(super) struct NodeAddresses(Mutex<HashMap<String, BTreeSet<(String, String)>>>);
+pub(super) struct NodeAddresses(Mutex<HashMap<String, BTreeSet<Reporter>>>);
 
 impl NodeAddresses {
     /// Applies a change of a Node.
@@ -40,38 +44,11 @@ impl NodeAddresses {
     }
 }
 
-/// The fields read of a Node. Nodes change often and are large, so the rest is skipped.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeView {
-    metadata: MetadataView,
-    status: StatusView,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct MetadataView {
-    creation_timestamp: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StatusView {
-    addresses: Option<Vec<AddressView>>,
-}
-
-#[derive(Deserialize)]
-struct AddressView {
-    address: String,
-}
-
-type Entry = (String, (String, String));
-
-fn entries(object: &Object) -> Vec<Entry> {
-    let view: NodeView = object.read().unwrap_or_default();
-    let node = (view.metadata.creation_timestamp.unwrap_or_default(), object.meta().name.to_string());
-    let addresses = view.status.addresses.into_iter().flatten();
-    addresses.map(|address| (normalize(&address.address), node.clone())).collect()
+/// The addresses that a Node reports.
+fn entries(object: &Object) -> Vec<(String, Reporter)> {
+    let view = Node::of(object);
+    let node = (view.metadata.creation_timestamp, object.meta().name.to_string());
+    view.status.addresses.iter().map(|address| (normalize(&address.address), node.clone())).collect()
 }
 
 #[cfg(test)]

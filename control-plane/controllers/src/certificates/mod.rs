@@ -5,7 +5,7 @@ mod nodes;
 mod plan;
 
 use crate::Context;
-use crate::authority::{Authority, texts};
+use crate::authority::Authority;
 use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
 use addresses::NodeAddresses;
 use jiff::Timestamp;
@@ -13,10 +13,12 @@ use nodes::ForeignAddresses;
 use parking_lot::Mutex;
 use plan::Review;
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, DeleteOptions, Informer, WriteOptions};
+use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::Status;
 use skep_object::certificates::{Request, signers};
-use skep_object::conditions::is_ready;
+use skep_views::collections::{CERTIFICATE_SIGNING_REQUESTS, SUBJECT_ACCESS_REVIEWS};
+use skep_views::json::texts;
+use skep_views::{NodeObject, ServiceObject};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,10 +27,6 @@ use std::time::Duration;
 /// Interval between deletions of old requests.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 const GROUP: &str = "certificates.k8s.io";
-
-fn requests() -> Collection {
-    Collection::of(GROUP, "v1", "certificatesigningrequests")
-}
 
 /// Starts the approver.
 pub(crate) fn start_approver(context: &Context) {
@@ -84,7 +82,7 @@ impl Worker {
     fn new(context: &Context) -> Arc<Self> {
         Arc::new(Worker {
             client: context.client("certificate-controller"),
-            informer: context.informers.of(&requests()),
+            informer: context.informers.of(&CERTIFICATE_SIGNING_REQUESTS),
             authority: context.config.authority.clone(),
             nodes: context.informers.nodes.clone(),
             services: context.informers.services.clone(),
@@ -104,7 +102,7 @@ impl Worker {
         if let Some(node) = nodes::requesting_node(&tree).map(str::to_owned) {
             // Recorded before the Node is read, so that no change of it is missed.
             let known = self.waiting.lock().insert(key.name.clone(), node.clone()).is_some();
-            let object = self.nodes.get("", &node).map(|object| object.value());
+            let object = self.nodes.get("", &node).map(NodeObject::new);
             match nodes::approval(&tree, &csr, &node, object.as_ref(), &self.foreign_addresses(&csr, &node)) {
                 Ok(message) => {
                     plan::add_condition(&mut tree, "Approved", "AutoApproved", message);
@@ -124,7 +122,7 @@ impl Worker {
         for review in plan::reviews(&tree, &csr) {
             if self.allowed(&tree, &review).await? {
                 let node = nodes::joining_node(&tree, &csr).and_then(|name| self.nodes.get("", name));
-                match node.and_then(|node| nodes::name_in_use(&tree, &node.value())) {
+                match node.and_then(|node| nodes::name_in_use(&tree, &NodeObject::new(node))) {
                     Some((reason, message)) => plan::add_condition(&mut tree, "Denied", reason, &message),
                     None => plan::add_condition(&mut tree, "Approved", "AutoApproved", review.message),
                 }
@@ -143,8 +141,7 @@ impl Worker {
     /// The requested names and addresses that belong to the API server or to another Node. If several Nodes report an address,
     /// the oldest one that is ready has it.
     fn foreign_addresses(&self, csr: &Request, node: &str) -> ForeignAddresses {
-        let service = self.services.get("default", "kubernetes").map(|service| service.value());
-        let service = service.as_ref().map(|service| texts(service, "/spec/clusterIPs"));
+        let service = self.services.get("default", "kubernetes").map(ServiceObject::new);
         let endpoints = self.endpoints.get("default", "kubernetes").map(|endpoints| endpoints.value());
         let subsets = endpoints.as_ref().and_then(|endpoints| endpoints["subsets"].as_array());
         let servers = subsets.into_iter().flatten().filter_map(|subset| subset["addresses"].as_array());
@@ -159,11 +156,15 @@ impl Worker {
             let older = self.addresses.older(&address, node);
             let owner = older
                 .into_iter()
-                .find(|other| self.nodes.get("", other).is_some_and(|o| is_ready(&o.value())))?;
+                .find(|other| self.nodes.get("", other).is_some_and(|o| NodeObject::new(o).is_ready()))?;
             Some((address, owner))
         });
         ForeignAddresses {
-            service: service.into_iter().flatten().filter_map(parse).collect(),
+            service: service
+                .iter()
+                .flat_map(|service| &service.spec.cluster_ips)
+                .filter_map(|ip| parse(ip))
+                .collect(),
             servers: servers.flatten().filter_map(|a| a["ip"].as_str()).filter_map(parse).collect(),
             server_names: self.authority.server_names().iter().map(|name| nodes::normalize(name)).collect(),
             nodes: owners.collect(),
@@ -181,10 +182,9 @@ impl Worker {
                 spec[to] = value.clone();
             }
         }
-        let reviews = Collection::of("authorization.k8s.io", "v1", "subjectaccessreviews");
         let body =
             json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
-        let answer = self.client.create(&reviews, body, &WriteOptions::default()).await?;
+        let answer = self.client.create(&SUBJECT_ACCESS_REVIEWS, body, &WriteOptions::default()).await?;
         Ok(answer.value()["status"]["allowed"] == true)
     }
 
@@ -207,7 +207,7 @@ impl Worker {
     }
 
     async fn write(&self, key: &Key, subresource: &'static str, tree: Value) -> Outcome {
-        let target = requests().object(key.name.clone()).sub(subresource);
+        let target = CERTIFICATE_SIGNING_REQUESTS.object(key.name.clone()).sub(subresource);
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             // After a conflict the informer's next event causes another attempt.
             Err(status) if !status.is_conflict() && !status.is_not_found() => Err(status),
@@ -223,7 +223,8 @@ impl Worker {
             let name = object.meta().name.to_string();
             let options =
                 DeleteOptions { uid: Some(object.meta().uid.to_string()), ..DeleteOptions::default() };
-            if let Err(status) = self.client.delete(&requests().object(name.clone()), &options).await
+            if let Err(status) =
+                self.client.delete(&CERTIFICATE_SIGNING_REQUESTS.object(name.clone()), &options).await
                 && !status.is_not_found()
                 && !status.is_conflict()
             {

@@ -1,12 +1,12 @@
 //! Node certificates that are approved automatically: the serving certificate of the agent and the client certificate of its DNS
 //! server; and which names a machine with a bootstrap token cannot have. Pure functions.
 
-use crate::authority::texts;
 use serde_json::Value;
 use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};
 use skep_object::certificates::{Request, signers};
-use skep_object::conditions::is_ready;
 use skep_object::well_known::CONTROL_PLANE;
+use skep_views::NodeObject;
+use skep_views::json::texts;
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -46,8 +46,8 @@ impl ForeignAddresses {
     }
 }
 
-fn runs_server(node: &Value) -> bool {
-    node["metadata"]["labels"].get(CONTROL_PLANE).is_some()
+fn runs_server(node: &NodeObject) -> bool {
+    node.meta().labels.contains_key(CONTROL_PLANE)
 }
 
 /// The node whose client certificate a machine requests with a bootstrap token.
@@ -58,8 +58,8 @@ pub(super) fn joining_node<'a>(request: &Value, csr: &'a Request) -> Option<&'a 
 
 /// Reason and message of the denial, if a bootstrap token must not give the identity of this existing Node. That of a server's machine
 /// includes certificates for the server's addresses, so it takes a token for servers.
-pub(super) fn name_in_use(request: &Value, node: &Value) -> Option<(&'static str, String)> {
-    let name = node["metadata"]["name"].as_str().unwrap_or_default();
+pub(super) fn name_in_use(request: &Value, node: &NodeObject) -> Option<(&'static str, String)> {
+    let name = &node.meta().name;
     let remedy = format!(
         "choose another name with --node-name, or delete that node with `kubectl delete node {name}`"
     );
@@ -68,11 +68,11 @@ pub(super) fn name_in_use(request: &Value, node: &Value) -> Option<(&'static str
             format!("node {name} is the machine of a server, and the token is not one for servers: {remedy}");
         return Some(("NodeOfServer", message));
     }
-    if !is_ready(node) {
+    if !node.is_ready() {
         return None;
     }
     let machine = request["metadata"]["annotations"][MACHINE_ID].as_str().filter(|id| !id.is_empty());
-    if machine.is_some_and(|id| node["status"]["nodeInfo"]["machineID"] != id) {
+    if machine.is_some_and(|id| node.status.machine_id != id) {
         return Some(("NodeNameInUse", format!("another machine is node {name} and is Ready: {remedy}")));
     }
     let message = format!(
@@ -103,7 +103,7 @@ pub(super) fn approval(
     request: &Value,
     csr: &Request,
     node: &str,
-    object: Option<&Value>,
+    object: Option<&NodeObject>,
     foreign: &ForeignAddresses,
 ) -> Result<&'static str, String> {
     let signer = request["spec"]["signerName"].as_str().unwrap_or_default();
@@ -127,15 +127,14 @@ pub(super) fn approval(
 fn serving(
     csr: &Request,
     node: &str,
-    object: Option<&Value>,
+    object: Option<&NodeObject>,
     foreign: &ForeignAddresses,
 ) -> Result<(), String> {
     if csr.common_name.strip_prefix(USER) != Some(node) {
         return Err(format!("the common name {:?} is not {USER}{node}", csr.common_name));
     }
-    let list = object.and_then(|object| object.pointer("/status/addresses")).and_then(Value::as_array);
-    let addresses: Vec<String> =
-        list.into_iter().flatten().filter_map(|a| a["address"].as_str()).map(normalize).collect();
+    let listed = object.into_iter().flat_map(|object| &object.status.addresses);
+    let addresses: Vec<String> = listed.map(|listed| normalize(&listed.address)).collect();
     if addresses.is_empty() {
         return Err(format!("the Node {node} has no addresses yet"));
     }
@@ -199,6 +198,7 @@ fn dns_client(csr: &Request, node: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::decoded;
     use serde_json::json;
 
     fn request(signer: &str, user: &str, groups: Value, usage: &str) -> Value {
@@ -239,7 +239,7 @@ mod tests {
         let nodes = json!(["system:nodes", "system:authenticated"]);
         let request = request(signers::KUBELET_SERVING, "system:node:n1", nodes, "server auth");
         assert_eq!(requesting_node(&request), Some("n1"));
-        approval(&request, csr, "n1", object, &foreign())
+        approval(&request, csr, "n1", object.map(decoded).as_ref(), &foreign())
     }
 
     #[test]
@@ -293,7 +293,7 @@ mod tests {
         {
             let own = csr(&format!("system:node:{name}"), &["system:nodes"], &[name], &[]);
             assert_eq!(
-                serving(&own, name, Some(&object), &foreign()).is_ok(),
+                serving(&own, name, Some(&decoded(&object)), &foreign()).is_ok(),
                 allowed,
                 "a node called {name}"
             );
@@ -356,7 +356,7 @@ mod tests {
             let node = json!({"metadata": {"name": "n1", "labels": labels}, "status": status});
             let request =
                 json!({"metadata": {"annotations": {MACHINE_ID: machine}}, "spec": {"groups": [group]}});
-            let denial = name_in_use(&request, &node);
+            let denial = name_in_use(&request, &decoded(&node));
             assert_eq!(denial.as_ref().map(|denial| denial.0), expected, "{node} {request}");
             assert!(denial.is_none_or(|denial| denial.1.contains("kubectl delete node n1")));
         }

@@ -1,11 +1,11 @@
 //! Approval, signing and expiry of requests; pure functions.
 
 use super::parse_request;
-use crate::authority::texts;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_object::certificates::{Request, expiry_of_chain, signers};
+use skep_views::json::{list, texts};
 
 /// A permission that the requester must have for the request to be approved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ const FINISHED_TTL: SignedDuration = SignedDuration::from_hours(1);
 const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
 fn conditions(tree: &Value) -> &[Value] {
-    tree.pointer("/status/conditions").and_then(Value::as_array).map_or(&[], Vec::as_slice)
+    list(tree, "/status/conditions")
 }
 
 fn has(tree: &Value, kind: &str) -> bool {

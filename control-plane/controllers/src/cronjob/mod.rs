@@ -5,17 +5,18 @@ mod model;
 mod plan;
 
 use crate::Context;
+use crate::objects::{controlled_by, reference};
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue_controllers, work};
-use crate::views::{controlled_by, reference};
 use jiff::Timestamp;
 use missed::until_next;
-use model::{API_VERSION, CronJob, CronStatus, Job, KIND, job_reference};
+use model::{API_VERSION, CronJob, CronStatus, KIND, job_reference};
 use plan::{Event, Input, Start, plan};
 use skep_client::{
-    Client, ClientExt, Collection, DeleteOptions, Informer, Propagation, Recorder, Reference, WriteOptions,
-    typed,
+    Client, ClientExt, DeleteOptions, Informer, Propagation, Recorder, Reference, WriteOptions, typed,
 };
 use skep_object::{Object, Status};
+use skep_views::JobObject;
+use skep_views::collections::{CRON_JOBS, JOBS};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,22 +32,14 @@ struct Controller {
     job_writes: ObservedWrites,
 }
 
-fn crons() -> Collection {
-    Collection::of("batch", "v1", "cronjobs")
-}
-
-fn jobs() -> Collection {
-    Collection::of("batch", "v1", "jobs")
-}
-
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
         events: Recorder::start(client.clone(), CONTROLLER, ""),
         client,
-        crons: context.informers.of(&crons()),
-        jobs: context.informers.of(&jobs()),
+        crons: context.informers.of(&CRON_JOBS),
+        jobs: context.informers.of(&JOBS),
         writes: ObservedWrites::default(),
         job_writes: ObservedWrites::default(),
     });
@@ -97,7 +90,7 @@ impl Controller {
         }
         let Some(object) = self.crons.get(&key.namespace, &key.name) else { return Ok(None) };
         let cron: CronJob = typed::decode(&object)?;
-        let own: Vec<Job> = self.own_jobs(&object)?;
+        let own = self.own_jobs(&object);
         let plan = plan(&Input {
             cron: &cron,
             jobs: &own,
@@ -116,22 +109,22 @@ impl Controller {
         started.map(|()| plan.requeue_after)
     }
 
-    fn own_jobs(&self, cron: &Object) -> Result<Vec<Job>, Status> {
+    fn own_jobs(&self, cron: &Object) -> Vec<JobObject> {
         let meta = cron.meta();
         let candidates = self.jobs.namespace(&meta.namespace).into_iter();
-        candidates.filter(|job| controlled_by(job.meta(), &meta.uid)).map(|job| typed::decode(&job)).collect()
+        JobObject::all(candidates.filter(|job| controlled_by(job.meta(), &meta.uid)))
     }
 
     /// Uids of active Jobs that neither the informer nor the server has.
-    async fn missing(&self, key: &Key, cron: &CronJob, own: &[Job]) -> Result<HashSet<String>, Status> {
+    async fn missing(&self, key: &Key, cron: &CronJob, own: &[JobObject]) -> Result<HashSet<String>, Status> {
         let mut missing = HashSet::new();
         for job in &cron.status.active {
             let (name, uid) =
                 (job["name"].as_str().unwrap_or_default(), job["uid"].as_str().unwrap_or_default());
-            if own.iter().any(|known| known.uid() == uid) {
+            if own.iter().any(|known| *known.meta().uid == *uid) {
                 continue;
             }
-            if self.client.find(&jobs().item(&key.namespace, name)).await?.is_none() {
+            if self.client.find(&JOBS.item(&key.namespace, name)).await?.is_none() {
                 missing.insert(uid.to_owned());
             }
         }
@@ -158,7 +151,7 @@ impl Controller {
     ) -> Result<(), Status> {
         let options =
             DeleteOptions { propagation: Some(Propagation::Background), ..DeleteOptions::default() };
-        match self.client.delete(&jobs().item(&key.namespace, name), &options).await {
+        match self.client.delete(&JOBS.item(&key.namespace, name), &options).await {
             Ok(left) => {
                 if let Some(left) = left {
                     self.job_writes.record(key, left.revision());
@@ -204,7 +197,7 @@ impl Controller {
         start: &Start,
         status: &mut CronStatus,
     ) -> Result<(), Status> {
-        let within = jobs().within(&*key.namespace);
+        let within = JOBS.within(&*key.namespace);
         let job = match self.client.create(&within, start.body.clone(), &WriteOptions::default()).await {
             Ok(job) => {
                 self.job_writes.record(key, job.revision());
@@ -244,7 +237,7 @@ impl Controller {
         }
         let mut tree = object.value();
         tree["status"] = status.value();
-        let target = crons().item(&key.namespace, &key.name).sub("status");
+        let target = CRON_JOBS.item(&key.namespace, &key.name).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             Ok(cron) => {
                 self.writes.record(key, cron.revision());

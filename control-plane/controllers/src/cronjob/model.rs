@@ -1,11 +1,12 @@
-//! The fields that the controller reads of CronJobs and Jobs.
+//! The fields that the controller reads of CronJobs, and the Jobs that it creates.
 
-use crate::views::{Condition, PodMeta, controller_reference};
+use crate::objects::{ObjectMeta, controller_reference};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::schedule::{Schedule, ScheduleError, time_zone};
+use skep_views::{ConditionStatus, JobObject};
 
 pub(super) const API_VERSION: &str = "batch/v1";
 pub(super) const KIND: &str = "CronJob";
@@ -15,7 +16,7 @@ const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct CronJob {
-    pub(super) metadata: PodMeta,
+    pub(super) metadata: ObjectMeta,
     pub(super) spec: Spec,
     pub(super) status: CronStatus,
 }
@@ -52,7 +53,7 @@ impl CronStatus {
             [("lastScheduleTime", self.last_schedule_time), ("lastSuccessfulTime", self.last_successful_time)]
         {
             if let Some(at) = at {
-                out[field] = crate::views::time(at);
+                out[field] = crate::objects::time(at);
             }
         }
         out
@@ -67,36 +68,10 @@ impl CronStatus {
     }
 }
 
-/// A Job.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Job {
-    pub(super) metadata: PodMeta,
-    pub(super) status: JobStatus,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct JobStatus {
-    pub(super) conditions: Vec<Condition>,
-    pub(super) start_time: Option<Timestamp>,
-    pub(super) completion_time: Option<Timestamp>,
-}
-
-impl Job {
-    pub(super) fn name(&self) -> &str {
-        &self.metadata.meta.name
-    }
-
-    pub(super) fn uid(&self) -> &str {
-        &self.metadata.meta.uid
-    }
-
-    /// `Complete` or `Failed`, once it has finished.
-    pub(super) fn finished_condition(&self) -> Option<&str> {
-        let ends = |c: &&Condition| matches!(c.kind.as_str(), "Complete" | "Failed") && c.status == "True";
-        self.status.conditions.iter().find(ends).map(|c| c.kind.as_str())
-    }
+/// `Complete` or `Failed`, once the Job has finished.
+pub(super) fn finished_condition(job: &JobObject) -> Option<&str> {
+    let true_kinds = job.status.conditions.iter().filter(|c| c.status == ConditionStatus::True);
+    true_kinds.map(|c| c.kind.as_str()).find(|kind| matches!(*kind, "Complete" | "Failed"))
 }
 
 /// Why a schedule cannot be used.

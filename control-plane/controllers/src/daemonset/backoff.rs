@@ -34,7 +34,7 @@ impl Backoff {
     pub(super) fn failed(&mut self, key: BackoffKey, now: Timestamp) {
         self.0.retain(|_, (_, at)| since(*at, now) <= LONGEST * 2);
         let known = self.0.get(&key).map(|(wait, _)| *wait);
-        let wait = known.map_or(FIRST, |wait| (wait * 2).min(LONGEST));
+        let wait = skep_base::Backoff::new(FIRST, LONGEST).after(known);
         self.0.insert(key, (wait, now));
     }
 }

@@ -2,28 +2,28 @@
 
 mod backoff;
 mod model;
-mod nodes;
 mod plan;
 mod rolling;
 
 use crate::Context;
 use crate::history::{History, Owner, Revision, Synced};
+use crate::objects::{controller_reference, reference};
 use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
 };
 use crate::selectors::{Selectors, selector};
-use crate::views::{Pod, controller_reference, reference};
 use backoff::{Backoff, BackoffKey};
 use jiff::Timestamp;
-use model::{API_VERSION, DaemonSet, HASH_LABEL, KIND, Node, SetStatus};
-use nodes::Nodes;
+use model::{API_VERSION, DaemonSet, HASH_LABEL, KIND, SetStatus};
 use parking_lot::Mutex;
 use plan::{Input, Plan, plan, revisions_to_delete};
 use serde_json::{Value, json};
-use skep_client::{Change, Collection, Informer, WriteOptions, typed};
+use skep_client::{Change, Informer, WriteOptions, typed};
 use skep_object::{LabelSelector, Meta, Object, Status};
+use skep_views::collections::DAEMON_SETS;
+use skep_views::{Node, NodeObject, PodObject, View};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -35,25 +35,21 @@ struct Controller {
     sets: Informer,
     pods: Informer,
     by_owner: PodsByOwner,
-    nodes: Nodes,
+    nodes: Informer,
     history: History,
     writer: PodWriter,
     writes: ObservedWrites,
     backoff: Mutex<Backoff>,
 }
 
-fn sets() -> Collection {
-    Collection::of("apps", "v1", "daemonsets")
-}
-
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
-        sets: context.informers.of(&sets()),
+        sets: context.informers.of(&DAEMON_SETS),
         pods: context.informers.pods.clone(),
         by_owner: context.pods.clone(),
-        nodes: Nodes::follow(&context.informers.nodes),
+        nodes: context.informers.nodes.clone(),
         history: History::new(client.clone(), context),
         writer: PodWriter::new(client, COMPONENT),
         writes: ObservedWrites::default(),
@@ -81,13 +77,7 @@ pub(crate) fn start(context: &Context) {
 /// Whether a change of a node may change which daemon pods belong on it.
 fn affects_scheduling(change: &Change) -> bool {
     let (Some(old), Some(new)) = (&change.old, &change.new) else { return true };
-    if old.meta().labels != new.meta().labels {
-        return true;
-    }
-    match (old.decode::<Node>(), new.decode::<Node>()) {
-        (Ok(old), Ok(new)) => old.spec != new.spec,
-        _ => true,
-    }
+    old.meta().labels != new.meta().labels || Node::of(old).spec.taints != Node::of(new).spec.taints
 }
 
 impl Controller {
@@ -123,7 +113,7 @@ impl Controller {
         };
         let mut synced = self.history.sync(key, &owner).await?;
         let hash = self.current_hash(key, &mut synced, &pods).await?;
-        let nodes = self.nodes.all();
+        let nodes = NodeObject::all(self.nodes.list());
         let backoff_key = |node: &str| BackoffKey {
             uid: set.metadata.meta.uid.to_string(),
             generation: set.status.observed_generation,
@@ -151,7 +141,12 @@ impl Controller {
     }
 
     /// The hash of the current template. Duplicate revisions are merged, and their pods relabelled.
-    async fn current_hash(&self, key: &Key, synced: &mut Synced, pods: &[Pod]) -> Result<String, Status> {
+    async fn current_hash(
+        &self,
+        key: &Key,
+        synced: &mut Synced,
+        pods: &[PodObject],
+    ) -> Result<String, Status> {
         let update = &synced.update;
         let hash = match update.label(HASH_LABEL) {
             Some(hash) => hash.to_owned(),
@@ -164,7 +159,7 @@ impl Controller {
             std::mem::take(&mut synced.others).into_iter().partition(|r| r.data == synced.update.data);
         synced.others = others;
         if !duplicates.is_empty() {
-            let of_duplicate = |pod: &&Pod| {
+            let of_duplicate = |pod: &&PodObject| {
                 let label = pod.meta().labels.get(HASH_LABEL);
                 label.is_some_and(|l| duplicates.iter().any(|t| t.label(HASH_LABEL) == Some(l)))
             };
@@ -205,7 +200,7 @@ impl Controller {
         key: &Key,
         set: &DaemonSet,
         synced: &Synced,
-        pods: &[Pod],
+        pods: &[PodObject],
     ) -> Result<(), Status> {
         let live: HashSet<&str> =
             pods.iter().filter_map(|p| p.meta().labels.get(HASH_LABEL)).map(|l| &**l).collect();
@@ -227,7 +222,7 @@ impl Controller {
             return Ok(());
         }
         status.write(&mut tree["status"]);
-        let target = sets().item(&key.namespace, &key.name).sub("status");
+        let target = DAEMON_SETS.item(&key.namespace, &key.name).sub("status");
         match self.writer.client.update(&target, tree, &WriteOptions::default()).await {
             Ok(set) => {
                 self.writes.record(key, set.revision());

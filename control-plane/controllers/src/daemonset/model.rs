@@ -1,12 +1,13 @@
-//! The fields that the DaemonSet controller reads of DaemonSets and nodes, and the pods that it creates.
+//! The fields that the DaemonSet controller reads of DaemonSets, and the pods that it creates.
 
+use crate::objects::{ObjectMeta, controller_reference, scaled};
 use crate::replicaset::pod_from;
-use crate::views::{Pod, PodMeta, controller_reference, scaled};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use skep_object::scheduling::RequiredNodeAffinity;
-use skep_object::taint::{Taint, Toleration, find_untolerated};
-use skep_object::{Meta, well_known};
+use skep_object::taint::{Toleration, find_untolerated};
+use skep_object::well_known;
+use skep_views::{NodeObject, PodObject};
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "DaemonSet";
@@ -32,7 +33,7 @@ const TOLERATED_BY_HOST: (&str, &str) = (well_known::NETWORK_UNAVAILABLE, "NoSch
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct DaemonSet {
-    pub(super) metadata: PodMeta,
+    pub(super) metadata: ObjectMeta,
     pub(super) spec: Spec,
     pub(super) status: SetStatus,
 }
@@ -102,20 +103,6 @@ impl SetStatus {
     }
 }
 
-/// The fields read of a node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub(super) struct Node {
-    pub(super) metadata: Meta,
-    pub(super) spec: NodeSpec,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub(super) struct NodeSpec {
-    pub(super) taints: Option<Vec<Taint>>,
-}
-
 /// The template's requirements on a node.
 pub(super) struct Placement {
     node_name: String,
@@ -156,7 +143,7 @@ impl DaemonSet {
     }
 
     /// Whether a pod was created from the current template.
-    pub(super) fn updated(&self, pod: &Pod, hash: &str) -> bool {
+    pub(super) fn updated(&self, pod: &PodObject, hash: &str) -> bool {
         let label = |key: &str| pod.meta().labels.get(key).map(|l| &**l);
         let same_generation = self.generation().is_some() && label(GENERATION_LABEL) == self.generation();
         same_generation || (!hash.is_empty() && label(HASH_LABEL) == Some(hash))
@@ -215,13 +202,13 @@ fn tolerations(spec: &Value) -> Vec<Value> {
 }
 
 impl Placement {
-    pub(super) fn fit(&self, node: &Node) -> Fit {
-        let name = &*node.metadata.name;
+    pub(super) fn fit(&self, node: &NodeObject) -> Fit {
+        let name = &*node.meta().name;
         let here = self.node_name.is_empty() || self.node_name == name;
-        if !here || !self.affinity.matches(name, &node.metadata.labels) {
+        if !here || !self.affinity.matches(name, &node.meta().labels) {
             return Fit::Exclude;
         }
-        let taints = node.spec.taints.as_deref().unwrap_or_default();
+        let taints = &node.spec.taints;
         let has_untolerated = |effect: &str| find_untolerated(taints, &self.tolerations, &[effect]).is_some();
         match (has_untolerated("NoExecute"), has_untolerated("NoSchedule")) {
             (true, _) => Fit::Exclude,
@@ -232,18 +219,14 @@ impl Placement {
 }
 
 /// The node that a pod is bound to, or else the one that its node affinity requires.
-pub(super) fn target(pod: &Pod) -> Option<&str> {
+pub(super) fn target(pod: &PodObject) -> Option<&str> {
     if !pod.spec.node_name.is_empty() {
         return Some(&pod.spec.node_name);
     }
-    let terms = pod
-        .spec
-        .affinity
-        .pointer("/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms")?;
-    let rows = terms.as_array()?.iter().filter_map(|t| t.get("matchFields")?.as_array()).flatten();
-    let mut rows = rows.filter(|row| row["key"] == NODE_NAME && row["operator"] == "In");
-    match rows.next()?.get("values")?.as_array()?.as_slice() {
-        [name] => name.as_str(),
+    let terms = &pod.spec.affinity.as_ref()?.required_node_terms;
+    let mut rows = terms.iter().flat_map(|term| &term.match_fields);
+    match &*rows.find(|row| row.key == NODE_NAME && row.operator == "In")?.values {
+        [name] => Some(name.as_str()),
         _ => None,
     }
 }

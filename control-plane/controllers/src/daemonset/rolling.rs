@@ -2,7 +2,7 @@
 
 use super::model::Fit;
 use super::plan::{ByNode, Input, name};
-use crate::views::Pod;
+use skep_views::PodObject;
 use std::collections::BTreeMap;
 
 /// The actions of one step.
@@ -15,7 +15,10 @@ pub(super) struct Steps {
 }
 
 /// The new and the old pod of a node, without terminating ones; `None` if there are several of either.
-fn new_and_old<'a>(input: &Input<'_>, pods: &[&'a Pod]) -> Option<(Option<&'a Pod>, Option<&'a Pod>)> {
+fn new_and_old<'a>(
+    input: &Input<'_>,
+    pods: &[&'a PodObject],
+) -> Option<(Option<&'a PodObject>, Option<&'a PodObject>)> {
     let (mut new, mut old) = (None, None);
     for pod in pods.iter().copied().filter(|pod| !pod.meta().deleting()) {
         let side = if input.set.updated(pod, input.hash) { &mut new } else { &mut old };

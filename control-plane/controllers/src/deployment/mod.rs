@@ -9,22 +9,22 @@ mod status;
 
 use crate::Context;
 use crate::claim::{adoption, claim, release};
+use crate::objects::{controlled_by, controller_reference, reference};
 use crate::podowners::PodsByOwner;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
 };
 use crate::selectors::{Selectors, selector};
-use crate::views::{self, controlled_by, controller_reference, reference};
 use jiff::Timestamp;
 use model::{Deployment, REVISION, ReplicaSet, without_hash};
 use plan::{Plan, plan, size_annotations, split_sets};
 pub(crate) use revision::hash as template_hash;
 use rollback::{Rollback, rollback};
 use serde_json::{Value, json};
-use skep_client::{
-    Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, Target, WriteOptions, typed,
-};
+use skep_client::{Client, ClientExt, DeleteOptions, Informer, Patch, Recorder, Target, WriteOptions, typed};
 use skep_object::{LabelSelector, Meta, Object, Status};
+use skep_views::collections::{DEPLOYMENTS, REPLICA_SETS};
+use skep_views::{Pod, View};
 use std::sync::Arc;
 
 const API_VERSION: &str = "apps/v1";
@@ -67,11 +67,11 @@ fn queue_changes(deployments: &Informer, sets: &Informer, queue: &Queue) {
 }
 
 fn set_target(key: &Key, name: &str) -> Target {
-    Collection::of("apps", "v1", "replicasets").item(&key.namespace, name)
+    REPLICA_SETS.item(&key.namespace, name)
 }
 
 fn deployment_target(key: &Key) -> Target {
-    Collection::of("apps", "v1", "deployments").item(&key.namespace, &key.name)
+    DEPLOYMENTS.item(&key.namespace, &key.name)
 }
 
 impl Controller {
@@ -129,8 +129,9 @@ impl Controller {
     /// Whether a pod of an old ReplicaSet still runs.
     fn old_pods_running(&self, key: &Key, deployment: &Deployment, sets: &[ReplicaSet]) -> bool {
         let (_, old) = split_sets(deployment, sets);
-        let pods = old.iter().flat_map(|set| self.pods.controlled(&key.namespace, &set.metadata.meta.uid));
-        views::pods(pods).iter().any(|pod| !pod.is_finished())
+        let mut pods =
+            old.iter().flat_map(|set| self.pods.controlled(&key.namespace, &set.metadata.meta.uid));
+        pods.any(|pod| !Pod::of(&pod).is_finished())
     }
 
     async fn roll_back(&self, key: &Key, object: &Object, rollback: Rollback) -> Result<(), Status> {
@@ -226,7 +227,7 @@ impl Controller {
         sets: &[ReplicaSet],
         set: &Value,
     ) -> Result<(), Status> {
-        let collection = Collection::of("apps", "v1", "replicasets").within(&*key.namespace);
+        let collection = REPLICA_SETS.within(&*key.namespace);
         let name = set["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let about = reference(API_VERSION, KIND, object);
         match self.client.create(&collection, set.clone(), &WriteOptions::default()).await {

@@ -1,10 +1,9 @@
 //! The fields that the Deployment controller reads of Deployments and ReplicaSets.
 
-use crate::views::scaled;
-use jiff::Timestamp;
+use crate::objects::{ObjectMeta, scaled};
 use serde::Deserialize;
 use serde_json::Value;
-use skep_object::{Meta, well_known};
+use skep_object::well_known;
 use std::collections::BTreeMap;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -19,21 +18,6 @@ pub(super) const NOT_COPIED: &[&str] =
 pub(super) const HASH_LABEL: &str = "pod-template-hash";
 
 pub(super) type Annotations = BTreeMap<String, String>;
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ObjectMeta {
-    #[serde(flatten)]
-    pub(super) meta: Meta,
-    pub(super) creation_timestamp: Option<Timestamp>,
-    pub(super) annotations: Option<Annotations>,
-}
-
-impl ObjectMeta {
-    pub(super) fn annotation(&self, key: &str) -> Option<&str> {
-        self.annotations.as_ref()?.get(key).map(String::as_str)
-    }
-}
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]

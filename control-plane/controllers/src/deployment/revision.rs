@@ -3,7 +3,7 @@
 use super::model::{
     Annotations, DESIRED, Deployment, HASH_LABEL, MAX, NOT_COPIED, REVISION, REVISION_HISTORY, ReplicaSet,
 };
-use crate::views::controller_reference;
+use crate::objects::controller_reference;
 use serde_json::{Value, json};
 
 /// Alphabet of generated names, without vowels and look-alike digits (`rand.SafeEncodeString`).

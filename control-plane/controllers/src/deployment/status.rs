@@ -1,7 +1,7 @@
 //! The status and conditions of a Deployment.
 
 use super::model::{Deployment, ReplicaSet};
-use crate::views;
+use crate::objects;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -197,7 +197,7 @@ impl Conditions {
 
     /// Sets a condition and its update time; the transition time changes only with the status.
     fn touch(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
-        let now = views::time(self.now);
+        let now = objects::time(self.now);
         let since = self.get(kind).filter(|c| c["status"] == status).map(|c| c["lastTransitionTime"].clone());
         self.remove(kind);
         self.list.push(json!({

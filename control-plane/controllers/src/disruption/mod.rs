@@ -4,15 +4,17 @@ mod plan;
 mod scale;
 
 use crate::Context;
+use crate::objects::{self, reference};
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
 use crate::selectors::{Selectors, selector};
-use crate::views::{self, Pod, reference};
 use jiff::Timestamp;
 use plan::{Budget, Input, Scales, plan, time_until_stale};
 use scale::{ScaleError, ScaleFinder};
 use serde_json::{Value, json};
-use skep_client::{Change, Client, Collection, Informer, Patch, Recorder, Reference, WriteOptions, typed};
+use skep_client::{Change, Client, Informer, Patch, Recorder, Reference, WriteOptions, typed};
 use skep_object::{LabelSelector, Object, Status, disruption};
+use skep_views::PodObject;
+use skep_views::collections::{POD_DISRUPTION_BUDGETS, PODS};
 use std::sync::Arc;
 
 const CONTROLLER: &str = "disruption-controller";
@@ -28,10 +30,6 @@ struct Controller {
     finder: ScaleFinder,
     events: Recorder,
     writes: ObservedWrites,
-}
-
-fn budgets() -> Collection {
-    Collection::of("policy", "v1", "poddisruptionbudgets")
 }
 
 /// The budgets that select a pod before or after its change. If there are several, a warning says why it cannot be evicted.
@@ -60,7 +58,7 @@ pub(crate) fn start(context: &Context) {
         finder: ScaleFinder::new(client.clone(), context),
         events: Recorder::start(client.clone(), COMPONENT, ""),
         client,
-        budgets: context.informers.of(&budgets()),
+        budgets: context.informers.of(&POD_DISRUPTION_BUDGETS),
         pods: context.informers.pods.clone(),
         writes: ObservedWrites::default(),
     });
@@ -77,13 +75,11 @@ pub(crate) fn start(context: &Context) {
     let marked_pods = Queue::default();
     enqueue(&cleaner.pods, &marked_pods, |change| {
         // Most pods lack the condition, and need not be parsed.
-        let pod = change
-            .new
-            .as_ref()
-            .filter(|pod| pod.contains(disruption::DISRUPTION_TARGET))
-            .and_then(|pod| typed::decode::<Pod>(pod).ok().map(|p| (pod, p)));
-        let pod = pod.filter(|(_, p)| time_until_stale(p, Timestamp::now()).is_some());
-        pod.map(|(object, _)| Key::of(object)).into_iter().collect()
+        let marked = change.new.iter().filter(|pod| pod.contains(disruption::DISRUPTION_TARGET));
+        let pods = marked.map(|pod| PodObject::new(pod.clone()));
+        pods.filter(|pod| time_until_stale(pod, Timestamp::now()).is_some())
+            .map(|pod| Key::of(&pod.object))
+            .collect()
     });
     work("stale-disruption", &marked_pods, 1, move |key| {
         let controller = cleaner.clone();
@@ -102,7 +98,7 @@ impl Controller {
         let pods = match LabelSelector::from_structure(Some(&budget.spec.selector)) {
             Some(selector) => {
                 let candidates = self.pods.namespace(&key.namespace).into_iter();
-                views::pods(candidates.filter(|pod| selector.matches(&pod.meta().labels)))
+                PodObject::all(candidates.filter(|pod| selector.matches(&pod.meta().labels)))
             }
             None => Vec::new(),
         };
@@ -137,7 +133,7 @@ impl Controller {
         &self,
         key: &Key,
         budget: &Budget,
-        pods: &[Pod],
+        pods: &[PodObject],
         about: &Reference,
     ) -> Result<Scales, ScaleError> {
         if !budget.spec.depends_on_scale() {
@@ -162,7 +158,7 @@ impl Controller {
             return Ok(());
         }
         tree["status"] = status;
-        let target = budgets().item(&key.namespace, &key.name).sub("status");
+        let target = POD_DISRUPTION_BUDGETS.item(&key.namespace, &key.name).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             Ok(budget) => {
                 self.writes.record(key, budget.revision());
@@ -176,19 +172,19 @@ impl Controller {
     /// Resets the condition `DisruptionTarget` of a pod that was not deleted.
     async fn clear_disruption(&self, key: &Key) -> Outcome {
         let Some(object) = self.pods.get(&key.namespace, &key.name) else { return Ok(None) };
-        let pod: Pod = typed::decode(&object)?;
+        let pod = PodObject::new(object.clone());
         match time_until_stale(&pod, Timestamp::now()) {
             None => Ok(None),
             Some(left) if !left.is_zero() => Ok(Some(left)),
             Some(_) => {
                 let condition = json!({
-                    "type": "DisruptionTarget", "status": "False", "reason": null, "message": null,
-                    "lastTransitionTime": views::time(Timestamp::now()),
+                    "type": disruption::DISRUPTION_TARGET, "status": "False", "reason": null, "message": null,
+                    "lastTransitionTime": objects::time(Timestamp::now()),
                 });
                 let patch = json!({
                     "metadata": {"uid": object.meta().uid}, "status": {"conditions": [condition]},
                 });
-                let target = Collection::core("pods").item(&key.namespace, &key.name).sub("status");
+                let target = PODS.item(&key.namespace, &key.name).sub("status");
                 match self.client.patch(&target, &Patch::Strategic(patch), &WriteOptions::default()).await {
                     Err(status) if !status.is_not_found() => Err(status),
                     _ => Ok(None),

@@ -1,22 +1,22 @@
 //! Finds the controllers of pods and their desired replica counts.
 
 use super::plan::Scales;
-use crate::views::Pod;
 use crate::{Context, ManagedResource};
-use serde_json::Value;
 use skep_client::{Client, ClientExt, Collection, Informer};
 use skep_object::meta::OwnerReference;
-use skep_object::{GroupResource, GroupVersion, Status};
+use skep_object::{GroupResource, GroupVersion, Object, Status};
+use skep_views::collections::{DEPLOYMENTS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS};
+use skep_views::{PodObject, View, Workload};
 use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Built-in kinds with an informer: group, kind, plural.
-const KNOWN: [(&str, &str, &str); 4] = [
-    ("", "ReplicationController", "replicationcontrollers"),
-    ("apps", "Deployment", "deployments"),
-    ("apps", "ReplicaSet", "replicasets"),
-    ("apps", "StatefulSet", "statefulsets"),
+/// Built-in kinds with an informer: group, kind, collection.
+const KNOWN: [(&str, &str, Collection); 4] = [
+    ("", "ReplicationController", REPLICATION_CONTROLLERS),
+    ("apps", "Deployment", DEPLOYMENTS),
+    ("apps", "ReplicaSet", REPLICA_SETS),
+    ("apps", "StatefulSet", STATEFUL_SETS),
 ];
 
 /// Why the expected number of pods is unknown.
@@ -45,8 +45,7 @@ pub(super) struct ScaleFinder {
 
 impl ScaleFinder {
     pub(super) fn new(client: Arc<dyn Client>, context: &Context) -> Self {
-        let known =
-            KNOWN.map(|(group, _, plural)| context.informers.of(&Collection::of(group, "v1", plural)));
+        let known = KNOWN.map(|(.., collection)| context.informers.of(&collection));
         ScaleFinder { client, known, resources: context.config.resources.clone() }
     }
 
@@ -54,7 +53,7 @@ impl ScaleFinder {
     pub(super) async fn scales(
         &self,
         namespace: &str,
-        pods: &[Pod],
+        pods: &[PodObject],
     ) -> Result<(Scales, Vec<String>), ScaleError> {
         let (mut scales, mut unmanaged) = (Scales::new(), Vec::new());
         let mut seen_owners = HashSet::new();
@@ -100,7 +99,7 @@ impl ScaleFinder {
             }
             None => object,
         };
-        Ok(Some((topmost.meta().uid.to_string(), replicas(&topmost.value()))))
+        Ok(Some((topmost.meta().uid.to_string(), replicas(&topmost))))
     }
 
     /// Reads the scale subresource of a kind without an informer.
@@ -118,7 +117,7 @@ impl ScaleFinder {
         let target = collection.item(namespace, &owner.name).sub("scale");
         match self.client.find(&target).await {
             Ok(Some(scale)) if scale.meta().uid == owner.uid => {
-                Ok(Some((owner.uid.to_string(), replicas(&scale.value()))))
+                Ok(Some((owner.uid.to_string(), replicas(&scale))))
             }
             Ok(Some(_)) => Ok(None),
             // "Not found" means that the owner or the subresource is missing; only in the first case the server names the owner.
@@ -131,15 +130,15 @@ impl ScaleFinder {
     }
 }
 
-fn replicas(tree: &Value) -> i64 {
-    tree.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(1)
+fn replicas(object: &Object) -> i64 {
+    Workload::of(object).spec.replicas.unwrap_or(1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::controller_reference;
     use crate::testing::Api;
-    use crate::views::controller_reference;
     use serde_json::json;
 
     #[tokio::test(start_paused = true)]
@@ -149,7 +148,7 @@ mod tests {
         api.put("statefulsets", json!({"metadata": metadata, "spec": {"replicas": 3}}));
         let owner = controller_reference("apps/v1", "StatefulSet", "db", "db");
         let pod = json!({"metadata": {"name": "db-0", "namespace": "d", "ownerReferences": [owner]}});
-        let informer = |(group, _, plural)| Informer::all(api.clone(), Collection::of(group, "v1", plural));
+        let informer = |(_, _, collection)| Informer::all(api.clone(), collection);
         let resources = watch::channel(Vec::new()).1;
         let finder = ScaleFinder { client: api.clone(), known: KNOWN.map(informer), resources };
         let (scales, _) = finder.scales("d", &[serde_json::from_value(pod).unwrap()]).await.unwrap();

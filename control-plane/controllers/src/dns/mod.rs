@@ -7,7 +7,8 @@ use crate::endpointslice::{apply_plan, enqueue_services_of_slices, slices_of};
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, work};
 use parking_lot::Mutex;
 use plan::{DnsPlan, MANAGED_BY, NAME, NAMESPACE, Node, ServiceAction, plan};
-use skep_client::{Client, Collection, Informer, WriteOptions};
+use skep_client::{Client, Informer, WriteOptions};
+use skep_views::collections::SERVICES;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ pub(crate) fn start(context: &Context) {
     queue.add(Key::new(NAMESPACE, NAME));
     enqueue(&controller.nodes, &queue, move |change| {
         // Each time, all nodes are read.
-        if concerns(change, |node| Node::of(&node.value())) { dns_service() } else { Vec::new() }
+        if concerns(change, Node::of) { dns_service() } else { Vec::new() }
     });
     enqueue(&controller.services, &queue, move |change| {
         let ours = change.latest().filter(|s| *s.meta().name == *NAME && *s.meta().namespace == *NAMESPACE);
@@ -69,12 +70,12 @@ impl Controller {
             return Ok(Some(CACHE_RETRY));
         }
         let service = self.services.get(NAMESPACE, NAME).map(|service| service.value());
-        let nodes: Vec<Node> = self.nodes.list().iter().filter_map(|node| Node::of(&node.value())).collect();
+        let nodes: Vec<Node> = self.nodes.list().iter().filter_map(|node| Node::of(node)).collect();
         let own = slices_of(&self.slices, key, MANAGED_BY);
         let DnsPlan { service, warning, slices } = plan(&self.dns, service.as_ref(), &own, &nodes);
         self.warn_once(warning);
         let options = WriteOptions::default();
-        let services = Collection::core("services").within(NAMESPACE);
+        let services = SERVICES.within(NAMESPACE);
         match service {
             ServiceAction::Keep => {}
             // The EndpointSlices are created after the Service is seen, since they refer to its uid.

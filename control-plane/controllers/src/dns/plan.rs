@@ -2,9 +2,12 @@
 
 use super::ClusterDns;
 use crate::endpointslice::{Plan, Slice};
-use crate::views::controller_reference;
+use crate::objects::controller_reference;
 use serde_json::{Value, json};
+use skep_object::Object;
 use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
+use skep_views::View;
+use skep_views::json::{text, texts};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -45,18 +48,17 @@ pub(super) struct DnsPlan {
 }
 
 impl Node {
-    /// Parses a node; `None` if it has no usable address.
-    pub(super) fn of(node: &Value) -> Option<Self> {
-        let text = |pointer: &str| Some(node.pointer(pointer)?.as_str()?.to_owned());
-        let all = node.pointer("/status/addresses").and_then(Value::as_array);
-        let internal = all.into_iter().flatten().filter(|address| address["type"] == "InternalIP");
-        let parsed = internal.filter_map(|address| address["address"].as_str()?.parse::<IpAddr>().ok());
-        // A loopback address would lead a pod to itself.
-        let addresses: Vec<IpAddr> = parsed.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()).collect();
-        let zone = node.pointer("/metadata/labels").and_then(|labels| labels.get(ZONE));
-        let zone = zone.and_then(Value::as_str).map(str::to_owned);
-        let (name, uid) = (text("/metadata/name")?, text("/metadata/uid")?);
-        (!addresses.is_empty()).then_some(Node { name, uid, zone, addresses })
+    /// Reads a node; `None` if it has no usable address.
+    pub(super) fn of(node: &Object) -> Option<Self> {
+        let addresses = skep_views::Node::of(node).reachable_addresses("InternalIP");
+        let meta = node.meta();
+        let zone = meta.labels.get(ZONE).map(|zone| zone.to_string());
+        (!addresses.is_empty()).then(|| Node {
+            name: meta.name.to_string(),
+            uid: meta.uid.to_string(),
+            zone,
+            addresses,
+        })
     }
 
     /// The node's endpoint in an address family.
@@ -139,8 +141,7 @@ pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], 
             dns.address
         ));
     }
-    let listed = present.pointer("/spec/ipFamilies").and_then(Value::as_array);
-    let mut families: Vec<&str> = listed.into_iter().flatten().filter_map(Value::as_str).collect();
+    let mut families = texts(present, "/spec/ipFamilies");
     if families.is_empty() {
         families.push(if dns.address.is_ipv4() { "IPv4" } else { "IPv6" });
     }
@@ -200,7 +201,7 @@ fn distribute(
 fn slice(dns: &ClusterDns, service: &Value, family: &str, endpoints: Vec<Value>) -> Value {
     let mut labels: BTreeMap<&str, &str> = LABELS.into();
     labels.extend([(SERVICE_NAME, NAME), (SLICE_MANAGED_BY, MANAGED_BY)]);
-    let uid = service.pointer("/metadata/uid").and_then(Value::as_str).unwrap_or_default();
+    let uid = text(service, "/metadata/uid");
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
@@ -219,6 +220,7 @@ fn slice(dns: &ClusterDns, service: &Value, family: &str, endpoints: Vec<Value>)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::object_of;
 
     fn dns() -> ClusterDns {
         ClusterDns { address: "10.96.0.10".parse().unwrap(), port: 10053 }
@@ -236,7 +238,7 @@ mod tests {
     }
 
     fn nodes(numbers: impl IntoIterator<Item = usize>) -> Vec<Node> {
-        numbers.into_iter().map(|number| Node::of(&node(number)).unwrap()).collect()
+        numbers.into_iter().map(|number| Node::of(&object_of(&node(number))).unwrap()).collect()
     }
 
     /// The Service as the API server returns it.
@@ -307,8 +309,8 @@ mod tests {
         assert_eq!(slice["metadata"]["ownerReferences"][0]["uid"], "s1");
         let loopback = json!({"metadata": {"name": "l", "uid": "l"},
             "status": {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]}});
-        assert_eq!(Node::of(&loopback), None);
-        assert_eq!(Node::of(&json!({"metadata": {"name": "x", "uid": "x"}})), None);
+        assert_eq!(Node::of(&object_of(&loopback)), None);
+        assert_eq!(Node::of(&object_of(&json!({"metadata": {"name": "x", "uid": "x"}}))), None);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Mirroring of Endpoints to EndpointSlices: a pure function of the Endpoints and the existing slices.
 
 use super::plan::{Group, Plan, Slice, group_of, identity, same_list};
+use crate::objects::controller_reference;
 use crate::subsets::{MAX, read, repack};
-use crate::views::controller_reference;
 use serde_json::{Map, Value, json};
 use skep_object::well_known;
 use skep_object::well_known::{SERVICE_NAME, SKIP_MIRROR, SLICE_MANAGED_BY};

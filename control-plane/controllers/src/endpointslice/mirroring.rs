@@ -3,11 +3,12 @@
 use super::mirror::{MANAGED_BY, mirror, should_mirror};
 use super::{apply_plan, enqueue_services_of_slices, slices_of};
 use crate::Context;
+use crate::objects::reference;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue_objects, work};
 use crate::subsets::MAX;
-use crate::views::reference;
-use serde_json::Value;
 use skep_client::{Client, Informer, Recorder};
+use skep_object::Object;
+use skep_views::{Service, View};
 use std::sync::Arc;
 
 struct Controller {
@@ -47,9 +48,9 @@ impl Controller {
             return Ok(Some(CACHE_RETRY));
         }
         let slices = slices_of(&self.slices, key, MANAGED_BY);
-        let selects = |service: &Value| service.pointer("/spec/selector").is_some_and(Value::is_object);
+        let selects = |service: &Object| Service::of(service).spec.selector.is_some();
         let without_selector =
-            self.services.get(&key.namespace, &key.name).is_some_and(|service| !selects(&service.value()));
+            self.services.get(&key.namespace, &key.name).is_some_and(|service| !selects(&service));
         let endpoints = self.endpoints.get(&key.namespace, &key.name).filter(|_| without_selector);
         let mirrored =
             endpoints.map(|object| (object.value(), object)).filter(|(tree, _)| should_mirror(tree));

@@ -8,19 +8,15 @@ mod topology;
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
 use crate::selectors::Selectors;
-use crate::services::Service;
 use crate::trigger_times::TriggerTimes;
-use crate::views::{self, Pod};
 use parking_lot::Mutex;
 use plan::{Desired, MANAGED_BY, Zones, desired_endpoints, plan, waits_for_node};
 pub(crate) use plan::{Plan, Slice};
-use serde_json::json;
-use skep_client::{
-    Change, Client, Collection, DeleteOptions, Informer, Recorder, Reference, WriteOptions, typed,
-};
-use skep_object::well_known;
+use skep_client::{Change, Client, DeleteOptions, Informer, Recorder, Reference, WriteOptions};
 use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
-use skep_object::{LabelSelector, Object, Status};
+use skep_object::{LabelSelector, Object, Status, well_known};
+use skep_views::collections::ENDPOINT_SLICES;
+use skep_views::{PodObject, Service, ServiceObject, View};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,8 +77,7 @@ pub(crate) fn enqueue_services_of_pods(pods: &Informer, services: &Informer, que
         // Most pods have no Service, and need not be decoded.
         if !affected.is_empty()
             && let (Some(old), Some(new)) = (&change.old, &change.new)
-            && let (Ok(old), Ok(new)) = (old.decode::<Pod>(), new.decode::<Pod>())
-            && same_endpoint(&old, &new)
+            && same_endpoint(&PodObject::new(old.clone()), &PodObject::new(new.clone()))
         {
             return Vec::new();
         }
@@ -92,15 +87,15 @@ pub(crate) fn enqueue_services_of_pods(pods: &Informer, services: &Informer, que
 
 /// The selector of a Service whose endpoints are managed.
 fn service_selector(service: &Object) -> Option<LabelSelector> {
-    let service: Service = typed::decode(service).ok()?;
-    LabelSelector::from_structure(Some(&json!({"matchLabels": service.selector()?})))
+    let service = Service::of(service);
+    service.selects_pods().then(|| service.label_selector())
 }
 
 /// Whether two versions of a pod result in the same endpoint.
-fn same_endpoint(old: &Pod, new: &Pod) -> bool {
-    let state = |pod: &Pod| (pod.is_ready(), pod.is_finished(), pod.meta().deleting());
+fn same_endpoint(old: &PodObject, new: &PodObject) -> bool {
+    let state = |pod: &PodObject| (pod.is_ready(), pod.is_finished(), pod.meta().deleting());
     let name =
-        |pod: &Pod| (pod.spec.hostname.clone(), pod.spec.subdomain.clone(), pod.spec.node_name.clone());
+        |pod: &PodObject| (pod.spec.hostname.clone(), pod.spec.subdomain.clone(), pod.spec.node_name.clone());
     state(old) == state(new)
         && name(old) == name(new)
         && old.meta().uid == new.meta().uid
@@ -119,12 +114,12 @@ impl Controller {
             self.hinted.lock().remove(key);
             return Ok(None);
         };
-        let service: Service = typed::decode(&object)?;
-        if service.selector().is_none() {
+        let service = ServiceObject::new(object.clone());
+        if !service.selects_pods() {
             return Ok(None);
         }
         let candidates = self.pods.namespace(&key.namespace);
-        let pods = views::pods(candidates.into_iter().filter(|pod| service.selects(&pod.meta().labels)));
+        let pods = PodObject::all(candidates.into_iter().filter(|pod| service.selects(&pod.meta().labels)));
         let zones = self.zones(&pods);
         let slices = slices_of(&self.slices, key, MANAGED_BY);
         let mut desired = desired_endpoints(&service, &pods, &zones);
@@ -167,9 +162,8 @@ impl Controller {
 
     /// Sets topology hints if an annotation of the Service requests them.
     fn set_hints(&self, key: &Key, service: &Object, desired: &mut Desired, slices: &[Slice]) {
-        let tree = service.value();
-        let annotations = tree.pointer("/metadata/annotations");
-        let mode = TOPOLOGY_MODE.iter().find_map(|name| annotations?.get(*name)?.as_str());
+        let view = Service::of(service);
+        let mode = TOPOLOGY_MODE.iter().find_map(|name| view.metadata.annotation(name));
         let families: BTreeSet<String> = desired.keys().map(|(family, _)| family.clone()).collect();
         let about = Reference::to("v1", "Service", service);
         let disabled = |why: &str, family: &str| {
@@ -200,7 +194,7 @@ impl Controller {
     }
 
     /// The zones of the nodes of these pods.
-    fn zones(&self, pods: &[Pod]) -> Zones {
+    fn zones(&self, pods: &[PodObject]) -> Zones {
         let names: HashSet<&str> = pods.iter().map(|pod| pod.spec.node_name.as_str()).collect();
         let nodes = names.into_iter().filter_map(|name| self.nodes.get("", name));
         nodes
@@ -236,7 +230,7 @@ pub(crate) async fn apply_plan(
     plan: Plan,
     writes: &ObservedWrites,
 ) -> Result<(), Status> {
-    let slices = Collection::of("discovery.k8s.io", "v1", "endpointslices").within(&*key.namespace);
+    let slices = ENDPOINT_SLICES.within(&*key.namespace);
     let options = WriteOptions::default();
     // New endpoints are written before old ones are removed, so that none is missing in between.
     for tree in plan.create {
@@ -261,10 +255,12 @@ mod tests {
     use super::*;
     use crate::testing::Api;
     use serde_json::Value;
+    use serde_json::json;
+    use skep_views::pod::ContainerStatus;
 
     #[test]
     fn only_changes_that_affect_endpoints_are_queued() {
-        let pod = |extra: Value| -> Pod {
+        let pod = |extra: Value| -> PodObject {
             let mut value = json!({
                 "metadata": {"name": "p", "uid": "u", "labels": {"app": "web"}}, "spec": {"nodeName": "n"},
                 "status": {"phase": "Running", "podIP": "10.0.0.2", "podIPs": [{"ip": "10.0.0.2"}],
@@ -280,7 +276,7 @@ mod tests {
         let plain = pod(json!({}));
         let mut restarted = plain.clone();
         restarted.status.container_statuses =
-            vec![crate::views::ContainerStatus { restart_count: 3, ..Default::default() }];
+            [ContainerStatus { restart_count: 3, ..Default::default() }].into();
         assert!(same_endpoint(&plain, &restarted));
         for change in [
             json!({"/metadata/labels/app": "other"}),
@@ -340,8 +336,9 @@ mod tests {
         for (name, labels) in [("n1", json!({ZONE: "z"})), ("n2", json!({})), ("n3", json!({ZONE: "z"}))] {
             api.put("nodes", json!({"metadata": {"name": name, "labels": labels}}));
         }
-        let pods = ["n1", "n1", "n2", "gone", ""]
-            .map(|node| -> Pod { serde_json::from_value(json!({"spec": {"nodeName": node}})).unwrap() });
+        let pods = ["n1", "n1", "n2", "gone", ""].map(|node| -> PodObject {
+            serde_json::from_value(json!({"spec": {"nodeName": node}})).unwrap()
+        });
         let zones = Zones::from([("n1".into(), Some("z".into())), ("n2".into(), None)]);
         assert_eq!(controller(&api).await.zones(&pods), zones);
     }

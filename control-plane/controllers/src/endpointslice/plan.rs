@@ -1,11 +1,13 @@
 //! The EndpointSlices of a Service: a pure function of it, its pods and the existing slices.
 
-use crate::services::{Service, addresses, target_ref};
+use crate::objects::controller_reference;
+use crate::services::{addresses, endpoint_labels, hostname, ports_of, target_ref};
 use crate::trigger_times;
-use crate::views::{Pod, controller_reference};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::well_known;
+use skep_views::json::list;
+use skep_views::{PodObject, ServiceObject};
 use std::collections::{BTreeMap, HashMap};
 
 /// `maxEndpointsPerSlice`.
@@ -46,9 +48,9 @@ impl Plan {
 }
 
 /// Computes the changes. Endpoints stay in their slice, and existing slices are filled before new ones are created.
-pub(super) fn plan(service: &Service, desired: &Desired, slices: &[Slice]) -> Plan {
+pub(super) fn plan(service: &ServiceObject, desired: &Desired, slices: &[Slice]) -> Plan {
     let mut out = Plan::default();
-    if service.selector().is_none() {
+    if !service.selects_pods() {
         return out; // like upstream, keep the slices, since the endpoints are managed by others now
     }
     let mut left = desired.clone();
@@ -110,26 +112,26 @@ pub(super) fn plan(service: &Service, desired: &Desired, slices: &[Slice]) -> Pl
     out
 }
 
-fn owned(slice: &Slice, service: &Service) -> bool {
-    let owners = slice.tree.pointer("/metadata/ownerReferences").and_then(Value::as_array);
-    owners
-        .into_iter()
-        .flatten()
-        .any(|owner| owner["uid"] == *service.metadata.uid && owner["kind"] == "Service")
+fn owned(slice: &Slice, service: &ServiceObject) -> bool {
+    list(&slice.tree, "/metadata/ownerReferences")
+        .iter()
+        .any(|owner| owner["uid"] == *service.meta().uid && owner["kind"] == "Service")
 }
 
 /// Whether a pod with an address is not an endpoint yet because its node is unknown.
-pub(super) fn waits_for_node(service: &Service, pod: &Pod, zones: &Zones) -> bool {
+pub(super) fn waits_for_node(service: &ServiceObject, pod: &PodObject, zones: &Zones) -> bool {
     let has_address = !pod.status.pod_ip.is_empty() || !pod.status.pod_ips.is_empty();
-    has_address && !service.spec.publish_not_ready_addresses && !zones.contains_key(&pod.spec.node_name)
+    has_address
+        && !service.spec.publish_not_ready_addresses
+        && !zones.contains_key(pod.spec.node_name.as_str())
 }
 
 /// The desired endpoints of a Service.
-pub(super) fn desired_endpoints(service: &Service, pods: &[Pod], zones: &Zones) -> Desired {
+pub(super) fn desired_endpoints(service: &ServiceObject, pods: &[PodObject], zones: &Zones) -> Desired {
     let mut out = Desired::new();
-    let families: Vec<String> = match service.spec.ip_families.as_slice() {
+    let families: Vec<String> = match &*service.spec.ip_families {
         [] => vec!["IPv4".into()],
-        families => families.to_vec(),
+        families => families.iter().map(ToString::to_string).collect(),
     };
     for family in families {
         let mut any = false;
@@ -140,7 +142,7 @@ pub(super) fn desired_endpoints(service: &Service, pods: &[Pod], zones: &Zones) 
             }
             any = true;
             let endpoint = endpoint(service, pod, &addresses, zones);
-            let ports = Value::from(service.ports_of(pod)).to_string();
+            let ports = Value::from(ports_of(service, pod)).to_string();
             out.entry((family.clone(), ports)).or_default().insert(identity(&endpoint), endpoint);
         }
         if !any {
@@ -150,7 +152,7 @@ pub(super) fn desired_endpoints(service: &Service, pods: &[Pod], zones: &Zones) 
     out
 }
 
-fn endpoint(service: &Service, pod: &Pod, addresses: &[String], zones: &Zones) -> Value {
+fn endpoint(service: &ServiceObject, pod: &PodObject, addresses: &[String], zones: &Zones) -> Value {
     let (serving, terminating) = (pod.is_ready(), pod.meta().deleting());
     let ready = service.spec.publish_not_ready_addresses || (serving && !terminating);
     let mut out = json!({
@@ -161,21 +163,21 @@ fn endpoint(service: &Service, pod: &Pod, addresses: &[String], zones: &Zones) -
     if !pod.spec.node_name.is_empty() {
         out["nodeName"] = pod.spec.node_name.as_str().into();
     }
-    let zone = zones.get(&pod.spec.node_name).and_then(Option::as_deref);
+    let zone = zones.get(pod.spec.node_name.as_str()).and_then(Option::as_deref);
     if let Some(zone) = zone {
         out["zone"] = zone.into();
     }
     if let Some(hints) = hints(service, pod, zone).filter(|_| ready) {
         out["hints"] = hints;
     }
-    if let Some(hostname) = service.hostname(pod) {
+    if let Some(hostname) = hostname(service, pod) {
         out["hostname"] = hostname.into();
     }
     out
 }
 
 /// Topology hints of a ready endpoint, by the Service's `trafficDistribution` (KEP-4444, KEP-3015).
-fn hints(service: &Service, pod: &Pod, zone: Option<&str>) -> Option<Value> {
+fn hints(service: &ServiceObject, pod: &PodObject, zone: Option<&str>) -> Option<Value> {
     let same_node = match service.spec.traffic_distribution.as_deref()? {
         "PreferClose" | "PreferSameZone" => false,
         "PreferSameNode" => true,
@@ -208,9 +210,9 @@ pub(super) fn same_list(a: &Value, b: &Value) -> bool {
     a == b || (empty(a) && empty(b))
 }
 
-fn slice(service: &Service, (family, ports): &Group, endpoints: Vec<Value>) -> Value {
-    let meta = &service.metadata;
-    let mut labels = service.labels();
+fn slice(service: &ServiceObject, (family, ports): &Group, endpoints: Vec<Value>) -> Value {
+    let meta = service.meta();
+    let mut labels = endpoint_labels(service);
     labels.insert(well_known::SERVICE_NAME.into(), (*meta.name).into());
     labels.insert(well_known::SLICE_MANAGED_BY.into(), MANAGED_BY.into());
     json!({
@@ -228,12 +230,13 @@ fn slice(service: &Service, (family, ports): &Group, endpoints: Vec<Value>) -> V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::decoded;
 
-    fn plan(service: &Service, pods: &[Pod], slices: &[Slice], zones: &Zones) -> Plan {
+    fn plan(service: &ServiceObject, pods: &[PodObject], slices: &[Slice], zones: &Zones) -> Plan {
         super::plan(service, &desired_endpoints(service, pods, zones), slices)
     }
 
-    fn service(extra: &[(&str, Value)]) -> Service {
+    fn service(extra: &[(&str, Value)]) -> ServiceObject {
         let mut spec = json!({
             "selector": {"app": "web"}, "clusterIP": "10.96.0.9", "ipFamilies": ["IPv4"],
             "ports": [{"name": "http", "protocol": "TCP", "port": 80, "targetPort": "web"}],
@@ -245,7 +248,7 @@ mod tests {
         serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap()
     }
 
-    fn pod(n: usize, ready: bool, deleting: bool) -> Pod {
+    fn pod(n: usize, ready: bool, deleting: bool) -> PodObject {
         let mut value = json!({
             "metadata": {"name": format!("p{n}"), "namespace": "d", "uid": format!("u{n}"), "labels": {"app": "web"}},
             "spec": {"nodeName": "n1", "containers": [{"ports": [{"name": "web", "protocol": "TCP", "containerPort": 8080}]}]},
@@ -303,7 +306,7 @@ mod tests {
 
     #[test]
     fn slices_are_filled_and_endpoints_stay_in_their_slice() {
-        let pods: Vec<Pod> = (0..250).map(|n| pod(n, true, false)).collect();
+        let pods: Vec<PodObject> = (0..250).map(|n| pod(n, true, false)).collect();
         let first = plan(&service(&[]), &pods, &[], &nodes());
         assert_eq!(
             first.create.iter().map(|s| s["endpoints"].as_array().unwrap().len()).collect::<Vec<_>>(),
@@ -331,7 +334,10 @@ mod tests {
         let pods = [pod(1, true, false)];
         assert_eq!(plan(&service(&[]), &pods, &[], &Zones::new()).create[0]["endpoints"], json!([]));
         assert!(waits_for_node(&service(&[]), &pods[0], &Zones::new()));
-        assert!(!waits_for_node(&service(&[]), &Pod::default(), &Zones::new()), "it is not scheduled yet");
+        assert!(
+            !waits_for_node(&service(&[]), &decoded(&json!({})), &Zones::new()),
+            "it is not scheduled yet"
+        );
         let open = service(&[("publishNotReadyAddresses", true.into())]);
         let plan = plan(&open, &pods, &[], &Zones::new());
         assert_eq!(plan.create[0]["endpoints"].as_array().unwrap().len(), 1);

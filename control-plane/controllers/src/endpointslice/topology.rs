@@ -1,12 +1,12 @@
 //! Topology hints for Services with the annotation `service.kubernetes.io/topology-mode: Auto` (KEP-2433): each zone gets a share of
-//! the endpoints that corresponds to its share of the processors, from its own endpoints as far as possible.
+//! the endpoints that corresponds to its share of the CPUs, from its own endpoints as far as possible.
 
 use super::plan::{Desired, Slice, identity};
 use serde_json::{Value, json};
-use skep_object::conditions::is_ready;
-use skep_object::scheduling::quantities;
 use skep_object::well_known::ZONE;
 use skep_object::{Object, well_known};
+use skep_views::json::text;
+use skep_views::{Node, View};
 use std::collections::{BTreeMap, HashMap};
 
 /// How much more than its share an endpoint may get.
@@ -18,7 +18,7 @@ const EXCLUDED: [&str; 2] = [well_known::CONTROL_PLANE, "node-role.kubernetes.io
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Capacity {
     pub(super) zone: String,
-    /// Allocatable processors, in thousandths.
+    /// Allocatable CPUs, in thousandths.
     pub(super) cpu: i64,
 }
 
@@ -26,16 +26,16 @@ impl Capacity {
     /// Reads a node; `None` if it does not count, because it is not ready or belongs to the control plane.
     pub(super) fn read(node: &Object) -> Option<Self> {
         let labels = &node.meta().labels;
-        let tree = node.value();
-        if EXCLUDED.iter().any(|label| labels.contains_key(*label)) || !is_ready(&tree) {
+        let view = Node::of(node);
+        if EXCLUDED.iter().any(|label| labels.contains_key(*label)) || !view.is_ready() {
             return None;
         }
-        let cpu = quantities(tree.pointer("/status/allocatable")).get("cpu").copied().unwrap_or(0);
+        let cpu = view.status.allocatable.get("cpu").copied().unwrap_or(0);
         Some(Capacity { zone: labels.get(ZONE).map(|zone| zone.to_string()).unwrap_or_default(), cpu })
     }
 }
 
-/// The zones' shares of all processors; `None` if a node lacks its zone or processors, or all are in one zone.
+/// The zones' shares of all CPUs; `None` if a node lacks its zone or CPUs, or all are in one zone.
 pub(super) fn shares<'a>(nodes: impl IntoIterator<Item = &'a Capacity>) -> Option<BTreeMap<String, f64>> {
     let mut zones: BTreeMap<String, i64> = BTreeMap::new();
     for node in nodes {
@@ -144,15 +144,17 @@ pub(super) fn set_hints(
     }
     let shares = shares
         .ok_or("Insufficient Node information: allocatable CPU or zone not specified on one or more nodes")?;
-    let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let listed = slices.iter().filter_map(|slice| slice.tree["endpoints"].as_array()).flatten();
     let present: HashMap<String, String> = listed
-        .map(|endpoint| (identity(endpoint), text(endpoint.pointer("/hints/forZones/0/name"))))
+        .map(|endpoint| (identity(endpoint), text(endpoint, "/hints/forZones/0/name").to_owned()))
         .collect();
     let zones: Vec<(String, String)> = ready
         .iter()
         .map(|endpoint| {
-            (text(endpoint.get("zone")), present.get(&identity(endpoint)).cloned().unwrap_or_default())
+            (
+                text(endpoint, "/zone").to_owned(),
+                present.get(&identity(endpoint)).cloned().unwrap_or_default(),
+            )
         })
         .collect();
     let endpoints: Vec<Endpoint<'_>> = zones.iter().map(|(zone, hint)| Endpoint { zone, hint }).collect();

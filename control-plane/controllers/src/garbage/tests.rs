@@ -1,6 +1,7 @@
 use super::*;
 use crate::testing::Api;
 use skep_object::{GroupVersionKind, Object};
+use skep_views::collections::{CONFIG_MAPS, SERVICES};
 
 const OWNERS: usize = 0;
 const OWNED: usize = 1;
@@ -72,7 +73,7 @@ fn waiting_owner(api: &Arc<Api>, finalizer: &str) -> Collector {
 }
 
 async fn has_owner(api: &Api, name: &str) -> bool {
-    match api.get(&Collection::core("configmaps").item("d", name)).await {
+    match api.get(&CONFIG_MAPS.item("d", name)).await {
         Ok(object) => !object.meta().owner_references.is_empty(),
         Err(status) => !status.is_not_found(),
     }
@@ -111,7 +112,7 @@ async fn an_owner_does_not_wait_for_dependents_that_do_not_block_its_deletion() 
     api.refuse("delete", "configmaps", "a");
     collector.reconcile("owner").await.unwrap();
     assert_eq!(api.names("configmaps"), ["a"]);
-    let owner = api.get(&Collection::core("services").item("d", "owner")).await.unwrap();
+    let owner = api.get(&SERVICES.item("d", "owner")).await.unwrap();
     assert_eq!(owner.meta().finalizers, ["example.com/cleanup".into()] as [Box<str>; 1]);
 }
 

@@ -3,13 +3,14 @@
 mod plan;
 
 use crate::claim::{adoption, claim};
+use crate::objects::{controlled_by, controller_reference};
 use crate::runtime::{Key, ObservedWrites};
-use crate::views::{controlled_by, controller_reference};
 use plan::{Latest, latest, new_revision, sort};
 pub(crate) use plan::{Revision, data};
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, DeleteOptions, Informer, Patch, Target, WriteOptions, typed};
+use skep_client::{Client, DeleteOptions, Informer, Patch, Target, WriteOptions, typed};
 use skep_object::{LabelSelector, Object, Status};
+use skep_views::collections::CONTROLLER_REVISIONS;
 use std::sync::Arc;
 
 /// Maximum number of name collisions in one attempt; more than one is very unlikely.
@@ -45,17 +46,17 @@ pub(crate) struct History {
     writes: ObservedWrites,
 }
 
-fn collection() -> Collection {
-    Collection::of("apps", "v1", "controllerrevisions")
-}
-
 fn target(key: &Key, name: &str) -> Target {
-    collection().item(&key.namespace, name)
+    CONTROLLER_REVISIONS.item(&key.namespace, name)
 }
 
 impl History {
     pub(crate) fn new(client: Arc<dyn Client>, context: &crate::Context) -> Self {
-        History { client, revisions: context.informers.of(&collection()), writes: ObservedWrites::default() }
+        History {
+            client,
+            revisions: context.informers.of(&CONTROLLER_REVISIONS),
+            writes: ObservedWrites::default(),
+        }
     }
 
     /// Whether the informer has seen all writes for this key.
@@ -111,7 +112,7 @@ impl History {
         number: i64,
         collisions: &mut i64,
     ) -> Result<Revision, Status> {
-        let within = collection().within(&*key.namespace);
+        let within = CONTROLLER_REVISIONS.within(&*key.namespace);
         let last = owner.collisions.saturating_add(MAX_COLLISIONS);
         loop {
             let body = new_revision(owner, number, *collisions);

@@ -2,7 +2,7 @@
 
 use super::Owner;
 use crate::deployment::template_hash;
-use crate::views::{PodMeta, controller_reference};
+use crate::objects::{ObjectMeta, controller_reference};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -13,7 +13,7 @@ const PREFIX_MAX: usize = 223;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Revision {
-    pub(crate) metadata: PodMeta,
+    pub(crate) metadata: ObjectMeta,
     /// The patch that restores its template.
     pub(crate) data: Value,
     /// Its number; the highest is the current one.

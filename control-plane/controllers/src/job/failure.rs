@@ -3,13 +3,15 @@
 use super::model::{
     ExitCodes, INDEX_FAILURES, INDEX_IGNORED, Job, SuccessPolicy, annotation_count, ended_at, tracked,
 };
-use crate::views::{ContainerStatus, Pod};
 use jiff::Timestamp;
+use skep_base::Backoff;
 use skep_object::indexes::Indexes;
+use skep_views::pod::ContainerStatus;
+use skep_views::{PodObject, PodPhase};
 use std::time::Duration;
 
-/// Minimum and maximum backoff before a failed pod is replaced.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+/// Backoff before a failed pod is replaced.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 /// The number of consecutive failures from which the backoff has its maximum.
 const MAX_FAILURES: usize = 7;
 
@@ -27,7 +29,7 @@ pub(super) enum FailureAction {
 }
 
 /// Applies the first matching rule of the pod failure policy.
-pub(super) fn failure_action(job: &Job, pod: &Pod) -> FailureAction {
+pub(super) fn failure_action(job: &Job, pod: &PodObject) -> FailureAction {
     let rules = job.spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
     for (at, rule) in rules.enumerate() {
         let pod_name = format!("{}/{}", pod.meta().namespace, pod.meta().name);
@@ -41,7 +43,7 @@ pub(super) fn failure_action(job: &Job, pod: &Pod) -> FailureAction {
             let known = |kind: &str, status: &str| {
                 rule.on_pod_conditions.iter().any(|p| p.kind == kind && p.status == status)
             };
-            let found = pod.status.conditions.iter().find(|c| known(&c.kind, &c.status));
+            let found = pod.status.conditions.iter().find(|c| known(&c.kind, c.status.as_str()));
             found.map(|c| format!("Pod {pod_name} has condition {}", c.kind))
         };
         match (why, rule.action.as_str()) {
@@ -59,14 +61,14 @@ pub(super) fn failure_action(job: &Job, pod: &Pod) -> FailureAction {
 
 fn exit_matches(codes: &ExitCodes, container: &ContainerStatus) -> Option<i64> {
     let code = container.state.terminated.as_ref()?.exit_code;
-    let container_matches = codes.container_name.as_ref().is_none_or(|name| *name == container.name);
+    let container_matches = codes.container_name.as_ref().is_none_or(|name| container.name == **name);
     let listed = codes.values.contains(&code);
     let operator_matches = if codes.operator == "In" { listed } else { !listed };
     (container_matches && code != 0 && operator_matches).then_some(code)
 }
 
 /// Whether this failed pod makes its index fail.
-pub(super) fn fails_index(job: &Job, pod: &Pod) -> bool {
+pub(super) fn fails_index(job: &Job, pod: &PodObject) -> bool {
     let Some(limit) = job.spec.backoff_limit_per_index else { return false };
     match failure_action(job, pod) {
         FailureAction::FailIndex => true,
@@ -76,7 +78,7 @@ pub(super) fn fails_index(job: &Job, pod: &Pod) -> bool {
 }
 
 /// The failure counts for the annotations of a failed pod's replacement.
-pub(super) fn failure_counts(job: &Job, before: Option<&Pod>) -> (i64, i64) {
+pub(super) fn failure_counts(job: &Job, before: Option<&PodObject>) -> (i64, i64) {
     let Some(pod) = before else { return (0, 0) };
     let ignored = i64::from(failure_action(job, pod) == FailureAction::Ignore);
     (annotation_count(pod, INDEX_FAILURES) + 1 - ignored, annotation_count(pod, INDEX_IGNORED) + ignored)
@@ -85,8 +87,7 @@ pub(super) fn failure_counts(job: &Job, before: Option<&Pod>) -> (i64, i64) {
 /// The remaining backoff after this number of consecutive failures.
 fn remaining(failures: usize, last: Option<Timestamp>, now: Timestamp) -> Duration {
     let (Some(last), Some(doublings)) = (last, failures.checked_sub(1)) else { return Duration::ZERO };
-    let factor = 2u32.saturating_pow(u32::try_from(doublings).unwrap_or(u32::MAX));
-    let wait = BACKOFF.0.saturating_mul(factor).min(BACKOFF.1);
+    let wait = BACKOFF.delay(u32::try_from(doublings).unwrap_or(u32::MAX));
     let since = now.duration_since(last);
     if since.is_negative() { wait } else { wait.saturating_sub(since.unsigned_abs()) }
 }
@@ -106,15 +107,15 @@ pub(super) struct Failures {
 
 impl Failures {
     /// Adds the pods that have ended.
-    pub(super) fn update(&mut self, job: &Job, pods: &[&Pod]) {
+    pub(super) fn update(&mut self, job: &Job, pods: &[&PodObject]) {
         if self.job != job.metadata.uid {
             *self = Failures { job: job.metadata.uid.clone(), ..Failures::default() };
         }
-        let succeeded = pods.iter().filter(|p| p.status.phase == "Succeeded");
+        let succeeded = pods.iter().filter(|p| p.status.phase == PodPhase::Succeeded);
         self.last_success = self.last_success.max(succeeded.filter_map(|p| ended_at(p)).max());
         // The controller removes the finalizers of pods before it deletes them, for instance those of a suspended Job.
-        let is_failure = |p: &Pod| job.counts_as_failed(p) && (tracked(p) || !p.meta().deleting());
-        let is_known = |p: &Pod| self.pods.iter().any(|(_, uid)| *uid == p.meta().uid);
+        let is_failure = |p: &PodObject| job.counts_as_failed(p) && (tracked(p) || !p.meta().deleting());
+        let is_known = |p: &PodObject| self.pods.iter().any(|(_, uid)| *uid == p.meta().uid);
         let new = pods.iter().filter(|p| is_failure(p) && !is_known(p));
         let new: Vec<_> = new.filter_map(|p| Some((ended_at(p)?, p.meta().uid.clone()))).collect();
         self.pods.extend(new);
@@ -132,7 +133,7 @@ impl Failures {
 }
 
 /// The remaining backoff of an index after this pod failed.
-pub(super) fn index_backoff(pod: &Pod, now: Timestamp) -> Duration {
+pub(super) fn index_backoff(pod: &PodObject, now: Timestamp) -> Duration {
     let failures = annotation_count(pod, INDEX_FAILURES) + annotation_count(pod, INDEX_IGNORED) + 1;
     remaining(usize::try_from(failures).unwrap_or(1), ended_at(pod), now)
 }

@@ -7,13 +7,13 @@ mod plan;
 pub(crate) mod ttl;
 
 use crate::Context;
+use crate::objects::{controller_reference, reference};
 use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
 };
 use crate::selectors::{Selectors, selector};
-use crate::views::{controller_reference, reference};
 use failure::Failures;
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -21,8 +21,10 @@ use model::{FINALIZER, Job};
 use parking_lot::Mutex;
 use plan::{Input, Plan, plan};
 use serde_json::{Value, json};
-use skep_client::{Collection, Informer, WriteOptions, typed};
+use skep_client::{Informer, WriteOptions, typed};
 use skep_object::{LabelSelector, Object, Status};
+use skep_views::View;
+use skep_views::collections::JOBS;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -39,10 +41,6 @@ struct Controller {
     failures: Mutex<HashMap<Key, Failures>>,
 }
 
-fn jobs() -> Collection {
-    Collection::of("batch", "v1", "jobs")
-}
-
 /// A patch that removes the tracking finalizer.
 fn without_finalizer() -> Value {
     json!({"metadata": {"$deleteFromPrimitiveList/finalizers": [FINALIZER]}})
@@ -51,7 +49,7 @@ fn without_finalizer() -> Value {
 /// Starts the controller, and the one for orphaned pods.
 pub(crate) fn start(context: &Context) {
     let controller = Arc::new(Controller {
-        jobs: context.informers.of(&jobs()),
+        jobs: context.informers.of(&JOBS),
         pods: context.informers.pods.clone(),
         by_owner: context.pods.clone(),
         writer: PodWriter::new(context.client("job-controller"), "job-controller"),
@@ -78,10 +76,11 @@ impl Controller {
         }
         let known = self.failures.lock().remove(key).unwrap_or_default();
         let Some(object) = self.jobs.get(&key.namespace, &key.name) else { return Ok(None) };
-        let job: Job = typed::decode(&object)?;
-        if job.managed_externally() || job.finished().is_some() {
+        let view = skep_views::Job::of(&object);
+        if view.managed_externally() || view.finished().is_some() {
             return Ok(None);
         }
+        let job: Job = typed::decode(&object)?;
         let Some(selector) = LabelSelector::from_structure(Some(&job.spec.selector)) else { return Ok(None) };
         let members = self.by_owner.candidates(&key.namespace, &job.metadata.uid, &selector);
         let mut tree = object.value();
@@ -164,7 +163,7 @@ impl Controller {
             return Ok(());
         }
         tree["status"] = status.clone();
-        let target = jobs().item(&key.namespace, &key.name).sub("status");
+        let target = JOBS.item(&key.namespace, &key.name).sub("status");
         match self.writer.client.update(&target, tree.clone(), &WriteOptions::default()).await {
             Ok(job) => {
                 self.writes.record(key, job.revision());

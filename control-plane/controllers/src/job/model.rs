@@ -1,10 +1,11 @@
 //! The fields that the Job controller reads of Jobs and their pods.
 
-use crate::views::{Condition, ContainerStatus, Pod};
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 use skep_object::Meta;
+use skep_views::pod::ContainerStatus;
+use skep_views::{Condition, ConditionStatus, PodObject, PodPhase};
 
 /// Finalizer that keeps a pod until the Job's status has counted it.
 pub(super) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -13,8 +14,6 @@ pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// Annotations with the number of earlier failures of the index, and of those that the failure policy ignored.
 pub(super) const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 pub(super) const INDEX_IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-/// The value of `managedBy` for this controller.
-const OWN_NAME: &str = "kubernetes.io/job-controller";
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -38,10 +37,8 @@ pub(super) struct Spec {
     pub(super) pod_replacement_policy: String,
     pub(super) pod_failure_policy: Option<FailurePolicy>,
     pub(super) success_policy: Option<SuccessPolicy>,
-    pub(super) managed_by: Option<String>,
     pub(super) selector: Value,
     pub(super) template: Value,
-    pub(super) ttl_seconds_after_finished: Option<i64>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -113,17 +110,7 @@ impl Job {
 
     /// The condition of this type, if its status is `True`.
     pub(super) fn true_condition(&self, kind: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|c| c.kind == kind && c.status == "True")
-    }
-
-    /// The condition `Complete` or `Failed`, once the Job has finished.
-    pub(super) fn finished(&self) -> Option<&Condition> {
-        self.true_condition("Complete").or_else(|| self.true_condition("Failed"))
-    }
-
-    /// Whether another controller manages it.
-    pub(super) fn managed_externally(&self) -> bool {
-        self.spec.managed_by.as_deref().is_some_and(|name| name != OWN_NAME)
+        Condition::find(&self.status.conditions, kind, ConditionStatus::True)
     }
 
     /// Whether a terminating pod is replaced only after it has ended (`onlyReplaceFailedPods`).
@@ -132,35 +119,35 @@ impl Job {
     }
 
     /// Whether a pod counts as failed. A terminating pod does, unless it is replaced only after it has ended.
-    pub(super) fn counts_as_failed(&self, pod: &Pod) -> bool {
-        match pod.status.phase.as_str() {
-            "Failed" => true,
-            "Succeeded" => false,
+    pub(super) fn counts_as_failed(&self, pod: &PodObject) -> bool {
+        match pod.status.phase {
+            PodPhase::Failed => true,
+            PodPhase::Succeeded => false,
             _ => pod.meta().deleting() && !self.only_replace_failed_pods(),
         }
     }
 }
 
-pub(super) fn tracked(pod: &Pod) -> bool {
+pub(super) fn tracked(pod: &PodObject) -> bool {
     pod.meta().finalizers.iter().any(|f| &**f == FINALIZER)
 }
 
 /// The completion index of a pod.
-pub(super) fn index(pod: &Pod) -> Option<i64> {
+pub(super) fn index(pod: &PodObject) -> Option<i64> {
     pod.metadata.annotation(INDEX)?.parse::<i32>().ok().filter(|i| *i >= 0).map(i64::from)
 }
 
 /// A count in an annotation; 0 if it is missing or invalid.
-pub(super) fn annotation_count(pod: &Pod, annotation: &str) -> i64 {
+pub(super) fn annotation_count(pod: &PodObject, annotation: &str) -> i64 {
     let number = pod.metadata.annotation(annotation).and_then(|text| text.parse::<i32>().ok());
     number.map_or(0, i64::from).max(0)
 }
 
 /// When a pod ended: its last container's end, or else the best approximation.
-pub(super) fn ended_at(pod: &Pod) -> Option<Timestamp> {
+pub(super) fn ended_at(pod: &PodObject) -> Option<Timestamp> {
     let end = |c: &ContainerStatus| c.state.terminated.as_ref().and_then(|t| t.finished_at);
     let ends: Option<Vec<Timestamp>> = pod.status.container_statuses.iter().map(end).collect();
-    let unready = pod.status.conditions.iter().find(|c| c.kind == "Ready" && c.status == "False");
+    let unready = pod.condition("Ready", ConditionStatus::False);
     ends.and_then(|ends| ends.into_iter().max())
         .or_else(|| unready.and_then(|c| c.last_transition_time))
         .or_else(|| deletion_requested_at(pod))
@@ -168,7 +155,7 @@ pub(super) fn ended_at(pod: &Pod) -> Option<Timestamp> {
 }
 
 /// When the deletion of a pod was requested. Its `deletionTimestamp` is later by the grace period.
-fn deletion_requested_at(pod: &Pod) -> Option<Timestamp> {
+fn deletion_requested_at(pod: &PodObject) -> Option<Timestamp> {
     let deadline: Timestamp = pod.meta().deletion_timestamp.as_ref()?.parse().ok()?;
     let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
     deadline.checked_sub(SignedDuration::from_secs(grace)).ok()

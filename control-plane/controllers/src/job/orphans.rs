@@ -1,10 +1,11 @@
 //! Removes the tracking finalizer from pods that no Job counts, since it would prevent their deletion for ever.
 
-use super::model::{FINALIZER, Job};
+use super::model::FINALIZER;
 use super::{API_VERSION, Controller, KIND, without_finalizer};
 use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, work};
-use skep_client::{Change, typed};
+use skep_client::Change;
 use skep_object::Object;
+use skep_views::{Job, View};
 use std::sync::Arc;
 
 pub(super) fn start(controller: Arc<Controller>) {
@@ -37,7 +38,8 @@ fn ended(change: &Change) -> impl Iterator<Item = &Arc<Object>> {
 
 /// Whether a Job has finished, unless another controller counts its pods.
 fn has_finished(job: &Object) -> bool {
-    typed::decode::<Job>(job).is_ok_and(|job| !job.managed_externally() && job.finished().is_some())
+    let job = Job::of(job);
+    !job.managed_externally() && job.finished().is_some()
 }
 
 /// Whether a pod's Job is deleted or no longer counts its pods.
@@ -70,7 +72,6 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::job::jobs;
     use crate::podowners::PodsByOwner;
     use crate::podwriter::PodWriter;
     use crate::runtime::ObservedWrites;
@@ -78,6 +79,7 @@ mod tests {
     use parking_lot::Mutex;
     use serde_json::json;
     use skep_client::Informer;
+    use skep_views::collections::JOBS;
     use std::time::Duration;
 
     #[tokio::test]
@@ -87,7 +89,7 @@ mod tests {
         api.put("pods", pod(json!([FINALIZER])));
         let pods = api.informer("pods").await;
         let controller = Controller {
-            jobs: Informer::all(api.clone(), jobs()),
+            jobs: Informer::all(api.clone(), JOBS),
             by_owner: PodsByOwner::follow(&pods),
             pods,
             writer: PodWriter::new(api.clone(), "test"),

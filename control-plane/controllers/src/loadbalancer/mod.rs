@@ -7,14 +7,16 @@ mod plan;
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, work};
 use jiff::Timestamp;
-use model::{Cluster, MANAGER, Node, Service, nodes_of_endpoints};
+use model::{Cluster, MANAGER, Node, Service, nodes_of_endpoints, reported_ports};
 use parking_lot::Mutex;
 use plan::{Decision, Problem, plan};
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, Informer, Patch, Recorder, Reference, WriteOptions};
-use skep_object::load_balancer::{NodePorts, PORTS, read_ports, render_ports};
+use skep_client::{Client, Informer, Patch, Recorder, Reference, WriteOptions};
+use skep_object::load_balancer::{NodePorts, PORTS, render_ports};
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Object, Status};
+use skep_views::View;
+use skep_views::collections::{NODES, SERVICES};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -98,7 +100,7 @@ pub(crate) fn start(context: &Context) {
     let queue = Queue::default();
     let mode = controller.mode;
     enqueue(&controller.nodes, &queue, move |change| {
-        let nodes = change.new.iter().filter(|node| question(mode, &node.value()).is_some());
+        let nodes = change.new.iter().filter(|node| question(mode, node).is_some());
         nodes.map(|node| Key::of(node)).collect()
     });
     let known = controller.known.clone();
@@ -108,7 +110,7 @@ pub(crate) fn start(context: &Context) {
     if mode == LoadBalancer::Nodes {
         enqueue(&controller.nodes, &queue, move |change| {
             // Each time, all nodes are read.
-            if concerns(change, |node| Node::read(&node.value())) { all() } else { Vec::new() }
+            if concerns(change, Node::read) { all() } else { Vec::new() }
         });
         let known = controller.known.clone();
         enqueue(&controller.slices, &queue, move |change| {
@@ -125,8 +127,8 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// The change of a node's annotation with which it is asked for its ports, or not any more; `None` if it is right.
-fn question(mode: LoadBalancer, node: &Value) -> Option<Value> {
-    match (mode, read_ports(node)) {
+fn question(mode: LoadBalancer, node: &Object) -> Option<Value> {
+    match (mode, reported_ports(node)) {
         (LoadBalancer::Nodes, None) => Some(render_ports(&NodePorts::new()).into()),
         (LoadBalancer::Off, Some(_)) => Some(Value::Null),
         _ => None,
@@ -137,12 +139,12 @@ impl Controller {
     /// Asks a node which ports are free, or stops that.
     async fn ask(&self, name: &str) -> Outcome {
         let Some(node) = self.nodes.get("", name) else { return Ok(None) };
-        let Some(text) = question(self.mode, &node.value()) else { return Ok(None) };
+        let Some(text) = question(self.mode, &node) else { return Ok(None) };
         // The node may have answered since, so the version that was read is a precondition.
         let patch = Patch::Merge(json!({"metadata": {
             "resourceVersion": node.revision().to_string(), "annotations": {PORTS: text},
         }}));
-        let target = Collection::core("nodes").object(name);
+        let target = NODES.object(name);
         match self.client.patch(&target, &patch, &WriteOptions::default()).await {
             Err(status) if !status.is_not_found() => Err(status),
             _ => Ok(None),
@@ -187,11 +189,10 @@ impl Controller {
         let local = services.iter().filter(|(_, service)| service.is_balanced && service.is_local);
         let endpoints = local.map(|(key, _)| {
             let slices = self.slices.labelled(&key.namespace, SERVICE_NAME, &key.name);
-            let slices: Vec<Value> = slices.iter().map(|slice| slice.value()).collect();
-            (key.clone(), nodes_of_endpoints(&slices))
+            (key.clone(), nodes_of_endpoints(slices))
         });
         Cluster {
-            nodes: self.nodes.list().iter().filter_map(|node| Node::read(&node.value())).collect(),
+            nodes: self.nodes.list().iter().filter_map(|node| Node::read(node)).collect(),
             endpoints: endpoints.collect(),
         }
     }
@@ -200,7 +201,7 @@ impl Controller {
     fn report(&self, Decision { service, problem, .. }: &Decision) -> Option<Duration> {
         let problem = problem.as_ref()?;
         let object = self.services.get(&service.namespace, &service.name)?;
-        let created = object.value()["metadata"]["creationTimestamp"].as_str()?.parse::<Timestamp>().ok()?;
+        let created = skep_views::Service::of(&object).metadata.creation_timestamp?;
         let age = Duration::try_from(Timestamp::now().duration_since(created)).unwrap_or_default();
         let delay = problem.report_in(age)?;
         if !delay.is_zero() {
@@ -221,10 +222,7 @@ impl Controller {
             "metadata": {"resourceVersion": revision.to_string()},
             "status": {"loadBalancer": {"ingress": ingress}},
         }));
-        let target = Collection::core("services")
-            .within(key.namespace.as_str())
-            .object(key.name.as_str())
-            .sub("status");
+        let target = SERVICES.within(key.namespace.as_str()).object(key.name.as_str()).sub("status");
         let options = WriteOptions { field_manager: Some(MANAGER.to_owned()), ..WriteOptions::default() };
         match self.client.patch(&target, &patch, &options).await {
             Err(status) if !status.is_not_found() => Err(status),

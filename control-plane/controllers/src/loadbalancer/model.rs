@@ -2,9 +2,13 @@
 
 use crate::runtime::Key;
 use serde_json::Value;
+use skep_object::Object;
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
+use skep_views::json::{list, text};
+use skep_views::{ConditionStatus, EndpointSlice, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// The field manager of this controller's writes: who wrote the addresses of a Service is known from `managedFields`.
 pub(super) const MANAGER: &str = crate::LOAD_BALANCER;
@@ -40,14 +44,6 @@ pub(super) struct Service {
     pub(super) ingress: Ingress,
 }
 
-fn list<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
 impl Service {
     pub(super) fn read(object: &Value) -> Self {
         let node_port = |port: &Value| {
@@ -56,14 +52,14 @@ impl Service {
         };
         let health = object.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64);
         let health = health.filter(|number| *number != 0).map(|number| port_name(number, "TCP"));
-        let families = list(object, "/spec/ipFamilies").filter_map(Value::as_str).map(str::to_owned);
+        let families = list(object, "/spec/ipFamilies").iter().filter_map(Value::as_str).map(str::to_owned);
         Service {
             created: text(object, "/metadata/creationTimestamp").to_owned(),
             is_balanced: uses_default(object) && object.pointer("/metadata/deletionTimestamp").is_none(),
             is_local: text(object, "/spec/externalTrafficPolicy") == "Local",
             families: families.collect(),
             ports: ports_of(object),
-            node_ports: list(object, "/spec/ports").filter_map(node_port).chain(health).collect(),
+            node_ports: list(object, "/spec/ports").iter().filter_map(node_port).chain(health).collect(),
             ingress: ingress(object),
         }
     }
@@ -83,12 +79,12 @@ impl Service {
 }
 
 fn ingress(object: &Value) -> Ingress {
-    let mut addresses = list(object, "/status/loadBalancer/ingress").peekable();
+    let mut addresses = list(object, "/status/loadBalancer/ingress").iter().peekable();
     if addresses.peek().is_none() {
         return Ingress::None;
     }
     let owns = |entry: &&Value| entry.pointer("/fieldsV1/f:status/f:loadBalancer/f:ingress").is_some();
-    let mut owners = list(object, "/metadata/managedFields").filter(owns).peekable();
+    let mut owners = list(object, "/metadata/managedFields").iter().filter(owns).peekable();
     if owners.peek().is_none() || !owners.all(|entry| entry["manager"] == MANAGER) {
         return Ingress::Foreign;
     }
@@ -108,34 +104,37 @@ pub(super) struct Node {
 
 impl Node {
     /// Reads a Node object; `None` if load balancers must not use it.
-    pub(super) fn read(object: &Value) -> Option<Self> {
-        let is_ready = list(object, "/status/conditions")
-            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-        let is_excluded =
-            object.pointer("/metadata/labels").is_some_and(|labels| labels.get(EXCLUDED).is_some());
-        if is_excluded || object.pointer("/metadata/deletionTimestamp").is_some() {
+    pub(super) fn read(object: &Object) -> Option<Self> {
+        let meta = object.meta();
+        if meta.labels.contains_key(EXCLUDED) || meta.deleting() {
             return None;
         }
-        let of_type = |kind: &str| -> Vec<IpAddr> {
-            let all = list(object, "/status/addresses").filter(|address| address["type"] == kind);
-            let all = all.filter_map(|address| address["address"].as_str()?.parse::<IpAddr>().ok());
-            all.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()).collect()
-        };
+        let view = skep_views::Node::of(object);
         Some(Node {
-            name: text(object, "/metadata/name").to_owned(),
-            is_ready,
-            external: of_type("ExternalIP"),
-            internal: of_type("InternalIP"),
-            ports: read_ports(object).unwrap_or_default(),
+            name: meta.name.to_string(),
+            is_ready: view
+                .status
+                .conditions
+                .iter()
+                .any(|c| c.kind == "Ready" && c.status == ConditionStatus::True),
+            external: view.reachable_addresses("ExternalIP"),
+            internal: view.reachable_addresses("InternalIP"),
+            ports: reported_ports(object).unwrap_or_default(),
         })
     }
 }
 
+/// The ports that a node reports as free or used; `None` if it is not asked for them.
+pub(super) fn reported_ports(node: &Object) -> Option<NodePorts> {
+    read_ports(&skep_views::Node::of(node).metadata.annotated_tree())
+}
+
 /// The nodes with a ready endpoint in these EndpointSlices.
-pub(super) fn nodes_of_endpoints<'a>(slices: impl IntoIterator<Item = &'a Value>) -> BTreeSet<String> {
-    let endpoints = slices.into_iter().flat_map(|slice| list(slice, "/endpoints"));
-    let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
-    ready.filter_map(|endpoint| endpoint["nodeName"].as_str().map(str::to_owned)).collect()
+pub(super) fn nodes_of_endpoints(slices: impl IntoIterator<Item = Arc<Object>>) -> BTreeSet<String> {
+    let slices: Vec<_> = slices.into_iter().map(|slice| EndpointSlice::of(&slice)).collect();
+    let ready =
+        slices.iter().flat_map(|slice| &slice.endpoints).filter(|endpoint| endpoint.ready != Some(false));
+    ready.filter_map(|endpoint| endpoint.node_name.as_deref().map(str::to_owned)).collect()
 }
 
 /// What the plan sees of the cluster.
@@ -149,6 +148,7 @@ pub(super) struct Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::object_of;
     use serde_json::json;
 
     fn service(managers: &[&str]) -> Value {
@@ -187,11 +187,11 @@ mod tests {
     #[test]
     fn nodes_that_are_not_ready_or_excluded_are_not_used() {
         let node = |status: &str, label: &str| {
-            Node::read(&json!({"metadata": {"name": "n", "labels": {label: ""}}, "status": {
+            Node::read(&object_of(&json!({"metadata": {"name": "n", "labels": {label: ""}}, "status": {
                 "conditions": [{"type": "Ready", "status": status}],
                 "addresses": [{"type": "InternalIP", "address": "10.0.0.1"},
                     {"type": "InternalIP", "address": "127.0.0.1"},
-                    {"type": "ExternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "n"}]}}))
+                    {"type": "ExternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "n"}]}})))
         };
         let read = node("True", "a").unwrap();
         assert_eq!(read.internal, ["10.0.0.1".parse::<IpAddr>().unwrap()]);
@@ -205,7 +205,7 @@ mod tests {
         let endpoint = |node: &str, ready: Value| json!({"nodeName": node, "conditions": {"ready": ready}});
         let slice = json!({"endpoints": [endpoint("a", true.into()), endpoint("b", false.into()),
             endpoint("c", Value::Null), {"addresses": ["10.0.0.1"]}]});
-        assert_eq!(nodes_of_endpoints([&slice]), BTreeSet::from(["a".to_owned(), "c".to_owned()]));
-        assert_eq!(nodes_of_endpoints([&json!({"endpoints": null})]), BTreeSet::new());
+        assert_eq!(nodes_of_endpoints([object_of(&slice)]), BTreeSet::from(["a".to_owned(), "c".to_owned()]));
+        assert_eq!(nodes_of_endpoints([object_of(&json!({"endpoints": null}))]), BTreeSet::new());
     }
 }

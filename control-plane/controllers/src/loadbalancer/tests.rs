@@ -31,7 +31,7 @@ fn service(name: &str, created: &str) -> Value {
 }
 
 async fn ingress(api: &Arc<Api>, name: &str) -> Value {
-    let service = api.get(&Collection::core("services").within("d").object(name)).await.unwrap();
+    let service = api.get(&SERVICES.within("d").object(name)).await.unwrap();
     service.value()["status"]["loadBalancer"]["ingress"].clone()
 }
 
@@ -54,8 +54,8 @@ async fn nodes_are_asked_for_ports_only_while_their_addresses_are_assigned() {
     let api = Api::start();
     api.put("nodes", json!({"metadata": {"name": "n"}}));
     let ports = async || {
-        let node = api.get(&Collection::core("nodes").object("n")).await.unwrap();
-        read_ports(&node.value())
+        let node = api.get(&NODES.object("n")).await.unwrap();
+        reported_ports(&node)
     };
     let written = api.last("nodes");
     controller(&api, LoadBalancer::Off).await.ask("n").await.unwrap();

@@ -1,10 +1,11 @@
 //! The conditions of a namespace that is being deleted; pure functions.
 
 use crate::ManagedResource;
-use jiff::SignedDuration;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
 use skep_object::Object;
+use skep_object::conditions::{self, Condition};
+use skep_views::{Pod, View};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,22 +20,9 @@ pub(super) struct DeletionProgress {
     pub(super) errors: Vec<String>,
 }
 
-/// The fields read of an object that remains.
-#[derive(Deserialize)]
-struct ObjectView {
-    spec: Option<SpecView>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct SpecView {
-    termination_grace_period_seconds: Option<i64>,
-}
-
-/// The time that a pod has to end.
+/// The termination grace period of a pod; zero for other objects.
 fn grace_period(object: &Object) -> SignedDuration {
-    let spec = object.read::<ObjectView>().ok().and_then(|object| object.spec);
-    SignedDuration::from_secs(spec.and_then(|spec| spec.termination_grace_period_seconds).unwrap_or(0))
+    SignedDuration::from_secs(Pod::decode(object).spec.termination_grace_period_seconds)
 }
 
 /// Condition types with the reason and message while there is no problem.
@@ -114,53 +102,50 @@ impl DeletionProgress {
         }
     }
 
-    /// The new conditions; `None` if they are unchanged.
-    pub(super) fn conditions(&self, old: &[Value], now: &str) -> Option<Vec<Value>> {
-        let mut new = old.to_vec();
-        for (kind, reason, message) in CONDITIONS {
+    /// The namespace with the new conditions; `None` if they are unchanged.
+    pub(super) fn with_conditions(&self, namespace: &Value, now: Timestamp) -> Option<Value> {
+        let mut new = namespace.clone();
+        for &(kind, reason, message) in CONDITIONS {
             let (status, reason, message) = match self.problem(kind) {
                 Some((reason, message)) => ("True", reason, message),
-                None => ("False", *reason, (*message).to_owned()),
+                None => ("False", reason, message.to_owned()),
             };
-            let mut condition = json!({
-                "type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
-            });
-            match new.iter_mut().find(|known| known["type"] == *kind) {
-                Some(known) => {
-                    if known["status"] == status {
-                        condition["lastTransitionTime"] = known["lastTransitionTime"].clone();
-                    }
-                    *known = condition;
-                }
-                None => new.push(condition),
-            }
+            conditions::set(&mut new, &Condition { kind, status, reason, message }, now);
         }
-        (new != old).then_some(new)
+        (new != *namespace).then_some(new)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_client::Collection;
+    use serde_json::json;
     use skep_object::GroupVersionKind;
+    use skep_views::collections::PODS;
 
     fn of<'a>(conditions: &'a [Value], kind: &str) -> &'a Value {
         conditions.iter().find(|condition| condition["type"] == kind).unwrap()
     }
 
+    impl DeletionProgress {
+        fn conditions(&self, old: &[Value], now: &str) -> Option<Vec<Value>> {
+            let new = self.with_conditions(&json!({"status": {"conditions": old}}), now.parse().unwrap())?;
+            new["status"]["conditions"].as_array().cloned()
+        }
+    }
+
     #[test]
     fn without_problems_all_conditions_are_false() {
-        let first = DeletionProgress::default().conditions(&[], "t1").unwrap();
+        let first = DeletionProgress::default().conditions(&[], "2026-01-01T00:00:01Z").unwrap();
         assert_eq!(first.len(), 5);
         assert!(first.iter().all(|condition| condition["status"] == "False"));
-        assert_eq!(DeletionProgress::default().conditions(&first, "t2"), None);
+        assert_eq!(DeletionProgress::default().conditions(&first, "2026-01-01T00:00:02Z"), None);
     }
 
     #[test]
     fn objects_that_should_be_gone_are_errors() {
         let pods = ManagedResource {
-            collection: Collection::core("pods"),
+            collection: PODS,
             kind: GroupVersionKind::new("", "v1", "Pod"),
             namespaced: true,
         };
@@ -188,7 +173,7 @@ mod tests {
             finalizers: BTreeMap::from([("example.com/f".into(), 2)]),
             errors: vec!["b".into(), "a".into()],
         };
-        let first = progress(2).conditions(&[], "t1").unwrap();
+        let first = progress(2).conditions(&[], "2026-01-01T00:00:01Z").unwrap();
         assert_eq!(
             of(&first, "NamespaceContentRemaining")["message"],
             "Some resources are remaining: jobs.batch has 1 resource instances, pods. has 2 resource instances"
@@ -201,9 +186,9 @@ mod tests {
             of(&first, "NamespaceDeletionContentFailure")["message"],
             "Failed to delete all resource types, 2 remaining: a, b"
         );
-        let second = progress(1).conditions(&first, "t2").unwrap();
-        assert_eq!(of(&second, "NamespaceContentRemaining")["lastTransitionTime"], "t1");
-        let done = DeletionProgress::default().conditions(&second, "t3").unwrap();
-        assert_eq!(of(&done, "NamespaceContentRemaining")["lastTransitionTime"], "t3");
+        let second = progress(1).conditions(&first, "2026-01-01T00:00:02Z").unwrap();
+        assert_eq!(of(&second, "NamespaceContentRemaining")["lastTransitionTime"], "2026-01-01T00:00:01Z");
+        let done = DeletionProgress::default().conditions(&second, "2026-01-01T00:00:03Z").unwrap();
+        assert_eq!(of(&done, "NamespaceContentRemaining")["lastTransitionTime"], "2026-01-01T00:00:03Z");
     }
 }

@@ -9,8 +9,9 @@ use conditions::DeletionProgress;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_client::{Client, Collection, DeleteOptions, Informer, ListOptions, Propagation, WriteOptions};
-use skep_object::time::rfc3339;
 use skep_object::{Object, Reason, Status};
+use skep_views::collections::{NAMESPACES, PODS};
+use skep_views::json::texts;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,14 +48,14 @@ impl Controller {
             return Ok(None);
         }
         let tree = namespace.value();
-        if !finalizers(&tree).contains(&FINALIZER) {
+        if !texts(&tree, "/spec/finalizers").contains(&FINALIZER) {
             return Ok(None);
         }
         let resources = self.resources.borrow().clone();
         let (pods, others): (Vec<_>, Vec<_>) = resources
             .iter()
             .filter(|resource| resource.namespaced)
-            .partition(|resource| resource.collection == Collection::core("pods"));
+            .partition(|resource| resource.collection == PODS);
         let mut progress = DeletionProgress::default();
         let mut left = self.delete_content(&pods, &namespace, &mut progress).await;
         if left == 0 {
@@ -151,11 +152,8 @@ impl Controller {
         tree: &Value,
         progress: &DeletionProgress,
     ) -> Result<bool, Status> {
-        let old = tree.pointer("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
-        let Some(new) = progress.conditions(&old, &rfc3339(Timestamp::now())) else { return Ok(false) };
-        let mut tree = tree.clone();
-        tree["status"]["conditions"] = new.into();
-        let target = Collection::core("namespaces").object(name).sub("status");
+        let Some(tree) = progress.with_conditions(tree, Timestamp::now()) else { return Ok(false) };
+        let target = NAMESPACES.object(name).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             Err(status) if !status.is_not_found() => Err(status),
             _ => Ok(true),
@@ -163,10 +161,13 @@ impl Controller {
     }
 
     async fn finalize(&self, name: &str, mut tree: Value) -> Result<(), Status> {
-        let left: Vec<Value> =
-            finalizers(&tree).into_iter().filter(|f| *f != FINALIZER).map(Into::into).collect();
+        let left: Vec<Value> = texts(&tree, "/spec/finalizers")
+            .into_iter()
+            .filter(|f| *f != FINALIZER)
+            .map(Into::into)
+            .collect();
         tree["spec"]["finalizers"] = left.into();
-        let target = Collection::core("namespaces").object(name).sub("finalize");
+        let target = NAMESPACES.object(name).sub("finalize");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             Err(status) if !status.is_not_found() => Err(status),
             _ => Ok(()),
@@ -183,15 +184,6 @@ fn deleted_at(namespace: &Object) -> Option<Timestamp> {
 /// most a tenth later.
 fn retry_after(waited: Duration) -> Duration {
     (waited / 10).clamp(RETRY.0, RETRY.1)
-}
-
-fn finalizers(tree: &Value) -> Vec<&str> {
-    tree.pointer("/spec/finalizers")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .collect()
 }
 
 #[cfg(test)]

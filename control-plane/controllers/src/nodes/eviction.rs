@@ -5,64 +5,26 @@ use super::pods::{PodIndex, node_of};
 use super::taints::is_not_ready_taint;
 use super::uptime::Uptime;
 use crate::Context;
+use crate::objects::{reference, time};
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
-use crate::views::{Condition, PodMeta, reference, time};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::json;
-use skep_client::{
-    Change, Client, Collection, DeleteOptions, Informer, Patch, Recorder, WriteOptions, typed,
-};
+use skep_client::{Change, Client, DeleteOptions, Informer, Patch, Recorder, WriteOptions};
+use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::taint::{Taint, Toleration};
 use skep_object::{Meta, Status};
+use skep_views::collections::PODS;
+use skep_views::{ConditionStatus, Node, Pod, PodTolerations, View};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The fields read of a node.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Node {
-    spec: NodeSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeSpec {
-    taints: Option<Vec<Taint>>,
-}
-
-/// The fields read of a pod.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Pod {
-    metadata: PodMeta,
-    spec: PodSpec,
-    status: PodStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodSpec {
-    node_name: String,
-    tolerations: Option<Vec<Toleration>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodStatus {
-    conditions: Option<Vec<Condition>>,
-}
-
-impl Pod {
-    /// When it was bound to its node, or else created.
-    fn bound(&self) -> Option<Timestamp> {
-        let mut conditions = self.status.conditions.iter().flatten();
-        let scheduled = conditions.find(|c| c.kind == "PodScheduled" && c.status == "True");
-        scheduled.and_then(|c| c.last_transition_time).or(self.metadata.creation_timestamp)
-    }
+/// When a pod was bound to its node, or else created.
+fn bound_at(pod: &Pod) -> Option<Timestamp> {
+    let scheduled = pod.condition("PodScheduled", ConditionStatus::True);
+    scheduled.and_then(|c| c.last_transition_time).or(pod.metadata.creation_timestamp)
 }
 
 /// Reference times for the age of taints.
@@ -161,9 +123,9 @@ impl Controller {
     /// Queues the pods of a node whose taints have changed.
     fn node_changed(&self, change: &Change) -> Vec<Key> {
         let Some(name) = change.latest().map(|node| node.meta().name.clone()) else { return Vec::new() };
-        let taints = change.new.as_ref().and_then(|node| node.read::<Node>().ok()?.spec.taints);
-        let taints: Arc<[Taint]> =
-            taints.into_iter().flatten().filter(|taint| taint.effect == "NoExecute").collect();
+        let node = change.new.as_deref().map(Node::of);
+        let taints = node.iter().flat_map(|node| &node.spec.taints);
+        let taints: Arc<[Taint]> = taints.filter(|taint| taint.effect == "NoExecute").cloned().collect();
         let mut all = self.taints.lock();
         if all.get(&name).map_or(&[][..], |known| known) == &*taints {
             return Vec::new();
@@ -182,13 +144,13 @@ impl Controller {
         if object.meta().deleting() {
             return Ok(None);
         }
-        let pod: Pod = typed::decode(&object)?;
+        let pod = Pod::of(&object);
         let taints = self.taints.lock().get(&*pod.spec.node_name).cloned();
         let uid = object.meta().uid.to_string();
         let first = self.evictions.lock().get(&uid).copied();
         let after = taints.and_then(|taints| {
-            let times = self.times(pod.bound(), first);
-            eviction_delay(&taints, &pod.spec.tolerations.unwrap_or_default(), times)
+            let times = self.times(bound_at(&pod), first);
+            eviction_delay(&taints, &PodTolerations::of(&object).tolerations, times)
         });
         let about = reference("v1", "Pod", &object);
         match after {
@@ -238,9 +200,9 @@ pub(crate) async fn evict(
     reason: &str,
     message: &str,
 ) -> Result<(), Status> {
-    let target = Collection::core("pods").item(&meta.namespace, &meta.name);
+    let target = PODS.item(&meta.namespace, &meta.name);
     let mut condition = json!({
-        "type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
+        "type": DISRUPTION_TARGET, "status": "True", "reason": reason, "message": message,
         "lastTransitionTime": time(Timestamp::now()),
     });
     if meta.generation > 0 {
@@ -256,7 +218,7 @@ pub(crate) async fn evict(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, object_of};
     use skep_object::well_known::UNREACHABLE;
 
     fn toleration(value: serde_json::Value) -> Toleration {
@@ -315,8 +277,8 @@ mod tests {
                 json!({"type": "PodScheduled", "status": status, "lastTransitionTime": at(900).to_string()});
             let metadata = json!({"name": "a", "creationTimestamp": at(800).to_string()});
             let pod = json!({"metadata": metadata, "status": {"conditions": [condition]}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
-            let times = Times { bound: pod.bound(), ..after(1000) };
+            let pod = Pod::of(&object_of(&pod));
+            let times = Times { bound: bound_at(&pod), ..after(1000) };
             assert_eq!(delay(times), Some(Duration::from_secs(left)), "{status}");
         }
         // The clock of the server that bound the pod is ahead.

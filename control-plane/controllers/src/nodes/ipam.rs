@@ -4,9 +4,11 @@ use super::ranges::{Allocator, Ranges};
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
-use skep_client::{Change, Client, Collection, Informer, Patch, Recorder, WriteOptions};
+use serde_json::json;
+use skep_client::{Change, Client, Informer, Patch, Recorder, WriteOptions};
 use skep_object::Object;
+use skep_views::collections::NODES;
+use skep_views::{Node, View};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,15 +49,12 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// The pod CIDRs of a node.
-fn ranges_of(node: &Value) -> Vec<String> {
-    let list = node.pointer("/spec/podCIDRs").and_then(Value::as_array);
-    let mut all: Vec<String> =
-        list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    if all.is_empty() {
-        let one = node.pointer("/spec/podCIDR").and_then(Value::as_str).filter(|c| !c.is_empty());
-        all.extend(one.map(str::to_owned));
+fn ranges_of(node: &Object) -> Vec<String> {
+    let spec = &Node::of(node).spec;
+    if spec.pod_cidrs.is_empty() && !spec.pod_cidr.is_empty() {
+        return vec![spec.pod_cidr.to_string()];
     }
-    all
+    spec.pod_cidrs.iter().map(ToString::to_string).collect()
 }
 
 impl Controller {
@@ -71,13 +70,13 @@ impl Controller {
         }
     }
 
-    /// Whether a node has pod CIDRs, which are recorded. They are immutable, so each node is parsed once.
+    /// Whether a node has pod CIDRs. They are immutable, so they are recorded only once.
     fn has_ranges(&self, node: &Object) -> bool {
         let (name, uid) = (&node.meta().name, &node.meta().uid);
         if self.allocator.lock().has(name, uid) {
             return true;
         }
-        let ranges = ranges_of(&node.value());
+        let ranges = ranges_of(node);
         if ranges.is_empty() {
             return false;
         }
@@ -103,7 +102,7 @@ impl Controller {
         let uid = &node.meta().uid;
         let allocated = self.allocator.lock().allocate(&key.name, uid);
         let Some(ranges) = allocated else {
-            let about = crate::views::reference("v1", "Node", &node);
+            let about = crate::objects::reference("v1", "Node", &node);
             let message = format!(
                 "Node {} status is now: CIDRNotAvailable. --cluster-cidr is exhausted: delete the Nodes of removed machines",
                 key.name
@@ -115,7 +114,7 @@ impl Controller {
             "metadata": {"uid": uid, "resourceVersion": node.revision().to_string()},
             "spec": {"podCIDR": ranges.first(), "podCIDRs": ranges},
         });
-        let target = Collection::core("nodes").object(&*key.name);
+        let target = NODES.object(&*key.name);
         self.client.patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await?;
         self.allocator.lock().written(&key.name, uid);
         Ok(None)
@@ -125,9 +124,11 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::object_of;
 
     #[test]
     fn pod_cidrs_are_read_from_both_fields() {
+        let ranges_of = |node: &serde_json::Value| ranges_of(&object_of(node));
         let node = json!({"spec": {"podCIDR": "10.1.0.0/24", "podCIDRs": ["10.1.0.0/24", "fd00::/64"]}});
         assert_eq!(ranges_of(&node), ["10.1.0.0/24", "fd00::/64"]);
         assert_eq!(ranges_of(&json!({"spec": {"podCIDR": "10.1.0.0/24"}})), ["10.1.0.0/24"]);

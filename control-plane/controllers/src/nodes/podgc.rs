@@ -3,12 +3,14 @@
 
 use super::pods::{PodIndex, node_of};
 use crate::runtime::{Key, Queue, work};
-use crate::{Context, views};
-use serde_json::{Value, json};
-use skep_client::{Client, ClientExt, Collection, DeleteOptions, Informer, Patch, WriteOptions};
-use skep_object::conditions::is_ready;
+use crate::{Context, objects};
+use serde_json::json;
+use skep_client::{Client, ClientExt, DeleteOptions, Informer, Patch, WriteOptions};
+use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::well_known::OUT_OF_SERVICE;
 use skep_object::{Object, Status};
+use skep_views::collections::{NODES, PODS};
+use skep_views::{Node, Pod, View};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,9 +54,9 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// Whether a node is not ready and has the out-of-service taint, so that its pods cannot be running (KEP-2268).
-fn out_of_service(node: &Value) -> bool {
-    let taints = node.pointer("/spec/taints").and_then(Value::as_array);
-    !is_ready(node) && taints.into_iter().flatten().any(|taint| taint["key"] == OUT_OF_SERVICE)
+fn out_of_service(node: &Object) -> bool {
+    let node = Node::of(node);
+    !node.is_ready() && node.has_taint(OUT_OF_SERVICE)
 }
 
 /// The status written before a pod is deleted.
@@ -101,7 +103,7 @@ impl Controller {
     }
 
     fn is_out_of_service(&self, node: &str) -> bool {
-        self.nodes.get("", node).is_some_and(|node| out_of_service(&node.value()))
+        self.nodes.get("", node).is_some_and(|node| out_of_service(&node))
     }
 
     /// Forgets missing nodes without pods, so that a later node with the same name gets the full quarantine time.
@@ -120,7 +122,7 @@ impl Controller {
         if missing.entry(node.into()).or_insert_with(Instant::now).elapsed() < QUARANTINE {
             return Ok(false);
         }
-        Ok(self.client.find(&Collection::core("nodes").object(node)).await?.is_none())
+        Ok(self.client.find(&NODES.object(node)).await?.is_none())
     }
 
     /// Deletes a pod; an error is logged.
@@ -133,15 +135,14 @@ impl Controller {
 
     async fn remove(&self, pod: &Object, end: FinalStatus) -> Result<(), Status> {
         let meta = pod.meta();
-        let target = Collection::core("pods").item(&meta.namespace, &meta.name);
-        let finished = matches!(pod.value()["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-        if end != FinalStatus::Unchanged && !finished {
+        let target = PODS.item(&meta.namespace, &meta.name);
+        if end != FinalStatus::Unchanged && !Pod::of(pod).is_finished() {
             let mut status = json!({"phase": "Failed"});
             if end == FinalStatus::NodeGone {
                 status["conditions"] = json!([{
-                    "type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC",
+                    "type": DISRUPTION_TARGET, "status": "True", "reason": "DeletionByPodGC",
                     "message": "PodGC: node no longer exists",
-                    "lastTransitionTime": views::time(jiff::Timestamp::now()),
+                    "lastTransitionTime": objects::time(jiff::Timestamp::now()),
                 }]);
             }
             let patch = Patch::Strategic(json!({"metadata": {"uid": meta.uid}, "status": status}));
@@ -166,13 +167,13 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, object_of};
 
     #[test]
     fn a_node_is_out_of_service_only_with_the_taint_and_not_ready() {
         let node = |ready: &str, key: &str| {
-            json!({"spec": {"taints": [{"key": key, "effect": "NoExecute"}]},
-                "status": {"conditions": [{"type": "Ready", "status": ready}]}})
+            object_of(&json!({"spec": {"taints": [{"key": key, "effect": "NoExecute"}]},
+                "status": {"conditions": [{"type": "Ready", "status": ready}]}}))
         };
         assert!(out_of_service(&node("Unknown", OUT_OF_SERVICE)));
         assert!(!out_of_service(&node("True", OUT_OF_SERVICE)));
@@ -241,7 +242,7 @@ mod tests {
         // Like a finalizer, this leaves the pod to those who wait for its end.
         api.refuse("delete", "pods", "a");
         controller(&api).await.collect().await;
-        let pod = api.get(&Collection::core("pods").item("d", "a")).await.unwrap();
+        let pod = api.get(&PODS.item("d", "a")).await.unwrap();
         assert_eq!(pod.value()["status"]["phase"], "Failed");
     }
 }

@@ -1,64 +1,21 @@
-//! An index of pods by node and of finished pods, updated incrementally, since parsing all pods would block other tasks of the
+//! An index of pods by node and of finished pods, updated incrementally, since reading all pods would block other tasks of the
 //! process.
 
 use crate::runtime::Key;
+use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use skep_client::{Change, Informer};
 use skep_object::Object;
-use std::borrow::Cow;
+use skep_views::{Pod, PodPhase, View};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-/// The fields read of each version of a pod.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodView<'a> {
-    #[serde(borrow)]
-    metadata: Option<MetadataView<'a>>,
-    #[serde(borrow)]
-    spec: Option<SpecView<'a>>,
-    #[serde(borrow)]
-    status: Option<StatusView<'a>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct MetadataView<'a> {
-    #[serde(borrow)]
-    creation_timestamp: Cow<'a, str>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct SpecView<'a> {
-    #[serde(borrow)]
-    node_name: Cow<'a, str>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StatusView<'a> {
-    #[serde(borrow)]
-    phase: Cow<'a, str>,
-    #[serde(borrow)]
-    reason: Cow<'a, str>,
-}
-
-impl StatusView<'_> {
-    /// Whether the agent has ended the pod for lack of resources on its node.
-    fn is_evicted(&self) -> bool {
-        self.phase == "Failed" && self.reason == "Evicted"
-    }
-}
-
 /// The node of a pod, empty if it is unbound.
 pub(super) fn node_of(pod: &Object) -> Box<str> {
-    let view = pod.read::<PodView<'_>>().unwrap_or_default();
-    view.spec.unwrap_or_default().node_name.into()
+    Pod::of(pod).spec.node_name.as_str().into()
 }
 
-/// Whether a pod may have a node or have finished. Most new pods have not, and need not be parsed.
+/// Whether a pod may have a node or have finished. Other pods are not decoded, so they need no memory for a view.
 fn may_be_indexed(pod: &Object) -> bool {
     ["\"nodeName\"", "\"Succeeded\"", "\"Failed\""].iter().any(|text| pod.contains(text))
 }
@@ -67,7 +24,7 @@ fn may_be_indexed(pod: &Object) -> bool {
 struct Sets {
     on_node: HashMap<Box<str>, BTreeSet<Key>>,
     /// Whether they were not evicted, and their creation times, so that evicted pods come first, and then the oldest.
-    finished: BTreeSet<(bool, Box<str>, Key)>,
+    finished: BTreeSet<(bool, Option<Timestamp>, Key)>,
 }
 
 /// Pods by node, and finished pods.
@@ -84,22 +41,23 @@ impl PodIndex {
     }
 
     fn update(&self, change: &Change) {
+        if ![&change.old, &change.new].into_iter().flatten().any(|pod| may_be_indexed(pod)) {
+            return;
+        }
         let replaced =
             |old: &&Arc<Object>| change.new.as_ref().is_none_or(|new| new.meta().uid != old.meta().uid);
         if let Some(old) = change.old.as_ref().filter(replaced) {
             self.put(old, false);
         }
-        if let Some(new) = change.new.as_ref().filter(|new| change.old.is_some() || may_be_indexed(new)) {
+        if let Some(new) = &change.new {
             self.put(new, true);
         }
     }
 
     /// Adds or updates a pod, or removes it if it does not exist.
     fn put(&self, pod: &Object, exists: bool) {
-        let view = pod.read::<PodView<'_>>().unwrap_or_default();
-        let node: Box<str> = view.spec.unwrap_or_default().node_name.into();
-        let created: Box<str> = view.metadata.unwrap_or_default().creation_timestamp.into();
-        let status = view.status.unwrap_or_default();
+        let view = Pod::of(pod);
+        let (node, created) = (view.spec.node_name.as_str(), view.metadata.creation_timestamp);
         let key = Key::of(pod);
         let mut sets = self.0.lock();
         let mut entry = (false, created, key.clone());
@@ -108,19 +66,19 @@ impl PodIndex {
             entry.0 = is_other;
             sets.finished.remove(&entry);
         }
-        if exists && matches!(&*status.phase, "Succeeded" | "Failed") {
-            entry.0 = !status.is_evicted();
+        if exists && view.is_finished() {
+            entry.0 = !(view.status.phase == PodPhase::Failed && view.status.reason == "Evicted");
             sets.finished.insert(entry);
         }
         if node.is_empty() {
             return;
         }
         if exists {
-            sets.on_node.entry(node).or_default().insert(key);
-        } else if let Some(keys) = sets.on_node.get_mut(&node) {
+            sets.on_node.entry(node.into()).or_default().insert(key);
+        } else if let Some(keys) = sets.on_node.get_mut(node) {
             keys.remove(&key);
             if keys.is_empty() {
-                sets.on_node.remove(&node);
+                sets.on_node.remove(node);
             }
         }
     }

@@ -1,42 +1,25 @@
 //! Allocation of pod CIDRs from the cluster CIDR; no I/O.
 
+use skep_base::cidr::{self, IpNet};
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 /// A cluster CIDR that is divided into node CIDRs, such as `10.244.0.0/16` into `/24`s.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ranges {
-    base: u128,
-    v4: bool,
-    prefix: u8,
+    cluster: IpNet,
     node_prefix: u8,
 }
 
 /// Maximum number of node CIDRs in a cluster CIDR, as a power of two (`maxSubnets` of upstream's allocator).
 const MAX_SUBNETS_BITS: u8 = 16;
 
-/// Parses a CIDR into address, address length and prefix length.
-fn parse(cidr: &str) -> Option<(u128, u8, u8)> {
-    let (address, prefix) = cidr.split_once('/')?;
-    let prefix: u8 = prefix.parse().ok()?;
-    let (value, width) = match address.parse().ok()? {
-        IpAddr::V4(ip) => (u128::from(u32::from(ip)), 32),
-        IpAddr::V6(ip) => (u128::from(ip), 128),
-    };
-    (prefix <= width).then_some((value, width, prefix))
-}
-
-/// Clears the host bits.
-fn network(value: u128, width: u8, prefix: u8) -> u128 {
-    value & u128::MAX.checked_shl(u32::from(width - prefix)).unwrap_or(0)
-}
-
 impl Ranges {
     /// Parses a cluster CIDR; `None` if it is invalid, smaller than a node CIDR, or has more than 2^16 of them. `masks` are the
     /// prefix lengths of node CIDRs for IPv4 and IPv6.
     pub(super) fn parse(cidr: &str, masks: (u8, u8)) -> Option<Self> {
-        let (value, width, prefix) = parse(cidr)?;
+        let cluster = cidr::parse(cidr)?.trunc();
+        let (width, prefix) = (cluster.max_prefix_len(), cluster.prefix_len());
         let node_prefix = if width == 32 { masks.0 } else { masks.1 };
         if prefix == 0
             || prefix > node_prefix
@@ -45,14 +28,16 @@ impl Ranges {
         {
             return None;
         }
-        Some(Ranges { base: network(value, width, prefix), v4: width == 32, prefix, node_prefix })
+        Some(Ranges { cluster, node_prefix })
     }
 
     /// Parses a comma-separated list of cluster CIDRs, at most one per family; the first is the default family. The error says what is
     /// valid.
     pub(super) fn parse_all(cidrs: &str, masks: (u8, u8)) -> Result<Vec<Self>, String> {
         let all: Option<Vec<_>> = cidrs.split(',').map(|cidr| Self::parse(cidr.trim(), masks)).collect();
-        let families = |all: &[Self]| all.iter().map(|range| range.v4).collect::<BTreeSet<_>>().len();
+        let families = |all: &[Self]| {
+            all.iter().map(|range| range.cluster.max_prefix_len()).collect::<BTreeSet<_>>().len()
+        };
         all.filter(|all| families(all) == all.len()).ok_or_else(|| {
             format!(
                 "--cluster-cidr {cidrs:?} must be a range such as 10.244.0.0/16, or one of each IP family, and have room for 1 to {} nodes \
@@ -64,41 +49,30 @@ impl Ranges {
         })
     }
 
-    fn width(&self) -> u8 {
-        if self.v4 { 32 } else { 128 }
+    /// Number of host bits in a node CIDR.
+    fn host_bits(&self) -> u8 {
+        self.cluster.max_prefix_len() - self.node_prefix
     }
 
     /// Number of node CIDRs.
     fn count(&self) -> usize {
-        1 << (self.node_prefix - self.prefix)
+        1 << (self.node_prefix - self.cluster.prefix_len())
     }
 
     fn range(&self, n: usize) -> String {
-        let value =
-            self.base | (n as u128).checked_shl(u32::from(self.width() - self.node_prefix)).unwrap_or(0);
-        let ip = match u32::try_from(value) {
-            Ok(value) if self.v4 => IpAddr::V4(Ipv4Addr::from(value)),
-            _ => IpAddr::V6(Ipv6Addr::from(value)),
-        };
-        format!("{ip}/{}", self.node_prefix)
+        format!("{}/{}", cidr::nth(&self.cluster, (n as u128) << self.host_bits()), self.node_prefix)
     }
 
     /// Indexes of the node CIDRs that overlap another range, which may have been allocated with another size.
-    fn overlapping(&self, cidr: &str) -> Range<usize> {
-        let none = 0..0;
-        let Some((value, width, prefix)) = parse(cidr).filter(|(_, width, _)| *width == self.width()) else {
-            return none;
+    fn overlapping(&self, other: &str) -> Range<usize> {
+        let Some(other) = cidr::parse(other).filter(|other| cidr::overlap(&self.cluster, other)) else {
+            return 0..0;
         };
-        let shorter = prefix.min(self.prefix);
-        if network(value, width, shorter) != network(self.base, width, shorter) {
-            return none;
-        }
-        if prefix <= self.prefix {
+        if other.contains(&self.cluster) {
             return 0..self.count();
         }
-        let offset = network(value, width, prefix) - self.base;
-        let first = offset.checked_shr(u32::from(width - self.node_prefix)).unwrap_or(0) as usize;
-        first..first + (1 << self.node_prefix.saturating_sub(prefix))
+        let first = (cidr::offset(&self.cluster, other.network()).unwrap_or(0) >> self.host_bits()) as usize;
+        first..first + (1 << self.node_prefix.saturating_sub(other.prefix_len()))
     }
 }
 

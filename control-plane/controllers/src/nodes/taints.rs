@@ -1,20 +1,22 @@
 //! Taints of a node by its conditions; a pure function.
 
 use super::zones::Eviction;
-use crate::views::{self, Condition};
+use crate::objects;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::well_known;
 use skep_object::well_known::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
+use skep_views::json::{list, text};
+use skep_views::{ConditionStatus, NodeObject};
 
 /// Conditions with the status and key of the `NoSchedule` taint that they cause.
-const TAINTS: &[(&str, &str, &str)] = &[
-    ("Ready", "False", NOT_READY),
-    ("Ready", "Unknown", UNREACHABLE),
-    ("MemoryPressure", "True", well_known::MEMORY_PRESSURE),
-    ("DiskPressure", "True", well_known::DISK_PRESSURE),
-    ("PIDPressure", "True", well_known::PID_PRESSURE),
-    ("NetworkUnavailable", "True", well_known::NETWORK_UNAVAILABLE),
+const TAINTS: &[(&str, ConditionStatus, &str)] = &[
+    ("Ready", ConditionStatus::False, NOT_READY),
+    ("Ready", ConditionStatus::Unknown, UNREACHABLE),
+    ("MemoryPressure", ConditionStatus::True, well_known::MEMORY_PRESSURE),
+    ("DiskPressure", ConditionStatus::True, well_known::DISK_PRESSURE),
+    ("PIDPressure", ConditionStatus::True, well_known::PID_PRESSURE),
+    ("NetworkUnavailable", ConditionStatus::True, well_known::NETWORK_UNAVAILABLE),
 ];
 
 /// Whether this is a taint of a node that is not ready, which evicts its pods.
@@ -23,60 +25,50 @@ pub(super) fn is_not_ready_taint(key: &str, effect: &str) -> bool {
 }
 
 /// The taints of a node by its conditions and `spec.unschedulable`; others are kept. `None` if they are unchanged.
-pub(super) fn taints(node: &Value, eviction: Eviction, now: Timestamp) -> Option<Value> {
-    let conditions: Vec<Condition> = node
-        .pointer("/status/conditions")
-        .and_then(|c| serde_json::from_value(c.clone()).ok())
-        .unwrap_or_default();
-    let status = |kind: &str| conditions.iter().find(|c| c.kind == kind).map(|c| c.status.as_str());
-    let present = node.pointer("/spec/taints").and_then(Value::as_array).cloned().unwrap_or_default();
-    let parts = |taint: &Value| {
-        let part = |key: &str| taint[key].as_str().unwrap_or_default().to_owned();
-        (part("key"), part("effect"))
-    };
-    let evicting = present.iter().find(|taint| {
-        let (key, effect) = parts(taint);
-        is_not_ready_taint(&key, &effect)
-    });
-    let evict = eviction == Eviction::Now || (eviction == Eviction::Undecided && evicting.is_some());
-    // A change between "not ready" and "unreachable" keeps `timeAdded`, from which the `tolerationSeconds` of pods count.
-    let since = evicting.map(|taint| taint["timeAdded"].clone()).filter(Value::is_string);
+pub(super) fn taints(node: &NodeObject, eviction: Eviction, now: Timestamp) -> Option<Value> {
+    let present = &node.spec.taints;
+    let is_evicting = present.iter().any(|taint| is_not_ready_taint(&taint.key, &taint.effect));
+    let evict = eviction == Eviction::Now || (eviction == Eviction::Undecided && is_evicting);
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     for (kind, when, key) in TAINTS {
-        if status(kind) == Some(when) {
+        if node.condition(kind) == Some(*when) {
             wanted.push((key, "NoSchedule"));
             if *kind == "Ready" && evict {
                 wanted.push((key, "NoExecute"));
             }
         }
     }
-    if node.pointer("/spec/unschedulable") == Some(&Value::Bool(true)) {
+    if node.spec.unschedulable {
         wanted.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    let ours = |key: &str| key == UNSCHEDULABLE || TAINTS.iter().any(|t| t.2 == key);
-    let mut out: Vec<Value> = present
-        .iter()
-        .filter(|taint| {
-            let (key, effect) = parts(taint);
-            // A node that has not reported yet keeps its initial taint.
-            !ours(&key)
-                || wanted.contains(&(&key, &effect))
-                || (key == NOT_READY && status("Ready").is_none())
-        })
-        .cloned()
-        .collect();
-    for (key, effect) in wanted {
-        if !out.iter().any(|taint| taint["key"] == key && taint["effect"] == effect) {
-            let added = since.clone().filter(|_| effect == "NoExecute").unwrap_or_else(|| views::time(now));
-            out.push(json!({"key": key, "effect": effect, "timeAdded": added}));
-        }
+    let is_kept = |key: &str, effect: &str| {
+        let is_ours = key == UNSCHEDULABLE || TAINTS.iter().any(|t| t.2 == key);
+        // A node that has not reported yet keeps its initial taint.
+        !is_ours || wanted.contains(&(key, effect)) || (key == NOT_READY && node.condition("Ready").is_none())
+    };
+    let has = |key: &str, effect: &str| present.iter().any(|t| t.key == key && t.effect == effect);
+    let missing: Vec<_> = wanted.iter().filter(|(key, effect)| !has(key, effect)).collect();
+    if missing.is_empty() && present.iter().all(|taint| is_kept(&taint.key, &taint.effect)) {
+        return None;
     }
-    (out != present).then(|| out.into())
+    let tree = node.object.value();
+    let stored = list(&tree, "/spec/taints");
+    // A change between "not ready" and "unreachable" keeps `timeAdded`, from which the `tolerationSeconds` of pods count.
+    let evicting =
+        stored.iter().find(|taint| is_not_ready_taint(text(taint, "/key"), text(taint, "/effect")));
+    let since = evicting.map(|taint| taint["timeAdded"].clone()).filter(Value::is_string);
+    let kept = stored.iter().filter(|taint| is_kept(text(taint, "/key"), text(taint, "/effect")));
+    let added = missing.into_iter().map(|&(key, effect)| {
+        let added = since.clone().filter(|_| effect == "NoExecute").unwrap_or_else(|| objects::time(now));
+        json!({"key": key, "effect": effect, "timeAdded": added})
+    });
+    Some(kept.cloned().chain(added).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::decoded;
 
     fn node(ready: Option<&str>, taints: Value, unschedulable: bool) -> Value {
         let conditions: Vec<Value> = ready.iter().map(|s| json!({"type": "Ready", "status": s})).collect();
@@ -84,7 +76,7 @@ mod tests {
     }
 
     fn keys(node: &Value, eviction: Eviction) -> Option<Vec<String>> {
-        let list = taints(node, eviction, Timestamp::UNIX_EPOCH)?;
+        let list = taints(&decoded(node), eviction, Timestamp::UNIX_EPOCH)?;
         let text = |taint: &Value| {
             format!("{}:{}", taint["key"].as_str().unwrap(), taint["effect"].as_str().unwrap())
         };
@@ -117,7 +109,7 @@ mod tests {
         assert_eq!(keys(&silent, Eviction::Undecided).unwrap(), [schedule]);
         assert_eq!(keys(&silent, Eviction::Now).unwrap(), [schedule, execute]);
         let mut tainted = silent.clone();
-        tainted["spec"]["taints"] = taints(&silent, Eviction::Now, Timestamp::UNIX_EPOCH).unwrap();
+        tainted["spec"]["taints"] = taints(&decoded(&silent), Eviction::Now, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(keys(&tainted, Eviction::Undecided), None, "kept after a restart");
         assert_eq!(keys(&tainted, Eviction::Stopped).unwrap(), [schedule]);
         tainted["status"]["conditions"][0]["status"] = "True".into();
@@ -130,7 +122,7 @@ mod tests {
         let taint = json!({"key": UNREACHABLE, "effect": "NoExecute", "timeAdded": since});
         let changed = node(Some("False"), json!([taint]), false);
         let now = "2026-01-01T00:04:00Z".parse().unwrap();
-        let taints = taints(&changed, Eviction::Now, now).unwrap();
+        let taints = taints(&decoded(&changed), Eviction::Now, now).unwrap();
         let of =
             |effect: &str| taints.as_array().unwrap().iter().find(|t| t["effect"] == effect).unwrap().clone();
         assert_eq!(of("NoExecute"), json!({"key": NOT_READY, "effect": "NoExecute", "timeAdded": since}));

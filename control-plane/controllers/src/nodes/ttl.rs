@@ -4,10 +4,10 @@
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, work};
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::json;
-use skep_client::{Change, Client, Collection, Informer, Patch, WriteOptions};
-use std::collections::HashMap;
+use skep_client::{Change, Client, Informer, Patch, WriteOptions};
+use skep_views::collections::NODES;
+use skep_views::{Node, View};
 use std::sync::Arc;
 
 const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
@@ -25,19 +25,6 @@ fn next_step(mut step: usize, nodes: usize) -> usize {
         step -= 1;
     }
     step
-}
-
-/// The fields read of each version of a node.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeView {
-    metadata: MetadataView,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct MetadataView {
-    annotations: Option<HashMap<String, String>>,
 }
 
 struct Controller {
@@ -65,11 +52,9 @@ impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
         let Some(node) = self.nodes.get("", &key.name) else { return Ok(None) };
         let wanted = STEPS[*self.step.lock()].2.to_string();
-        let annotations =
-            node.read::<NodeView>().unwrap_or_default().metadata.annotations.unwrap_or_default();
-        if annotations.get(ANNOTATION) != Some(&wanted) {
+        if Node::of(&node).metadata.annotation(ANNOTATION) != Some(wanted.as_str()) {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: wanted}}}));
-            let target = Collection::core("nodes").object(key.name.as_str());
+            let target = NODES.object(key.name.as_str());
             match self.client.patch(&target, &patch, &WriteOptions::default()).await {
                 Err(status) if !status.is_not_found() => return Err(status),
                 _ => {}
@@ -138,7 +123,7 @@ mod tests {
             queue: Queue::default(),
         };
         controller.reconcile(&Key::new("", "n1")).await.unwrap();
-        let node = api.get(&Collection::core("nodes").object("n1")).await.unwrap().value();
+        let node = api.get(&NODES.object("n1")).await.unwrap().value();
         assert_eq!(node["metadata"]["annotations"], json!({"a": "b", ANNOTATION: "30"}));
     }
 }

@@ -6,7 +6,8 @@ mod plan;
 use crate::Context;
 use crate::runtime::{self, Key, Outcome, Queue};
 use serde_json::Value;
-use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
+use skep_client::{Client, Informer, Patch, WriteOptions};
+use skep_views::collections::VALIDATING_ADMISSION_POLICIES;
 use std::fmt;
 use std::sync::Arc;
 
@@ -35,10 +36,6 @@ impl fmt::Debug for PolicyChecker {
     }
 }
 
-fn policies() -> Collection {
-    Collection::of("admissionregistration.k8s.io", "v1", "validatingadmissionpolicies")
-}
-
 struct Controller {
     client: Arc<dyn Client>,
     policies: Informer,
@@ -53,7 +50,7 @@ impl Controller {
             return Ok(None);
         }
         let patch = Patch::Apply(plan::with_warnings(&policy, (self.checker.0)(&policy)));
-        let target = policies().object(&*key.name).sub("status");
+        let target = VALIDATING_ADMISSION_POLICIES.object(&*key.name).sub("status");
         let options =
             WriteOptions { field_manager: Some(MANAGER.into()), force: true, ..WriteOptions::default() };
         match self.client.patch(&target, &patch, &options).await {
@@ -66,7 +63,7 @@ impl Controller {
 pub(crate) fn start(context: &Context) {
     let controller = Arc::new(Controller {
         client: context.client(NAME),
-        policies: context.informers.of(&policies()),
+        policies: context.informers.of(&VALIDATING_ADMISSION_POLICIES),
         checker: context.config.policy_checker.clone(),
     });
     let queue = Queue::default();
@@ -95,7 +92,7 @@ mod tests {
             checker: PolicyChecker::new(move |_| warnings.clone()),
         };
         controller.reconcile(&Key::new("", "p")).await.unwrap();
-        let policy = api.get(&policies().object("p")).await.unwrap().value();
+        let policy = api.get(&VALIDATING_ADMISSION_POLICIES.object("p")).await.unwrap().value();
         let status = json!({"observedGeneration": 2, "typeChecking": {"expressionWarnings": [warning]}});
         assert_eq!(policy["status"], status);
         assert_eq!(controller.reconcile(&Key::new("", "deleted")).await, Ok(None));

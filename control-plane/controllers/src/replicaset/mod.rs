@@ -3,24 +3,26 @@
 pub(crate) mod plan;
 
 use crate::Context;
+use crate::objects::{self, controlled_by, controller_reference, reference};
 use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
 use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work};
 use crate::selectors::Selectors;
-use crate::views::{self, controlled_by, controller_reference, reference};
 use jiff::Timestamp;
 pub(crate) use plan::pod_from;
 use plan::{Input, Plan, Spec, plan};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, WriteOptions};
 use skep_object::{LabelSelector, Meta, Object, Status};
+use skep_views::collections::{REPLICA_SETS, REPLICATION_CONTROLLERS};
+use skep_views::{PodObject, View, Workload};
 use std::sync::Arc;
 
 /// The differences between the two kinds.
 struct Kind {
     api_version: &'static str,
     name: &'static str,
-    plural: &'static str,
+    collection: Collection,
     controller: &'static str,
     selector: fn(&Value) -> Option<LabelSelector>,
     /// Whether the status has `terminatingReplicas`.
@@ -30,7 +32,7 @@ struct Kind {
 static REPLICA_SET: Kind = Kind {
     api_version: "apps/v1",
     name: "ReplicaSet",
-    plural: "replicasets",
+    collection: REPLICA_SETS,
     controller: "replicaset-controller",
     selector: |selector| LabelSelector::from_structure(Some(selector)),
     reports_terminating: true,
@@ -39,20 +41,11 @@ static REPLICA_SET: Kind = Kind {
 static REPLICATION_CONTROLLER: Kind = Kind {
     api_version: "v1",
     name: "ReplicationController",
-    plural: "replicationcontrollers",
+    collection: REPLICATION_CONTROLLERS,
     controller: "replication-controller",
     selector: |labels| LabelSelector::from_structure(Some(&json!({"matchLabels": labels}))),
     reports_terminating: false,
 };
-
-impl Kind {
-    fn collection(&self) -> Collection {
-        match self.api_version.split_once('/') {
-            Some((group, version)) => Collection::of(group, version, self.plural),
-            None => Collection::core(self.plural),
-        }
-    }
-}
 
 struct Controller {
     kind: &'static Kind,
@@ -79,16 +72,15 @@ fn start_for(kind: &'static Kind, context: &Context) {
         kind,
         pod: PodWriter::new(client.clone(), kind.controller),
         client,
-        sets: context.informers.of(&kind.collection()),
+        sets: context.informers.of(&kind.collection),
         pods: context.informers.pods.clone(),
         by_owner: context.pods.clone(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.sets, &queue);
     enqueue_controllers(&controller.pods, &queue, kind.name);
-    let selectors = Selectors::follow(&controller.sets, move |set| {
-        (kind.selector)(set.value().pointer("/spec/selector").unwrap_or(&Value::Null))
-    });
+    let selectors =
+        Selectors::follow(&controller.sets, move |set| (kind.selector)(&Workload::decode(set).spec.selector));
     enqueue(&controller.pods, &queue, move |change| selectors.adopters(change));
     work(kind.controller, &queue, 5, move |key| {
         let controller = controller.clone();
@@ -154,7 +146,7 @@ impl Controller {
             return Ok(());
         }
         tree["status"] = status;
-        let target = self.kind.collection().item(&key.namespace, &key.name).sub("status");
+        let target = self.kind.collection.item(&key.namespace, &key.name).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             Err(status) if !status.is_not_found() => Err(status),
             _ => Ok(()),
@@ -163,12 +155,12 @@ impl Controller {
 }
 
 /// The pods of the other sets with the same controller, such as a Deployment.
-fn related_pods(sets: &Informer, pods: &PodsByOwner, set: &Meta) -> Vec<views::Pod> {
+fn related_pods(sets: &Informer, pods: &PodsByOwner, set: &Meta) -> Vec<PodObject> {
     let Some(owner) = set.controller() else { return Vec::new() };
     let sets = sets.namespace(&set.namespace);
     let others = sets.iter().map(|other| other.meta()).filter(|other| other.uid != set.uid);
     let related = others.filter(|other| controlled_by(other, &owner.uid));
-    views::pods(related.flat_map(|other| pods.controlled(&set.namespace, &other.uid)))
+    PodObject::all(related.flat_map(|other| pods.controlled(&set.namespace, &other.uid)))
 }
 
 /// The conditions, with `ReplicaFailure` while creations or deletions fail. Those that others have set are kept.
@@ -182,7 +174,7 @@ fn conditions(old: &Value, plan: &Plan, failure: Option<&Status>, now: Timestamp
             let reason = if plan.create > 0 { "FailedCreate" } else { "FailedDelete" };
             list.push(json!({
                 "type": "ReplicaFailure", "status": "True", "reason": reason, "message": failure.message,
-                "lastTransitionTime": views::time(now),
+                "lastTransitionTime": objects::time(now),
             }));
         }
     }
@@ -201,8 +193,8 @@ mod tests {
         let controller = (REPLICATION_CONTROLLER.selector)(&json!({"app": "web"})).unwrap();
         assert!(set.matches(&labels) && controller.matches(&labels));
         assert!(!(REPLICATION_CONTROLLER.selector)(&json!({"app": "api"})).unwrap().matches(&labels));
-        assert_eq!(REPLICATION_CONTROLLER.collection().path(), "/api/v1/replicationcontrollers");
-        assert_eq!(REPLICA_SET.collection().path(), "/apis/apps/v1/replicasets");
+        assert_eq!(REPLICATION_CONTROLLER.collection.path(), "/api/v1/replicationcontrollers");
+        assert_eq!(REPLICA_SET.collection.path(), "/apis/apps/v1/replicasets");
     }
 
     #[tokio::test]

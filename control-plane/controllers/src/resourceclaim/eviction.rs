@@ -1,15 +1,18 @@
 //! Evicts pods whose devices have got `NoExecute` taints that their claims do not tolerate (any longer).
 
 use super::taints::{DeviceTaints, has_devices_of};
-use super::{claims, claims_of, has_claims, plan};
+use super::{claims_of, has_claims, plan};
 use crate::Context;
 use crate::nodes::eviction::evict;
 use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_client::{Change, Client, Collection, Informer, Recorder, Reference};
-use skep_object::device_claims::{GROUP, users};
+use skep_client::{Change, Client, Informer, Recorder, Reference};
+use skep_object::device_claims::users;
+use skep_views::collections::{RESOURCE_CLAIMS, RESOURCE_SLICES};
+use skep_views::json::text;
+use skep_views::{Pod, View};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,7 +43,7 @@ impl Controller {
             return Vec::new();
         }
         let Some(pod) = change.new.as_ref().filter(|pod| has_claims(pod)) else { return Vec::new() };
-        let names = claims_of(&pod.value()).into_iter().filter_map(|entry| entry.claim);
+        let names = claims_of(pod).into_iter().filter_map(|entry| entry.claim);
         names.map(|name| Key::new(&pod.meta().namespace, &name)).collect()
     }
 
@@ -60,10 +63,10 @@ impl Controller {
     }
 
     async fn evict_user(&self, namespace: &str, user: &Value) -> Result<(), skep_object::Status> {
-        let Some(pod) = self.pods.get(namespace, plan::text(user, "/name")) else { return Ok(()) };
-        let (meta, tree) = (pod.meta(), pod.value());
-        let is_same = *meta.uid == *plan::text(user, "/uid");
-        let runs = !plan::text(&tree, "/spec/nodeName").is_empty() && !plan::is_done(&tree);
+        let Some(pod) = self.pods.get(namespace, text(user, "/name")) else { return Ok(()) };
+        let meta = pod.meta();
+        let is_same = *meta.uid == *text(user, "/uid");
+        let runs = !Pod::of(&pod).spec.node_name.is_empty() && !plan::is_done(&pod);
         if !is_same || !runs || meta.deleting() {
             return Ok(());
         }
@@ -84,11 +87,11 @@ pub(crate) fn start(context: &Context) {
         events: Recorder::start(client.clone(), NAME, ""),
         client,
         pods: context.informers.pods.clone(),
-        claims: context.informers.of(&claims()),
+        claims: context.informers.of(&RESOURCE_CLAIMS),
         taints: Mutex::default(),
     });
     let queue = Queue::default();
-    let slices = context.informers.of(&Collection::of(GROUP, "v1", "resourceslices"));
+    let slices = context.informers.of(&RESOURCE_SLICES);
     let handler = controller.clone();
     enqueue(&slices, &queue, move |change| handler.slice_changed(change));
     let handler = controller.clone();

@@ -7,22 +7,19 @@ mod taints;
 
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use skep_client::{
-    Change, Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, Reference, WriteOptions,
+    Change, Client, ClientExt, DeleteOptions, Informer, Patch, Recorder, Reference, WriteOptions,
 };
-use skep_object::device_claims::{GROUP, PodClaim, allocation, has_room, pod_claims, users};
+use skep_object::device_claims::{PodClaim, allocation, has_room, pod_claims, users};
 use skep_object::{Object, Status};
+use skep_views::collections::{PODS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
+use skep_views::json::text;
+use skep_views::{Pod, View};
 use std::sync::Arc;
 
 /// Name of the service account.
 const NAME: &str = "resource-claim-controller";
-
-fn claims() -> Collection {
-    Collection::of(GROUP, "v1", "resourceclaims")
-}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -35,7 +32,8 @@ struct Controller {
 }
 
 /// The claims of a pod.
-fn claims_of(pod: &Value) -> Vec<PodClaim> {
+fn claims_of(pod: &Object) -> Vec<PodClaim> {
+    let pod = pod.value();
     pod_claims(&pod["spec"], &pod["status"])
 }
 
@@ -51,14 +49,14 @@ impl Controller {
         if !self.writes.observed(&key, &self.claims) {
             return Ok(Some(CACHE_RETRY));
         }
-        let tree = pod.value();
         // Its claims are deleted, and must not be created again.
-        if plan::is_done(&tree) {
+        if plan::is_done(&pod) {
             return Ok(None);
         }
         let mut created = Vec::new();
-        for entry in claims_of(&tree) {
-            match self.missing_claim(&key, &pod, &entry).await {
+        let entries = claims_of(&pod);
+        for entry in &entries {
+            match self.missing_claim(&key, &pod, entry).await {
                 Ok(name) => {
                     created.extend(name.map(|name| json!({"name": entry.entry, "resourceClaimName": name})));
                 }
@@ -73,12 +71,12 @@ impl Controller {
         if !created.is_empty() {
             let patch =
                 json!({"metadata": {"uid": pod.meta().uid}, "status": {"resourceClaimStatuses": created}});
-            let target = Collection::core("pods").item(&key.namespace, &key.name).sub("status");
+            let target = PODS.item(&key.namespace, &key.name).sub("status");
             self.client.patch(&target, &Patch::Strategic(patch), &WriteOptions::default()).await?;
             return Ok(None);
         }
-        if !plan::text(&tree, "/spec/nodeName").is_empty() {
-            for name in claims_of(&tree).into_iter().filter_map(|entry| entry.claim) {
+        if !Pod::of(&pod).spec.node_name.is_empty() {
+            for name in entries.into_iter().filter_map(|entry| entry.claim) {
                 self.reserve(&pod, &name).await?;
             }
         }
@@ -110,7 +108,7 @@ impl Controller {
             Status::unavailable(format!("resource claim template {template:?} not found; create it"))
         })?;
         let claim = plan::claim_from(&template.value(), pod.meta(), &entry.entry);
-        let collection = claims().within(&*key.namespace);
+        let collection = RESOURCE_CLAIMS.within(&*key.namespace);
         let created = self.client.create(&collection, claim, &WriteOptions::default()).await?;
         self.writes.record(key, created.revision());
         Ok(Some(created.meta().name.to_string()))
@@ -126,33 +124,33 @@ impl Controller {
         let mut reserved = users(&claim).to_vec();
         reserved.push(json!({"resource": "pods", "name": meta.name, "uid": meta.uid}));
         claim["status"]["reservedFor"] = reserved.into();
-        let target = claims().item(namespace, name).sub("status");
+        let target = RESOURCE_CLAIMS.item(namespace, name).sub("status");
         self.client.update(&target, claim, &WriteOptions::default()).await.map(drop)
     }
 
     /// Whether the user of a claim is a pod that does not need it any more.
     async fn is_gone(&self, namespace: &str, user: &Value) -> Result<bool, Status> {
-        if plan::text(user, "/resource") != "pods" || !plan::text(user, "/apiGroup").is_empty() {
+        if text(user, "/resource") != "pods" || !text(user, "/apiGroup").is_empty() {
             return Ok(false);
         }
-        let (name, uid) = (plan::text(user, "/name"), plan::text(user, "/uid"));
+        let (name, uid) = (text(user, "/name"), text(user, "/uid"));
         let pod = match self.pods.get(namespace, name) {
             Some(pod) => Some(pod),
             // The informer may not know it yet.
-            None => self.client.find(&Collection::core("pods").item(namespace, name)).await?,
+            None => self.client.find(&PODS.item(namespace, name)).await?,
         };
-        Ok(pod.is_none_or(|pod| *pod.meta().uid != *uid || plan::is_done(&pod.value())))
+        Ok(pod.is_none_or(|pod| *pod.meta().uid != *uid || plan::is_done(&pod)))
     }
 
     /// Ends the use of a claim by pods that are gone, and deletes it if it was created for one that has ended.
     async fn reconcile_claim(&self, key: Key) -> Outcome {
         let Some(claim) = self.claims.get(&key.namespace, &key.name) else { return Ok(None) };
-        let (target, options) = (claims().item(&key.namespace, &key.name), WriteOptions::default());
+        let (target, options) = (RESOURCE_CLAIMS.item(&key.namespace, &key.name), WriteOptions::default());
         let mut tree = claim.value();
         let mut gone = Vec::new();
         for user in users(&tree) {
             if self.is_gone(&key.namespace, user).await? {
-                gone.push(plan::text(user, "/uid").to_owned());
+                gone.push(text(user, "/uid").to_owned());
             }
         }
         let is_released = plan::release(&mut tree, &gone);
@@ -165,8 +163,7 @@ impl Controller {
         let owner = claim.meta().controller().filter(|owner| &*owner.kind == "Pod");
         let pod = owner.and_then(|owner| self.pods.get(&key.namespace, &owner.name).map(|pod| (owner, pod)));
         // Without the pod, the garbage collector deletes the claim.
-        let is_obsolete =
-            pod.is_some_and(|(owner, pod)| pod.meta().uid != owner.uid || plan::is_done(&pod.value()));
+        let is_obsolete = pod.is_some_and(|(owner, pod)| pod.meta().uid != owner.uid || plan::is_done(&pod));
         if is_obsolete && users(&tree).is_empty() && !claim.meta().deleting() {
             let uid = Some(claim.meta().uid.to_string());
             let deleted =
@@ -181,45 +178,23 @@ impl Controller {
     }
 }
 
-/// The fields that are read of each pod.
-#[derive(Deserialize)]
-struct PodView {
-    spec: Option<ClaimList>,
-    status: Option<ExtendedClaim>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ClaimList {
-    resource_claims: Option<Vec<IgnoredAny>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ExtendedClaim {
-    extended_resource_claim_status: Option<IgnoredAny>,
-}
-
 /// Whether a pod has ResourceClaims.
 fn has_claims(pod: &Object) -> bool {
     // Most pods have neither field, and need not be parsed.
     if !pod.contains("\"resourceClaims\"") && !pod.contains("\"extendedResourceClaimStatus\"") {
         return false;
     }
-    let Ok(view) = pod.read::<PodView>() else { return false };
-    let claims = view.spec.and_then(|spec| spec.resource_claims);
-    claims.is_some_and(|claims| !claims.is_empty())
-        || view.status.is_some_and(|status| status.extended_resource_claim_status.is_some())
+    let pod = Pod::of(pod);
+    !pod.spec.resource_claims.is_empty() || pod.status.extended_resource_claim_status.is_some()
 }
 
 /// The claims of a pod that does not need them any more.
 fn released_claims(change: &Change) -> Vec<Key> {
     let Some(pod) = change.latest().filter(|pod| has_claims(pod)) else { return Vec::new() };
-    let tree = pod.value();
-    if change.new.is_some() && !plan::is_done(&tree) {
+    if change.new.is_some() && !plan::is_done(pod) {
         return Vec::new();
     }
-    let names = claims_of(&tree).into_iter().filter_map(|entry| entry.claim);
+    let names = claims_of(pod).into_iter().filter_map(|entry| entry.claim);
     names.map(|name| Key::new(&pod.meta().namespace, &name)).collect()
 }
 
@@ -242,7 +217,7 @@ fn users_of_template(change: &Change, pods: &Informer) -> Vec<Key> {
     let Some(template) = change.new.as_ref().filter(|_| change.old.is_none()) else { return Vec::new() };
     let Key { namespace, name } = Key::of(template);
     let is_user = |pod: &Object| {
-        has_claims(pod) && claims_of(&pod.value()).iter().any(|entry| entry.template.as_ref() == Some(&name))
+        has_claims(pod) && claims_of(pod).iter().any(|entry| entry.template.as_ref() == Some(&name))
     };
     pods.namespace(&namespace).iter().filter(|pod| is_user(pod)).map(|pod| Key::of(pod)).collect()
 }
@@ -254,8 +229,8 @@ pub(crate) fn start(context: &Context) {
         events: Recorder::start(client.clone(), "resource_claim", ""),
         client,
         pods: context.informers.pods.clone(),
-        claims: context.informers.of(&claims()),
-        templates: context.informers.of(&Collection::of(GROUP, "v1", "resourceclaimtemplates")),
+        claims: context.informers.of(&RESOURCE_CLAIMS),
+        templates: context.informers.of(&RESOURCE_CLAIM_TEMPLATES),
         writes: ObservedWrites::default(),
     });
     let (of_pods, of_claims) = (Queue::default(), Queue::default());

@@ -1,17 +1,15 @@
 //! Decisions about ResourceClaims: which ones pods get from templates, and what remains of a claim when its users are gone.
 
 use serde_json::{Value, json};
-use skep_object::Meta;
 use skep_object::device_claims::{FINALIZER, GROUP, allocation, is_reserved_for, users};
+use skep_object::{Meta, Object};
+use skep_views::json::text;
+use skep_views::{Pod, View};
 
 /// The annotation of claims from templates with the name of the pod's entry.
 pub(super) const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
 /// Maximum length of the name to which the API server adds random characters.
 const PREFIX_MAX: usize = 57;
-
-pub(super) fn text<'v>(tree: &'v Value, pointer: &str) -> &'v str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 /// The beginning of the name of a claim. If it is too long, both parts are shortened.
 fn prefix(pod: &str, entry: &str) -> String {
@@ -44,10 +42,9 @@ pub(super) fn claim_from(template: &Value, pod: &Meta, entry: &str) -> Value {
 }
 
 /// Whether no container of a pod runs or will ever run.
-pub(super) fn is_done(pod: &Value) -> bool {
-    let is_deleted = !text(pod, "/metadata/deletionTimestamp").is_empty();
-    matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
-        || is_deleted && text(pod, "/spec/nodeName").is_empty()
+pub(super) fn is_done(pod: &Object) -> bool {
+    let view = Pod::of(pod);
+    view.is_finished() || pod.meta().deleting() && view.spec.node_name.is_empty()
 }
 
 /// Whether a claim has to be reserved for a pod that was bound without the scheduler.
@@ -93,6 +90,7 @@ pub(super) fn remove_finalizer(claim: &mut Value, is_released: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::object_of;
 
     #[test]
     fn claims_from_templates_belong_to_their_pod() {
@@ -112,6 +110,7 @@ mod tests {
     #[test]
     fn a_pod_needs_its_claims_until_it_ends() {
         let pod = |phase: &str, node: &str, deleted: Value| json!({"metadata": {"deletionTimestamp": deleted}, "spec": {"nodeName": node}, "status": {"phase": phase}});
+        let is_done = |pod: &Value| is_done(&object_of(pod));
         let now = || json!("2026-05-01T12:00:00Z");
         assert!(is_done(&pod("Succeeded", "a", Value::Null)) && is_done(&pod("Pending", "", now())));
         assert!(!is_done(&pod("Running", "a", now())) && !is_done(&pod("Pending", "", Value::Null)));

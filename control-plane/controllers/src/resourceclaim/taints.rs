@@ -1,10 +1,10 @@
 //! The `NoExecute` taints of devices, and when the pods with such devices are evicted (KEP-5055).
 
-use super::plan::text;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::device_claims::allocation;
 use skep_object::taint::{Taint, Toleration};
+use skep_views::json::{list, text};
 use std::collections::BTreeMap;
 
 /// Driver and name of a pool.
@@ -22,10 +22,6 @@ struct Slice {
 pub(super) struct DeviceTaints {
     /// The slices of each pool by name.
     pools: BTreeMap<PoolId, BTreeMap<String, Slice>>,
-}
-
-fn list<'v>(tree: &'v Value, pointer: &str) -> &'v [Value] {
-    tree.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// The pool of a slice's spec, or of an allocated device.

@@ -3,14 +3,16 @@
 mod plan;
 
 use crate::Context;
+use crate::objects::time;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
-use crate::views::time;
 use jiff::Timestamp;
 use plan::{ServiceCidr, can_be_deleted};
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, Informer, Patch, Recorder, Reference, WriteOptions};
+use skep_client::{Client, Informer, Patch, Recorder, Reference, WriteOptions};
 use skep_object::well_known::{OF_SERVICES, SERVICE_CIDR_FINALIZER};
 use skep_object::{Object, Status};
+use skep_views::collections::{IP_ADDRESSES, SERVICE_CIDRS};
+use skep_views::json::text;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +29,6 @@ struct Controller {
     ranges: Informer,
     addresses: Informer,
     events: Recorder,
-}
-
-fn ranges() -> Collection {
-    Collection::of("networking.k8s.io", "v1", "servicecidrs")
 }
 
 /// The condition `Ready`.
@@ -98,17 +96,16 @@ impl Controller {
         let revision = object.revision().to_string();
         let patch =
             Patch::Merge(json!({"metadata": {"finalizers": finalizers, "resourceVersion": revision}}));
-        let target = ranges().object(&*object.meta().name);
+        let target = SERVICE_CIDRS.object(&*object.meta().name);
         ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await)
     }
 
     async fn set_condition(&self, object: &Object, mut new: Value) -> Result<(), Status> {
         let tree = object.value();
-        let conditions = tree.pointer("/status/conditions").and_then(Value::as_array);
-        let old = conditions.into_iter().flatten().find(|old| old["type"] == "Ready");
-        let text = |condition: &Value, key: &str| condition[key].as_str().unwrap_or_default().to_owned();
-        let same =
-            |old: &Value| ["status", "reason", "message"].iter().all(|key| text(old, key) == text(&new, key));
+        let old = skep_object::conditions::find(&tree, "Ready");
+        let same = |old: &Value| {
+            ["/status", "/reason", "/message"].iter().all(|key| text(old, key) == text(&new, key))
+        };
         if old.is_some_and(same) {
             return Ok(());
         }
@@ -118,7 +115,7 @@ impl Controller {
             "status": {"conditions": [new]}});
         let options =
             WriteOptions { field_manager: Some(NAME.to_owned()), force: true, ..WriteOptions::default() };
-        let target = ranges().object(&**name).sub("status");
+        let target = SERVICE_CIDRS.object(&**name).sub("status");
         ignore_missing(self.client.patch(&target, &Patch::Apply(body), &options).await)
     }
 }
@@ -139,8 +136,8 @@ fn deleted(ranges: &Informer) -> impl Iterator<Item = Key> + use<> {
 pub(crate) fn start(context: &Context) {
     let client = context.client(ACCOUNT);
     let controller = Arc::new(Controller {
-        ranges: context.informers.of(&ranges()),
-        addresses: context.informers.of(&Collection::of("networking.k8s.io", "v1", "ipaddresses")),
+        ranges: context.informers.of(&SERVICE_CIDRS),
+        addresses: context.informers.of(&IP_ADDRESSES),
         events: Recorder::start(client.clone(), NAME, ""),
         client,
     });
@@ -167,6 +164,7 @@ pub(crate) fn start(context: &Context) {
 mod tests {
     use super::*;
     use crate::testing::Api;
+    use skep_client::Collection;
 
     async fn controller(api: &Arc<Api>) -> Controller {
         Controller {
@@ -183,7 +181,7 @@ mod tests {
     }
 
     async fn stored(api: &Arc<Api>) -> Value {
-        api.get(&ranges().object("r")).await.unwrap().value()
+        api.get(&SERVICE_CIDRS.object("r")).await.unwrap().value()
     }
 
     #[tokio::test]
@@ -205,7 +203,7 @@ mod tests {
         api.put("servicecidrs", other.clone());
         let labels = json!({OF_SERVICES.0: OF_SERVICES.1});
         api.put("ipaddresses", json!({"metadata": {"name": "10.0.0.9", "labels": labels}}));
-        let object = api.get(&ranges().object("r")).await.unwrap();
+        let object = api.get(&SERVICE_CIDRS.object("r")).await.unwrap();
         assert!(controller(&api).await.is_unused(&object));
         other["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
         api.put("servicecidrs", other);

@@ -1,81 +1,46 @@
 //! When a ServiceCIDR can be deleted: no Service may be left with an address outside all others.
 
 use serde_json::Value;
+use skep_base::cidr::{self, IpNet};
+use skep_views::json::{text, texts};
 use std::net::IpAddr;
 
-/// A network. Addresses are compared as numbers whose first bit is the highest, so that both IP families are treated alike.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Prefix {
-    v4: bool,
-    base: u128,
-    bits: u32,
-}
-
-fn number(ip: IpAddr) -> u128 {
-    match ip {
-        IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
-        IpAddr::V6(ip) => ip.into(),
-    }
-}
-
-/// The first `bits` bits of a number.
-fn head(number: u128, bits: u32) -> u128 {
-    let rest = 128 - bits;
-    number.checked_shr(rest).unwrap_or(0).checked_shl(rest).unwrap_or(0)
-}
-
-impl Prefix {
-    fn parse(text: &str) -> Option<Self> {
-        let (ip, bits) = text.split_once('/')?;
-        let (ip, bits): (IpAddr, u32) = (ip.parse().ok()?, bits.parse().ok()?);
-        let width = if ip.is_ipv4() { 32 } else { 128 };
-        (bits <= width).then(|| Prefix { v4: ip.is_ipv4(), base: head(number(ip), bits), bits })
-    }
-
-    /// Whether the other network is part of this one.
-    fn contains(self, other: Prefix) -> bool {
-        self.v4 == other.v4 && self.bits <= other.bits && head(other.base, self.bits) == self.base
-    }
-
-    /// Whether Services can get this address from the network: the network address is never used, nor is IPv4's broadcast address.
-    fn allocates(self, ip: IpAddr) -> bool {
-        let address = number(ip);
-        let last = self.v4 && address == self.base | (head(u128::MAX, 32) & !head(u128::MAX, self.bits));
-        ip.is_ipv4() == self.v4 && head(address, self.bits) == self.base && address != self.base && !last
-    }
+/// Whether Services can get this address from a CIDR: the network address is never used, nor is IPv4's broadcast address.
+fn allocates(net: &IpNet, ip: IpAddr) -> bool {
+    cidr::offset(net, ip)
+        .is_some_and(|offset| offset != 0 && !(ip.is_ipv4() && offset == cidr::last_offset(net)))
 }
 
 /// A ServiceCIDR.
 #[derive(Clone, Debug)]
 pub(super) struct ServiceCidr {
     name: String,
-    prefixes: Vec<Prefix>,
+    prefixes: Vec<IpNet>,
 }
 
 impl ServiceCidr {
     /// Reads a ServiceCIDR.
     pub(super) fn read(object: &Value) -> Self {
-        let list = object.pointer("/spec/cidrs").and_then(Value::as_array);
         ServiceCidr {
-            name: object.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default().to_owned(),
-            prefixes: list.into_iter().flatten().filter_map(|cidr| Prefix::parse(cidr.as_str()?)).collect(),
+            name: text(object, "/metadata/name").to_owned(),
+            prefixes: texts(object, "/spec/cidrs").into_iter().filter_map(cidr::parse).collect(),
         }
     }
 }
 
 /// Whether each address of Services is also in another ServiceCIDR than `deleted`. `all` may include it.
 pub(super) fn can_be_deleted(deleted: &ServiceCidr, all: &[ServiceCidr], addresses: &[IpAddr]) -> bool {
-    let others: Vec<Prefix> = all
+    let others: Vec<IpNet> = all
         .iter()
         .filter(|other| other.name != deleted.name)
         .flat_map(|other| other.prefixes.clone())
         .collect();
-    let replaced = |prefix: &Prefix| others.iter().any(|other| other.contains(*prefix));
+    let replaced = |prefix: &IpNet| others.iter().any(|other| other.contains(prefix));
     if deleted.prefixes.iter().all(replaced) {
         return true;
     }
-    let allocates = |prefixes: &[Prefix], ip: IpAddr| prefixes.iter().any(|prefix| prefix.allocates(ip));
-    !addresses.iter().any(|ip| allocates(&deleted.prefixes, *ip) && !allocates(&others, *ip))
+    let has = |prefixes: &[IpNet], ip: IpAddr| prefixes.iter().any(|prefix| allocates(prefix, ip));
+    !addresses.iter().any(|ip| has(&deleted.prefixes, *ip) && !has(&others, *ip))
 }
 
 #[cfg(test)]
@@ -101,11 +66,11 @@ mod tests {
             ("fd00::/112", "fd00::1:0", false),
             ("::/0", "fd00::1", true),
         ] {
-            let prefix = Prefix::parse(cidr).unwrap();
-            assert_eq!(prefix.allocates(ip.parse().unwrap()), expected, "{cidr} {ip}");
+            let prefix = cidr::parse(cidr).unwrap();
+            assert_eq!(allocates(&prefix, ip.parse().unwrap()), expected, "{cidr} {ip}");
         }
         for invalid in ["", "10.0.0.0", "10.0.0.0/33", "fd00::/129", "x/8"] {
-            assert_eq!(Prefix::parse(invalid), None, "{invalid}");
+            assert_eq!(cidr::parse(invalid), None, "{invalid}");
         }
     }
 

@@ -2,7 +2,7 @@
 //! owned by the set while the pod's ordinal is in range, or by the pod when it is scaled down.
 
 use super::model::{API_VERSION, KIND, Set};
-use crate::views::controller_reference;
+use crate::objects::controller_reference;
 use serde_json::Value;
 use skep_object::meta::OwnerReference;
 

@@ -6,21 +6,22 @@ mod plan;
 
 use crate::Context;
 use crate::history::{History, Owner, Revision, Synced};
+use crate::objects::reference;
 use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
 };
-use crate::views::reference;
 use claims::{Claim, OwnerChange, names};
 use futures::future::join_all;
 use jiff::Timestamp;
 use model::{API_VERSION, KIND, Set, SetStatus, names_claim, parse_name, revision_of};
 use plan::{Action, Input, Plan, Version, plan};
 use serde_json::{Value, json};
-use skep_client::{Change, Collection, DeleteOptions, Informer, Reference, WriteOptions, typed};
+use skep_client::{Change, DeleteOptions, Informer, Reference, WriteOptions, typed};
 use skep_object::meta::OwnerReference;
 use skep_object::{LabelSelector, Meta, Object, Status};
+use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -40,22 +41,14 @@ struct Controller {
     claim_writes: ObservedWrites,
 }
 
-fn sets() -> Collection {
-    Collection::of("apps", "v1", "statefulsets")
-}
-
-fn claims() -> Collection {
-    Collection::core("persistentvolumeclaims")
-}
-
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
-        sets: context.informers.of(&sets()),
+        sets: context.informers.of(&STATEFUL_SETS),
         pods: context.informers.pods.clone(),
         by_owner: context.pods.clone(),
-        claims: context.informers.of(&claims()),
+        claims: context.informers.of(&PERSISTENT_VOLUME_CLAIMS),
         history: History::new(client.clone(), context),
         writer: PodWriter::new(client, CONTROLLER),
         writes: ObservedWrites::default(),
@@ -190,7 +183,7 @@ impl Controller {
         let (client, options) = (&self.writer.client, WriteOptions::default());
         match action {
             Action::Claim { pod, body } => {
-                let within = claims().within(&*key.namespace);
+                let within = PERSISTENT_VOLUME_CLAIMS.within(&*key.namespace);
                 let created = client.create(&within, body.clone(), &options).await;
                 let name = body["metadata"]["name"].as_str().unwrap_or_default();
                 let what = format!("Claim {name} Pod {pod}");
@@ -212,7 +205,7 @@ impl Controller {
             }
             Action::ChangeOwner(change) => self.change_owner(key, about, change).await,
             Action::Create { pod, body } => {
-                let within = Collection::core("pods").within(&*key.namespace);
+                let within = PODS.within(&*key.namespace);
                 let created = client.create(&within, body.clone(), &options).await;
                 let done = created.map(|made| self.writer.writes.record(key, made.revision()));
                 match done {
@@ -227,7 +220,7 @@ impl Controller {
                 self.record(key, about, ["SuccessfulUpdate", "FailedUpdate", "Update"], pod, done)
             }
             Action::Delete { pod } => {
-                let target = Collection::core("pods").item(&key.namespace, pod);
+                let target = PODS.item(&key.namespace, pod);
                 let done = match client.delete(&target, &DeleteOptions::default()).await {
                     Ok(left) => {
                         if let Some(left) = left {
@@ -288,7 +281,7 @@ impl Controller {
         owners.retain(|owner| !ours(owner));
         owners.extend(change.owner.clone());
         tree["metadata"]["ownerReferences"] = owners.into();
-        let target = claims().item(&key.namespace, &change.claim);
+        let target = PERSISTENT_VOLUME_CLAIMS.item(&key.namespace, &change.claim);
         match self.writer.client.update(&target, tree, &WriteOptions::default()).await {
             Ok(claim) => {
                 self.claim_writes.record(key, claim.revision());
@@ -311,7 +304,7 @@ impl Controller {
         }
         let mut tree = object.value();
         tree["status"] = status.value();
-        let target = sets().item(&key.namespace, &key.name).sub("status");
+        let target = STATEFUL_SETS.item(&key.namespace, &key.name).sub("status");
         match self.writer.client.update(&target, tree, &WriteOptions::default()).await {
             Ok(set) => {
                 self.writes.record(key, set.revision());

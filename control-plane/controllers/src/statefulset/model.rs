@@ -1,9 +1,10 @@
 //! The fields that the StatefulSet controller reads, and the pods and claims that it creates.
 
+use crate::objects::{ObjectMeta, controller_reference, scaled};
 use crate::replicaset::pod_from;
-use crate::views::{Pod, PodMeta, controller_reference, scaled};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use skep_views::PodObject;
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "StatefulSet";
@@ -16,7 +17,7 @@ pub(super) const REVISION_LABEL: &str = "controller-revision-hash";
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Set {
-    pub(super) metadata: PodMeta,
+    pub(super) metadata: ObjectMeta,
     pub(super) spec: Spec,
     pub(super) status: SetStatus,
 }
@@ -243,6 +244,6 @@ pub(super) fn names_claim(set: &str, claim: &str) -> bool {
 }
 
 /// The revision that a pod was created from.
-pub(super) fn revision_of(pod: &Pod) -> &str {
+pub(super) fn revision_of(pod: &PodObject) -> &str {
     pod.meta().labels.get(REVISION_LABEL).map_or("", |label| label)
 }

@@ -1,52 +1,29 @@
 //! The pods for whose node a claim waits (`WaitForFirstConsumer`).
 
 use super::protect::{claims_of, may_have_claims, may_use};
-use super::text;
 use crate::runtime::Key;
-use serde::Deserialize;
-use serde_json::Value;
 use skep_client::{Change, Informer};
 use skep_object::Object;
-
-/// The fields read of each version of a pod.
-#[derive(Deserialize)]
-struct PodView {
-    spec: Option<SpecView>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct SpecView {
-    node_name: Option<String>,
-}
-
-fn is_unbound(pod: &Object) -> bool {
-    let spec = pod.read::<PodView>().ok().and_then(|pod| pod.spec);
-    spec.is_some_and(|spec| spec.node_name.is_none_or(|node| node.is_empty()))
-}
+use skep_views::{ConditionStatus, Pod, View};
 
 /// The claims of a pod that could not be scheduled.
 pub(super) fn claims_of_waiting_pod(change: &Change) -> Vec<Key> {
-    let unbound = change.new.as_ref().filter(|pod| may_have_claims(pod) && is_unbound(pod));
-    let Some(pod) = unbound else { return Vec::new() };
-    let tree = pod.value();
-    let conditions = tree.pointer("/status/conditions").and_then(Value::as_array);
-    let is_rejection = |c: &Value| c["type"] == "PodScheduled" && c["status"] == "False";
-    if !conditions.into_iter().flatten().any(is_rejection) {
+    let Some(pod) = change.new.as_ref().filter(|pod| may_have_claims(pod)) else { return Vec::new() };
+    let view = Pod::of(pod);
+    if !view.spec.node_name.is_empty() || view.condition("PodScheduled", ConditionStatus::False).is_none() {
         return Vec::new();
     }
-    claims_of(&tree).iter().map(|claim| Key::new(&pod.meta().namespace, claim)).collect()
+    claims_of(pod).iter().map(|claim| Key::new(&pod.meta().namespace, claim)).collect()
 }
 
 /// The names of the pods that use a claim and have no node yet.
 pub(super) fn waiting_pods(pods: &Informer, claim: &Key) -> Vec<String> {
-    let is_user = |pod: &Object| {
-        let tree = pod.value();
-        !matches!(text(&tree, "/status/phase"), "Succeeded" | "Failed")
-            && claims_of(&tree).contains(&claim.name)
+    let waits = |pod: &Object| {
+        let view = Pod::of(pod);
+        view.spec.node_name.is_empty() && !view.is_finished() && claims_of(pod).contains(&claim.name)
     };
     let all = pods.namespace(&claim.namespace);
-    let users = all.iter().filter(|pod| may_use(pod, &claim.name) && is_unbound(pod) && is_user(pod));
+    let users = all.iter().filter(|pod| may_use(pod, &claim.name) && waits(pod));
     users.map(|pod| pod.meta().name.to_string()).collect()
 }
 
@@ -54,7 +31,7 @@ pub(super) fn waiting_pods(pods: &Informer, claim: &Key) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::testing::Api;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     #[tokio::test]
     async fn a_claim_waits_for_its_pods_without_a_node() {

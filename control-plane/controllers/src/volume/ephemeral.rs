@@ -1,13 +1,13 @@
 //! Claims of generic ephemeral volumes (KEP-1698), named after pod and volume and owned by the pod.
 
-use super::{claims, text};
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Informer, Recorder, Reference, WriteOptions};
 use skep_object::Object;
+use skep_views::collections::PERSISTENT_VOLUME_CLAIMS;
+use skep_views::json::text;
+use skep_views::{Pod, View};
 use std::sync::Arc;
 
 const NAME: &str = "ephemeral-volume-controller";
@@ -57,7 +57,7 @@ impl Controller {
         };
         for claim in ephemeral_claims(&pod.value()) {
             let name = text(&claim, "/metadata/name").to_owned();
-            let collection = claims().within(&*key.namespace);
+            let collection = PERSISTENT_VOLUME_CLAIMS.within(&*key.namespace);
             if let Some(existing) = self.client.find(&collection.object(&*name)).await? {
                 if existing.meta().controller().is_none_or(|owner| owner.uid != pod.meta().uid) {
                     let why = format!(
@@ -80,31 +80,10 @@ impl Controller {
     }
 }
 
-/// The fields read of each pod.
-#[derive(Deserialize)]
-struct PodView {
-    spec: Option<Volumes>,
-}
-
-#[derive(Deserialize)]
-struct Volumes {
-    volumes: Option<Vec<Ephemeral>>,
-}
-
-#[derive(Deserialize)]
-struct Ephemeral {
-    ephemeral: Option<IgnoredAny>,
-}
-
 /// Whether a pod has ephemeral volumes.
 fn has_ephemeral_volumes(pod: &Object) -> bool {
     // Most pods have none, and need not be parsed.
-    if !pod.contains("\"ephemeral\"") {
-        return false;
-    }
-    let view = pod.read::<PodView>().ok();
-    let volumes = view.and_then(|pod| pod.spec).and_then(|spec| spec.volumes).unwrap_or_default();
-    volumes.iter().any(|volume| volume.ephemeral.is_some())
+    pod.contains("\"ephemeral\"") && Pod::of(pod).spec.volumes.iter().any(|volume| volume.ephemeral.is_some())
 }
 
 /// The pods that may need a claim of this name for an ephemeral volume: it begins with theirs, and a hyphen follows.
@@ -125,7 +104,7 @@ pub(crate) fn start(context: &Context) {
         let new = change.new.iter().filter(|_| change.old.is_none());
         new.filter(|pod| has_ephemeral_volumes(pod)).map(|pod| Key::of(pod)).collect()
     });
-    enqueue(&context.informers.of(&claims()), &queue, |change| {
+    enqueue(&context.informers.of(&PERSISTENT_VOLUME_CLAIMS), &queue, |change| {
         // Also one that was not created for a pod, but has kept the pod from getting its own.
         let deleted = change.old.iter().filter(|_| change.new.is_none());
         deleted.flat_map(|claim| possible_pods(claim)).collect()

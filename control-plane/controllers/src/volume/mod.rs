@@ -13,36 +13,25 @@ mod tests;
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
 use consumers::{claims_of_waiting_pod, waiting_pods};
-use plan::{ClaimAction, Class, Event, FIRST_CONSUMER, VolumeAction};
+use plan::{ClaimAction, Event, FIRST_CONSUMER, VolumeAction};
 use serde_json::{Value, json};
-use skep_client::{Client, ClientExt, Collection, Informer, Recorder, Reference, Target, WriteOptions};
+use skep_client::{Client, ClientExt, Informer, Recorder, Reference, Target, WriteOptions};
 use skep_object::classes::newest_marked;
+use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::volume::matching::NodeRef;
-use skep_object::volume::{DEFAULT_STORAGE_CLASS, class_of};
 use skep_object::well_known::{BIND_COMPLETED, SELECTED_NODE};
-use skep_object::{Object, Status};
+use skep_object::{Meta, Object, Status};
+use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
+use skep_views::json::text;
+use skep_views::{
+    ClaimObject, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject, VolumePhase,
+};
 use std::sync::Arc;
 use std::time::Duration;
 
 const NAME: &str = "persistent-volume-binder";
 /// Delay before a volume is looked at again whose claim is not bound yet (`PVClaimBinderSyncPeriod`).
 const UNBOUND_RETRY: Duration = Duration::from_secs(15);
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn annotation<'a>(tree: &'a Value, key: &str) -> Option<&'a str> {
-    tree.pointer("/metadata/annotations")?.get(key)?.as_str()
-}
-
-fn claims() -> Collection {
-    Collection::core("persistentvolumeclaims")
-}
-
-fn volumes() -> Collection {
-    Collection::core("persistentvolumes")
-}
 
 /// Binds claims and volumes. There is one worker, and its informers must have seen all its writes, so that a volume is never
 /// bound twice.
@@ -97,20 +86,17 @@ impl Binder {
 
     async fn claim(&self, key: &Key) -> Outcome {
         let Some(object) = self.claims.get(&key.namespace, &key.name) else { return Ok(None) };
-        let claim = object.value();
-        if object.meta().deleting() && annotation(&claim, BIND_COMPLETED).is_none() {
+        let view = PersistentVolumeClaim::of(&object);
+        if object.meta().deleting() && view.metadata.annotation(BIND_COMPLETED).is_none() {
             return Ok(None);
         }
-        let volumes = self.volumes_for(&claim);
-        let class = self.classes.get("", class_of(&claim)).map(|class| {
-            let class = class.value();
-            let waits = text(&class, "/volumeBindingMode") == "WaitForFirstConsumer";
-            Class { provisioner: text(&class, "/provisioner").to_owned(), waits }
-        });
-        let node = annotation(&claim, SELECTED_NODE).and_then(|name| self.nodes.get("", name));
+        let claim = object.value();
+        let volumes = self.volumes_for(object.meta(), &view.spec.volume_name);
+        let class = self.classes.get("", view.class()).map(|class| StorageClass::of(&class));
+        let node = view.metadata.annotation(SELECTED_NODE).and_then(|name| self.nodes.get("", name));
         let node = node.as_ref().map(|node| NodeRef { name: &node.meta().name, labels: &node.meta().labels });
-        let target = claims().item(&key.namespace, &key.name);
-        match plan::claim_action(&claim, &volumes, class.as_ref(), node) {
+        let target = PERSISTENT_VOLUME_CLAIMS.item(&key.namespace, &key.name);
+        match plan::claim_action(&claim, &volumes, class.as_deref(), node) {
             ClaimAction::Wait(event) => {
                 let default = newest_marked(&self.classes.list(), DEFAULT_STORAGE_CLASS);
                 if let Some(changed) = plan::with_default_class(&claim, default.as_deref()) {
@@ -131,7 +117,7 @@ impl Binder {
                 self.record("PersistentVolumeClaim", &object, event);
             }
             ClaimAction::Lost(event) => {
-                if text(&claim, "/status/phase") != "Lost" {
+                if view.status.phase != VolumePhase::Lost {
                     self.write_claim(&target.sub("status"), plan::lost_claim(claim)).await?;
                     self.record("PersistentVolumeClaim", &object, event);
                 }
@@ -141,10 +127,9 @@ impl Binder {
         Ok(None)
     }
 
-    /// The volumes that matter for a claim: the one that it names, or else those that it may get. All others are not decoded, since there
-    /// may be thousands.
-    fn volumes_for(&self, claim: &Value) -> Vec<Value> {
-        let name = text(claim, "/spec/volumeName");
+    /// The volumes that matter for a claim: the one with the `name` in its spec, or else those that it may get. There may be thousands
+    /// of others, which are not parsed into trees.
+    fn volumes_for(&self, claim: &Meta, name: &str) -> Vec<Value> {
         if !name.is_empty() {
             return self.volumes.get("", name).iter().map(|volume| volume.value()).collect();
         }
@@ -156,14 +141,14 @@ impl Binder {
     /// Binds in four writes; after an interruption the next reconcile continues.
     async fn bind(&self, target: &Target, claim: Value, volume: Value) -> Result<(), Status> {
         let name = text(&volume, "/metadata/name").to_owned();
-        let volume_target = volumes().object(&*name);
+        let volume_target = PERSISTENT_VOLUMES.object(&*name);
         let bound = plan::bound_volume(&volume, &claim);
         let volume = match bound == volume {
             true => volume,
             false => self.write_volume(&volume_target, bound).await?,
         };
         if text(&volume, "/status/phase") != "Bound" {
-            self.phase(&volume_target, volume.clone(), "Bound", None).await?;
+            self.phase(&volume_target, volume.clone(), VolumePhase::Bound, None).await?;
         }
         let bound = plan::bound_claim(&claim, &name);
         let mut claim = match bound == claim {
@@ -182,13 +167,13 @@ impl Binder {
         &self,
         target: &Target,
         mut volume: Value,
-        phase: &str,
+        phase: VolumePhase,
         event: Option<&Event>,
     ) -> Result<(), Status> {
         if !volume["status"].is_object() {
             volume["status"] = json!({});
         }
-        volume["status"]["phase"] = phase.into();
+        volume["status"]["phase"] = phase.as_str().into();
         if let Some(status) = volume["status"].as_object_mut() {
             // It was about the phase before.
             status.remove("message");
@@ -201,30 +186,28 @@ impl Binder {
 
     async fn volume(&self, key: &Key) -> Outcome {
         let Some(object) = self.volumes.get("", &key.name) else { return Ok(None) };
-        let volume = object.value();
-        let (namespace, name) =
-            (text(&volume, "/spec/claimRef/namespace"), text(&volume, "/spec/claimRef/name"));
+        let volume = VolumeObject::new(object.clone());
+        let (namespace, name, uid) = volume.claim();
         let mut claim = self.claims.get(namespace, name);
-        let uid = text(&volume, "/spec/claimRef/uid");
         if !uid.is_empty() && claim.as_ref().is_none_or(|claim| &*claim.meta().uid != uid) {
             // The informer may be outdated, so only the API decides whether the claim exists.
-            claim = self.client.find(&claims().item(namespace, name)).await?;
+            claim = self.client.find(&PERSISTENT_VOLUME_CLAIMS.item(namespace, name)).await?;
         }
-        let target = volumes().object(&*key.name);
-        match plan::volume_action(&volume, claim.as_ref().map(|claim| claim.value()).as_ref()) {
+        let target = PERSISTENT_VOLUMES.object(&*key.name);
+        match plan::volume_action(&volume, claim.clone().map(ClaimObject::new).as_ref()) {
             VolumeAction::None => {
                 if !name.is_empty() {
                     self.queue.add(Key::new(namespace, name));
                 }
-                if !matches!(text(&volume, "/status/phase"), "Released" | "Failed") {
+                if !matches!(volume.phase, VolumePhase::Released | VolumePhase::Failed) {
                     // The claim does not name the volume yet. If it is deleted before it does, no event leads here.
                     return Ok(Some(UNBOUND_RETRY));
                 }
             }
             VolumeAction::Phase(phase, event) => {
-                if text(&volume, "/status/phase") != phase {
-                    self.phase(&target, volume, phase, event.as_ref()).await?;
-                    if phase == "Released" {
+                if volume.phase != phase {
+                    self.phase(&target, object.value(), phase, event.as_ref()).await?;
+                    if phase == VolumePhase::Released {
                         return Ok(Some(CACHE_RETRY));
                     }
                 }
@@ -233,7 +216,7 @@ impl Binder {
                 }
             }
             VolumeAction::Unbind(free) => {
-                if free != volume {
+                if free != object.value() {
                     self.write_volume(&target, free).await?;
                 }
             }
@@ -252,7 +235,7 @@ impl Binder {
 /// Says that the driver of a volume has to enlarge it.
 fn report_expansion(events: &Recorder, change: &skep_client::Change) {
     if let (Some(old), Some(new)) = (&change.old, &change.new)
-        && plan::is_enlarged(&old.value(), &new.value())
+        && plan::is_enlarged(&PersistentVolumeClaim::of(old), &PersistentVolumeClaim::of(new))
     {
         let about = Reference::to("v1", "PersistentVolumeClaim", new);
         events.normal(&about, "ExternalExpanding", "waiting for an external controller to expand this PVC");
@@ -267,7 +250,9 @@ fn versions(change: &skep_client::Change) -> impl Iterator<Item = &Arc<Object>> 
 fn pending(claims: &Informer, class: &str) -> Vec<Key> {
     let completed = format!("\"{BIND_COMPLETED}\":");
     // Most claims are bound, and need not be parsed.
-    let waits = |claim: &&Arc<Object>| !claim.contains(&completed) && class_of(&claim.value()) == class;
+    let waits = |claim: &&Arc<Object>| {
+        !claim.contains(&completed) && PersistentVolumeClaim::of(claim).class() == class
+    };
     claims.list().iter().filter(waits).map(|claim| Key::of(claim)).collect()
 }
 
@@ -276,9 +261,9 @@ pub(crate) fn start(context: &Context) {
     let queue = Queue::default();
     let expansions = Recorder::start(client.clone(), "volume_expand", "");
     let binder = Arc::new(Binder {
-        claims: context.informers.of(&claims()),
-        volumes: context.informers.of(&volumes()),
-        classes: context.informers.of(&Collection::of("storage.k8s.io", "v1", "storageclasses")),
+        claims: context.informers.of(&PERSISTENT_VOLUME_CLAIMS),
+        volumes: context.informers.of(&PERSISTENT_VOLUMES),
+        classes: context.informers.of(&STORAGE_CLASSES),
         nodes: context.informers.nodes.clone(),
         pods: context.informers.pods.clone(),
         events: Recorder::start(client.clone(), "persistentvolume-controller", ""),
@@ -289,7 +274,8 @@ pub(crate) fn start(context: &Context) {
     });
     enqueue_objects(&binder.claims, &queue);
     enqueue(&binder.claims, &queue, |change| {
-        let named = versions(change).map(|claim| Key::new("", text(&claim.value(), "/spec/volumeName")));
+        let named =
+            versions(change).map(|claim| Key::new("", &PersistentVolumeClaim::of(claim).spec.volume_name));
         named.filter(|key| !key.name.is_empty()).collect()
     });
     binder.claims.add_event_handler(move |change| report_expansion(&expansions, change));
@@ -298,12 +284,12 @@ pub(crate) fn start(context: &Context) {
     enqueue(&binder.volumes, &queue, move |change| {
         let mut keys = Vec::new();
         for volume in versions(change) {
-            let tree = volume.value();
-            let part = |field: &str| text(&tree, &format!("/spec/claimRef/{field}")).to_owned();
-            if !part("name").is_empty() {
-                keys.push(Key::new(&part("namespace"), &part("name")));
-            } else if text(&tree, "/status/phase") == "Available" {
-                keys.extend(pending(&all_claims, class_of(&tree)));
+            let volume = PersistentVolume::of(volume);
+            let (namespace, name, _) = volume.claim();
+            if !name.is_empty() {
+                keys.push(Key::new(namespace, name));
+            } else if volume.phase == VolumePhase::Available {
+                keys.extend(pending(&all_claims, volume.class()));
             }
         }
         keys

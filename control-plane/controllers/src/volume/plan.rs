@@ -1,15 +1,16 @@
 //! Binding decisions for claims and volumes; pure functions (`pkg/controller/volume/persistentvolume`).
 
-use super::{annotation, text};
-use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_object::validation::resources::quantity;
-use skep_object::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch, volume_mode};
+use skep_object::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch};
 use skep_object::volume::names_class;
 use skep_object::well_known::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE,
 };
-use skep_object::{Object, Quantity};
+use skep_object::{Meta, Object, Quantity};
+use skep_views::json::{annotation, text};
+use skep_views::{
+    ClaimObject, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject, VolumePhase,
+};
 
 /// Annotations with the provisioner for a claim, current and beta.
 pub(super) const PROVISIONER: [&str; 2] =
@@ -36,50 +37,21 @@ pub(super) enum ClaimAction {
     Lost(Event),
 }
 
-/// The fields read of a StorageClass.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Class {
-    pub(super) provisioner: String,
-    /// Whether binding waits for a pod (`WaitForFirstConsumer`).
-    pub(super) waits: bool,
-}
-
 fn is_set(tree: &Value, pointer: &str) -> bool {
     !text(tree, pointer).is_empty()
 }
 
-/// The fields that say for which claim a volume is.
-#[derive(Deserialize)]
-struct VolumeView {
-    spec: Option<VolumeSpec>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct VolumeSpec {
-    claim_ref: Option<ClaimName>,
-}
-
-#[derive(Deserialize)]
-struct ClaimName {
-    namespace: Option<String>,
-    name: Option<String>,
-}
-
 /// Whether a volume belongs to no claim, or to one of this name.
-pub(super) fn may_bind(volume: &Object, claim: &Value) -> bool {
-    let spec = volume.read::<VolumeView>().ok().and_then(|volume| volume.spec);
-    spec.and_then(|spec| spec.claim_ref).is_none_or(|of| {
-        of.namespace.as_deref() == Some(text(claim, "/metadata/namespace"))
-            && of.name.as_deref() == Some(text(claim, "/metadata/name"))
-    })
+pub(super) fn may_bind(volume: &Object, claim: &Meta) -> bool {
+    let volume = PersistentVolume::of(volume);
+    volume.spec.claim_ref.as_ref().is_none_or(|of| of.namespace == *claim.namespace && of.name == *claim.name)
 }
 
 /// Computes the action for a claim. `class` is its StorageClass, if that exists; `node` is the selected node.
 pub(super) fn claim_action(
     claim: &Value,
     volumes: &[Value],
-    class: Option<&Class>,
+    class: Option<&StorageClass>,
     node: Option<NodeRef<'_>>,
 ) -> ClaimAction {
     let volume_name = text(claim, "/spec/volumeName");
@@ -153,13 +125,13 @@ pub(super) fn wait_for_node(pods: &[String]) -> Event {
 fn unbound(
     claim: &Value,
     volumes: &[Value],
-    class: Option<&Class>,
+    class: Option<&StorageClass>,
     node: Option<NodeRef<'_>>,
 ) -> ClaimAction {
     let wait = |warning: bool, reason: &'static str, message: String| {
         ClaimAction::Wait(Some(Event(warning, reason, message)))
     };
-    let delayed = class.is_some_and(|class| class.waits);
+    let delayed = class.is_some_and(StorageClass::waits_for_consumer);
     if let Some(volume) = find_volume(claim, volumes, node, delayed) {
         return ClaimAction::Bind(volume.clone());
     }
@@ -208,7 +180,7 @@ pub(super) enum VolumeAction {
     /// None; its claim is reconciled.
     None,
     /// Set this phase, with a reason and message for `Failed`.
-    Phase(&'static str, Option<Event>),
+    Phase(VolumePhase, Option<Event>),
     /// Remove the claim reference, since the claim is bound to another volume.
     Unbind(Value),
     /// None, since the claim requests another mode. Events about the volume and about the claim say so.
@@ -216,25 +188,25 @@ pub(super) enum VolumeAction {
 }
 
 /// Computes the action for a volume. `claim` is the one it refers to, if that exists.
-pub(super) fn volume_action(volume: &Value, claim: Option<&Value>) -> VolumeAction {
-    if !is_set(volume, "/spec/claimRef/uid") {
-        return VolumeAction::Phase("Available", None);
+pub(super) fn volume_action(volume: &VolumeObject, claim: Option<&ClaimObject>) -> VolumeAction {
+    let (.., uid) = volume.claim();
+    if uid.is_empty() {
+        return VolumeAction::Phase(VolumePhase::Available, None);
     }
-    let claim = claim.filter(|claim| text(claim, "/metadata/uid") == text(volume, "/spec/claimRef/uid"));
-    let Some(claim) = claim else { return released(volume) };
-    let name = text(volume, "/metadata/name");
-    match text(claim, "/spec/volumeName") {
-        "" if volume_mode(volume) != volume_mode(claim) => mode_mismatch(name, text(claim, "/metadata/name")),
+    let Some(claim) = claim.filter(|claim| *claim.meta().uid == *uid) else { return released(volume) };
+    let name = &*volume.meta().name;
+    match claim.spec.volume_name.as_str() {
+        "" if volume.mode() != claim.mode() => mode_mismatch(name, &claim.meta().name),
         // Reconciling the claim will bind it.
         "" => VolumeAction::None,
-        own if own == name => VolumeAction::Phase("Bound", None),
+        own if own == name => VolumeAction::Phase(VolumePhase::Bound, None),
         // Nobody else needs a volume that was provisioned for this claim.
-        _ if annotation(volume, PROVISIONED_BY).is_some()
-            && text(volume, "/spec/persistentVolumeReclaimPolicy") == "Delete" =>
+        _ if volume.metadata.annotation(PROVISIONED_BY).is_some()
+            && volume.spec.reclaim_policy == "Delete" =>
         {
             released(volume)
         }
-        _ => VolumeAction::Unbind(without_claim(volume)),
+        _ => VolumeAction::Unbind(without_claim(volume.object.value())),
     }
 }
 
@@ -250,23 +222,23 @@ fn mode_mismatch(volume: &str, claim: &str) -> VolumeAction {
 }
 
 /// The action for a volume whose claim was deleted, or got another volume.
-fn released(volume: &Value) -> VolumeAction {
-    let phase = text(volume, "/status/phase");
-    if phase != "Released" && phase != "Failed" {
-        return VolumeAction::Phase("Released", None);
+fn released(volume: &VolumeObject) -> VolumeAction {
+    let phase = volume.phase;
+    if phase != VolumePhase::Released && phase != VolumePhase::Failed {
+        return VolumeAction::Phase(VolumePhase::Released, None);
     }
     // The provisioner deletes its own volumes.
-    let theirs = annotation(volume, PROVISIONED_BY).is_some() || volume.pointer("/spec/csi").is_some();
-    let name = text(volume, "/metadata/name");
+    let theirs = volume.metadata.annotation(PROVISIONED_BY).is_some() || volume.spec.csi.is_some();
+    let name = &*volume.meta().name;
     let failed = |reason: &'static str, message: String| {
-        VolumeAction::Phase("Failed", Some(Event(true, reason, message)))
+        VolumeAction::Phase(VolumePhase::Failed, Some(Event(true, reason, message)))
     };
-    match text(volume, "/spec/persistentVolumeReclaimPolicy") {
-        "Delete" if !theirs && phase != "Failed" => failed(
+    match volume.spec.reclaim_policy.as_str() {
+        "Delete" if !theirs && phase != VolumePhase::Failed => failed(
             "VolumeFailedDelete",
             format!("error getting deleter volume plugin for volume {name:?}: no volume plugin matched"),
         ),
-        "Recycle" if phase != "Failed" => {
+        "Recycle" if phase != VolumePhase::Failed => {
             failed("VolumeFailedRecycle", "No recycler plugin found for the volume!".into())
         }
         _ => VolumeAction::None,
@@ -281,15 +253,12 @@ pub(super) fn annotate(tree: &mut Value, key: &str, value: &str) {
 }
 
 /// Whether a bound claim begins to request more than its volume has.
-pub(super) fn is_enlarged(old: &Value, new: &Value) -> bool {
-    let requested = |claim: &Value| quantity(claim.pointer("/spec/resources/requests/storage"));
-    let present = quantity(new.pointer("/status/capacity/storage"));
-    text(new, "/status/phase") == "Bound" && requested(new) > requested(old).max(present)
+pub(super) fn is_enlarged(old: &PersistentVolumeClaim, new: &PersistentVolumeClaim) -> bool {
+    new.status.phase == VolumePhase::Bound && new.spec.requested > old.spec.requested.max(new.status.capacity)
 }
 
 /// The volume without its claim reference; if that was set by the volume's creator, only uid and version are removed.
-fn without_claim(volume: &Value) -> Value {
-    let mut volume = volume.clone();
+fn without_claim(mut volume: Value) -> Value {
     let ours = annotation(&volume, BOUND_BY_CONTROLLER).is_some();
     if let Some(annotations) = volume.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(BOUND_BY_CONTROLLER);

@@ -1,11 +1,16 @@
 //! Protection finalizers: they keep claims, volumes and VolumeAttributesClasses until they are not used any more.
 
-use super::{claims, text, versions, volumes};
+use super::versions;
 use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use serde_json::Value;
 use skep_client::{Client, ClientExt, Collection, ListOptions, WriteOptions};
-use skep_object::{Object, Status, well_known};
+use skep_object::{Meta, Object, Status, well_known};
+use skep_views::collections::{
+    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, VOLUME_ATTRIBUTES_CLASSES,
+};
+use skep_views::json::text;
+use skep_views::{PersistentVolume, PersistentVolumeClaim, Pod, View, VolumePhase};
 use std::sync::Arc;
 
 /// A kind of protected objects.
@@ -30,16 +35,11 @@ pub(super) fn may_have_claims(pod: &Object) -> bool {
 }
 
 /// Names of a pod's claims.
-pub(super) fn claims_of(pod: &Value) -> Vec<String> {
-    let volumes = pod.pointer("/spec/volumes").and_then(Value::as_array);
-    let name = |volume: &Value| match text(volume, "/persistentVolumeClaim/claimName") {
-        "" if volume.get("ephemeral").is_some_and(Value::is_object) => {
-            Some(format!("{}-{}", text(pod, "/metadata/name"), text(volume, "/name")))
-        }
-        "" => None,
-        name => Some(name.to_owned()),
-    };
-    volumes.into_iter().flatten().filter_map(name).collect()
+pub(super) fn claims_of(pod: &Object) -> Vec<String> {
+    if !may_have_claims(pod) {
+        return Vec::new();
+    }
+    Pod::of(pod).spec.volumes.iter().map(|volume| volume.claim(&pod.meta().name)).collect()
 }
 
 /// Whether a pod may use a claim, as far as its text says. Of thousands of pods, only these need to be parsed.
@@ -49,27 +49,36 @@ pub(super) fn may_use(pod: &Object, claim: &str) -> bool {
 }
 
 /// Whether the node has finished with a pod, which only its finalizers keep.
-fn is_shut_down(pod: &Value) -> bool {
-    let grace = pod.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64);
-    !text(pod, "/metadata/deletionTimestamp").is_empty() && grace == Some(0)
+fn is_shut_down(pod: &Object) -> bool {
+    pod.meta().deleting() && Pod::of(pod).metadata.deletion_grace_period_seconds == Some(0)
 }
 
 /// Whether a pod uses a claim: from its binding to a node until it is deleted. The claims of its ephemeral volumes are free once it is
 /// shut down, since its deletion may wait for theirs.
-fn uses(pod: &Value, claim: &str) -> bool {
-    let volumes = pod.pointer("/spec/volumes").and_then(Value::as_array);
-    let mut volumes = volumes.into_iter().flatten();
-    let is_named = volumes.any(|volume| text(volume, "/persistentVolumeClaim/claimName") == claim);
-    !text(pod, "/spec/nodeName").is_empty()
+fn uses(pod: &Object, claim: &str) -> bool {
+    let view = Pod::of(pod);
+    let is_named = view.spec.volumes.iter().any(|volume| volume.claim_name.as_deref() == Some(claim));
+    !view.spec.node_name.is_empty()
         && claims_of(pod).iter().any(|name| name == claim)
         && (is_named || !is_shut_down(pod))
 }
 
-fn names_class(object: &Value, class: &str) -> bool {
-    ["/spec/volumeAttributesClassName", "/status/currentVolumeAttributesClassName"]
-        .iter()
-        .chain(&["/status/modifyVolumeStatus/targetVolumeAttributesClassName"])
-        .any(|pointer| text(object, pointer) == class)
+/// Whether an object names a VolumeAttributesClass.
+type NamesClass = fn(&Object, &str) -> bool;
+
+/// The kinds that use VolumeAttributesClasses.
+const CLASS_USERS: [(Collection, NamesClass); 2] =
+    [(PERSISTENT_VOLUME_CLAIMS, claim_names_class), (PERSISTENT_VOLUMES, volume_names_class)];
+
+fn claim_names_class(claim: &Object, class: &str) -> bool {
+    let claim = PersistentVolumeClaim::of(claim);
+    claim.spec.volume_attributes_class_name == class
+        || claim.status.current_attributes_class == class
+        || claim.status.target_attributes_class == class
+}
+
+fn volume_names_class(volume: &Object, class: &str) -> bool {
+    PersistentVolume::of(volume).spec.volume_attributes_class_name == class
 }
 
 /// The object with its finalizer added, or removed if it is being deleted and unused; `None` if it is unchanged.
@@ -90,19 +99,19 @@ fn with_finalizer(object: &Value, finalizer: &str, used: bool) -> Option<Value> 
 }
 
 /// Whether an object is in use. Asks the API server, since informers may be outdated.
-async fn used(client: &Arc<dyn Client>, kind: Protected, object: &Value) -> Result<bool, Status> {
-    let (name, all) = (text(object, "/metadata/name"), ListOptions::default());
+async fn used(client: &Arc<dyn Client>, kind: Protected, object: &Object) -> Result<bool, Status> {
+    let (name, all) = (&*object.meta().name, ListOptions::default());
     if kind.finalizer == VOLUMES.finalizer {
-        return Ok(text(object, "/status/phase") == "Bound");
+        return Ok(PersistentVolume::of(object).phase == VolumePhase::Bound);
     }
     if kind.finalizer == CLAIMS.finalizer {
-        let pods = Collection::core("pods").within(text(object, "/metadata/namespace"));
+        let pods = PODS.within(&*object.meta().namespace);
         let pods = client.list(&pods, &all).await?.items;
-        return Ok(pods.iter().any(|pod| may_use(pod, name) && uses(&pod.value(), name)));
+        return Ok(pods.iter().any(|pod| may_use(pod, name) && uses(pod, name)));
     }
-    for users in [claims(), volumes()] {
+    for (users, names_class) in CLASS_USERS {
         let users = client.list(&users, &all).await?.items;
-        if users.iter().any(|user| names_class(&user.value(), name)) {
+        if users.iter().any(|user| names_class(user, name)) {
             return Ok(true);
         }
     }
@@ -112,9 +121,8 @@ async fn used(client: &Arc<dyn Client>, kind: Protected, object: &Value) -> Resu
 async fn reconcile(client: &Arc<dyn Client>, collection: &Collection, kind: Protected, key: Key) -> Outcome {
     let target = collection.item(&key.namespace, &key.name);
     let Some(found) = client.find(&target).await? else { return Ok(None) };
-    let object = found.value();
-    let in_use = found.meta().deleting() && used(client, kind, &object).await?;
-    if let Some(new) = with_finalizer(&object, kind.finalizer, in_use) {
+    let in_use = found.meta().deleting() && used(client, kind, &found).await?;
+    if let Some(new) = with_finalizer(&found.value(), kind.finalizer, in_use) {
         client.update(&target, new, &WriteOptions::default()).await?;
     }
     Ok(None)
@@ -124,12 +132,9 @@ fn run(context: &Context, collection: Collection, kind: Protected) -> Queue {
     let queue = Queue::default();
     enqueue(&context.informers.of(&collection), &queue, move |change| {
         // An object with its finalizer that is not being deleted needs no change.
-        let unchanged = |object: &Value| {
-            let list = object.pointer("/metadata/finalizers").and_then(Value::as_array);
-            let has = list.is_some_and(|list| list.iter().any(|f| f == kind.finalizer));
-            has == text(object, "/metadata/deletionTimestamp").is_empty()
-        };
-        let new = change.new.iter().filter(|object| !unchanged(&object.value()));
+        let unchanged =
+            |meta: &Meta| meta.finalizers.iter().any(|f| **f == *kind.finalizer) != meta.deleting();
+        let new = change.new.iter().filter(|object| !unchanged(object.meta()));
         new.map(|object| Key::of(object)).collect()
     });
     let client = context.client(kind.controller);
@@ -142,14 +147,17 @@ fn run(context: &Context, collection: Collection, kind: Protected) -> Queue {
 
 /// Starts the controller of claims.
 pub(crate) fn start_claims(context: &Context) {
-    let of_claims = run(context, claims(), CLAIMS);
+    let of_claims = run(context, PERSISTENT_VOLUME_CLAIMS, CLAIMS);
     enqueue(&context.informers.pods, &of_claims, |change| {
         // Only deleted pods can end the use of a claim.
         let deleted = change.old.iter().filter(|_| change.new.is_none());
-        let ended = change.new.iter().filter(|pod| pod.meta().deleting() && is_shut_down(&pod.value()));
+        let ended = change
+            .new
+            .iter()
+            .filter(|pod| pod.meta().deleting() && may_have_claims(pod) && is_shut_down(pod));
         let keys = deleted.chain(ended).flat_map(|pod| {
             let namespace = pod.meta().namespace.to_string();
-            claims_of(&pod.value()).into_iter().map(move |name| Key::new(&namespace, &name))
+            claims_of(pod).into_iter().map(move |name| Key::new(&namespace, &name))
         });
         keys.collect()
     });
@@ -157,18 +165,16 @@ pub(crate) fn start_claims(context: &Context) {
 
 /// Starts the controller of volumes.
 pub(crate) fn start_volumes(context: &Context) {
-    run(context, volumes(), VOLUMES);
+    run(context, PERSISTENT_VOLUMES, VOLUMES);
 }
 
 /// Starts the controller of VolumeAttributesClasses.
 pub(crate) fn start_classes(context: &Context) {
-    let classes = Collection::of("storage.k8s.io", "v1", "volumeattributesclasses");
-    let of_classes = run(context, classes.clone(), CLASSES);
-    for collection in [claims(), volumes()] {
-        let all = context.informers.of(&classes);
+    let of_classes = run(context, VOLUME_ATTRIBUTES_CLASSES, CLASSES);
+    for (collection, names_class) in CLASS_USERS {
+        let all = context.informers.of(&VOLUME_ATTRIBUTES_CLASSES);
         enqueue(&context.informers.of(&collection), &of_classes, move |change| {
-            let named =
-                |class: &Arc<Object>| versions(change).any(|o| names_class(&o.value(), &class.meta().name));
+            let named = |class: &Arc<Object>| versions(change).any(|o| names_class(o, &class.meta().name));
             let deleting = all.list().into_iter().filter(|class| class.meta().deleting());
             deleting.filter(named).map(|class| Key::of(&class)).collect()
         });
@@ -178,6 +184,7 @@ pub(crate) fn start_classes(context: &Context) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::object_of;
     use serde_json::json;
 
     #[test]
@@ -185,7 +192,8 @@ mod tests {
         let mut pod = json!({"metadata": {"name": "p"}, "spec": {"volumes": [
             {"name": "a", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "b", "ephemeral": {}},
             {"name": "d", "emptyDir": {}}]}});
-        assert_eq!(claims_of(&pod), ["c", "p-b"]);
+        let uses = |pod: &Value, claim| uses(&object_of(pod), claim);
+        assert_eq!(claims_of(&object_of(&pod)), ["c", "p-b"]);
         assert!(!uses(&pod, "c"));
         pod["spec"]["nodeName"] = "n".into();
         assert!(uses(&pod, "c") && uses(&pod, "p-b") && !uses(&pod, "x"));
@@ -200,8 +208,8 @@ mod tests {
     fn pods_that_use_a_claim_are_found_by_their_text() {
         let volumes = json!([{"name": "a", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "b", "ephemeral": {}}]);
         let pod = json!({"metadata": {"name": "p"}, "spec": {"volumes": volumes}});
-        let object = Object::from_value(pod.clone(), 1, &[]).unwrap();
-        for claim in claims_of(&pod) {
+        let object = object_of(&pod);
+        for claim in claims_of(&object) {
             assert!(may_use(&object, &claim), "{claim}");
         }
         for other in ["a", "p", "pa-b", "c-1", "ephemeral"] {

@@ -1,14 +1,20 @@
 use super::plan::*;
 use super::{Binder, NAME, pending};
 use crate::runtime::{Key, ObservedWrites, Queue};
-use crate::testing::Api;
+use crate::testing::{Api, decoded, object_of};
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, DeleteOptions, Recorder};
+use skep_client::{Client, DeleteOptions, Recorder};
 use skep_object::Object;
 use skep_object::volume::matching::NodeRef;
 use skep_object::well_known::{BOUND_BY_CONTROLLER, PROVISIONED_BY, SELECTED_NODE};
+use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use skep_views::{PersistentVolumeClaim, StorageClass, View, VolumePhase};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+fn volume_action(volume: &Value, claim: Option<&Value>) -> VolumeAction {
+    super::plan::volume_action(&decoded(volume), claim.map(decoded).as_ref())
+}
 
 fn volume(name: &str, size: &str) -> Value {
     json!({"metadata": {"name": name}, "status": {"phase": "Available"},
@@ -77,7 +83,7 @@ fn volumes_of_other_claims_are_left_out() {
     let may_bind = |claim_ref: Value| {
         let mut volume = volume("v", "1Gi");
         volume["spec"]["claimRef"] = claim_ref;
-        super::plan::may_bind(&Object::from_value(volume, 1, &[]).unwrap(), &claim)
+        super::plan::may_bind(&Object::from_value(volume, 1, &[]).unwrap(), object_of(&claim).meta())
     };
     assert!(may_bind(Value::Null) && may_bind(json!({"namespace": "n", "name": "c", "uid": "u"})));
     assert!(!may_bind(json!({"namespace": "n", "name": "d"})));
@@ -122,7 +128,10 @@ fn a_claim_and_a_volume_that_name_each_other_are_bound_although_their_classes_di
 
 #[test]
 fn delayed_claims_are_bound_to_a_volume_accessible_from_the_selected_node() {
-    let class = Class { provisioner: "kubernetes.io/no-provisioner".into(), waits: true };
+    let class = StorageClass {
+        provisioner: "kubernetes.io/no-provisioner".into(),
+        volume_binding_mode: "WaitForFirstConsumer".into(),
+    };
     let mut local = volume("local", "1Gi");
     local["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [
         {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["a"]}]}]}});
@@ -163,7 +172,7 @@ fn unmatched_claims_are_annotated_for_their_provisioner() {
             "storageclass.storage.k8s.io \"gold\" not found".into()
         )))
     );
-    let class = Class { provisioner: "example.com/p".into(), waits: false };
+    let class = StorageClass { provisioner: "example.com/p".into(), volume_binding_mode: "Immediate".into() };
     let ClaimAction::Provision(marked, Event(false, "ExternalProvisioning", _)) =
         claim_action(&annotated, &[], Some(&class), None)
     else {
@@ -232,18 +241,25 @@ fn an_expansion_is_reported_once() {
         (bound("1Gi", "5Gi"), bound("2Gi", "5Gi"), false),
         (claim("1Gi", "0", "Pending"), claim("2Gi", "0", "Pending"), false),
     ] {
-        assert_eq!(is_enlarged(&old, &new), expected, "{old} {new}");
+        assert_eq!(
+            is_enlarged(
+                &PersistentVolumeClaim::of(&object_of(&old)),
+                &PersistentVolumeClaim::of(&object_of(&new))
+            ),
+            expected,
+            "{old} {new}"
+        );
     }
 }
 
 #[test]
 fn the_phase_of_volumes_follows_their_claims() {
     let free = volume("v", "1Gi");
-    assert_eq!(volume_action(&free, None), VolumeAction::Phase("Available", None));
+    assert_eq!(volume_action(&free, None), VolumeAction::Phase(VolumePhase::Available, None));
     let mine = bound_volume(&free, &claim("1Gi"));
     assert_eq!(volume_action(&mine, Some(&claim("1Gi"))), VolumeAction::None);
     let done = bound_claim(&claim("1Gi"), "v");
-    assert_eq!(volume_action(&mine, Some(&done)), VolumeAction::Phase("Bound", None));
+    assert_eq!(volume_action(&mine, Some(&done)), VolumeAction::Phase(VolumePhase::Bound, None));
     let elsewhere = bound_claim(&claim("1Gi"), "w");
     let VolumeAction::Unbind(unbound) = volume_action(&mine, Some(&elsewhere)) else { panic!("still bound") };
     assert!(unbound["spec"].get("claimRef").is_none());
@@ -251,17 +267,20 @@ fn the_phase_of_volumes_follows_their_claims() {
     annotate(&mut provisioned, PROVISIONED_BY, "example.com/p");
     assert!(matches!(volume_action(&provisioned, Some(&elsewhere)), VolumeAction::Unbind(_)), "retained");
     provisioned["spec"]["persistentVolumeReclaimPolicy"] = "Delete".into();
-    assert_eq!(volume_action(&provisioned, Some(&elsewhere)), VolumeAction::Phase("Released", None));
+    assert_eq!(
+        volume_action(&provisioned, Some(&elsewhere)),
+        VolumeAction::Phase(VolumePhase::Released, None)
+    );
     let mut recreated = claim("1Gi");
     recreated["metadata"]["uid"] = "later".into();
-    assert_eq!(volume_action(&mine, Some(&recreated)), VolumeAction::Phase("Released", None));
+    assert_eq!(volume_action(&mine, Some(&recreated)), VolumeAction::Phase(VolumePhase::Released, None));
     let mut released = mine.clone();
     released["status"]["phase"] = "Released".into();
     assert_eq!(volume_action(&released, None), VolumeAction::None, "retained");
     released["spec"]["persistentVolumeReclaimPolicy"] = "Delete".into();
     assert!(matches!(
         volume_action(&released, None),
-        VolumeAction::Phase("Failed", Some(Event(true, "VolumeFailedDelete", _)))
+        VolumeAction::Phase(VolumePhase::Failed, Some(Event(true, "VolumeFailedDelete", _)))
     ));
     annotate(&mut released, "pv.kubernetes.io/provisioned-by", "example.com/p");
     assert_eq!(volume_action(&released, None), VolumeAction::None, "deleted by its provisioner");
@@ -284,7 +303,7 @@ async fn binder(api: &Arc<Api>) -> Binder {
 
 /// The status of the volume `v`.
 async fn status(api: &Api) -> Value {
-    api.get(&Collection::core("persistentvolumes").object("v")).await.unwrap().value()["status"].clone()
+    api.get(&PERSISTENT_VOLUMES.object("v")).await.unwrap().value()["status"].clone()
 }
 
 #[tokio::test]
@@ -310,7 +329,7 @@ async fn a_volume_is_released_although_its_claim_was_never_bound() {
     api.put("persistentvolumeclaims", deleted);
     let (binder, key) = (binder(&api).await, Key::new("", "v"));
     assert!(binder.reconcile(key.clone()).await.unwrap().is_some(), "it is looked at again");
-    let claim = Collection::core("persistentvolumeclaims").item("n", "c");
+    let claim = PERSISTENT_VOLUME_CLAIMS.item("n", "c");
     api.delete(&claim, &DeleteOptions::default()).await.unwrap();
     while binder.claims.reached() < api.last("persistentvolumeclaims") {
         tokio::task::yield_now().await;

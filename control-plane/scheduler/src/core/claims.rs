@@ -9,6 +9,7 @@ use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
 use skep_object::well_known::{BIND_COMPLETED, NO_PROVISIONER, SELECTED_NODE};
 use skep_object::{LabelSelector, Meta, Quantity};
+use skep_views::json::{annotation, list, text};
 
 const NO_VOLUMES: &str = "node(s) didn't find available persistent volumes to bind";
 
@@ -54,26 +55,23 @@ pub struct Provisioning {
 impl Provisioning {
     /// `volumes` are all PersistentVolumes, and `capacities` all CSIStorageCapacities if the driver reports them.
     fn new(claim: &Value, volumes: &[Value], class: &Value, capacities: Option<&[Value]>) -> Self {
-        let list =
-            |tree: &Value, key: &str| tree.get(key).and_then(Value::as_array).cloned().unwrap_or_default();
         let requirement = |row: &Value| {
-            let values = list(row, "values").iter().filter_map(Value::as_str).map(str::to_owned).collect();
+            let values = list(row, "/values").iter().filter_map(Value::as_str).map(str::to_owned).collect();
             Some(Requirement::In(row.get("key")?.as_str()?.to_owned(), values))
         };
         let topology = |term: &Value| {
-            LabelSelector(list(term, "matchLabelExpressions").iter().filter_map(requirement).collect())
+            LabelSelector(list(term, "/matchLabelExpressions").iter().filter_map(requirement).collect())
         };
         let enough = |capacity: &&Value| {
             text(capacity, "/storageClassName") == text(class, "/metadata/name")
                 && largest_volume(capacity).is_some_and(|limit| limit >= size(claim))
         };
         let nodes = |capacity: &Value| LabelSelector::from_structure(Some(capacity.get("nodeTopology")?));
-        let selected =
-            claim.pointer("/metadata/annotations").and_then(|all| all.get(SELECTED_NODE)?.as_str());
+        let selected = annotation(claim, SELECTED_NODE);
         Provisioning {
             available: if selected.is_none() { available(claim, volumes) } else { Vec::new() },
             selected: selected.map(str::to_owned),
-            topologies: list(class, "allowedTopologies").iter().map(topology).collect(),
+            topologies: list(class, "/allowedTopologies").iter().map(topology).collect(),
             with_capacity: capacities.map(|all| all.iter().filter(enough).filter_map(nodes).collect()),
         }
     }
@@ -103,8 +101,7 @@ fn available(claim: &Value, volumes: &[Value]) -> Vec<Candidate> {
 
 /// Whether only one pod may use the claim (`ReadWriteOncePod`).
 pub fn exclusive(claim: &Value) -> bool {
-    let modes = claim.pointer("/spec/accessModes").and_then(Value::as_array);
-    modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
+    list(claim, "/spec/accessModes").iter().any(|mode| mode == "ReadWriteOncePod")
 }
 
 /// The requested storage.
@@ -122,10 +119,6 @@ pub fn largest_volume(capacity: &Value) -> Option<Quantity> {
 /// The claims of a pod, smallest request first, so that small claims leave the large volumes to the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClaimStates(pub Vec<(String, ClaimState)>);
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 /// Why a pod cannot use the claim of one of its ephemeral volumes: it is not created yet, or another one has its name.
 pub fn own_claim_problem(pod: &Pod, name: &str, claim: Option<&Meta>) -> Option<String> {

@@ -8,36 +8,24 @@ use serde::Deserialize;
 use serde_json::Value;
 use skep_object::declared_features::needed_to_run;
 use skep_object::device_claims::{PodClaim, pod_claims};
-use skep_object::scheduling::{HostPort, RequiredNodeAffinity, host_ports, pod_requests, quantities};
+pub use skep_object::disruption::DISRUPTION_TARGET;
+use skep_object::scheduling::{HostPort, RequiredNodeAffinity, host_ports, pod_requests};
 use skep_object::selector::{NodeTerm, Requirement};
 use skep_object::taint::{Taint, Toleration};
 use skep_object::{LabelSelector, Meta, Object, ObjectError};
+use skep_views::View;
+use skep_views::json::{list, text};
+pub use skep_views::node::ImageId;
+use skep_views::node::image_id;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-/// The condition of a pod that is evicted.
-pub const DISRUPTION_TARGET: &str = "DisruptionTarget";
-/// The reason of that condition if the scheduler preempts the pod.
+/// The reason of the condition `DisruptionTarget` if the scheduler preempts the pod.
 pub const PREEMPTED: &str = "PreemptionByScheduler";
 
 /// Labels, as objects carry them.
 pub type Labels = BTreeMap<Box<str>, Box<str>>;
-
-/// The hash of an image's name. A node has hundreds of names, which are long.
-pub type ImageId = u64;
-
-/// Hashes the name of an image; without a tag it means `latest`.
-fn image_id(name: &str) -> ImageId {
-    let mut hasher = DefaultHasher::new();
-    if name.rfind(':') > name.rfind('/') {
-        name.hash(&mut hasher);
-    } else {
-        format!("{name}:latest").hash(&mut hasher);
-    }
-    hasher.finish()
-}
 
 /// The fields of a pod that scheduling reads.
 #[derive(Clone, Debug, Default)]
@@ -175,72 +163,26 @@ pub struct Node {
     pub images: Arc<HashMap<ImageId, i64>>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeTree {
-    metadata: Meta,
-    spec: NodeSpec,
-    status: NodeStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeSpec {
-    taints: Option<Vec<Taint>>,
-    unschedulable: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeStatus {
-    allocatable: Value,
-    declared_features: Option<Vec<String>>,
-    images: Option<Vec<NodeImage>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeImage {
-    names: Option<Vec<String>>,
-    size_bytes: Option<i64>,
-}
-
-impl NodeImage {
-    /// Its names, each with the size.
-    fn sizes(self) -> impl Iterator<Item = (ImageId, i64)> {
-        let size = self.size_bytes.unwrap_or(0);
-        self.names.into_iter().flatten().map(move |name| (image_id(&name), size))
-    }
-}
-
 impl Node {
     /// Reads a node.
     pub fn read(object: &Object) -> Result<Self, ObjectError> {
-        let tree: NodeTree = object.decode()?;
+        let (meta, view) = (object.meta(), skep_views::Node::of(object));
         Ok(Node {
-            name: tree.metadata.name.to_string(),
-            labels: tree.metadata.labels,
-            taints: tree.spec.taints.unwrap_or_default(),
-            unschedulable: tree.spec.unschedulable,
-            allocatable: Resources(quantities(Some(&tree.status.allocatable))),
-            features: tree.status.declared_features.unwrap_or_default(),
-            images: Arc::new(tree.status.images.into_iter().flatten().flat_map(NodeImage::sizes).collect()),
+            name: meta.name.to_string(),
+            labels: meta.labels.clone(),
+            taints: view.spec.taints.to_vec(),
+            unschedulable: view.spec.unschedulable,
+            allocatable: Resources(view.status.allocatable.clone()),
+            features: view.status.declared_features.iter().map(ToString::to_string).collect(),
+            images: view.status.images.0.clone(),
         })
     }
 }
 
-fn list<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
-fn text(tree: &Value, key: &str) -> String {
-    tree.get(key).and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
 /// The images of a pod's containers and volumes.
 fn images(spec: &Value) -> Vec<ImageId> {
-    let containers = list(spec, "/initContainers").chain(list(spec, "/containers"));
-    let volumes = list(spec, "/volumes").map(|volume| volume.pointer("/image/reference"));
+    let containers = list(spec, "/initContainers").iter().chain(list(spec, "/containers"));
+    let volumes = list(spec, "/volumes").iter().map(|volume| volume.pointer("/image/reference"));
     let names = containers.map(|container| container.get("image")).chain(volumes);
     names.filter_map(|name| Some(image_id(name?.as_str()?))).collect()
 }
@@ -286,11 +228,11 @@ impl Pod {
 
     fn from_parts(meta: Meta, spec: &Value, status: &Value) -> Self {
         let namespace = meta.namespace.to_string();
-        let phase = text(status, "phase");
+        let phase = text(status, "/phase");
         let affinity = spec.get("affinity").unwrap_or(&Value::Null);
         let terms = |kind: &str| -> Vec<PodTerm> {
             let pointer = format!("/{kind}/requiredDuringSchedulingIgnoredDuringExecution");
-            list(affinity, &pointer).map(|t| pod_term(t, &namespace, &meta.labels)).collect()
+            list(affinity, &pointer).iter().map(|t| pod_term(t, &namespace, &meta.labels)).collect()
         };
         let preferred = |kind: &str, sign: i64| -> Vec<(i64, PodTerm)> {
             let pointer = format!("/{kind}/preferredDuringSchedulingIgnoredDuringExecution");
@@ -299,12 +241,12 @@ impl Pod {
                 let term = pod_term(row.get("podAffinityTerm")?, &namespace, &meta.labels);
                 Some((sign * row.get("weight")?.as_i64()?, term))
             };
-            rows.filter_map(read).collect()
+            rows.iter().filter_map(read).collect()
         };
         let mut preferred_affinity = preferred("podAffinity", 1);
         preferred_affinity.extend(preferred("podAntiAffinity", -1));
-        let node = text(spec, "nodeName");
-        let containers = list(spec, "/initContainers").chain(list(spec, "/containers"));
+        let node = text(spec, "/nodeName").to_owned();
+        let containers = list(spec, "/initContainers").iter().chain(list(spec, "/containers"));
         let request = Resources(pod_requests(spec, status));
         Pod {
             images: if node.is_empty() { images(spec) } else { Vec::new() },
@@ -319,25 +261,28 @@ impl Pod {
             tolerations: parse(spec, "/tolerations"),
             node_affinity: RequiredNodeAffinity::from_spec(spec),
             preferred_terms: list(affinity, "/nodeAffinity/preferredDuringSchedulingIgnoredDuringExecution")
+                .iter()
                 .filter_map(|row| {
                     Some((row.get("weight")?.as_i64()?, NodeTerm::from_structure(row.get("preference")?)))
                 })
                 .collect(),
             spread: list(spec, "/topologySpreadConstraints")
+                .iter()
                 .filter_map(|c| spread(c, &meta.labels))
                 .collect(),
             affinity: terms("podAffinity"),
             anti_affinity: terms("podAntiAffinity"),
             preferred_affinity,
             priority: spec.get("priority").and_then(Value::as_i64).unwrap_or(0),
-            scheduler: text(spec, "schedulerName"),
-            gated: list(spec, "/schedulingGates").next().is_some(),
-            finished: matches!(phase.as_str(), "Succeeded" | "Failed"),
-            may_preempt: text(spec, "preemptionPolicy") != "Never",
-            nominated: text(status, "nominatedNodeName"),
-            started: text(status, "startTime").parse().ok().map(jiff::Timestamp::as_second),
+            scheduler: text(spec, "/schedulerName").to_owned(),
+            gated: !list(spec, "/schedulingGates").is_empty(),
+            finished: matches!(phase, "Succeeded" | "Failed"),
+            may_preempt: text(spec, "/preemptionPolicy") != "Never",
+            nominated: text(status, "/nominatedNodeName").to_owned(),
+            started: text(status, "/startTime").parse().ok().map(jiff::Timestamp::as_second),
             preempted: meta.deleting()
                 && list(status, "/conditions")
+                    .iter()
                     .find(|c| c["type"] == DISRUPTION_TARGET)
                     .is_some_and(|c| c["status"] == "True" && c["reason"] == PREEMPTED),
             // The claim for extended resources belongs to an earlier attempt.
@@ -346,8 +291,9 @@ impl Pod {
                 .filter(|claim| !claim.is_extended())
                 .collect(),
             devices: None,
-            claims: list(spec, "/volumes").filter_map(|volume| claim_of(&meta.name, volume)).collect(),
+            claims: list(spec, "/volumes").iter().filter_map(|volume| claim_of(&meta.name, volume)).collect(),
             own_claims: list(spec, "/volumes")
+                .iter()
                 .filter(|volume| is_ephemeral(volume))
                 .filter_map(|volume| claim_of(&meta.name, volume))
                 .collect(),
@@ -404,7 +350,7 @@ impl Pod {
     }
 }
 
-/// The fields that say which scheduler a pod waits for.
+/// The fields that say which scheduler a pod waits for. Unlike a view, they take no memory for the pods of other schedulers.
 #[derive(Deserialize)]
 struct SchedulerNameOnly<'a> {
     #[serde(borrow)]
@@ -433,7 +379,7 @@ fn is_ephemeral(volume: &Value) -> bool {
 /// The claim of a volume: a named one, or that of an ephemeral volume.
 fn claim_of(pod: &str, volume: &Value) -> Option<String> {
     let named = volume.pointer("/persistentVolumeClaim/claimName").and_then(Value::as_str);
-    let own = || is_ephemeral(volume).then(|| format!("{pod}-{}", text(volume, "name")));
+    let own = || is_ephemeral(volume).then(|| format!("{pod}-{}", text(volume, "/name")));
     named.map(str::to_owned).or_else(own)
 }
 
@@ -442,7 +388,7 @@ fn selector(row: &Value, labels: &Labels) -> LabelSelector {
     // Unlike an empty selector, a missing one matches no pods.
     let nothing = || LabelSelector(vec![Requirement::In(String::new(), Vec::new())]);
     let mut selector = LabelSelector::from_structure(row.get("labelSelector")).unwrap_or_else(nothing);
-    for key in list(row, "/matchLabelKeys").filter_map(Value::as_str) {
+    for key in list(row, "/matchLabelKeys").iter().filter_map(Value::as_str) {
         if let Some(value) = labels.get(key) {
             selector.0.push(Requirement::In(key.to_owned(), vec![value.to_string()]));
         }
@@ -453,12 +399,12 @@ fn selector(row: &Value, labels: &Labels) -> LabelSelector {
 fn spread(row: &Value, labels: &Labels) -> Option<Spread> {
     Some(Spread {
         max_skew: row.get("maxSkew")?.as_i64()?,
-        topology_key: text(row, "topologyKey"),
-        hard: text(row, "whenUnsatisfiable") != "ScheduleAnyway",
+        topology_key: text(row, "/topologyKey").to_owned(),
+        hard: text(row, "/whenUnsatisfiable") != "ScheduleAnyway",
         selector: selector(row, labels),
         min_domains: row.get("minDomains").and_then(Value::as_u64).and_then(|n| usize::try_from(n).ok()),
-        honor_affinity: text(row, "nodeAffinityPolicy") != "Ignore",
-        honor_taints: text(row, "nodeTaintsPolicy") == "Honor",
+        honor_affinity: text(row, "/nodeAffinityPolicy") != "Ignore",
+        honor_taints: text(row, "/nodeTaintsPolicy") == "Honor",
     })
 }
 
@@ -471,7 +417,12 @@ fn pod_term(row: &Value, namespace: &str, labels: &Labels) -> PodTerm {
         None if named.is_empty() => Some(vec![namespace.to_owned()]),
         _ => Some(named),
     };
-    PodTerm { selector: selector(row, labels), namespaces, by_labels, topology_key: text(row, "topologyKey") }
+    PodTerm {
+        selector: selector(row, labels),
+        namespaces,
+        by_labels,
+        topology_key: text(row, "/topologyKey").to_owned(),
+    }
 }
 
 #[cfg(test)]

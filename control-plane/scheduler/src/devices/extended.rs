@@ -1,15 +1,15 @@
 //! Claims for the extended resources of pods: the scheduler creates them before it binds a pod, and deletes them if that fails.
 
-use super::claims;
 use crate::Scheduler;
 use crate::core::devices::{
     Allocation, Definitions, DeviceNeeds, ExtendedClaim, ExtendedResource, is_extended_claim, reserve,
 };
 use crate::core::model::Pod;
 use serde_json::{Value, json};
-use skep_client::{Collection, DeleteOptions, Patch, WriteOptions};
+use skep_client::{DeleteOptions, Patch, WriteOptions};
 use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED};
 use skep_object::{Object, Status};
+use skep_views::collections::{PODS, RESOURCE_CLAIMS};
 use std::cmp::Reverse;
 use std::sync::Arc;
 
@@ -70,8 +70,10 @@ impl Scheduler {
         extended: &ExtendedClaim,
     ) -> Result<(), Status> {
         let (namespace, options) = (&*pod.meta.namespace, WriteOptions::default());
-        let created =
-            self.client.create(&claims().within(namespace), extended.object(&pod.meta), &options).await;
+        let created = self
+            .client
+            .create(&RESOURCE_CLAIMS.within(namespace), extended.object(&pod.meta), &options)
+            .await;
         let created = created.map_err(|status| {
             Status::unavailable(format!("cannot create a ResourceClaim for extended resources: {status}"))
         })?;
@@ -84,7 +86,7 @@ impl Scheduler {
     }
 
     async fn set_extended_claim(&self, pod: &Pod, status: Value) -> Result<(), Status> {
-        let target = Collection::core("pods").item(&pod.meta.namespace, &pod.meta.name).sub("status");
+        let target = PODS.item(&pod.meta.namespace, &pod.meta.name).sub("status");
         let status = json!({"extendedResourceClaimStatus": status});
         let patch = Patch::Strategic(json!({"metadata": {"uid": pod.meta.uid}, "status": status}));
         self.client.patch(&target, &patch, &WriteOptions::default()).await.map(drop)
@@ -96,7 +98,7 @@ impl Scheduler {
             return; // it was not created
         }
         self.release_claim(pod, name, true).await;
-        let target = claims().item(&pod.meta.namespace, name);
+        let target = RESOURCE_CLAIMS.item(&pod.meta.namespace, name);
         let deleted = self.client.delete(&target, &DeleteOptions::default()).await.map(drop);
         for result in [deleted, self.set_extended_claim(pod, Value::Null).await] {
             if let Err(status) = result

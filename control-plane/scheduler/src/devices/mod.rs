@@ -14,11 +14,10 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_api::compiling::{self, MAX_COMPILED};
 use skep_api::expressions::devices::{Compilation, DeviceCompiler};
-use skep_client::{Change, Client, Collection, Informer, Patch, Target, WriteOptions};
-use skep_object::device_claims::{
-    ADMIN_ACCESS, FINALIZER, GROUP, PodClaim, allocation, has_room, is_reserved_for,
-};
+use skep_client::{Change, Client, Informer, Patch, Target, WriteOptions};
+use skep_object::device_claims::{ADMIN_ACCESS, FINALIZER, PodClaim, allocation, has_room, is_reserved_for};
 use skep_object::{Meta, Object, Status};
+use skep_views::collections::{DEVICE_CLASSES, RESOURCE_CLAIMS, RESOURCE_SLICES};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -26,10 +25,6 @@ use std::sync::Arc;
 const ATTEMPTS: usize = 5;
 /// The revision of an allocation that is not written yet.
 const UNWRITTEN: u64 = u64::MAX;
-
-fn claims() -> Collection {
-    Collection::of(GROUP, "v1", "resourceclaims")
-}
 
 /// The objects that describe devices, and compiled selectors.
 pub(crate) struct DeviceSources {
@@ -68,11 +63,11 @@ impl Selectors {
 
 impl DeviceSources {
     pub(crate) fn start(client: &Arc<dyn Client>, compiler: Arc<dyn DeviceCompiler>) -> Self {
-        let all = |plural| Informer::all(client.clone(), Collection::of(GROUP, "v1", plural));
+        let all = |collection| Informer::all(client.clone(), collection);
         DeviceSources {
-            claims: Informer::all(client.clone(), claims()),
-            classes: all("deviceclasses"),
-            slices: all("resourceslices"),
+            claims: all(RESOURCE_CLAIMS),
+            classes: all(DEVICE_CLASSES),
+            slices: all(RESOURCE_SLICES),
             compiler,
             selectors: Mutex::default(),
         }
@@ -373,7 +368,7 @@ impl Scheduler {
         name: &str,
         change: impl Fn(&mut Value) -> Result<bool, Status> + Send + Sync,
     ) -> Result<u64, Status> {
-        let target = claims().item(namespace, name);
+        let target = RESOURCE_CLAIMS.item(namespace, name);
         let mut attempt = 1;
         loop {
             let mut claim = self.client.get(&target).await?.value();

@@ -1,11 +1,12 @@
 //! Waits for devices that need time after their allocation.
 
-use super::{claim_names, claims};
+use super::claim_names;
 use crate::Scheduler;
 use crate::core::devices::{Allocation, Readiness, has_binding_conditions, readiness};
 use crate::core::model::Pod;
 use skep_object::Status;
 use skep_object::device_claims::allocation;
+use skep_views::collections::RESOURCE_CLAIMS;
 use std::time::Duration;
 
 /// Interval between checks of a claim.
@@ -48,7 +49,7 @@ impl Scheduler {
     async fn wait_for_claim(&self, namespace: &str, name: &str) -> Result<Result<(), String>, Status> {
         loop {
             // The informer may not know the allocation yet.
-            let claim = self.client.get(&claims().item(namespace, name)).await?;
+            let claim = self.client.get(&RESOURCE_CLAIMS.item(namespace, name)).await?;
             match readiness(&claim.value(), jiff::Timestamp::now()) {
                 Readiness::Ready => return Ok(Ok(())),
                 Readiness::Failed(why) => return Ok(Err(why)),

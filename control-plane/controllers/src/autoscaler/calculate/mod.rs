@@ -1,10 +1,12 @@
 //! The replica count for one metric, by upstream's documented algorithm; pure functions.
 
-use super::model::{Pod, Reading, Sample, Samples};
+use super::model::{Reading, Sample, Samples};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_object::Quantity;
 use skep_object::pod::amounts::{Part, effective};
+use skep_views::pod::Container;
+use skep_views::{ConditionStatus, PodObject, PodPhase, TextMap};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// CPU samples of pods that started less than this ago may be dominated by startup (`cpuInitializationPeriod`).
@@ -33,7 +35,7 @@ pub(super) struct ScaleState<'a> {
     pub(super) spec_replicas: i64,
     /// `status.replicas` of the target's scale.
     pub(super) status_replicas: i64,
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [PodObject],
     pub(super) now: Timestamp,
     pub(super) tolerances: Tolerances,
 }
@@ -94,7 +96,8 @@ pub(super) fn by_value(state: ScaleState<'_>, target: i64, usage: i64) -> Result
         if state.pods.is_empty() {
             return Err("unable to calculate ready pods: no pods returned by selector while calculating replica count".into());
         }
-        let ready = state.pods.iter().filter(|pod| pod.status.phase == "Running" && pod.is_ready()).count();
+        let ready =
+            state.pods.iter().filter(|pod| pod.status.phase == PodPhase::Running && pod.is_ready()).count();
         ceil(ratio * ready as f64)
     };
     Ok(Recommendation { replicas, usage, utilization: 0 })
@@ -141,10 +144,10 @@ impl PodGroups {
         }
         let (mut ready, mut unready, mut missing) = (0, BTreeSet::new(), BTreeSet::new());
         for pod in state.pods {
-            let name = pod.metadata.name.to_string();
-            if pod.metadata.deleting() || pod.status.phase == "Failed" {
+            let name = pod.meta().name.to_string();
+            if pod.meta().deleting() || pod.status.phase == PodPhase::Failed {
                 samples.remove(&name);
-            } else if pod.status.phase == "Pending" {
+            } else if pod.status.phase == PodPhase::Pending {
                 unready.insert(name);
             } else {
                 match samples.get(&name) {
@@ -210,9 +213,9 @@ impl PodGroups {
 }
 
 /// Whether the CPU usage of a pod may still include its startup.
-fn starting(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
+fn starting(pod: &PodObject, sample: &Sample, now: Timestamp) -> bool {
     let Some((condition, start)) = pod.ready_condition().zip(pod.status.start_time) else { return true };
-    let unready = condition.status == "False";
+    let unready = condition.status == ConditionStatus::False;
     let changed = condition.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH);
     if start.saturating_add(STARTING).is_ok_and(|until| until > now) {
         unready || changed.saturating_add(sample.window).is_ok_and(|from| sample.at < from)
@@ -243,24 +246,37 @@ fn utilization_ratio(
     ))
 }
 
-/// The requests of each pod, in thousandths.
-fn requests(pods: &[Pod], container: &str, resource: &str) -> Result<BTreeMap<String, i64>, String> {
-    let amount = |map: &BTreeMap<String, String>| {
-        map.get(resource).map(|text| Quantity::parse(text).unwrap_or_default().milli_value())
+/// A pod with only the fields from which its effective requests follow.
+fn requests_tree(pod: &PodObject) -> Value {
+    let container = |one: &Container| {
+        let resources = json!({"requests": one.requests});
+        json!({"name": one.name, "restartPolicy": one.restart_policy, "resources": resources})
     };
-    let of = |pod: &Pod| -> Result<i64, String> {
-        let name = &pod.metadata.name;
-        let pod_level = &pod.spec.resources.requests;
+    let all = |containers: &[Container]| containers.iter().map(container).collect::<Value>();
+    let spec = &pod.spec;
+    json!({"spec": {
+        "containers": all(&spec.containers), "initContainers": all(&spec.init_containers),
+        "resources": {"requests": spec.requests}, "overhead": spec.overhead,
+    }})
+}
+
+/// The requests of each pod, in thousandths.
+fn requests(pods: &[PodObject], container: &str, resource: &str) -> Result<BTreeMap<String, i64>, String> {
+    let amount =
+        |map: &TextMap| map.get(resource).map(|text| Quantity::parse(text).unwrap_or_default().milli_value());
+    let of = |pod: &PodObject| -> Result<i64, String> {
+        let name = &pod.meta().name;
+        let pod_level = &pod.spec.requests;
         if container.is_empty() && !pod_level.is_empty() {
             // Resources without a pod-level request count with the sum of the containers.
-            let whole = effective(&json!({"spec": pod.spec}), Part::Requests);
+            let whole = effective(&requests_tree(pod), Part::Requests);
             let requested = whole.get(resource).map(Quantity::milli_value);
             return requested
                 .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
         }
         let mut sum = 0i64;
         for one in pod.long_running().filter(|one| container.is_empty() || one.name == container) {
-            let requested = amount(&one.resources.requests).ok_or_else(|| {
+            let requested = amount(&one.requests).ok_or_else(|| {
                 format!("missing request for {resource} in container {} of Pod {name}", one.name)
             })?;
             if !container.is_empty() {
@@ -274,7 +290,7 @@ fn requests(pods: &[Pod], container: &str, resource: &str) -> Result<BTreeMap<St
             Err(format!("container {container} not found in Pod {name}"))
         }
     };
-    pods.iter().map(|pod| Ok((pod.metadata.name.to_string(), of(pod)?))).collect()
+    pods.iter().map(|pod| Ok((pod.meta().name.to_string(), of(pod)?))).collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 use super::*;
+use crate::testing::set_meta;
 use serde_json::json;
 
 fn now() -> Timestamp {
@@ -6,7 +7,7 @@ fn now() -> Timestamp {
 }
 
 /// A ready pod that started long ago, with a request of 1000 thousandths.
-fn pod(name: &str) -> Pod {
+fn pod(name: &str) -> PodObject {
     serde_json::from_value(json!({
         "metadata": {"name": name},
         "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "1", "memory": "1"}}}]},
@@ -16,11 +17,11 @@ fn pod(name: &str) -> Pod {
     .unwrap()
 }
 
-fn pods(number: usize) -> Vec<Pod> {
+fn pods(number: usize) -> Vec<PodObject> {
     (0..number).map(|n| pod(&format!("p{n}"))).collect()
 }
 
-fn unready(name: &str, started: &str, changed: &str) -> Pod {
+fn unready(name: &str, started: &str, changed: &str) -> PodObject {
     let mut pod = pod(name);
     pod.status.start_time = Some(started.parse().unwrap());
     pod.status.conditions[0].status = "False".into();
@@ -33,18 +34,18 @@ fn samples(values: &[i64]) -> Samples {
     values.iter().enumerate().map(|(n, value)| (format!("p{n}"), sample(value))).collect()
 }
 
-fn state(pods: &[Pod], spec_replicas: i64) -> ScaleState<'_> {
+fn state(pods: &[PodObject], spec_replicas: i64) -> ScaleState<'_> {
     let tolerances = Tolerances { down: 0.1, up: 0.1 };
     ScaleState { spec_replicas, status_replicas: spec_replicas, pods, now: now(), tolerances }
 }
 
 /// The replica count for a CPU utilization target.
-fn by_cpu(pods: &[Pod], spec_replicas: i64, target: i64, values: &[i64]) -> Result<i64, String> {
+fn by_cpu(pods: &[PodObject], spec_replicas: i64, target: i64, values: &[i64]) -> Result<i64, String> {
     by_utilization(state(pods, spec_replicas), target, "cpu", "", samples(values))
         .map(|answer| answer.replicas)
 }
 
-fn average(pods: &[Pod], spec_replicas: i64, target: i64, values: &[i64]) -> i64 {
+fn average(pods: &[PodObject], spec_replicas: i64, target: i64, values: &[i64]) -> i64 {
     by_average(state(pods, spec_replicas), target, "", samples(values)).unwrap().replicas
 }
 
@@ -96,15 +97,15 @@ fn unready_pods_dampen_scaling_up_and_are_ignored_scaling_down() {
     assert_eq!(by_cpu(&some, 3, 100, &[2400, 2400, 900]), Ok(5));
     assert_eq!(by_cpu(&some, 3, 100, &[500, 500, 5000]), Ok(1), "metrics of an unready pod are ignored");
     let mut pending = pods(2);
-    pending[1].status.phase = "Pending".into();
+    pending[1].status.phase = PodPhase::Pending;
     assert_eq!(
         average(&pending, 2, 1000, &[1800]),
         2,
         "with the pending pod idle, usage is within the tolerance"
     );
     let mut gone = pods(3);
-    gone[0].status.phase = "Failed".into();
-    gone[1].metadata.deletion_timestamp = Some("2026-05-01T12:00:00Z".into());
+    gone[0].status.phase = PodPhase::Failed;
+    set_meta(&mut gone[1], "deletionTimestamp", "2026-05-01T12:00:00Z");
     assert_eq!(average(&gone, 3, 1000, &[9000, 9000, 2000]), 2);
 }
 
@@ -139,32 +140,32 @@ fn cpu_usage_during_startup_is_ignored() {
 
 #[test]
 fn errors_name_the_pod_and_the_missing_request() {
-    let error = |pods: &[Pod], values: &[i64]| by_cpu(pods, 1, 50, values).unwrap_err();
+    let error = |pods: &[PodObject], values: &[i64]| by_cpu(pods, 1, 50, values).unwrap_err();
     assert_eq!(error(&[], &[1]), "no pods returned by selector while calculating replica count");
     assert_eq!(error(&pods(1), &[]), "did not receive metrics for targeted pods (pods might be unready)");
     let mut bare = pods(1);
-    bare[0].spec.containers[0].resources.requests.clear();
+    bare[0].spec.containers[0].requests = TextMap::default();
     assert_eq!(error(&bare, &[1]), "missing request for cpu in container c of Pod p0");
     let one = |container: &str| by_utilization(state(&pods(1), 1), 50, "cpu", container, samples(&[500]));
     assert_eq!(one("c").unwrap().replicas, 1);
     assert_eq!(one("d").unwrap_err(), "container d not found in Pod p0");
     let mut whole = pods(1);
-    whole[0].spec.resources.requests = [("memory".to_owned(), "1Gi".to_owned())].into();
-    whole[0].spec.containers[0].resources.requests.clear();
+    whole[0].spec.requests = TextMap::from_iter([("memory", "1Gi")]);
+    whole[0].spec.containers[0].requests = TextMap::default();
     assert_eq!(error(&whole, &[1]), "missing pod-level request for cpu in Pod p0");
 }
 
 #[test]
 fn pod_level_requests_replace_those_of_containers() {
-    let utilization = |pods: &[Pod], values: &[i64]| {
+    let utilization = |pods: &[PodObject], values: &[i64]| {
         by_utilization(state(pods, 1), 50, "cpu", "", samples(values)).unwrap().utilization
     };
     let mut whole = pods(1);
-    whole[0].spec.resources.requests = [("cpu".to_owned(), "4".to_owned())].into();
+    whole[0].spec.requests = TextMap::from_iter([("cpu", "4")]);
     assert_eq!(utilization(&whole, &[4000]), 100);
-    whole[0].spec.overhead = [("cpu".to_owned(), "1".to_owned())].into();
+    whole[0].spec.overhead = TextMap::from_iter([("cpu", "1")]);
     assert_eq!(utilization(&whole, &[4000]), 80, "the overhead is part of the requests");
-    whole[0].spec.resources.requests = [("memory".to_owned(), "1Gi".to_owned())].into();
+    whole[0].spec.requests = TextMap::from_iter([("memory", "1Gi")]);
     assert_eq!(utilization(&whole, &[4000]), 200, "the container's request and the overhead");
     let one = by_utilization(state(&whole, 1), 50, "cpu", "c", samples(&[4000])).unwrap();
     assert_eq!(one.utilization, 400, "a single container has its own request");

@@ -7,6 +7,7 @@ use serde_json::Value;
 use skep_client::{Client, Collection, ListOptions};
 use skep_object::validation::selector;
 use skep_object::{GroupVersion, GroupVersionKind, Status};
+use skep_views::json::text;
 use std::sync::Arc;
 
 /// Window of samples that do not specify one.
@@ -72,7 +73,7 @@ impl Metrics<'_> {
             None => "pods/*".to_owned(),
             // The name is ignored, since an autoscaler must not read metrics of other namespaces.
             Some((plural, _)) if plural == "namespaces" => "metrics".to_owned(),
-            Some((plural, object)) => format!("{plural}/{}", field(object, "name")),
+            Some((plural, object)) => format!("{plural}/{}", text(object, "/name")),
         };
         let mut metrics = Collection::of("custom.metrics.k8s.io", "v1beta2", "").within(self.namespace);
         metrics.resource = format!("{about}/{}", source.metric_name()).into();
@@ -126,13 +127,13 @@ impl Metrics<'_> {
 
     /// The plural name with its group, such as `services` or `deployments.apps`.
     fn plural(&self, object: &Value) -> String {
-        let field = |key: &str| object[key].as_str().unwrap_or_default();
-        let version = GroupVersion::parse(field("apiVersion"));
-        let gvk = GroupVersionKind::new(version.group.clone(), version.version, field("kind").to_owned());
+        let version = GroupVersion::parse(text(object, "/apiVersion"));
+        let gvk =
+            GroupVersionKind::new(version.group.clone(), version.version, text(object, "/kind").to_owned());
         let row = self.resources.iter().find(|row| row.kind == gvk);
         let plural = match row {
             Some(row) => row.collection.resource.to_string(),
-            None => format!("{}s", field("kind").to_lowercase()),
+            None => format!("{}s", text(object, "/kind").to_lowercase()),
         };
         if version.group.is_empty() { plural } else { format!("{plural}.{}", version.group) }
     }
@@ -160,21 +161,17 @@ fn metric_selector(source: &Source) -> Result<String, String> {
     }
 }
 
-fn field<'a>(item: &'a Value, key: &str) -> &'a str {
-    item[key].as_str().unwrap_or_default()
-}
-
 fn values(items: &[Value]) -> Vec<i64> {
-    items.iter().map(|item| milli(field(item, "value"))).collect()
+    items.iter().map(|item| milli(text(item, "/value"))).collect()
 }
 
 fn described_samples(items: &[Value]) -> Samples {
     let sample = |item: &Value| {
         let window = item["windowSeconds"].as_i64().map_or(WINDOW, SignedDuration::from_secs);
-        let at = field(item, "timestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
+        let at = text(item, "/timestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
         (
-            field(&item["describedObject"], "name").to_owned(),
-            Sample { value: milli(field(item, "value")), at, window },
+            text(item, "/describedObject/name").to_owned(),
+            Sample { value: milli(text(item, "/value")), at, window },
         )
     };
     items.iter().map(sample).collect()
@@ -187,15 +184,15 @@ fn usage(items: &[Value], resource: &str, container: &str) -> Samples {
             .as_array()
             .into_iter()
             .flatten()
-            .filter(|one| container.is_empty() || field(one, "name") == container)
+            .filter(|one| container.is_empty() || text(one, "/name") == container)
             .collect();
         let used: Option<Vec<i64>> =
             all.iter().map(|one| Some(milli(one["usage"].get(resource)?.as_str()?))).collect();
         let used = used.filter(|used| !used.is_empty())?;
-        let window = field(item, "window").parse::<SignedDuration>().unwrap_or(WINDOW);
-        let at = field(item, "timestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
+        let window = text(item, "/window").parse::<SignedDuration>().unwrap_or(WINDOW);
+        let at = text(item, "/timestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
         let sample = Sample { value: used.into_iter().fold(0, i64::saturating_add), at, window };
-        Some((field(&item["metadata"], "name").to_owned(), sample))
+        Some((text(item, "/metadata/name").to_owned(), sample))
     };
     items.iter().filter_map(pod_sample).collect()
 }

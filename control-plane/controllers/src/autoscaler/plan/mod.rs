@@ -4,12 +4,13 @@ use super::calculate::{
     Recommendation, ScaleState, Tolerances, by_average, by_utilization, by_value, by_value_per_pod, sum,
 };
 use super::limits::History;
-use super::model::{Metric, Pod, Reading, Scale, Source, Spec, milli};
+use super::model::{Metric, Reading, Scale, Source, Spec, milli};
 use super::status::StatusUpdate;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
+use skep_views::PodObject;
 
 /// Default tolerance (`horizontal-pod-autoscaler-tolerance`).
 const TOLERANCE: f64 = 0.1;
@@ -57,7 +58,7 @@ pub(super) struct Input<'a> {
     pub(super) scale: &'a Scale,
     /// One for each metric of the spec.
     pub(super) readings: Vec<Result<Reading, String>>,
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [PodObject],
     pub(super) now: Timestamp,
 }
 

@@ -1,9 +1,11 @@
 //! The plan for one CronJob: a pure function of it, its Jobs and the current time.
 
 use super::missed::{missed, until_next};
-use super::model::{CronJob, CronStatus, InvalidSchedule, Job};
+use super::model::{CronJob, CronStatus, InvalidSchedule, finished_condition};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_views::JobObject;
+use skep_views::json::text;
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use std::time::Duration;
 pub(super) struct Input<'a> {
     pub(super) cron: &'a CronJob,
     /// Jobs controlled by it.
-    pub(super) jobs: &'a [Job],
+    pub(super) jobs: &'a [JobObject],
     /// Uids of active Jobs that no longer exist.
     pub(super) missing: &'a HashSet<String>,
     pub(super) now: Timestamp,
@@ -74,29 +76,29 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
 
 /// Plans the deletion of the oldest finished Jobs above the limit.
 fn delete_finished(input: &Input<'_>, end: &str, limit: usize, plan: &mut Plan) {
-    let mut ended: Vec<&Job> =
-        input.jobs.iter().filter(|job| job.finished_condition() == Some(end)).collect();
-    ended.sort_by_key(|job| (job.status.start_time.unwrap_or(Timestamp::MAX), job.name().to_owned()));
+    let mut ended: Vec<&JobObject> =
+        input.jobs.iter().filter(|job| finished_condition(job) == Some(end)).collect();
+    ended.sort_by_key(|job| (job.status.start_time.unwrap_or(Timestamp::MAX), job.meta().name.to_string()));
     let surplus = ended.len().saturating_sub(limit);
-    let old = ended.into_iter().take(surplus).filter(|job| !job.metadata.meta.deleting());
-    plan.delete_finished.extend(old.map(|job| (job.name().to_owned(), job.uid().to_owned())));
+    let old = ended.into_iter().take(surplus).filter(|job| !job.meta().deleting());
+    plan.delete_finished.extend(old.map(|job| (job.meta().name.to_string(), job.meta().uid.to_string())));
 }
 
 /// Updates the status for Jobs that finished, disappeared, or were not created by this controller.
 fn update_status(input: &Input<'_>, plan: &mut Plan) {
     for job in input.jobs {
-        let known = plan.status.has(job.uid());
-        match job.finished_condition() {
+        let known = plan.status.has(&job.meta().uid);
+        match finished_condition(job) {
             None if known => {}
             None => {
                 let message =
-                    format!("Saw a job that the controller did not create or forgot: {}", job.name());
+                    format!("Saw a job that the controller did not create or forgot: {}", job.meta().name);
                 plan.events.push((true, "UnexpectedJob", message));
             }
             Some(end) => {
                 if known {
-                    plan.status.forget(job.uid());
-                    let message = format!("Saw completed job: {}, condition: {end}", job.name());
+                    plan.status.forget(&job.meta().uid);
+                    let message = format!("Saw completed job: {}, condition: {end}", job.meta().name);
                     plan.events.push((false, "SawCompletedJob", message));
                 }
                 if end == "Complete" {
@@ -109,18 +111,14 @@ fn update_status(input: &Input<'_>, plan: &mut Plan) {
     let missing: Vec<Value> =
         plan.status.active.iter().filter(|job| is_missing(input, job)).cloned().collect();
     for job in missing {
-        let message = format!("Active job went missing: {}", text(&job, "name"));
+        let message = format!("Active job went missing: {}", text(&job, "/name"));
         plan.events.push((false, "MissingJob", message));
-        plan.status.forget(text(&job, "uid"));
+        plan.status.forget(text(&job, "/uid"));
     }
 }
 
 fn is_missing(input: &Input<'_>, job: &Value) -> bool {
-    input.missing.contains(text(job, "uid"))
-}
-
-fn text<'a>(tree: &'a Value, field: &str) -> &'a str {
-    tree.get(field).and_then(Value::as_str).unwrap_or_default()
+    input.missing.contains(text(job, "/uid"))
 }
 
 /// Plans the start of a Job if one is due and allowed.
@@ -156,7 +154,7 @@ fn start(input: &Input<'_>, plan: &mut Plan) -> Result<(), InvalidSchedule> {
         return Ok(());
     }
     let name = cron.job_name(due);
-    let known = plan.status.active.iter().any(|job| text(job, "name") == name);
+    let known = plan.status.active.iter().any(|job| text(job, "/name") == name);
     if known || plan.status.last_schedule_time == Some(due) {
         return Ok(());
     }
@@ -168,7 +166,7 @@ fn start(input: &Input<'_>, plan: &mut Plan) -> Result<(), InvalidSchedule> {
     if spec.concurrency_policy == "Replace" {
         let running = plan.status.active.iter();
         plan.replace =
-            running.map(|job| (text(job, "name").to_owned(), text(job, "uid").to_owned())).collect();
+            running.map(|job| (text(job, "/name").to_owned(), text(job, "/uid").to_owned())).collect();
     }
     // The next run is computed as if the start of this one were recorded in the status already.
     let after = CronJob {

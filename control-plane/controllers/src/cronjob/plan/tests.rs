@@ -18,7 +18,7 @@ fn cron(spec: &Value, status: &Value) -> CronJob {
 }
 
 /// A Job, optionally finished with a condition.
-fn job(number: u32, end: &str) -> Job {
+fn job(number: u32, end: &str) -> JobObject {
     let conditions = if end.is_empty() { json!([]) } else { json!([{"type": end, "status": "True"}]) };
     serde_json::from_value(json!({
         "metadata": {"name": format!("tick-{number}"), "uid": format!("j{number}")},
@@ -32,7 +32,7 @@ fn running(number: u32) -> Value {
     json!({"name": format!("tick-{number}"), "namespace": "d", "uid": format!("j{number}")})
 }
 
-fn decide(cron: &CronJob, jobs: &[Job], now: &str) -> Plan {
+fn decide(cron: &CronJob, jobs: &[JobObject], now: &str) -> Plan {
     plan(&Input { cron, jobs, missing: &HashSet::new(), now: now.parse().unwrap() })
 }
 

@@ -1,9 +1,9 @@
 //! The plan for a DaemonSet: a pure function of it, its pods, the nodes and the current time.
 
-use super::model::{DaemonSet, Fit, Node, SetStatus, target};
+use super::model::{DaemonSet, Fit, SetStatus, target};
 use super::rolling::{self, rolling_update};
-use crate::views::{Availability, Pod};
 use jiff::Timestamp;
+use skep_views::{Availability, NodeObject, PodObject, PodPhase};
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ pub(super) const BURST: usize = 250;
 /// The inputs of [`plan`].
 pub(super) struct Input<'a> {
     pub(super) set: &'a DaemonSet,
-    pub(super) nodes: &'a [Node],
+    pub(super) nodes: &'a [NodeObject],
     /// Pods controlled by the DaemonSet.
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [PodObject],
     /// Hash of the current template.
     pub(super) hash: &'a str,
     pub(super) collisions: i64,
@@ -47,10 +47,10 @@ impl Plan {
 }
 
 /// Pods by node; the pod that counts for the status is first.
-pub(super) type ByNode<'a> = BTreeMap<&'a str, Vec<&'a Pod>>;
+pub(super) type ByNode<'a> = BTreeMap<&'a str, Vec<&'a PodObject>>;
 
 impl Input<'_> {
-    pub(super) fn available(&self, pod: &Pod) -> bool {
+    pub(super) fn available(&self, pod: &PodObject) -> bool {
         let least = Duration::from_secs(self.set.spec.min_ready_seconds);
         pod.available(least, self.now) == Availability::Now
     }
@@ -61,7 +61,7 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
     let mut plan = Plan::default();
     let placement = input.set.placement();
     let fits: BTreeMap<&str, Fit> =
-        input.nodes.iter().map(|node| (&*node.metadata.name, placement.fit(node))).collect();
+        input.nodes.iter().map(|node| (&*node.meta().name, placement.fit(node))).collect();
     let by_node = by_node(input.pods);
     plan.status = status(input, &fits, &by_node);
     for (node, fit) in &fits {
@@ -94,16 +94,16 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
     plan
 }
 
-pub(super) fn name(pod: &Pod) -> String {
+pub(super) fn name(pod: &PodObject) -> String {
     pod.meta().name.to_string()
 }
 
-fn not_terminating<'a>(pods: &'a [&'a Pod]) -> impl Iterator<Item = &'a Pod> {
+fn not_terminating<'a>(pods: &'a [&'a PodObject]) -> impl Iterator<Item = &'a PodObject> {
     pods.iter().copied().filter(|pod| !pod.meta().deleting())
 }
 
 /// Pods by the node that they are bound to or that their affinity requires: bound pods first, then the oldest.
-fn by_node(pods: &[Pod]) -> ByNode<'_> {
+fn by_node(pods: &[PodObject]) -> ByNode<'_> {
     let mut out = ByNode::new();
     for pod in pods.iter().filter(|pod| !(pod.is_finished() && pod.meta().deleting())) {
         if let Some(node) = target(pod) {
@@ -111,19 +111,19 @@ fn by_node(pods: &[Pod]) -> ByNode<'_> {
         }
     }
     for pods in out.values_mut() {
-        let rank = |p: &&Pod| (p.spec.node_name.is_empty(), p.metadata.creation_timestamp, name(p));
+        let rank = |p: &&PodObject| (p.spec.node_name.is_empty(), p.metadata.creation_timestamp, name(p));
         pods.sort_by_cached_key(rank);
     }
     out
 }
 
 /// Ensures that a node has one daemon pod, or two during a surge.
-fn manage_node(input: &Input<'_>, node: &str, fit: Fit, pods: &[&Pod], plan: &mut Plan) {
+fn manage_node(input: &Input<'_>, node: &str, fit: Fit, pods: &[&PodObject], plan: &mut Plan) {
     let mut running = Vec::new();
     for pod in not_terminating(pods) {
         let pod_on_node = format!("{}/{} on node {node}", pod.meta().namespace, pod.meta().name);
-        match pod.status.phase.as_str() {
-            "Failed" => {
+        match pod.status.phase {
+            PodPhase::Failed => {
                 if let Some(left) = (input.backoff)(node) {
                     plan.requeue_in(left);
                     continue;
@@ -133,7 +133,7 @@ fn manage_node(input: &Input<'_>, node: &str, fit: Fit, pods: &[&Pod], plan: &mu
                 plan.events.push((true, "FailedDaemonPod", message));
                 plan.delete.push(name(pod));
             }
-            "Succeeded" => {
+            PodPhase::Succeeded => {
                 let message = format!("Found succeeded daemon pod {pod_on_node}, will try to delete it");
                 plan.events.push((false, "SucceededDaemonPod", message));
                 plan.delete.push(name(pod));

@@ -1,10 +1,11 @@
 //! The status of a PodDisruptionBudget: a pure function of it, its pods, their controllers and the current time.
 
-use crate::views::{Pod, scaled};
+use crate::objects::scaled;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::disruption;
+use skep_views::{ConditionStatus, PodObject};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ pub(super) type Scales = HashMap<String, i64>;
 /// The inputs of [`plan`].
 pub(super) struct Input<'a> {
     pub(super) budget: &'a Budget,
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [PodObject],
     pub(super) scales: &'a Scales,
     pub(super) now: Timestamp,
 }
@@ -120,15 +121,11 @@ fn disrupted(input: &Input<'_>, plan: &mut Plan) -> BTreeMap<String, String> {
 }
 
 /// Time until the pod's `DisruptionTarget` condition is stale; `None` if it has none that can become stale.
-pub(super) fn time_until_stale(pod: &Pod, now: Timestamp) -> Option<Duration> {
+pub(super) fn time_until_stale(pod: &PodObject, now: Timestamp) -> Option<Duration> {
     if pod.meta().deleting() || pod.is_finished() {
         return None;
     }
-    let mark = pod
-        .status
-        .conditions
-        .iter()
-        .find(|c| c.kind == disruption::DISRUPTION_TARGET && c.status == "True")?;
+    let mark = pod.condition(disruption::DISRUPTION_TARGET, ConditionStatus::True)?;
     if mark.reason == "TerminationByKubelet" {
         return None;
     }

@@ -9,7 +9,7 @@ fn budget(spec: &Value, status: Value) -> Budget {
     .unwrap()
 }
 
-fn pod(name: &str, ready: bool, deleting: bool) -> Pod {
+fn pod(name: &str, ready: bool, deleting: bool) -> PodObject {
     let mut value = json!({"metadata": {"name": name}, "status": {"phase": "Running", "conditions": [
         {"type": "Ready", "status": if ready { "True" } else { "False" }}]}});
     if deleting {
@@ -18,7 +18,7 @@ fn pod(name: &str, ready: bool, deleting: bool) -> Pod {
     serde_json::from_value(value).unwrap()
 }
 
-fn decide(budget: &Budget, pods: &[Pod], scale: i64) -> Plan {
+fn decide(budget: &Budget, pods: &[PodObject], scale: i64) -> Plan {
     let scales = Scales::from([("rs".to_owned(), scale)]);
     plan(&Input { budget, pods, scales: &scales, now: NOW.parse().unwrap() })
 }
@@ -81,11 +81,11 @@ fn an_unchanged_budget_keeps_its_status() {
 fn disruption_target_conditions_become_stale() {
     let marked = |reason: &str| {
         let mut pod = pod("a", true, false);
-        pod.status.conditions.push(
+        let mark =
             serde_json::from_value(json!({"type": "DisruptionTarget", "status": "True", "reason": reason,
                 "lastTransitionTime": "2026-01-01T00:59:00Z"}))
-            .unwrap(),
-        );
+            .unwrap();
+        pod.status.conditions = [pod.status.conditions[0].clone(), mark].into();
         pod
     };
     let now = NOW.parse().unwrap();

@@ -10,12 +10,13 @@ use super::model::{
     FINALIZER, INDEX, INDEX_FAILURES, INDEX_IGNORED, Job, annotation_count, ended_at, index, tracked,
 };
 use crate::claim::claim;
+use crate::objects::{self, controlled_by};
 use crate::replicaset::pod_from;
-use crate::views::{self, Pod, controlled_by};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::LabelSelector;
 use skep_object::indexes::Indexes;
+use skep_views::{PodObject, PodPhase};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub(super) struct Input<'a> {
     /// The whole status.
     pub(super) status: &'a Value,
     pub(super) selector: &'a LabelSelector,
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [PodObject],
     /// Those of the plan before.
     pub(super) failures: &'a Failures,
     pub(super) now: Timestamp,
@@ -102,8 +103,8 @@ impl JobResult {
 struct PodState<'a> {
     job: &'a Job,
     now: Timestamp,
-    pods: Vec<&'a Pod>,
-    active: Vec<&'a Pod>,
+    pods: Vec<&'a PodObject>,
+    active: Vec<&'a PodObject>,
     terminating: i64,
     ready: i64,
     succeeded: i64,
@@ -111,7 +112,7 @@ struct PodState<'a> {
     completed_indexes: Indexes,
     failed_indexes: Indexes,
     /// Failed pods by index. Each is kept until its replacement exists, since that takes over its failure count.
-    waiting: BTreeMap<i64, &'a Pod>,
+    waiting: BTreeMap<i64, &'a PodObject>,
 }
 
 /// Computes the plan.
@@ -133,7 +134,7 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
     let mut start = job.status.start_time;
     if start.is_none() && !job.spec.suspend {
         start = Some(input.now);
-        status["startTime"] = views::time(input.now);
+        status["startTime"] = objects::time(input.now);
     }
     let mut end = end(&state, start, &mut plan);
     if end.is_some() {
@@ -175,7 +176,7 @@ fn count<T>(list: &[T]) -> i64 {
     i64::try_from(list.len()).unwrap_or(i64::MAX)
 }
 
-fn names(pods: &[&Pod]) -> Vec<String> {
+fn names(pods: &[&PodObject]) -> Vec<String> {
     pods.iter().map(|p| p.meta().name.to_string()).collect()
 }
 
@@ -191,7 +192,7 @@ fn put(status: &mut Value, field: &str, value: Value) {
 }
 
 /// The pods of the Job by index; plans adoptions and releases.
-fn claim_pods<'a>(input: &Input<'a>, plan: &mut Plan) -> Vec<&'a Pod> {
+fn claim_pods<'a>(input: &Input<'a>, plan: &mut Plan) -> Vec<&'a PodObject> {
     let owner = &input.job.metadata;
     let pods = input.pods.iter().filter(|pod| pod.is_active() || controlled_by(pod.meta(), &owner.uid));
     let mut claims = claim(owner, pods, |pod| pod.meta(), |pod| input.selector.matches(&pod.labels));
@@ -200,15 +201,16 @@ fn claim_pods<'a>(input: &Input<'a>, plan: &mut Plan) -> Vec<&'a Pod> {
     claims.owned
 }
 
-fn pod_state<'a>(job: &'a Job, pods: Vec<&'a Pod>, now: Timestamp) -> PodState<'a> {
+fn pod_state<'a>(job: &'a Job, pods: Vec<&'a PodObject>, now: Timestamp) -> PodState<'a> {
     let limit = job.spec.completions.unwrap_or(0);
     let uncounted = &job.status.uncounted_terminated_pods;
-    let open = |pod: &Pod, list: &[String]| {
+    let open = |pod: &PodObject, list: &[String]| {
         tracked(pod) && has_valid_index(job, pod) && !list.iter().any(|uid| **uid == *pod.meta().uid)
     };
-    let active: Vec<&Pod> = pods.iter().copied().filter(|p| p.is_active()).collect();
-    let number = |meets: &dyn Fn(&Pod) -> bool| count(&pods.iter().filter(|p| meets(p)).collect::<Vec<_>>());
-    let succeeded = number(&|p| p.status.phase == "Succeeded" && open(p, &uncounted.succeeded));
+    let active: Vec<&PodObject> = pods.iter().copied().filter(|p| p.is_active()).collect();
+    let number =
+        |meets: &dyn Fn(&PodObject) -> bool| count(&pods.iter().filter(|p| meets(p)).collect::<Vec<_>>());
+    let succeeded = number(&|p| p.status.phase == PodPhase::Succeeded && open(p, &uncounted.succeeded));
     let failed = number(&|p| {
         job.counts_as_failed(p)
             && open(p, &uncounted.failed)
@@ -234,17 +236,18 @@ fn pod_state<'a>(job: &'a Job, pods: Vec<&'a Pod>, now: Timestamp) -> PodState<'
 }
 
 /// Whether the pod has a valid index, if the Job is indexed.
-fn has_valid_index(job: &Job, pod: &Pod) -> bool {
+fn has_valid_index(job: &Job, pod: &PodObject) -> bool {
     !job.indexed() || index(pod).is_some_and(|i| i < job.spec.completions.unwrap_or(0))
 }
 
 fn indexes(state: &mut PodState<'_>) {
     let job = state.job;
-    let of = |meets: &dyn Fn(&Pod) -> bool| {
+    let of = |meets: &dyn Fn(&PodObject) -> bool| {
         let pods = state.pods.iter().filter(|p| tracked(p) && has_valid_index(job, p) && meets(p));
         pods.filter_map(|p| Some((index(p)?, *p))).collect::<Vec<_>>()
     };
-    let (succeeded, failed) = (of(&|p| p.status.phase == "Succeeded"), of(&|p| job.counts_as_failed(p)));
+    let (succeeded, failed) =
+        (of(&|p| p.status.phase == PodPhase::Succeeded), of(&|p| job.counts_as_failed(p)));
     for (index, _) in succeeded {
         state.completed_indexes.insert(index);
     }
@@ -262,8 +265,9 @@ fn indexes(state: &mut PodState<'_>) {
         if state.completed_indexes.has(index) || state.failed_indexes.has(index) || running.contains(&index) {
             continue;
         }
-        let rank =
-            |p: &Pod| (annotation_count(p, INDEX_FAILURES) + annotation_count(p, INDEX_IGNORED), ended_at(p));
+        let rank = |p: &PodObject| {
+            (annotation_count(p, INDEX_FAILURES) + annotation_count(p, INDEX_IGNORED), ended_at(p))
+        };
         let later = state.waiting.get(&index).is_none_or(|known| rank(known) <= rank(pod));
         if later {
             state.waiting.insert(index, pod);
@@ -276,7 +280,7 @@ fn end(state: &PodState<'_>, start: Option<Timestamp>, plan: &mut Plan) -> Optio
     let (job, spec) = (state.job, &state.job.spec);
     for (kind, success) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
         if let Some(known) = job.true_condition(kind) {
-            let (reason, message) = (known.reason.clone(), known.message.clone());
+            let (reason, message) = (known.reason.to_string(), known.message.to_string());
             return Some(JobResult { success, reported: true, reason, message });
         }
     }
@@ -322,7 +326,8 @@ fn restarted_too_often(state: &PodState<'_>, limit: i64) -> bool {
     if state.job.spec.template.pointer("/spec/restartPolicy").is_none_or(|p| p != "OnFailure") {
         return false;
     }
-    let running = state.pods.iter().filter(|p| matches!(p.status.phase.as_str(), "Running" | "Pending"));
+    let running =
+        state.pods.iter().filter(|p| matches!(p.status.phase, PodPhase::Running | PodPhase::Pending));
     let containers =
         running.flat_map(|p| p.status.init_container_statuses.iter().chain(&p.status.container_statuses));
     let restarts: i64 = containers.map(|c| c.restart_count).sum();
@@ -360,10 +365,10 @@ fn manage(state: &mut PodState<'_>, plan: &mut Plan) -> i64 {
 }
 
 /// Selects at least `at_least` pods to delete, always including those with an invalid or duplicate index.
-fn pods_to_delete<'a>(state: &PodState<'a>, at_least: usize) -> Vec<&'a Pod> {
-    let rank = |pod: &Pod| {
+fn pods_to_delete<'a>(state: &PodState<'a>, at_least: usize) -> Vec<&'a PodObject> {
+    let rank = |pod: &PodObject| {
         (
-            (!pod.spec.node_name.is_empty(), pod.status.phase != "Pending", pod.is_ready()),
+            (!pod.spec.node_name.is_empty(), pod.status.phase != PodPhase::Pending, pod.is_ready()),
             Reverse(pod.ready_since()),
             Reverse(pod.metadata.creation_timestamp),
             pod.meta().uid.clone(),
@@ -418,7 +423,7 @@ fn missing_pods(state: &PodState<'_>, missing: usize, plan: &mut Plan) -> Vec<Va
 /// A pod of the Job, optionally for an index with its failure counts.
 fn pod(job: &Job, index: Option<(i64, Option<(i64, i64)>)>) -> Value {
     let meta = &job.metadata;
-    let owner = views::controller_reference(super::API_VERSION, super::KIND, &meta.name, &meta.uid);
+    let owner = objects::controller_reference(super::API_VERSION, super::KIND, &meta.name, &meta.uid);
     let mut pod = pod_from(&job.spec.template, &meta.name, owner);
     let tracked = pod["metadata"]["finalizers"].as_array().cloned().unwrap_or_default();
     let others = tracked.into_iter().filter(|f| f != FINALIZER);
@@ -470,7 +475,7 @@ fn update_suspension(job: &Job, status: &mut Value, now: Timestamp, plan: &mut P
             map.remove("startTime");
         }
     } else {
-        status["startTime"] = views::time(now);
+        status["startTime"] = objects::time(now);
     }
 }
 
@@ -479,7 +484,7 @@ fn set_condition(status: &mut Value, kind: &str, value: &str, reason: &str, mess
     list.retain(|c| c["type"] != kind);
     list.push(json!({
         "type": kind, "status": value, "reason": reason, "message": message,
-        "lastProbeTime": views::time(now), "lastTransitionTime": views::time(now),
+        "lastProbeTime": objects::time(now), "lastTransitionTime": objects::time(now),
     }));
     status["conditions"] = list.into();
 }
@@ -502,7 +507,7 @@ fn count_finished(
     let mut untracked = HashSet::new();
     for pod in state.pods.iter().filter(|p| tracked(p)) {
         let (uid, succeeded, failed) =
-            (&*pod.meta().uid, pod.status.phase == "Succeeded", job.counts_as_failed(pod));
+            (&*pod.meta().uid, pod.status.phase == PodPhase::Succeeded, job.counts_as_failed(pod));
         let waits = index(pod).and_then(|i| state.waiting.get(&i)).is_some_and(|p| &*p.meta().uid == uid);
         if !(job.metadata.deleting() || end.is_some() || succeeded || (failed && !waits)) {
             continue;
@@ -545,7 +550,7 @@ fn count_finished(
         let kind = if end.success { "Complete" } else { "Failed" };
         set_condition(&mut status, kind, "True", &end.reason, &end.message, input.now);
         if end.success {
-            status["completionTime"] = views::time(input.now);
+            status["completionTime"] = objects::time(input.now);
             let succeeded = status["succeeded"].as_i64().unwrap_or(0);
             if job.spec.completions.is_some_and(|wanted| succeeded > wanted) {
                 let message = "Too many succeeded pods running after completion count reached";

@@ -5,16 +5,17 @@ use super::taints::{is_not_ready_taint, taints};
 use super::uptime::Uptime;
 use super::zones::{Check, Evictions, Health};
 use crate::Context;
+use crate::objects::{self, reference};
 use crate::runtime::{Key, Outcome, Queue, enqueue_objects, work};
-use crate::views::{self, reference};
 use futures::StreamExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_client::{Change, Client, Collection, Informer, Patch, Recorder, WriteOptions};
-use skep_object::taint::Taint;
+use skep_client::{Change, Client, Informer, Patch, Recorder, WriteOptions};
 use skep_object::{Meta, Object, Status, well_known};
+use skep_views::collections::{LEASES, NODES, PODS};
+use skep_views::json::list;
+use skep_views::{ConditionStatus, Lease, Node, NodeObject, Text, View};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,55 +38,15 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 const ZONE: [&str; 2] = [well_known::ZONE, well_known::BETA_ZONE];
 const REGION: [&str; 2] = [well_known::REGION, well_known::BETA_REGION];
 
-/// The fields read of each version of a Node.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeView {
-    spec: NodeSpec,
-    status: NodeStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeSpec {
-    taints: Option<Vec<Taint>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeStatus {
-    conditions: Option<Vec<NodeCondition>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeCondition {
-    r#type: String,
-    status: String,
-    last_heartbeat_time: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct LeaseView {
-    spec: LeaseSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct LeaseSpec {
-    renew_time: Option<String>,
-}
-
 /// The last heartbeat and state of a node.
 #[derive(Clone, Default)]
 struct Report {
     /// Resource versions of the Node and the Lease that were read last.
     read: (u64, u64),
     /// Last heartbeat time of the Node's conditions and renew time of its Lease.
-    heartbeats: (Option<String>, Option<String>),
-    /// Status of the condition `Ready`; empty if it was never reported.
-    ready: String,
+    heartbeats: (Option<Text>, Option<Text>),
+    /// Status of the condition `Ready`; `Other` if it was never reported.
+    ready: ConditionStatus,
     /// Whether all reported conditions are `Unknown` already.
     unknown: bool,
     tainted: bool,
@@ -96,17 +57,15 @@ impl Report {
     fn update(&mut self, node: &Object, lease: Option<&Object>) {
         let read = (node.revision(), lease.map_or(0, Object::revision));
         if self.read.0 != read.0 {
-            let facts: NodeView = node.read().unwrap_or_default();
-            let conditions = facts.status.conditions.unwrap_or_default();
-            let status = |kind: &str| conditions.iter().find(|c| c.r#type == kind).map(|c| c.status.clone());
-            self.ready = status("Ready").unwrap_or_default();
-            self.unknown = REPORTED.iter().all(|kind| status(kind).as_deref() == Some("Unknown"));
-            self.heartbeats.0 = conditions.into_iter().filter_map(|c| c.last_heartbeat_time).max();
-            self.tainted = facts.spec.taints.iter().flatten().any(|t| is_not_ready_taint(&t.key, &t.effect));
+            let node = Node::of(node);
+            self.ready = node.condition("Ready").unwrap_or_default();
+            self.unknown = REPORTED.iter().all(|kind| node.condition(kind) == Some(ConditionStatus::Unknown));
+            self.heartbeats.0 =
+                node.status.conditions.iter().filter_map(|c| c.last_heartbeat_time.clone()).max();
+            self.tainted = node.spec.taints.iter().any(|t| is_not_ready_taint(&t.key, &t.effect));
         }
         if self.read.1 != read.1 {
-            let facts = lease.and_then(|lease| lease.read::<LeaseView>().ok()).unwrap_or_default();
-            self.heartbeats.1 = facts.spec.renew_time;
+            self.heartbeats.1 = lease.and_then(|lease| Lease::decode(lease).renew_time);
         }
         self.read = read;
     }
@@ -143,9 +102,7 @@ pub(crate) fn start(context: &Context) {
         events: Recorder::start(client.clone(), "node-controller", ""),
         nodes: context.informers.nodes.clone(),
         pods: context.informers.pods.clone(),
-        leases: context
-            .informers
-            .of(&Collection::of("coordination.k8s.io", "v1", "leases").within("kube-node-lease")),
+        leases: context.informers.of(&LEASES.within("kube-node-lease")),
         client,
         by_node: by_node.clone(),
         uptime: uptime.clone(),
@@ -232,7 +189,7 @@ impl Controller {
         }
         let (report, at) = (report.clone(), *at);
         if new {
-            if report.ready == "Unknown" {
+            if report.ready == ConditionStatus::Unknown {
                 state.unmarked.insert(name.clone());
             }
             let message = format!("Node {name} event: Registered Node {name} in Controller");
@@ -256,8 +213,8 @@ impl Controller {
             }
             let health = Health {
                 zone: zone(meta),
-                ready: report.ready == "True" && !silent,
-                overdue: report.ready == "False" || silent,
+                ready: report.ready == ConditionStatus::True && !silent,
+                overdue: report.ready == ConditionStatus::False || silent,
                 tainted: report.tainted,
                 counts: !meta.labels.contains_key(EXCLUDED),
             };
@@ -290,40 +247,40 @@ impl Controller {
             return Ok(None);
         };
         let (_, silent) = self.report(&node);
-        let mut tree = node.value();
-        let about = reference("v1", "Node", &node);
-        let target = Collection::core("nodes").object(&*key.name);
+        let mut node = NodeObject::new(node);
+        let about = reference("v1", "Node", &node.object);
+        let target = NODES.object(&*key.name);
         let options = WriteOptions::default();
-        let conditions = tree.pointer("/status/conditions").and_then(Value::as_array);
         let now = Timestamp::now();
-        let unknown = unknown(conditions.map_or(&[], Vec::as_slice), &views::time(now));
-        if let Some(conditions) = unknown.filter(|_| silent > GRACE) {
+        if silent > GRACE
+            && let mut tree = node.object.value()
+            && let Some(conditions) = unknown(list(&tree, "/status/conditions"), &objects::time(now))
+        {
             // Recorded first, so that the pods are marked by the next attempt if a later write fails.
             self.state.lock().unmarked.insert(node.meta().name.clone());
             tree["status"]["conditions"] = conditions.into();
-            tree = self.client.update(&target.sub("status"), tree, &options).await?.value();
+            node = NodeObject::new(self.client.update(&target.sub("status"), tree, &options).await?);
             let message = format!("Node {} status is now: NodeNotReady", key.name);
             self.events.normal(&about, "NodeNotReady", message);
         }
         let eviction = self.state.lock().evictions.of(&key.name);
-        if let Some(taints) = taints(&tree, eviction, now) {
+        if let Some(taints) = taints(&node, eviction, now) {
             let patch = json!({
-                "metadata": {"resourceVersion": tree["metadata"]["resourceVersion"]}, "spec": {"taints": taints},
+                "metadata": {"resourceVersion": node.object.revision().to_string()}, "spec": {"taints": taints},
             });
             self.client.patch(&target, &Patch::Merge(patch), &options).await?;
         }
-        self.mark_pods(&key.name, &tree).await?;
+        self.mark_pods(&key.name, &node).await?;
         Ok(None)
     }
 
     /// Sets pods of an unreachable node to not ready, which removes them from the endpoints of Services.
-    async fn mark_pods(&self, name: &str, node: &Value) -> Result<(), Status> {
+    async fn mark_pods(&self, name: &str, node: &Node) -> Result<(), Status> {
         if !self.state.lock().unmarked.contains(name) {
             return Ok(());
         }
-        let conditions = node.pointer("/status/conditions").and_then(Value::as_array);
         let reporting =
-            conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] != "Unknown");
+            node.status.conditions.iter().any(|c| c.kind == "Ready" && c.status != ConditionStatus::Unknown);
         if !reporting {
             let writes = self.by_node.on(name).into_iter().map(|pod| self.mark_pod(pod));
             let results: Vec<_> =
@@ -341,8 +298,8 @@ impl Controller {
         let ready = conditions.into_iter().flatten().find(|c| c["type"] == "Ready" && c["status"] == "True");
         let Some(ready) = ready.filter(|_| !pod.meta().deleting()) else { return Ok(()) };
         ready["status"] = "False".into();
-        ready["lastTransitionTime"] = views::time(Timestamp::now());
-        let target = Collection::core("pods").item(&key.namespace, &key.name).sub("status");
+        ready["lastTransitionTime"] = objects::time(Timestamp::now());
+        let target = PODS.item(&key.namespace, &key.name).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
             Err(status) if status.is_not_found() => Ok(()),
             Err(status) => Err(status),

@@ -1,11 +1,11 @@
 //! The plan for a ReplicaSet: a pure function of it, the pods of its namespace and the current time.
 
-use crate::views::{Availability, Pod};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::well_known::DELETION_COST;
+use skep_views::{Availability, PodObject, PodPhase};
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,9 +28,9 @@ pub(crate) struct Input<'a> {
     pub(crate) meta: &'a Meta,
     pub(crate) spec: &'a Spec,
     /// Pods controlled by the ReplicaSet.
-    pub(crate) pods: &'a [Pod],
+    pub(crate) pods: &'a [PodObject],
     /// Pods of the other ReplicaSets with the same controller. Their nodes matter for the choice of pods to delete.
-    pub(crate) related: &'a [Pod],
+    pub(crate) related: &'a [PodObject],
     pub(crate) now: Timestamp,
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct Plan {
 pub(crate) fn plan(input: &Input<'_>) -> Plan {
     let mut plan = Plan::default();
     let terminating = input.pods.iter().filter(|p| p.meta().deleting() && !p.is_finished()).count();
-    let active: Vec<&Pod> = input.pods.iter().filter(|p| p.is_active()).collect();
+    let active: Vec<&PodObject> = input.pods.iter().filter(|p| p.is_active()).collect();
     let want = usize::try_from(input.spec.replicas.unwrap_or(1)).unwrap_or(0);
     if !input.meta.deleting() {
         plan.create = want.saturating_sub(active.len()).min(BURST);
@@ -62,7 +62,7 @@ pub(crate) fn plan(input: &Input<'_>) -> Plan {
     }
     let min_ready = Duration::from_secs(input.spec.min_ready_seconds);
     let template = input.spec.template.pointer("/metadata/labels").and_then(Value::as_object);
-    let labelled = |pod: &Pod| {
+    let labelled = |pod: &PodObject| {
         template.is_none_or(|t| {
             t.iter().all(|(k, v)| pod.meta().labels.get(k.as_str()).map(|l| &**l) == v.as_str())
         })
@@ -88,25 +88,20 @@ pub(crate) fn plan(input: &Input<'_>) -> Plan {
 }
 
 /// Pod names in the order of deletion (`ActivePodsWithRanks`).
-fn deletion_order(active: &[&Pod], input: &Input<'_>) -> Vec<String> {
+fn deletion_order(active: &[&PodObject], input: &Input<'_>) -> Vec<String> {
     let (min_ready, now) = (Duration::from_secs(input.spec.min_ready_seconds), input.now);
     let mut on_node: HashMap<&str, usize> = HashMap::new();
     for pod in active.iter().copied().chain(input.related.iter().filter(|p| p.is_active())) {
         *on_node.entry(pod.spec.node_name.as_str()).or_default() += 1;
     }
-    let rank = |pod: &Pod| {
-        let phase = match pod.status.phase.as_str() {
-            "Pending" => 0,
-            "Unknown" => 1,
+    let rank = |pod: &PodObject| {
+        let phase = match pod.status.phase {
+            PodPhase::Pending => 0,
+            PodPhase::Unknown => 1,
             _ => 2,
         };
-        let cost: i64 = pod
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|a| a.get(DELETION_COST))
-            .and_then(|text| text.parse().ok())
-            .unwrap_or(0);
+        let cost: i64 =
+            pod.metadata.annotation(DELETION_COST).and_then(|text| text.parse().ok()).unwrap_or(0);
         let neighbors = on_node.get(pod.spec.node_name.as_str()).copied().unwrap_or(0);
         let restarts = pod.status.container_statuses.iter().map(|c| c.restart_count).max().unwrap_or(0);
         let age = if pod.is_ready() {
@@ -118,7 +113,7 @@ fn deletion_order(active: &[&Pod], input: &Input<'_>) -> Vec<String> {
         let uid = pod.meta().uid.clone();
         ((!pod.spec.node_name.is_empty(), phase, pod.is_ready(), cost), Reverse(neighbors), age, uid)
     };
-    let mut pods: Vec<&&Pod> = active.iter().collect();
+    let mut pods: Vec<&&PodObject> = active.iter().collect();
     pods.sort_by_cached_key(|p| rank(p));
     pods.into_iter().map(|p| p.meta().name.to_string()).collect()
 }

@@ -1,6 +1,6 @@
 use super::*;
 
-fn pod(name: &str, extra: Value) -> Pod {
+fn pod(name: &str, extra: Value) -> PodObject {
     let mut value = json!({
         "metadata": {"name": name, "uid": name, "labels": {"app": "web"}, "creationTimestamp": "2026-01-01T00:00:00Z"},
         "spec": {"nodeName": "n1"}, "status": {"phase": "Running"},
@@ -22,11 +22,11 @@ fn ready(at: &str) -> Value {
     json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": at}]}})
 }
 
-fn decide(replicas: i64, pods: &[Pod], min_ready_seconds: u64) -> Plan {
+fn decide(replicas: i64, pods: &[PodObject], min_ready_seconds: u64) -> Plan {
     decide_beside(&[], replicas, pods, min_ready_seconds)
 }
 
-fn decide_beside(related: &[Pod], replicas: i64, pods: &[Pod], min_ready_seconds: u64) -> Plan {
+fn decide_beside(related: &[PodObject], replicas: i64, pods: &[PodObject], min_ready_seconds: u64) -> Plan {
     let spec = Spec {
         replicas: Some(replicas),
         min_ready_seconds,
@@ -70,7 +70,7 @@ fn pods_are_deleted_in_upstreams_order() {
             v
         }),
     ];
-    let pods: Vec<Pod> = rows.into_iter().map(|(name, extra)| pod(name, extra)).collect();
+    let pods: Vec<PodObject> = rows.into_iter().map(|(name, extra)| pod(name, extra)).collect();
     let plan = decide(0, &pods, 0);
     assert_eq!(plan.delete, ["unassigned", "pending", "unready", "cheap", "young", "old", "alone"]);
     assert_eq!(decide(5, &pods, 0).delete, ["unassigned", "pending"]);

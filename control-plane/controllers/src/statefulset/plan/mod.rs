@@ -2,9 +2,9 @@
 
 use super::claims::{Claim, ClaimOwner, OwnerChange};
 use super::model::{NAME_LABEL, Set, SetStatus, parse_name, revision_of};
-use crate::views::{Availability, Pod};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_views::{Availability, PodObject, PodPhase};
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) struct Input<'a> {
     pub(super) update: &'a Version,
     pub(super) collisions: i64,
     /// Pods controlled by the set.
-    pub(super) pods: &'a [Pod],
+    pub(super) pods: &'a [PodObject],
     pub(super) claims: &'a HashMap<String, Claim>,
     pub(super) now: Timestamp,
 }
@@ -58,7 +58,7 @@ pub(super) struct Plan {
 #[derive(Clone, Copy)]
 struct Slot<'a> {
     ordinal: i64,
-    pod: Option<&'a Pod>,
+    pod: Option<&'a PodObject>,
 }
 
 /// Whether an ordered set may continue with the next pod.
@@ -68,8 +68,8 @@ enum Next {
     Wait,
 }
 
-fn running_and_ready(pod: &Pod) -> bool {
-    pod.status.phase == "Running" && pod.is_ready()
+fn running_and_ready(pod: &PodObject) -> bool {
+    pod.status.phase == PodPhase::Running && pod.is_ready()
 }
 
 /// Computes the plan (`updateStatefulSet`).
@@ -93,21 +93,21 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
 
 /// All ordinals of the set with their pods.
 fn slots<'a>(input: &Input<'a>) -> Vec<Slot<'a>> {
-    let ordinal = |pod: &Pod| parse_name(&pod.meta().name).map(|(_, n)| n);
-    let known: HashMap<i64, &Pod> = input.pods.iter().filter_map(|p| Some((ordinal(p)?, p))).collect();
+    let ordinal = |pod: &PodObject| parse_name(&pod.meta().name).map(|(_, n)| n);
+    let known: HashMap<i64, &PodObject> = input.pods.iter().filter_map(|p| Some((ordinal(p)?, p))).collect();
     let start = input.set.start();
     (start..start + input.set.replicas())
         .map(|ordinal| Slot { ordinal, pod: known.get(&ordinal).copied() })
         .collect()
 }
 
-fn condemned<'a>(set: &Set, pod: &'a Pod) -> Option<Slot<'a>> {
+fn condemned<'a>(set: &Set, pod: &'a PodObject) -> Option<Slot<'a>> {
     let (_, ordinal) = parse_name(&pod.meta().name)?;
     (!set.in_range(ordinal)).then_some(Slot { ordinal, pod: Some(pod) })
 }
 
 impl Input<'_> {
-    fn available(&self, pod: &Pod) -> bool {
+    fn available(&self, pod: &PodObject) -> bool {
         let least = Duration::from_secs(self.set.spec.min_ready_seconds);
         pod.available(least, self.now) == Availability::Now
     }
@@ -127,18 +127,18 @@ impl Input<'_> {
         if ordinal < self.set.start() + kept { self.current } else { self.update }
     }
 
-    fn is_outdated(&self, pod: &Pod) -> bool {
+    fn is_outdated(&self, pod: &PodObject) -> bool {
         revision_of(pod) != self.update.name && !pod.meta().deleting() && !pod.is_finished()
     }
 
     /// Whether an unavailable pod, for which an ordered set waits, is replaced with the new template instead. Upstream waits for ever. A
     /// running pod of a template that works for others is left alone: it may be recovering its data.
-    fn is_given_up(&self, ordinal: i64, pod: &Pod) -> bool {
+    fn is_given_up(&self, ordinal: i64, pod: &PodObject) -> bool {
         let is_current = revision_of(pod) == self.current.name;
         let others = status(self).current_replicas - i64::from(is_current);
         let is_updated = !self.set.on_delete() && self.version(ordinal, others).name == self.update.name;
-        let works = |other: &Pod| running_and_ready(other) && revision_of(other) == self.current.name;
-        let may_recover = is_current && pod.status.phase != "Pending" && self.pods.iter().any(works);
+        let works = |other: &PodObject| running_and_ready(other) && revision_of(other) == self.current.name;
+        let may_recover = is_current && pod.status.phase != PodPhase::Pending && self.pods.iter().any(works);
         self.is_outdated(pod) && is_updated && !running_and_ready(pod) && !may_recover
     }
 
@@ -217,7 +217,7 @@ fn claims(input: &Input<'_>, ordinal: i64, pod: &str, uid: &str, task: &mut Vec<
 }
 
 /// Plans the actions for an existing pod in range.
-fn keep(input: &Input<'_>, ordinal: i64, pod: &Pod, task: &mut Vec<Action>) -> Next {
+fn keep(input: &Input<'_>, ordinal: i64, pod: &PodObject, task: &mut Vec<Action>) -> Next {
     let meta = pod.meta();
     let name = meta.name.to_string();
     if pod.is_finished() {
@@ -231,7 +231,7 @@ fn keep(input: &Input<'_>, ordinal: i64, pod: &Pod, task: &mut Vec<Action>) -> N
         task.push(Action::Delete { pod: name });
         return Next::Wait;
     }
-    if pod.status.phase == "Pending" && !claims(input, ordinal, &name, &meta.uid, task) {
+    if pod.status.phase == PodPhase::Pending && !claims(input, ordinal, &name, &meta.uid, task) {
         return Next::Wait;
     }
     if input.set.ordered() && (meta.deleting() || !running_and_ready(pod) || !input.available(pod)) {
@@ -241,7 +241,7 @@ fn keep(input: &Input<'_>, ordinal: i64, pod: &Pod, task: &mut Vec<Action>) -> N
         let labels = input.set.identity(ordinal);
         task.push(Action::RestoreLabels { pod: name.clone(), labels });
     }
-    if pod.status.phase != "Pending" {
+    if pod.status.phase != PodPhase::Pending {
         task.extend(owners(input, ordinal, &name, &meta.uid));
     }
     Next::Go
@@ -293,7 +293,7 @@ fn scale_down(input: &Input<'_>, slots: &[Slot<'_>], condemned: &[Slot<'_>], pla
 fn roll<'a>(input: &Input<'a>, slots: &[Slot<'a>], plan: &mut Plan) {
     let keep = usize::try_from(input.set.partition()).unwrap_or(0).min(slots.len());
     let outdated = |slot: &Slot<'a>| slot.pod.filter(|pod| input.is_outdated(pod));
-    let mut replace = |pod: &Pod| {
+    let mut replace = |pod: &PodObject| {
         plan.phases.push(vec![vec![Action::Delete { pod: pod.meta().name.to_string() }]]);
         plan.status.current_replicas = (plan.status.current_replicas - 1).max(0);
     };

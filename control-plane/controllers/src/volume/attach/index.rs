@@ -85,7 +85,7 @@ pub(super) struct VolumeNames(Sets<String>);
 impl VolumeNames {
     /// Applies a change of a PersistentVolume.
     pub(super) fn apply(&mut self, change: &Change) {
-        let read = |object: &Option<Arc<Object>>| Volume::read(&object.as_ref()?.value());
+        let read = |object: &Option<Arc<Object>>| Volume::read(object.as_ref()?);
         if let Some(old) = read(&change.old) {
             self.0.remove(&old.unique_name(), &old.name);
         }

@@ -8,7 +8,6 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-use super::{claims, text, volumes};
 use crate::Context;
 use crate::index::Index;
 use crate::runtime::{Key, Outcome, Queue, work};
@@ -17,12 +16,13 @@ use model::{Attachment, User, Volume};
 use parking_lot::Mutex;
 use plan::{Node, Plan, VolumeUse, multi_attach_error, plan};
 use serde_json::{Value, json};
-use skep_client::{
-    Change, Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, WriteOptions,
-};
-use skep_object::conditions::is_ready;
+use skep_client::{Change, Client, ClientExt, DeleteOptions, Informer, Patch, Recorder, WriteOptions};
 use skep_object::well_known::{CONTROLLER_MANAGED_ATTACH, OUT_OF_SERVICE};
 use skep_object::{Object, Status};
+use skep_views::collections::{
+    CSI_DRIVERS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, VOLUME_ATTACHMENTS,
+};
+use skep_views::{CsiDriver, PersistentVolume, PersistentVolumeClaim, View, VolumePhase};
 use state::{AttachAttempt, State};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -35,14 +35,6 @@ const FAILED: &str = "FailedAttachVolume";
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before claims that are not bound are looked up again (`DesiredStateOfWorldPopulatorLoopSleepPeriod`).
 const UNBOUND_RETRY: Duration = Duration::from_secs(60);
-
-fn attachments() -> Collection {
-    Collection::of("storage.k8s.io", "v1", "volumeattachments")
-}
-
-fn drivers() -> Collection {
-    Collection::of("storage.k8s.io", "v1", "csidrivers")
-}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -75,7 +67,9 @@ impl Controller {
     /// Only claims that have become bound matter.
     fn claim_changed(&self, change: &Change) {
         let bound = |claim: &Option<Arc<Object>>| {
-            claim.as_ref().is_some_and(|claim| text(&claim.value(), "/status/phase") == "Bound")
+            claim
+                .as_ref()
+                .is_some_and(|claim| PersistentVolumeClaim::of(claim).status.phase == VolumePhase::Bound)
         };
         if let Some(claim) = change.new.as_ref().filter(|_| bound(&change.new) && !bound(&change.old)) {
             let nodes = self.state.lock().users.nodes_of(&Key::of(claim));
@@ -131,24 +125,26 @@ impl Controller {
     }
 
     /// The volume of a pod's claim; `None` if the claim is not bound.
-    fn volume_of(&self, user: &User, claim: &model::PodClaim) -> Option<Value> {
+    fn volume_of(&self, user: &User, claim: &model::PodClaim) -> Option<Arc<Object>> {
         let object = self.claims.get(&user.pod.namespace, &claim.name)?;
         let owned = object.meta().controller().is_some_and(|owner| *owner.uid == *user.pod.uid);
-        let tree = object.value();
-        if text(&tree, "/status/phase") != "Bound" || (claim.ephemeral && !owned) {
+        let view = PersistentVolumeClaim::of(&object);
+        if view.status.phase != VolumePhase::Bound || (claim.ephemeral && !owned) {
             return None;
         }
-        let volume = self.volumes.get("", text(&tree, "/spec/volumeName"))?.value();
-        (text(&volume, "/spec/claimRef/uid") == &*object.meta().uid).then_some(volume)
+        let volume = self.volumes.get("", &view.spec.volume_name)?;
+        let is_bound = PersistentVolume::of(&volume).claim().2 == &*object.meta().uid;
+        is_bound.then_some(volume)
     }
 
     /// The volume that was attached to a node for a pod's claim. It stays while the pod runs, even if the claim cannot be looked up.
-    fn attached_volume(&self, node: &str, user: &User, claim: &model::PodClaim) -> Option<Value> {
+    fn attached_volume(&self, node: &str, user: &User, claim: &model::PodClaim) -> Option<Arc<Object>> {
         let attached = self.state.lock().attachments.on(node);
-        let mut volumes = attached.values().filter_map(|at| Some(self.volumes.get("", &at.volume)?.value()));
+        let mut volumes = attached.values().filter_map(|at| self.volumes.get("", &at.volume));
         volumes.find(|volume| {
-            text(volume, "/spec/claimRef/namespace") == user.pod.namespace
-                && text(volume, "/spec/claimRef/name") == claim.name
+            let volume = PersistentVolume::of(volume);
+            let (namespace, name, _) = volume.claim();
+            namespace == user.pod.namespace && name == claim.name
         })
     }
 
@@ -208,7 +204,7 @@ impl Controller {
         let node = self.node(name, self.nodes.get("", name).as_ref());
         let (wanted, complete) = self.wanted(name);
         let plan = self.plan(&node, &wanted);
-        let target = Collection::core("nodes").object(name);
+        let target = NODES.object(name);
         if node.exists && plan.attached != node.attached {
             let attached = if plan.attached.is_empty() { Value::Null } else { plan.attached.clone().into() };
             let patch = Patch::Merge(json!({"status": {"volumesAttached": attached}}));
@@ -238,7 +234,7 @@ impl Controller {
     }
 
     async fn detach(&self, name: &str) -> Result<(), Status> {
-        match self.client.delete(&attachments().object(name), &DeleteOptions::default()).await {
+        match self.client.delete(&VOLUME_ATTACHMENTS.object(name), &DeleteOptions::default()).await {
             Ok(Some(object)) => self.record(&object),
             Err(status) if !status.is_not_found() => return Err(status),
             Ok(None) | Err(_) => {
@@ -255,7 +251,7 @@ impl Controller {
             "apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "metadata": {"name": name},
             "spec": {"attacher": volume.driver, "nodeName": node, "source": {"persistentVolumeName": volume.name}},
         });
-        match self.client.create(&attachments(), body, &WriteOptions::default()).await {
+        match self.client.create(&VOLUME_ATTACHMENTS, body, &WriteOptions::default()).await {
             Ok(object) => {
                 let pending = AttachAttempt { since: Instant::now(), error: String::new() };
                 self.state.lock().pending.insert(name.to_owned(), pending);
@@ -264,7 +260,7 @@ impl Controller {
             }
             // Until the informer has it, the volume would seem to be free for other nodes.
             Err(status) if status.is_already_exists() => {
-                let found = self.client.find(&attachments().object(name)).await?;
+                let found = self.client.find(&VOLUME_ATTACHMENTS.object(name)).await?;
                 self.record(&found.ok_or(status)?);
                 Ok(())
             }
@@ -341,25 +337,21 @@ impl Controller {
 
 /// Reads `attachRequired` of a CSIDriver.
 fn requires_attachment(driver: &Object) -> bool {
-    driver.value().pointer("/spec/attachRequired").is_none_or(|required| required != false)
+    CsiDriver::of(driver).spec.attach_required != Some(false)
 }
 
 /// Reads a Node, if it exists.
 fn read_node(name: &str, object: Option<&Arc<Object>>) -> Node {
     let Some(object) = object else { return Node { name: name.to_owned(), ..Node::default() } };
-    let tree = object.value();
-    let list = |pointer: &str| tree.pointer(pointer).and_then(Value::as_array).cloned().unwrap_or_default();
+    let view = skep_views::Node::of(object);
     Node {
         name: name.to_owned(),
         exists: true,
-        managed: super::annotation(&tree, CONTROLLER_MANAGED_ATTACH).is_some(),
-        ready: is_ready(&tree),
-        out_of_service: list("/spec/taints").iter().any(|taint| taint["key"] == OUT_OF_SERVICE),
-        attached: list("/status/volumesAttached"),
-        in_use: list("/status/volumesInUse")
-            .iter()
-            .filter_map(|name| Some(name.as_str()?.to_owned()))
-            .collect(),
+        managed: view.metadata.annotation(CONTROLLER_MANAGED_ATTACH).is_some(),
+        ready: view.is_ready(),
+        out_of_service: view.has_taint(OUT_OF_SERVICE),
+        attached: view.status.volumes_attached.to_vec(),
+        in_use: view.status.volumes_in_use.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -380,15 +372,15 @@ fn follow_changes(controller: &Arc<Controller>) {
 
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
-    let (client, volumes) = (context.client(NAME), context.informers.of(&volumes()));
+    let (client, volumes) = (context.client(NAME), context.informers.of(&PERSISTENT_VOLUMES));
     let controller = Arc::new(Controller {
         pods: context.informers.pods.clone(),
         nodes: context.informers.nodes.clone(),
-        claims: context.informers.of(&claims()),
+        claims: context.informers.of(&PERSISTENT_VOLUME_CLAIMS),
         volume_names: Index::follow(&volumes, VolumeNames::default(), VolumeNames::apply),
         volumes,
-        drivers: context.informers.of(&drivers()),
-        attachments: context.informers.of(&attachments()),
+        drivers: context.informers.of(&CSI_DRIVERS),
+        attachments: context.informers.of(&VOLUME_ATTACHMENTS),
         events: Recorder::start(client.clone(), NAME, ""),
         state: Mutex::default(),
         queue: Queue::default(),

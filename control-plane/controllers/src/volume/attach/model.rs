@@ -1,13 +1,11 @@
 //! Volumes, their attachments to nodes, and the pods that need them, reduced to what the attach-detach controller reads.
 
 use super::super::protect::may_have_claims;
-use super::super::text;
 use ring::digest::{SHA256, digest};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_json::Value;
 use skep_client::Reference;
 use skep_object::Object;
+use skep_views::pod::{ContainerStatus, PodVolume};
+use skep_views::{PersistentVolume, Pod, View, VolumeAttachment};
 use std::fmt::Write;
 
 /// What the names of CSI volumes in a node's status begin with.
@@ -50,14 +48,15 @@ pub(super) struct Volume {
 
 impl Volume {
     /// Reads a PersistentVolume; `None` if it is of another type.
-    pub(super) fn read(volume: &Value) -> Option<Self> {
-        let modes = volume.pointer("/spec/accessModes").and_then(Value::as_array);
-        let shared = |mode: &Value| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
+    pub(super) fn read(volume: &Object) -> Option<Self> {
+        let spec = &PersistentVolume::of(volume).spec;
+        let (csi, modes) = (spec.csi.as_ref()?, &spec.access_modes);
         Some(Volume {
-            name: text(volume, "/metadata/name").to_owned(),
-            driver: volume.pointer("/spec/csi/driver")?.as_str()?.to_owned(),
-            handle: text(volume, "/spec/csi/volumeHandle").to_owned(),
-            shared: modes.is_none_or(|modes| modes.is_empty() || modes.iter().any(shared)),
+            name: volume.meta().name.to_string(),
+            driver: csi.driver.as_ref()?.to_string(),
+            handle: csi.volume_handle.to_string(),
+            shared: modes.is_empty()
+                || modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany"),
         })
     }
 
@@ -91,13 +90,13 @@ impl Attachment {
         if hash.len() != 64 || !hash.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        let tree = object.value();
+        let view = VolumeAttachment::of(object);
         Some(Attachment {
-            node: text(&tree, "/spec/nodeName").to_owned(),
-            volume: text(&tree, "/spec/source/persistentVolumeName").to_owned(),
-            attached: tree.pointer("/status/attached").is_some_and(|attached| attached == true),
+            node: view.spec.node_name.to_string(),
+            volume: view.spec.volume_name.to_string(),
+            attached: view.status.attached,
             deleting: object.meta().deleting(),
-            error: text(&tree, "/status/attachError/message").to_owned(),
+            error: view.status.attach_error.to_string(),
         })
     }
 }
@@ -118,91 +117,41 @@ pub(super) struct User {
     pub(super) pod: Reference,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodView {
-    spec: SpecView,
-    status: StatusView,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct SpecView {
-    node_name: String,
-    volumes: Option<Vec<VolumeView>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct VolumeView {
-    name: String,
-    persistent_volume_claim: Option<ClaimView>,
-    ephemeral: Option<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ClaimView {
-    claim_name: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct StatusView {
-    phase: String,
-    container_statuses: Option<Vec<ContainerView>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ContainerView {
-    state: StateView,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct StateView {
-    waiting: Option<IgnoredAny>,
-    terminated: Option<IgnoredAny>,
-}
-
 impl User {
     /// Reads a pod; `None` if it has no node or no claims, or no longer runs.
     pub(super) fn read(pod: &Object) -> Option<Self> {
         if !may_have_claims(pod) {
             return None;
         }
-        let PodView { spec, status } = pod.read().ok()?;
-        let claim = |volume: VolumeView| match (volume.persistent_volume_claim, volume.ephemeral) {
-            (Some(claim), _) => Some(PodClaim { name: claim.claim_name, ephemeral: false }),
-            (None, Some(_)) => {
-                Some(PodClaim { name: format!("{}-{}", pod.meta().name, volume.name), ephemeral: true })
-            }
-            (None, None) => None,
+        let view = Pod::of(pod);
+        let claim = |volume: &PodVolume| PodClaim {
+            name: volume.claim(&pod.meta().name),
+            ephemeral: volume.claim_name.is_none(),
         };
-        let claims: Vec<PodClaim> = spec.volumes.into_iter().flatten().filter_map(claim).collect();
-        let stopped = |container: &ContainerView| {
+        let claims: Vec<PodClaim> = view.spec.volumes.iter().map(claim).collect();
+        let stopped = |container: &ContainerStatus| {
             container.state.waiting.is_some() || container.state.terminated.is_some()
         };
-        let ended = matches!(status.phase.as_str(), "Succeeded" | "Failed")
-            || (pod.meta().deleting() && status.container_statuses.iter().flatten().all(stopped));
-        if spec.node_name.is_empty() || claims.is_empty() || ended {
+        let ended = view.is_finished()
+            || (pod.meta().deleting() && view.status.container_statuses.iter().all(stopped));
+        if view.spec.node_name.is_empty() || claims.is_empty() || ended {
             return None;
         }
-        Some(User { node: spec.node_name, claims, pod: Reference::to("v1", "Pod", pod) })
+        Some(User { node: view.spec.node_name.to_string(), claims, pod: Reference::to("v1", "Pod", pod) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::testing::object_of;
+    use serde_json::{Value, json};
 
     #[test]
     fn names_are_those_that_csi_drivers_and_kubelets_compute() {
         let volume = json!({"metadata": {"name": "pv"}, "spec": {"accessModes": ["ReadWriteOnce"],
             "csi": {"driver": "d.example.com", "volumeHandle": "vol^1"}}});
-        let volume = Volume::read(&volume).unwrap();
+        let volume = Volume::read(&object_of(&volume)).unwrap();
         assert!(!volume.shared);
         assert_eq!(volume.unique_name(), "kubernetes.io/csi/d.example.com^vol^1");
         assert_eq!(attachment_of(&volume.unique_name(), "n1"), Some(volume.attachment("n1")));
@@ -212,7 +161,7 @@ mod tests {
             "csi-ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
         assert_eq!(attachment_of("kubernetes.io/iscsi/x", "n1"), None);
-        assert_eq!(Volume::read(&json!({"spec": {"nfs": {}}})), None);
+        assert_eq!(Volume::read(&object_of(&json!({"spec": {"nfs": {}}}))), None);
     }
 
     #[test]

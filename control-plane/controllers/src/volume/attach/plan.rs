@@ -1,9 +1,9 @@
 //! Which volumes to attach to a node and to detach from it.
 
-use super::super::text;
 use super::model::{Attachment, Volume, attachment_of};
 use serde_json::{Value, json};
 use skep_client::Reference;
+use skep_views::json::text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

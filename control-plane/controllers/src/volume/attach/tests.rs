@@ -1,7 +1,8 @@
 use super::*;
-use crate::testing::Api;
+use crate::testing::{Api, object_of};
 use plan::{Detachment, UNMOUNT_TIMEOUT};
 use skep_client::Reference;
+use skep_views::collections::PODS;
 use std::collections::BTreeSet;
 
 fn volume(name: &str, modes: &[&str]) -> Value {
@@ -20,7 +21,7 @@ fn read(node: Value) -> Node {
 
 /// The volume `v`, which pods on the node need.
 fn wanted() -> (Volume, BTreeMap<String, VolumeUse>) {
-    let volume = Volume::read(&volume("v", &["ReadWriteOnce"])).unwrap();
+    let volume = Volume::read(&object_of(&volume("v", &["ReadWriteOnce"]))).unwrap();
     let wanted = VolumeUse { volume: volume.clone(), pods: Vec::new() };
     (volume.clone(), [(volume.attachment("n1"), wanted)].into())
 }
@@ -108,16 +109,16 @@ fn multi_attach_errors_name_only_pods_of_the_same_namespace() {
 }
 
 async fn controller(api: &Arc<Api>) -> Controller {
-    let all = |collection: Collection| Informer::all(api.clone(), collection);
-    let volumes = all(volumes());
+    let all = |collection| Informer::all(api.clone(), collection);
+    let volumes = all(PERSISTENT_VOLUMES);
     let controller = Controller {
-        pods: all(Collection::core("pods")),
-        nodes: all(Collection::core("nodes")),
-        claims: all(claims()),
+        pods: all(PODS),
+        nodes: all(NODES),
+        claims: all(PERSISTENT_VOLUME_CLAIMS),
         volume_names: Index::follow(&volumes, VolumeNames::default(), VolumeNames::apply),
         volumes,
-        drivers: all(drivers()),
-        attachments: all(attachments()),
+        drivers: all(CSI_DRIVERS),
+        attachments: all(VOLUME_ATTACHMENTS),
         events: Recorder::start(api.clone(), NAME, ""),
         state: Mutex::default(),
         queue: Queue::default(),
@@ -180,10 +181,10 @@ async fn the_volume_of_a_pod_is_attached_and_detached() {
     let controller = controller(&api).await;
     controller.pod_changed(&change(None, Some(&pod)));
     controller.reconcile("n1").await.unwrap();
-    let name = Volume::read(&volume("v", &[])).unwrap().attachment("n1");
+    let name = Volume::read(&object_of(&volume("v", &[]))).unwrap().attachment("n1");
     assert_eq!(api.names("volumeattachments"), [name.as_str()]);
 
-    let target = attachments().object(name.as_str());
+    let target = VOLUME_ATTACHMENTS.object(name.as_str());
     let mut attachment = api.get(&target).await.unwrap().value();
     assert_eq!(
         attachment["spec"],
@@ -193,12 +194,14 @@ async fn the_volume_of_a_pod_is_attached_and_detached() {
     let attachment = api.put("volumeattachments", attachment);
     controller.attachment_changed(&change(None, Some(&attachment)));
     controller.reconcile("n1").await.unwrap();
-    let listed = api.get(&Collection::core("nodes").object("n1")).await.unwrap().value();
+    let listed = api.get(&NODES.object("n1")).await.unwrap().value();
     assert_eq!(listed["status"]["volumesAttached"][0]["name"], "kubernetes.io/csi/d.example.com^v");
 
     // The volume of a running pod stays, whatever happens to its claim.
-    let without_claim =
-        Controller { claims: Informer::all(Api::start(), claims()), ..self::controller(&api).await };
+    let without_claim = Controller {
+        claims: Informer::all(Api::start(), PERSISTENT_VOLUME_CLAIMS),
+        ..self::controller(&api).await
+    };
     without_claim.pod_changed(&change(None, Some(&pod)));
     without_claim.attachment_changed(&change(None, Some(&attachment)));
     without_claim.reconcile("n1").await.unwrap();
@@ -214,7 +217,8 @@ async fn a_volume_is_detached_when_its_driver_stops_attaching() {
     let api = Api::start();
     put_pod(&api);
     let mut mounting = node(&[], "True", json!([]));
-    mounting["status"]["volumesInUse"] = json!([Volume::read(&volume("v", &[])).unwrap().unique_name()]);
+    mounting["status"]["volumesInUse"] =
+        json!([Volume::read(&object_of(&volume("v", &[]))).unwrap().unique_name()]);
     api.put("nodes", mounting);
     let controller = Arc::new(controller(&api).await);
     follow_changes(&controller);
@@ -233,7 +237,7 @@ async fn a_volume_is_detached_when_its_driver_stops_attaching() {
 
 /// An attachment of the volume `v` to a node.
 fn attachment_to(node: &str, attached: bool) -> Value {
-    json!({"metadata": {"name": Volume::read(&volume("v", &[])).unwrap().attachment(node)},
+    json!({"metadata": {"name": Volume::read(&object_of(&volume("v", &[]))).unwrap().attachment(node)},
         "spec": {"nodeName": node, "source": {"persistentVolumeName": "v"}}, "status": {"attached": attached}})
 }
 
@@ -254,7 +258,7 @@ async fn a_late_response_does_not_hide_that_a_volume_is_attached() {
 #[tokio::test]
 async fn an_attachment_that_exists_already_keeps_the_volume_from_other_nodes() {
     let api = Api::start();
-    let volume = Volume::read(&volume("v", &["ReadWriteOnce"])).unwrap();
+    let volume = Volume::read(&object_of(&volume("v", &["ReadWriteOnce"]))).unwrap();
     api.put("volumeattachments", attachment_to("n1", true));
     let controller = controller(&api).await;
     let wanted = VolumeUse { volume: volume.clone(), pods: Vec::new() };
@@ -272,7 +276,7 @@ async fn volumes_with_the_same_handle_are_one_volume() {
     let controller = controller(&api).await;
     let attachment = api.put("volumeattachments", attachment_to("n2", true));
     controller.attachment_changed(&change(None, Some(&attachment)));
-    let volume = Volume::read(&second).unwrap();
+    let volume = Volume::read(&object_of(&second)).unwrap();
     let name = volume.attachment("n1");
     let wanted = [(name.clone(), VolumeUse { volume, pods: Vec::new() })].into();
     let plan = controller.plan(&read(node(&[], "True", json!([]))), &wanted);

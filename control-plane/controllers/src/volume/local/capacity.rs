@@ -1,10 +1,10 @@
 //! CSIStorageCapacities of nodes with local volumes, by which the scheduler finds nodes with enough space; pure functions.
 
 use super::model::Node;
-use crate::volume::text;
 use serde_json::{Value, json};
 use skep_object::validation::resources::quantity;
 use skep_object::well_known::HOSTNAME;
+use skep_views::json::text;
 
 /// Namespace of the objects.
 pub(super) const NAMESPACE: &str = "kube-system";

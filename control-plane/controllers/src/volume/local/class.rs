@@ -1,11 +1,12 @@
 //! The StorageClass of local volumes. It is created only once, so that an administrator can delete it.
 
-use crate::volume::annotation;
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
+use skep_client::{Client, Informer, Patch, WriteOptions};
 use skep_object::classes::newest_marked;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::{Object, Status, local_volumes};
+use skep_views::collections::{CONFIG_MAPS, STORAGE_CLASSES};
+use skep_views::json::annotation;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,10 +16,6 @@ const SETTINGS: (&str, &str) = ("kube-system", "skep-config");
 /// Its annotation which says that the class was created.
 const CREATED: &str = "skep.dev/local-storage-class-created";
 const RETRY: Duration = Duration::from_secs(5);
-
-pub(super) fn classes() -> Collection {
-    Collection::of("storage.k8s.io", "v1", "storageclasses")
-}
 
 /// The class; it is the default unless one of the others is.
 fn storage_class(others: &[Arc<Object>]) -> Value {
@@ -41,12 +38,12 @@ pub(super) async fn create(client: &Arc<dyn Client>, present: &Informer) {
 }
 
 async fn create_once(client: &Arc<dyn Client>, present: &Informer) -> Result<(), Status> {
-    let settings = Collection::core("configmaps").item(SETTINGS.0, SETTINGS.1);
+    let settings = CONFIG_MAPS.item(SETTINGS.0, SETTINGS.1);
     if annotation(&client.get(&settings).await?.value(), CREATED).is_some() {
         return Ok(());
     }
     let options = WriteOptions::default();
-    match client.create(&classes(), storage_class(&present.list()), &options).await {
+    match client.create(&STORAGE_CLASSES, storage_class(&present.list()), &options).await {
         Err(status) if !status.is_already_exists() => return Err(status),
         _ => {}
     }
@@ -65,11 +62,11 @@ mod tests {
         let api = Api::start();
         let client: Arc<dyn Client> = api.clone();
         api.put("configmaps", json!({"metadata": {"name": SETTINGS.1, "namespace": SETTINGS.0}}));
-        let present = Informer::all(client.clone(), classes());
+        let present = Informer::all(client.clone(), STORAGE_CLASSES);
         present.synced().await;
         create(&client, &present).await;
         assert_eq!(api.names("storageclasses"), [NAME]);
-        client.delete(&classes().object(NAME), &DeleteOptions::default()).await.unwrap();
+        client.delete(&STORAGE_CLASSES.object(NAME), &DeleteOptions::default()).await.unwrap();
         create(&client, &present).await;
         assert!(api.names("storageclasses").is_empty());
     }

@@ -8,10 +8,8 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use super::{claims, text, volumes};
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, work};
-use class::classes;
 use jiff::Timestamp;
 use model::{Claim, Node, has_finalizer, is_elsewhere, node_of_claim, node_of_volume, without_finalizer};
 use parking_lot::Mutex;
@@ -24,6 +22,11 @@ use skep_object::local_volumes::{self, render_requests};
 use skep_object::volume::class_of;
 use skep_object::well_known::SELECTED_NODE;
 use skep_object::{Object, Status};
+use skep_views::collections::{
+    CSI_STORAGE_CAPACITIES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
+};
+use skep_views::json::text;
+use skep_views::{PersistentVolume, StorageClass, View};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,14 +34,14 @@ use std::time::Duration;
 const NAME: &str = crate::LOCAL_VOLUMES;
 
 /// An informer, and the writes that it must have seen before the next plan.
-struct View {
+struct Source {
     informer: Informer,
     writes: ObservedWrites,
 }
 
-impl View {
+impl Source {
     fn new(informer: Informer) -> Self {
-        View { informer, writes: ObservedWrites::default() }
+        Source { informer, writes: ObservedWrites::default() }
     }
 
     fn is_current(&self, key: &Key) -> bool {
@@ -56,17 +59,13 @@ type NodeIndex = Arc<Mutex<HashMap<Key, String>>>;
 struct Controller {
     client: Arc<dyn Client>,
     events: Recorder,
-    nodes: View,
-    claims: View,
-    volumes: View,
-    capacities: View,
+    nodes: Source,
+    claims: Source,
+    volumes: Source,
+    capacities: Source,
     classes: Informer,
     index: NodeIndex,
     progress: Mutex<HashMap<String, Progress>>,
-}
-
-fn capacities() -> Collection {
-    Collection::of("storage.k8s.io", "v1", "csistoragecapacities")
 }
 
 /// A reference for events. `meta` has the namespace, name and UID: the object's metadata, or a reference to it.
@@ -83,7 +82,7 @@ fn reference(kind: &str, meta: &Value) -> Reference {
 }
 
 fn is_own_class(class: &Object) -> bool {
-    text(&class.value(), "/provisioner") == local_volumes::PROVISIONER
+    StorageClass::of(class).provisioner == local_volumes::PROVISIONER
 }
 
 impl Controller {
@@ -91,11 +90,11 @@ impl Controller {
         Controller {
             events: Recorder::start(client.clone(), NAME, ""),
             client,
-            nodes: View::new(informer(Collection::core("nodes"))),
-            claims: View::new(informer(claims())),
-            volumes: View::new(informer(volumes())),
-            capacities: View::new(informer(capacities())),
-            classes: informer(classes()),
+            nodes: Source::new(informer(NODES)),
+            claims: Source::new(informer(PERSISTENT_VOLUME_CLAIMS)),
+            volumes: Source::new(informer(PERSISTENT_VOLUMES)),
+            capacities: Source::new(informer(CSI_STORAGE_CAPACITIES)),
+            classes: informer(STORAGE_CLASSES),
             index: NodeIndex::default(),
             progress: Mutex::default(),
         }
@@ -109,10 +108,11 @@ impl Controller {
         let (of_volumes, of_claims): (Vec<Key>, Vec<Key>) =
             keys.into_iter().partition(|key| key.namespace.is_empty());
         let claim = |key: &Key| {
-            let tree = self.claims.informer.get(&key.namespace, &key.name)?.value();
-            let class = self.classes.get("", class_of(&tree)).map(|class| class.value());
             // The index may be older than the informer.
-            (node_of_claim(&tree) == Some(node)).then_some(Claim { tree, class })
+            let is_here = |claim: &Arc<Object>| node_of_claim(claim).as_deref() == Some(node);
+            let tree = self.claims.informer.get(&key.namespace, &key.name).filter(is_here)?.value();
+            let class = self.classes.get("", class_of(&tree)).map(|class| class.value());
+            Some(Claim { tree, class })
         };
         let volume = |key: &Key| Some(self.volumes.informer.get("", &key.name)?.value());
         (of_claims.iter().filter_map(claim).collect(), of_volumes.iter().filter_map(volume).collect())
@@ -120,8 +120,8 @@ impl Controller {
 
     async fn reconcile(&self, name: &str) -> Outcome {
         let key = Key::new("", name);
-        let views = [&self.nodes, &self.claims, &self.volumes, &self.capacities];
-        if !views.iter().all(|view| view.is_current(&key)) {
+        let sources = [&self.nodes, &self.claims, &self.volumes, &self.capacities];
+        if !sources.iter().all(|source| source.is_current(&key)) {
             return Ok(Some(CACHE_RETRY));
         }
         let (waiting, mut present) = self.objects_of(name);
@@ -130,11 +130,12 @@ impl Controller {
             self.carry_out(&key, without_node(name, &waiting, &present)).await?;
             return Ok(None);
         };
-        let node = Node::read(&object.value());
+        let node = Node::read(&object);
         let progress = self.progress.lock().get(name).cloned().unwrap_or_default().of(&node);
         for volume in discarded(&node, &waiting, &present, &progress) {
             // Only the API server knows whether there is a volume, and data must not be lost.
-            let found = self.client.find(&volumes().object(volume)).await?.map(|volume| volume.value());
+            let found =
+                self.client.find(&PERSISTENT_VOLUMES.object(volume)).await?.map(|volume| volume.value());
             present.extend(found.filter(|volume| !is_elsewhere(volume, &node)));
         }
         let plan = plan(&node, &waiting, &present, &progress, Timestamp::now());
@@ -144,7 +145,7 @@ impl Controller {
             let patch = json!({"metadata": {
                 "resourceVersion": object.revision().to_string(), "annotations": {local_volumes::REQUESTS: requests},
             }});
-            let target = Collection::core("nodes").object(name);
+            let target = NODES.object(name);
             let written = self.client.patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await?;
             self.nodes.wrote(&key, &written);
         }
@@ -173,7 +174,7 @@ impl Controller {
             Action::Create(volume) => {
                 let about = reference("PersistentVolumeClaim", &volume["spec"]["claimRef"]);
                 let message = format!("Successfully provisioned volume {}", text(&volume, "/metadata/name"));
-                match self.client.create(&volumes(), volume, &options).await {
+                match self.client.create(&PERSISTENT_VOLUMES, volume, &options).await {
                     Ok(written) => self.volumes.wrote(key, &written),
                     Err(status) if status.is_already_exists() => {}
                     Err(status) => {
@@ -191,7 +192,7 @@ impl Controller {
                     self.update_volume(key, without_finalizer(&volume)).await?;
                 }
                 let preconditions = DeleteOptions { uid: Some(meta.uid), ..DeleteOptions::default() };
-                match self.client.delete(&volumes().object(meta.name), &preconditions).await {
+                match self.client.delete(&PERSISTENT_VOLUMES.object(meta.name), &preconditions).await {
                     Err(status) if !status.is_not_found() => return Err(status),
                     _ => {}
                 }
@@ -202,7 +203,7 @@ impl Controller {
                     "resourceVersion": claim["metadata"]["resourceVersion"],
                     "annotations": {SELECTED_NODE: null},
                 }});
-                let target = claims().item(namespace, name);
+                let target = PERSISTENT_VOLUME_CLAIMS.item(namespace, name);
                 let written = self.client.patch(&target, &Patch::Merge(patch), &options).await?;
                 self.claims.wrote(key, &written);
             }
@@ -219,7 +220,7 @@ impl Controller {
     }
 
     async fn update_volume(&self, key: &Key, volume: Value) -> Result<(), Status> {
-        let target = volumes().object(text(&volume, "/metadata/name"));
+        let target = PERSISTENT_VOLUMES.object(text(&volume, "/metadata/name"));
         let written = self.client.update(&target, volume, &WriteOptions::default()).await?;
         self.volumes.wrote(key, &written);
         Ok(())
@@ -232,7 +233,7 @@ impl Controller {
         // Each node has its own, so only these are decoded.
         let present = present.iter().filter(|object| capacity::is_of(node, &object.meta().name));
         let present: Vec<Value> = present.map(|object| object.value()).collect();
-        let (all, options) = (capacities().within(capacity::NAMESPACE), WriteOptions::default());
+        let (all, options) = (CSI_STORAGE_CAPACITIES.within(capacity::NAMESPACE), WriteOptions::default());
         for change in capacity::changes(node, &own, &present) {
             let written = match change {
                 capacity::Change::Create(object) => self.client.create(&all, object, &options).await?,
@@ -254,12 +255,11 @@ impl Controller {
 }
 
 /// Keeps the index up to date with an informer, and queues the nodes whose objects change.
-fn follow(informer: &Informer, index: &NodeIndex, queue: &Queue, node_of: fn(&Value) -> Option<&str>) {
+fn follow(informer: &Informer, index: &NodeIndex, queue: &Queue, node_of: fn(&Object) -> Option<String>) {
     let index = index.clone();
     enqueue(informer, queue, move |change| {
         let Some(key) = change.latest().map(|object| Key::of(object)) else { return Vec::new() };
-        let tree = change.new.as_ref().map(|object| object.value());
-        let new = tree.as_ref().and_then(node_of).map(str::to_owned);
+        let new = change.new.as_deref().and_then(node_of);
         let mut index = index.lock();
         let old = match new.clone() {
             Some(node) => index.insert(key, node),
@@ -272,7 +272,7 @@ fn follow(informer: &Informer, index: &NodeIndex, queue: &Queue, node_of: fn(&Va
 /// Queues nodes when they or the storage classes change.
 fn watch_nodes(controller: &Controller, queue: &Queue) {
     enqueue(&controller.nodes.informer, queue, |change| {
-        let read = |version: &Option<Arc<Object>>| version.as_ref().map(|node| Node::read(&node.value()));
+        let read = |version: &Option<Arc<Object>>| version.as_deref().map(Node::read);
         let node = change.latest().filter(|_| read(&change.old) != read(&change.new));
         node.map(|node| Key::of(node)).into_iter().collect()
     });
@@ -305,7 +305,9 @@ async fn run(controller: Arc<Controller>, creates_class: bool) {
     }
     let queue = Queue::default();
     follow(&claims.informer, &controller.index, &queue, node_of_claim);
-    follow(&volumes.informer, &controller.index, &queue, node_of_volume);
+    follow(&volumes.informer, &controller.index, &queue, |volume| {
+        node_of_volume(&PersistentVolume::of(volume).metadata.annotated_tree()).map(str::to_owned)
+    });
     watch_nodes(&controller, &queue);
     let worker = controller.clone();
     work(NAME, &queue, 1, move |key| {

@@ -1,13 +1,14 @@
 //! Nodes, claims and volumes as the plan sees them; pure functions.
 
 use crate::volume::plan::PROVISIONER;
-use crate::volume::{annotation, text};
 use serde_json::{Value, json};
-use skep_object::Quantity;
 use skep_object::local_volumes::{self, LocalVolumes, Requests, read_requests};
 use skep_object::validation::resources::quantity;
 use skep_object::volume::class_of;
 use skep_object::well_known::{HOSTNAME, PROVISIONED_BY, SELECTED_NODE};
+use skep_object::{Object, Quantity};
+use skep_views::json::{annotation, list, text, texts};
+use skep_views::{PersistentVolumeClaim, View};
 
 /// Annotation of a PersistentVolume: the name of the node that has its directory.
 const NODE: &str = "skep.dev/local-volume-node";
@@ -36,17 +37,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn read(tree: &Value) -> Self {
-        let name = text(tree, "/metadata/name");
-        let labels = tree.pointer("/metadata/labels");
-        let hostname = labels.and_then(|labels| labels.get(HOSTNAME)).and_then(Value::as_str);
+    pub(super) fn read(node: &Object) -> Self {
+        let (meta, tree) = (node.meta(), &skep_views::Node::of(node).metadata.annotated_tree());
         let is_usable = |directory: &LocalVolumes| {
             directory.path.starts_with('/') && Quantity::parse(&directory.free).is_ok()
         };
         Node {
-            name: name.to_owned(),
-            uid: text(tree, "/metadata/uid").to_owned(),
-            hostname: hostname.unwrap_or(name).to_owned(),
+            name: meta.name.to_string(),
+            uid: meta.uid.to_string(),
+            hostname: meta.labels.get(HOSTNAME).unwrap_or(&meta.name).to_string(),
             directory: LocalVolumes::read(tree).filter(is_usable),
             requests: read_requests(tree),
         }
@@ -54,11 +53,12 @@ impl Node {
 }
 
 /// The node for which a claim needs a local volume: empty before one is selected, `None` if it needs none.
-pub(super) fn node_of_claim(claim: &Value) -> Option<&str> {
-    let waits = text(claim, "/spec/volumeName").is_empty()
-        && text(claim, "/metadata/deletionTimestamp").is_empty()
-        && annotation(claim, PROVISIONER[0]) == Some(local_volumes::PROVISIONER);
-    waits.then(|| annotation(claim, SELECTED_NODE).unwrap_or_default())
+pub(super) fn node_of_claim(claim: &Object) -> Option<String> {
+    let view = PersistentVolumeClaim::of(claim);
+    let waits = view.spec.volume_name.is_empty()
+        && !claim.meta().deleting()
+        && view.metadata.annotation(PROVISIONER[0]) == Some(local_volumes::PROVISIONER);
+    waits.then(|| view.metadata.annotation(SELECTED_NODE).unwrap_or_default().to_owned())
 }
 
 /// The node that has a local volume; `None` for other volumes.
@@ -117,8 +117,7 @@ impl Claim {
                     .to_owned(),
             );
         }
-        let modes = self.tree.pointer("/spec/accessModes").and_then(Value::as_array);
-        let mut modes = modes.into_iter().flatten().filter_map(Value::as_str);
+        let mut modes = texts(&self.tree, "/spec/accessModes").into_iter();
         if let Some(mode) = modes.find(|mode| !MODES.contains(mode)) {
             return Some(format!(
                 "local volumes are on a single node and do not support {mode}: recreate the claim with ReadWriteOnce, or with \
@@ -217,7 +216,7 @@ pub(super) fn with_finalizer(volume: &Value) -> Option<Value> {
 }
 
 fn finalizers(volume: &Value) -> Vec<Value> {
-    volume.pointer("/metadata/finalizers").and_then(Value::as_array).cloned().unwrap_or_default()
+    list(volume, "/metadata/finalizers").to_vec()
 }
 
 /// Whether the volume has this provisioner's finalizer.

@@ -6,7 +6,7 @@ const VOLUME: &str = "pvc-0a1";
 
 /// Waits for a request to the node, and answers as an agent that has done the work.
 async fn do_work(api: &Arc<Api>, wanted: Request) {
-    let target = Collection::core("nodes").object("n1");
+    let target = NODES.object("n1");
     loop {
         let mut node = api.get(&target).await.unwrap().value();
         if read_requests(&node).get(VOLUME) == Some(&wanted) {
@@ -48,8 +48,8 @@ async fn life_of_a_volume(api: Arc<Api>) {
     wait_until(|| api.names("persistentvolumes") == [VOLUME]).await;
     wait_until(|| api.names("csistoragecapacities") == ["skep-local.n1"]).await;
 
-    api.delete(&claims().item("d", "c"), &DeleteOptions::default()).await.unwrap();
-    let mut released = api.get(&volumes().object(VOLUME)).await.unwrap().value();
+    api.delete(&PERSISTENT_VOLUME_CLAIMS.item("d", "c"), &DeleteOptions::default()).await.unwrap();
+    let mut released = api.get(&PERSISTENT_VOLUMES.object(VOLUME)).await.unwrap().value();
     released["status"] = json!({"phase": "Released"});
     api.put("persistentvolumes", released);
     do_work(&api, Request::Remove).await;

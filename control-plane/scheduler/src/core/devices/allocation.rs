@@ -1,11 +1,12 @@
 //! The devices that a claim gets, as `status.allocation` has them.
 
 use super::extended::ExtendedClaim;
-use super::inventory::{NodeAccess, list};
+use super::inventory::NodeAccess;
 use super::request::{Alternative, ClaimRequest, refers};
 use super::search::Selection;
 use super::usage::{AllocatedDevice, Amounts};
 use serde_json::{Value, json};
+use skep_views::json::list;
 use std::collections::BTreeMap;
 
 /// The field with the ID of a share.

@@ -1,10 +1,10 @@
 //! Devices that need time after their allocation, such as those that are attached over a fabric (KEP-5007): the pod is bound once their
 //! driver reports that they are ready.
 
-use super::inventory::{list, text};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::device_claims::allocation;
+use skep_views::json::{list, text};
 
 /// How long a driver may take, counted from the allocation.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_secs(600);

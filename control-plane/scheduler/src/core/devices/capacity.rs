@@ -1,10 +1,10 @@
 //! Capacities of devices, and what a request takes of them if several claims can have the device (KEP-5075).
 
-use super::inventory::list;
 use serde_json::Value;
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
 use skep_object::validation::resources::quantity;
+use skep_views::json::list;
 
 /// The amounts that requests can take.
 #[derive(Debug)]

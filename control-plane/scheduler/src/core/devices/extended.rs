@@ -1,13 +1,13 @@
 //! Extended resources that DeviceClasses provide (KEP-5004): pods request them like those of device plugins. On nodes without such a
 //! plugin they get a ResourceClaim.
 
-use super::inventory::{list, text};
 use super::request::{ClaimRequest, Definitions};
 use crate::core::model::Node;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, EXTENDED_CLAIM, GROUP};
 use skep_object::validation::resources::{is_extended, quantity};
+use skep_views::json::{list, text};
 
 /// Maximum length of the name to which the API server adds random characters.
 const PREFIX_MAX: usize = 57;

@@ -8,6 +8,7 @@ use skep_object::Quantity;
 use skep_object::selector::NodeTerm;
 use skep_object::taint::Taint;
 use skep_object::validation::resources::quantity;
+use skep_views::json::{list, text};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -43,14 +44,6 @@ pub(super) enum NodeAccess {
         /// The NodeSelector from which they were read.
         selector: Value,
     },
-}
-
-pub(super) fn text<'v>(tree: &'v Value, pointer: &str) -> &'v str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-pub(super) fn list<'v>(tree: &'v Value, pointer: &str) -> &'v [Value] {
-    tree.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// The entries of a map; none if there is no map.

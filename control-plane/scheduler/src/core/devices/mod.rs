@@ -23,12 +23,13 @@ pub use usage::{AllocatedDevice, Amounts, DevicesInUse};
 use super::fit::FitError;
 use super::model::Node;
 use super::plugins::filter::Rejection;
-use inventory::{node_terms, text};
+use inventory::node_terms;
 use search::{Selection, Supply, search};
 use serde_json::Value;
 use skep_object::Quantity;
 use skep_object::device_claims::{allocation, is_reserved_for, users};
 use skep_object::selector::NodeTerm;
+use skep_views::json::text;
 use std::sync::{Arc, OnceLock};
 
 /// Worded as upstream's.

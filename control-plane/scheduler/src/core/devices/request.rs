@@ -1,7 +1,7 @@
 //! The requests of ResourceClaims that have no devices yet.
 
 use super::capacity::Capacity;
-use super::inventory::{Device, list, text};
+use super::inventory::Device;
 use super::usage::Amounts;
 use serde_json::Value;
 use skep_api::expressions::devices::{Compilation, DeviceCondition, DeviceValues};
@@ -9,6 +9,7 @@ use skep_object::Quantity;
 use skep_object::device_claims::{ADMIN_ACCESS, DEVICES_MAX};
 use skep_object::taint::{Toleration, find_untolerated};
 use skep_object::validation::resources::quantity;
+use skep_views::json::{list, text};
 use std::sync::Arc;
 
 /// Maximum number of devices of a claim.

@@ -1,12 +1,13 @@
 //! Changes of a claim's status: a pod that is bound reserves its claims, and releases them if that fails.
 
 use super::allocation::Allocation;
-use super::inventory::{DeviceId, entries, list, text};
+use super::inventory::{DeviceId, entries};
 use super::usage::AllocatedDevice;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::device_claims::{allocation, is_reserved_for, users};
 use skep_object::validation::resources::quantity;
+use skep_views::json::{list, text};
 
 /// What a claim keeps from others.
 pub fn allocated_devices(claim: &Value) -> Vec<AllocatedDevice> {

@@ -4,8 +4,8 @@ use super::fit::{Filters, FitError, fit_message};
 use super::model::{Node, Pod};
 use super::plugins::filter::{Plugin, Rejection};
 use super::state::{Cluster, NodeInfo};
-use serde_json::Value;
 use skep_object::{LabelSelector, Object};
+use skep_views::{PodDisruptionBudget, View};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,15 +35,13 @@ pub struct Budget {
 impl Budget {
     /// Parses a PodDisruptionBudget; `None` if preemption ignores it, because its selector is missing or empty.
     pub fn read(object: &Object) -> Option<Self> {
-        let tree = object.value();
-        let selector = LabelSelector::from_structure(tree.pointer("/spec/selector"))?;
-        let status = |key: &str| tree.pointer("/status").and_then(|status| status.get(key));
-        let disrupted = status("disruptedPods").and_then(Value::as_object).into_iter().flatten();
+        let view = PodDisruptionBudget::of(object);
+        let selector = LabelSelector::from_structure(Some(&view.selector))?;
         (!selector.is_everything()).then(|| Budget {
             namespace: object.meta().namespace.clone(),
             selector,
-            allowed: status("disruptionsAllowed").and_then(Value::as_i64).unwrap_or(0),
-            disrupted: disrupted.map(|(name, _)| name.clone()).collect(),
+            allowed: view.status.disruptions_allowed,
+            disrupted: view.status.disrupted_pods.iter().map(|(name, _)| name.to_owned()).collect(),
         })
     }
 

@@ -6,7 +6,7 @@ fn now() -> Timestamp {
     "2026-05-01T12:00:00Z".parse().unwrap()
 }
 
-fn pods(number: usize) -> Vec<Pod> {
+fn pods(number: usize) -> Vec<PodObject> {
     let pod = |n: usize| {
         serde_json::from_value(json!({
             "metadata": {"name": format!("p{n}")},

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::autoscaler::model::{Sample, Samples};
+use crate::testing::set_meta;
 use jiff::SignedDuration;
 
 /// Seconds between reconciles.
@@ -55,7 +56,7 @@ fn at(seconds: i64) -> Timestamp {
 /// Pods with the second at which each was started.
 #[derive(Default)]
 struct Workload {
-    pods: Vec<Pod>,
+    pods: Vec<PodObject>,
     started: Vec<i64>,
     created: usize,
 }
@@ -67,7 +68,7 @@ impl Workload {
         self.started.truncate(replicas);
         while self.pods.len() < replicas {
             let mut pod = pods(1).remove(0);
-            pod.metadata.name = format!("p{}", self.created).into();
+            set_meta(&mut pod, "name", format!("p{}", self.created));
             pod.status.start_time = Some(at(time));
             self.created += 1;
             self.pods.push(pod);
@@ -95,7 +96,7 @@ impl Workload {
             let is_missing = time < HOUR / 2 && random.between(1, 100) <= scenario.missing;
             if !is_missing {
                 let window = SignedDuration::from_secs(scenario.window);
-                samples.insert(pod.metadata.name.to_string(), Sample { value, at: at(time), window });
+                samples.insert(pod.meta().name.to_string(), Sample { value, at: at(time), window });
             }
         }
         samples

@@ -16,17 +16,17 @@ fn set(spec: &Value) -> DaemonSet {
     serde_json::from_value(value).unwrap()
 }
 
-fn node(name: &str, labels: Value, taints: Value) -> Node {
+fn node(name: &str, labels: Value, taints: Value) -> NodeObject {
     serde_json::from_value(json!({"metadata": {"name": name, "labels": labels}, "spec": {"taints": taints}}))
         .unwrap()
 }
 
-fn nodes(many: usize) -> Vec<Node> {
+fn nodes(many: usize) -> Vec<NodeObject> {
     (0..many).map(|n| node(&format!("n{n}"), json!({}), Value::Null)).collect()
 }
 
 /// A pod on a node. Letters of `like`: `r`eady, `f`ailed, `s`ucceeded, `t`erminating, `n`ew template, `u`nbound.
-fn pod(name: &str, node: &str, like: &str) -> Pod {
+fn pod(name: &str, node: &str, like: &str) -> PodObject {
     let has = |c: char| like.contains(c);
     let phase = if has('f') {
         "Failed"
@@ -53,7 +53,7 @@ fn pod(name: &str, node: &str, like: &str) -> Pod {
     serde_json::from_value(value).unwrap()
 }
 
-fn plan_with(set: &DaemonSet, nodes: &[Node], pods: &[Pod], wait: Option<Duration>) -> Plan {
+fn plan_with(set: &DaemonSet, nodes: &[NodeObject], pods: &[PodObject], wait: Option<Duration>) -> Plan {
     plan(&Input {
         set,
         nodes,
@@ -65,7 +65,7 @@ fn plan_with(set: &DaemonSet, nodes: &[Node], pods: &[Pod], wait: Option<Duratio
     })
 }
 
-fn decide(set: &DaemonSet, nodes: &[Node], pods: &[Pod]) -> Plan {
+fn decide(set: &DaemonSet, nodes: &[NodeObject], pods: &[PodObject]) -> Plan {
     plan_with(set, nodes, pods, None)
 }
 
@@ -137,7 +137,7 @@ fn daemon_pods_have_the_affinity_and_tolerations_for_their_node() {
     assert_eq!(tolerations.len(), 6);
     assert!(tolerations.iter().all(|t| t.get("tolerationSeconds").is_none()));
     assert!(pod["spec"]["affinity"]["podAffinity"].is_object());
-    let read: Pod = serde_json::from_value(pod).unwrap();
+    let read: PodObject = serde_json::from_value(pod).unwrap();
     assert_eq!(target(&read), Some("n1"));
 }
 
@@ -161,7 +161,7 @@ fn rolling_updates_respect_max_unavailable() {
         set(&json!({"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": most}}}))
     };
     let all = nodes(4);
-    let pods = |like: [&str; 4]| -> Vec<Pod> {
+    let pods = |like: [&str; 4]| -> Vec<PodObject> {
         like.iter().enumerate().map(|(n, like)| pod(&format!("p{n}"), &format!("n{n}"), like)).collect()
     };
     for (most, like, todo) in [

@@ -10,7 +10,7 @@ struct World {
     set: DaemonSet,
     /// The hash of the current template.
     hash: &'static str,
-    nodes: Vec<Node>,
+    nodes: Vec<NodeObject>,
     /// The number of nodes that were ever added.
     added: usize,
     pods: Pods,
@@ -40,7 +40,7 @@ impl World {
     }
 
     /// The active pods of a node.
-    fn active<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Pod> {
+    fn active<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a PodObject> {
         self.pods.list.iter().filter(move |pod| pod.is_active() && target(pod) == Some(node))
     }
 
@@ -53,20 +53,20 @@ impl World {
     fn available(&self, now: Timestamp) -> i64 {
         let placement = self.set.placement();
         let eligible = self.nodes.iter().filter(|node| placement.fit(node) == Fit::Run);
-        eligible.map(|node| i64::from(self.has_available(&node.metadata.name, now))).sum()
+        eligible.map(|node| i64::from(self.has_available(&node.meta().name, now))).sum()
     }
 
     /// Checks the nodes that get a pod.
     fn check_new(&self, plan: &Plan, now: Timestamp) {
-        let updated = |pod: &Pod| self.set.updated(pod, self.hash);
+        let updated = |pod: &PodObject| self.set.updated(pod, self.hash);
         let most = self.set.max_surge(plan.status.desired_number_scheduled);
         for node in &plan.create {
             assert!(!self.active(node).any(updated), "{node} gets a second pod of the same template");
             assert!(most > 0 || self.active(node).next().is_none(), "{node} gets a second pod without surge");
         }
         let two = self.nodes.iter().filter(|node| {
-            let (new, old): (Vec<&Pod>, Vec<&Pod>) =
-                self.active(&node.metadata.name).partition(|pod| updated(pod));
+            let (new, old): (Vec<&PodObject>, Vec<&PodObject>) =
+                self.active(&node.meta().name).partition(|pod| updated(pod));
             !new.is_empty() && !old.is_empty()
         });
         let beside = plan.create.iter().filter(|node| self.has_available(node, now)).count();
@@ -86,18 +86,18 @@ impl Simulation for World {
             }
             3 if !self.nodes.is_empty() => {
                 let node = self.nodes.remove(at);
-                self.pods.list.retain(|pod| *pod.spec.node_name != *node.metadata.name);
+                self.pods.list.retain(|pod| *pod.spec.node_name != *node.meta().name);
             }
             4 if !self.nodes.is_empty() => {
                 let taint = |effect: &str| json!([{"key": "mine", "effect": effect}]);
                 let taints = scenario.pick(&[json!([]), taint("NoSchedule"), taint("NoExecute")]);
-                self.nodes[at] = node(&self.nodes[at].metadata.name, json!({}), taints);
+                self.nodes[at] = node(&self.nodes[at].meta().name, json!({}), taints);
             }
             5 => self.set.spec.update_strategy = serde_json::from_value(strategy(scenario)).unwrap(),
             _ => self.pods.disturb(scenario),
         }
         let nodes: Vec<String> =
-            self.nodes.iter().map(|node| format!("{} {:?}", node.metadata.name, node.spec.taints)).collect();
+            self.nodes.iter().map(|node| format!("{} {:?}", node.meta().name, node.spec.taints)).collect();
         let strategy = &self.set.spec.update_strategy;
         scenario.record(format!("template {}, {strategy:?}, nodes {}", self.hash, nodes.join(", ")));
     }
@@ -136,8 +136,8 @@ impl Simulation for World {
         // The scheduler binds pods to the nodes that their affinity requires.
         for pod in self.pods.list.iter_mut().filter(|pod| pod.spec.node_name.is_empty()) {
             let node = target(pod).unwrap().to_owned();
-            if self.nodes.iter().any(|known| *known.metadata.name == *node) {
-                pod.spec.node_name = node;
+            if self.nodes.iter().any(|known| *known.meta().name == *node) {
+                pod.spec.node_name = node.as_str().into();
             }
         }
         self.pods.proceed(scenario, percent)
@@ -147,8 +147,8 @@ impl Simulation for World {
         let placement = self.set.placement();
         let mut expected = 0;
         for node in &self.nodes {
-            let pods: Vec<&Pod> = self.active(&node.metadata.name).collect();
-            let (name, fit) = (&node.metadata.name, placement.fit(node));
+            let pods: Vec<&PodObject> = self.active(&node.meta().name).collect();
+            let (name, fit) = (&node.meta().name, placement.fit(node));
             match fit {
                 Fit::Run => assert_eq!(pods.len(), 1, "{name}"),
                 Fit::ContinueRunning => assert!(pods.len() <= 1, "{name}"),

@@ -3,10 +3,10 @@
 use super::*;
 use crate::deployment::model::{DeploymentSpec, ROLLBACK, ReplicaSetStatus, Strategy};
 use crate::deployment::rollback::rollback;
+use crate::objects::controller_reference;
 use crate::replicaset::plan::{Input as SetInput, Plan as SetPlan, Spec as SetSpec, plan as plan_set};
 use crate::replicaset::pod_from;
 use crate::simulation::{Pods, Scenario, Simulation, simulate};
-use crate::views::controller_reference;
 use std::collections::BTreeMap;
 
 const IMAGES: [&str; 4] = ["a", "b", "c", "d"];

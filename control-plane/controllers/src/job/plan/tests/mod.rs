@@ -2,6 +2,13 @@ mod random;
 
 use super::*;
 
+impl Job {
+    /// The condition `Complete` or `Failed`, after which the controller makes no more plans.
+    fn finished(&self) -> Option<&skep_views::Condition> {
+        self.true_condition("Complete").or_else(|| self.true_condition("Failed"))
+    }
+}
+
 fn at(seconds: i64) -> Timestamp {
     Timestamp::from_second(1_767_225_600 + seconds).unwrap()
 }
@@ -31,7 +38,8 @@ impl World {
 
     fn decide(&self) -> Plan {
         let job: Job = serde_json::from_value(self.job.clone()).unwrap();
-        let pods: Vec<Pod> = self.pods.iter().map(|p| serde_json::from_value(p.clone()).unwrap()).collect();
+        let pods: Vec<PodObject> =
+            self.pods.iter().map(|p| serde_json::from_value(p.clone()).unwrap()).collect();
         let selector = LabelSelector::parse("job=pi").unwrap();
         plan(&Input {
             job: &job,

@@ -79,8 +79,9 @@ impl JobWithPods {
         self.pods.create(body, now);
         let (new, others) = self.pods.list.split_last().unwrap();
         if let Some(new) = index(new) {
-            let occupies =
-                |pod: &Pod| pod.is_active() || (self.job.only_replace_failed_pods() && !pod.is_finished());
+            let occupies = |pod: &PodObject| {
+                pod.is_active() || (self.job.only_replace_failed_pods() && !pod.is_finished())
+            };
             let twice = others.iter().any(|pod| index(pod) == Some(new) && occupies(pod));
             assert!(!twice, "index {new} has two pods");
             let completed = Indexes::parse(&self.job.status.completed_indexes, i64::MAX);

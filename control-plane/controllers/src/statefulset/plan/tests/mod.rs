@@ -1,6 +1,7 @@
 mod random;
 
 use super::*;
+use crate::testing::set_meta;
 use serde_json::json;
 
 fn set(spec: &Value) -> Set {
@@ -18,7 +19,7 @@ fn set(spec: &Value) -> Set {
 
 /// A pod by ordinal. Letters of `like`: `r`eady, `p`ending, `b`roken (running but not ready), `f`ailed, `t`erminating, `n`ew
 /// revision, `i`ntermediate revision.
-fn pod(ordinal: i64, like: &str) -> Pod {
+fn pod(ordinal: i64, like: &str) -> PodObject {
     let phase = if like.contains('p') {
         "Pending"
     } else if like.contains('f') {
@@ -43,7 +44,7 @@ fn pod(ordinal: i64, like: &str) -> Pod {
     serde_json::from_value(value).unwrap()
 }
 
-fn pods(like: &[&str]) -> Vec<Pod> {
+fn pods(like: &[&str]) -> Vec<PodObject> {
     like.iter().enumerate().map(|(n, like)| pod(n as i64, like)).collect()
 }
 
@@ -53,7 +54,7 @@ fn version(name: &str, image: &str) -> Version {
     Version { name: name.into(), template }
 }
 
-fn plan_with(set: &Set, pods: &[Pod], claims: &HashMap<String, Claim>) -> Plan {
+fn plan_with(set: &Set, pods: &[PodObject], claims: &HashMap<String, Claim>) -> Plan {
     plan(&Input {
         set,
         current: &version("web-old", "web:1"),
@@ -65,7 +66,7 @@ fn plan_with(set: &Set, pods: &[Pod], claims: &HashMap<String, Claim>) -> Plan {
     })
 }
 
-fn decide(set: &Set, pods: &[Pod]) -> Plan {
+fn decide(set: &Set, pods: &[PodObject]) -> Plan {
     plan_with(set, pods, &HashMap::new())
 }
 
@@ -183,14 +184,14 @@ fn updates_replace_the_highest_ordinal_first_down_to_the_partition() {
 }
 
 /// Carries out plans until there is nothing to do, in a world where pods of the new revision become ready at once, and others never.
-fn repaired(mut set: Set, like: &[&str]) -> Vec<Pod> {
+fn repaired(mut set: Set, like: &[&str]) -> Vec<PodObject> {
     let mut pods = pods(like);
     for _ in 0..20 {
         let plan = decide(&set, &pods);
         if plan.phases.is_empty() {
             return pods;
         }
-        let ready = |pods: &[Pod]| pods.iter().filter(|pod| pod.is_ready()).count() as i64;
+        let ready = |pods: &[PodObject]| pods.iter().filter(|pod| pod.is_ready()).count() as i64;
         let before = ready(&pods);
         for action in plan.phases.iter().flatten().flatten() {
             match action {
@@ -236,7 +237,7 @@ fn broken_pods_stay_where_their_replacement_would_be_the_same() {
     // Without `rollingUpdate`, the pods below the number of current ones are created from the current revision.
     let bare = with(json!({"type": "RollingUpdate"}));
     assert_eq!(actions(&decide(&bare, &pods(&["p", "r", "r"]))), "");
-    assert!(repaired(bare, &["b"]).iter().all(Pod::is_ready));
+    assert!(repaired(bare, &["b"]).iter().all(|pod| pod.is_ready()));
 }
 
 #[test]
@@ -306,7 +307,9 @@ fn claims_are_created_and_owned_before_their_pods_change() {
 fn missing_identity_labels_are_restored() {
     let set = set(&json!({}));
     let mut all = pods(&["rn", "rn", "rn"]);
-    all[1].metadata.meta.labels.remove(NAME_LABEL);
+    let mut labels = all[1].meta().labels.clone();
+    labels.remove(NAME_LABEL);
+    set_meta(&mut all[1], "labels", json!(labels));
     assert_eq!(actions(&decide(&set, &all)), "name web-1");
 }
 

@@ -45,7 +45,7 @@ impl World {
     /// The ordinals in range whose pods are available.
     fn available(&self, now: Timestamp) -> Vec<i64> {
         let least = Duration::from_secs(self.set.spec.min_ready_seconds);
-        let is_available = |pod: &&Pod| {
+        let is_available = |pod: &&PodObject| {
             let ready = running_and_ready(pod) && pod.available(least, now) == Availability::Now;
             ready && !pod.meta().deleting()
         };

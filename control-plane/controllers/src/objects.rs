@@ -1,0 +1,78 @@
+//! Functions on objects of any kind, and the metadata of the workloads that controllers decode in full. Pure: no clock or I/O.
+
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use skep_client::Reference;
+use skep_object::meta::OwnerReference;
+use skep_object::{Meta, Object};
+use std::collections::BTreeMap;
+
+/// The metadata of a workload, with all annotations, since some controllers copy them.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ObjectMeta {
+    #[serde(flatten)]
+    pub(crate) meta: Meta,
+    pub(crate) creation_timestamp: Option<Timestamp>,
+    pub(crate) annotations: Option<BTreeMap<String, String>>,
+    /// Named here only so that it is skipped: `flatten` decodes all other fields, and this is often the largest one.
+    #[serde(rename = "managedFields")]
+    _managed_fields: IgnoredAny,
+}
+
+impl ObjectMeta {
+    pub(crate) fn annotation(&self, key: &str) -> Option<&str> {
+        self.annotations.as_ref()?.get(key).map(String::as_str)
+    }
+}
+
+/// The owner reference to an object's controller.
+pub(crate) fn controller_reference(api_version: &str, kind: &str, name: &str, uid: &str) -> Value {
+    json!({
+        "apiVersion": api_version, "kind": kind, "name": name, "uid": uid,
+        "controller": true, "blockOwnerDeletion": true,
+    })
+}
+
+/// Whether the object's controller has this uid.
+pub(crate) fn controlled_by(meta: &Meta, uid: &str) -> bool {
+    meta.controller().is_some_and(|o: &OwnerReference| &*o.uid == uid)
+}
+
+/// The object that an event is about.
+pub(crate) fn reference(api_version: &str, kind: &str, object: &Object) -> Reference {
+    Reference::to(api_version, kind, object)
+}
+
+/// A number, or a percentage of `of`, rounded up or down (`GetScaledValueFromIntOrPercent`).
+pub(crate) fn scaled(value: Option<&Value>, of: i64, up: bool) -> i64 {
+    match value {
+        Some(Value::Number(n)) => n.as_i64().unwrap_or(0),
+        Some(Value::String(text)) => {
+            let percent: i64 = text.strip_suffix('%').and_then(|p| p.parse().ok()).unwrap_or(0);
+            let product = percent.saturating_mul(of);
+            if up { product.saturating_add(99) / 100 } else { product / 100 }
+        }
+        _ => 0,
+    }
+}
+
+/// An instant in the format of `metav1.Time`, with a resolution of seconds.
+pub(crate) fn time(at: Timestamp) -> Value {
+    skep_object::time::rfc3339(at).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn managed_fields_are_not_decoded() {
+        // This number is valid JSON, but is too large to be decoded.
+        let text = r#"{"name": "a", "managedFields": [1e999], "labels": {"b": "c"}}"#;
+        let ObjectMeta { meta, .. } = serde_json::from_str(text).unwrap();
+        assert_eq!((&*meta.name, &*meta.labels["b"]), ("a", "c"));
+    }
+}
