@@ -32,7 +32,7 @@ pub(crate) fn produce<T: Send + 'static>(
     task::spawn_blocking(move || work(&mut |item| queue.blocking_send(item).is_ok()));
 }
 
-/// Runs blocking work that receives the items of `queue`. Its argument waits for the next one.
+/// Runs blocking work that receives the items of `queue`. `work` gets a function that waits for the next item.
 pub(crate) fn consume<T: Send + 'static, R: Send + 'static>(
     mut queue: mpsc::Receiver<T>,
     work: impl FnOnce(&mut dyn FnMut() -> Option<T>) -> R + Send + 'static,

@@ -37,7 +37,7 @@ impl Checkpointer {
         let mut written = 0;
         loop {
             let idle = tokio::select! {
-                // Without the guard that it returns: a future that holds one cannot be sent to another thread.
+                // Drops the returned guard at once: a future that holds it is not `Send`.
                 () = async { drop(stop.wait_for(|stop| *stop).await) } => break,
                 () = self.log.runs_short() => {
                     self.make_room().await;
@@ -127,7 +127,7 @@ impl Checkpointer {
 }
 
 impl Checkpointer {
-    /// Gives writes the space of the earlier state, and of the log that leads on from there.
+    /// Frees disk space for writes: removes the earlier state and the log that only this state needs.
     async fn make_room(&self) {
         let checkpoints = self.checkpoints.clone();
         match blocking::spawn(move || checkpoints.lock().remove_earlier()).await {

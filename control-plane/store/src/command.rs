@@ -64,7 +64,7 @@ pub(crate) struct Batch(pub(crate) Arc<[Command]>);
 pub(crate) enum Reply {
     Txn(TxnOutcome),
     Compacted,
-    /// The term in which the transaction had to be applied is over.
+    /// The transaction was bound to a term that has ended.
     TermOver,
     /// A late repetition of a request that was answered long ago; nobody waits for this reply.
     Outdated,

@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use crate::{cipher::Cipher, peer::Transport};
+use crate::{cipher::Cipher, transport::Transport};
 
 /// How a member takes part in a cluster of several stores.
 #[derive(Clone, Debug)]
@@ -15,23 +15,23 @@ pub struct Replication {
     pub join: bool,
 }
 
-/// Times of replication.
+/// Intervals and timeouts of replication.
 #[derive(Clone, Debug)]
 pub struct Timing {
     /// How long raft waits for the answer to an append. The leader sends heartbeats at one and a half times this interval.
     pub heartbeat: Duration,
-    /// No member wants to lead until it has missed a leader for the sum of these two, and then for a time of up to their difference that
-    /// differs among members. If the leader has certainly ended, they do not wait. Votes may take as long as the second.
+    /// A member starts an election after the leader has been silent for the sum of both durations, plus a delay of up to their difference
+    /// that varies by member. If the leader is known to have exited, members do not wait. The second duration is also the timeout of votes.
     pub election: (Duration, Duration),
     /// How long the leader may take to answer a forwarded request before it is sent again.
     pub answer: Duration,
-    /// After this time without a leader, new writes fail at once, and those that wait.
+    /// After this time without a leader, waiting writes fail, and new writes fail at once.
     pub outage: Duration,
-    /// The same after this time in which no quorum answers: perhaps only this member has lost the others, and they go on.
+    /// Writes also fail after this time without answers from a quorum: this member may be cut off while the other members continue.
     pub isolation: Duration,
-    /// How long a write is tried.
+    /// Timeout of a write, including retries.
     pub write: Duration,
-    /// How long a linearizable read is tried.
+    /// Timeout of a linearizable read, including retries.
     pub read: Duration,
     /// Limit for each part of a snapshot, and for the first answer of a new member.
     pub transfer: Duration,
@@ -48,7 +48,8 @@ impl Default for Timing {
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(650);
 
 impl Timing {
-    /// The times of members that elect another leader after this time without a message of theirs. All members need the same.
+    /// Derives all durations from the election timeout: the time without a message from the leader after which an election begins. All
+    /// members need the same value.
     pub fn of_election_timeout(timeout: Duration) -> Timing {
         let part = timeout / 13;
         let seconds = Duration::from_secs;
@@ -83,7 +84,7 @@ pub struct Config {
     pub checkpoint_cache_bytes: u64,
     /// Encrypts values on disk. A directory in which values are not encrypted stays so until [`crate::Store::rewrite`]. Default none.
     pub cipher: Option<Arc<dyn Cipher>>,
-    /// The part in a cluster of several stores. Default none: the store is alone.
+    /// Settings as a member of a cluster of several stores. Default none: the store is alone.
     pub replication: Option<Replication>,
     /// How long members wait for each other.
     pub timing: Timing,

@@ -14,7 +14,7 @@ pub struct Compacted {
     pub oldest: Revision,
 }
 
-/// Failure of a store operation.
+/// Failure of a store operation. [`StoreError::is_temporary`] tells whether a retry can help.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
@@ -35,7 +35,7 @@ pub enum StoreError {
     NewerFormat {
         /// The file with the version.
         path: PathBuf,
-        /// Its version.
+        /// The version in the file.
         found: u32,
         /// The newest supported version.
         supported: u32,
@@ -97,4 +97,22 @@ pub enum StoreError {
     /// The store has been shut down.
     #[error("the store is shut down")]
     Closed,
+}
+
+impl StoreError {
+    /// Whether the same request can succeed later, on this member or another one: once a leader is elected, disk space is freed, or the
+    /// member has caught up or restarted. Other errors persist until the request, the files or the keys are changed.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Self::FutureRevision { .. } | Self::NotLeader { .. } | Self::Failed(_) | Self::Closed => true,
+            Self::Io { .. }
+            | Self::NewerFormat { .. }
+            | Self::Corrupt { .. }
+            | Self::Cipher { .. }
+            | Self::Locked { .. }
+            | Self::Incomplete { .. }
+            | Self::Invalid(_)
+            | Self::Compacted(_) => false,
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! What the files of a state say about it before its keys: checkpoints and snapshots.
+//! The metadata that checkpoints and snapshots store before the keys.
 //!
 //! ```text
 //! head := revision:u64 compacted:u64 live:u64 digest:u64 last_log membership [requests]
@@ -9,8 +9,8 @@
 use crate::{
     codec::{self, Malformed, Reader},
     mvcc::Fingerprint,
-    raft::{LogId, StoredMembership},
     requests::Requests,
+    types::{LogId, StoredMembership},
 };
 
 /// The latest version of both formats.

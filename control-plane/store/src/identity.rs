@@ -15,7 +15,7 @@ use crate::{
 
 const NAME: &str = "member";
 const VERSION: u32 = 1;
-/// The member that founded its cluster. A store without the file is one, alone.
+/// The member that founded its cluster. A store without the identity file is a founder and the only member.
 pub(crate) const FOUNDER: MemberId = 1;
 
 /// Which member of which cluster a directory is.
@@ -30,7 +30,7 @@ pub(crate) struct Identity {
 
 /// A number that no other member chooses.
 pub(crate) fn random() -> u64 {
-    // Its keys are random.
+    // `RandomState` has random keys.
     RandomState::new().build_hasher().finish()
 }
 

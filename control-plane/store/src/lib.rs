@@ -38,7 +38,7 @@
 //!     spare               the preallocated next segment; spare.partial while it is written. A segment begins without waiting for syncs, so
 //!                         after a loss of power this file can be the last segment
 //!   checkpoint/
-//!     current             names the valid checkpoint; current.partial while it is replaced (write, sync, rename, sync)
+//!     current             names the valid checkpoint; current.new while it is replaced (write, sync, rename, sync)
 //!     db-<generation>/    a sled database
 //!     earlier             an earlier state, as a snapshot (`image`), in case the database is damaged; earlier.partial while it is written
 //!   snapshot/             states that are being sent to other members or to a backup; removed at the start
@@ -109,6 +109,7 @@ mod cipher;
 mod codec;
 mod command;
 mod config;
+mod datadir;
 mod error;
 mod files;
 mod head;
@@ -117,6 +118,7 @@ mod image;
 mod machine;
 mod mvcc;
 mod peer;
+mod proposal;
 mod proposer;
 mod raft;
 mod replica;
@@ -128,19 +130,21 @@ mod snapshot;
 mod store;
 #[cfg(test)]
 mod testing;
+mod transport;
 mod types;
 mod wal;
 mod watch;
 
 pub use cipher::{Cipher, CipherError};
 pub use config::{Config, Replication, Timing};
+pub use datadir::{DataDir, DataFormat, RestoreDir};
 pub use error::{Compacted, StoreError};
-pub use files::{DataDir, DataFormat, RestoreDir};
 pub use image::{SnapshotSummary, inspect_snapshot};
-pub use peer::{BoxFuture, ChunkStream, PeerService, Transport, TransportError};
-pub use store::{MAX_TXN_BYTES, Store};
+pub use replica::PeerService;
+pub use store::Store;
+pub use transport::{BoxFuture, ChunkStream, Transport, TransportError};
 pub use types::{
-    Compare, Event, EventKind, KeyValue, Leadership, Member, MemberId, Op, RangeResult, Revision, Term, Txn,
-    TxnOutcome, prefix_end,
+    Compare, Event, EventKind, KeyValue, Leadership, MAX_TXN_BYTES, Member, MemberId, Op, RangeResult,
+    Revision, Term, Txn, TxnOutcome, prefix_end,
 };
 pub use watch::{ProgressHandle, WatchEnd, WatchItem, Watcher};

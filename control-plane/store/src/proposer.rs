@@ -10,11 +10,12 @@ use openraft::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
-    command::{Batch, Command, Reply},
+    command::{Batch, Reply},
     error::StoreError,
+    proposal::{Proposal, fatal},
     raft::{Raft, ServerMetrics},
     replica::Replica,
-    types::{Leadership, Term},
+    types::Leadership,
     wal::Log,
 };
 
@@ -26,24 +27,6 @@ const BATCH_BYTES: usize = 1 << 20;
 const IN_FLIGHT: usize = 2;
 /// Maximum number of queued commands; further writers wait.
 pub(crate) const QUEUE_CAPACITY: usize = 4096;
-
-/// A command and the channel for its reply.
-pub(crate) struct Proposal {
-    pub(crate) command: Command,
-    /// The term in which it must be applied.
-    pub(crate) term: Option<Term>,
-    /// It came from another member.
-    pub(crate) forwarded: bool,
-    pub(crate) reply: oneshot::Sender<Result<Reply, StoreError>>,
-}
-
-pub(crate) fn fatal(log: &Log, error: &Fatal<u64>) -> StoreError {
-    match (log.failure(), error) {
-        (Some(failure), _) => StoreError::Failed(failure.to_string()),
-        (None, Fatal::Stopped) => StoreError::Closed,
-        (None, error) => StoreError::Failed(error.to_string()),
-    }
-}
 
 /// The proposals for one entry: the first one, and what is queued, up to the limits.
 struct Proposals<'a> {
@@ -84,7 +67,7 @@ async fn next_proposal(
     Some((permit, queue.recv().await?))
 }
 
-/// The response of raft; none if this store does not lead any more, because then there may never be one.
+/// Waits for raft's response. Returns `None` if this store loses the leadership, because raft may then never respond.
 async fn while_leading<T>(
     mut server: watch::Receiver<ServerMetrics>,
     response: impl Future<Output = T>,
@@ -107,7 +90,7 @@ pub(crate) struct Proposer {
 impl Proposer {
     /// Runs until the queue is closed and empty.
     pub(crate) async fn run(self, mut queue: mpsc::Receiver<Proposal>) {
-        // Of entries that are passed on.
+        // Limits the entries that the replica has in flight.
         let permits = Arc::new(Semaphore::new(IN_FLIGHT));
         // The entries of this store alone, each until its commands are answered.
         let mut entries = FuturesUnordered::new();

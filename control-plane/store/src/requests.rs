@@ -35,10 +35,10 @@ struct Session {
 /// What is known of a request that is about to be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// It was never applied.
+    /// The transaction was never applied.
     New,
     Decided(Decision),
-    /// Its author has its answer, or has given up.
+    /// The client has the answer, or has given up.
     Settled,
 }
 

@@ -11,9 +11,8 @@ use tokio::sync::{Notify, watch};
 use crate::{
     error::StoreError,
     mvcc::Machine,
-    raft::{LogId, StoredMembership},
     requests::Requests,
-    types::Revision,
+    types::{LogId, Revision, StoredMembership},
 };
 
 /// The state machine and the last entry applied to it.
@@ -52,7 +51,7 @@ pub(crate) struct Shared {
     revision: watch::Sender<Revision>,
     /// The last membership that was applied.
     membership: watch::Sender<Arc<StoredMembership>>,
-    /// Also those of some watchers that were dropped.
+    /// May include signals of dropped watchers.
     watchers: Mutex<Vec<Arc<WatcherSignal>>>,
     closed: AtomicBool,
 }

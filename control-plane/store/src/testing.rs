@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use crate::{
     command::Command,
     config::{Config, Replication},
-    peer::{BoxFuture, ChunkStream, PeerService, Transport, TransportError},
+    replica::PeerService,
     store::Store,
+    transport::{BoxFuture, ChunkStream, Transport, TransportError},
     types::{Compare, Op, Revision, Txn},
 };
 

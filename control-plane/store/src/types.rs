@@ -11,12 +11,21 @@ pub type MemberId = u64;
 /// A period in which one member leads; later ones have greater numbers.
 pub type Term = u64;
 
+/// Identifies an entry of the log.
+pub(crate) type LogId = openraft::LogId<MemberId>;
+
+/// The members of a cluster, and the entry that last changed them.
+pub(crate) type StoredMembership = openraft::StoredMembership<MemberId, openraft::BasicNode>;
+
+/// Maximum size of a transaction: bytes of its keys and values.
+pub const MAX_TXN_BYTES: usize = 64 << 20;
+
 /// A member of a cluster of several stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// The member's ID.
     pub id: MemberId,
-    /// `HOST:PORT` at which the others reach it; empty for a store that never had others.
+    /// `HOST:PORT` at which the other members reach this member; empty for a store that has always been the only member.
     pub address: String,
     /// Whether its answer counts for a quorum. A new member does not vote until it has caught up.
     pub voter: bool,
@@ -58,7 +67,7 @@ pub enum Compare {
     Leader(Term),
 }
 
-/// The key of conditions that are about none.
+/// The key of conditions that concern no key.
 static NO_KEY: Bytes = Bytes::new();
 
 impl Compare {
@@ -78,7 +87,7 @@ pub enum Op {
     Put {
         /// The key.
         key: Bytes,
-        /// Its new value.
+        /// The new value.
         value: Bytes,
     },
     /// Remove a key. Removing an absent key succeeds without an event.

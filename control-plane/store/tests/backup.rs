@@ -1,13 +1,5 @@
 //! Snapshots for backups, stores that are made from them, and members that go on alone.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-#[path = "common/cipher.rs"]
-mod cipher;
-mod common;
-#[path = "common/network.rs"]
-mod network;
-
 use std::{
     path::Path,
     sync::{
@@ -16,12 +8,15 @@ use std::{
     },
 };
 
-use cipher::{TestCipher, files_with};
-use common::TempDir;
 use futures::StreamExt;
-use network::{Network, eventually, read, write};
 use skep_store::{
     ChunkStream, Cipher, Config, DataDir, KeyValue, RestoreDir, Store, StoreError, inspect_snapshot,
+};
+
+use crate::common::{
+    TempDir,
+    cipher::{TestCipher, files_with},
+    network::{Network, eventually, read, write},
 };
 
 const SECRET: &str = "the password is swordfish";

@@ -1,16 +1,13 @@
 //! Three members in one process, some of which fail.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-mod common;
-#[path = "common/network.rs"]
-mod network;
-
 use std::{sync::Arc, time::Duration};
 
-use common::TempDir;
-use network::{ADDRESSES, Network, eventually, put, read, write};
 use skep_store::{Compare, Store, StoreError, Term, Txn, TxnOutcome, WatchItem};
+
+use crate::common::{
+    TempDir,
+    network::{ADDRESSES, Network, eventually, put, read, write},
+};
 
 /// Three members. Dropping it removes their directories.
 struct Cluster {

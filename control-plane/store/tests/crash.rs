@@ -3,8 +3,6 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
 
-#[path = "common/cipher.rs"]
-mod cipher;
 mod common;
 
 use std::{
@@ -16,9 +14,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use cipher::{TestCipher, files_with};
-use common::TempDir;
 use skep_store::{Config, DataDir, Op, Store, StoreError, Txn, TxnOutcome};
+
+use crate::common::{
+    TempDir,
+    cipher::{TestCipher, files_with},
+};
 
 const DIR: &str = "SKEP_STORE_TEST_DIR";
 const ROLE: &str = "SKEP_STORE_TEST_ROLE";

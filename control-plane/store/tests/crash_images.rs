@@ -3,12 +3,8 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
 
-#[allow(dead_code, reason = "each test file uses a part of it")]
 mod common;
-#[path = "common/images.rs"]
-mod images;
-#[path = "common/recorder.rs"]
-mod recorder;
+mod disk;
 
 use std::{
     collections::BTreeMap,
@@ -18,10 +14,15 @@ use std::{
     thread,
 };
 
-use common::TempDir;
-use images::{FileSystem, Rng, Syncs};
-use recorder::Change;
 use skep_store::{Config, Op, Store, Txn, TxnOutcome};
+
+use crate::{
+    common::TempDir,
+    disk::{
+        images::{FileSystem, Rng, Syncs},
+        recorder::{self, Change},
+    },
+};
 
 /// Images that are recovered: by default, and with `cargo xtask test --long`.
 const IMAGES: (usize, usize) = (100, 10_000);

@@ -1,20 +1,17 @@
 //! Stores whose checkpoint is damaged.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-mod common;
-#[path = "common/network.rs"]
-mod network;
-
 use std::{
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
-use common::TempDir;
-use network::{eventually, write};
 use skep_store::{Compare, Config, Op, Store, StoreError, Txn, TxnOutcome};
+
+use crate::common::{
+    TempDir,
+    network::{eventually, write},
+};
 
 /// Small segments and frequent checkpoints, so that the log is purged several times.
 fn config(dir: &Path) -> Config {

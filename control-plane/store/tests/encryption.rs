@@ -1,16 +1,13 @@
 //! Encryption of values on disk.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-#[path = "common/cipher.rs"]
-mod cipher;
-mod common;
-
 use std::{path::Path, sync::Arc};
 
-use cipher::{TestCipher, UNENCRYPTABLE, files, files_with};
-use common::TempDir;
 use skep_store::{Cipher, Config, DataDir, DataFormat, Op, Store, StoreError, Txn};
+
+use crate::common::{
+    TempDir,
+    cipher::{TestCipher, UNENCRYPTABLE, files, files_with},
+};
 
 const SECRET: &str = "the password is swordfish";
 const PUBLIC: &str = "anybody may know this text";

@@ -1,13 +1,5 @@
 //! Members that join, leave and return while the others write.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-#[path = "common/cipher.rs"]
-mod cipher;
-mod common;
-#[path = "common/network.rs"]
-mod network;
-
 use std::{
     os::unix::fs::MetadataExt,
     process::Command,
@@ -17,11 +9,14 @@ use std::{
     },
 };
 
-use cipher::{TestCipher, UNENCRYPTABLE};
-use common::TempDir;
-use network::{Network, eventually, put, read, write};
 use skep_store::{Config, DataDir, DataFormat, Store, StoreError};
 use tokio::task::JoinHandle;
+
+use crate::common::{
+    TempDir,
+    cipher::{TestCipher, UNENCRYPTABLE},
+    network::{Network, eventually, put, read, write},
+};
 
 /// Writes until it is told to stop; returns the number of writes.
 struct Writer {

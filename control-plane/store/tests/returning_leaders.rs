@@ -1,16 +1,13 @@
 //! Leaders that return, after a loss of power or from behind a broken network. They must not answer from an old state.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-mod common;
-#[path = "common/network.rs"]
-mod network;
-
 use std::{fs, io::ErrorKind, path::Path};
 
-use common::TempDir;
-use network::{ADDRESSES, Network, eventually, read, write};
 use skep_store::Config;
+
+use crate::common::{
+    TempDir,
+    network::{ADDRESSES, Network, eventually, read, write},
+};
 
 /// Settings of a member that writes no checkpoint, so that it must recover its state from the log.
 fn without_checkpoints(config: Config) -> Config {

@@ -1,17 +1,14 @@
 //! Tests of the public interface on a real directory.
 
-#![allow(clippy::unwrap_used, clippy::panic, reason = "this is a test")]
-
-mod common;
-
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use bytes::Bytes;
-use common::TempDir;
 use skep_store::{
     Compare, Config, Event, EventKind, KeyValue, Op, Store, StoreError, Txn, TxnOutcome, WatchEnd, WatchItem,
     Watcher,
 };
+
+use crate::common::TempDir;
 
 /// Small segments and frequent checkpoints, so that short tests cover rotation and purges.
 fn config(dir: &Path) -> Config {

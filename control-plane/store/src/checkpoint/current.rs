@@ -8,8 +8,8 @@ use crate::{
     files::io_error,
     head::{self, Head, VERSION},
     mvcc::Fingerprint,
-    raft::{LogId, StoredMembership},
     requests::Requests,
+    types::{LogId, StoredMembership},
 };
 
 const MAGIC: &[u8] = b"SKEPCKPT";

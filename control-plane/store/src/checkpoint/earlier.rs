@@ -10,14 +10,16 @@ use std::{
     sync::Arc,
 };
 
+use skep_base::file::sync_directory;
+
 use super::Checkpoints;
 use crate::{
-    cipher::Values,
+    codec::Values,
     error::StoreError,
-    files::{io_error, is_full, sync_dir},
+    files::{io_error, is_full},
     image::{self, Chunks, Received, View},
-    raft::LogId,
     shared::Shared,
+    types::LogId,
     wal,
 };
 
@@ -47,7 +49,7 @@ pub(crate) fn read(dir: &Path, values: &Values, history_limit: usize) -> Result<
 pub(super) fn remove(dir: &Path) -> Result<(), StoreError> {
     for name in [NAME, PARTIAL] {
         let path = dir.join(name);
-        match fs::remove_file(&path).and_then(|()| sync_dir(dir)) {
+        match fs::remove_file(&path).and_then(|()| sync_directory(dir)) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(io_error("remove", &path, &e)),
             _ => {}
         }
@@ -59,7 +61,7 @@ fn write(dir: &Path, view: &View, values: &Values) -> io::Result<()> {
     let partial = dir.join(PARTIAL);
     let written = write_snapshot(&partial, view, values)
         .and_then(|()| fs::rename(&partial, dir.join(NAME)))
-        .and_then(|()| sync_dir(dir));
+        .and_then(|()| sync_directory(dir));
     if written.is_err() {
         // Free the space, as the disk may be full.
         let _ = fs::remove_file(&partial);

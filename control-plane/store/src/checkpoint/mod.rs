@@ -16,19 +16,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use skep_base::file::sync_directory;
 
 pub(crate) use self::current::Current;
 use crate::{
-    cipher::{CipherError, Values, cipher_error},
-    codec::{self, Reader},
+    cipher::{CipherError, cipher_error},
+    codec::{self, Reader, Values},
     error::StoreError,
-    files::{io_error, replace_file, sync_dir},
+    files::{io_error, replace_file},
     image::View,
     mvcc::{Dirty, Fingerprint, Machine},
-    raft::StoredMembership,
     requests::Requests,
     shared::{Shared, State},
-    types::{KeyValue, Revision},
+    types::{KeyValue, Revision, StoredMembership},
 };
 
 const TOMBSTONE: u8 = 0;
@@ -409,7 +409,7 @@ impl Checkpoints {
     /// Syncs the database's files: sled's flush only writes to the page cache.
     fn sync(&self, generation: u64) -> Result<(), StoreError> {
         let path = self.db_path(generation);
-        sync_tree(&path).and_then(|()| sync_dir(&self.dir)).map_err(|e| io_error("sync", &path, &e))
+        sync_tree(&path).and_then(|()| sync_directory(&self.dir)).map_err(|e| io_error("sync", &path, &e))
     }
 
     fn commit(&mut self, view: &View, generation: u64) -> Result<(), StoreError> {
@@ -454,7 +454,7 @@ fn sync_tree(path: &Path) -> std::io::Result<()> {
             }
         }
     }
-    sync_dir(path)
+    sync_directory(path)
 }
 
 fn dir_size(path: &Path) -> u64 {

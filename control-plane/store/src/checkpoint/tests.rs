@@ -2,9 +2,9 @@ use super::*;
 use crate::{
     command::{Batch, Command, Request, RequestId},
     machine::apply_entry,
-    raft::{Entry, LogId},
+    raft::Entry,
     testing::{Rng, TempDir, random_command},
-    types::{Op, Txn},
+    types::{LogId, Op, Txn},
 };
 
 fn open(dir: &Path) -> (Checkpoints, Arc<Shared>) {
@@ -149,7 +149,7 @@ fn a_failed_checkpoint_loses_no_data() {
     checkpoints.write(&shared).unwrap();
     random_entries(&mut rng, &shared, &mut log, 50);
     // `current` cannot be replaced, because its temporary name is a directory.
-    let blocker = dir.path().join("current.partial");
+    let blocker = dir.path().join("current.new");
     fs::create_dir(&blocker).unwrap();
     assert!(matches!(checkpoints.write(&shared), Err(StoreError::Io { .. })));
     assert!(checkpoints.write(&shared).is_err());
@@ -204,7 +204,7 @@ fn the_only_valid_state_is_not_removed() {
     // The database was damaged, so the store has started from the earlier state.
     let mut checkpoints = Checkpoints::new(dir.path(), 1 << 20, &Values::plain(), 2);
     assert!(!checkpoints.remove_earlier().unwrap() && exists());
-    let blocker = dir.path().join("current.partial");
+    let blocker = dir.path().join("current.new");
     fs::create_dir(&blocker).unwrap();
     assert!(checkpoints.replace(&shared).is_err() && exists());
     fs::remove_dir(&blocker).unwrap();

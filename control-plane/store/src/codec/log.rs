@@ -1,16 +1,16 @@
 //! Encoding of log entries and their commands.
 
 use bytes::Bytes;
-use openraft::EntryPayload;
+use openraft::{BasicNode, Entry, EntryPayload, RaftTypeConfig};
 
 use super::{
     Malformed, Reader, log_id, membership, opt_u64, put_log_id, put_membership, put_opt_u64, put_slice,
     put_u32, put_u64, put_value,
 };
 use crate::{
-    cipher::{CipherError, Values},
+    cipher::CipherError,
+    codec::Values,
     command::{Batch, Command, Request, RequestId},
-    raft::Entry,
     types::{Compare, Op, Txn},
 };
 
@@ -18,7 +18,16 @@ const BLANK: u8 = 0;
 const BATCH: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry, values: &Values) -> Result<(), CipherError> {
+/// The types of raft that a log entry contains. The complete configuration also names snapshots, which build on this module.
+pub(crate) trait EntryTypes: RaftTypeConfig<D = Batch, NodeId = u64, Node = BasicNode> {}
+
+impl<C: RaftTypeConfig<D = Batch, NodeId = u64, Node = BasicNode>> EntryTypes for C {}
+
+pub(crate) fn put_entry(
+    out: &mut Vec<u8>,
+    entry: &Entry<impl EntryTypes>,
+    values: &Values,
+) -> Result<(), CipherError> {
     put_log_id(out, &entry.log_id);
     match &entry.payload {
         EntryPayload::Blank => out.push(BLANK),
@@ -38,7 +47,7 @@ pub(crate) fn put_entry(out: &mut Vec<u8>, entry: &Entry, values: &Values) -> Re
     Ok(())
 }
 
-pub(crate) fn entry(bytes: &[u8], values: &Values) -> Result<Entry, Malformed> {
+pub(crate) fn entry<C: EntryTypes>(bytes: &[u8], values: &Values) -> Result<Entry<C>, Malformed> {
     let mut r = Reader(bytes);
     let log_id = log_id(&mut r)?;
     let payload = match r.u8()? {
@@ -169,6 +178,7 @@ mod tests {
     use openraft::{BasicNode, CommittedLeaderId, LogId, Membership};
 
     use super::*;
+    use crate::raft::{Entry, TypeConfig};
 
     fn sample() -> Entry {
         let txn = Txn {
@@ -215,7 +225,7 @@ mod tests {
         let mut bytes = Vec::new();
         put_entry(&mut bytes, &sample(), &Values::plain()).unwrap();
         for cut in 0..bytes.len() {
-            assert!(entry(&bytes[..cut], &Values::plain()).is_err(), "cut at {cut}");
+            assert!(entry::<TypeConfig>(&bytes[..cut], &Values::plain()).is_err(), "cut at {cut}");
         }
         for at in 0..bytes.len() {
             for bit in 0..8 {

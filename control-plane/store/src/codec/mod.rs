@@ -1,39 +1,18 @@
 //! Encoding on disk and between members: little-endian primitives, raft's types, log entries, and the codec of values.
 
 mod log;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use openraft::{BasicNode, CommittedLeaderId, LogId, Membership, StoredMembership, Vote};
 
-pub(crate) use self::log::{command, entry, put_command, put_entry};
-use crate::{
-    cipher::{CipherError, Values},
-    types::KeyValue,
+pub(crate) use self::{
+    log::{command, entry, put_command, put_entry},
+    values::{ValueCodec, Values, is_encrypted},
 };
-
-/// Encoding of values in log, checkpoint and snapshot. Its number is in the header of each file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ValueCodec {
-    /// Unchanged bytes.
-    Identity,
-    /// A byte, and then the value as it is (0) or encrypted (1).
-    Tagged,
-}
-
-impl ValueCodec {
-    pub(crate) fn id(self) -> u32 {
-        match self {
-            ValueCodec::Identity => 0,
-            ValueCodec::Tagged => 1,
-        }
-    }
-
-    pub(crate) fn from_id(id: u32) -> Option<ValueCodec> {
-        [ValueCodec::Identity, ValueCodec::Tagged].into_iter().find(|codec| codec.id() == id)
-    }
-}
+use crate::{cipher::CipherError, types::KeyValue};
 
 /// Invalid bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

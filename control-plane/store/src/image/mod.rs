@@ -19,16 +19,14 @@ use bytes::Bytes;
 pub use self::reader::{SnapshotSummary, inspect_snapshot};
 pub(crate) use self::reader::{last_entry, read};
 use crate::{
-    cipher::{CipherError, Values},
-    codec::{self, Malformed, Reader, ValueCodec},
+    cipher::CipherError,
+    codec::{self, Malformed, Reader, ValueCodec, Values},
     error::{Compacted, StoreError},
     head::{self, Head, VERSION},
     mvcc::{Fingerprint, Machine},
-    raft::{LogId, StoredMembership},
     requests::Requests,
     shared::Shared,
-    store::MAX_TXN_BYTES,
-    types::{KeyValue, Revision},
+    types::{KeyValue, LogId, MAX_TXN_BYTES, Revision, StoredMembership},
 };
 
 const MAGIC: &[u8] = b"SKEPSNAP";

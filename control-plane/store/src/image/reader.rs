@@ -4,12 +4,10 @@ use std::io::Read;
 
 use super::{Assembler, FIRST, KEYS, LAST, Received, Splitter, first, invalid, open, with_plain_values};
 use crate::{
-    cipher::{Values, is_encrypted},
-    codec::{Malformed, Reader, ValueCodec},
+    codec::{Malformed, Reader, ValueCodec, Values, is_encrypted},
     error::StoreError,
     head::Head,
-    raft::LogId,
-    types::Revision,
+    types::{LogId, Revision},
 };
 
 /// Size of the pieces in which a file is read, in bytes.
@@ -18,7 +16,7 @@ const PIECE: usize = 256 << 10;
 /// What a snapshot holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotSummary {
-    /// Its revision.
+    /// The revision of the snapshot.
     pub revision: Revision,
     /// Number of keys.
     pub keys: u64,

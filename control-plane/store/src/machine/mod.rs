@@ -13,11 +13,11 @@ use crate::{
     checkpoint::{Checkpoints, Current},
     command::{Command, Reply, Request},
     image::Received,
-    raft::{self, Entry, LogId, SnapshotMeta, StorageIoError, StoredMembership, TypeConfig},
+    raft::{self, Entry, SnapshotMeta, StorageIoError, TypeConfig},
     requests::{Decision, Status},
     shared::{Shared, State},
     snapshot::{SnapshotData, Snapshots},
-    types::TxnOutcome,
+    types::{LogId, StoredMembership, TxnOutcome},
     wal::{self, Log},
 };
 

@@ -8,7 +8,7 @@ use openraft::{
 
 use super::*;
 use crate::{
-    cipher::Values,
+    codec::Values,
     command::Batch,
     testing::{Rng, TempDir, random_command},
 };

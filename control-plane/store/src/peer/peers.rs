@@ -12,22 +12,23 @@ use openraft::raft::AppendEntriesResponse;
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
-use super::{Answer, ChunkStream, Contacts, Envelope, Message, Transport, TransportError, message};
+use super::{Answer, Contacts, Envelope, Message, message};
 use crate::{
     command::Command,
     config::{Replication, Timing},
     error::StoreError,
     identity::Identity,
     shared::Shared,
+    transport::{ChunkStream, Transport, TransportError},
     types::MemberId,
 };
 
-/// How long a message may be on its way: at least one MiB a second arrives.
+/// Time allowed for transferring a message, at a rate of at least 1 MiB/s.
 pub(super) fn transfer_time(message: &Bytes) -> Duration {
     Duration::from_millis(message.len() as u64 / 1024)
 }
 
-/// This member, as the others know it, and the way to them.
+/// The identity of this member, and the transport to the other members.
 pub(crate) struct Peers {
     pub(crate) address: String,
     pub(crate) timing: Timing,

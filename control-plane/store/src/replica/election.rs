@@ -3,8 +3,8 @@
 //! Raft alone lets every voter without a leader start an election, so that one which returns from behind a broken network deposes a
 //! working leader by its higher term. Here a voter asks the others first, and a quorum of them must miss the leader, too.
 //!
-//! They miss it after a time without a message, or as soon as it has certainly ended: when its program does, the kernel closes its
-//! connections and refuses new ones. A closed connection alone says little, so the leader is asked first.
+//! The leader counts as lost after a timeout, or as soon as its process is known to have exited: the kernel then closes its connections and
+//! refuses new ones. A closed connection alone proves little, so the leader is probed first.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +19,8 @@ use super::{
 };
 use crate::{
     peer::{Answer, Message, is_quorum, quorum_contact},
-    raft::{LogId, ServerMetrics, Vote},
-    types::MemberId,
+    raft::{ServerMetrics, Vote},
+    types::{LogId, MemberId},
 };
 
 impl Follower {
@@ -65,12 +65,12 @@ impl Follower {
         if is_granted {
             tracing::info!("there is no leader; this member starts an election");
             replica.record_vote();
-            // An error means that raft has ended.
+            // An error means that raft has stopped.
             let _ = replica.raft.trigger().elect().await;
         }
     }
 
-    /// Asks the leader whether it is there, if something says that it may have ended.
+    /// Probes the leader if there is a sign that it has exited.
     pub(super) async fn ask_leader(&self) {
         let replica = &self.replica;
         let timing = &replica.peers.timing;
@@ -97,7 +97,7 @@ impl Follower {
 }
 
 impl Replica {
-    /// Notes a sign that a member may have ended, such as a closed connection.
+    /// Records a sign that a member may have exited, such as a closed connection.
     pub(crate) fn doubt(&self, member: MemberId) {
         let is_leader = {
             let server = self.raft.server_metrics();
@@ -119,7 +119,7 @@ impl Replica {
         }
     }
 
-    /// Notes that the leader has ended, unless it was heard since this was asked.
+    /// Records that the leader has exited, unless it has sent a message since the probe.
     fn end_leader(&self, leader: MemberId, asked: Instant) {
         let turn = {
             let server = self.raft.server_metrics();

@@ -1,4 +1,4 @@
-//! Follows changes of the leader. `election` decides when this member wants to become one.
+//! Follows changes of the leader. `election` decides when this member starts an election.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,8 +13,8 @@ use super::{Replica, times::lease};
 use crate::{
     blocking,
     peer::{Answer, Message, quorum_contact},
-    raft::{self, ServerMetrics, StoredMembership, Vote},
-    types::{Leadership, MemberId},
+    raft::{self, ServerMetrics, Vote},
+    types::{Leadership, MemberId, StoredMembership},
 };
 
 /// The number of no member. A leader gives up its lead by a vote for nobody. The others hear of that vote. If it were for one that still
@@ -35,7 +35,7 @@ impl Follower {
         Follower { replica, attempts: 0, silent: BTreeSet::new() }
     }
 
-    /// Runs until the store is told to stop, or raft has ended.
+    /// Runs until the store is told to stop, or raft has stopped.
     pub(crate) async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut server = self.replica.raft.server_metrics();
         let mut removed = self.replica.peers.subscribe_removed();
@@ -125,7 +125,7 @@ impl Follower {
         if server.membership_config.voter_ids().all(|id| id == server.id) {
             return;
         }
-        // Raft has no request for this, but any member may vote in a new term. An error means that raft has ended.
+        // Raft has no request for this, but any member may vote in a new term. An error means that raft has stopped.
         let _ = self.replica.give_vote(Vote::new(server.vote.leader_id.term + 1, NOBODY)).await;
     }
 

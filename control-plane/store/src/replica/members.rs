@@ -64,7 +64,7 @@ impl Replica {
         }
     }
 
-    /// Tells the leader that this member has another address than the others know. Until then, they do not reach it.
+    /// Tells the leader that this member's address has changed. Until then, the other members cannot reach this member.
     pub(crate) async fn announce(self: Arc<Self>) {
         let moved = async {
             let (own, address) = (self.peers.id(), &self.peers.address);

@@ -5,6 +5,7 @@ mod election;
 mod leadership;
 mod members;
 mod read;
+mod service;
 mod times;
 mod write;
 
@@ -17,16 +18,17 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+pub use self::service::PeerService;
 pub(crate) use self::{leadership::Follower, members::is_voter};
 use self::{read::Rounds, times::Times, write::Session};
 use crate::{
+    datadir::DataDir,
     error::StoreError,
-    files::DataDir,
     peer::{Contacts, Peers},
-    proposer::Proposal,
-    raft::{LogId, Raft},
+    proposal::Proposal,
+    raft::Raft,
     shared::Shared,
-    types::{Leadership, MemberId},
+    types::{Leadership, LogId, MemberId},
     wal::Log,
 };
 
@@ -58,14 +60,14 @@ pub(crate) struct Replica {
     /// The last entry that this member had when it started.
     recovered: Option<LogId>,
     times: Mutex<Times>,
-    /// Lets the [`Follower`] look at the others at once.
+    /// Makes the [`Follower`] check the other members at once.
     wake: Notify,
-    /// Asks the [`Follower`] to let another member lead; gets whether one knows that.
+    /// Asks the [`Follower`] to let another member lead; the reply says whether another member was told.
     resignation: Mutex<Option<oneshot::Sender<bool>>>,
     session: Session,
     /// Confirmations of this leader by a quorum.
     confirmations: Arc<Rounds>,
-    /// Questions to the leader.
+    /// Read requests to the leader.
     reads: Arc<Rounds>,
     /// Locked while the members are changed.
     changes: tokio::sync::Mutex<()>,
@@ -199,11 +201,11 @@ impl Replica {
         let replaced = async {
             if known.await.unwrap_or(false) {
                 let own = self.peers.id();
-                // An error means that raft has ended.
+                // An error means that raft has stopped.
                 let _ = server.wait_for(|now| now.current_leader.is_some_and(|leader| leader != own)).await;
             }
         };
-        // Otherwise the others will miss it.
+        // Otherwise the other members wait for the election timeout.
         let _ = timeout(self.peers.timing.heartbeat * 5, replaced).await;
     }
 
@@ -234,7 +236,7 @@ impl Replica {
         self.times.lock().voted = Instant::now();
     }
 
-    /// Records that a snapshot is being installed, or that this has ended.
+    /// Records the start or the end of a snapshot's installation.
     pub(crate) fn set_installing(&self, installing: bool) {
         self.times.lock().installing = installing;
     }

@@ -25,7 +25,7 @@ pub(super) fn patience(timing: &Timing, member: MemberId, attempt: u64) -> Durat
     lease(timing) + Duration::from_micros(scatter(member, attempt) % range)
 }
 
-/// How long the member `own` leaves the place of a leader that has ended to others. Those with greater numbers come first, because raft
+/// How long the member `own` waits before an election after the leader has exited. Members with greater IDs go first, because raft
 /// prefers their votes to others of the same term.
 pub(super) fn turn(
     timing: &Timing,
@@ -40,7 +40,7 @@ pub(super) fn turn(
 /// What a member remembers.
 #[derive(Debug)]
 pub(super) struct Times {
-    /// When it last heard from a leader, or was one.
+    /// When this member last heard from a leader, or was the leader.
     pub(super) leader: Instant,
     /// When it last voted, for itself or another member.
     pub(super) voted: Instant,
@@ -48,17 +48,17 @@ pub(super) struct Times {
     pub(super) quorum: Instant,
     /// When a quorum was last within reach, with or without a leader.
     pub(super) reached: Instant,
-    /// When it looked for a quorum. A process that gets no processor time does not see one, but need not lack one.
+    /// When this member checked for a quorum. A process that gets no CPU time sees no quorum, although there may be one.
     checked: Instant,
     /// Since when it leads.
     pub(super) leading: Option<Instant>,
-    /// It installs a snapshot of the leader. Until that is on disk, raft takes part in nothing.
+    /// Whether a snapshot from the leader is being installed. Raft is inactive until the snapshot is on disk.
     pub(super) installing: bool,
-    /// Since when something says that the leader may have ended. It is asked before anything follows from that.
+    /// When the first sign appeared that the leader may have exited. The leader is probed before any action is taken.
     pub(super) doubt: Option<Instant>,
-    /// The leader has certainly ended, and none was heard since.
+    /// The leader is known to have exited, and no leader has sent a message since.
     pub(super) ended: bool,
-    /// From then on, this member wants the place of the leader that has ended.
+    /// When this member starts an election to replace a leader that has exited.
     turn: Option<Instant>,
 }
 
@@ -86,7 +86,7 @@ impl Times {
         self.turn = None;
     }
 
-    /// Records that the leader has ended. This member wants its place after `turn`, or not at all.
+    /// Records that the leader has exited. This member starts an election after `turn`, or not at all.
     pub(super) fn end(&mut self, now: Instant, turn: Option<Duration>) {
         if !self.ended {
             self.ended = true;
@@ -109,8 +109,8 @@ impl Times {
         self.installing || (!self.ended && now.duration_since(self.leader) <= lease(timing))
     }
 
-    /// Whether it wants to lead: after `patience` without a leader, or in the place of one that has ended. An election that it took part in
-    /// needs time to end.
+    /// Whether this member should start an election: after `patience` without a leader, or after the leader has exited. An election in
+    /// which it has voted gets time to finish.
     pub(super) fn wants_to_lead(&self, now: Instant, timing: &Timing, patience: Duration) -> bool {
         let since_vote = now.duration_since(self.voted);
         let misses_leader = now.duration_since(self.leader) >= patience
@@ -131,7 +131,7 @@ impl Times {
         if is_open && silence < lease(timing) * 4 { timing.heartbeat / 8 } else { timing.heartbeat / 2 }
     }
 
-    /// Begins a look at the others.
+    /// Begins a check of the other members.
     pub(super) fn check(&mut self, now: Instant, timing: &Timing) {
         let gap = now.duration_since(self.checked);
         if gap > timing.heartbeat * 2 {

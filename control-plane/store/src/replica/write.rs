@@ -18,7 +18,7 @@ use crate::{
     error::StoreError,
     identity,
     peer::Answer,
-    proposer::{Proposal, fatal},
+    proposal::{Proposal, fatal},
     types::MemberId,
 };
 
@@ -113,7 +113,7 @@ impl Writes {
         }
     }
 
-    /// The commands whose authors still wait. With `own`, those of other members are left to them.
+    /// The commands whose callers still wait. With `own`, forwarded commands are left to the members that sent them.
     fn retain(self, own: bool, leader: Option<MemberId>) -> Writes {
         let stays = |author: &Author| !(author.reply.is_closed() || (own && author.forwarded));
         if self.authors.iter().all(stays) {

@@ -15,9 +15,11 @@ use tokio::time::{sleep, timeout};
 
 use super::{World, plan::Conditions};
 use crate::{
-    peer::{Answer, BoxFuture, ChunkStream, Message, PeerService, Transport, TransportError},
+    peer::{Answer, Message},
     raft::Vote,
+    replica::PeerService,
     testing::Rng,
+    transport::{BoxFuture, ChunkStream, Transport, TransportError},
 };
 
 /// The address of a machine.

@@ -67,7 +67,7 @@ fn run_here() -> bool {
     true
 }
 
-/// Does work for each item, in as many threads as there are processors.
+/// Does work for each item, in as many threads as there are CPUs.
 fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let queue = Mutex::new(items.into_iter().collect::<VecDeque<T>>());
     let results = Mutex::new(Vec::new());

@@ -12,11 +12,12 @@ use tokio::sync::mpsc;
 use super::{PIECE, PIECES, Pieces, SnapshotFile, Snapshots};
 use crate::{
     blocking,
+    datadir::DataDir,
     error::StoreError,
-    files::{DataDir, io_error},
+    files::io_error,
     image::{Chunks, View},
-    peer::ChunkStream,
     shared::Shared,
+    transport::ChunkStream,
 };
 
 /// A file that is being read.

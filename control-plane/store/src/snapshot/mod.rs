@@ -19,13 +19,13 @@ use tokio::sync::mpsc;
 
 use crate::{
     blocking,
-    cipher::Values,
+    codec::Values,
     error::StoreError,
     files::{io_error, private_dir},
     image::{Received, Splitter, View, with_plain_values},
-    peer::ChunkStream,
-    raft::{LogId, StoredMembership},
     shared::Shared,
+    transport::ChunkStream,
+    types::{LogId, StoredMembership},
 };
 
 /// Size of the pieces in which a snapshot is sent, in bytes, and how many are read ahead.
@@ -56,7 +56,7 @@ pub(crate) struct Snapshots {
 struct Latest {
     /// The snapshots in use, the newest last.
     sources: Vec<Weak<SnapshotSource>>,
-    /// The last entry of the newest snapshot that raft knows of. It expects no older one.
+    /// The last entry of the newest snapshot that raft knows of. Raft expects no older snapshot.
     known: Option<LogId>,
 }
 
@@ -194,7 +194,7 @@ impl Drop for SnapshotFile {
     }
 }
 
-/// Sends `first` and the file's content, with plain values. Ends early if the receiver gives up.
+/// Sends `first` and the file's content, with plain values. Returns early if the receiver gives up.
 fn send(
     file: &SnapshotFile,
     first: Vec<u8>,

@@ -15,17 +15,16 @@ use crate::{
     blocking,
     checkpoint::Checkpoints,
     config::Config,
+    datadir::{DataDir, DataFormat, RestoreDir},
     error::StoreError,
-    files::{DataDir, DataFormat, RestoreDir},
     identity::{FOUNDER, Identity},
     image,
     machine::apply_entry,
     mvcc::Machine,
-    peer::ChunkStream,
-    raft::{LogId, StoredMembership},
     requests::Requests,
     shared::{Shared, State},
-    types::{MemberId, Revision},
+    transport::ChunkStream,
+    types::{LogId, MemberId, Revision, StoredMembership},
 };
 
 /// Revisions that are skipped when an earlier state continues. Clients may have seen later revisions than it has, and must not mistake
@@ -45,8 +44,8 @@ impl Store {
         })
     }
 
-    /// As [`Store::snapshot`], of a store that is not open. It includes every write in the log, also those of which a member of several
-    /// does not know whether the others have them.
+    /// As [`Store::snapshot`], of a store that is not open. The snapshot includes every write in the log, even writes that may not have
+    /// reached a quorum.
     pub fn snapshot_offline(dir: DataDir, config: Config) -> BoxFuture<Result<ChunkStream, StoreError>> {
         Box::pin(run_blocking(move || {
             let Recovery { dir, shared, snapshots, .. } = read(dir, &config)?;
@@ -164,7 +163,7 @@ fn go_on_alone(dir: DataDir, config: &Config) -> Result<(), StoreError> {
         let state = state_alone(&state.machine, applied, (identity.id, address), config.history_bytes)?;
         (Identity { id: identity.id, ..Identity::founder() }, state)
     };
-    // First, so that the others never reach a member that goes on without them.
+    // This comes first, so that the former members can never reach this member once it continues alone.
     identity.write(&dir.path)?;
     let written = checkpoints.replace(&Shared::new(state));
     checkpoints.close();

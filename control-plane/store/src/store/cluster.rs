@@ -7,8 +7,9 @@ use tokio::sync::watch;
 use super::Store;
 use crate::{
     error::StoreError,
-    peer::{BoxFuture, Change, PeerService},
-    replica::is_voter,
+    peer::Change,
+    replica::{PeerService, is_voter},
+    transport::BoxFuture,
     types::{Leadership, Member, MemberId},
 };
 
@@ -138,12 +139,11 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        peer::Message,
-        raft::{LogId, Vote},
-        replica::Replica,
-        testing::{Links, TempDir},
-    };
+    use crate::peer::Message;
+    use crate::raft::Vote;
+    use crate::replica::Replica;
+    use crate::testing::{Links, TempDir};
+    use crate::types::LogId;
 
     /// A member that leads, and one that waits to be added.
     async fn open(dirs: &[TempDir; 2]) -> (Store, Store) {

@@ -24,24 +24,54 @@ use crate::{
     checkpoint::Checkpoints,
     command::{Command, Reply, txn_size},
     config::Config,
+    datadir::DataDir,
     error::{Compacted, StoreError},
-    files::DataDir,
     mvcc::Fingerprint,
-    peer::BoxFuture,
-    proposer::{self, Proposal},
+    proposal::{Proposal, fatal},
     raft::Raft,
     replica::{Queue, Replica},
     shared::Shared,
     snapshot::Snapshots,
-    types::{Compare, KeyValue, Leadership, MemberId, RangeResult, Revision, Term, Txn, TxnOutcome},
+    transport::BoxFuture,
+    types::{
+        Compare, KeyValue, Leadership, MAX_TXN_BYTES, MemberId, RangeResult, Revision, Term, Txn, TxnOutcome,
+    },
     wal::Log,
     watch::Watcher,
 };
 
-/// Maximum size of a transaction: bytes of its keys and values.
-pub const MAX_TXN_BYTES: usize = 64 << 20;
-
 /// An open store. Clones are handles to the same store.
+///
+/// # Example
+///
+/// Creates a key unless it exists, and receives the change from a watch:
+///
+/// ```no_run
+/// use skep_store::{Compare, Config, Op, Store, StoreError, Txn, TxnOutcome};
+///
+/// # async fn example() -> Result<(), StoreError> {
+/// let store = Store::open(Config::new("/var/lib/example")).await?;
+/// let mut watcher = store.watch(b"/colors/", store.revision())?;
+///
+/// let create = Txn {
+///     compare: vec![Compare::Absent("/colors/sky".into())],
+///     ops: vec![Op::Put { key: "/colors/sky".into(), value: "blue".into() }],
+/// };
+/// match store.txn(create).await {
+///     Ok(TxnOutcome::Committed { revision }) => println!("{revision}: {:?}", watcher.next().await),
+///     Ok(TxnOutcome::Conflict { current, .. }) => println!("exists already: {current:?}"),
+///     // The transaction may have been committed. Its condition makes a retry safe.
+///     Err(error) if error.is_temporary() => println!("try again: {error}"),
+///     Err(error) => return Err(error),
+/// }
+///
+/// // After a barrier, reads see every acknowledged write, on any member.
+/// store.barrier().await?;
+/// println!("{:?}", store.get(b"/colors/sky"));
+/// store.shutdown().await;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Store {
     inner: Arc<Inner>,
@@ -142,7 +172,7 @@ impl Store {
     /// After an error other than [`StoreError::Invalid`] the transaction may or may not have been committed.
     pub async fn txn(&self, mut txn: Txn) -> Result<TxnOutcome, StoreError> {
         validate(&txn)?;
-        // The term is compared with that of the log entry, by a part of the store that knows it.
+        // The condition on the term is passed beside the transaction, and checked against the term of the log entry.
         let leader = txn.compare.iter().position(|compare| matches!(compare, Compare::Leader(_)));
         let term = leader.and_then(|at| match txn.compare.remove(at) {
             Compare::Leader(term) => Some(term),
@@ -211,7 +241,7 @@ impl Store {
     async fn confirm_leadership(&self) -> Result<(), StoreError> {
         match self.inner.raft.ensure_linearizable().await {
             Ok(_) => Ok(()),
-            Err(RaftError::Fatal(error)) => Err(proposer::fatal(&self.inner.log, &error)),
+            Err(RaftError::Fatal(error)) => Err(fatal(&self.inner.log, &error)),
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
                 Err(StoreError::NotLeader { leader: forward.leader_id })
             }
@@ -297,7 +327,7 @@ impl Store {
         inner.log.stop_waiting();
         let tasks = std::mem::take(&mut *inner.tasks.lock());
         for task in tasks {
-            // An error means that the task panicked, which also ends it.
+            // An error means that the task has panicked, so it has stopped too.
             let _ = task.await;
         }
         let _ = inner.raft.shutdown().await;
@@ -310,7 +340,7 @@ impl Store {
 
 fn validate(txn: &Txn) -> Result<(), StoreError> {
     let mut keys = HashSet::new();
-    // Most change only one.
+    // Most transactions change only one key and need no check.
     for op in txn.ops.iter().filter(|_| txn.ops.len() > 1) {
         if !keys.insert(op.key()) {
             let key = op.key().escape_ascii();
@@ -328,7 +358,7 @@ fn validate(txn: &Txn) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Waits until raft ends by itself.
+/// Waits until raft stops because of an error.
 async fn raft_failed(raft: &Raft) -> StoreError {
     let mut server = raft.server_metrics();
     while server.changed().await.is_ok() {}
@@ -336,7 +366,7 @@ async fn raft_failed(raft: &Raft) -> StoreError {
     match state {
         Err(Fatal::Stopped) => std::future::pending().await,
         Err(error) => StoreError::Failed(error.to_string()),
-        // It could not even record why.
+        // Raft stopped without recording a reason.
         Ok(()) => StoreError::Failed("raft has ended unexpectedly".into()),
     }
 }

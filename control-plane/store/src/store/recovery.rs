@@ -8,10 +8,11 @@ use std::{
 use crate::{
     blocking,
     checkpoint::{Checkpoints, Current, earlier},
-    cipher::{Values, cipher_error},
+    cipher::cipher_error,
+    codec::Values,
     config::Config,
+    datadir::{DataDir, DataFormat},
     error::StoreError,
-    files::{DataDir, DataFormat},
     identity::{FOUNDER, Identity},
     image::Received,
     shared::{Shared, State},

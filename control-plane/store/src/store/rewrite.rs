@@ -1,13 +1,7 @@
 //! Writes all values again, so that no earlier form of them is left on disk.
 
 use super::{BoxFuture, Inner, Store};
-use crate::{
-    config::Config,
-    error::StoreError,
-    files::{DataDir, io_error},
-    raft::LogId,
-    wal,
-};
+use crate::{config::Config, datadir::DataDir, error::StoreError, files::io_error, types::LogId, wal};
 
 impl Store {
     /// Writes all values again as `config.cipher` encrypts them now, and removes every file with an earlier form of them. Returns the

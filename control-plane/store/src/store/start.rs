@@ -6,13 +6,16 @@ use openraft::{BasicNode, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::{Inner, Store, close, recovery, recovery::Recovery};
+use super::{
+    Inner, Store, close,
+    recovery::{self, Recovery},
+};
 use crate::{
     blocking,
     checkpointer::Checkpointer,
     config::Config,
+    datadir::DataDir,
     error::StoreError,
-    files::DataDir,
     identity::FOUNDER,
     machine::{self, Applier},
     peer::{Network, Peers},

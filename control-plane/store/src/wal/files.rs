@@ -8,15 +8,13 @@ use std::{
     sync::Arc,
 };
 
+use skep_base::file::sync_directory;
+
 use super::{
     format::{self, BadHeader, Header, Record},
     index::{Index, RecordLocation, Segment, Slot},
 };
-use crate::{
-    cipher::Values,
-    error::StoreError,
-    files::{io_error, sync_dir},
-};
+use crate::{codec::Values, error::StoreError, files::io_error};
 
 /// Name of the preallocated next segment.
 pub(super) const SPARE: &str = "spare";
@@ -36,7 +34,7 @@ pub(super) fn make_spare(dir: &Path, bytes: u64) -> io::Result<()> {
         return Err(error);
     }
     fs::rename(&partial, dir.join(SPARE))?;
-    sync_dir(dir)
+    sync_directory(dir)
 }
 
 fn fill_with_zeros(file: &mut File, bytes: u64) -> io::Result<()> {
@@ -94,7 +92,7 @@ pub(super) fn activate_spare(dir: &Path, header: &Header) -> Result<(File, u64),
         }
         fs::rename(&spare, &target)?;
         if is_first {
-            sync_dir(dir)?;
+            sync_directory(dir)?;
         }
         let capacity = file.metadata()?.len();
         Ok((file, capacity))
@@ -145,13 +143,13 @@ fn complete_last(dir: &Path, sequences: &mut Vec<u64>) -> io::Result<()> {
     if continues && format::has_frames(&fs::read(&spare)?, next) {
         fs::rename(&spare, path(dir, next))?;
         sequences.push(next);
-        return sync_dir(dir);
+        return sync_directory(dir);
     }
     let is_blank = sequences.len() > 1 && read_head(&newest).is_ok_and(|head| format::is_zero(&head));
     if is_blank && !format::has_frames(&fs::read(&newest)?, last) {
         fs::remove_file(&newest)?;
         sequences.pop();
-        return sync_dir(dir);
+        return sync_directory(dir);
     }
     Ok(())
 }
@@ -322,17 +320,40 @@ fn replay(index: &mut Index, record: Record, location: RecordLocation) -> Result
     Ok(())
 }
 
-/// Reads one entry.
+/// Reads one entry from a segment in `dir`.
 pub(super) fn read_entry(
+    dir: &Path,
     file: &File,
     location: RecordLocation,
     values: &Values,
-) -> Result<crate::raft::Entry, String> {
+) -> Result<crate::raft::Entry, StoreError> {
+    let corrupt =
+        |what| StoreError::Corrupt { path: path(dir, location.segment), offset: location.offset, what };
     let mut buffer = vec![0; location.len as usize];
-    file.read_exact_at(&mut buffer, location.offset).map_err(|e| e.to_string())?;
+    file.read_exact_at(&mut buffer, location.offset).map_err(|e| match e.kind() {
+        io::ErrorKind::UnexpectedEof => corrupt(e.to_string()),
+        _ => io_error("read", &path(dir, location.segment), &e),
+    })?;
     match format::record(&buffer, values) {
         Ok((Record::Entry(entry), _)) => Ok(*entry),
-        Ok(_) => Err("the record is not an entry".into()),
-        Err(malformed) => Err(malformed.to_string()),
+        Ok(_) => Err(corrupt("the record is not an entry".into())),
+        Err(malformed) => Err(corrupt(malformed.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TempDir;
+
+    #[test]
+    fn a_failed_read_is_an_io_error_and_a_short_segment_is_corrupt() {
+        let dir = TempDir::new("wal-read");
+        fs::create_dir_all(dir.path()).unwrap();
+        let (segment, location) = (path(dir.path(), 1), RecordLocation { segment: 1, offset: 64, len: 8 });
+        let read = |file: File| read_entry(dir.path(), &file, location, &Values::plain());
+        let write_only = File::create(&segment).unwrap();
+        assert!(matches!(read(write_only), Err(StoreError::Io { action: "read", .. })));
+        assert!(matches!(read(File::open(&segment).unwrap()), Err(StoreError::Corrupt { offset: 64, .. })));
     }
 }

@@ -14,9 +14,10 @@
 use std::ops::Range;
 
 use crate::{
-    cipher::{CipherError, Values},
-    codec::{self, Malformed, Reader, ValueCodec},
-    raft::{Entry, LogId, Vote},
+    cipher::CipherError,
+    codec::{self, Malformed, Reader, ValueCodec, Values},
+    raft::{Entry, Vote},
+    types::LogId,
 };
 
 /// Version of the segment format.
@@ -38,9 +39,9 @@ const SECTOR: usize = 512;
 pub(super) struct Header {
     pub(super) codec: ValueCodec,
     pub(super) sequence: u64,
-    /// Number of the first frame in it.
+    /// Number of the segment's first frame.
     pub(super) first_frame: u64,
-    /// The last entry before it.
+    /// The last entry before the segment.
     pub(super) prev: Option<LogId>,
     /// Whether the file held only zeros when the segment was started, so that an interrupted write can be told from damage.
     pub(super) zeroed: bool,

@@ -11,7 +11,8 @@ use openraft::EntryPayload;
 use crate::{
     codec::ValueCodec,
     command::Command,
-    raft::{Entry, LogId, Vote},
+    raft::{Entry, Vote},
+    types::LogId,
 };
 
 /// Location of an entry's record in a segment file.
@@ -26,7 +27,7 @@ pub(super) struct RecordLocation {
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) id: LogId,
-    /// None until it is on disk.
+    /// `None` until the entry is on disk.
     pub(super) location: Option<RecordLocation>,
     /// Kept in memory until it is applied.
     pub(super) entry: Option<Box<Entry>>,
@@ -51,7 +52,7 @@ impl Slot {
 pub(super) struct Segment {
     pub(super) file: Arc<File>,
     pub(super) codec: ValueCodec,
-    /// Index of the last entry written to it, or before it.
+    /// Index of the last entry in this segment or in an earlier one.
     pub(super) last: Option<u64>,
 }
 

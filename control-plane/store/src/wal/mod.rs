@@ -31,12 +31,12 @@ use self::{
     writer::{Append, Done, Job, Writer},
 };
 use crate::{
-    cipher::{Values, cipher_error},
-    codec::ValueCodec,
+    cipher::cipher_error,
+    codec::{ValueCodec, Values},
     command::Command,
     error::StoreError,
-    raft::{Entry, LogId, Vote},
-    types::Op,
+    raft::{Entry, Vote},
+    types::{LogId, Op},
 };
 
 /// The index of the first entry that an earlier state needs, if there is no such state.
@@ -243,7 +243,7 @@ impl Log {
         self.shared.full.lock().clone()
     }
 
-    /// Waits until writes wait for disk space. Only one caller may wait.
+    /// Waits until a full disk blocks writes. Only one caller may wait.
     pub(crate) async fn runs_short(&self) {
         self.shared.short.notified().await;
     }
@@ -321,7 +321,7 @@ impl Log {
         }
     }
 
-    /// Passes a job to the writer. Returns it if the writer has ended.
+    /// Passes a job to the writer. Returns the job if the writer has exited.
     fn send(&self, job: Job) -> Option<Job> {
         let refused = self.jobs.send(job).err().map(|mpsc::SendError(job)| job);
         #[cfg(test)]
@@ -429,13 +429,7 @@ impl Log {
         let read = |source| match source {
             Source::Memory(entry) => Ok(entry),
             Source::File(file, codec, location) => {
-                files::read_entry(&file, location, &self.values.of_file(codec)).map_err(|what| {
-                    StoreError::Corrupt {
-                        path: files::path(&self.dir, location.segment),
-                        offset: location.offset,
-                        what,
-                    }
-                })
+                files::read_entry(&self.dir, &file, location, &self.values.of_file(codec))
             }
         };
         sources.into_iter().map(read).collect()

@@ -12,7 +12,10 @@ use super::{
     index::Slot,
     writer::{Append, Done, Job},
 };
-use crate::raft::{Entry, LogId, StorageError, StorageIoError, TypeConfig, Vote};
+use crate::{
+    raft::{Entry, StorageError, StorageIoError, TypeConfig, Vote},
+    types::LogId,
+};
 
 /// Entries that are sent to another member together have at most this size, in bytes, unless it is a single one.
 const MESSAGE_BYTES: usize = 1 << 20;

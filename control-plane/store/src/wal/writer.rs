@@ -2,13 +2,15 @@
 
 use std::{
     fs::File,
-    ops::RangeInclusive,
     os::unix::fs::FileExt,
     path::PathBuf,
     sync::{Arc, atomic::Ordering, mpsc},
     thread::JoinHandle,
     time::Duration,
 };
+
+use skep_base::Backoff;
+use skep_base::file::sync_directory;
 
 use super::{
     Shared,
@@ -19,8 +21,9 @@ use super::{
 use crate::{
     codec::ValueCodec,
     error::StoreError,
-    files::{io_error, is_full, sync_dir},
-    raft::{LogId, Vote},
+    files::{io_error, is_full},
+    raft::Vote,
+    types::LogId,
 };
 
 /// Called when the write is durable or has failed.
@@ -68,8 +71,8 @@ pub(super) struct Writer {
 /// No records are added to a frame of at least this size, in bytes.
 const FRAME_BYTES: usize = 4 << 20;
 
-/// Pauses before a full disk is tried again. They grow, because each try takes the space that others may need for a moment.
-const SPACE_RETRY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30);
+/// Delays between attempts on a full disk. They grow, because each attempt briefly takes space that other programs may need.
+const SPACE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 impl Writer {
     /// Runs jobs until the log is closed.
@@ -210,7 +213,7 @@ impl Writer {
     /// Makes the spare file. While the disk is full, it tries again until the log is closed: nothing has been written to the log yet,
     /// so its content is known.
     fn make_spare(&self, bytes: u64) -> Result<(), StoreError> {
-        let mut pause = *SPACE_RETRY.start();
+        let mut pause = SPACE_RETRY.first;
         loop {
             let Err(cause) = files::make_spare(&self.dir, bytes) else { return Ok(()) };
             let error = files::spare_error(&self.dir, &cause);
@@ -227,7 +230,7 @@ impl Writer {
                 continue;
             }
             std::thread::park_timeout(pause);
-            pause = (pause * 2).min(*SPACE_RETRY.end());
+            pause = SPACE_RETRY.after(Some(pause));
         }
     }
 
@@ -282,7 +285,7 @@ impl Writer {
             self.shared.index.lock().segments.remove(&sequence);
             removed = true;
         }
-        if removed && let Err(error) = sync_dir(&self.dir) {
+        if removed && let Err(error) = sync_directory(&self.dir) {
             tracing::warn!(%error, "cannot sync the log directory");
         }
         removed

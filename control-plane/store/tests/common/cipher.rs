@@ -1,7 +1,5 @@
 //! A cipher for tests.
 
-#![allow(dead_code, reason = "each test file uses a part of it")]
-
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},

@@ -1,7 +1,5 @@
 //! Members of a cluster in one process, on a network that can be cut and that loses answers.
 
-#![allow(dead_code, reason = "each test file uses a part of it")]
-
 use std::{
     collections::{HashMap, HashSet},
     path::Path,

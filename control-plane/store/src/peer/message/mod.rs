@@ -9,16 +9,16 @@ use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 
 use crate::{
-    cipher::{CipherError, Values},
-    codec::{self, Malformed, Reader},
+    cipher::CipherError,
+    codec::{self, Malformed, Reader, Values},
     command::{Command, Reply},
-    raft::{LogId, TypeConfig, Vote},
-    types::{MemberId, Revision, TxnOutcome},
+    raft::{TypeConfig, Vote},
+    types::{LogId, MemberId, Revision, TxnOutcome},
 };
 
 const VERSION: u8 = 1;
 
-/// Who speaks to whom.
+/// Sender and receiver of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub(crate) cluster: u64,
@@ -52,7 +52,7 @@ pub(crate) enum Message {
     /// The revision that a linearizable read must see.
     Read,
     Change(Change),
-    /// The leader with this vote does not lead any more. The others need not wait until they miss it.
+    /// The leader with this vote does not lead any more. The other members need not wait for the election timeout.
     Resign(Vote),
 }
 
@@ -204,7 +204,7 @@ fn text(r: &mut Reader<'_>) -> Result<String, Malformed> {
 /// How far a snapshot is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotState {
-    /// It is being installed.
+    /// The snapshot is being installed.
     Pending,
     Installed,
     /// The member does not have it, or no longer.

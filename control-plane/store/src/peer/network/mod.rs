@@ -13,16 +13,16 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Answer, Message, Peers, SnapshotState, peers::transfer_time, service::MESSAGE};
+use super::{Answer, MESSAGE, Message, Peers, SnapshotState, peers::transfer_time};
 use crate::{
     image,
-    raft::{LogId, TypeConfig, Vote},
+    raft::{TypeConfig, Vote},
     snapshot::{SnapshotData, SnapshotSource},
-    types::MemberId,
+    types::{LogId, MemberId},
     wal::Log,
 };
 
-/// An append of at least this size may take longer than raft waits for it.
+/// An append of at least this size may exceed raft's timeout.
 const LARGE: usize = 64 << 10;
 /// Pause before raft tries again to reach a member.
 const RETRY: Duration = Duration::from_millis(50);
@@ -31,7 +31,7 @@ type CallError = RPCError<u64, BasicNode, RaftError<u64>>;
 
 /// Creates connections to members.
 pub(crate) struct Network {
-    /// None for a store that has no others.
+    /// `None` for a store without replication.
     pub(crate) peers: Option<Arc<Peers>>,
     pub(crate) log: Log,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Connection {
     address: String,
     /// The last entry when the connection was made, until the member was asked whether it has that.
     unconfirmed: Option<LogId>,
-    /// An entry that the member has, and so all before it.
+    /// An entry that the member has, together with all earlier entries.
     confirmed: Option<LogId>,
     transfer: Option<Transfer>,
 }

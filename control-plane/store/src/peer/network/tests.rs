@@ -5,17 +5,18 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::{
-    cipher::Values,
+    codec::Values,
     config::{Replication, Timing},
     identity::Identity,
     machine,
     mvcc::Machine,
-    peer::{BoxFuture, ChunkStream, Transport, TransportError},
-    raft::{Entry, StoredMembership},
+    raft::Entry,
     requests::Requests,
     shared::{Shared, State},
     snapshot::Snapshots,
     testing::TempDir,
+    transport::{BoxFuture, ChunkStream, Transport, TransportError},
+    types::StoredMembership,
 };
 
 /// A member that accepts everything that follows its log, if it is there.

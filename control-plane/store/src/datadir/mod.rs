@@ -1,19 +1,24 @@
-//! File helpers, and the data directory.
+//! The data directory: its lock and the version of its layout.
 
+mod check;
 mod restore;
 
 use std::{
-    fs::{self, DirBuilder, File, OpenOptions, Permissions, TryLockError},
+    fs::{self, File, OpenOptions, TryLockError},
     io,
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use skep_base::file::sync_directory;
+
 pub use self::restore::RestoreDir;
 use crate::{
-    cipher::{Cipher, Values, has_check, remove_check, verify_check, write_check},
+    cipher::Cipher,
+    codec::Values,
+    datadir::check::{has_check, remove_check, verify_check, write_check},
     error::StoreError,
+    files::{io_error, private_dir, replace_file, sync_parents},
 };
 
 /// Newest version of the directory's layout.
@@ -28,67 +33,6 @@ const SHARED_VERSION: u32 = VERSION;
 const FORMAT: &str = "format";
 const LOCK: &str = "lock";
 const SUBDIRS: [&str; 2] = ["log", "checkpoint"];
-
-pub(crate) fn io_error(action: &'static str, path: &Path, error: &io::Error) -> StoreError {
-    StoreError::Io { action, path: path.to_path_buf(), reason: error.to_string() }
-}
-
-/// Whether an operation failed for lack of space, and can succeed once some is freed.
-pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// Replaces a file's content atomically and durably: a crash leaves either the old or the new content.
-pub(crate) fn replace_file(path: &Path, content: &[u8]) -> Result<(), StoreError> {
-    let partial = path.with_extension("partial");
-    let write = || -> io::Result<()> {
-        let mut file = File::create(&partial)?;
-        io::Write::write_all(&mut file, content)?;
-        file.sync_all()?;
-        fs::rename(&partial, path)?;
-        sync_dir(path.parent().unwrap_or(Path::new(".")))
-    };
-    write().map_err(|e| io_error("write", path, &e))
-}
-
-/// Makes creations, renames and removals in a directory durable.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-/// Makes the name of a new directory durable. Its parents can be new, too.
-fn sync_parents(path: &Path) -> io::Result<()> {
-    let path = fs::canonicalize(path)?;
-    let device = fs::metadata(&path)?.dev();
-    for parent in path.ancestors().skip(1) {
-        // A mount point was there before.
-        if fs::metadata(parent)?.dev() != device {
-            break;
-        }
-        match sync_dir(parent) {
-            // Somebody else has made it, and lets nobody read it.
-            Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
-            synced => synced?,
-        }
-    }
-    Ok(())
-}
-
-/// Makes sure that a directory exists, and that only its owner can read what is in it.
-pub(crate) fn private_dir(path: &Path) -> Result<(), StoreError> {
-    match DirBuilder::new().mode(0o700).create(path) {
-        Ok(()) => return Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(e) => return Err(io_error("create", path, &e)),
-    }
-    let mode = fs::metadata(path).map_err(|e| io_error("read", path, &e))?.permissions().mode();
-    if mode & 0o077 != 0
-        && let Err(error) = fs::set_permissions(path, Permissions::from_mode(0o700))
-    {
-        tracing::warn!(path = %path.display(), %error, "other users can read the data: set the directory's mode to 0700");
-    }
-    Ok(())
-}
 
 /// What a data directory holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,10 +102,10 @@ fn lock(path: &Path) -> Result<File, StoreError> {
 #[derive(Debug)]
 pub struct DataDir {
     pub(crate) path: PathBuf,
-    /// None if it is new.
+    /// The version of the layout; `None` if the directory is new.
     version: Option<u32>,
     format: DataFormat,
-    /// Dropping it releases the lock.
+    /// The lock is released when the file is closed.
     _lock: File,
 }
 
@@ -210,9 +154,9 @@ impl DataDir {
             let dir = self.path.join(name);
             private_dir(&dir)?;
             // What a killed process has renamed or removed may not be on disk yet.
-            sync_dir(&dir).map_err(|e| io_error("sync", &dir, &e))?;
+            sync_directory(&dir).map_err(|e| io_error("sync", &dir, &e))?;
         }
-        sync_dir(&self.path).map_err(|e| io_error("sync", &self.path, &e))?;
+        sync_directory(&self.path).map_err(|e| io_error("sync", &self.path, &e))?;
         Ok(if self.format == DataFormat::Encrypted { encrypted } else { Values::plain() })
     }
 
@@ -222,12 +166,12 @@ impl DataDir {
         if self.format == DataFormat::Encrypted {
             verify_check(&self.path, &values)?;
         }
-        // Again, with the key that is now used.
+        // Rewrites the check file with the current key.
         write_check(&self.path, &values)?;
         self.write_format(self.version.unwrap_or_default().max(ENCRYPTED_VERSION))
     }
 
-    /// Whether it is or was that of a member of several.
+    /// Whether the directory belongs or belonged to a member of a cluster of several stores.
     pub(crate) fn is_shared(&self) -> bool {
         self.version == Some(SHARED_VERSION)
     }

@@ -16,21 +16,21 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Answer, ChunkStream, Envelope, Message, SnapshotState};
 use crate::{
     blocking,
     command::Command,
     error::StoreError,
     image::{self, Assembler, Received, Splitter},
     machine,
-    proposer::Proposal,
-    raft::{LogId, StoredMembership, TypeConfig, Vote},
+    peer::{Answer, Envelope, MESSAGE, Message, SnapshotState},
+    proposal::Proposal,
+    raft::{TypeConfig, Vote},
     replica::Replica,
     snapshot::SnapshotData,
+    transport::ChunkStream,
+    types::{LogId, StoredMembership},
 };
 
-/// Kind of the chunk with the message before a snapshot.
-pub(crate) const MESSAGE: u8 = 0;
 /// Pieces of a snapshot that wait to be decoded.
 const PIECES: usize = 4;
 
@@ -68,7 +68,7 @@ impl PeerService {
         PeerService { replica: self.replica.clone(), sender: Arc::default() }
     }
 
-    /// Notes that the connection has ended. If that was the leader's, this member asks whether it is still there.
+    /// Reports that the connection was closed. If it came from the leader, this member probes the leader.
     pub fn disconnected(&self) {
         if let Ok(replica) = self.replica() {
             replica.doubt(self.sender.load(Ordering::Relaxed));
@@ -83,7 +83,7 @@ impl PeerService {
     /// Answers one message.
     ///
     /// # Errors
-    /// A reason in words, for messages that are invalid or for another member.
+    /// If the message is invalid or addressed to another member.
     pub async fn answer(&self, message: Bytes) -> Result<Bytes, String> {
         let replica = self.replica()?;
         let (envelope, message) = Message::decode(&message).map_err(|e| e.to_string())?;
@@ -266,14 +266,14 @@ async fn receive(replica: &Arc<Replica>, mut chunks: ChunkStream) -> Result<Answ
     if own > vote {
         return Ok(Answer::Snapshot(SnapshotState::Missing, own));
     }
-    // Decoding a large state takes seconds of processor time.
+    // Decoding a large state takes seconds of CPU time.
     let (pieces, queue) = mpsc::channel::<Bytes>(PIECES);
     let history_limit = replica.history_limit;
     let assembly = blocking::consume(queue, move |next| assemble(splitter, next, history_limit));
     while let Some(piece) = next_piece(&mut chunks, limit).await? {
         replica.heard_leader();
         if pieces.send(piece).await.is_err() {
-            // It has what it needs, or has found an error.
+            // The assembler has finished or failed.
             break;
         }
     }

@@ -10,14 +10,15 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    ENCRYPTED_VERSION, FORMAT, LOCK, PLAIN_VERSION, io_error, lock, private_dir, sync_dir, sync_parents,
-    write_format,
-};
+use skep_base::file::sync_directory;
+
+use super::{ENCRYPTED_VERSION, FORMAT, LOCK, PLAIN_VERSION, lock, write_format};
 use crate::{
-    cipher::{Cipher, Values, write_check},
-    codec::ValueCodec,
+    cipher::Cipher,
+    codec::{ValueCodec, Values},
+    datadir::check::write_check,
     error::StoreError,
+    files::{io_error, private_dir, sync_parents},
 };
 
 /// Tells the files of an interrupted restore from data that lost its file `format`.
@@ -28,7 +29,7 @@ const CHECKPOINT: &str = "checkpoint";
 #[derive(Debug)]
 pub struct RestoreDir {
     path: PathBuf,
-    /// Dropping it releases the lock.
+    /// The lock is released when the file is closed.
     _lock: File,
 }
 
@@ -42,7 +43,7 @@ impl RestoreDir {
     /// restore is complete.
     ///
     /// # Errors
-    /// If it holds anything else, or another process uses it.
+    /// If the directory holds other files, or another process has locked it.
     pub fn lock(path: &Path) -> Result<RestoreDir, StoreError> {
         let lock = lock(path)?;
         let is_interrupted = RestoreDir::is_interrupted(path);
@@ -58,11 +59,11 @@ impl RestoreDir {
             }
             remove(&item.path()).map_err(|e| io_error("remove", &item.path(), &e))?;
         }
-        // First, so that what follows can be removed.
+        // The mark is written first, so that the next restore may remove the files that follow.
         let mark = path.join(MARK);
-        File::create(&mark).and_then(|_| sync_dir(path)).map_err(|e| io_error("create", &mark, &e))?;
+        File::create(&mark).and_then(|_| sync_directory(path)).map_err(|e| io_error("create", &mark, &e))?;
         private_dir(&path.join(CHECKPOINT))?;
-        sync_dir(path).map_err(|e| io_error("sync", path, &e))?;
+        sync_directory(path).map_err(|e| io_error("sync", path, &e))?;
         Ok(RestoreDir { path: path.to_path_buf(), _lock: lock })
     }
 
@@ -79,7 +80,7 @@ impl RestoreDir {
         Ok(values)
     }
 
-    /// Makes it the directory of a store, durably.
+    /// Finishes the restore and syncs the directory.
     pub(crate) fn complete(self, values: &Values) -> Result<(), StoreError> {
         let version = match values.codec() {
             ValueCodec::Identity => PLAIN_VERSION,
@@ -87,7 +88,7 @@ impl RestoreDir {
         };
         sync_parents(&self.path).map_err(|e| io_error("sync the parents of", &self.path, &e))?;
         write_format(&self.path, version)?;
-        // It has no meaning any more.
+        // The mark is ignored once `format` exists, so an error does not matter.
         let _ = fs::remove_file(self.path.join(MARK));
         Ok(())
     }
