@@ -23,8 +23,8 @@ const IN_TRANSIT: u32 = 8;
 /// None while the connection is being made.
 type ConnectionState = watch::Receiver<Option<Result<Connection, Failure>>>;
 
-/// Reaches peers by gRPC. A connection is made when it is needed, and kept. After it has ended or could not be made, the next
-/// message makes a new one at once.
+/// Reaches peers by gRPC. A connection is opened on demand and kept. After it was closed or has failed, the next message reconnects at
+/// once.
 pub struct GrpcTransport {
     /// Runs the connections, whichever runtime sends the messages.
     runtime: Handle,
@@ -54,7 +54,7 @@ impl GrpcTransport {
         }))
     }
 
-    /// The connection to a peer; a new one if there is none, or if it has ended or failed.
+    /// The connection to a peer. Connects if there is no open connection.
     fn connection(&self, address: &str) -> ConnectionState {
         let mut connections = self.connections.lock();
         if self.tls.lock().update() {

@@ -40,7 +40,7 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub struct Identity {
     /// The certificate.
     pub cert_pem: String,
-    /// Its private key.
+    /// The certificate's private key.
     pub key_pem: String,
     /// The CA that issues the certificates of all peers.
     pub ca_pem: String,

@@ -58,7 +58,7 @@ impl Decoder for RawCodec {
     }
 }
 
-/// The message of a status and of what caused it.
+/// The message of a status, followed by the messages of its causes.
 pub(crate) fn reason(status: &Status) -> String {
     let mut text = match status.message() {
         "" => status.code().description().to_owned(),

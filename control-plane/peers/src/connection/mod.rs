@@ -1,6 +1,8 @@
 //! HTTP/2 connections to peers.
 
-use crate::exchange::{self, Unsent};
+mod exchange;
+
+use self::exchange::Unsent;
 use crate::protocol::{CALL, MAX_MESSAGE, MAX_SHORT, RawCodec, reason};
 use crate::socket::{PING, PONG, UNSENT, configure, dial};
 use crate::{BoxFuture, SERVER_NAME};

@@ -1,6 +1,8 @@
 //! Serves the messages of peers.
 
-use crate::exchange::{self, HEAD};
+mod exchange;
+
+use crate::exchange::HEAD;
 use crate::protocol::{CALL, EXCHANGE, MAX_CHUNK, MAX_MESSAGE, MAX_SHORT, RawCodec, STREAM, reason};
 use crate::socket::{PING, PONG, configure};
 use crate::tls::{self, CurrentConfig};
@@ -29,11 +31,9 @@ use tonic::{Request, Response, Status, Streaming};
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// How long a connection lasts after its CA was replaced, so that requests under way get their answers.
 const LINGER: Duration = Duration::from_secs(1);
-/// Delay before connections are accepted again after an error.
-const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 /// How many bytes of one request a peer may send before they are processed.
 const REQUEST_WINDOW: u32 = 1 << 20;
-/// The same for all requests of a connection: streams that are processed slowly must not stop other requests.
+/// The window for all requests of a connection: streams that are processed slowly must not stop other requests.
 const CONNECTION_WINDOW: u32 = 16 * REQUEST_WINDOW;
 /// Maximum size of a frame. Most messages fit into one, and rustls writes up to 64 KiB with one system call.
 const FRAME: u32 = 63 << 10;
@@ -44,9 +44,9 @@ const MAX_REASON: usize = 1000;
 pub(crate) trait Service: Clone + Send + Sync + 'static {
     fn answer(self, message: Bytes) -> BoxFuture<Result<Bytes, String>>;
     fn receive(self, chunks: ChunkStream) -> BoxFuture<Result<Bytes, String>>;
-    /// The same service for one connection.
+    /// A clone of the service for one connection.
     fn connection(&self) -> Self;
-    /// That connection has ended.
+    /// Reports that the connection was closed.
     fn disconnected(&self);
 }
 
@@ -97,16 +97,9 @@ pub(crate) async fn run(
         tokio::select! {
             () = &mut stop => break,
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => {
-                    connections.spawn(connection(stream, tls.get(), identity.clone(), service.clone()));
-                }
-                Err(error) => {
-                    // Probably out of file descriptors.
-                    tracing::warn!(%error, "cannot accept a connection of another server; retrying");
-                    tokio::time::sleep(ACCEPT_RETRY).await;
-                }
-            },
+            (stream, _) = skep_base::accept(|| listener.accept()) => {
+                connections.spawn(connection(stream, tls.get(), identity.clone(), service.clone()));
+            }
         }
     }
     drop(listener);
