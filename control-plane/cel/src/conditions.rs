@@ -6,11 +6,10 @@ use serde_json::Value as Json;
 use skep_api::expressions::conditions::{Permissions, RequestCondition, RequestValues};
 use skep_api::expressions::{Evaluated, PER_CALL, Variables};
 
-use crate::decl::Decl;
-use crate::expressions::{AUTHORIZER, REQUEST_RESOURCE, describe, env};
-use crate::program::Program;
-use crate::rules::eval_error;
+use crate::expressions::{AUTHORIZER, REQUEST_RESOURCE, env};
+use crate::program::{Program, describe, eval_error};
 use crate::types::Type;
+use crate::types::decl::Decl;
 use crate::value::authz::{Authorization, ResourceCheck, Subject};
 use crate::value::{Failure, Value};
 

@@ -8,8 +8,8 @@ use skep_api::expressions::devices::{Compilation, DeviceCompiler, DeviceConditio
 use skep_api::expressions::{PER_CALL, Variables};
 use skep_object::validation::resources::quantity;
 
-use crate::expressions::{describe, env};
-use crate::program::Program;
+use crate::expressions::env;
+use crate::program::{Program, describe};
 use crate::value::semver::Semver;
 use crate::value::{Entries, Failure, Key, Map, Value};
 

@@ -1,6 +1,6 @@
 //! Expressions of authentication and authorization: [`skep_api::expressions::identity`].
 
-use crate::expressions::describe;
+use crate::program::describe;
 use crate::{CompileError, Decl, Env, List, Program, Type, Value};
 use serde_json::Value as Json;
 use skep_api::custom::{Additional, Kind, Structural};

@@ -10,9 +10,9 @@ use skep_api::expressions::policies::{
 use skep_api::expressions::{PER_CALL, ResultType};
 
 use crate::conditions::request_resource;
-use crate::decl::{Decl, Env};
-use crate::expressions::{AUTHORIZER, REQUEST_RESOURCE, constructs, describe, request_env, type_error};
-use crate::program::Program;
+use crate::expressions::{AUTHORIZER, REQUEST_RESOURCE, constructs, request_env, type_error};
+use crate::program::{Program, describe};
+use crate::types::decl::{Decl, Env};
 use crate::value::Value;
 use crate::value::authz::{Authorization, Subject};
 use crate::value::patch::{to_json, to_json_patch};

@@ -1,6 +1,7 @@
 //! Compiled expressions.
 
 use skep_api::compiling::{self, Exceeded};
+use skep_api::expressions::EvalError;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -8,11 +9,11 @@ use std::sync::Arc;
 use crate::ast::{Expr, Issue, Issues, Kind, Literal, Source};
 use crate::check::{Checked, check};
 use crate::cost::{Range, estimate};
-use crate::decl::Env;
 use crate::eval::{Lazy, Machine};
 use crate::parser::parse;
 use crate::plan::Plan;
 use crate::types::Type;
+use crate::types::decl::Env;
 use crate::value::{Failure, Meter, Value};
 
 /// Why an expression is rejected.
@@ -32,7 +33,7 @@ pub enum CompileError {
     /// A constant in it cannot be computed.
     #[error("{0}")]
     Constant(Failure),
-    /// It exceeds the budget, with what its object has compiled before.
+    /// The expression exceeds the compilation budget, together with the earlier expressions of the same object.
     #[error(transparent)]
     Budget(#[from] Exceeded),
 }
@@ -190,5 +191,25 @@ fn uses(expr: &Expr, variable: &str) -> bool {
                 || one(&fold.init)
                 || !inner && [&fold.condition, &fold.step, &fold.result].into_iter().any(one)
         }
+    }
+}
+
+/// The error of an expression that does not compile, in upstream's words.
+pub(crate) fn describe(why: CompileError) -> String {
+    match why {
+        CompileError::Issues(issues) => format!("compilation failed: {issues}"),
+        CompileError::Budget(why) => format!("compilation failed: {why}"),
+        CompileError::Constant(why) => format!("program instantiation failed: {why}"),
+        CompileError::Type { wanted, found } => format!("must evaluate to {wanted} but got {found}"),
+    }
+}
+
+/// Classifies a failed evaluation for the API server.
+pub(crate) fn eval_error(why: &Failure) -> EvalError {
+    let text = why.to_string();
+    match why {
+        Failure::Limit => EvalError::Limit(text),
+        Failure::Error(_) if text.starts_with("no such overload") => EvalError::Overload(text),
+        Failure::Error(_) => EvalError::Other(text),
     }
 }

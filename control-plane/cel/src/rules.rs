@@ -10,12 +10,12 @@ use skep_api::custom::rules::{
 use skep_api::custom::{Rule, Structural};
 use skep_api::expressions::conditions::RequestCondition;
 use skep_api::expressions::policies::PolicyVariables;
-use skep_api::expressions::{EvalError, Evaluated, Expression, PER_CALL};
+use skep_api::expressions::{Evaluated, Expression, PER_CALL};
 use skep_object::FieldError;
 
-use crate::decl::{Decl, Env, MAX_REQUEST_BYTES};
-use crate::program::{CompileError, Program};
+use crate::program::{CompileError, Program, eval_error};
 use crate::types::Type;
+use crate::types::decl::{Decl, Env, MAX_REQUEST_BYTES};
 use crate::value::{Failure, Value};
 
 /// The CEL compiler for rules.
@@ -132,15 +132,6 @@ impl CompiledExpression {
             Old::Optional(Some(old)) => bindings.push(("oldSelf", Value::some(read(old)?))),
         }
         Ok(bindings)
-    }
-}
-
-pub(crate) fn eval_error(why: &Failure) -> EvalError {
-    let text = why.to_string();
-    match why {
-        Failure::Limit => EvalError::Limit(text),
-        Failure::Error(_) if text.starts_with("no such overload") => EvalError::Overload(text),
-        Failure::Error(_) => EvalError::Other(text),
     }
 }
 

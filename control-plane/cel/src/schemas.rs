@@ -6,10 +6,10 @@ use std::sync::Arc;
 use skep_api::Schema;
 use skep_api::schema::Node;
 
-use crate::decl::{Decl, ListKind, MAX_REQUEST_BYTES, Scalar, Shape};
 use crate::expressions::object;
 use crate::names;
 use crate::types::Type;
+use crate::types::decl::{Decl, ListKind, MAX_REQUEST_BYTES, Scalar, Shape};
 
 /// The declaration of a schema's values.
 pub(crate) fn declare(schema: Schema<'_>) -> Arc<Decl> {

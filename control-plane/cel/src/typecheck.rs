@@ -7,10 +7,10 @@ use serde_json::{Value as Json, json};
 use skep_api::ResourceTable;
 use skep_object::{GroupVersion, GroupVersionKind};
 
-use crate::decl::{Decl, Env};
 use crate::expressions::request_env;
 use crate::program::CompileError;
 use crate::schemas::declare;
+use crate::types::decl::{Decl, Env};
 use crate::variables::VariableSet;
 
 /// Maximum number of kinds of a rule that are checked.

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use skep_api::expressions::PER_CALL;
 
 use crate::ast::{Issue, Issues, Source};
-use crate::decl::{Decl, Env, MAX_REQUEST_BYTES, Object, Shape};
 use crate::eval::{Lazy, VARIABLES};
-use crate::expressions::{declaration, describe};
 use crate::parser::MAX_DEPTH;
-use crate::program::{CompileError, Program};
+use crate::program::{CompileError, Program, describe};
 use crate::types::Type;
+use crate::types::decl::{Decl, Env, MAX_REQUEST_BYTES, Object, Shape, declaration};
 use crate::value::{Entries, Failure, Key, Map, Outcome, Value};
 
 /// Name of the type of [`VARIABLES`].

@@ -1,7 +1,5 @@
 //! Limits: every expression is parsed, checked and evaluated within bounds, or rejected.
 
-#![allow(missing_docs, clippy::expect_used, clippy::panic)]
-
 use std::sync::Arc;
 
 use serde_json::json;

@@ -1,7 +1,5 @@
 //! Costs of expressions, estimated and actual: numbers of the API, one expression per row.
 
-#![allow(missing_docs, clippy::expect_used, clippy::panic)]
-
 use serde_json::{Value as Json, json};
 use skep_api::custom::Structural;
 use skep_cel::{Decl, Env, Program, Type, Value};

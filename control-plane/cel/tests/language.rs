@@ -1,7 +1,5 @@
 //! Results and errors of expressions.
 
-#![allow(missing_docs, clippy::expect_used, clippy::panic)]
-
 use std::sync::Arc;
 
 use serde_json::{Value as Json, json};

@@ -1,7 +1,5 @@
 //! Validation rules of custom resources: from the definition's schema to errors of an object.
 
-#![allow(missing_docs, clippy::expect_used, clippy::panic)]
-
 use serde_json::{Value, json};
 use skep_api::Strategy;
 use skep_api::custom::{Rules, Structural, Verdict};

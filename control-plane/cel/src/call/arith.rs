@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Native, charge_string};
-use crate::decl::ListKind;
+use crate::types::decl::ListKind;
 use crate::value::{
     Failure, List, Map, Meter, Outcome, Text, Value, contains, equal, find_keyed, order, time,
 };

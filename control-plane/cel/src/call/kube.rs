@@ -3,16 +3,16 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use skep_base::cidr::IpNet;
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
 
 use super::arith::text;
 use super::convert::texts;
-use super::{Native, charge_string, named};
-use crate::value::net::{self, Cidr};
+use super::{Native, charge_string};
 use crate::value::semver::Semver;
 use crate::value::url::{self, Url};
-use crate::value::{Entries, Failure, Key, Map, Outcome, Value};
+use crate::value::{Entries, Failure, Key, Map, Outcome, Value, named, net};
 
 pub(super) fn find(function: &str) -> Option<Native> {
     quantities(function)
@@ -156,7 +156,7 @@ fn on_url<'v>(args: &[Value<'v>], read: impl FnOnce(&Url) -> &String) -> Outcome
 fn addresses(function: &str) -> Option<Native> {
     Some(match function {
         "ip" => |_, args| match args {
-            [Value::Cidr(cidr)] => Ok(Value::Ip(cidr.address)),
+            [Value::Cidr(cidr)] => Ok(Value::Ip(cidr.addr())),
             args => net::parse_ip(one_text(args)?).map(Value::Ip).map_err(Failure::new),
         },
         "isIP" => |_, args| Ok(Value::Bool(net::parse_ip(one_text(args)?).is_ok())),
@@ -178,31 +178,31 @@ fn addresses(function: &str) -> Option<Native> {
         "cidr" => |_, args| parsed_cidr(one_text(args)?).map(Value::Cidr),
         "isCIDR" => |_, args| Ok(Value::Bool(net::parse_cidr(one_text(args)?).is_ok())),
         "prefixLength" => |_, args| match args {
-            [Value::Cidr(cidr)] => Ok(Value::Int(cidr.bits.into())),
+            [Value::Cidr(cidr)] => Ok(Value::Int(cidr.prefix_len().into())),
             _ => Err(Failure::overload()),
         },
         "masked" => |_, args| match args {
-            [Value::Cidr(cidr)] => Ok(Value::Cidr(cidr.masked())),
+            [Value::Cidr(cidr)] => Ok(Value::Cidr(cidr.trunc())),
             _ => Err(Failure::overload()),
         },
         "containsIP" => |_, args| match args {
-            [Value::Cidr(cidr), Value::Ip(address)] => Ok(Value::Bool(cidr.contains(*address))),
+            [Value::Cidr(cidr), Value::Ip(address)] => Ok(Value::Bool(cidr.contains(address))),
             [Value::Cidr(cidr), other] => {
                 let address = net::parse_ip(text(other)?).map_err(Failure::new)?;
-                Ok(Value::Bool(cidr.contains(address)))
+                Ok(Value::Bool(cidr.contains(&address)))
             }
             _ => Err(Failure::overload()),
         },
         "containsCIDR" => |_, args| match args {
-            [Value::Cidr(cidr), Value::Cidr(other)] => Ok(Value::Bool(cidr.covers(other))),
-            [Value::Cidr(cidr), other] => Ok(Value::Bool(cidr.covers(&parsed_cidr(text(other)?)?))),
+            [Value::Cidr(cidr), Value::Cidr(other)] => Ok(Value::Bool(cidr.contains(other))),
+            [Value::Cidr(cidr), other] => Ok(Value::Bool(cidr.contains(&parsed_cidr(text(other)?)?))),
             _ => Err(Failure::overload()),
         },
         _ => return None,
     })
 }
 
-fn parsed_cidr(text: &str) -> Outcome<Cidr> {
+fn parsed_cidr(text: &str) -> Outcome<IpNet> {
     net::parse_cidr(text).map_err(|why| {
         Failure::new(format!("network address parse error during conversion from string: {why}"))
     })

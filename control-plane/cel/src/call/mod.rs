@@ -6,7 +6,6 @@ pub(crate) mod convert;
 mod format;
 mod kube;
 mod lists;
-pub(crate) mod named;
 mod strings;
 mod times;
 

@@ -1,6 +1,6 @@
 //! Estimates the maximum cost of an expression from the maximum sizes of its variables.
 
-use crate::expressions::DEVICE_VARIABLE;
+use crate::types::decl::DEVICE_VARIABLE;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -8,8 +8,8 @@ use super::calls::{Arg, CallCost};
 use super::{LIST_BASE, MAP_BASE, Range, STRUCT_BASE, calls};
 use crate::ast::{ACCUMULATOR, Call, Expr, Fold, Id, Kind, Literal};
 use crate::check::Checked;
-use crate::decl::Env;
 use crate::types::Type;
+use crate::types::decl::Env;
 
 /// The path of a value: a variable, then fields, `@items`, `@keys`, `@values`, `@indices`.
 pub(crate) type Path = Vec<Arc<str>>;

@@ -9,8 +9,10 @@ use std::sync::Arc;
 use skep_api::expressions::{Declarations, Expression, ResultType, Variables};
 use skep_object::FieldError;
 
-use crate::decl::{Decl, Env, Field, ListKind, MAX_REQUEST_BYTES, Object, Scalar, Shape};
-use crate::program::{CompileError, Program};
+use crate::program::{Program, describe};
+use crate::types::decl::{
+    DEVICE_VARIABLE, Decl, Env, Field, ListKind, MAX_REQUEST_BYTES, Object, Scalar, Shape, declaration,
+};
 use crate::types::{JSON_PATCH, Kube, OBJECT, Type};
 use crate::variables::VariableSet;
 
@@ -103,8 +105,6 @@ const DEVICE: Part = Part::Object(
         ("allowMultipleAllocations", AtMost(1, &Bool)),
     ],
 );
-/// The variable of selectors.
-pub(crate) const DEVICE_VARIABLE: &str = "device";
 /// The variable for authorization checks.
 pub(crate) const AUTHORIZER: &str = "authorizer";
 /// The variable for checks of access to the requested resource.
@@ -148,17 +148,6 @@ pub(crate) fn object(name: &str, fields: impl Iterator<Item = (String, Arc<Decl>
     declaration(Arc::new(object))
 }
 
-/// The declaration of values with this type.
-pub(crate) fn declaration(object: Arc<Object>) -> Arc<Decl> {
-    Arc::new(Decl {
-        ty: Type::Object(object.clone()),
-        max_elements: MAX_REQUEST_BYTES,
-        min_size: 2,
-        nullable: false,
-        shape: Shape::Object(object),
-    })
-}
-
 /// The environment of an expression without variables of a policy.
 pub(crate) fn env(variables: &Variables) -> Env {
     match variables {
@@ -193,7 +182,7 @@ pub(crate) fn constructs(result_type: ResultType) -> bool {
     matches!(result_type, ResultType::ApplyConfiguration | ResultType::JsonPatch)
 }
 
-/// The variables of a policy that the expressions before have needed.
+/// The variables of a policy that were compiled for earlier expressions.
 struct DeclaredVariables {
     all: Arc<[(String, String)]>,
     params: bool,
@@ -228,7 +217,7 @@ impl DeclaredVariables {
     }
 }
 
-/// The errors of the invalid ones among the expressions of an object.
+/// Checks the expressions of an object, and returns the errors.
 pub(crate) fn check_expressions(expressions: &[Expression]) -> Vec<FieldError> {
     let mut declared = None;
     let mut errors = Vec::new();
@@ -273,16 +262,6 @@ fn check_expression(expression: &Expression, declared: &mut Option<DeclaredVaria
     let costly =
         || is_costly.then(|| FieldError::forbidden(&expression.path, "too complex, exceeds cost limit"));
     wrong_type(expression, program.ty()).map(|why| expression.error(why)).or_else(costly)
-}
-
-/// The error of an expression that does not compile, in upstream's words.
-pub(crate) fn describe(why: CompileError) -> String {
-    match why {
-        CompileError::Issues(issues) => format!("compilation failed: {issues}"),
-        CompileError::Budget(why) => format!("compilation failed: {why}"),
-        CompileError::Constant(why) => format!("program instantiation failed: {why}"),
-        CompileError::Type { wanted, found } => format!("must evaluate to {wanted} but got {found}"),
-    }
 }
 
 fn wrong_type(expression: &Expression, found: &Type) -> Option<String> {

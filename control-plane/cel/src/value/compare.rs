@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use serde_json::Value as Json;
 
 use super::{Failure, List, Map, Meter, Outcome, Value, json};
-use crate::decl::ListKind;
+use crate::types::decl::ListKind;
 
 /// Whether two values are equal. Numbers of different types are compared by value; other values of different types are unequal.
 pub(crate) fn equal(a: &Value<'_>, b: &Value<'_>, meter: &Meter) -> Outcome<bool> {

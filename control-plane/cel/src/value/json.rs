@@ -5,13 +5,13 @@ use std::sync::Arc;
 use serde_json::{Map as Object, Number, Value as Json};
 
 use super::{Failure, List, Map, Outcome, Text, Value, time};
-use crate::decl::{Decl, ListKind, Scalar, Shape};
 use crate::names;
+use crate::types::decl::{Decl, ListKind, Scalar, Shape};
 
 /// The declaration of untyped JSON.
 static ANY: Decl = Decl {
     ty: crate::types::Type::Dyn,
-    max_elements: crate::decl::MAX_REQUEST_BYTES,
+    max_elements: crate::types::decl::MAX_REQUEST_BYTES,
     min_size: 1,
     nullable: true,
     shape: Shape::Any,

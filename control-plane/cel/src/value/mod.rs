@@ -3,6 +3,7 @@
 pub(crate) mod authz;
 mod compare;
 mod json;
+pub(crate) mod named;
 pub(crate) mod net;
 pub(crate) mod patch;
 pub(crate) mod pattern;
@@ -17,16 +18,16 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use serde_json::Value as Json;
+use skep_base::cidr::IpNet;
 use skep_object::Quantity;
 
 use crate::ast::Literal;
-use crate::call::named::Format;
-use crate::decl::{Decl, ListKind};
 use crate::types::Kube;
+use crate::types::decl::{Decl, ListKind};
+use crate::value::named::Format;
 
 use authz::Authorization;
 pub(crate) use compare::{contains, equal, find_keyed, order};
-use net::Cidr;
 use patch::PatchObject;
 use semver::Semver;
 use time::Moment;
@@ -136,7 +137,7 @@ pub enum Value<'v> {
     /// `net.IP`
     Ip(IpAddr),
     /// `net.CIDR`
-    Cidr(Cidr),
+    Cidr(IpNet),
     /// `kubernetes.NamedFormat`
     Format(&'static Format),
     /// `kubernetes.Semver`
@@ -250,7 +251,7 @@ impl<'v> Value<'v> {
             Value::Url(url) => url.text.len(),
             Value::Ip(IpAddr::V4(_)) => 4,
             Value::Ip(IpAddr::V6(_)) => 16,
-            Value::Cidr(cidr) => usize::from(cidr.bits.div_ceil(8)),
+            Value::Cidr(cidr) => usize::from(cidr.prefix_len().div_ceil(8)),
             _ => 1,
         };
         size as u64

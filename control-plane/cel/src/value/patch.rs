@@ -9,8 +9,8 @@ use serde_json::{Map as Object, Number, Value as Json};
 use skep_object::decode::MAX_LEVELS;
 
 use super::{Failure, List, Map, Outcome, Value, time};
-use crate::decl::MAX_REQUEST_BYTES;
 use crate::types::JSON_PATCH;
+use crate::types::decl::MAX_REQUEST_BYTES;
 
 /// An `Object{…}`, `Object.FIELD{…}` or `JSONPatch{…}`.
 #[derive(Clone, Debug)]

@@ -1,9 +1,11 @@
 //! Types of expressions.
 
+pub(crate) mod decl;
+
 use std::fmt;
 use std::sync::Arc;
 
-use crate::decl::Object;
+use crate::types::decl::Object;
 
 /// The type of an expression.
 #[derive(Clone, Debug)]

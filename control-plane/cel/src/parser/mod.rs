@@ -3,12 +3,15 @@
 //! The grammar is that of the CEL language definition with optional syntax and field names in backticks. Existing parser libraries
 //! overflow the stack for a few hundred nested or chained operators, which a client could send; here that is an error.
 
+mod lexer;
+mod macros;
+
 use skep_api::compiling;
 use std::sync::Arc;
 
 use crate::ast::{Call, Entry, Expr, Initializer, Issue, Issues, Kind, Literal, Source};
-use crate::lexer::{SpannedToken, Token, tokens};
-use crate::macros;
+use crate::parser::lexer::{SpannedToken, Token, tokens};
+
 use skep_object::names::CEL_RESERVED;
 
 /// Maximum number of code points, as in upstream's compiler.

@@ -13,19 +13,21 @@ use crate::types::Type;
 
 /// Maximum size of a request, which limits otherwise unbounded sizes.
 pub(crate) const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024;
-/// The memory of a declaration and its entries in that of its object.
+/// The variable of device selectors.
+pub(crate) const DEVICE_VARIABLE: &str = "device";
+/// Estimated memory of a declaration, including its entries in the object that contains it.
 const DECL_BYTES: usize = 256;
 
 /// Minimum JSON sizes of values by type, and maximum lengths of formatted strings.
 mod sizes {
-    pub(super) const DURATION_MAX: u64 = 32;
-    pub(super) const DATE_TIME_MAX: u64 = 32;
-    pub(super) const DURATION_MIN: u64 = 3;
-    pub(super) const DATE: u64 = 12;
-    pub(super) const DATE_TIME_MIN: u64 = 21;
-    pub(super) const STRING_MIN: u64 = 2;
-    pub(super) const BOOL_MIN: u64 = 4;
-    pub(super) const NUMBER_MIN: u64 = 1;
+    pub(crate) const DURATION_MAX: u64 = 32;
+    pub(crate) const DATE_TIME_MAX: u64 = 32;
+    pub(crate) const DURATION_MIN: u64 = 3;
+    pub(crate) const DATE: u64 = 12;
+    pub(crate) const DATE_TIME_MIN: u64 = 21;
+    pub(crate) const STRING_MIN: u64 = 2;
+    pub(crate) const BOOL_MIN: u64 = 4;
+    pub(crate) const NUMBER_MIN: u64 = 1;
 }
 
 /// An object type.
@@ -37,7 +39,7 @@ pub struct Object {
     pub fields: BTreeMap<Arc<str>, Field>,
     /// Escaped names by JSON name; `None` if a name cannot be escaped, so that expressions cannot use it.
     pub(crate) by_json: BTreeMap<Arc<str>, Property>,
-    /// Has further fields, unless `fields` replaces them.
+    /// The type with the remaining fields; `fields` takes precedence.
     base: Option<Arc<Object>>,
 }
 
@@ -50,8 +52,8 @@ impl Object {
         Object { name: name.to_owned(), fields: BTreeMap::new(), by_json: BTreeMap::new(), base: None }
     }
 
-    /// This type with another field, which no JSON property has. Both types share most fields: to add many takes hardly more time
-    /// for each than to add a few.
+    /// A copy of this type with another field, which has no JSON property. Both types share most fields, so the time to add a field hardly
+    /// grows with their number.
     pub(crate) fn extended(self: &Arc<Self>, name: Arc<str>, decl: Arc<Decl>) -> Self {
         let mut fields = BTreeMap::from([(name.clone(), Field { json: name, decl })]);
         let mut base = Some(self);
@@ -79,7 +81,7 @@ impl Object {
 /// A field of an object.
 #[derive(Clone, Debug)]
 pub struct Field {
-    /// Its JSON name.
+    /// The name in JSON.
     pub json: Arc<str>,
     /// Its declaration.
     pub decl: Arc<Decl>,
@@ -291,7 +293,7 @@ pub struct Env {
 pub struct Variable {
     /// Its name.
     pub name: Arc<str>,
-    /// Its type: that of its declaration, or an optional of it.
+    /// The declared type, or an optional of that type.
     pub ty: Type,
     /// Its declaration.
     pub decl: Arc<Decl>,
@@ -338,6 +340,17 @@ impl Env {
     pub fn variables(&self) -> &[Variable] {
         &self.variables
     }
+}
+
+/// The declaration of values with this type.
+pub(crate) fn declaration(object: Arc<Object>) -> Arc<Decl> {
+    Arc::new(Decl {
+        ty: Type::Object(object.clone()),
+        max_elements: MAX_REQUEST_BYTES,
+        min_size: 2,
+        nullable: false,
+        shape: Shape::Object(object),
+    })
 }
 
 #[cfg(test)]

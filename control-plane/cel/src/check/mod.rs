@@ -1,16 +1,18 @@
 //! The type checker.
 
+mod unify;
+mod validate;
+
 use skep_api::compiling;
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::ast::{Call, Expr, Fold, Id, Initializer, Issue, Kind, Literal, Source};
-use crate::decl::Env;
+use crate::check::unify::Unifier;
 use crate::functions::{self, Overload};
 use crate::parser::qualified;
+use crate::types::decl::Env;
 use crate::types::{JSON_PATCH, OBJECT, Type, named};
-use crate::unify::Unifier;
-use crate::validate;
 
 /// The checker's results for the nodes of a tree.
 #[derive(Clone, Debug, Default)]
