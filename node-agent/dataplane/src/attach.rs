@@ -66,7 +66,7 @@ pub(crate) fn interface(
     let is_here = |info: &sys::LinkInfo| {
         info.kind == bpf_link_type::BPF_LINK_TYPE_TCX as u32 && info.ifindex() == ifindex
     };
-    // Without another program that it refers to, the flag means the first place.
+    // Without a reference program, the flag selects the first position.
     let target = Target { at: ifindex, attach_type: direction.tcx() as u32, flags: BPF_F_BEFORE };
     adopt_or_create(pins, hook, link, target, is_here)
 }
@@ -112,7 +112,7 @@ fn adopt_or_create(
             }
             return Ok(Attached::Adopted);
         }
-        // The interface is gone, or the cgroup is another one.
+        // The interface is gone, or the link belongs to another cgroup.
         unpin(at)?;
         detach(&link);
     }
@@ -256,6 +256,29 @@ pub(crate) fn remove_filter(ifindex: u32, hook: &Hook, direction: Direction) -> 
     match net::interface_name(ifindex) {
         Some(name) => tc::qdisc_detach_program(&name, tc_type(direction), hook.program).is_ok(),
         None => false,
+    }
+}
+
+/// Removes a directory of pins, and detaches its links.
+pub(crate) fn remove_tree(dir: &Path, failures: &mut Vec<Error>) {
+    let entries = match std::fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(e) => return failures.push(file("cannot list", dir)(e)),
+    };
+    for entry in entries.flatten() {
+        let path = entry.path();
+        if entry.file_type().is_ok_and(|t| t.is_dir()) {
+            remove_tree(&path, failures);
+            continue;
+        }
+        let is_link = dir.file_name().is_some_and(|name| name == "links");
+        let removed = if is_link { remove_link(&path) } else { unpin(&path) };
+        if let Err(e) = removed {
+            failures.push(e);
+        }
+    }
+    if let Err(e) = std::fs::remove_dir(dir) {
+        failures.push(file("cannot remove", dir)(e));
     }
 }
 

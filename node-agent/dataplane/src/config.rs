@@ -112,7 +112,7 @@ pub struct Uplink {
     pub ifindex: u32,
     /// Whether its packets have an Ethernet header, or begin with the IP header.
     pub ethernet: bool,
-    /// The node's IPv4 address on it, for SNAT; without one, its IPv4 packets are left alone.
+    /// The node's IPv4 address on the uplink, for SNAT. Without an address, IPv4 packets on the uplink are not translated.
     pub v4: Option<Ipv4Addr>,
     /// The node's IPv6 address on it, likewise.
     pub v6: Option<Ipv6Addr>,
@@ -127,7 +127,7 @@ pub struct Uplinks {
     pub main: Option<u32>,
 }
 
-/// How replies of pods on other nodes reach external clients that connect through this node. Nodes may differ in it.
+/// How replies of pods on other nodes reach external clients that connect through this node. Nodes may use different modes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LbMode {
     /// Through this node: it forwards the connection with SNAT to its own address.

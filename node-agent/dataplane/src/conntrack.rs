@@ -73,7 +73,7 @@ impl ConntrackCleaner {
             let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), self.at, batch::SIZE)
                 .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
             cleanup.checked += found.len();
-            // It can fill up during a pass. The last batch may be too small for an estimate.
+            // The table can fill up during a pass. The last batch may be too small for an estimate.
             self.is_nearly_full |=
                 found.len() >= SAMPLE && is_nearly_full(estimate(found.len(), self.at, next, limit), limit);
             let removal = if self.is_nearly_full { Removal::NearlyFull } else { Removal::Expired };

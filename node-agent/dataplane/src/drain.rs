@@ -20,7 +20,7 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Ends the translation of new connections, on a node whose agent has ended.
+    /// Stops translating new connections on a node whose agent has exited.
     ///
     /// # Errors
     /// When a map cannot be read or written.
@@ -29,8 +29,9 @@ impl Drain {
         // An agent that still runs has the locks itself.
         let locks = pins.lock().unwrap_or_default();
         if pins.map("SERVICES").exists() {
-            // Netfilter does not know which ports the entries of ended connections use for SNAT. Where it chooses the same for
-            // a connection of its own, the programs would take the replies. So most entries go before it has such connections.
+            // Netfilter does not know which ports the entries of ended connections use for SNAT. If netfilter chose the same port for one
+            // of its own connections, the programs would intercept the replies. So most entries are removed before netfilter has such
+            // connections.
             remove_ended(&pins)?;
             Maps::open(&pins)?.remove_front_ends()?;
         }

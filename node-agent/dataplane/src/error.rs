@@ -46,7 +46,7 @@ pub enum Error {
     Layout {
         /// The directory.
         path: PathBuf,
-        /// Its layout.
+        /// The layout version of the pins.
         found: u32,
         /// The layout of this version.
         known: u32,
@@ -88,7 +88,7 @@ pub enum Error {
     Syscall {
         /// The command.
         call: &'static str,
-        /// What it was for.
+        /// The object of the call.
         what: String,
         /// Why it failed.
         source: io::Error,
@@ -96,7 +96,7 @@ pub enum Error {
     /// An interface does not exist in this network namespace, or has no address of the needed family.
     #[error("interface {name}: {reason}")]
     Interface {
-        /// Its name or index.
+        /// The name or index of the interface.
         name: String,
         /// What is missing.
         reason: String,

@@ -17,28 +17,29 @@ use skep_abi::{CtEntry, CtKey, CtKind, proto};
 /// Seconds without packets after which a connection that is being opened or closed is removed from a nearly full table.
 /// The clock counts whole seconds, so this is at least one.
 const HANDSHAKE: u32 = 2;
-/// The same for one that only one side has closed.
+/// The same timeout for a half-closed connection.
 const HALF_CLOSED: u32 = 120;
-/// Seconds without packets after which a connection has ended whose end nobody sees. As above, this is at least one.
+/// Seconds without packets after which a connection counts as closed if the programs cannot see its end. As above, at least one second
+/// passes.
 const SILENCE: u32 = 2;
 
 /// Which entries are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// Those that have expired.
+    /// Expired entries.
     Expired,
-    /// Also those of connections that are being opened or closed: the table is nearly full.
+    /// Also entries of connections that are being opened or closed: the table is nearly full.
     NearlyFull,
-    /// Also those of connections that have ended.
+    /// Also entries of closed connections.
     Ended,
 }
 
 /// What to do with an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Keep it.
+    /// Keep the entry.
     Keep,
-    /// Remove it.
+    /// Remove the entry.
     Remove,
     /// Remove it and the entry of the other direction.
     RemoveBoth,
@@ -92,8 +93,8 @@ fn gives_way(key: &CtKey, entry: &CtEntry, now: u32) -> bool {
     has_state.contains(&key.kind) && !is_open && now.saturating_sub(entry.last_seen) >= limit
 }
 
-/// Whether a connection has ended, by the entry with its state. Datagrams have no end, and with direct server return nobody
-/// sees whether the server has closed: such connections have ended when they are silent.
+/// Whether a connection has ended, by the entry with its state. Datagrams have no end, and with direct server return the programs do not
+/// see the server close: such connections count as ended when they are idle.
 const fn has_ended(protocol: u8, entry: &CtEntry, now: u32) -> bool {
     let sides = entry.state & state::CLOSED;
     let is_silent = now.saturating_sub(entry.last_seen) >= SILENCE;

@@ -23,9 +23,9 @@ use crate::attach;
 use crate::copy::{InUse, MapCopy};
 use crate::error::{Error, Result};
 use crate::layouts::{Convert, OLDEST, Origin, origin};
-use crate::load::{lru_sizes, remove_tree};
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, HOOKS, Hook, MAPS, Pins, file, open_pin, syscall, unpin};
+use crate::programs::lru_sizes;
 use crate::sys::{self, MapDef};
 
 /// A pass that writes fewer entries than this is the last one before links are moved.
@@ -245,7 +245,7 @@ impl Handover {
 /// Removes the pins of a layout.
 fn remove(pins: &Pins) -> Result<()> {
     let mut failures = Vec::new();
-    remove_tree(pins.root(), &mut failures);
+    attach::remove_tree(pins.root(), &mut failures);
     failures.into_iter().next().map_or(Ok(()), Err)
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn sync(pins: &Pins, cgroups: &BTreeSet<PathBuf>) -> Result<()> {
     let mut current = BTreeSet::new();
     let mut failure = None;
     for path in cgroups {
-        // The pod may have ended.
+        // The pod may have terminated.
         let Ok(cgroup) = fs::metadata(path) else { continue };
         for hook in HOOKS.iter().filter(|hook| matches!(hook.point, AttachPoint::PodCgroup(_))) {
             let link = pins.http_link(cgroup.ino(), hook);

@@ -17,9 +17,9 @@ pub(crate) type Convert = fn(&[u8], &[u8]) -> Option<(Vec<u8>, Vec<u8>)>;
 /// How a map changed from one layout to the next.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Change {
-    /// It starts empty, and the agent fills it.
+    /// The map starts empty, and the agent fills it.
     Empty,
-    /// Its entries are converted one by one. For a per-CPU map, each CPU's value is converted separately.
+    /// The entries are converted one by one. For a per-CPU map, each CPU's value is converted separately.
     Convert(Convert),
 }
 
@@ -42,11 +42,11 @@ const PER_LAYOUT: &[&str] = &["META"];
 /// How a map of this layout gets its entries.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
-    /// It is the same map as in the older layout.
+    /// The map of the older layout is reused.
     Shared,
     /// They are copied from the older layout, converted by each of these in order.
     Copied(Vec<Convert>),
-    /// It starts empty.
+    /// The map starts empty.
     Empty,
 }
 

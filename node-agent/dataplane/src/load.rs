@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::IpAddr;
-use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use aya::EbpfLoader;
@@ -15,11 +14,10 @@ use crate::attach::{self, Attached};
 use crate::config::{Config, Tunnel};
 use crate::error::{Error, Result};
 use crate::handover::OlderLayouts;
-use crate::map_sizes::lru_maps;
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
-use crate::{batch, edges, net, pods, programs, uplinks};
+use crate::{edges, kernel_config, local_endpoints, net, pod_hooks, programs, uplinks};
 
 /// Loads or adopts programs, maps and links of the node, and returns its maps.
 pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
@@ -55,7 +53,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         tunnel_addr6: found.tunnel_addr6,
         uplink_ifindex: found.uplink_ifindex,
         uplink_l2_len: found.uplink_l2_len,
-        ..net::kernel_config(config)
+        ..kernel_config::of(config)
     };
     let kept = flags::BYPASS_FORWARD | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
     desired.flags |= found.flags & kept;
@@ -91,13 +89,6 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
     Ok((maps, report))
 }
 
-/// Whether an earlier agent has attached the programs as clsact filters.
-pub(crate) fn has_filters(pins: &Pins) -> bool {
-    let mut found = false;
-    let read = |_: &u32, config: &skep_abi::Config| found = config.flags & flags::CLSACT != 0;
-    batch::for_each(pins, "CONFIG", read).is_ok() && found
-}
-
 /// Identifies an object in [`Meta::object`].
 pub(crate) fn digest(object: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
@@ -130,7 +121,7 @@ fn load(pins: &Pins, object: &[u8]) -> Result<()> {
         for name in MAPS {
             loader.map_pin_path(name, pins.map(name));
         }
-        for (name, size) in lru_sizes()? {
+        for (name, size) in programs::lru_sizes()? {
             loader.map_max_entries(name, size);
         }
         loader.load(object)?
@@ -158,16 +149,6 @@ fn load(pins: &Pins, object: &[u8]) -> Result<()> {
         replace_pin(&fd, &pins.program(hook.program))?;
     }
     remove_unknown_programs(pins)
-}
-
-/// The sizes that new LRU maps get on this machine, by their names.
-pub(crate) fn lru_sizes() -> Result<[(&'static str, u32); 5]> {
-    let online = aya::util::online_cpus().map_err(|(path, source)| Error::File {
-        action: "cannot read",
-        path: path.into(),
-        source,
-    })?;
-    Ok(lru_maps(online.len()))
 }
 
 /// Removes the pins of programs that this object does not have.
@@ -213,7 +194,7 @@ fn attach_or_detach(
 fn node_links(pins: &Pins, config: &Config, tunnel: u32, report: &mut OpenReport) -> Result<()> {
     for hook in HOOKS {
         let attached = match hook.point {
-            // The kernel has refused it.
+            // The kernel has refused this optional program.
             AttachPoint::Cgroup(_) if hook.is_optional() && !pins.program(hook.program).exists() => None,
             AttachPoint::Cgroup(_) => {
                 Some(attach::cgroup(pins, hook, &pins.node_link(hook), &config.cgroup_root)?)
@@ -235,9 +216,9 @@ fn pod_links(pins: &Pins, config: &Config, maps: &mut Maps) -> Result<()> {
         if net::interface_name(ifindex).is_none() {
             continue;
         }
-        // First, since older agents do not write it, and these programs need it for open connections.
-        pods::set_namespace(maps, ifindex, &record)?;
-        if let Err(error) = attach_pod_hooks(pins, config, ifindex, false) {
+        // Before the links are updated: older agents do not write the namespace, and the new programs need it for open connections.
+        local_endpoints::set_namespace(maps, ifindex, &record)?;
+        if let Err(error) = pod_hooks::attach(pins, config, ifindex, false) {
             // The interface may have been removed in the meantime.
             if net::interface_name(ifindex).is_some() {
                 return Err(error);
@@ -245,22 +226,6 @@ fn pod_links(pins: &Pins, config: &Config, maps: &mut Maps) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Attaches both programs to a pod's interface; without `create`, only updates existing links. Returns false if one of
-/// them was not attached before.
-pub(crate) fn attach_pod_hooks(pins: &Pins, config: &Config, ifindex: u32, create: bool) -> Result<bool> {
-    let mut all_adopted = true;
-    for hook in HOOKS {
-        let AttachPoint::Pod(direction) = hook.point else { continue };
-        let link = pins.pod_link(ifindex, direction);
-        if !create && attach::has_tcx(config.tc) && !attach::is_on(&link, ifindex)? {
-            continue;
-        }
-        let attached = attach::interface(pins, hook, &link, ifindex, direction, config.tc)?;
-        all_adopted &= attached == Attached::Adopted;
-    }
-    Ok(all_adopted)
 }
 
 /// See [`crate::Dataplane::sync_tunnel`].
@@ -285,35 +250,6 @@ pub(crate) fn sync_tunnel(pins: &Pins, config: &Config, maps: &mut Maps, tunnel:
     Ok(())
 }
 
-/// Sets or clears one of [`flags`].
-pub(crate) fn set_flag(maps: &mut Maps, flag: u32, is_set: bool) -> Result<()> {
-    let found = maps.config()?;
-    let others = found.flags & !flag;
-    let flags = others | if is_set { flag } else { 0 };
-    if found.flags == flags { Ok(()) } else { maps.set_config(skep_abi::Config { flags, ..found }) }
-}
-
-/// Detaches both programs from a pod's interface; false if none was attached.
-pub(crate) fn detach_pod_hooks(pins: &Pins, ifindex: u32) -> Result<bool> {
-    let mut any = false;
-    for hook in HOOKS {
-        let AttachPoint::Pod(direction) = hook.point else { continue };
-        let had_link = attach::remove_link(&pins.pod_link(ifindex, direction))?;
-        any |= had_link || attach::remove_filter(ifindex, hook, direction);
-    }
-    Ok(any)
-}
-
-/// Whether both programs are attached to a pod's interface. With clsact filters (not `by_links`), only checks that the
-/// interface exists.
-pub(crate) fn pod_is_attached(pins: &Pins, ifindex: u32, by_links: bool) -> Result<bool> {
-    if !by_links {
-        return Ok(net::interface_name(ifindex).is_some());
-    }
-    Ok(attach::is_on(&pins.pod_link(ifindex, Direction::Ingress), ifindex)?
-        && attach::is_on(&pins.pod_link(ifindex, Direction::Egress), ifindex)?)
-}
-
 /// Removes the clsact filters of a node's interfaces; links are removed with their pins.
 pub(crate) fn remove_filters(pins: &Pins) {
     let Ok(maps) = Maps::open(pins) else { return };
@@ -330,28 +266,5 @@ pub(crate) fn remove_filters(pins: &Pins) {
         if let AttachPoint::Tunnel(direction) = hook.point {
             attach::remove_filter(tunnel.ifindex, hook, direction);
         }
-    }
-}
-
-/// Removes a directory of pins, and detaches its links.
-pub(crate) fn remove_tree(dir: &Path, failures: &mut Vec<Error>) {
-    let entries = match fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(e) => return failures.push(file("cannot list", dir)(e)),
-    };
-    for entry in entries.flatten() {
-        let path = entry.path();
-        if entry.file_type().is_ok_and(|t| t.is_dir()) {
-            remove_tree(&path, failures);
-            continue;
-        }
-        let is_link = dir.file_name().is_some_and(|name| name == "links");
-        let removed = if is_link { attach::remove_link(&path) } else { unpin(&path) };
-        if let Err(e) = removed {
-            failures.push(e);
-        }
-    }
-    if let Err(e) = fs::remove_dir(dir) {
-        failures.push(file("cannot remove", dir)(e));
     }
 }

@@ -1,4 +1,4 @@
-//! Sizes of LRU maps, which depend on the number of processors. Does no I/O.
+//! Sizes of LRU maps, which depend on the number of CPUs. Does no I/O.
 
 use skep_abi::limits;
 
@@ -11,10 +11,10 @@ const LRU_MAPS: [(&str, u32); 5] = [
     ("POLICY_FLOWS", limits::POLICY_FLOWS),
 ];
 
-/// Number of free entries that the kernel keeps for each processor. It evicts used ones for them.
+/// Number of free entries that the kernel keeps for each CPU. The kernel evicts used entries to keep them free.
 const FREE: u32 = 128;
 
-/// The LRU maps with their sizes for this number of processors: at most a quarter of a map is kept free. On small
+/// The LRU maps with their sizes for this number of CPUs: at most a quarter of a map is kept free. On small
 /// machines these are the sizes in [`limits`]. Programs and agents work with any size, so it does not belong to the
 /// layout: maps that are pinned already stay as they are.
 pub(crate) fn lru_maps(processors: usize) -> [(&'static str, u32); 5] {

@@ -17,7 +17,7 @@ fn of_node(cgroup: &Path) -> Result<Vec<File>> {
     let mut seen = HashSet::new();
     let mut found = Vec::new();
     let mut take = |path: &Path| {
-        // The process may have ended since it was listed.
+        // The process may have exited since it was listed.
         if let Ok(namespace) = File::open(path)
             && let Ok(data) = namespace.metadata()
             && seen.insert(data.ino())
@@ -39,7 +39,7 @@ fn of_node(cgroup: &Path) -> Result<Vec<File>> {
     Ok(found)
 }
 
-/// The cookie of the network namespace in this file. Blocks for a thread that enters it.
+/// The cookie of the network namespace in this file. Blocks while a helper thread enters the namespace.
 pub(crate) fn cookie(at: &Path) -> Result<u64> {
     let namespace = File::open(at).map_err(file("cannot open the network namespace", at))?;
     let read = move || -> io::Result<u64> {
@@ -59,7 +59,8 @@ pub(crate) fn in_each(cgroup: &Path, mut work: impl FnMut() -> Result<()> + Send
     in_all(namespaces, cgroup, |()| work())
 }
 
-/// The same for the namespaces in these files, without those that are gone. The function gets what is beside the file.
+/// Does the same for each of these namespace files, and skips namespaces that are gone. The function gets the value that is paired with the
+/// file.
 pub(crate) fn in_files<T: Send>(
     files: impl IntoIterator<Item = (PathBuf, T)>,
     work: impl FnMut(T) -> Result<()> + Send,

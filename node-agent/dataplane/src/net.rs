@@ -1,54 +1,15 @@
-//! Reads the node's addresses and the configuration for the programs.
+//! Reads the node's interfaces and addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::net::IpAddr;
 
 use nix::errno::Errno;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::{Interface, if_nameindex, if_nametoindex};
-use skep_abi::config::flags;
-use skep_abi::snat::{has_more_ports, port_range};
-use skep_abi::{Addr, NodeAddr, Tunnel, proto};
+use skep_abi::{Addr, NodeAddr, Tunnel};
 
-use crate::attach::has_tcx;
-use crate::config::{Config, LbMode};
 use crate::error::{Error, Result};
-use crate::sock_diag::SockDiag;
 use crate::sys;
-
-/// The kernel's range of ephemeral ports in the reader's network namespace.
-const PORT_RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
-/// The kernel's default range, used if the file cannot be read.
-const DEFAULT_RANGE: (u16, u16) = (32_768, 60_999);
-
-/// The configuration of the programs on this node.
-pub(crate) fn kernel_config(config: &Config) -> skep_abi::Config {
-    let clsact = if has_tcx(config.tc) { 0 } else { flags::CLSACT };
-    let direct_return = if config.lb == LbMode::Dsr { flags::DIRECT_RETURN } else { 0 };
-    let mut out = skep_abi::Config {
-        cluster_cidr: config.cluster_cidr.into(),
-        service_cidr: config.service_cidr.into(),
-        cluster_cidr6: config.cluster_cidr6.map(Into::into).unwrap_or_default(),
-        service_cidr6: config.service_cidr6.map(Into::into).unwrap_or_default(),
-        flags: flags::REDIRECT_PEER | flags::PER_PACKET_SERVICES | clsact | direct_return,
-        // Not available before Linux 5.14; then NodePorts are not served on loopback addresses.
-        netns_cookie: sys::netns_cookie().unwrap_or(0),
-        ..skep_abi::Config::default()
-    };
-    let uplink = config.uplinks.all.first();
-    if let Some(ip) = config.node_addr.or_else(|| uplink?.v4) {
-        out.node_addr = u32::from_ne_bytes(ip.octets());
-    }
-    out.node_addr6 = config.node_addr6.or_else(|| uplink?.v6).map(Addr::from).unwrap_or_default();
-    let text = fs::read_to_string(PORT_RANGE).unwrap_or_default();
-    let (low, high) = parse_range(&text).unwrap_or(DEFAULT_RANGE);
-    (out.snat_port_min, out.snat_port_max) = port_range(low, high);
-    out.flags |= if has_more_ports(low) { flags::MORE_SNAT_PORTS } else { 0 };
-    let can_abort = SockDiag::open().and_then(|diag| diag.can_abort(proto::UDP)).unwrap_or(false);
-    out.flags |= if can_abort { 0 } else { flags::UDP_BY_PACKET };
-    out
-}
 
 /// The addresses of this node that other machines can reach: those of its interfaces, except loopback and link-local
 /// ones, such as the gateway address of pods.
@@ -86,15 +47,6 @@ fn is_reachable(ip: IpAddr) -> bool {
     !ip.is_loopback() && !ip.is_unspecified() && !link_local
 }
 
-/// Two numbers separated by white space.
-fn parse_range(text: &str) -> Option<(u16, u16)> {
-    let mut words = text.split_whitespace().map(str::parse);
-    match (words.next()?, words.next()?) {
-        (Ok(low), Ok(high)) if low <= high => Some((low, high)),
-        _ => None,
-    }
-}
-
 /// The name of an interface of this network namespace.
 pub(crate) fn interface_name(ifindex: u32) -> Option<String> {
     let name = nix::net::if_::if_indextoname(ifindex).ok()?.into_string().ok()?;
@@ -126,12 +78,5 @@ mod tests {
         for ip in ["127.0.0.1", "169.254.1.1", "fe80::1", "::1", "0.0.0.0"] {
             assert!(!is_reachable(ip.parse().unwrap()), "{ip}");
         }
-    }
-
-    #[test]
-    fn port_range_is_parsed() {
-        assert_eq!(parse_range("32768\t60999\n"), Some((32_768, 60_999)));
-        assert_eq!(parse_range("5\n"), None);
-        assert_eq!(parse_range("9 3"), None);
     }
 }

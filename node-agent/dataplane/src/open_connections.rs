@@ -16,7 +16,7 @@ use crate::maps::{Maps, Raw, map_error, open, optional};
 use crate::missing_sockets::{MissingSockets, NODE, Namespace};
 use crate::pins::{Pins, syscall};
 use crate::sock_diag::{SockDiag, TcpSocket};
-use crate::{batch, namespaces, pods};
+use crate::{batch, local_endpoints, namespaces};
 
 /// Maximum number of namespaces that are listed in a reading, except in the first one.
 const MAX_LISTED: usize = 4;
@@ -65,7 +65,7 @@ pub(crate) fn own_addresses(maps: &Maps) -> Result<HashMap<Addr, Namespace>> {
     let mut own: HashMap<Addr, Namespace> =
         maps.node_addrs()?.into_keys().map(|address| (address, NODE)).collect();
     for (ifindex, record) in maps.pods()? {
-        own.extend(pods::addresses(&record).map(|address| (address, ifindex)));
+        own.extend(local_endpoints::addresses(&record).map(|address| (address, ifindex)));
     }
     Ok(own)
 }
@@ -159,8 +159,8 @@ impl CountedSockets {
             cookies.extend(&self.uncounted);
         }
         found.retain(|(_, socket)| cookies.insert(socket.cookie()));
-        // Where there are more than are missing, the others began after the table was read. Cookies are almost sequential; after a
-        // wrong choice, the next reading finds the other one.
+        // If there are more candidates than missing sockets, the surplus was opened after the table was read. Cookies are almost
+        // sequential; after a wrong choice, the next reading finds the other one.
         found.sort_by_key(|(_, socket)| socket.cookie());
         let mut services = HashMap::new();
         batch::for_each::<u32, Stream>(pins, "STREAMS", |_, stream| {

@@ -4,15 +4,16 @@ use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use skep_abi::config::flags;
-use skep_abi::pod::{DIR_RX, NAME_LEN, NAMESPACE_LEN, UID_LEN, endpoint_flags};
+use skep_abi::pod::{DIR_RX, NAME_LEN, NAMESPACE_LEN, UID_LEN};
 use skep_abi::{Addr, DropReason, LocalEndpoint, PodRecord};
 
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::maps::Maps;
-use crate::pins::{Pins, syscall};
+use crate::local_endpoints::{addresses, namespace};
+use crate::maps::{Maps, ScopeMaps};
+use crate::pins::Pins;
 use crate::report::{AttachedPod, Counters, Drops, PodAttachment, PodTraffic};
-use crate::{load, net, peer_namespace, policies, socket_scope};
+use crate::{net, pod_hooks, policies};
 
 /// See [`crate::Dataplane::attach_pod`].
 pub(crate) fn attach(pins: &Pins, config: &Config, maps: &mut Maps, pod: &PodAttachment) -> Result<bool> {
@@ -40,7 +41,7 @@ pub(crate) fn attach(pins: &Pins, config: &Config, maps: &mut Maps, pod: &PodAtt
         maps.set_pod(pod.ifindex, desired)?;
     }
     let done = policies::begin(pins, maps, pod.ifindex, !same_pod).and_then(|flags| {
-        let existed = load::attach_pod_hooks(pins, config, pod.ifindex, true)?;
+        let existed = pod_hooks::attach(pins, config, pod.ifindex, true)?;
         let namespace = namespace(pod.ifindex)?;
         // Last, since packets are redirected to the interface as soon as these entries exist.
         for addr in addresses(&desired) {
@@ -68,76 +69,10 @@ pub(crate) fn detach(pins: &Pins, maps: &mut Maps, ifindex: u32) -> Result<bool>
     match maps.pod(ifindex)? {
         Some(record) => forget(pins, maps, ifindex, &record).map(|()| true),
         None => {
-            let had_hooks = load::detach_pod_hooks(pins, ifindex)?;
+            let had_hooks = pod_hooks::detach(pins, ifindex)?;
             Ok(maps.stop_counting(ifindex)? || had_hooks)
         }
     }
-}
-
-/// See [`crate::Dataplane::set_rate_limited`].
-pub(crate) fn set_rate_limited(maps: &mut Maps, ifindex: u32, limited: bool) -> Result<()> {
-    let Some(record) = maps.pod(ifindex)? else { return Ok(()) };
-    set_flag(maps, ifindex, &record, endpoint_flags::RATE_LIMITED, limited).map(drop)
-}
-
-/// See [`crate::Dataplane::set_pod_mac`].
-pub(crate) fn set_mac(maps: &mut Maps, ifindex: u32, mac: [u8; 6]) -> Result<()> {
-    let Some(record) = maps.pod(ifindex)? else { return Ok(()) };
-    let [a, b, c, d, e, f] = mac;
-    let mac = [[a, b], [c, d], [e, f]].map(u16::from_ne_bytes);
-    update(maps, ifindex, &record, |endpoint| LocalEndpoint { mac, ..endpoint }).map(drop)
-}
-
-/// [`LocalEndpoint::namespace`] for the pod of an interface.
-fn namespace(ifindex: u32) -> Result<u16> {
-    let id = peer_namespace::id(ifindex).map_err(syscall("RTM_GETLINK", format!("interface {ifindex}")))?;
-    Ok(id.and_then(|id| u16::try_from(id + 1).ok()).unwrap_or(0))
-}
-
-/// Writes [`LocalEndpoint::namespace`] for the addresses of a pod.
-pub(crate) fn set_namespace(maps: &mut Maps, ifindex: u32, record: &PodRecord) -> Result<()> {
-    let namespace = namespace(ifindex)?;
-    update(maps, ifindex, record, |endpoint| LocalEndpoint { namespace, ..endpoint }).map(drop)
-}
-
-/// Sets or clears one of [`endpoint_flags`] for the addresses of a pod; returns whether that changed any.
-pub(crate) fn set_flag(
-    maps: &mut Maps,
-    ifindex: u32,
-    record: &PodRecord,
-    flag: u32,
-    is_set: bool,
-) -> Result<bool> {
-    update(maps, ifindex, record, |endpoint| {
-        let others = endpoint.flags & !flag;
-        LocalEndpoint { flags: others | if is_set { flag } else { 0 }, ..endpoint }
-    })
-}
-
-/// Changes the entries of a pod's addresses; returns whether that changed any.
-fn update(
-    maps: &mut Maps,
-    ifindex: u32,
-    record: &PodRecord,
-    change: impl Fn(LocalEndpoint) -> LocalEndpoint,
-) -> Result<bool> {
-    let mut has_changed = false;
-    for addr in addresses(record) {
-        let Some(known) = maps.endpoint(addr)?.filter(|e| e.ifindex == ifindex) else { continue };
-        let desired = change(known);
-        if desired == known {
-            continue;
-        }
-        maps.set_endpoint(addr, desired)?;
-        // If the pod has sent packets, a program may have set this bit in the replaced entry in the meantime. Setting
-        // it needlessly only costs lookups.
-        let tracked = LocalEndpoint { flags: desired.flags | endpoint_flags::TRACKED, ..desired };
-        if desired != tracked && maps.traffic(ifindex)?.is_some_and(|traffic| traffic.tx_packets != 0) {
-            maps.set_endpoint(addr, tracked)?;
-        }
-        has_changed = true;
-    }
-    Ok(has_changed)
 }
 
 /// See [`crate::Dataplane::detach_gone`].
@@ -163,9 +98,9 @@ fn forget(pins: &Pins, maps: &mut Maps, ifindex: u32, record: &PodRecord) -> Res
             maps.remove_endpoint(addr)?;
         }
     }
-    load::detach_pod_hooks(pins, ifindex)?;
+    pod_hooks::detach(pins, ifindex)?;
     maps.stop_counting(ifindex)?;
-    socket_scope::remove_namespace(pins, maps, ifindex, record.netns_cookie)?;
+    remove_namespace(pins, maps, ifindex, record.netns_cookie)?;
     policies::forget(pins, ifindex)?;
     maps.remove_pod(ifindex)?;
     Ok(())
@@ -176,7 +111,7 @@ pub(crate) fn list(pins: &Pins, maps: &Maps) -> Result<Vec<AttachedPod>> {
     let by_links = maps.config()?.flags & flags::CLSACT == 0;
     let mut out = Vec::new();
     for (ifindex, record) in maps.pods()? {
-        let attached = load::pod_is_attached(pins, ifindex, by_links)?;
+        let attached = pod_hooks::are_attached(pins, ifindex, by_links)?;
         out.push(AttachedPod { pod: attachment(ifindex, &record), attached });
     }
     Ok(out)
@@ -209,11 +144,6 @@ pub(crate) fn counters(maps: &Maps) -> Result<Counters> {
 
 fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs())
-}
-
-/// The addresses of a pod.
-pub(crate) fn addresses(record: &PodRecord) -> impl Iterator<Item = Addr> {
-    record.addrs.into_iter().filter(|a| *a != Addr::default())
 }
 
 fn record(pod: &PodAttachment) -> Result<PodRecord> {
@@ -256,6 +186,21 @@ fn attachment(ifindex: u32, record: &PodRecord) -> PodAttachment {
         uid: text(&record.uid),
         namespace: text(&record.namespace),
         name: text(&record.name),
+    }
+}
+
+/// Removes a namespace from the socket scope, or assigns it to another attached interface in the same namespace. The cookie 0 means no
+/// namespace.
+pub(crate) fn remove_namespace(pins: &Pins, maps: &Maps, ifindex: u32, cookie: u64) -> Result<()> {
+    if cookie == 0 {
+        return Ok(());
+    }
+    let pods = maps.pods()?;
+    let other = pods.iter().find(|(other, record)| *other != ifindex && record.netns_cookie == cookie);
+    let mut scope_maps = ScopeMaps::open(pins)?;
+    match other {
+        Some((other, _)) => scope_maps.set_namespace(cookie, *other),
+        None => scope_maps.remove_namespace(cookie),
     }
 }
 

@@ -13,7 +13,7 @@ use crate::policy_maps::PolicyMaps;
 use crate::policy_plan::{Sizes, Write, fit, plan, rule_sets};
 use crate::policy_tables::{CLOSED, PolicyTables};
 use crate::report::PolicyReport;
-use crate::{load, pods};
+use crate::{kernel_config, local_endpoints};
 
 /// The maps, and a copy of their entries. Only this process writes them.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Policies {
     ) -> Result<PolicyReport> {
         if !active {
             // First, so that the order of all other writes does not matter.
-            load::set_flag(node, flags::POLICIES, false)?;
+            kernel_config::set_flag(node, flags::POLICIES, false)?;
         }
         let (tables, too_large) = fit(tables, Sizes::LIMITS);
         // Attaching and detaching pods changes these entries, too.
@@ -62,7 +62,7 @@ impl Policies {
         self.write(&plan.first)?;
         for (ifindex, record) in &attached {
             let isolated = sets.get(ifindex).is_some_and(PodPolicies::is_isolated);
-            if pods::set_flag(node, *ifindex, record, endpoint_flags::ISOLATED, isolated)? {
+            if local_endpoints::set_flag(node, *ifindex, record, endpoint_flags::ISOLATED, isolated)? {
                 self.has_changed = true;
                 writes += 1;
             }
@@ -73,7 +73,7 @@ impl Policies {
             self.has_changed = false;
         }
         if active {
-            load::set_flag(node, flags::POLICIES, true)?;
+            kernel_config::set_flag(node, flags::POLICIES, true)?;
         }
         let isolated = sets.values().filter(|policies| policies.is_isolated()).count();
         let report = PolicyReport { isolated, verdicts: self.tables.verdicts.len(), writes };

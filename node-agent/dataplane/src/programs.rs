@@ -8,6 +8,7 @@ use aya::programs::{CgroupSkb, CgroupSockAddr, Program, ProgramError, SchedClass
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
+use crate::map_sizes::lru_maps;
 use crate::pins::{AttachPoint, Hook};
 
 /// Threads that load programs. The verifier needs several MiB for each.
@@ -101,4 +102,14 @@ fn load(program: &mut Program, hook: &Hook) -> Result<OwnedFd> {
         _ => return Err(refused(hook, "it has another type in the object")),
     };
     fd.map_err(|e| refused(hook, e.to_string()))
+}
+
+/// The sizes that new LRU maps get on this machine, by their names.
+pub(crate) fn lru_sizes() -> Result<[(&'static str, u32); 5]> {
+    let online = aya::util::online_cpus().map_err(|(path, source)| Error::File {
+        action: "cannot read",
+        path: path.into(),
+        source,
+    })?;
+    Ok(lru_maps(online.len()))
 }

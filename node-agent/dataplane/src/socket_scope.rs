@@ -1,5 +1,5 @@
-//! The socket scope: for which sockets the hooks translate addresses of Services: those in the node's network namespace and those of its
-//! pods. Other sockets on the machine, such as those of another cluster in containers, are left alone.
+//! The socket scope. The hooks translate addresses of Services for sockets in the node's network namespace and for sockets of its pods.
+//! Other sockets on the machine, such as those of another cluster in containers, are left alone.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,12 +17,12 @@ use crate::{namespaces, pods};
 /// The sockets outside the node's own network namespace for which addresses of Services are translated.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SocketScope {
-    /// All in the node's cgroup.
+    /// All sockets in the node's cgroup.
     #[default]
     All,
-    /// Those in the network namespaces of attached pods ([`crate::Dataplane::add_namespace`]).
+    /// Sockets in the network namespaces of attached pods ([`crate::Dataplane::add_namespace`]).
     AttachedPods,
-    /// Also those of processes in this cgroup or below it: the pods of a kubelet, whose network another CNI plugin may have made.
+    /// Also sockets of processes in this cgroup or below it: the pods of a kubelet, whose network another CNI plugin may have made.
     Cgroup(PathBuf),
 }
 
@@ -39,24 +39,10 @@ pub(crate) fn add_namespace(pins: &Pins, maps: &mut Maps, ifindex: u32, netns: &
     let netns_cookie = namespaces::cookie(netns)?;
     ScopeMaps::open(pins)?.add_namespace(netns_cookie, ifindex)?;
     if record.netns_cookie != netns_cookie {
-        remove_namespace(pins, maps, ifindex, record.netns_cookie)?;
+        pods::remove_namespace(pins, maps, ifindex, record.netns_cookie)?;
         maps.set_pod(ifindex, PodRecord { netns_cookie, ..record })?;
     }
     Ok(())
-}
-
-/// Removes a namespace, or leaves it to another attached interface that has the same. Zero stands for none.
-pub(crate) fn remove_namespace(pins: &Pins, maps: &Maps, ifindex: u32, cookie: u64) -> Result<()> {
-    if cookie == 0 {
-        return Ok(());
-    }
-    let pods = maps.pods()?;
-    let other = pods.iter().find(|(other, record)| *other != ifindex && record.netns_cookie == cookie);
-    let mut scope_maps = ScopeMaps::open(pins)?;
-    match other {
-        Some((other, _)) => scope_maps.set_namespace(cookie, *other),
-        None => scope_maps.remove_namespace(cookie),
-    }
 }
 
 /// See [`crate::Dataplane::translate_by_packet`].

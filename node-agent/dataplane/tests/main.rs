@@ -14,7 +14,6 @@ mod gateway;
 mod handover;
 mod ipv6;
 mod isolation;
-#[path = "model/main.rs"]
 mod model;
 mod namespaces;
 mod order;

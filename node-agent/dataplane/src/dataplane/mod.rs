@@ -33,7 +33,7 @@ use crate::services::Services;
 use crate::socket_scope::{self, SocketScope};
 use crate::stale_sockets::StaleSockets;
 use crate::tables::Write;
-use crate::{load, net, pods, status, uplinks};
+use crate::{attach, kernel_config, load, local_endpoints, net, pods, status, uplinks};
 
 /// The eBPF dataplane of one node. Dropping it detaches nothing: traffic continues.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ struct Inner {
     new_addresses: NewAddresses,
     local_backends: LocalBackends,
     policies: Policies,
-    /// Those that [`Dataplane::add_namespace`] was called with.
+    /// The network namespaces that were passed to [`Dataplane::add_namespace`].
     namespaces: PodNamespaces,
 }
 
@@ -73,7 +73,7 @@ impl Dataplane {
     pub fn open(mut config: Config) -> Result<Self> {
         let pins = Pins::of(&config.bpffs, &config.cluster, &config.node)?;
         let locks = pins.prepare(&config.bpffs)?;
-        if load::has_filters(&pins) {
+        if kernel_config::has_filters(&pins) {
             // Beside new links, they would go on with the old programs.
             config.tc = TcMode::Clsact;
         }
@@ -194,7 +194,7 @@ impl Dataplane {
     /// # Errors
     /// When a map cannot be changed.
     pub fn bypass_forward(&self, bypass: bool) -> Result<()> {
-        load::set_flag(&mut self.inner.lock().maps, flags::BYPASS_FORWARD, bypass)
+        kernel_config::set_flag(&mut self.inner.lock().maps, flags::BYPASS_FORWARD, bypass)
     }
 
     /// Attaches the programs to the VXLAN interface, or detaches them if there is none. The setting is kept over
@@ -217,7 +217,7 @@ impl Dataplane {
         if found.tunnel_port() != port {
             maps.set_config(found.with_tunnel_port(port))?;
         }
-        load::set_flag(maps, flags::TUNNEL_FOR_NODES, senders == TunnelSenders::Nodes)
+        kernel_config::set_flag(maps, flags::TUNNEL_FOR_NODES, senders == TunnelSenders::Nodes)
     }
 
     /// Whether there is a VXLAN interface to nodes on other networks.
@@ -265,7 +265,7 @@ impl Dataplane {
     /// # Errors
     /// When a map cannot be changed.
     pub fn set_rate_limited(&self, ifindex: u32, limited: bool) -> Result<()> {
-        pods::set_rate_limited(&mut self.inner.lock().maps, ifindex, limited)
+        local_endpoints::set_rate_limited(&mut self.inner.lock().maps, ifindex, limited)
     }
 
     /// Sets the MAC address of the pod's side of an attached interface. Packets from pods of this node bypass the host's
@@ -274,7 +274,7 @@ impl Dataplane {
     /// # Errors
     /// When a map cannot be changed.
     pub fn set_pod_mac(&self, ifindex: u32, mac: [u8; 6]) -> Result<()> {
-        pods::set_mac(&mut self.inner.lock().maps, ifindex, mac)
+        local_endpoints::set_mac(&mut self.inner.lock().maps, ifindex, mac)
     }
 
     /// Adds the network namespace of an attached pod to those for which the socket hooks translate addresses of
@@ -421,7 +421,7 @@ pub fn remove_all(bpffs: &Path, cluster: &str, node: &str) -> Result<bool> {
     }
     load::remove_filters(&Pins::of(bpffs, cluster, node)?);
     let mut failures = Vec::new();
-    load::remove_tree(&dir, &mut failures);
+    attach::remove_tree(&dir, &mut failures);
     // The parent directories are shared by all nodes, and removed with the last one.
     for above in dir.ancestors().skip(1).take(2) {
         let _ = std::fs::remove_dir(above);

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::events::Events;
 use crate::http::{self, HttpMessages};
 use crate::open_connections::{self, OpenConnection};
-use crate::{edges, load};
+use crate::{edges, kernel_config};
 
 impl Dataplane {
     /// The connections of this node's pods and processes, and those of clients outside the cluster to them, summed by
@@ -80,7 +80,7 @@ impl Dataplane {
     /// # Errors
     /// When a map cannot be changed.
     pub fn watch_events(&self, watched: bool) -> Result<()> {
-        load::set_flag(&mut self.inner.lock().maps, flags::WATCHED, watched)
+        kernel_config::set_flag(&mut self.inner.lock().maps, flags::WATCHED, watched)
     }
 
     /// Reads what the programs report from now on, while [`Dataplane::watch_events`] is on.

@@ -50,7 +50,7 @@ pub struct Flow {
 /// A port that a machine of a cluster serves.
 #[derive(Clone, Copy, Debug)]
 pub struct Port {
-    /// What it is for, such as `DNS of pods`.
+    /// The purpose of the connection, such as `DNS of pods`.
     pub name: &'static str,
     /// `tcp` or `udp`.
     pub protocol: &'static str,
@@ -233,9 +233,9 @@ impl fmt::Display for RuleLocation<'_> {
 #[derive(Clone, Copy, Debug, Default)]
 struct Outcomes<'a> {
     accepted: bool,
-    /// The last rule that may drop it.
+    /// The last rule that may drop the packet.
     dropped: Option<RuleLocation<'a>>,
-    /// It may leave the chain without a verdict.
+    /// The packet may leave the chain without a verdict.
     returned: bool,
     /// The first rule of which it is unknown whether it applies.
     unknown: Option<RuleLocation<'a>>,
@@ -333,7 +333,7 @@ impl Rules {
         Some(format!("{} is blocked by the host's firewall ({rule}): {}", flow.name, self.remedy(rule, flow)))
     }
 
-    /// One sentence about those of the connections that a rule may drop, depending on something unknown; `None` if there are none.
+    /// One sentence about the connections that a rule with an unknown condition may drop; `None` if there are none.
     #[must_use]
     pub fn explain_doubt(&self, flows: &[Flow]) -> Option<String> {
         let doubt = |flow| self.outcomes(flow).find_map(|outcomes| outcomes.dropped.and(outcomes.unknown));

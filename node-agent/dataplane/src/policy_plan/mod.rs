@@ -71,7 +71,7 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// Those of the maps in the kernel. Older kernels refuse to replace an entry of a full longest-prefix table, so one
+    /// The sizes of the maps in the kernel. Older kernels refuse to replace an entry of a full longest-prefix table, so one
     /// entry stays free.
     pub(crate) const LIMITS: Self = Self {
         classes: limits::PEER_CLASSES as usize,
@@ -215,8 +215,8 @@ fn part(tables: &PolicyTables, sizes: Sizes) -> PolicyTables {
     part.blocks = blocks.into_iter().take(sizes.blocks).collect();
     lost.remove(&ANY_CLASS);
 
-    // Without a verdict that allows something, less is allowed. Without one that denies something, it may be allowed by
-    // another one, so such rule sets are closed.
+    // Omitting a verdict that allows traffic is safe. If a verdict that denies traffic is omitted, another verdict may allow that traffic,
+    // so such rule sets are closed.
     let (allowing, denying): (Vec<_>, Vec<_>) =
         tables.verdicts.iter().partition(|(_, verdict)| **verdict == verdict::ALLOW);
     let mut incomplete = BTreeSet::new();

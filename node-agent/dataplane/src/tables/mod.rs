@@ -226,7 +226,7 @@ impl<'a> Planner<'a> {
         self.writes.push((self.step, write));
     }
 
-    /// The number of each set: that of its first existing front end, unless an earlier set has it.
+    /// The ID of each set: the ID that its first existing front end refers to, unless an earlier set has taken that ID.
     fn assign_ids(&mut self, sets: &[Set]) -> Vec<u32> {
         let mut assigned = BTreeSet::new();
         let current = self.current;
@@ -318,7 +318,7 @@ impl<'a> Planner<'a> {
     /// Adds the removals, each in the step that makes its entry unused.
     fn remove_unused(&mut self, sets: &[Set]) {
         let (current, desired) = (self.current, &self.desired);
-        // For each former number of a backend set, the last step that moves a front end away from its entries.
+        // Maps each old set ID to the last step that still uses it.
         let mut last_use: BTreeMap<u32, usize> = BTreeMap::new();
         for (index, set) in sets.iter().enumerate() {
             let former = set.keys().filter_map(|key| current.services.get(&key));

@@ -38,10 +38,10 @@ const OWN_MAPS: [&str; 10] = [
     "EVENTS",
     "OMITTED",
 ];
-/// Those of them that keep their size: what is copied must fit, and a ring buffer has whole pages.
+/// The maps that keep their size: copied entries must fit, and a ring buffer has whole pages.
 const FULL_SIZE: [&str; 3] = ["ENDPOINTS", "EVENTS", "OMITTED"];
 
-/// Number of entries of the others.
+/// Number of entries of the other maps.
 const ENTRIES: u32 = 1_024;
 
 /// The own maps whose entries influence the verdicts on later packets.
@@ -59,9 +59,9 @@ pub struct DryRun {
 /// What a program did with a test packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TestVerdict {
-    /// It passed, to this address.
+    /// The packet passed, with this destination.
     Pass(SocketAddr),
-    /// It was dropped or refused.
+    /// The packet was dropped or refused.
     Drop {
         /// Why.
         reason: DropReason,

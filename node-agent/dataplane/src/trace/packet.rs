@@ -10,7 +10,7 @@ use super::FirstPacket;
 use crate::error::{Error, Result};
 use crate::model::Protocol;
 
-/// The client's port: no connection has it, so that the packet belongs to none.
+/// The client's port. No real connection uses this port, so the packet matches no existing connection.
 const CLIENT_PORT: [u8; 2] = [0, 0];
 /// Length of an Ethernet header.
 const ETHERNET: usize = 14;

@@ -44,9 +44,9 @@ pub enum Ruling {
     Closed,
     /// The rules do not matter: the pod's own node may always connect to it, and a pod to itself.
     Exempt,
-    /// A rule allows it.
+    /// A rule allows the connection.
     Allow,
-    /// A rule denies it, or none allows it.
+    /// A rule denies the connection, or no rule allows it.
     Deny,
 }
 
@@ -66,7 +66,7 @@ impl PodConnection {
         }
     }
 
-    /// Its key without the client's port, which no rule mentions.
+    /// The connection's key without the client's port, which no rule mentions.
     fn flow(&self) -> FlowKey {
         let port = self.port.to_be();
         let (pod_port, peer_port) = match self.direction {

@@ -68,7 +68,7 @@ pub enum Choice {
     /// Any, at random.
     #[default]
     Random,
-    /// This one, because an earlier connection of the client used it.
+    /// This backend, because an earlier connection of the client used it.
     Affinity(SocketAddr),
     /// This one, because of the client's hash.
     Hash(SocketAddr),
