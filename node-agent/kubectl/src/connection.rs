@@ -12,26 +12,26 @@ use std::time::Duration;
 #[derive(clap::Args)]
 #[command(next_help_heading = "Options for the connection to the API server")]
 pub(crate) struct ConnectionOptions {
-    /// Path of the kubeconfig file; default: the files in $KUBECONFIG, or ~/.kube/config. In a pod without them, its ServiceAccount is
-    /// used.
+    /// Path of the kubeconfig file; default: the files in $KUBECONFIG, or ~/.kube/config. In a pod without these files, the pod's
+    /// ServiceAccount is used.
     #[arg(long, global = true)]
     kubeconfig: Option<PathBuf>,
-    /// Context of the kubeconfig; default: the current one.
+    /// Kubeconfig context to use; default: the current context.
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// Cluster of the kubeconfig; default: that of the context.
+    /// Kubeconfig cluster to use; default: the context's cluster.
     #[arg(long, global = true, value_name = "NAME")]
     cluster: Option<String>,
-    /// User of the kubeconfig; default: that of the context.
+    /// Kubeconfig user to use; default: the context's user.
     #[arg(long, global = true, value_name = "NAME")]
     user: Option<String>,
-    /// Namespace of objects that are named without one; default: that of the context.
+    /// Namespace for object names that have no namespace; default: the context's namespace.
     #[arg(short, long, global = true, value_name = "NAME", value_parser = namespace)]
     namespace: Option<String>,
     /// URL of the API server.
     #[arg(short = 's', long = "server", global = true, value_name = "URL")]
     api_server: Option<String>,
-    /// Name that the server's certificate must have; default: the host in its URL.
+    /// Name that the server's certificate must have; default: the host in the server's URL.
     #[arg(long, global = true, value_name = "NAME")]
     tls_server_name: Option<String>,
     /// File with the CA certificates of the server.
@@ -50,7 +50,7 @@ pub(crate) struct ConnectionOptions {
     /// File with a client certificate.
     #[arg(long, global = true, value_name = "FILE")]
     client_certificate: Option<PathBuf>,
-    /// File with the private key for it.
+    /// File with the private key of the client certificate.
     #[arg(long, global = true, value_name = "FILE")]
     client_key: Option<PathBuf>,
     /// Bearer token.
@@ -65,10 +65,10 @@ pub(crate) struct ConnectionOptions {
     /// Group to impersonate; can be repeated.
     #[arg(long = "as-group", global = true, value_name = "NAME")]
     as_groups: Vec<String>,
-    /// Attribute of the user to impersonate; can be repeated.
+    /// Extra attribute of the impersonated user; can be repeated.
     #[arg(long, global = true, value_name = "KEY=VALUE", value_parser = attribute)]
     as_user_extra: Vec<(String, String)>,
-    /// How long to wait for an answer, such as 10s or 2m; 0 for ever. Default: 30s.
+    /// Timeout of a request, such as 10s or 2m; 0 disables the timeout. Default: 30s.
     #[arg(long, global = true, value_name = "TIME", value_parser = time_limit)]
     request_timeout: Option<Duration>,
 }
@@ -84,7 +84,7 @@ fn time_limit(text: &str) -> Result<Duration, &'static str> {
         Ok(seconds) => Some(Duration::from_secs(seconds)),
         Err(_) => text.parse::<SignedDuration>().ok().and_then(|limit| Duration::try_from(limit).ok()),
     };
-    let limit = limit.ok_or("write a number of seconds, or a time such as 500ms, 10s or 2m")?;
+    let limit = limit.ok_or("expected a number of seconds, or a duration such as 500ms, 10s or 2m")?;
     Ok(if limit.is_zero() { Duration::MAX } else { limit })
 }
 

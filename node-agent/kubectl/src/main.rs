@@ -4,10 +4,8 @@ mod agents;
 mod connection;
 mod flows;
 mod map;
-mod metrics_token;
 mod output;
 mod pods;
-mod ranges;
 mod render;
 mod trace;
 
@@ -40,10 +38,10 @@ struct Flags {
 enum Command {
     /// Show the state of the dataplane on each node, and its problems.
     ///
-    /// The state consists of eBPF programs, map usage and the last synchronization. Requires the right to get nodes/traffic and, unless
-    /// nodes are named, to list nodes. In clusters of other distributions, all commands need nodes/proxy instead of nodes/traffic.
+    /// Lists eBPF programs, map usage and the last synchronization. Requires permission to get nodes/traffic and, unless nodes are named,
+    /// to list nodes. On other Kubernetes distributions, all commands need nodes/proxy instead of nodes/traffic.
     Status {
-        /// Names of nodes; default: all.
+        /// Node names; default: all nodes.
         nodes: Vec<String>,
         /// Output format.
         #[arg(short, long, default_value = "table")]
@@ -51,21 +49,21 @@ enum Command {
     },
     /// Show connections, dropped packets and DNS queries as they happen.
     ///
-    /// Writes a line for each TCP connection, dropped packet and DNS query of a pod, until Ctrl-C is pressed. Times are UTC. On a
-    /// terminal, long names of pods are shortened. Requires the right to get nodes/traffic and, unless nodes are named, to list nodes;
-    /// with the right to list pods, more names are shown.
+    /// Prints a line for each TCP connection, dropped packet and DNS query of a pod, until Ctrl-C is pressed. Times are UTC. On a terminal,
+    /// long pod names are shortened. Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. With permission
+    /// to list pods, more addresses are shown as pod names.
     Flows(flows::Options),
-    /// Show in the browser who talks to whom.
+    /// Show the traffic between workloads as a map in the browser.
     ///
-    /// The page has workloads and Services with their connections per second, times to connect, round-trip times and errors. It is
-    /// served on 127.0.0.1 until Ctrl-C is pressed. Requires the rights to list nodes and to get nodes/traffic; with the right to list
-    /// pods, more names are shown.
+    /// The map shows workloads and Services with connections per second, connect times, round-trip times and errors. The page is served on
+    /// 127.0.0.1 until Ctrl-C is pressed. Requires permission to list nodes and to get nodes/traffic. With permission to list pods, more
+    /// addresses are shown as pod names.
     Map(map::Options),
     /// Show why a connection works or fails.
     ///
-    /// Each line is a step of its first packet, with the Service, policy, route or process that decides. Sends no packet to the server.
-    /// Exits with code 1 if the connection fails. Requires the rights to get nodes/traffic, pods and services, and to list pods and
-    /// endpointslices.
+    /// Prints one line for each step of the connection's first packet, with the Service, policy, route or process that decides the step. No
+    /// packet is sent to the server. Exits with code 1 if the connection fails. Requires permission to get nodes/traffic, pods and
+    /// services, and to list pods and endpointslices.
     Trace(trace::Options),
 }
 
@@ -119,7 +117,8 @@ fn show_status(responses: &[NodeResponse], output: Output) -> Result<()> {
     Ok(())
 }
 
-/// Where the addresses of a cluster's servers are kept: below kubectl's cache, and like there by the server of the kubeconfig.
+/// The directory that caches the addresses of a cluster's servers. It is below kubectl's cache, and named after the server in the
+/// kubeconfig.
 fn cache(server: &str) -> Option<PathBuf> {
     let directory = |name: &str| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let all = directory("KUBECACHEDIR").or_else(|| Some(directory("HOME")?.join(".kube/cache")))?;

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Write};
 /// Number of columns that lines should fit.
 pub(crate) const WIDTH: usize = 80;
 
-/// Smallest width that a column needs for its text to continue in it.
+/// Minimum width of a column in which text is wrapped.
 const NARROWEST: usize = 24;
 
 /// Writes text. Returns whether somebody reads it: `head`, for example, ends when it has seen enough.
@@ -16,7 +16,7 @@ pub(crate) fn write(out: &mut impl Write, text: &str) -> io::Result<bool> {
     }
 }
 
-/// Text for a terminal. Messages come from pods and from the network: control characters could change it.
+/// Text for a terminal. Messages come from pods and from the network: control characters in them could manipulate the terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n', "?")
 }

@@ -29,7 +29,7 @@ pub(crate) struct Pod {
     pub(crate) kind: String,
     /// Its addresses; none in the host's network, where they are the node's.
     pub(crate) addresses: Vec<String>,
-    /// Whether its containers have ended, so that another pod may get its addresses.
+    /// Whether the pod's containers have exited, so that another pod may get its addresses.
     pub(crate) is_finished: bool,
 }
 

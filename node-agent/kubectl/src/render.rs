@@ -25,7 +25,7 @@ pub(crate) fn json(responses: &[NodeResponse]) -> Value {
     json!({"items": responses.iter().map(one).collect::<Vec<_>>()})
 }
 
-/// Tables of nodes, network policies, programs, maps and problems. A terminal gets the one of nodes in two parts, which fit it.
+/// Tables of nodes, network policies, programs, maps and problems. On a terminal, the table of nodes is split in two to fit the width.
 pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
     let mut nodes = table(&[
         "NODE",

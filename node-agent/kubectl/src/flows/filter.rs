@@ -10,7 +10,7 @@ use std::str::FromStr;
 /// An object in a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectName {
-    /// Empty until [`Filter::complete`] if the user has not written it.
+    /// If the user has omitted the namespace, empty until [`Filter::complete`].
     namespace: String,
     name: String,
 }
@@ -21,7 +21,7 @@ impl FromStr for ObjectName {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (namespace, name) = text.split_once('/').unwrap_or(("", text));
         if text.starts_with('/') || name.is_empty() || name.contains('/') {
-            return Err("write NAME or NAMESPACE/NAME, such as default/web");
+            return Err("expected NAME or NAMESPACE/NAME, such as default/web");
         }
         Ok(ObjectName { namespace: namespace.to_owned(), name: name.to_owned() })
     }
@@ -36,13 +36,14 @@ pub(crate) struct Filter {
     /// Only connections to this Service: NAME or NAMESPACE/NAME; can be repeated.
     #[arg(long = "service", value_name = "NAME")]
     services: Vec<ObjectName>,
-    /// Only events with a side in this namespace; can be repeated. Names without a namespace belong to it, or else to that of the context.
+    /// Only events whose client or server is in this namespace; can be repeated. Also the namespace for --pod and --service; their default
+    /// is the context's namespace.
     #[arg(id = "namespace", short = 'n', long = "namespace", value_name = "NAME", value_parser = namespace)]
     namespaces: Vec<String>,
     /// Only dropped packets and connections that the dataplane refuses, with the reason.
     #[arg(long)]
     drops: bool,
-    /// Only DNS queries with their responses; with --drops both.
+    /// Only DNS queries and their responses; together with --drops, both kinds of events.
     #[arg(long)]
     dns: bool,
 }
@@ -98,7 +99,8 @@ impl Filter {
             let found: Vec<&Pod> = pods.called(namespace, name).collect();
             if found.is_empty() {
                 Some(format!(
-                    "there is no pod {namespace}/{name}, nor one of a workload with that name; `kubectl get pods -n {namespace}` has the names"
+                    "there is no pod {namespace}/{name}, and no workload with that name has a pod; \
+                     list the pods with `kubectl get pods -n {namespace}`"
                 ))
             } else if found.iter().all(|pod| pod.addresses.is_empty()) {
                 Some(format!(
@@ -247,8 +249,8 @@ mod tests {
         let found = explain("--pod shop/web --pod shop/we --pod other/web --pod shop/exporter", &pods);
         let begins: Vec<&str> = found.iter().filter_map(|why| why.split(';').next()).collect();
         let expected = [
-            "there is no pod shop/we, nor one of a workload with that name",
-            "there is no pod other/web, nor one of a workload with that name",
+            "there is no pod shop/we, and no workload with that name has a pod",
+            "there is no pod other/web, and no workload with that name has a pod",
             "shop/exporter has no address of its own",
         ];
         assert_eq!(begins, expected);

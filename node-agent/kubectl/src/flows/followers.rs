@@ -2,6 +2,7 @@
 
 use crate::agents::{self, Failure, Node};
 use futures::StreamExt as _;
+use skep_base::Backoff;
 use skep_client::{Config, ConfigError, HttpClient};
 use skep_observe::FlowEvent;
 use std::collections::BTreeMap;
@@ -9,11 +10,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-/// Minimum and maximum delay before another attempt; it doubles after each failure.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+/// Delays before reconnecting to an agent.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// Number of streams on a connection to the API server, which may allow no more than 100. They have no end, so further ones
-/// would wait for ever.
+/// Maximum number of streams on one connection. The API server may allow only 100, and these streams never finish, so further streams would
+/// wait forever.
 const STREAMS: usize = 50;
 
 /// What the tasks report.
@@ -36,7 +37,7 @@ pub(super) struct Followers<'a> {
     config: &'a Config,
     messages: mpsc::Sender<Message>,
     tasks: BTreeMap<String, Follower>,
-    /// The client for new tasks, and how many have used it.
+    /// The client for new tasks, and the number of tasks that have used this client.
     client: (HttpClient, usize),
 }
 
@@ -80,12 +81,13 @@ impl<'a> Followers<'a> {
 
 /// Follows a node until the receiver is gone.
 async fn follow(client: HttpClient, node: String, messages: mpsc::Sender<Message>) {
-    let mut pause = PAUSE.0;
+    let mut delays = RETRY.delays();
     let mut is_reported = false;
     while !messages.is_closed() {
         let failure = match agents::follow(&client, &node, "/skep/flows").await {
             Ok(mut lines) => {
-                (pause, is_reported) = (PAUSE.0, false);
+                delays.reset();
+                is_reported = false;
                 loop {
                     let event = match lines.next().await {
                         // An agent that is restarted ends the stream.
@@ -112,7 +114,6 @@ async fn follow(client: HttpClient, node: String, messages: mpsc::Sender<Message
             is_reported = true;
             let _ = messages.send(Message::Unreachable { node: node.clone(), failure }).await;
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE.1);
+        tokio::time::sleep(delays.failed()).await;
     }
 }

@@ -28,10 +28,10 @@ const QUEUE: usize = 1024;
 pub(crate) struct Options {
     #[command(flatten)]
     filter: Filter,
-    /// Only events that this node observes; can be repeated. Default: all nodes, also those that join.
+    /// Only events that this node observes; can be repeated. Default: all nodes, including nodes that join later.
     #[arg(long = "node", value_name = "NAME")]
     nodes: Vec<String>,
-    /// Write each event as a line of JSON.
+    /// Print each event as a line of JSON.
     #[arg(long)]
     json: bool,
 }
@@ -42,7 +42,7 @@ pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options)
     let listed = agents::nodes(client).await;
     let nodes = match listed {
         Ok(nodes) => selected(nodes, &options.nodes),
-        // Who may not list nodes can name them.
+        // A user without permission to list nodes can name the nodes instead.
         Err(_) if !options.nodes.is_empty() => selected(vec![], &options.nodes),
         Err(error) => return Err(error),
     };
@@ -116,7 +116,7 @@ fn style() -> Style {
     Style { is_colored, is_short: is_terminal }
 }
 
-/// Writes an event. Returns whether somebody reads it.
+/// Writes an event. Returns false if the output is closed.
 fn write(event: &FlowEvent, is_json: bool, style: Style) -> io::Result<bool> {
     let text = if is_json { serde_json::to_string(event)? } else { line(event, style) };
     output::write(&mut io::stdout(), &(text + "\n"))

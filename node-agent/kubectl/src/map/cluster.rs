@@ -30,13 +30,13 @@ const MAX_INTERVALS: usize = 5;
 /// Interval between two lists of the nodes.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time limit for the answer of a node, and for the list of them.
+/// Timeout for the answer of a node, and for listing the nodes.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a page waits for the slowest nodes when it is opened.
 const FIRST_ANSWER: Duration = Duration::from_secs(3);
 
-/// A page that has asked for nothing in this time is closed, or hidden by another one.
+/// A page that has sent no request for this long is closed or in the background.
 const CLOSED: Duration = Duration::from_secs(10);
 
 /// Number of intervals between two requests to a node, for this number of edges.
@@ -152,7 +152,7 @@ impl Cluster {
 
     fn add(&self, node: &str, answer: Answer, nodes: &[Node]) {
         if !nodes.iter().any(|one| one.name == node) {
-            // It was removed while it was asked.
+            // The node was removed during the request.
             return;
         }
         let ranges: Vec<_> = nodes.iter().flat_map(|node| node.pod_ranges.iter().copied()).collect();

@@ -24,10 +24,10 @@ use tokio::net::TcpListener;
 /// Options of the command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Namespace that the page shows at first, with what it is connected to; can be repeated. Default: all.
+    /// Namespace that the page shows initially, together with its peers; can be repeated. Default: all namespaces.
     #[arg(id = "namespace", short = 'n', long = "namespace", value_name = "NAME", value_parser = namespace)]
     namespaces: Vec<String>,
-    /// Port on 127.0.0.1; default: a free one.
+    /// Port to listen on at 127.0.0.1; default: a free port.
     #[arg(long)]
     port: Option<u16>,
     /// Open the page in the browser.
@@ -42,7 +42,7 @@ pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
     let port = options.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
-        .with_context(|| format!("cannot open port {port} of 127.0.0.1; choose another one with --port"))?;
+        .with_context(|| format!("cannot listen on 127.0.0.1:{port}; choose another port with --port"))?;
     let token = serve::token()?;
     let url = page(listener.local_addr()?, &token, &options.namespaces);
     let pods = pods::watch(client).await;

@@ -1,8 +1,8 @@
 //! Serves the page to browsers of this machine.
 //!
-//! The traffic of a cluster is not for everybody. The port is only open on the loopback interface. Pages of other sites, which the
-//! same browser shows, cannot read it: the browser keeps them from other origins' responses, and a name of theirs that leads to
-//! 127.0.0.1 is in the header `Host`. Other users of the machine do not know the token with which all paths begin.
+//! The traffic of a cluster is confidential. The port is only open on the loopback interface. Other sites in the same browser cannot read
+//! the data: the same-origin policy applies, and the `Host` header is checked against DNS rebinding. Other users of the machine do not know
+//! the token with which all paths begin.
 
 use super::cluster::Cluster;
 use bytes::Bytes;
@@ -19,7 +19,6 @@ use ring::rand::{SystemRandom, generate};
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpListener;
 
 type Answer = Response<Full<Bytes>>;
@@ -59,18 +58,15 @@ const HEADERS: &[(&str, &str)] = &[
 
 /// A new random token.
 pub(super) fn token() -> anyhow::Result<Arc<str>> {
-    let random =
-        generate(&SystemRandom::new()).map_err(|_| anyhow::anyhow!("the system gives no random numbers"))?;
+    let random = generate(&SystemRandom::new())
+        .map_err(|_| anyhow::anyhow!("cannot get random numbers from the operating system"))?;
     Ok(format!("{:032x}", u128::from_ne_bytes(random.expose())).into())
 }
 
 /// Serves for ever.
 pub(super) async fn serve(listener: TcpListener, token: Arc<str>, cluster: Arc<Cluster>) {
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
+        let (stream, _) = skep_base::accept(|| listener.accept()).await;
         let (token, cluster) = (token.clone(), cluster.clone());
         tokio::spawn(async move {
             let service = service_fn(move |request: Request<Incoming>| {
@@ -105,7 +101,7 @@ fn file_or_refusal<B>(request: &Request<B>, token: &str) -> Option<Answer> {
         return Some(refusal);
     }
     let Some(path) = below(token, request.uri().path()) else {
-        let why = "Open the whole address that `kubectl skep map` has printed. It changes with each start.\n";
+        let why = "Open the complete URL that `kubectl skep map` printed. The URL changes with each start.\n";
         return Some(text(StatusCode::FORBIDDEN, why));
     };
     if path == DATA {

@@ -26,7 +26,7 @@ fn sums_of(edge: &EdgeReport) -> [f64; FIGURES] {
     ]
 }
 
-/// What tells the edges of a node apart. Names are no part of it: a node goes on counting when an address gets another pod, and an agent
+/// The key of an edge on a node. It contains no names: a node goes on counting when an address gets another pod, and an agent
 /// that has just started may not know the name of a Service yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct EdgeKey {
@@ -220,7 +220,7 @@ pub(super) struct Traffic {
 }
 
 impl Traffic {
-    /// Takes over the answer of a node: its report, or why there is none.
+    /// Records the answer of a node: a report or an error.
     pub(super) fn add(
         &mut self,
         node: &str,

@@ -1,14 +1,14 @@
 //! The vertices of the map.
 
 use crate::pods::Pods;
-use crate::ranges::Range;
+use skep_base::cidr::IpNet;
 use skep_observe::Peer;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// What the map shows as one: a workload, a Service, or all others of a sort. These have two vertices, one for each side, so that
-/// connections lead from left to right.
+/// A vertex of the map: a workload, a Service, or a group of all remaining peers of one kind. Such a group has two vertices, one for each
+/// side, so that connections lead from left to right.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Vertex {
     /// Pods with the same owner, or a pod without one.
@@ -79,7 +79,7 @@ pub(super) struct Known<'a> {
     /// The cluster's pods.
     pub(super) pods: &'a Pods,
     /// Ranges of their addresses.
-    pub(super) ranges: &'a [Range],
+    pub(super) ranges: &'a [IpNet],
 }
 
 /// One end of a connection.
@@ -114,7 +114,7 @@ impl End {
             return end(Vertex::Nodes(side), "", &peer.node);
         }
         let address = peer.address.parse::<IpAddr>();
-        if address.is_ok_and(|address| known.ranges.iter().any(|range| range.contains(address))) {
+        if address.is_ok_and(|address| known.ranges.iter().any(|range| range.contains(&address))) {
             return end(Vertex::Pods(side), "", &peer.address);
         }
         end(Vertex::Outside(side), "", &peer.address)
@@ -159,7 +159,7 @@ mod tests {
             addresses: vec!["10.0.0.1".into()],
             is_finished: false,
         });
-        let ranges: [Range; 1] = ["10.0.0.0/16".parse().unwrap()];
+        let ranges: [IpNet; 1] = ["10.0.0.0/16".parse().unwrap()];
         let of = |peer: &Peer| {
             let End { vertex, kind, name } =
                 End::of(peer, Side::Server, Known { pods: &pods, ranges: &ranges });

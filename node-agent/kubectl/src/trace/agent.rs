@@ -5,7 +5,7 @@ use skep_client::HttpClient;
 use skep_observe::TraceReport;
 use std::net::{IpAddr, SocketAddr};
 
-/// What an agent is asked. `pod` has a namespace and a name; without one, the node itself is meant.
+/// The query to an agent. `pod` has a namespace and a name; without one, the node itself is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Question {
     pub(super) side: Side,

@@ -49,7 +49,7 @@ impl Answer {
                 format!("The connection {verb}, because {}: {}.", step.finding, step.remedy)
             }
             (None, Some(why)) => {
-                format!("The connection may fail, because {why}: this is a defect of Skep, please report it.")
+                format!("The connection may fail, because {why}: this is a bug in Skep, please report it.")
             }
             (None, None) => "The connection works.".to_owned(),
         }

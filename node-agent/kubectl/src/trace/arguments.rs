@@ -18,7 +18,7 @@ pub(super) enum ClientName {
     Node(String),
 }
 
-/// The side that accepts it.
+/// The side that accepts the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ServerName {
     Service(ObjectName),
@@ -41,8 +41,8 @@ pub(super) struct Target {
     pub(super) port: Port,
 }
 
-const CLIENT: &str = "write NAME or NAMESPACE/NAME of a pod, or node/NAME";
-const SERVER: &str = "write service/NAME:PORT, pod/NAME:PORT, ADDRESS:PORT or DNS-NAME:PORT";
+const CLIENT: &str = "expected NAME or NAMESPACE/NAME of a pod, or node/NAME";
+const SERVER: &str = "expected service/NAME:PORT, pod/NAME:PORT, ADDRESS:PORT or DNS-NAME:PORT";
 
 /// Kinds of objects with the names that kubectl has for them.
 const PODS: [&str; 3] = ["pod", "pods", "po"];
@@ -56,7 +56,7 @@ fn is_name(text: &str) -> bool {
 
 /// The name of a namespace.
 pub(crate) fn namespace(text: &str) -> Result<String, &'static str> {
-    if is_name(text) { Ok(text.to_owned()) } else { Err("write the name of a namespace") }
+    if is_name(text) { Ok(text.to_owned()) } else { Err("expected the name of a namespace") }
 }
 
 /// `NAME` or `NAMESPACE/NAME`.
@@ -104,7 +104,7 @@ impl FromStr for Target {
         };
         let server = server.ok_or(SERVER)?;
         match (&server, &port) {
-            (ServerName::Host(_) | ServerName::Pod(_), Port::Name(_)) => Err("use the number of the port"),
+            (ServerName::Host(_) | ServerName::Pod(_), Port::Name(_)) => Err("use the port number"),
             _ => Ok(Self { server, port }),
         }
     }

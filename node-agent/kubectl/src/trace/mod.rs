@@ -27,9 +27,9 @@ const DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The side that opens the connection: NAME or NAMESPACE/NAME of a pod, or node/NAME.
+    /// The client, which opens the connection: NAME or NAMESPACE/NAME of a pod, or node/NAME.
     client: ClientName,
-    /// The other side: service/NAME:PORT, pod/NAME:PORT, ADDRESS:PORT or DNS-NAME:PORT. A name may follow its namespace, as in
+    /// The server: service/NAME:PORT, pod/NAME:PORT, ADDRESS:PORT or DNS-NAME:PORT. A namespace may precede the name, as in
     /// service/NAMESPACE/NAME:PORT.
     server: Target,
     /// Protocol of the connection.
@@ -170,7 +170,7 @@ impl Tracer<'_> {
                 let host = ip.to_string();
                 return Ok(Some(Destination { host, port: *port, pod: Some(pod), service: None }));
             }
-            (_, Port::Name(port)) => bail!("{port}: use the number of the port"),
+            (_, Port::Name(port)) => bail!("{port}: use the port number"),
         };
         self.service_address(self.split(name), &target.port, client, answer).await
     }
@@ -188,9 +188,7 @@ impl Tracer<'_> {
             return Ok(None);
         };
         if let Some(host) = service["spec"]["externalName"].as_str().filter(|host| !host.is_empty()) {
-            let Port::Number(port) = port else {
-                bail!("Service {name} has no ports: use the number of the port")
-            };
+            let Port::Number(port) = port else { bail!("Service {name} has no ports: use the port number") };
             answer.push(TraceStep::pass(
                 "service",
                 format!("Service {namespace}/{name} is an alias of {host}"),
@@ -273,7 +271,7 @@ impl Tracer<'_> {
         let Some(service) = self.objects.service(&known.namespace, &known.name).await? else {
             return Ok(None);
         };
-        // It has another number if the address is that of a node.
+        // The port has another number (the NodePort) if the address belongs to a node.
         let Ok(port) = service::find_port(&service, &Port::Number(to.port), self.protocol) else {
             return Ok(None);
         };
@@ -310,7 +308,7 @@ impl Tracer<'_> {
             Err(why) => answer.push(TraceStep::unknown(
                 "server",
                 format!("the agent of the server's node {node} does not answer ({why})"),
-                format!("`kubectl describe node {node}` has the state of the node"),
+                format!("`kubectl describe node {node}` shows the state of the node"),
             )),
         }
         Ok(())

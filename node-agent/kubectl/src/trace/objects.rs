@@ -29,7 +29,9 @@ impl Objects<'_> {
     /// A pod, with the reason why it is not Ready.
     pub(super) async fn pod(&self, namespace: &str, name: &str) -> Result<PodView> {
         let pod = self.find("pods", namespace, name).await?.with_context(|| {
-            format!("there is no pod {namespace}/{name}; `kubectl get pods -n {namespace}` has the names")
+            format!(
+                "there is no pod {namespace}/{name}; list the pods with `kubectl get pods -n {namespace}`"
+            )
         })?;
         let mut pod = PodView::read(&pod);
         self.add_probe_failure(&mut pod).await;

@@ -15,7 +15,7 @@ pub(super) struct PodView {
     /// Whether it uses the node's network.
     pub(super) on_host: bool,
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether its containers have ended for good, so that its address may belong to another pod.
+    /// Whether the pod's containers have exited and will not restart, so that its address may belong to another pod.
     pub(super) has_ended: bool,
     /// Why it is not Ready; `None` if it is.
     pub(super) trouble: Option<String>,
@@ -52,7 +52,7 @@ impl PodView {
 
     /// What to do if it is not Ready.
     pub(super) fn advice(&self) -> String {
-        format!("`kubectl describe pod -n {} {}` has the details", self.namespace, self.name)
+        format!("`kubectl describe pod -n {} {}` shows the details", self.namespace, self.name)
     }
 
     /// The parameter that names it for the agent of its node, which only knows pods with a network of their own.

@@ -97,8 +97,8 @@ pub(super) fn find_port(service: &Value, port: &Port, protocol: &str) -> Result<
     let others: Vec<String> = all.iter().map(ServicePort::described).collect();
     let finding = format!("Service {key} has no {protocol} port {wanted}");
     let remedy = match others.as_slice() {
-        [] => "add the port to its spec".to_owned(),
-        others => format!("connect to one that it has: {}", others.join(", ")),
+        [] => "add the port to the Service's spec".to_owned(),
+        others => format!("connect to one of the Service's ports: {}", others.join(", ")),
     };
     Err(Box::new(TraceStep::fail(STAGE, finding, remedy)))
 }
@@ -189,14 +189,16 @@ pub(super) fn explain(
         return TraceStep::pass(STAGE, finding);
     }
     if !is_headless(service) && endpoints.iter().any(|endpoint| endpoint.still_serves) {
-        let finding = format!("Service {key} has the port {name} with endpoints that end, but still serve");
+        let finding = format!(
+            "Service {key} has the port {name} with endpoints that are terminating but still serving"
+        );
         return TraceStep::pass(STAGE, finding);
     }
     let Some(selector) = selector(service) else {
         return TraceStep::fail(
             STAGE,
             format!("Service {key} has no selector, and no ready endpoint for port {name}"),
-            "create EndpointSlices for it, or give it a selector",
+            "create EndpointSlices for the Service, or add a selector",
         );
     };
     let Some(first) = pods.iter().find(|pod| pod.trouble.is_none()).or(pods.first()) else {
@@ -211,7 +213,7 @@ pub(super) fn explain(
         return TraceStep::fail(
             STAGE,
             format!("Service {key} has no ready endpoint for port {name}, although pod {pod} is Ready"),
-            "its targetPort may be a name that no container has; otherwise wait some seconds",
+            "the Service's targetPort may be a name that no container declares; otherwise wait a few seconds",
         );
     };
     let more = match pods.len() - 1 {

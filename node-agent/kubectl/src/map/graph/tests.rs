@@ -4,8 +4,8 @@ use super::Graph;
 use crate::map::traffic::Traffic;
 use crate::map::vertex::Known;
 use crate::pods::{Pod, Pods};
-use crate::ranges::Range;
 use serde_json::{Value, json};
+use skep_base::cidr::IpNet;
 use skep_observe::{DnsReport, EdgeReport, Peer, ServiceName, TrafficReport};
 
 /// A cluster whose clock and reports are those of the test.
@@ -17,7 +17,7 @@ struct Cluster {
 
 impl Cluster {
     fn add(&mut self, node: &str, report: Result<&TrafficReport, String>, now: f64) {
-        let ranges: [Range; 1] = ["10.0.0.0/8".parse().unwrap()];
+        let ranges: [IpNet; 1] = ["10.0.0.0/8".parse().unwrap()];
         self.traffic.add(node, report, Known { pods: &self.pods, ranges: &ranges }, now);
     }
 

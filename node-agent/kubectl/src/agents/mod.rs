@@ -1,12 +1,14 @@
 //! Requests to the agents of nodes, through the API server.
 
-use crate::metrics_token::with_token;
-use crate::ranges::Range;
+mod metrics_token;
+
+use crate::agents::metrics_token::with_token;
 use bytes::Bytes;
 use http::{Method, Response};
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use skep_base::cidr::{self, IpNet};
 use skep_client::net::{LineStream, MAX_RESPONSE, collect, lines};
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
 use std::time::Duration;
@@ -34,10 +36,10 @@ impl Failure {
 pub(crate) struct Node {
     /// Its name.
     pub(crate) name: String,
-    /// Changes when the node was away, which may have interrupted connections to its agent without notice.
+    /// Changes when the node reboots or its readiness changes, which may have silently broken connections to its agent.
     pub(crate) presence: String,
-    /// Ranges of the addresses of its pods.
-    pub(crate) pod_ranges: Vec<Range>,
+    /// The node's pod CIDRs.
+    pub(crate) pod_ranges: Vec<IpNet>,
 }
 
 impl Node {
@@ -50,7 +52,7 @@ impl Node {
         Node {
             name: name.to_owned(),
             presence: format!("{} {since}", text(&node["status"]["nodeInfo"]["bootID"])),
-            pod_ranges: ranges.filter_map(|range| range.as_str()?.parse().ok()).collect(),
+            pod_ranges: ranges.filter_map(|range| cidr::parse(range.as_str()?)).collect(),
         }
     }
 }
@@ -78,7 +80,7 @@ pub(crate) async fn read<T: DeserializeOwned>(
         .map_err(|e| Failure::new(format!("invalid response from the node's agent: {e}")))
 }
 
-/// The lines at a path of the agent that it answers until the client leaves.
+/// Streams the lines at a path of the agent until the client disconnects.
 pub(crate) async fn follow(client: &HttpClient, node: &str, path: &str) -> Result<LineStream, Failure> {
     let limit = client.timeout();
     let response = tokio::time::timeout(limit, open(client, node, path)).await;
@@ -89,7 +91,7 @@ fn late(limit: Duration) -> Failure {
     Failure::new(format!("no answer within {} s", limit.as_secs_f64()))
 }
 
-/// Requests a path. Beside a kubelet, which does not know it, the agent has a port of its own.
+/// Requests a path from the kubelet's port. If a kubelet answers there with 404, tries the agent's own port.
 async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<Incoming>, Failure> {
     match get(client, node, path).await {
         Err(failure) if failure.message.starts_with("404 page not found") => {
@@ -101,7 +103,7 @@ async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<In
                 }
                 let message = format!(
                     "cannot reach Skep's agent on this node: {}; install the Helm chart, and set metricsBindAddress to an address that the API \
-                     server can reach; if the agent is older than this program, upgrade it",
+                     server can reach; if the agent is older than kubectl-skep, upgrade the agent",
                     failure.message.trim()
                 );
                 Failure { message, ..failure }
