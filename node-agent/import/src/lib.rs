@@ -32,7 +32,7 @@ pub enum Error {
     /// The archive cannot be read.
     #[error("cannot read the archive: {0}")]
     Archive(std::io::Error),
-    /// It is not an image archive, or incomplete.
+    /// The input is not an image archive, or is incomplete.
     #[error("{0}")]
     Content(String),
     /// containerd is not running.

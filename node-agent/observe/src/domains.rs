@@ -24,7 +24,7 @@ pub struct DomainRequest {
     pub applied: Option<u64>,
 }
 
-/// The response to a [`DomainRequest`]. It is repeated until the agent has applied it.
+/// The response to a [`DomainRequest`]. The request is repeated until the agent has applied it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ResolvedDomains {
@@ -42,6 +42,6 @@ pub struct ResolvedDomain {
     pub name: Box<str>,
     /// Its addresses.
     pub addresses: Vec<IpAddr>,
-    /// For how long clients may use them.
+    /// How long clients may use the addresses.
     pub seconds: u32,
 }

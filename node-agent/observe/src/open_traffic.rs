@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 use skep_abi::{Edge, EdgeKey};
 use skep_dataplane::OpenConnection;
 
-/// Counts of an edge, or what is new in them.
+/// The counts of an edge, or their increase.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EdgeCounts {
     /// As the programs count, but with the traffic of open connections.

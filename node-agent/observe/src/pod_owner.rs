@@ -1,6 +1,6 @@
 //! The workload that a pod belongs to: by its controller, or by the pod's name where nothing else is known.
 
-/// Characters of the random ends of generated names (apimachinery `rand.String`), which have five of them.
+/// The alphabet of the random five-character suffix of generated names (apimachinery `rand.String`).
 const RANDOM: &str = "bcdfghjklmnpqrstvwxz2456789";
 /// Characters of template hashes: decimal numbers with other digits (apimachinery `rand.SafeEncodeString`).
 const HASH: &str = "456789bcdf";
@@ -11,7 +11,7 @@ const SCHEDULE_DIGITS: usize = 8;
 /// What users create to run pods.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Workload<'a> {
-    /// Its kind, such as `Deployment`, to be read by people.
+    /// The owner's kind for display, such as `Deployment`.
     pub kind: &'a str,
     /// Its name.
     pub name: &'a str,

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct TraceReport {
     /// Name of the node.
     pub node: String,
-    /// What the packet passes on this node, in this order. Steps after one that it does not pass tell what else it would meet.
+    /// What the packet passes on this node, in this order. Steps after a failed step show what would happen next.
     pub steps: Vec<TraceStep>,
     /// The client's address as the server sees it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -43,7 +43,7 @@ pub struct TraceStep {
     pub outcome: TraceOutcome,
     /// What was found, with the entry that decided. Continues a sentence after `because`.
     pub finding: String,
-    /// What to do if it does not pass; empty otherwise.
+    /// The remedy if the packet does not pass; empty otherwise.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remedy: String,
 }
@@ -52,10 +52,10 @@ pub struct TraceStep {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum TraceOutcome {
-    /// It does.
+    /// The packet passes.
     #[default]
     Pass,
-    /// It does not.
+    /// The packet does not pass.
     Fail,
     /// The node cannot tell, or it may fail.
     Unknown,

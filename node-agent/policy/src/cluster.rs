@@ -61,7 +61,7 @@ pub struct Cluster {
     pub cluster_policies: Vec<Arc<Object>>,
     /// Labels of each namespace.
     pub namespaces: BTreeMap<Box<str>, Arc<Labels>>,
-    /// Pods of the whole cluster by address, without those in the host's network and those that have ended.
+    /// Pods of the whole cluster by address, without those in the host's network and those that have terminated.
     pub addresses: BTreeMap<IpAddr, Arc<Pod>>,
     /// Pods on this node.
     pub local: Vec<LocalPod>,

@@ -48,11 +48,11 @@ pub(crate) struct Peer {
 /// The addresses of a [`Peer`].
 #[derive(Debug)]
 pub(crate) enum Members {
-    /// Those of pods.
+    /// Addresses of pods.
     Pods(PodSelector),
-    /// Those in a block but in none of the others.
+    /// Addresses in a block, except those in the excluded blocks.
     Block(Block, Vec<Block>),
-    /// Those of DNS names that match a pattern ([`skep_object::domain`]).
+    /// Addresses of DNS names that match a pattern ([`skep_object::domain`]).
     Domain(Box<str>),
 }
 

@@ -17,8 +17,8 @@ pub(crate) struct Entry {
     pub(crate) verdict: u32,
 }
 
-/// The entries that allow exactly `allowed`, if `otherwise` is allowed where no entry applies. Few, and none that denies unless it is
-/// necessary: a table that is full may lack any of them.
+/// The entries that allow exactly `allowed`, if `otherwise` is allowed where no entry applies. Uses few entries, and entries that deny only
+/// where necessary, since any entry may be missing from a full table.
 pub(crate) fn entries(allowed: &Traffic, otherwise: &Traffic) -> Vec<Entry> {
     let mut entries = Vec::new();
     // Protocols without ports have no entry of their own, so that for all protocols is the only one for them.

@@ -11,7 +11,7 @@ use crate::{Labels, Pod};
 /// Selectors with what they stand for, by the values of a label that they require.
 struct SelectorIndex<'a, T> {
     by_label: HashMap<(&'a str, &'a str), Vec<(&'a LabelSelector, T)>>,
-    /// Those that list no values for any label.
+    /// Selectors that list no values for any label.
     others: Vec<(&'a LabelSelector, T)>,
 }
 

@@ -40,7 +40,7 @@ impl Traffic {
         }
     }
 
-    /// What at least one of both has.
+    /// The union of both sets.
     pub(crate) fn or(&self, other: &Self) -> Self {
         self.combine(other, |a, b| a || b)
     }
@@ -50,7 +50,7 @@ impl Traffic {
         self.combine(other, |a, b| a && b)
     }
 
-    /// What only this one has.
+    /// This set without the other set.
     pub(crate) fn without(&self, other: &Self) -> Self {
         self.combine(other, |a, b| a && !b)
     }

@@ -101,9 +101,9 @@ impl Connection {
 /// Connections with their pending requests.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
-    /// Those that were used last, at most half of the maximum.
+    /// The most recently used entries, at most half of the maximum.
     recent: HashMap<ConnectionKey, Connection>,
-    /// Those that were in `recent` when it was last full, and have not been used since.
+    /// The entries that were in `recent` when it was last full, and have not been used since.
     older: HashMap<ConnectionKey, Connection>,
 }
 

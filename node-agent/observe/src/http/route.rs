@@ -1,4 +1,4 @@
-//! The route of a request: its path without what differs from request to request, so that there are few of them.
+//! The route of a request: the path without its variable parts, so that the number of routes stays small.
 
 /// The route of requests that have none, and of those beyond a limit.
 pub(super) const OTHER: &str = "other";

@@ -115,7 +115,7 @@ fn read_pods(value: &Value) -> Result<PodSelector, String> {
         });
     }
     if pods.is_null() {
-        return Err("it has none of the fields that are known".to_owned());
+        return Err("it has no known field".to_owned());
     }
     let scope = Scope::Selected(selector(&pods["namespaceSelector"])?);
     Ok(PodSelector { scope, pods: selector(&pods["podSelector"])? })
@@ -147,6 +147,6 @@ fn read_protocol(value: &Value) -> Result<Ports, String> {
     }
     match value["destinationNamedPort"].as_str() {
         Some(name) if !name.is_empty() => Ok(Ports::named(name, None)),
-        _ => Err("`protocols` has an entry without a field that is known".to_owned()),
+        _ => Err("`protocols` has an entry without a known field".to_owned()),
     }
 }

@@ -45,7 +45,7 @@ fn port(value: &Value) -> Result<u16, String> {
 fn port_range(first: &Value, last: &Value) -> Result<Range, String> {
     let (first, last) = (port(first)?, port(last)?);
     if first > last {
-        return Err(format!("the range of ports ends with {last}, before it begins with {first}"));
+        return Err(format!("the last port of the range, {last}, is less than the first port, {first}"));
     }
     Ok((first, last))
 }

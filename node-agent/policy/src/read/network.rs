@@ -121,7 +121,7 @@ fn read_peer(peer: &Value, namespace: &str) -> Result<Arc<Peer>, String> {
         return Ok(Peer::block(cidr(&block["cidr"])?, except));
     }
     let scope = match (namespaces, pods) {
-        (Value::Null, Value::Null) => return Err("it has none of the fields that are known".to_owned()),
+        (Value::Null, Value::Null) => return Err("it has no known field".to_owned()),
         (Value::Null, _) => Scope::Named(namespace.into()),
         (namespaces, _) => Scope::Selected(selector(namespaces)?),
     };
