@@ -246,7 +246,7 @@ mod tests {
         assert!(answered(99).expired(proto::UDP, 131) && !answered(99).expired(proto::UDP, 130));
         assert!(!answered(98).expired(proto::UDP, 220) && answered(98).expired(proto::UDP, 221));
         assert!(!answered(100).expired(proto::TCP, 100 + 7440));
-        // The clock of another processor may be a second behind, which is not an age.
+        // The clock of another CPU may be a second behind, which is not an age.
         assert!(!at(0, 100).expired(proto::UDP, 99));
     }
 

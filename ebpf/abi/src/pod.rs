@@ -54,7 +54,7 @@ pub struct PodRecord {
     pub name: [u8; NAME_LEN],
 }
 
-/// Value of `COUNTERS`, per processor, whose key is the index of the host's side of a pod's veth pair.
+/// Value of `COUNTERS`, per CPU, whose key is the index of the host's side of a pod's veth pair.
 ///
 /// Counts like the interface's own counters: socket buffers as packets, and bytes with the Ethernet header.
 #[repr(C)]
@@ -183,7 +183,7 @@ pub struct DropKey {
     pub pad: u16,
 }
 
-/// Value of `DROPS`, per processor.
+/// Value of `DROPS`, per CPU.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropCount {

@@ -298,7 +298,7 @@ impl Flow {
         now.wrapping_sub(self.last_seen) > idle_timeout(protocol, state) && now > self.last_seen
     }
 
-    /// Records a packet. Writes only what changes: other processors read the flow, too.
+    /// Records a packet. Writes only what changes: other CPUs read the flow, too.
     #[inline(always)]
     pub const fn record(&mut self, is_reply: bool, now: u32) {
         if self.last_seen != now {

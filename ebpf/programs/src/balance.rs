@@ -190,7 +190,7 @@ fn try_select(service: &Service, client: &impl Client) -> Option<SelectedBackend
         let now = skb::now();
         match AFFINITY.get_ptr_mut(key) {
             // SAFETY: an LRU element may be reused while it is read; then `BACKENDS` shows that the backend is not one
-            // of this Service. Two processors may write the time, and either value is right.
+            // of this Service. Two CPUs may write the time, and either value is right.
             Some(kept) => unsafe {
                 if (*kept).holds(service.affinity_seconds, now)
                     && let Some(chosen) = backend((*kept).backend, service.id)

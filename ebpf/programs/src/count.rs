@@ -1,4 +1,6 @@
-//! Counters of pods' traffic and of dropped packets.
+//! Counters of pods' traffic and of dropped packets, and atomic addition for other counters.
+
+use core::intrinsics::{AtomicOrdering, atomic_xadd};
 
 use aya_ebpf::bindings::BPF_ANY;
 use skep_abi::{DropCount, DropKey, DropReason};
@@ -9,7 +11,7 @@ use crate::maps::{COUNTERS, DROPS};
 #[inline(always)]
 pub(crate) fn received(ifindex: u32, bytes: u32) {
     if let Some(traffic) = COUNTERS.get_ptr_mut(ifindex) {
-        // SAFETY: the map has one value per processor, and tc programs run with bottom halves disabled.
+        // SAFETY: the map has one value per CPU, and tc programs run with bottom halves disabled.
         unsafe {
             (*traffic).rx_packets += 1;
             (*traffic).rx_bytes += u64::from(bytes);
@@ -34,7 +36,7 @@ pub(crate) fn sent(ifindex: u32, bytes: u32) {
 pub(crate) fn dropped(ifindex: u32, direction: u8, reason: DropReason, bytes: u32) {
     let key = DropKey { ifindex, reason: reason as u8, direction, pad: 0 };
     match DROPS.get_ptr_mut(key) {
-        // SAFETY: as above; in a socket hook, a task that preempts on the same processor may lose one count.
+        // SAFETY: as above; in a socket hook, a task that preempts on the same CPU may lose one count.
         Some(count) => unsafe {
             (*count).packets += 1;
             (*count).bytes += u64::from(bytes);
@@ -44,4 +46,15 @@ pub(crate) fn dropped(ifindex: u32, direction: u8, reason: DropReason, bytes: u3
             let _ = DROPS.insert(key, first, u64::from(BPF_ANY));
         }
     }
+}
+
+/// Adds to a number that other CPUs change as well. (The target has no `AtomicU64`. Kernels before Linux 5.12 only
+/// know the instruction for an addition whose result is not used and whose order does not matter.)
+///
+/// # Safety
+/// The pointer must be that of a number in a map.
+#[inline(always)]
+pub(crate) unsafe fn add(to: *mut u64, value: u64) {
+    // SAFETY: the caller's promise.
+    unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(to, value) };
 }

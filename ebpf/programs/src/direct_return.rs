@@ -28,7 +28,7 @@ pub(crate) fn forward_without_snat<F: Family>(
     packet: &mut Packet,
     reply: *mut CtEntry,
 ) -> u32 {
-    // SAFETY: `reply` points to an element; two processors may write its bits, and either value is right.
+    // SAFETY: `reply` points to an element; two CPUs may write its bits, and either value is right.
     let reply = unsafe { &mut *reply };
     let begun = reply.state & state::DIRECT_RETURN != 0;
     if !begun {

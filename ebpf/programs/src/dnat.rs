@@ -147,7 +147,7 @@ pub(crate) fn to_backend_without_ports<F: Family>(ctx: &TcContext, packet: &mut 
 fn existing(packet: &mut Packet, now: u32) -> u32 {
     let tuple = &packet.tuple;
     let Some(entry) = CONNTRACK.get_ptr_mut(tuple.key(CtKind::Service)) else { return 0 };
-    // SAFETY: elements are replaced as a whole; two processors may write times and bits, and either value is right.
+    // SAFETY: elements are replaced as a whole; two CPUs may write times and bits, and either value is right.
     unsafe {
         if (*entry).expired(tuple.proto, now) {
             return 0;

@@ -1,10 +1,9 @@
 //! Counts connections by client and server, in `EDGES`.
 
-use core::intrinsics::{AtomicOrdering, atomic_xadd};
-
 use aya_ebpf::bindings::BPF_NOEXIST;
 use skep_abi::{Addr, Edge, EdgeKey, Event, EventKind, SocketKey, proto};
 
+use crate::count::add;
 use crate::maps::{EDGES, NAMESPACES, PODS, config};
 use crate::packet::Packet;
 use crate::{balance, dnat, event};
@@ -19,7 +18,7 @@ static OTHERS: EdgeKey = EdgeKey {
     pad: 0,
 };
 
-/// A new edge. (In memory that all processors share: the callers have no stack to spare.)
+/// A new edge. (In memory that all CPUs share: the callers have no stack to spare.)
 static NEW: Edge = Edge {
     opened: 0,
     failed: 0,
@@ -32,24 +31,13 @@ static NEW: Edge = Edge {
     last_seen: 0,
 };
 
-/// Adds to a number that other processors change as well. (The target has no `AtomicU64`. Kernels before Linux 5.12 only
-/// know the instruction for an addition whose result is not used and whose order does not matter.)
-///
-/// # Safety
-/// The pointer must be that of a number in a map.
-#[inline(always)]
-pub(crate) unsafe fn add(to: *mut u64, value: u64) {
-    // SAFETY: the caller's promise.
-    unsafe { atomic_xadd::<u64, u64, { AtomicOrdering::Relaxed }>(to, value) };
-}
-
 /// The edge with this key, or that of [`OTHERS`] if there is no room for a new one.
 #[inline(always)]
 fn find(key: &EdgeKey) -> Option<*mut Edge> {
     if let Some(edge) = EDGES.get_ptr_mut(key) {
         return Some(edge);
     }
-    // Another processor may insert it first.
+    // Another CPU may insert it first.
     let _ = EDGES.insert(key, &NEW, u64::from(BPF_NOEXIST));
     EDGES.get_ptr_mut(key).or_else(|| EDGES.get_ptr_mut(&OTHERS))
 }
@@ -59,7 +47,7 @@ fn find(key: &EdgeKey) -> Option<*mut Edge> {
 pub(crate) fn record(event: &Event) {
     if let Some(edge) = find(&event.edge) {
         // SAFETY: the agent removes only edges that were not used for minutes; one that is used again in that moment may
-        // lose a connection. Two processors may write the time, and either value is right.
+        // lose a connection. Two CPUs may write the time, and either value is right.
         unsafe {
             if event.kind == EventKind::Opened as u8 {
                 add(&raw mut (*edge).opened, 1);

@@ -3,7 +3,7 @@
 use aya_ebpf::helpers::bpf_ktime_get_ns;
 use skep_abi::{Event, config::flags};
 
-use crate::edge::add;
+use crate::count::add;
 use crate::maps::{EVENTS, OMITTED, config};
 
 /// Whether somebody watches.

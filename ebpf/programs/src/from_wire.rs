@@ -40,7 +40,7 @@ struct FrameContext {
     is_reply: u8,
 }
 
-/// The [`FrameContext`] of each processor; not pinned, and only valid during a run.
+/// The [`FrameContext`] of each CPU; not pinned, and only valid during a run.
 #[map]
 static TURN: PerCpuArray<FrameContext> = PerCpuArray::with_max_entries(1, 0);
 
@@ -54,7 +54,7 @@ fn skep_from_wire(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn forward(ctx: &XdpContext) -> Option<()> {
     let (config, uplink) = (config()?, uplink(ctx.ingress_ifindex() as u32)?);
-    // SAFETY: the map has one value per processor, and XDP programs run with bottom halves disabled.
+    // SAFETY: the map has one value per CPU, and XDP programs run with bottom halves disabled.
     let frame = unsafe { &mut *TURN.get_ptr_mut(0)? };
     let packet = match ctx.ethertype() {
         V4::ETHERTYPE => read::<V4>(ctx, config, uplink, frame)?,

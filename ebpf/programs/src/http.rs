@@ -13,7 +13,7 @@ use skep_abi::packet::{ETH_P_IP_BE, Ipv4Header};
 use skep_abi::reject::TcpStart;
 use skep_abi::{Addr, ipv6, proto};
 
-use crate::edge::add;
+use crate::count::add;
 use crate::event;
 use crate::maps::{HTTP_MESSAGES, HTTP_OMITTED};
 

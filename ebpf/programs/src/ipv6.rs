@@ -204,7 +204,7 @@ impl Family for V6 {
 
     #[inline(always)]
     fn write_refusal(ctx: &TcContext, l3: u32) -> Option<()> {
-        // SAFETY: the map has one value per processor, tc programs run with bottom halves disabled, and this is called
+        // SAFETY: the map has one value per CPU, tc programs run with bottom halves disabled, and this is called
         // once per run.
         let words = unsafe { &mut *ANSWER.get_ptr_mut(0)? };
         let len = if ctx.len() >= l3 + REFUSED_LEN as u32 { REFUSED_LEN } else { REFUSED_MIN_LEN };

@@ -8,7 +8,7 @@
 //! on every kernel from 5.10.
 #![no_std]
 #![no_main]
-// The target has no atomic types; see `edge::add`.
+// The target has no atomic types; see `count::add`.
 #![feature(core_intrinsics)]
 #![allow(internal_features)]
 // Keys are passed by reference: a copy of an address uses stack.

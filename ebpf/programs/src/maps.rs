@@ -199,3 +199,10 @@ pub(crate) fn uplink(ifindex: u32) -> Option<&'static Uplink> {
 pub(crate) fn config() -> Option<&'static Config> {
     CONFIG.get(0)
 }
+
+/// Cookie of the network namespace of an interface's pod; zero if it is not known.
+#[inline(always)]
+pub(crate) fn netns_cookie(ifindex: u32) -> u64 {
+    // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period, and replaced whole.
+    unsafe { PODS.get(ifindex) }.map_or(0, |pod| pod.netns_cookie)
+}

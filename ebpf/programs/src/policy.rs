@@ -13,8 +13,8 @@ use skep_abi::{Addr, DropReason, Flow, FlowKey, LocalEndpoint, PodPolicies, prot
 
 use crate::family::Family;
 use crate::maps::{
-    BLOCK_CLASSES, ENDPOINTS, NODE_ADDRS, PEER_CLASSES, POD_POLICIES, PODS, POLICY, POLICY_FLOWS, VERDICTS,
-    config,
+    BLOCK_CLASSES, ENDPOINTS, NODE_ADDRS, PEER_CLASSES, POD_POLICIES, POLICY, POLICY_FLOWS, VERDICTS, config,
+    netns_cookie,
 };
 use crate::packet::{Packed, Packet, source_flags};
 use crate::{skb, untracked};
@@ -60,13 +60,6 @@ fn is_of_same_pod(addr: &Addr, ifindex: u32) -> bool {
     let Some(endpoint) = (unsafe { ENDPOINTS.get(addr) }) else { return false };
     let netns = netns_cookie(ifindex);
     netns != 0 && netns == netns_cookie(endpoint.ifindex)
-}
-
-/// Cookie of the network namespace of an interface's pod; zero if it is not known.
-#[inline(always)]
-pub(crate) fn netns_cookie(ifindex: u32) -> u64 {
-    // SAFETY: as above.
-    unsafe { PODS.get(ifindex) }.map_or(0, |pod| pod.netns_cookie)
 }
 
 /// Whether rules apply to a packet to the pod of an interface. `endpoint` is the entry of its destination.
@@ -129,7 +122,7 @@ fn check_connection(
     let likely = match known {
         Some(flow) => {
             // SAFETY: an LRU element may be reused for another connection in this moment: then one packet is compared
-            // with that, and its time is wrong. Two processors may write times and bits, and either value is right.
+            // with that, and its time is wrong. Two CPUs may write times and bits, and either value is right.
             let flow = unsafe { &mut *flow };
             let opener = flow.opener_of(position, sender, tuple.proto, now);
             if flow.is_current(opener, epoch) {

@@ -44,7 +44,7 @@ pub(crate) fn allocate(config: &Config, key: &mut CtKey, reply: &CtEntry) -> Pac
         };
         match CONNTRACK.insert(&*key, reply, u64::from(flags)) {
             Ok(()) => return Packed::ok(u32::from(key.dport)),
-            // Another processor inserted it first.
+            // Another CPU inserted it first.
             Err(EEXIST) => {}
             Err(_) => return Packed::err(DropReason::TableFull),
         }

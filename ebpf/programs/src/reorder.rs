@@ -105,7 +105,7 @@ fn bounded(len: u32) -> Option<u32> {
 #[inline(never)]
 fn hold(ctx: &TcContext, packet: &Packet, zone: u32) -> u32 {
     let Some(new) = NEW_FRAGMENT.get_ptr_mut(0) else { return 0 };
-    // SAFETY: the map has one value per processor, and tc programs run with bottom halves disabled.
+    // SAFETY: the map has one value per CPU, and tc programs run with bottom halves disabled.
     let new = unsafe { &mut *new };
     let Some(len) = bounded(packet.end - packet.l3) else { return 0 };
     // SAFETY: the helper writes `len` bytes, for which there is room.
@@ -117,7 +117,7 @@ fn hold(ctx: &TcContext, packet: &Packet, zone: u32) -> u32 {
     if HELD_FRAGMENTS.insert(&slot, &*new, u64::from(BPF_ANY)).is_err() {
         return 0;
     }
-    // The first fragment may have passed on another processor in the meantime.
+    // The first fragment may have passed on another CPU in the meantime.
     u32::from(fragment::is_noted(packet, CtKind::FirstFragment) == 0 || HELD_FRAGMENTS.remove(&slot).is_err())
 }
 
@@ -145,7 +145,7 @@ fn restore(ctx: &TcContext, packet: &Packet, zone: u32) -> u32 {
     let (bytes, flags) = (next.bytes.as_ptr().cast(), BPF_F_RECOMPUTE_CSUM.into());
     // SAFETY: the helper reads `len` bytes, which the element has.
     let is_written = unsafe { bpf_skb_store_bytes(ctx.skb.skb, packet.l3, bytes, len, flags) } == 0;
-    // Another processor may have used the element for another fragment while it was read.
+    // Another CPU may have used the element for another fragment while it was read.
     let is_same = black_box(&next.position).is(&position);
     let is_removed = HELD_FRAGMENTS.remove(position.slot()).is_ok();
     if is_written && is_same && is_removed { restored::YES } else { restored::DAMAGED }

@@ -93,7 +93,7 @@ pub(crate) fn current() -> Option<&'static Packet> {
 
 #[inline(always)]
 fn read<F: Family>(ctx: &impl Frame, l3: u32, slot: Slot) -> Option<&'static mut Packet> {
-    // SAFETY: the map has one value per processor, tc programs run with bottom halves disabled, and each index is used
+    // SAFETY: the map has one value per CPU, tc programs run with bottom halves disabled, and each index is used
     // once per run.
     let packet = unsafe { &mut *SCRATCH.get_ptr_mut(slot as u32)? };
     packet.reset(l3);

@@ -10,12 +10,12 @@ use skep_abi::packet::Tuple;
 use skep_abi::policy::{Opener, pod_flags};
 use skep_abi::{Addr, CtKind, FlowKey, proto};
 
+use crate::balance;
 use crate::family::Family as _;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
-use crate::maps::{CONNTRACK, ENDPOINTS, PACKET_CLIENTS, POD_POLICIES, config};
+use crate::maps::{CONNTRACK, ENDPOINTS, PACKET_CLIENTS, POD_POLICIES, config, netns_cookie};
 use crate::packet::Packet;
-use crate::{balance, policy};
 
 /// Whether a packet from or to the pod of an interface belongs to a connection that its receiver has opened.
 #[inline(never)]
@@ -35,7 +35,7 @@ pub(crate) fn is_reply(ctx: &TcContext, packet: &Packet, ifindex: u32, sender: O
         }
         // The proxy of a service mesh accepts connections at a port of its own.
         // SAFETY: the value is not read.
-        if unsafe { PACKET_CLIENTS.get(policy::netns_cookie(ifindex)) }.is_some() {
+        if unsafe { PACKET_CLIENTS.get(netns_cookie(ifindex)) }.is_some() {
             return 1;
         }
     }
