@@ -1,5 +1,6 @@
 //! Flags of the built-in admission plugins.
 
+use crate::lists::{List, list, names};
 use clap::Args;
 use skep_admission::{Plugin, Settings};
 use skep_base::cidr::IpNet;
@@ -8,34 +9,16 @@ use skep_kinds::podsecurity::Level;
 /// Flags of admission.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct AdmissionFlags {
-    /// Admission plugins besides the default ones: AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit,
-    /// OwnerReferencesPermissionEnforcement
-    #[arg(long, value_name = "LIST", value_parser = plugins)]
+    #[arg(long, value_parser = plugins)]
     enable_admission_plugins: Option<List<Plugin>>,
-    /// Admission plugins that are off, by their names in kube-apiserver, such as ServiceAccount
-    #[arg(long, value_name = "LIST", value_parser = plugins)]
+    #[arg(long, value_parser = plugins)]
     disable_admission_plugins: Option<List<Plugin>>,
-    /// CIDRs from which Services may take new externalIPs; empty for none. Default: any address
-    #[arg(long, value_name = "LIST", value_parser = ranges)]
+    #[arg(long, value_parser = ranges)]
     external_ip_ranges: Option<List<IpNet>>,
-    /// Pod Security level of namespaces without the label pod-security.kubernetes.io/enforce: privileged, baseline or restricted
-    #[arg(long, value_name = "LEVEL", default_value = "privileged", value_parser = level)]
+    #[arg(long, value_parser = level)]
     pod_security_default: Level,
-    /// Namespaces to which --pod-security-default does not apply
-    #[arg(long, value_name = "LIST", default_value = "kube-system", value_parser = names)]
+    #[arg(long, value_parser = names)]
     pod_security_exempt_namespaces: List<String>,
-}
-
-/// The values of one flag, which may be none. clap would read a `Vec` as a flag that is repeated.
-pub(crate) type List<T> = Box<[T]>;
-
-fn list<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<List<T>, String> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(read).collect()
-}
-
-/// Texts with commas between them.
-pub(crate) fn names(text: &str) -> Result<List<String>, String> {
-    list(text, |name| Ok(name.to_owned()))
 }
 
 fn level(text: &str) -> Result<Level, &'static str> {
@@ -52,7 +35,7 @@ fn plugins(text: &str) -> Result<List<Plugin>, String> {
 
 fn ranges(text: &str) -> Result<List<IpNet>, String> {
     let invalid = |range: &str| {
-        format!("{range} is no CIDR: expected one such as 192.0.2.0/24, or 192.0.2.7/32 for one address")
+        format!("{range} is not a CIDR: expected one such as 192.0.2.0/24, or 192.0.2.7/32 for one address")
     };
     list(text, |range| skep_base::cidr::parse_exact(range).ok_or_else(|| invalid(range)))
 }

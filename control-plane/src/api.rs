@@ -2,7 +2,6 @@
 
 use crate::health::Health;
 use crate::setup::Setup;
-use crate::shared;
 use skep_admission::{AdmissionWebhooks, BuiltIn};
 use skep_apiserver::aggregation::Aggregator;
 use skep_apiserver::alloc::Services;
@@ -99,7 +98,7 @@ fn servers(setup: &Setup) -> Arc<Servers> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let mut settings = network.shared_settings(flags);
     if flags.encryption.has_configuration() {
-        settings.insert(shared::ENCRYPTION.to_owned(), "true".to_owned());
+        settings.insert(crate::encryption::SHARED_KEY.to_owned(), "true".to_owned());
     }
     Arc::new(Servers {
         store: store.clone(),

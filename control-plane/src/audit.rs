@@ -12,20 +12,15 @@ use std::time::Duration;
 /// Flags of the audit log.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct AuditFlags {
-    /// Audit policy: which requests are recorded, and how much of them; read again when it changes. Without it, none is recorded
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     audit_policy_file: Option<PathBuf>,
-    /// File for audit events; "-" for standard output
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     audit_log_path: Option<PathBuf>,
-    /// Days for which old audit files are kept; 0 for no limit
-    #[arg(long, value_name = "DAYS", default_value_t = 366)]
+    #[arg(long)]
     audit_log_maxage: u32,
-    /// Number of old audit files to keep; 0 for no limit
-    #[arg(long, value_name = "NUMBER", default_value_t = 100)]
+    #[arg(long)]
     audit_log_maxbackup: usize,
-    /// Size in MiB at which a new audit file begins; 0 for no limit
-    #[arg(long, value_name = "MIB", default_value_t = 100)]
+    #[arg(long)]
     audit_log_maxsize: u32,
     /// Compress old audit files
     #[arg(long, value_name = "BOOL", default_value_t = false, num_args = 0..=1, require_equals = true,
@@ -34,56 +29,53 @@ pub(crate) struct AuditFlags {
     /// Format of the audit file: json, or legacy for lines of text
     #[arg(long, value_name = "FORMAT", default_value = "json")]
     audit_log_format: Format,
-    /// When events are written to the file: blocking (before the response), blocking-strict (as well, and a request whose event
-    /// cannot be written fails) or batch (later)
-    #[arg(long, value_name = "MODE", default_value = "blocking")]
+    #[arg(long)]
     audit_log_mode: Mode,
-    /// With the mode batch: number of events that can wait; further ones are lost
+    /// In batch mode: number of buffered events; further events are dropped
     #[arg(long, value_name = "NUMBER", default_value_t = 10_000)]
     audit_log_batch_buffer_size: usize,
-    /// Leave out the bodies of large events in the file
+    /// Omit request and response bodies from large events in the file
     #[arg(long, value_name = "BOOL", default_value_t = false, num_args = 0..=1, require_equals = true,
         default_missing_value = "true", action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     audit_log_truncate_enabled: bool,
-    /// Size in bytes of a large event in the file
+    /// Size in bytes above which an event in the file is truncated
     #[arg(long, value_name = "BYTES", default_value_t = 102_400)]
     audit_log_truncate_max_event_size: usize,
-    /// Kubeconfig with the address of a webhook for audit events
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     audit_webhook_config_file: Option<PathBuf>,
     /// When events are sent to the webhook: batch, blocking or blocking-strict
     #[arg(long, value_name = "MODE", default_value = "batch")]
     audit_webhook_mode: Mode,
-    /// Delay before the first repetition of a failed call
+    /// Delay before the first retry of a failed webhook request
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     audit_webhook_initial_backoff: Duration,
-    /// With the mode batch: number of events that can wait; further ones are lost
+    /// In batch mode: number of buffered events; further events are dropped
     #[arg(long, value_name = "NUMBER", default_value_t = 10_000)]
     audit_webhook_batch_buffer_size: usize,
-    /// With the mode batch: maximum number of events in a call
+    /// In batch mode: maximum number of events per webhook request
     #[arg(long, value_name = "NUMBER", default_value_t = 400)]
     audit_webhook_batch_max_size: usize,
-    /// With the mode batch: how long a call waits for more events
+    /// In batch mode: how long to wait for more events before sending a batch
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     audit_webhook_batch_max_wait: Duration,
-    /// With the mode batch: limit the number of calls
+    /// In batch mode: limit the rate of webhook requests
     #[arg(long, value_name = "BOOL", default_value_t = true, num_args = 0..=1, require_equals = true,
         default_missing_value = "true", action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     audit_webhook_batch_throttle_enable: bool,
-    /// Calls a second, on average
+    /// Maximum average number of webhook requests per second
     #[arg(long, value_name = "NUMBER", default_value_t = 10.0)]
     audit_webhook_batch_throttle_qps: f64,
-    /// Calls at once after a pause
+    /// Maximum burst of webhook requests
     #[arg(long, value_name = "NUMBER", default_value_t = 15)]
     audit_webhook_batch_throttle_burst: u32,
-    /// Leave out the bodies of large events, and split large calls
+    /// Omit request and response bodies from large events for the webhook, and split large batches
     #[arg(long, value_name = "BOOL", default_value_t = false, num_args = 0..=1, require_equals = true,
         default_missing_value = "true", action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     audit_webhook_truncate_enabled: bool,
-    /// Size in bytes of a large event
+    /// Size in bytes above which an event for the webhook is truncated
     #[arg(long, value_name = "BYTES", default_value_t = 102_400)]
     audit_webhook_truncate_max_event_size: usize,
-    /// Size in bytes of a large call
+    /// Size in bytes above which a batch is split
     #[arg(long, value_name = "BYTES", default_value_t = 10_485_760)]
     audit_webhook_truncate_max_batch_size: usize,
 }
@@ -103,7 +95,7 @@ impl AuditFlags {
             (Some(policy), true) => Ok(Some(Config { policy: policy.clone(), log, webhook })),
             (None, false) => Ok(None),
             (Some(_), false) => bail!(
-                "--audit-policy-file needs a place for the events: set --audit-log-path or --audit-webhook-config-file"
+                "--audit-policy-file needs a destination for the events: set --audit-log-path or --audit-webhook-config-file"
             ),
             (None, true) => {
                 bail!("no request is recorded without an audit policy: set --audit-policy-file")
@@ -161,6 +153,7 @@ mod tests {
     use std::path::Path;
 
     #[derive(Parser, Debug)]
+    #[command(mut_args = skep_settings::describe(skep_settings::Daemon::Server))]
     struct Line {
         #[command(flatten)]
         audit: AuditFlags,

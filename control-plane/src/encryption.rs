@@ -8,16 +8,16 @@ use skep_apiserver::endpoints::Check;
 use skep_store::{Config, Replication, Store, StoreError, Timing};
 use std::path::{Path, PathBuf};
 
+/// The key among the shared settings that tells other servers that they also need an EncryptionConfiguration.
+pub(crate) const SHARED_KEY: &str = "encryption-provider-config";
+
 /// Flags of the server, with the names of kube-apiserver.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct EncryptionFlags {
-    /// File with an EncryptionConfiguration: which objects are encrypted on disk, and by which providers. Without it, Secrets are
-    /// encrypted with a key of the server's own
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     encryption_provider_config: Option<PathBuf>,
-    /// Read the encryption configuration again when it changes
-    #[arg(long, value_name = "BOOL", default_value_t = false, num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     encryption_provider_config_automatic_reload: bool,
 }
 
@@ -55,7 +55,7 @@ impl EncryptionFlags {
         match encryption::open(&settings, config).await {
             Err(EncryptionError::Store(StoreError::Invalid(_))) if is_single => {
                 bail!(
-                    "{} has the data of one of several servers: start it with --peer-address and the address at which the others reach it",
+                    "{} has the data of one of several servers: start it with --peer-address and the address at which the other servers reach it",
                     data_dir.display()
                 )
             }

@@ -5,7 +5,6 @@ use crate::audit::AuditFlags;
 use crate::commands::Command;
 use crate::encryption::EncryptionFlags;
 use crate::identity::Identity;
-use crate::shared;
 use crate::shutdown::Shutdown;
 use crate::snapshot::SnapshotFlags;
 use clap::builder::BoolishValueParser;
@@ -13,18 +12,17 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser};
 use skep_controllers::{LoadBalancer, Selection};
 use skep_object::duration::parse as parse_duration;
+use skep_settings::{Daemon, HARDENING_LEVELS, PEER_PORT, describe};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// Default port for other servers.
-const PEER_PORT: u16 = 6444;
 
 /// The control plane of a Skep cluster: store, API server, scheduler and controllers in one process.
 #[derive(Parser, Debug)]
 #[command(name = "skep-server", version, args_conflicts_with_subcommands = true)]
+#[command(mut_args = describe(Daemon::Server))]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
@@ -41,82 +39,56 @@ impl Cli {
         let mut cli = Cli::from_arg_matches(&matches)?;
         let is_given =
             |name: &&str| matches.value_source(&name.replace('-', "_")) == Some(ValueSource::CommandLine);
-        let names = shared::by_flag(&cli.serve).map(|(name, _)| name);
+        let names = cli.serve.shared_by_flag().map(|(name, _)| name);
         cli.serve.given = names.into_iter().filter(is_given).collect();
         Ok(cli)
     }
 }
 
-/// Flags of the server itself.
+/// Flags of the server itself. Flags without a comment are settings, which [`skep_settings::KEYS`] describes.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Serve {
     /// Data directory: store, certificates and admin.kubeconfig; created if missing
     #[arg(long, value_name = "DIR", default_value = "/var/lib/skep")]
     pub(crate) data_dir: PathBuf,
-    /// Address to listen on
-    #[arg(long, value_name = "IP", default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
+    #[arg(long)]
     pub(crate) bind_address: IpAddr,
-    /// Port to listen on
-    #[arg(long, value_name = "PORT", default_value_t = 6443)]
+    #[arg(long)]
     pub(crate) secure_port: u16,
-    /// Address at which pods and nodes reach this server; default: the bind address, or the source address of the default route
-    #[arg(long, value_name = "IP")]
+    #[arg(long)]
     pub(crate) advertise_address: Option<IpAddr>,
-    /// Address at which other servers reach this one, so that the cluster can have several; default port: 6444. All servers must reach
-    /// each other there. Without it, this server is the only one
-    #[arg(long, value_name = "IP[:PORT]", value_parser = peer_address)]
+    #[arg(long, value_parser = peer_address)]
     pub(crate) peer_address: Option<SocketAddr>,
-    /// How long a leader may be silent until the other servers elect another one. Slow machines and networks need a longer time; it must
-    /// be the same on all servers
-    #[arg(long, value_name = "DURATION", default_value = "650ms", value_parser = election_timeout)]
+    #[arg(long, value_parser = election_timeout)]
     pub(crate) election_timeout: Duration,
-    /// CIDR of ClusterIPs, or one for IPv4 and one for IPv6, default family first: 10.96.0.0/16,fd00:10:96::/112
-    #[arg(long, value_name = "CIDR[,CIDR]", default_value = "10.96.0.0/16")]
+    #[arg(long)]
     pub(crate) service_cluster_ip_range: String,
-    /// CIDR of pod addresses, or one for IPv4 and one for IPv6; each node gets a subnet of it
-    #[arg(long, value_name = "CIDR[,CIDR]", default_value = "10.244.0.0/16")]
+    #[arg(long)]
     pub(crate) cluster_cidr: String,
-    /// Prefix length of a node's IPv4 pod CIDR
-    #[arg(long, value_name = "BITS", default_value_t = 24)]
+    #[arg(long)]
     pub(crate) node_cidr_mask_size_ipv4: u8,
-    /// Prefix length of a node's IPv6 pod CIDR
-    #[arg(long, value_name = "BITS", default_value_t = 64)]
+    #[arg(long)]
     pub(crate) node_cidr_mask_size_ipv6: u8,
-    /// ClusterIP of the cluster DNS Service, served by skep-dns on every node; default: the tenth address of the Service CIDR.
-    /// Empty: do not create the Service, for clusters with another DNS server
-    #[arg(long, value_name = "IP")]
+    #[arg(long)]
     pub(crate) cluster_dns: Option<String>,
-    /// Port on which skep-dns listens on every node
-    #[arg(long, value_name = "PORT", default_value_t = 10053)]
+    #[arg(long)]
     pub(crate) cluster_dns_port: u16,
-    /// DNS domain of the cluster; must be the same for skep-dns and skep-agent
-    #[arg(long, value_name = "DOMAIN", default_value = "cluster.local", value_parser = domain)]
+    #[arg(long, value_parser = domain)]
     pub(crate) cluster_domain: String,
-    /// Controllers to run, by their names in kube-controller-manager: "*" for all, "*,-job-controller" for all but one, empty for
-    /// none
-    #[arg(long, value_name = "LIST", default_value = "*", allow_hyphen_values = true)]
+    #[arg(long, allow_hyphen_values = true)]
     pub(crate) controllers: Selection,
-    /// How often each HorizontalPodAutoscaler reads its metrics and may scale
-    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = sync_period)]
+    #[arg(long, value_parser = sync_period)]
     pub(crate) horizontal_pod_autoscaler_sync_period: Duration,
-    /// Run the scheduler; turn it off to run kube-scheduler instead
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set,
-        value_parser = BoolishValueParser::new())]
+    #[arg(long, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) scheduler: bool,
-    /// Which addresses Services of type LoadBalancer get: "nodes" for those of the nodes, or "off" for none, as for clusters with a load
-    /// balancer controller of their own
-    #[arg(long, value_name = "ADDRESSES", default_value = "off")]
+    #[arg(long)]
     pub(crate) load_balancer: LoadBalancer,
-    /// Create the default StorageClass skep-local, whose volumes are directories on the nodes; once it exists, delete it to turn such
-    /// volumes off
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set,
-        value_parser = BoolishValueParser::new())]
+    #[arg(long, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) local_volumes: bool,
-    /// Additional DNS name or IP address in the serving certificate (repeatable)
-    #[arg(long = "tls-san", value_name = "NAME", value_delimiter = ',', value_parser = certificate_name)]
+    #[arg(long = "tls-san", value_delimiter = ',', value_parser = certificate_name)]
     pub(crate) tls_sans: Vec<String>,
-    /// The setting hardening for machines that join the cluster; it does not harden this server
-    #[arg(long, value_name = "LEVEL", value_parser = ["off", "basic", "cis"])]
+    /// Hardening level for machines that join the cluster; it does not harden this server
+    #[arg(long, value_name = "LEVEL", value_parser = HARDENING_LEVELS)]
     pub(crate) joining_hardening: Option<String>,
     #[command(flatten)]
     pub(crate) admission: AdmissionFlags,
@@ -130,7 +102,6 @@ pub(crate) struct Serve {
     pub(crate) snapshots: SnapshotFlags,
     #[command(flatten)]
     pub(crate) shutdown: Shutdown,
-    /// Log more (-v: debug, -vv: trace)
     #[arg(short, long, action = clap::ArgAction::Count)]
     pub(crate) verbose: u8,
     /// The flags of settings that all servers share which the command line has.
@@ -138,12 +109,22 @@ pub(crate) struct Serve {
     pub(crate) given: BTreeSet<&'static str>,
 }
 
-/// A value of a list, which may have blanks beside its commas.
-pub(crate) fn trimmed(text: &str) -> Result<String, String> {
-    Ok(text.trim().to_owned())
+impl Serve {
+    /// The settings that all servers share, by flag name.
+    pub(crate) fn shared_by_flag(&self) -> [(&'static str, String); 7] {
+        [
+            ("cluster-cidr", self.cluster_cidr.clone()),
+            ("cluster-dns", self.cluster_dns.clone().unwrap_or_default()),
+            ("cluster-dns-port", self.cluster_dns_port.to_string()),
+            ("cluster-domain", self.cluster_domain.clone()),
+            ("node-cidr-mask-size-ipv4", self.node_cidr_mask_size_ipv4.to_string()),
+            ("node-cidr-mask-size-ipv6", self.node_cidr_mask_size_ipv6.to_string()),
+            ("service-cluster-ip-range", self.service_cluster_ip_range.clone()),
+        ]
+    }
 }
 
-/// The name or address in a text that may also be the server's URL.
+/// Extracts the host name or IP address from a name, an address or a URL.
 fn certificate_name(text: &str) -> Result<String, String> {
     let (_, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
     let authority = rest.split('/').next().unwrap_or_default();

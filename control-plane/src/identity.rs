@@ -1,7 +1,6 @@
 //! Flags of authentication and authorization, with the names of kube-apiserver's.
 
-use crate::admission::{List, names};
-use crate::flags::trimmed;
+use crate::lists::{List, names, trimmed};
 use anyhow::{Context, bail, ensure};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
@@ -18,60 +17,56 @@ use std::time::Duration;
 /// Flags of authentication and authorization.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct Identity {
-    /// File with an AuthenticationConfiguration: issuers of ID tokens, and what anonymous requests may read; changes apply within
-    /// seconds
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     pub(crate) authentication_config: Option<PathBuf>,
-    /// The only paths for requests without credentials, unless --authentication-config decides on those; empty for none. Default: all
-    /// that roles allow
-    #[arg(long, value_name = "LIST", value_parser = names)]
+    #[arg(long, value_parser = names)]
     anonymous_paths: Option<List<String>>,
     /// URL of an OpenID Connect issuer whose ID tokens are accepted; needs --oidc-client-id
     #[arg(long, value_name = "URL")]
     pub(crate) oidc_issuer_url: Option<String>,
-    /// Client id for which the ID tokens must be issued
+    /// Client ID for which the ID tokens must be issued
     #[arg(long, value_name = "ID")]
     pub(crate) oidc_client_id: Option<String>,
     /// Claim with the user name; default: sub
     #[arg(long, value_name = "CLAIM")]
     pub(crate) oidc_username_claim: Option<String>,
-    /// Prefix of user names; "-" for none; default: the issuer's URL and "#", none for the claim email
+    /// Prefix of user names; "-" for none; default: the issuer's URL and "#", or none if the claim is email
     #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
     pub(crate) oidc_username_prefix: Option<String>,
     /// Claim with the groups, a string or a list
     #[arg(long, value_name = "CLAIM")]
     pub(crate) oidc_groups_claim: Option<String>,
-    /// Prefix of groups
+    /// Prefix of group names
     #[arg(long, value_name = "PREFIX")]
     pub(crate) oidc_groups_prefix: Option<String>,
     /// Claim that ID tokens must have with this value (repeatable)
     #[arg(long, value_name = "CLAIM=VALUE", value_parser = claim)]
     pub(crate) oidc_required_claim: Vec<(String, String)>,
-    /// CA certificates of the issuer in PEM; default: those of the system
+    /// CA certificates of the issuer in PEM; default: the system's CAs
     #[arg(long, value_name = "FILE")]
     pub(crate) oidc_ca_file: Option<PathBuf>,
     /// Accepted signature algorithms of ID tokens; default: RS256
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = trimmed)]
     pub(crate) oidc_signing_algs: Vec<String>,
-    /// kubeconfig of a webhook that authenticates bearer tokens
+    /// Kubeconfig of a webhook that authenticates bearer tokens
     #[arg(long, value_name = "FILE")]
     pub(crate) authentication_token_webhook_config_file: Option<PathBuf>,
-    /// How long answers of the token webhook are cached
+    /// How long responses of the token webhook are cached
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     pub(crate) authentication_token_webhook_cache_ttl: Duration,
     /// Version of the TokenReviews for the token webhook: v1 or v1beta1
     #[arg(long, value_name = "VERSION", default_value = "v1beta1")]
     pub(crate) authentication_token_webhook_version: String,
-    /// CA certificates, in PEM, of front proxies, which name users in headers
+    /// CA certificates, in PEM, of front proxies, which pass the authenticated user in headers
     #[arg(long, value_name = "FILE")]
     pub(crate) requestheader_client_ca_file: Option<PathBuf>,
-    /// Common names of the front proxies' certificates; default: all
+    /// Accepted common names of the front proxies' certificates; default: any
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = trimmed)]
     pub(crate) requestheader_allowed_names: Vec<String>,
     /// Headers of front proxies with the user name, usually X-Remote-User
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) requestheader_username_headers: Vec<String>,
-    /// Headers of front proxies with the uid, usually X-Remote-Uid
+    /// Headers of front proxies with the UID, usually X-Remote-Uid
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) requestheader_uid_headers: Vec<String>,
     /// Headers of front proxies with groups, usually X-Remote-Group
@@ -80,23 +75,20 @@ pub(crate) struct Identity {
     /// Prefixes of the headers of front proxies with extra fields, usually X-Remote-Extra-
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) requestheader_extra_headers_prefix: Vec<String>,
-    /// Let the tokens of pods stay valid for a year instead of an hour, for programs that never read their token again
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set,
-        value_parser = BoolishValueParser::new())]
+    #[arg(long, action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) service_account_extend_token_expiration: bool,
-    /// File with an AuthorizationConfiguration: the authorizers Node, RBAC and Webhook in their order; changes apply within seconds
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     pub(crate) authorization_config: Option<PathBuf>,
-    /// kubeconfig of a webhook that decides on requests which neither the node authorizer nor RBAC allows
+    /// Kubeconfig of a webhook that decides on requests which neither the node authorizer nor RBAC allows
     #[arg(long, value_name = "FILE")]
     pub(crate) authorization_webhook_config_file: Option<PathBuf>,
     /// Version of the SubjectAccessReviews for the authorization webhook: v1 or v1beta1
     #[arg(long, value_name = "VERSION", default_value = "v1beta1")]
     pub(crate) authorization_webhook_version: String,
-    /// How long approvals of the authorization webhook are cached
+    /// How long the authorization webhook's "allowed" responses are cached
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration)]
     pub(crate) authorization_webhook_cache_authorized_ttl: Duration,
-    /// How long other answers of the authorization webhook are cached
+    /// How long the authorization webhook's other responses are cached
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     pub(crate) authorization_webhook_cache_unauthorized_ttl: Duration,
 }
@@ -229,6 +221,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
+    #[command(mut_args = skep_settings::describe(skep_settings::Daemon::Server))]
     struct Line {
         #[command(flatten)]
         identity: Identity,

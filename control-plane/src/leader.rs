@@ -31,7 +31,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// another one does. To start again would take longer: all objects are read.
 const UNCONFIRMED: Duration = Duration::from_secs(2);
 
-/// A runtime that ends when it is dropped, also within another one. Its tasks end at their next await.
+/// A runtime that can be dropped inside another runtime. Its tasks end at their next await.
 struct TermRuntime(Option<Runtime>);
 
 impl TermRuntime {
@@ -74,7 +74,7 @@ impl Leader {
             // Otherwise the store has stopped.
             let Ok(Some(term)) = elected else { return };
             if store.members().len() > 1 {
-                tracing::info!("this server leads the cluster now");
+                tracing::info!("this server is now the leader");
             }
             authorities.mark_unchanged();
             let runtime = match TermRuntime::start(this.clone().act(term)) {
@@ -91,7 +91,7 @@ impl Leader {
             };
             drop(runtime);
             if is_over {
-                tracing::info!("this server does not lead the cluster any more");
+                tracing::info!("this server is no longer the leader");
             }
         }
     }

@@ -11,6 +11,7 @@ mod health;
 mod identity;
 mod leader;
 mod listen;
+mod lists;
 mod network;
 mod peers;
 mod private;
@@ -74,7 +75,9 @@ fn init_logging(verbose: u8) {
     let filter = match EnvFilter::try_from_default_env() {
         Ok(filter) if is_set => filter,
         Err(error) if is_set => {
-            eprintln!("skep-server: RUST_LOG has no effect ({error}): write it as in info,skep_store=debug");
+            eprintln!(
+                "skep-server: RUST_LOG has no effect ({error}): use a form such as info,skep_store=debug"
+            );
             EnvFilter::new(default)
         }
         _ => EnvFilter::new(default),
@@ -85,10 +88,26 @@ fn init_logging(verbose: u8) {
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
+    use skep_settings::Daemon;
 
     #[test]
     fn released_flags_are_there_and_documented() {
-        skep_reference::check_program(&super::flags::Cli::command());
+        skep_reference::check_program(Daemon::Server, &super::Cli::command());
+    }
+
+    #[test]
+    fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
+        let mut settings = skep::Settings::default();
+        settings.set("hardening", ["off"]).unwrap();
+        let arguments = skep::commands::server(std::path::Path::new("/d"), &settings);
+        // Users pass these with the setting `server-args`.
+        let exempt = ["audit-", "authentication-", "authorization-", "oidc-", "requestheader-", "shutdown-"];
+        skep_reference::settings::check_command_line(
+            Daemon::Server,
+            &super::Cli::command(),
+            &arguments,
+            &exempt,
+        );
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! The addresses of the cluster and of this server, as the flags give them.
 
 use crate::flags::Serve;
-use crate::shared;
 use anyhow::Context;
 use skep_apiserver::alloc::Ranges;
 use skep_controllers::ClusterDns;
@@ -80,7 +79,7 @@ impl Network {
     /// them from a ConfigMap.
     pub(crate) fn shared_settings(&self, flags: &Serve) -> BTreeMap<String, String> {
         let mut settings =
-            BTreeMap::from(shared::by_flag(flags).map(|(name, value)| (name.to_owned(), value)));
+            BTreeMap::from(flags.shared_by_flag().map(|(name, value)| (name.to_owned(), value)));
         let dns = self.cluster_dns.as_ref().map(|dns| dns.address.to_string());
         settings.insert("cluster-dns".to_owned(), dns.unwrap_or_default());
         settings.extend(flags.joining_hardening.clone().map(|level| ("hardening".to_owned(), level)));

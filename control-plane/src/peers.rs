@@ -43,7 +43,7 @@ impl Peers {
         let (current, service) = (identity.subscribe(), store.peer_service());
         tokio::spawn(async move {
             if let Err(error) = skep_peers::serve(listener, current, service, std::future::pending()).await {
-                tracing::error!(%error, "other servers cannot reach this one any more: restart it");
+                tracing::error!(%error, "other servers can no longer reach this server: restart it");
             }
         });
         identity

@@ -50,7 +50,7 @@ pub(crate) async fn run(mut flags: Serve) -> anyhow::Result<()> {
     if let Some(pending) = &pending {
         ensure!(
             flags.peer_address.is_some(),
-            "this server is to join a cluster: start it with --peer-address and the address at which the others reach it"
+            "this server was prepared to join a cluster: start it with --peer-address and the address at which the other servers reach it"
         );
         shared::adopt(&mut flags, &pending.settings)?;
     }
@@ -90,7 +90,7 @@ async fn until_stopped(store: &Store, signals: &mut StopSignals) -> anyhow::Resu
         () = signals.next() => Ok(()),
         error = store.failed() => Err(error).context("the store accepts no more writes"),
         () = store.removed() => Err(anyhow!(
-            "this server was removed from its cluster: run `skep reset`, then let it join again if it is to be a server"
+            "this server was removed from its cluster: run `skep reset`, then join again if this machine should remain a server"
         )),
     }
 }

@@ -3,26 +3,11 @@
 //! A single server has those of its flags. In a cluster of several, those of the cluster apply: a server that joins gets them with the
 //! keys, and later starts read them from the server's own data.
 
+use crate::encryption::SHARED_KEY;
 use crate::flags::Serve;
 use anyhow::{Context, bail};
 use std::collections::BTreeMap;
 use std::num::ParseIntError;
-
-/// The settings as the flags have them, by flag name.
-pub(crate) fn by_flag(flags: &Serve) -> [(&'static str, String); 7] {
-    [
-        ("cluster-cidr", flags.cluster_cidr.clone()),
-        ("cluster-dns", flags.cluster_dns.clone().unwrap_or_default()),
-        ("cluster-dns-port", flags.cluster_dns_port.to_string()),
-        ("cluster-domain", flags.cluster_domain.clone()),
-        ("node-cidr-mask-size-ipv4", flags.node_cidr_mask_size_ipv4.to_string()),
-        ("node-cidr-mask-size-ipv6", flags.node_cidr_mask_size_ipv6.to_string()),
-        ("service-cluster-ip-range", flags.service_cluster_ip_range.clone()),
-    ]
-}
-
-/// The name under which a server tells others that they need an EncryptionConfiguration, too.
-pub(crate) const ENCRYPTION: &str = "encryption-provider-config";
 
 fn without_spaces(text: &str) -> String {
     text.replace(' ', "")
@@ -33,13 +18,13 @@ fn without_spaces(text: &str) -> String {
 /// # Errors
 /// If the command line contradicts the cluster.
 pub(crate) fn adopt(flags: &mut Serve, cluster: &BTreeMap<String, String>) -> anyhow::Result<()> {
-    if cluster.contains_key(ENCRYPTION) && !flags.encryption.has_configuration() {
+    if cluster.contains_key(SHARED_KEY) && !flags.encryption.has_configuration() {
         bail!(
-            "the other servers encrypt objects by an EncryptionConfiguration: start this one with the same file in \
+            "the other servers encrypt objects with an EncryptionConfiguration: start this server with the same file in \
              --encryption-provider-config"
         );
     }
-    for (name, ours) in by_flag(flags) {
+    for (name, ours) in flags.shared_by_flag() {
         let Some(theirs) = cluster.get(name) else { continue };
         if !flags.given.contains(name) {
             set(flags, name, theirs)
@@ -117,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_server_needs_the_encryption_configuration_of_the_others() {
-        let cluster = [(ENCRYPTION.to_owned(), "true".to_owned())].into();
+        let cluster = [(SHARED_KEY.to_owned(), "true".to_owned())].into();
         let why = adopt(&mut flags(&[]), &cluster).unwrap_err().to_string();
         assert!(why.contains("--encryption-provider-config"), "{why}");
         adopt(&mut flags(&["--encryption-provider-config=/e.yaml"]), &cluster).unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// Flags of shutdown.
 #[derive(clap::Args, Debug, Clone)]
 pub(crate) struct Shutdown {
-    /// How long the server goes on after SIGTERM while /readyz fails already, so that load balancers send no more requests. A second
+    /// How long the server keeps serving after SIGTERM while /readyz already fails, so that load balancers stop sending requests. A second
     /// signal ends the delay
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration)]
     pub(crate) shutdown_delay_duration: Duration,

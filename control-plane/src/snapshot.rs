@@ -14,15 +14,11 @@ use tokio::task::JoinHandle;
 /// Flags for regular snapshots.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct SnapshotFlags {
-    /// Directory in which this server regularly writes a snapshot of the cluster; of several servers, each that has this flag writes its
-    /// own
-    #[arg(long, value_name = "DIR", requires = "snapshot_interval")]
+    #[arg(long, requires = "snapshot_interval")]
     snapshot_dir: Option<PathBuf>,
-    /// Time between two snapshots, such as 6h
-    #[arg(long, value_name = "DURATION", requires = "snapshot_dir", value_parser = interval)]
+    #[arg(long, requires = "snapshot_dir", value_parser = interval)]
     snapshot_interval: Option<Duration>,
-    /// Number of snapshots to keep; 0 for all
-    #[arg(long, value_name = "NUMBER", default_value_t = 7)]
+    #[arg(long)]
     snapshot_retention: usize,
 }
 
@@ -76,6 +72,7 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser, Debug)]
+    #[command(mut_args = skep_settings::describe(skep_settings::Daemon::Server))]
     struct Line {
         #[command(flatten)]
         snapshots: SnapshotFlags,

@@ -1,10 +1,13 @@
 //! What all roles of the agent share: the API client and informers, the eBPF dataplane, the Service proxy, and the pod network.
 
+use crate::addresses::NodeIps;
+use crate::addresses::subnet;
 use crate::capacity::{self, NodeEvents};
-use crate::dataplane::{DataplaneHandle, PodInterfaces};
+use crate::dataplane::DataplaneHandle;
 use crate::firewall::{self, RequiredTraffic};
-use crate::flags::{Flags, NodeIps};
+use crate::flags::Flags;
 use crate::http_metrics::HttpMetrics;
+use crate::pod_interfaces::PodInterfaces;
 use crate::policies::{DOMAIN_FILE, DomainSettings, IsolatingPolicies, Policies};
 use crate::proxy_health::ProxyHealth;
 use crate::role::Role;
@@ -16,6 +19,7 @@ use crate::traffic::{self, Traffic};
 use crate::uplink::{self, Uplinks};
 use crate::{connections, host, programs, routes, tasks};
 use anyhow::Context as _;
+use skep_base::cidr::IpNet;
 use skep_client::{Client, Config, HttpClient, Informer, KnownServers, Recorder, SERVICE_ACCOUNT};
 use skep_dataplane::{Config as DataplaneConfig, Dataplane, TcMode, uplinks_from_pins};
 use skep_network::ipam::Ranges;
@@ -246,7 +250,7 @@ async fn node_addresses(nodes: &Informer, name: &str) -> anyhow::Result<NodeIps>
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 node = name,
-                "waiting for a Node object with an IPv4 address (InternalIP); --node-ip avoids that"
+                "waiting for a Node object with an IPv4 address (InternalIP); set --node-ip to skip the wait"
             );
         }
         changes.recv().await.context("the watch of nodes has ended")?;
@@ -266,10 +270,10 @@ pub(crate) fn network_config(flags: &Flags, node: Sources, uplink: Option<String
 }
 
 /// The pod CIDR ranges of the cluster.
-pub(crate) fn pod_networks(flags: &Flags) -> Vec<routes::Net> {
+pub(crate) fn pod_networks(flags: &Flags) -> Vec<IpNet> {
     let range = flags.cluster_cidr;
-    let v4 = routes::Net::of(range.v4.addr.into(), range.v4.prefix);
-    let v6 = range.v6.and_then(|range| routes::Net::of(range.addr.into(), range.prefix));
+    let v4 = subnet(range.v4.addr.into(), range.v4.prefix);
+    let v6 = range.v6.and_then(|range| subnet(range.addr.into(), range.prefix));
     v4.into_iter().chain(v6).collect()
 }
 

@@ -85,7 +85,7 @@ impl DropCounts {
             ("ConntrackFull", "the conntrack table is full; new connections fail until existing ones expire");
         let ports = (
             "MasqueradePortsExhausted",
-            "no SNAT port is left for a destination; new connections to it fail until existing ones end",
+            "no SNAT port is left for a destination; new connections to it fail until existing connections close",
         );
         let grown = [(self.table > before.table, table), (self.ports > before.ports, ports)];
         grown.into_iter().filter_map(|(has_grown, warning)| has_grown.then_some(warning)).collect()

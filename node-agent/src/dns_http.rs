@@ -47,5 +47,5 @@ pub(crate) async fn read<T: DeserializeOwned>(
     let body = Limited::new(body, limit).collect().await;
     let body = body.map_err(|error| anyhow::anyhow!("cannot read the response for {path}: {error}"))?;
     serde_json::from_slice(&body.to_bytes())
-        .with_context(|| format!("the response for {path} has an unknown form"))
+        .with_context(|| format!("the response for {path} has an unknown format"))
 }

@@ -1,13 +1,13 @@
-//! Command-line flags of the agent.
+//! Command-line flags of the agent. Flags without a comment are settings, which [`skep_settings::KEYS`] describes.
 
+use crate::addresses::{NodeIps, Ranges};
 use crate::pod_flags::PodFlags;
 use crate::policies::AnySource;
 use crate::role::{Role, RoleFlags, empty_pod_ranges};
 use crate::routes::TunnelMode;
 use clap::Parser;
 use jiff::SignedDuration;
-use serde_json::Value;
-use skep_dataplane::{Ipv4Cidr, Ipv6Cidr, LbMode, TunnelSenders, XdpMode};
+use skep_dataplane::{LbMode, TunnelSenders, XdpMode};
 use skep_object::duration;
 use skep_pods::devices::core::alignment::{Alignment, Distances, Scope};
 use skep_pods::devices::core::assignment::Inventory;
@@ -15,21 +15,20 @@ use skep_pods::devices::core::cpus::CpuPolicy;
 use skep_pods::devices::core::memory::{MemoryPolicy, MemoryTable, ReservedMemory};
 use skep_pods::devices::core::policy_options::{CpuOptions, TopologyOptions};
 use skep_pods::devices::{numa, topology};
-use skep_pods::eviction::core::thresholds::{DEFAULT_HARD, GracePeriods, Limits, Policy, Reclaims};
+use skep_pods::eviction::core::thresholds::{GracePeriods, Limits, Policy, Reclaims};
 use skep_pods::machine::cpu_set::CpuSet;
-use skep_pods::node::MAX_PODS;
 use skep_pods::node::core::registration::{Label, Taint};
 use skep_pods::pod::cgroups::Driver;
 use skep_pods::pod::sysctl::SysctlPattern;
 use skep_pods::shutdown::plan;
 use skep_pods::workers::log_rotation::LogSize;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use skep_settings::{Daemon, describe};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 /// Node agent of a Skep cluster: runs the pods of its node and the eBPF dataplane.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "skep-agent", version)]
+#[command(name = "skep-agent", version, mut_args = describe(Daemon::Agent))]
 pub(crate) struct Flags {
     #[command(flatten)]
     pub(crate) role: RoleFlags,
@@ -37,38 +36,26 @@ pub(crate) struct Flags {
     /// agent's pod.
     #[arg(long, required_unless_present = "role", required_if_eq("role", "node"))]
     pub(crate) kubeconfig: Option<PathBuf>,
-    /// Name of this node.
     #[arg(long)]
     pub(crate) node_name: String,
-    /// Labels to add when registering the node, such as disk=ssd,topology.kubernetes.io/zone=a; may be repeated. Well-known labels,
-    /// such as the zone, are also updated on an existing node.
-    #[arg(long, value_name = "KEY=VALUE,…", value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',')]
     pub(crate) node_labels: Vec<Label>,
-    /// Taints to register the node with, such as dedicated=db:NoSchedule; may be repeated.
-    #[arg(long, value_name = "KEY=VALUE:EFFECT,…", value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',')]
     pub(crate) register_with_taints: Vec<Taint>,
-    /// Identifier of the machine at its provider, such as aws:///zone/i-1, to register the node with.
-    #[arg(long, value_name = "ID")]
+    #[arg(long)]
     pub(crate) provider_id: Option<String>,
-    /// Maximum number of pods on this node.
-    #[arg(long, value_name = "COUNT", default_value_t = MAX_PODS, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_pods: u32,
-    /// Sysctls that pods may set besides the safe ones, such as kernel.msg* or net.core.somaxconn; may be repeated.
-    #[arg(long, value_name = "SYSCTL,…", value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',')]
     pub(crate) allowed_unsafe_sysctls: Vec<SysctlPattern>,
-    /// IP address of the node; for dual-stack an IPv4 and an IPv6 address, comma-separated. Beside a kubelet, the default is that of the
-    /// Node object.
-    #[arg(long, value_name = "IP[,IP]", required_unless_present = "role", required_if_eq("role", "node"))]
+    #[arg(long, required_unless_present = "role", required_if_eq("role", "node"))]
     pub(crate) node_ip: Option<NodeIps>,
     /// Directory for the agent's state and pod volumes.
     #[arg(long)]
     pub(crate) data_dir: PathBuf,
-    /// Directory for the data of local volumes, those of the StorageClass skep-local; created if missing. May be on a disk of its own.
-    /// Empty: this node has no local volumes.
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/skep/volumes")]
+    #[arg(long)]
     pub(crate) local_volumes_dir: String,
-    /// Directory with manifests of static pods, which run without the API server; need not exist. Empty: none.
-    #[arg(long, value_name = "DIR", default_value = "/etc/kubernetes/manifests")]
+    #[arg(long)]
     pub(crate) pod_manifest_path: String,
     /// Directory for pod logs, used by this node only; default: "logs" in --data-dir.
     #[arg(long, value_name = "DIR")]
@@ -76,11 +63,9 @@ pub(crate) struct Flags {
     /// Directory for links to container logs, for log collectors (usually /var/log/containers); default: no links.
     #[arg(long, value_name = "DIR")]
     pub(crate) container_log_link_dir: Option<PathBuf>,
-    /// Size at which a new log file of a container begins; a negative number for no limit.
-    #[arg(long, value_name = "SIZE", default_value = "10Mi", allow_negative_numbers = true)]
+    #[arg(long, allow_negative_numbers = true)]
     pub(crate) container_log_max_size: LogSize,
-    /// Maximum number of log files of a container.
-    #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u16).range(2..))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
     pub(crate) container_log_max_files: u16,
     /// Socket of the container runtime (CRI).
     #[arg(long, default_value = "unix:///run/containerd/containerd.sock")]
@@ -92,7 +77,7 @@ pub(crate) struct Flags {
     /// Root cgroup of this node; default: the whole cgroup2 hierarchy.
     #[arg(long)]
     pub(crate) cgroup_root: Option<PathBuf>,
-    /// Cgroup driver, "cgroupfs" or "systemd", for container runtimes that do not report theirs; default: cgroupfs.
+    /// Cgroup driver, "cgroupfs" or "systemd", for container runtimes that do not report their driver; default: cgroupfs.
     #[arg(long, value_name = "DRIVER")]
     pub(crate) cgroup_driver: Option<Driver>,
     /// File with the eBPF programs; default: skep-ebpf.o in the directory of this program or in ../lib/skep, else a built-in copy.
@@ -104,11 +89,9 @@ pub(crate) struct Flags {
     /// Name of the cluster; part of the path where eBPF programs and maps are pinned.
     #[arg(long, default_value = "skep")]
     pub(crate) cluster_name: String,
-    /// CIDR range for pod IPs; for dual-stack an IPv4 and an IPv6 range, comma-separated.
-    #[arg(long, value_name = "CIDR[,CIDR]", default_value = "10.244.0.0/16")]
+    #[arg(long)]
     pub(crate) cluster_cidr: Ranges,
-    /// CIDR range for Service cluster IPs; for dual-stack an IPv4 and an IPv6 range, comma-separated.
-    #[arg(long, value_name = "CIDR[,CIDR]", default_value = "10.96.0.0/16")]
+    #[arg(long)]
     pub(crate) service_cluster_ip_range: Ranges,
     /// Kubeconfig of the node's DNS server, whose certificate the agent renews; default: dns.kubeconfig next to --kubeconfig.
     #[arg(long)]
@@ -132,65 +115,42 @@ pub(crate) struct Flags {
     /// Directory with the container runtime's CNI plugins.
     #[arg(long, default_value = "/opt/cni/bin")]
     pub(crate) cni_bin_dir: PathBuf,
-    /// Cluster IPs of the cluster's DNS Service.
+    /// ClusterIP of the cluster's DNS Service (repeatable).
     #[arg(long)]
     pub(crate) cluster_dns: Vec<String>,
-    /// Resolver configuration for pods that use the node's DNS servers; default: /etc/resolv.conf, or the one of systemd-resolved if
-    /// that points to its local stub.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long)]
     pub(crate) resolv_conf: Option<PathBuf>,
-    /// DNS domain of the cluster.
-    #[arg(long, default_value = "cluster.local")]
+    #[arg(long)]
     pub(crate) cluster_domain: String,
     /// Address where the node's DNS server, skep-dns, serves health and metrics: its --http-address and --http-port. With it, the agent
     /// reports DNS queries together with the other traffic of pods, and knows the addresses of DNS names in network policies.
     #[arg(long, value_name = "IP:PORT")]
     pub(crate) dns_http_address: Option<SocketAddr>,
-    /// Port of the agent's HTTPS server.
-    #[arg(long, default_value_t = 10250)]
+    #[arg(long)]
     pub(crate) port: u16,
-    /// Port of the health check endpoint on 127.0.0.1.
-    #[arg(long, default_value_t = 10248)]
+    #[arg(long)]
     pub(crate) healthz_port: u16,
-    /// Port of the Service proxy's health check endpoint, as kube-proxy has it, on all addresses.
-    #[arg(long, default_value_t = 10256)]
+    #[arg(long)]
     pub(crate) proxy_healthz_port: u16,
-    /// Only network interface for traffic that leaves the cluster; default: all interfaces with a routable address or default route.
     #[arg(long)]
     pub(crate) uplink: Option<String>,
-    /// Forward Service traffic for other nodes in the uplink's driver (XDP): "off"; "auto", if the driver supports it; "always", on
-    /// veth interfaces too, whose peer then needs an XDP program as well. Netfilter does not see this traffic, and many drivers
-    /// reset the link when the mode changes.
-    #[arg(long, value_name = "MODE", default_value = "off")]
+    #[arg(long)]
     pub(crate) xdp: XdpMode,
-    /// Path of replies from pods on other nodes to external clients: "snat", back through this node; "dsr" (direct server return),
-    /// directly from the pod's node, which preserves client IPs. With dsr the network must pass packets with an unknown IP option
-    /// and let nodes send packets with each other's source address.
-    #[arg(long, value_name = "MODE", default_value = "snat")]
+    #[arg(long)]
     pub(crate) lb_mode: LbMode,
-    /// How to reach pods on other nodes: "auto", by direct routes in the same network and by a VXLAN tunnel otherwise; "always",
-    /// only by the tunnel, for networks that drop packets with pod IPs. Must be the same on all nodes.
-    #[arg(long, value_name = "MODE", value_enum, default_value_t)]
+    #[arg(long, value_enum)]
     pub(crate) tunnel: TunnelMode,
-    /// UDP port of the VXLAN tunnel; must be the same on all nodes. Docker Swarm and some CNI plugins use the default port, too.
-    #[arg(long, default_value_t = 4789, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) tunnel_port: u16,
-    /// Who may send packets into the VXLAN tunnel: "any" machine; "nodes", only from the addresses in Node objects, and then pods
-    /// cannot send to --tunnel-port outside the cluster either. Pods never may.
-    #[arg(long, value_name = "WHO", default_value = "any")]
+    #[arg(long)]
     pub(crate) tunnel_senders: TunnelSenders,
-    /// Where the annotation skep.dev/allow-any-source lets pods send from addresses of others: in "all-namespaces"; in
-    /// "labelled-namespaces", those with the label skep.dev/allow-any-source=true.
-    #[arg(long, value_name = "WHERE", value_enum, default_value_t)]
+    #[arg(long, value_enum)]
     pub(crate) allow_any_source: AnySource,
-    /// MTU of the network between nodes; default: the MTU of the interfaces.
-    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65535))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(576..=65535))]
     pub(crate) mtu: Option<u32>,
-    /// Disk usage, in percent, that starts image garbage collection; 100 disables it.
-    #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u8).range(0..=100))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) image_gc_high_threshold: u8,
-    /// Disk usage, in percent, at which image garbage collection stops.
-    #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u8).range(0..=100))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) image_gc_low_threshold: u8,
     #[command(flatten)]
     pub(crate) images: ImageFlags,
@@ -202,7 +162,6 @@ pub(crate) struct Flags {
     pub(crate) assignment: AssignmentFlags,
     #[command(flatten)]
     pub(crate) pods: PodFlags,
-    /// Log more; -v for debug messages of Skep, -vv for all.
     #[arg(short = 'v', action = clap::ArgAction::Count)]
     pub(crate) verbose: u8,
 }
@@ -210,57 +169,38 @@ pub(crate) struct Flags {
 /// Flags about images; names are those of the kubelet's flags and settings.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ImageFlags {
-    /// Minimum age of images that are removed to free space.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = duration::parse_signed)]
+    #[arg(long, value_parser = duration::parse_signed)]
     pub(crate) minimum_image_ttl_duration: SignedDuration,
-    /// Time after which unused images are removed however much space is free, such as 168h; 0 for never.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_signed)]
+    #[arg(long, value_parser = duration::parse_signed)]
     pub(crate) image_maximum_gc_age: SignedDuration,
-    /// Pull one image after the other.
-    #[arg(long, value_name = "BOOL", default_value_t = false, action = clap::ArgAction::Set)]
+    #[arg(long, action = clap::ArgAction::Set)]
     pub(crate) serialize_image_pulls: bool,
-    /// Maximum number of images that are pulled at once; default: no limit.
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) max_parallel_image_pulls: Option<u16>,
-    /// File with a CredentialProviderConfig, or a directory with several (.yaml, .yml, .json): programs that return logins for
-    /// registries. Read at startup.
-    #[arg(long, value_name = "PATH", requires = "image_credential_provider_bin_dir")]
+    #[arg(long, requires = "image_credential_provider_bin_dir")]
     pub(crate) image_credential_provider_config: Option<PathBuf>,
-    /// Directory with the programs of credential providers.
-    #[arg(long, value_name = "DIR", requires = "image_credential_provider_config")]
+    #[arg(long, requires = "image_credential_provider_config")]
     pub(crate) image_credential_provider_bin_dir: Option<PathBuf>,
-    /// For which images on the node a pod needs credentials that the registry has accepted: NeverVerifyPreloadedImages, for those that
-    /// the agent has pulled; NeverVerifyAllowlistedImages, for all but --preloaded-images-verification-allowlist; AlwaysVerify, for
-    /// all; NeverVerify, for none.
-    #[arg(long, value_name = "POLICY", default_value = "NeverVerifyPreloadedImages")]
+    #[arg(long)]
     pub(crate) image_pull_credentials_verification_policy: String,
-    /// Images that need no credentials once they are on the node, with their registry and without tag: registry.example/app, or
-    /// registry.example/team/* for all below a path.
-    #[arg(long, value_name = "IMAGE,…", value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',')]
     pub(crate) preloaded_images_verification_allowlist: Vec<String>,
 }
 
 /// Flags about evictions from a node that runs short of a resource; names and syntax are the kubelet's.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct EvictionFlags {
-    /// Hard thresholds: with less of a resource available, the node evicts pods at once. 0% disables one.
-    #[arg(long, value_name = "SIGNAL<AMOUNT,…", default_value = DEFAULT_HARD)]
+    #[arg(long)]
     pub(crate) eviction_hard: Limits,
-    /// Soft thresholds, such as memory.available<1Gi: with less available for the time in --eviction-soft-grace-period, the node
-    /// evicts pods.
-    #[arg(long, value_name = "SIGNAL<AMOUNT,…")]
+    #[arg(long)]
     pub(crate) eviction_soft: Option<Limits>,
-    /// For each soft threshold, how long it must be crossed, such as memory.available=1m30s.
-    #[arg(long, value_name = "SIGNAL=DURATION,…")]
+    #[arg(long)]
     pub(crate) eviction_soft_grace_period: Option<GracePeriods>,
-    /// How much more than the threshold to free once it is crossed, such as nodefs.available=1Gi.
-    #[arg(long, value_name = "SIGNAL=AMOUNT,…")]
+    #[arg(long)]
     pub(crate) eviction_minimum_reclaim: Option<Reclaims>,
-    /// Longest grace period for pods that a soft threshold evicts; a negative number leaves them their own.
-    #[arg(long, value_name = "SECONDS", default_value_t = 0, allow_negative_numbers = true)]
+    #[arg(long, allow_negative_numbers = true)]
     pub(crate) eviction_max_pod_grace_period: i32,
-    /// How long the node reports pressure after the last shortage.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration::parse_signed)]
+    #[arg(long, value_parser = duration::parse_signed)]
     pub(crate) eviction_pressure_transition_period: SignedDuration,
 }
 
@@ -284,14 +224,11 @@ impl EvictionFlags {
 /// Flags about shutdowns of the machine; names are the kubelet's.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ShutdownFlags {
-    /// How long a shutdown of the machine waits for pods to end. Needs systemd-logind; 0 does not wait.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_signed)]
+    #[arg(long, value_parser = duration::parse_signed)]
     pub(crate) shutdown_grace_period: SignedDuration,
-    /// The part of --shutdown-grace-period that is kept for critical pods, which end last.
-    #[arg(long, value_name = "DURATION", default_value = "0", value_parser = duration::parse_signed)]
+    #[arg(long, value_parser = duration::parse_signed)]
     pub(crate) shutdown_grace_period_critical_pods: SignedDuration,
-    /// Instead of --shutdown-grace-period: a time for the pods from each priority on, such as 0=20s,100000=5s. Lower ones end first.
-    #[arg(long, value_name = "PRIORITY=DURATION,…")]
+    #[arg(long)]
     pub(crate) shutdown_grace_period_by_pod_priority: Option<plan::Policy>,
 }
 
@@ -310,38 +247,24 @@ impl ShutdownFlags {
     }
 }
 
-/// Flags about processors, devices and memory that containers have for themselves; names and values are the kubelet's.
+/// Flags about exclusive CPUs, devices and memory of containers; names and values are the kubelet's.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct AssignmentFlags {
-    /// Whether containers can have processors for themselves: "none"; "static", those of Guaranteed pods that request whole ones,
-    /// which needs --reserved-cpus.
-    #[arg(long, value_name = "POLICY", default_value = "none")]
+    #[arg(long)]
     pub(crate) cpu_manager_policy: CpuPolicy,
-    /// How the processors of a container are chosen with --cpu-manager-policy static: full-pcpus-only=true, whole cores;
-    /// distribute-cpus-across-numa=true, equal parts of several NUMA nodes if one has too few; prefer-align-cpus-by-uncorecache=true,
-    /// with as few last-level caches as possible. With strict-cpu-reservation=true, no container uses those in --reserved-cpus.
-    #[arg(long, value_name = "NAME=VALUE,…")]
+    #[arg(long)]
     pub(crate) cpu_manager_policy_options: Option<CpuOptions>,
-    /// Processors for the system, such as 0-1: pods cannot request them, and no container has them for itself.
-    #[arg(long, value_name = "CPUS")]
+    #[arg(long)]
     pub(crate) reserved_cpus: Option<CpuSet>,
-    /// Whether containers have memory of certain NUMA nodes: "None"; "Static", those of Guaranteed pods, of as few as possible, which
-    /// needs --reserved-memory.
-    #[arg(long, value_name = "POLICY", default_value = "None")]
+    #[arg(long)]
     pub(crate) memory_manager_policy: MemoryPolicy,
-    /// Memory for the system by NUMA node, such as 0:memory=1Gi,1:memory=512Mi,1:hugepages-2Mi=64Mi: pods cannot request it.
-    #[arg(long, value_name = "NODE:TYPE=SIZE,…")]
+    #[arg(long)]
     pub(crate) reserved_memory: Option<ReservedMemory>,
-    /// How processors, devices and memory are chosen on machines with several NUMA nodes: "none"; "best-effort", on as few as
-    /// possible; "restricted" or "single-numa-node", which reject pods for which that fails.
-    #[arg(long, value_name = "POLICY", default_value = "none")]
+    #[arg(long)]
     pub(crate) topology_manager_policy: Alignment,
-    /// For what --topology-manager-policy chooses NUMA nodes: for each "container", or for all containers of a "pod" together.
-    #[arg(long, value_name = "SCOPE", default_value = "container")]
+    #[arg(long)]
     pub(crate) topology_manager_scope: Scope,
-    /// Options of the topology manager: prefer-closest-numa-nodes=true, to choose NUMA nodes with short distances;
-    /// max-allowable-numa-nodes=16, for machines with more than 8.
-    #[arg(long, value_name = "NAME=VALUE,…")]
+    #[arg(long)]
     pub(crate) topology_manager_policy_options: Option<TopologyOptions>,
 }
 
@@ -405,77 +328,6 @@ impl Flags {
     }
 }
 
-/// IP addresses of the node. The IPv4 address is used wherever IPv6 is not required.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NodeIps {
-    /// IPv4.
-    pub(crate) v4: Ipv4Addr,
-    /// IPv6, on dual-stack nodes.
-    pub(crate) v6: Option<Ipv6Addr>,
-}
-
-impl NodeIps {
-    /// The addresses that a Node object reports for traffic within the cluster; `None` without an IPv4 address.
-    pub(crate) fn of_node(node: &Value) -> Option<Self> {
-        let listed = node["status"]["addresses"].as_array().into_iter().flatten();
-        let internal = listed.filter(|address| address["type"] == "InternalIP");
-        let all: Vec<IpAddr> =
-            internal.filter_map(|address| address["address"].as_str()?.parse().ok()).collect();
-        let v4 = all.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })?;
-        let v6 = all.iter().find_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
-        Some(Self { v4, v6 })
-    }
-
-    /// All addresses, IPv4 first.
-    pub(crate) fn to_strings(self) -> Vec<String> {
-        std::iter::once(self.v4.to_string()).chain(self.v6.map(|ip| ip.to_string())).collect()
-    }
-}
-
-impl FromStr for NodeIps {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let all: Result<Vec<IpAddr>, _> = text.split(',').map(|ip| ip.trim().parse()).collect();
-        match all.as_deref() {
-            Ok([IpAddr::V4(v4)]) => Ok(Self { v4: *v4, v6: None }),
-            Ok([IpAddr::V4(v4), IpAddr::V6(v6)]) => Ok(Self { v4: *v4, v6: Some(*v6) }),
-            _ => {
-                Err(format!("invalid address {text:?}; use one such as 192.0.2.1, or 192.0.2.1,2001:db8::1"))
-            }
-        }
-    }
-}
-
-/// CIDR ranges: IPv4, and IPv6 in dual-stack clusters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ranges {
-    /// IPv4.
-    pub(crate) v4: Ipv4Cidr,
-    /// IPv6.
-    pub(crate) v6: Option<Ipv6Cidr>,
-}
-
-impl FromStr for Ranges {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let all: Vec<&str> = text.split(',').map(str::trim).collect();
-        let bad = || {
-            format!(
-                "invalid CIDR range {text:?}; use one such as 10.244.0.0/16, or 10.244.0.0/16,fd00:10:244::/56"
-            )
-        };
-        // In either order: the order only matters to the API server.
-        let both = |v4: &str, v6: &str| Some(Self { v4: v4.parse().ok()?, v6: Some(v6.parse().ok()?) });
-        match all.as_slice() {
-            [v4] => Ok(Self { v4: v4.parse().map_err(|_| bad())?, v6: None }),
-            [a, b] => both(a, b).or_else(|| both(b, a)).ok_or_else(bad),
-            _ => Err(bad()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -483,7 +335,21 @@ mod tests {
 
     #[test]
     fn released_flags_are_there_and_documented() {
-        skep_reference::check_program(&Flags::command());
+        skep_reference::check_program(Daemon::Agent, &Flags::command());
+    }
+
+    #[test]
+    fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
+        let settings = skep::Settings::default();
+        let cluster = skep::Cluster::from_settings(&settings).unwrap();
+        let node = skep::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
+        let files = skep::Paths::below(Path::new("/")).node();
+        let (bpf_object, cgroup_root) = (Some("/o".into()), Some("/c".into()));
+        let files = skep::NodeFiles { bpf_object, cgroup_root, systemd_cgroup: true, ..files };
+        let arguments = skep::commands::agent(&cluster, &node, &files, &settings);
+        // The first has the right default, and the others are for an agent beside a kubelet.
+        let exempt = ["dns-kubeconfig", "role", "metrics-", "daemonset", "remove"];
+        skep_reference::settings::check_command_line(Daemon::Agent, &Flags::command(), &arguments, &exempt);
     }
 
     #[test]
@@ -506,7 +372,7 @@ mod tests {
             {"type": "Hostname", "address": "a"}, {"type": "InternalIP", "address": "fd00::1"},
             {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "ExternalIP", "address": "192.0.2.1"}]}});
         assert_eq!(NodeIps::of_node(&dual), "10.0.0.1,fd00::1".parse().ok());
-        assert_eq!(NodeIps::of_node(&Value::Null), None);
+        assert_eq!(NodeIps::of_node(&serde_json::Value::Null), None);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! skep-agent: the node agent. It runs the pods of its node and the eBPF dataplane, or beside a kubelet the dataplane alone (see
 //! [`role::Role`]). On SIGTERM it exits and leaves pods and eBPF programs running.
 
+mod addresses;
 mod agent;
 mod allocator;
 mod beside_kubelet;
@@ -22,6 +23,8 @@ mod node;
 mod node_report;
 mod plain_http;
 mod pod_flags;
+mod pod_interfaces;
+mod pod_view;
 mod policies;
 mod programs;
 mod proxy_health;

@@ -8,6 +8,7 @@ use crate::node_report::NodeReporter;
 use crate::trace::Tracer;
 use crate::{host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
 use anyhow::Context as _;
+use skep_base::Backoff;
 use skep_network::Network;
 use skep_pods::api::Api;
 use skep_pods::cri::Runtime;
@@ -283,14 +284,13 @@ fn machine(flags: &Flags) -> Machine {
 
 /// Registers the node, with retries.
 async fn register(object: &NodeObject) {
-    let mut pause = Duration::from_millis(100);
+    let mut delays = Backoff::new(Duration::from_millis(100), Duration::from_secs(5)).delays();
     loop {
         match object.register().await {
             Ok(_) => return,
             Err(e) => tracing::warn!(error = %e.message, "cannot register node; retrying"),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_secs(5));
+        tokio::time::sleep(delays.failed()).await;
     }
 }
 

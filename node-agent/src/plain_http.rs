@@ -2,14 +2,13 @@
 
 use crate::status::{AgentStatus, Subject};
 use crate::tasks;
-use crate::trace::path_of;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
-use hyper::{Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::TokioIo;
 use skep_pods::server::{Body, keep_alive};
 use std::convert::Infallible;
@@ -30,6 +29,22 @@ type Responder = Arc<dyn Fn(&Request<Incoming>) -> BoxFuture<'static, Answer> + 
 const RETRY: Duration = Duration::from_secs(1);
 /// Maximum time of a connection without a stream.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The only path that takes query parameters.
+const TRACE: &str = "/skep/trace";
+
+/// The path of a request; for a trace, with its query parameters.
+pub(crate) fn path_of(uri: &Uri) -> String {
+    match (uri.path(), uri.query()) {
+        (TRACE, Some(query)) => format!("{TRACE}?{query}"),
+        (path, _) => path.to_owned(),
+    }
+}
+
+/// The query parameters in a path for traces; `None` for other paths.
+pub(crate) fn trace_query(path: &str) -> Option<&str> {
+    path.strip_prefix(TRACE)?.strip_prefix('?')
+}
 
 /// A response with this content type.
 pub(crate) fn answer(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Answer {
@@ -130,10 +145,7 @@ where
 
 async fn accept(listener: TcpListener, respond: Responder) {
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            continue;
-        };
+        let (stream, _) = skep_base::accept(|| listener.accept()).await;
         let respond = respond.clone();
         keep_alive(&stream);
         tasks::spawn(async move {

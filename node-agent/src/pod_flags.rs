@@ -10,33 +10,21 @@ use skep_pods::pod::swap::SwapBehavior;
 /// Flags about all pods; names and values are those of the kubelet's flags and settings.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct PodFlags {
-    /// Maximum number of processes and threads of a pod; a negative number for no limit.
-    #[arg(long, value_name = "COUNT", default_value_t = -1, allow_negative_numbers = true)]
+    #[arg(long, allow_negative_numbers = true)]
     pod_max_pids: i64,
-    /// Give containers without a seccomp profile that of the container runtime, which blocks dangerous system calls. Without this,
-    /// they have none.
-    #[arg(long, value_name = "BOOL", default_value_t = false, action = ArgAction::Set)]
+    #[arg(long, action = ArgAction::Set)]
     seccomp_default: bool,
-    /// Throttle containers that use more CPU time than their limit.
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
+    #[arg(long, action = ArgAction::Set)]
     cpu_cfs_quota: bool,
-    /// Let the OOM killer end single processes of a container; otherwise it ends all of them, so that the container restarts. With
-    /// cgroup v1 it always ends single ones.
-    #[arg(long, value_name = "BOOL", default_value_t = false, action = ArgAction::Set)]
+    #[arg(long, action = ArgAction::Set)]
     single_process_oom_kill: bool,
-    /// Which containers may use swap space: "NoSwap", none; "LimitedSwap", those of Burstable pods, in proportion to the memory that
-    /// they request. Needs cgroup v2. Default: those without a memory limit.
-    #[arg(long, value_name = "BEHAVIOR")]
+    #[arg(long)]
     swap_behavior: Option<SwapBehavior>,
-    /// Longest delay before a crashing container is restarted, from 1s to 5m.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = backoff::longest)]
+    #[arg(long, value_parser = backoff::longest)]
     max_container_restart_period: SignedDuration,
-    /// Resources for the system, such as cpu=200m,memory=512Mi,ephemeral-storage=1Gi,pid=1000: pods cannot request them.
-    /// --reserved-cpus replaces the amount of CPU.
-    #[arg(long, value_name = "RESOURCE=AMOUNT,…")]
+    #[arg(long)]
     system_reserved: Option<Reserved>,
-    /// Resources for the programs of the cluster, in addition to --system-reserved.
-    #[arg(long, value_name = "RESOURCE=AMOUNT,…")]
+    #[arg(long)]
     kube_reserved: Option<Reserved>,
 }
 
@@ -53,7 +41,7 @@ impl PodFlags {
         }
     }
 
-    /// What pods cannot request on a machine with so much memory, in bytes, and so many processors and process ids.
+    /// What pods cannot request on a machine with so much memory, in bytes, and so many CPUs and PIDs.
     pub(crate) fn reserved(&self, (memory, cores): (i64, i64), pids: i64) -> Result<Reserved, String> {
         let all = self.system_reserved.unwrap_or_default().plus(self.kube_reserved.unwrap_or_default());
         for (name, reserved, capacity) in [
@@ -63,7 +51,7 @@ impl PodFlags {
         ] {
             if reserved > capacity {
                 return Err(format!(
-                    "--system-reserved and --kube-reserved keep more {name} than this machine has: reserve less"
+                    "--system-reserved and --kube-reserved reserve more {name} than this machine has: reserve less"
                 ));
             }
         }

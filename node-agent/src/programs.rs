@@ -22,7 +22,7 @@ pub(crate) fn ebpf_object(given: Option<&Path>) -> anyhow::Result<EbpfObject> {
     match given.map(Path::to_owned).or_else(|| companion("skep-ebpf.o").ok()) {
         Some(path) => Ok(EbpfObject { path, _memory: None }),
         None => embedded()
-            .context("the embedded eBPF object cannot be unpacked: give another one by --bpf-object"),
+            .context("the embedded eBPF object cannot be unpacked: pass another one with --bpf-object"),
     }
 }
 

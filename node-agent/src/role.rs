@@ -1,6 +1,6 @@
 //! What the agent does on its node, and the flags that matter only beside a kubelet.
 
-use crate::flags::Ranges;
+use crate::addresses::Ranges;
 use skep_dataplane::{Ipv4Cidr, Ipv6Cidr};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -28,15 +28,15 @@ pub(crate) struct RoleFlags {
     /// With the roles network and services: address for metrics, readiness and "kubectl skep status", over HTTP.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:10246")]
     pub(crate) metrics_bind_address: SocketAddr,
-    /// With the roles network and services: file with a token that requests to --metrics-bind-address need, except those for /readyz;
+    /// With the roles network and services: file with a token that requests to --metrics-bind-address must have, except for /readyz;
     /// read for each request. Default: no token is needed.
     #[arg(long, value_name = "FILE")]
     pub(crate) metrics_token_file: Option<PathBuf>,
     /// With the roles network and services: the DaemonSet that runs the agent. When it has been deleted, the agent removes everything
-    /// that it made on the node before it exits.
+    /// that it created on the node before it exits.
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub(crate) daemonset: Option<DaemonSet>,
-    /// With the roles network and services: remove everything that an agent made on the node, and exit.
+    /// With the roles network and services: remove everything that an agent created on the node, and exit.
     #[arg(long)]
     pub(crate) remove: bool,
 }

@@ -82,11 +82,11 @@ pub(crate) async fn apply(dataplane: &DataplaneHandle, scope: SocketScope, statu
     let problem = match dataplane.set_socket_scope(scope.clone()).await {
         Ok(changed) => {
             if changed {
-                tracing::info!(?scope, "changed for which sockets Services are translated");
+                tracing::info!(?scope, "changed the scope of socket-level Service translation");
             }
             None
         }
-        Err(error) => Some(format!("cannot set for which sockets Services are translated: {error}")),
+        Err(error) => Some(format!("cannot set the scope of socket-level Service translation: {error}")),
     };
     status.set_problems(Subject::SocketScope, problem.into_iter().collect());
 }

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 /// What the command does.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Action {
-    /// Print whether the data is encrypted, and its keys
+    /// Print whether the data is encrypted, and with which keys
     Status,
-    /// Encrypt the data that an earlier version made
+    /// Encrypt data written by an earlier version
     Enable,
     /// Encrypt the data with new keys, and remove the old ones
     Rotate,
@@ -19,8 +19,8 @@ enum Action {
 /// The command for the encryption of objects on disk.
 #[derive(Args, Debug)]
 pub(crate) struct EncryptionCommand {
-    /// status: print whether the data is encrypted, and its keys. enable: encrypt the data of a stopped server that an earlier version
-    /// made; earlier versions cannot read it afterwards. rotate: encrypt the data of a stopped server with new keys, and remove the old
+    /// status: print whether the data is encrypted, and with which keys. enable: encrypt a stopped server's data from an earlier
+    /// version; earlier versions cannot read it afterwards. rotate: encrypt the data of a stopped server with new keys, and remove the old
     /// ones
     #[arg(value_enum, value_name = "ACTION")]
     action: Action,
@@ -46,10 +46,8 @@ impl EncryptionCommand {
         let runtime = crate::new_runtime()?;
         if let Action::Enable = self.action {
             println!("Encrypting the data; earlier versions of skep-server cannot read it afterwards.");
-            runtime
-                .block_on(encryption::enable(&settings))
-                .context("the data is not encrypted completely")?;
-            println!("The data is encrypted. Backups that were made before hold it in plain text.");
+            runtime.block_on(encryption::enable(&settings)).context("the data is not fully encrypted")?;
+            println!("The data is encrypted. Earlier backups still contain it in plain text.");
         } else {
             runtime.block_on(encryption::rotate(&settings)).context("the old keys are still in use")?;
             println!("The data is encrypted with new keys, and the old ones are removed. Make a new backup.");

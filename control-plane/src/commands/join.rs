@@ -24,7 +24,7 @@ pub(crate) struct JoinCommand {
         conflicts_with = "token_file"
     )]
     token: Option<String>,
-    /// File with the token, which then does not appear in the list of processes
+    /// File with the token; keeps the token out of the process list
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Hash of the cluster's CA (repeatable)
@@ -42,7 +42,7 @@ impl JoinCommand {
             (None, Some(file)) => {
                 text::read(file).with_context(|| format!("cannot read the token from {}", file.display()))?
             }
-            (None, None) => bail!("a token is needed: --token or --token-file"),
+            (None, None) => bail!("a token is needed: set --token or --token-file"),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let keys = runtime.block_on(join::fetch(&self.url, token.trim(), &self.pins))?;
@@ -65,9 +65,9 @@ impl JoinCommand {
              this machine.",
             dir.display()
         );
-        if keys.settings.contains_key(crate::shared::ENCRYPTION) {
+        if keys.settings.contains_key(crate::encryption::SHARED_KEY) {
             println!(
-                "The other servers encrypt objects by an EncryptionConfiguration: start this one with the same file in \
+                "The other servers encrypt objects with an EncryptionConfiguration: start this server with the same file in \
                  --encryption-provider-config."
             );
         }
@@ -79,7 +79,7 @@ impl JoinCommand {
 fn check_is_free(dir: &Path) -> anyhow::Result<()> {
     ensure!(
         PendingJoin::read(dir)?.is_some() || !dir.join("store").exists(),
-        "{} has the data of a server already: remove its store and pki first, if they are not needed any more",
+        "{} has the data of a server already: remove its directories store and pki first, if they are no longer needed",
         dir.display()
     );
     Ok(())
@@ -89,7 +89,7 @@ fn check_is_free(dir: &Path) -> anyhow::Result<()> {
 fn check_release(theirs: &str, own: &str) -> anyhow::Result<()> {
     ensure!(
         release::is_same(theirs, own),
-        "the servers of the cluster have release {theirs:?}, and this one is {own:?}: install the same on all of them"
+        "the servers of the cluster have release {theirs:?}, and this one is {own:?}: install the same release on all servers"
     );
     Ok(())
 }

@@ -17,13 +17,13 @@ use std::path::PathBuf;
 pub(crate) enum Command {
     /// Show or change the encryption of objects on disk
     Encryption(encryption::EncryptionCommand),
-    /// Make, check or restore a snapshot of the cluster
+    /// Save, check or restore a snapshot of the cluster
     Snapshot(snapshot::SnapshotCommand),
     /// Replace the CAs, the key of service account tokens or the administrator's kubeconfig of the running cluster
     Rotate(rotate::RotateCommand),
-    /// Let the last of several servers go on alone, after the others were lost
+    /// Make this server the only one of its cluster after the other servers were lost
     Recover(recover::RecoverCommand),
-    /// Prepare an empty data directory, so that the next start joins an existing cluster as one more server
+    /// Prepare an empty data directory, so that the next start joins an existing cluster as an additional server
     Join(join::JoinCommand),
     /// Issue a client certificate and print a kubeconfig with it
     Kubeconfig {

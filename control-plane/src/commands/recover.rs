@@ -26,7 +26,7 @@ impl RecoverCommand {
         crate::private::restrict_data_dir(&settings.data_dir);
         crate::new_runtime()?
             .block_on(snapshots::recover(&settings))
-            .context("the server cannot go on alone")?;
+            .context("cannot make this server the only one of its cluster")?;
         println!(
             "This server is now the only one of its cluster: start it. The others have to join again, after `skep reset`."
         );

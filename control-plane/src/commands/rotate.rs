@@ -32,10 +32,10 @@ pub(crate) struct RotateCommand {
     /// Data directory of the server
     #[arg(long, value_name = "DIR", default_value = "/var/lib/skep")]
     data_dir: PathBuf,
-    /// URL of the server with this data directory; default: that in its admin.kubeconfig
+    /// URL of the server with this data directory; default: the URL in its admin.kubeconfig
     #[arg(long, value_name = "URL")]
     server: Option<String>,
-    /// How long the old CA or key is still accepted after all nodes have changed, so that other clients can follow
+    /// How long the old CA or key is still accepted after all nodes have switched, so that other clients have time to switch
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     grace_period: Duration,
     /// Do not wait for this node; after a rotation of the CAs it has to join again (repeatable)
@@ -56,20 +56,20 @@ impl RotateCommand {
             What::Ca => {
                 runtime.block_on(command.rotate(Subject::Ca)).map_err(failed)?;
                 println!(
-                    "The old CAs are refused. Replace your copies of {kubeconfig}, and make a new snapshot."
+                    "The old CAs are no longer trusted. Replace your copies of {kubeconfig}, and make a new snapshot."
                 );
             }
             What::TokenKey => {
                 runtime.block_on(command.rotate(Subject::TokenKey)).map_err(failed)?;
                 println!(
-                    "Tokens of the old key are refused. Replace those that you have copied, and make a new snapshot."
+                    "Tokens signed with the old key are no longer accepted. Replace any tokens that you have copied, and make a new snapshot."
                 );
             }
             What::AdminKubeconfig => {
                 runtime.block_on(command.revoke_administrators()).map_err(failed)?;
                 println!(
                     "{kubeconfig} is new, and its former copies have lost their rights. Kubeconfigs of the group system:masters, as \
-                     earlier releases wrote them, keep theirs until `skep-server rotate ca`."
+                     earlier releases wrote them, stay valid until `skep-server rotate ca`."
                 );
             }
         }

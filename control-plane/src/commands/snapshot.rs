@@ -11,9 +11,9 @@ use std::path::PathBuf;
 enum Action {
     /// Write a snapshot
     Save,
-    /// Check a snapshot, and print what it holds
+    /// Check a snapshot, and print a summary
     Status,
-    /// Make a new server from a snapshot
+    /// Create a new server from a snapshot
     Restore,
 }
 
@@ -26,20 +26,20 @@ enum Output {
 /// Makes, checks and restores snapshots of the cluster.
 #[derive(Args, Debug)]
 pub(crate) struct SnapshotCommand {
-    /// save: write a snapshot of the server on this machine, whether it runs or not. status: check a whole snapshot, and print what it
-    /// holds. restore: make a new cluster with one server from a snapshot; the data directory must not have the data of a server
+    /// save: write a snapshot of the server on this machine, whether it runs or not. status: check a whole snapshot, and print a
+    /// summary. restore: create a new cluster with one server from a snapshot; the data directory must not have the data of a server
     #[arg(value_enum, value_name = "ACTION")]
     action: Action,
-    /// The snapshot. It has the keys of the cluster: store it as you store passwords
+    /// Snapshot file. It contains the cluster's keys: protect it like a password
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Data directory of the server
     #[arg(long, value_name = "DIR", default_value = "/var/lib/skep")]
     data_dir: PathBuf,
-    /// EncryptionConfiguration: to save a stopped server, the one that it has; for a restore, one that replaces that in the snapshot
+    /// EncryptionConfiguration. With save: the configuration of a stopped server. With restore: replaces the configuration in the snapshot
     #[arg(long, value_name = "FILE")]
     encryption_provider_config: Option<PathBuf>,
-    /// Format of the result
+    /// Output format
     #[arg(short, long, value_enum, value_name = "FORMAT")]
     output: Option<Output>,
 }
@@ -64,7 +64,7 @@ impl SnapshotCommand {
         let restored = restored.context("the snapshot was not restored")?;
         print(&restored.snapshot, output)?;
         eprintln!(
-            "{} has the cluster as it was then. Before you start skep-server, make sure that no other server of the cluster runs: they \
+            "{} now has the state of the snapshot. Before you start skep-server, make sure that no other server of the cluster runs: they \
              have to join it again, after `skep reset`.",
             data_dir.display()
         );

@@ -4,6 +4,7 @@
 use crate::core::resolv;
 use nix::ifaddrs::getifaddrs;
 use parking_lot::Mutex;
+use skep_base::cidr::IpNet;
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ const ADDRESS_CACHE_TIME: Duration = Duration::from_secs(5);
 
 /// Allowed client ranges, and the machine's own addresses as last read.
 pub struct Access {
-    ranges: Vec<(IpAddr, u8)>,
+    ranges: Vec<IpNet>,
     own: Mutex<(Option<Instant>, HashSet<IpAddr>)>,
 }
 
@@ -30,7 +31,7 @@ pub fn own_addresses() -> HashSet<IpAddr> {
 
 impl Access {
     /// Allows clients in these ranges and on this machine.
-    pub fn new(ranges: Vec<(IpAddr, u8)>) -> Self {
+    pub fn new(ranges: Vec<IpNet>) -> Self {
         Access { ranges, own: Mutex::default() }
     }
 
@@ -59,7 +60,7 @@ mod tests {
 
     #[test]
     fn allows_pods_and_this_machine() {
-        let access = Access::new(vec![("10.244.0.0".parse().unwrap(), 16)]);
+        let access = Access::new(vec!["10.244.0.0/16".parse().unwrap()]);
         let allows = |ip: &str| access.allows(SocketAddr::new(ip.parse().unwrap(), 5000));
         assert!(allows("10.244.3.4") && allows("127.0.0.1") && allows("::1") && allows("::ffff:10.244.3.4"));
         assert!(!allows("198.51.100.7") && !allows("2001:db8::7"));

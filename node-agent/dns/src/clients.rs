@@ -1,7 +1,6 @@
 //! Responses by client, and single ones as a live stream while somebody reads it.
 
-use crate::handler::Transport;
-use crate::metrics::{CODE_NAMES, code_index};
+use crate::protocol::{CODE_NAMES, Transport, code_index};
 use futures::Stream;
 use hickory_proto::op::{Query, ResponseCode};
 use hyper::body::Bytes;

@@ -5,13 +5,16 @@ use crate::user::User;
 use anyhow::ensure;
 use clap::Parser;
 use hickory_proto::rr::Name;
+use skep_base::cidr::IpNet;
+use skep_settings::{Daemon, default_of, describe};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 /// DNS server of one node: answers names of Services and pods from the API server's data and forwards all other queries.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "skep-dns", version)]
+#[command(name = "skep-dns", version, mut_args = describe(Daemon::Dns))]
+#[allow(missing_docs, reason = "fields without a comment are settings, which skep-settings describes")]
 pub struct Flags {
     /// Kubeconfig with the API server's address and the DNS server's credentials
     #[arg(long, value_name = "FILE")]
@@ -24,37 +27,29 @@ pub struct Flags {
     pub bind_addresses: Vec<IpAddr>,
     /// UDP and TCP port to listen on; the same as --cluster-dns-port of skep-server. Port 53 may be in use by the machine's own
     /// resolver
-    #[arg(long, value_name = "PORT", default_value_t = 10053)]
+    #[arg(long, value_name = "PORT", default_value = default_of("cluster-dns-port"))]
     pub port: u16,
-    /// DNS domain of the cluster
-    #[arg(long, value_name = "DOMAIN", default_value = "cluster.local", value_parser = domain)]
+    #[arg(long, value_parser = domain)]
     pub cluster_domain: Domain,
-    /// CIDR range of clients to answer, besides this machine: that of the pods (repeatable). Other clients are refused
-    #[arg(long = "cluster-cidr", value_name = "CIDR", default_value = "10.244.0.0/16", value_parser = range)]
-    pub cluster_cidrs: Vec<(IpAddr, u8)>,
-    /// Upstream server for names outside the cluster, as IP or IP:PORT (repeatable); default: the servers in --resolv-conf
-    #[arg(long = "upstream", value_name = "SERVER", value_parser = server)]
+    /// Pod CIDR of the cluster (repeatable). Only clients in these CIDRs and on this machine are answered
+    #[arg(long = "cluster-cidr", value_name = "CIDR", default_value = default_of("cluster-cidr"), value_parser = range)]
+    pub cluster_cidrs: Vec<IpNet>,
+    #[arg(long = "upstream", value_parser = server)]
     pub upstreams: Vec<SocketAddr>,
-    /// Server for all names in a zone outside the cluster, as IP or IP:PORT; repeat the zone for another server
-    #[arg(long, value_name = "ZONE=SERVER,…", value_delimiter = ',', value_parser = stub_domain)]
+    #[arg(long, value_delimiter = ',', value_parser = stub_domain)]
     pub stub_domains: Vec<(Name, SocketAddr)>,
-    /// File with the upstream servers; reloaded when it changes
-    #[arg(long, value_name = "FILE", default_value = "/etc/resolv.conf")]
+    #[arg(long, default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,
-    /// IP address to serve /healthz, /readyz and /metrics on
-    #[arg(long, value_name = "IP", default_value_t = IpAddr::V4(Ipv4Addr::LOCALHOST))]
+    #[arg(long)]
     pub http_address: IpAddr,
-    /// Port to serve /healthz, /readyz and /metrics on
-    #[arg(long, value_name = "PORT", default_value_t = 9153)]
+    #[arg(long)]
     pub http_port: u16,
-    /// Size of the cache for upstream responses, in MiB
-    #[arg(long, value_name = "MIB", default_value_t = 8)]
+    #[arg(long)]
     pub cache_mib: usize,
-    /// User and group to run as, without capabilities, after root has opened the ports. They need to read --kubeconfig and
-    /// --resolv-conf, and to write in --data-dir
+    /// User and group to run as, without capabilities, after root has opened the ports. The user must be able to read --kubeconfig
+    /// and --resolv-conf, and to write in --data-dir
     #[arg(long, value_name = "UID:GID")]
     pub user: Option<User>,
-    /// Log more (-v: debug, -vv: trace)
     #[arg(short, long, action = clap::ArgAction::Count)]
     pub verbose: u8,
 }
@@ -81,7 +76,7 @@ fn domain(text: &str) -> Result<Domain, String> {
     Domain::new(text).ok_or_else(|| format!("invalid domain {text:?}; use one such as cluster.local"))
 }
 
-fn range(text: &str) -> Result<(IpAddr, u8), String> {
+fn range(text: &str) -> Result<IpNet, String> {
     resolv::range(text).ok_or_else(|| format!("invalid CIDR range {text:?}; use one such as 10.244.0.0/16"))
 }
 

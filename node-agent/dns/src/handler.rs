@@ -7,6 +7,7 @@ use crate::core::{Answer, Domain, Reply, answer, resolv, rotate};
 use crate::domains::PolicyDomains;
 use crate::forward::{Forwarder, QueryFlags};
 use crate::metrics::{AnsweredBy, Metrics};
+use crate::protocol::Transport;
 use crate::view::View;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
@@ -22,15 +23,6 @@ const SHORTEST_RECORD: usize = 11;
 const SMALLEST: u16 = 512;
 /// Maximum size of UDP responses.
 const LARGEST: u16 = 4096;
-
-/// Transport of a query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transport {
-    /// UDP, where responses have a maximum size.
-    Udp,
-    /// TCP.
-    Tcp,
-}
 
 /// What to do with a received message.
 pub enum Action {

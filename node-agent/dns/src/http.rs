@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Maximum duration of a connection without a stream.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,7 +73,7 @@ async fn domains(request: Request<Incoming>, handler: &Handler) -> Response<Body
             let resolved = handler.policy_domains.respond(request).await;
             text(StatusCode::OK, serde_json::to_string(&resolved).unwrap_or_default())
         }
-        Err(error) => text(StatusCode::BAD_REQUEST, format!("the request has an unknown form: {error}\n")),
+        Err(error) => text(StatusCode::BAD_REQUEST, format!("the request has an unknown format: {error}\n")),
     }
 }
 
@@ -87,17 +87,16 @@ fn respond(path: &str, handler: &Handler) -> Response<Body> {
             let frames = lines.map(|line| Ok::<_, Infallible>(Frame::data(line)));
             answer(StatusCode::OK, StreamBody::new(frames).boxed_unsync())
         }
-        None => text(StatusCode::TOO_MANY_REQUESTS, "too many clients read queries already\n".to_owned()),
+        None => {
+            text(StatusCode::TOO_MANY_REQUESTS, "too many clients already read the query stream\n".to_owned())
+        }
     }
 }
 
 /// Serves forever.
 pub(crate) async fn serve(listener: TcpListener, handler: Arc<Handler>) {
     loop {
-        let Ok((stream, client)) = listener.accept().await else {
-            sleep(Duration::from_millis(50)).await;
-            continue;
-        };
+        let (stream, client) = skep_base::accept(|| listener.accept()).await;
         let handler = handler.clone();
         tokio::spawn(async move {
             let (handler, local) = (&*handler, stream.local_addr().ok());
@@ -134,8 +133,9 @@ mod tests {
     use crate::core::{Domain, Zone};
     use crate::domains::PolicyDomains;
     use crate::forward::Forwarder;
-    use crate::handler::{Action, Transport};
+    use crate::handler::Action;
     use crate::metrics::Metrics;
+    use crate::protocol::Transport;
     use crate::upstream::{UpstreamSource, Upstreams};
     use crate::view::View;
     use hickory_proto::op::{Message, MessageType, OpCode, Query};
@@ -155,7 +155,7 @@ mod tests {
         let metrics = Arc::new(Metrics::default());
         let upstreams = Upstreams::new(UpstreamSource::List(Vec::new()), Vec::new());
         let handler = Arc::new(Handler {
-            access: Access::new(vec![(Ipv4Addr::new(10, 244, 0, 0).into(), 16)]),
+            access: Access::new(vec!["10.244.0.0/16".parse().unwrap()]),
             domain: Domain::default(),
             view: Arc::new(view),
             forwarder: Forwarder::new(upstreams, 0, metrics.clone()),
@@ -212,7 +212,7 @@ mod tests {
         assert_eq!((query.record.as_str(), query.code.as_str()), ("AAAA", "NXDOMAIN"));
         drop(stream);
         while handler.metrics.clients.are_followed() {
-            sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
@@ -247,7 +247,7 @@ mod tests {
         // Before the request has arrived, nothing has to wait.
         let name = "10-244-0-9.default.pod.cluster.local";
         while !matches!(query(&handler, &format!("{name}."), RecordType::A), Action::Hold(_)) {
-            sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let mut text = String::new();
         stream.read_to_string(&mut text).await.unwrap();

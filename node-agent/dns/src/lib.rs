@@ -13,6 +13,7 @@ pub mod forward;
 pub mod handler;
 mod http;
 pub mod metrics;
+pub mod protocol;
 pub mod serve;
 mod shares;
 pub mod upstream;

@@ -1,6 +1,7 @@
 //! Metrics in the Prometheus format.
 
 use crate::clients::Clients;
+use crate::protocol::{CODE_NAMES, code_index};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use skep_metrics::{Exposition, Kind};
@@ -19,18 +20,6 @@ const TYPES: [RecordType; 7] = [
     RecordType::TXT,
     RecordType::SOA,
 ];
-/// Response codes with their own counter.
-const CODES: [ResponseCode; 6] = [
-    ResponseCode::NoError,
-    ResponseCode::NXDomain,
-    ResponseCode::ServFail,
-    ResponseCode::Refused,
-    ResponseCode::FormErr,
-    ResponseCode::NotImp,
-];
-/// Values of the label `rcode`.
-pub(crate) const CODE_NAMES: [&str; 7] =
-    ["NOERROR", "NXDOMAIN", "SERVFAIL", "REFUSED", "FORMERR", "NOTIMP", "other"];
 /// Upper bounds of the histogram, in microseconds.
 const BOUNDS: [u64; 10] = [100, 250, 500, 1000, 4000, 16_000, 64_000, 256_000, 1_024_000, 4_096_000];
 
@@ -69,11 +58,6 @@ pub struct Metrics {
     pub loops: AtomicU64,
     /// Responses by client, for `/clients` and `/queries`.
     pub clients: Clients,
-}
-
-/// Index of a response code in [`CODE_NAMES`].
-pub(crate) fn code_index(code: ResponseCode) -> usize {
-    CODES.iter().position(|one| *one == code).unwrap_or(CODES.len())
 }
 
 fn add(counter: &AtomicU64, by: u64) {
@@ -143,7 +127,7 @@ impl Metrics {
             ),
             (
                 "skep_dns_dropped_total",
-                "Datagrams and connections of clients that had used up their share, and connections of strangers.",
+                "Datagrams and connections dropped because a client exceeded its share, and connections of clients that are not allowed.",
                 &self.dropped,
             ),
             (

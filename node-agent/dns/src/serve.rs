@@ -2,7 +2,8 @@
 
 use crate::core::cost::MAX_QUERY;
 use crate::core::queues::Queues;
-use crate::handler::{Action, Handler, Transport};
+use crate::handler::{Action, Handler};
+use crate::protocol::Transport;
 use crate::shares::{Share, Shares};
 use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce};
 use nix::sys::socket::{getsockopt, setsockopt};
@@ -109,14 +110,7 @@ async fn send(socket: &UdpSocket, answer: &[u8], peer: SocketAddr) {
 pub async fn serve_tcp(listener: TcpListener, handler: Arc<Handler>) {
     let connections = Shares::new(CONNECTIONS);
     loop {
-        let (stream, peer) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::debug!(%error, "cannot accept connection");
-                tokio::time::sleep(PAUSE).await;
-                continue;
-            }
-        };
+        let (stream, peer) = skep_base::accept(|| listener.accept()).await;
         let Some(share) = handler.client(peer).and_then(|client| connections.take(client)) else {
             handler.metrics.count(&handler.metrics.dropped);
             continue;

@@ -109,7 +109,7 @@ impl Upstreams {
                     // It may be about to be rewritten or to become readable, so it is read again at the next check.
                     known.modified = None;
                     if is_news && !known.servers.is_empty() {
-                        tracing::warn!(file = %path.display(), "no upstream server any more; continuing with the last ones");
+                        tracing::warn!(file = %path.display(), "no upstream server is configured now; keeping the previous servers");
                     }
                     if !first {
                         return;

@@ -73,7 +73,7 @@ impl Files {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
         anyhow!(
-            "--kubeconfig may not be read any more: start the server again, with a file that its user can read"
+            "--kubeconfig is no longer readable: start the server again, with a file that its user can read"
         )
     }
 }

@@ -3,8 +3,8 @@
 use crate::core::zone::Key;
 use crate::core::{Service, Slice, Snapshot, Zone, objects};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use skep_base::file::{self, Durability};
 use skep_client::{Change, Client, Collection, Informer};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -113,11 +113,7 @@ impl View {
             state.zone.snapshot()
         };
         let json = serde_json::to_vec(&snapshot)?;
-        let temporary = self.file.with_extension("new");
-        let mut out = std::fs::File::create(&temporary)?;
-        out.write_all(&json)?;
-        out.sync_data()?;
-        std::fs::rename(&temporary, &self.file)?;
+        file::replace(&self.file, &json, 0o644, Durability::OldOrNew)?;
         Ok(json.len())
     }
 

@@ -11,7 +11,8 @@ use common::{
 use futures::future::join_all;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
-use skep_dns::handler::{Action, Transport};
+use skep_dns::handler::Action;
+use skep_dns::protocol::Transport;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 

@@ -11,7 +11,8 @@ use common::{
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::RecordType;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use skep_dns::handler::{Action, Transport};
+use skep_dns::handler::Action;
+use skep_dns::protocol::Transport;
 use std::net::SocketAddr;
 use tokio::net::{TcpSocket, UdpSocket};
 

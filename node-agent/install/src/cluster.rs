@@ -3,6 +3,7 @@
 use crate::settings::Settings;
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
+use skep_base::cidr;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -36,8 +37,7 @@ impl Cluster {
     /// # Errors
     /// When the Service range has no tenth address.
     pub fn from_settings(settings: &Settings) -> Result<Self> {
-        let text = |name: &str, default: &str| settings.text(name).unwrap_or_else(|| default.to_owned());
-        let services = text("service-cluster-ip-range", "10.96.0.0/16");
+        let services = settings.text_or_default("service-cluster-ip-range");
         let cluster_dns = match settings.text("cluster-dns") {
             Some(address) => address,
             None => tenth(&services)
@@ -48,11 +48,11 @@ impl Cluster {
         };
         Ok(Cluster {
             name: Self::NAME.to_owned(),
-            cluster_cidr: text("cluster-cidr", "10.244.0.0/16"),
+            cluster_cidr: settings.text_or_default("cluster-cidr"),
             service_cluster_ip_range: services,
             cluster_dns,
-            cluster_dns_port: text("cluster-dns-port", "10053").parse()?,
-            cluster_domain: text("cluster-domain", "cluster.local"),
+            cluster_dns_port: settings.port("cluster-dns-port"),
+            cluster_domain: settings.text_or_default("cluster-domain"),
             hardening: None,
         })
     }
@@ -94,19 +94,8 @@ impl Cluster {
 
 /// The tenth address of the first range.
 fn tenth(ranges: &str) -> Option<IpAddr> {
-    let (address, length) = ranges.split(',').next()?.trim().split_once('/')?;
-    let length: u32 = length.parse().ok()?;
-    match address.parse().ok()? {
-        IpAddr::V4(base) if length <= 28 => {
-            let mask = u32::MAX.checked_shl(32 - length).unwrap_or(0);
-            Some(IpAddr::V4(((u32::from(base) & mask) + 10).into()))
-        }
-        IpAddr::V6(base) if length <= 124 => {
-            let mask = u128::MAX.checked_shl(128 - length).unwrap_or(0);
-            Some(IpAddr::V6(((u128::from(base) & mask) + 10).into()))
-        }
-        _ => None,
-    }
+    let range = cidr::parse(ranges.split(',').next()?.trim())?;
+    (cidr::last_offset(&range) > 10).then(|| cidr::nth(&range, 10))
 }
 
 /// Name and addresses of a node.

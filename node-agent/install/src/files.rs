@@ -1,9 +1,9 @@
 //! Atomic replacement of files.
 
 use anyhow::{Context, Result};
-use std::fs::{self, File, OpenOptions, Permissions};
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use skep_base::file::{self, Durability};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
 /// Replaces a file atomically: readers see the old content or the new one, even after a crash. Creates its directory if necessary.
@@ -13,19 +13,8 @@ use std::path::Path;
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let new = dir.join(name);
-    let write = || -> std::io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new)?;
-        // The umask restricts `mode`, and a file that a crash left may have another one.
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    let replaced = file::replace(path, content, mode, Durability::New);
+    replaced.with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Creates a directory with mode 0700, or changes an existing one to it.

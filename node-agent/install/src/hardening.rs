@@ -12,7 +12,7 @@ pub const BASIC: &str = "basic";
 /// The level that meets the CIS Kubernetes Benchmark.
 pub const CIS: &str = "cis";
 /// All levels.
-pub const LEVELS: [&str; 3] = ["off", BASIC, CIS];
+pub const LEVELS: [&str; 3] = skep_settings::HARDENING_LEVELS;
 
 /// The settings that `basic` implies: a user of one namespace cannot take addresses of others.
 const OF_BASIC: &[(&str, &str)] = &[("allow-any-source", "labelled-namespaces"), ("external-ip-ranges", "")];

@@ -1,34 +1,32 @@
 //! `docs/configuration.md` lists every setting.
 
-use skep::settings::{Daemon, KEYS, Key, Kind, Scope};
+use skep::settings::{KEYS, Key, Kind, Scope};
 use skep_reference::page;
 
 #[test]
 fn settings_are_documented() {
-    let rows: Vec<[String; 4]> = KEYS.iter().map(row).collect();
-    page::check("Settings", &page::table(&["key", "value", "read by", "meaning"], &rows));
+    let rows: Vec<[String; 5]> = KEYS.iter().map(row).collect();
+    page::check("Settings", &page::table(&["key", "value", "default", "applies to", "meaning"], &rows));
 }
 
-fn row(key: &Key) -> [String; 4] {
+fn row(key: &Key) -> [String; 5] {
     let name = std::iter::once(&key.name).chain(key.aliases).map(|name| format!("`{name}`"));
     let value = match key.kind {
         Kind::Number(least, most) => format!("{least} to {most}"),
         Kind::Count => "0, 1 or 2".to_owned(),
         Kind::Choice(words) => words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", "),
-        kind if kind.takes_several() => format!("`{}`, or a list", kind.placeholder()),
-        kind => format!("`{}`", kind.placeholder()),
+        _ if key.value_name == "LIST" => "a list".to_owned(),
+        kind if kind.takes_several() => format!("`{}`, or a list", key.value_name),
+        _ => format!("`{}`", key.value_name),
     };
     let scope = match key.scope {
         Scope::Cluster => "the cluster, at `skep init`",
         Scope::Server => "the server",
         Scope::Machine => "each machine",
     };
-    let daemons = key.to.iter().map(|daemon| match daemon {
-        Daemon::Server => "`skep-server`",
-        Daemon::Agent => "`skep-agent`",
-        Daemon::Dns => "`skep-dns`",
-    });
+    let daemons = key.to.iter().chain(key.also).map(|daemon| format!("`{}`", daemon.program()));
+    let default = key.default.map(|default| format!("`{default}`")).unwrap_or_default();
     let to = daemons.collect::<Vec<_>>().join(", ");
     let read_by = if to.is_empty() { scope.to_owned() } else { format!("{scope}: {to}") };
-    [name.collect::<Vec<_>>().join(", "), value, read_by, page::sentence(key.help)]
+    [name.collect::<Vec<_>>().join(", "), value, default, read_by, page::sentence(key.help)]
 }

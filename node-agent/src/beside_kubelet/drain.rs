@@ -32,7 +32,7 @@ async fn wait<E>(mut count: impl FnMut() -> Result<usize, E>) -> Result<(), E> {
         }
         if waited >= UNNOTICED && !is_logged {
             is_logged = true;
-            tracing::info!(connections, "waiting up to {LIMIT:?} for open connections to Services to end");
+            tracing::info!(connections, "waiting up to {LIMIT:?} for open connections to Services to close");
         }
         sleep(PERIOD).await;
     }

@@ -6,14 +6,15 @@ mod node_address;
 mod skep_node;
 mod token;
 
+use crate::addresses::NodeIps;
 use crate::agent::{Agent, api_client, network_config, pod_networks};
-use crate::flags::{Flags, NodeIps};
+use crate::flags::Flags;
 use crate::node_report::NodeReporter;
 use crate::plain_http::{self, Answer};
 use crate::role::{DaemonSet, Role};
 use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
-use crate::trace::{self, Tracer};
+use crate::trace::Tracer;
 use crate::{policies, qdiscs, routes, tasks};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
@@ -81,7 +82,7 @@ pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Resul
         () = server => Ok(()),
         new = node_address::replaced(agent.node_ip, reported), if flags.node_ip.is_none() => {
             let [old, new] = [agent.node_ip, new].map(|ips| ips.to_strings().join(", "));
-            Err(anyhow::anyhow!("the node's address has changed from {old} to {new}: the agent has to start again"))
+            Err(anyhow::anyhow!("the node's address has changed from {old} to {new}: the agent must restart"))
         }
     }
 }
@@ -124,7 +125,7 @@ async fn respond(reporter: NodeReporter, role: Role, path: String) -> Answer {
             None => plain_http::text(StatusCode::OK, "ok"),
             Some(why) => plain_http::text(StatusCode::SERVICE_UNAVAILABLE, why),
         },
-        path => match trace::query_of(path).map(|query| reporter.trace(query)) {
+        path => match plain_http::trace_query(path).map(|query| reporter.trace(query)) {
             Some(Ok(report)) => plain_http::answer(StatusCode::OK, "application/json", report.to_string()),
             Some(Err(why)) => plain_http::text(StatusCode::BAD_REQUEST, &format!("{why}\n")),
             None => plain_http::not_found(),
@@ -170,7 +171,7 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
     // First, since connections to pods on other nodes need the routes. Kept to the end, so that no other agent takes the programs over.
     let drain = drain::run(flags).await;
     if let Err(error) = &drain {
-        tracing::warn!(%error, "cannot wait for open connections to Services; those from outside the cluster break");
+        tracing::warn!(%error, "cannot wait for open connections to Services; connections from outside the cluster will break");
     }
     let mut failures = Vec::new();
     if flags.role() == Role::Network {
@@ -198,7 +199,7 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
         "not everything was removed from the node; run the agent with --remove again: {}",
         failures.join("; ")
     );
-    tracing::info!("removed everything that the agent made on this node");
+    tracing::info!("removed everything that the agent created on this node");
     Ok(())
 }
 

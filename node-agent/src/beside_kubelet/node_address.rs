@@ -1,7 +1,7 @@
 //! The node's address, which the kubelet may change while the agent runs, for instance after a new DHCP lease. Routes to pods have it as
 //! their source, and the kernel removes them together with the old address.
 
-use crate::flags::NodeIps;
+use crate::addresses::NodeIps;
 use std::time::Duration;
 
 /// Interval between two looks at the Node object.

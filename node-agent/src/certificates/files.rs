@@ -6,11 +6,12 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{KeyPair, PublicKeyData as _};
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use serde_json::{Value, json};
+use skep_base::file::{self, Durability};
 use skep_client::{Config, Credentials, text};
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// A certificate and its private key, both in PEM.
 #[derive(Clone, PartialEq, Eq)]
@@ -28,20 +29,9 @@ impl Identity {
     }
 }
 
-fn beside(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
-}
-
-/// Temporary name of a file before it is renamed into place.
-fn temporary_path(path: &Path) -> PathBuf {
-    beside(path, ".new")
-}
-
 /// Writes the temporary file, with the owner and mode of the file it will replace, or else with `mode`.
 fn write_temporary(path: &Path, text: &str, mode: u32) -> io::Result<()> {
-    let new = temporary_path(path);
+    let new = file::unfinished(path);
     let _ = fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
     file.write_all(text.as_bytes())?;
@@ -56,18 +46,15 @@ fn write_temporary(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     file.sync_all()
 }
 
-fn rename_into_place(path: &Path) -> io::Result<()> {
-    fs::rename(temporary_path(path), path)?;
-    File::open(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))?.sync_all()
-}
-
 fn advice(path: &Path) -> String {
     format!("cannot write {}; make its directory writable for the agent", path.display())
 }
 
 /// Replaces a file atomically, also in case of a crash.
 pub(super) fn replace(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
-    write_temporary(path, text, mode).and_then(|()| rename_into_place(path)).with_context(|| advice(path))
+    write_temporary(path, text, mode)
+        .and_then(|()| file::commit(path, Durability::New))
+        .with_context(|| advice(path))
 }
 
 /// Replaces a certificate and its key. [`finish_pair`] completes a replacement that a crash interrupted.
@@ -77,11 +64,11 @@ pub(super) fn replace_pair(certificate: &Path, key: &Path, identity: &Identity) 
     }
     if key.exists() && !is_pair(certificate, key)? {
         // It may be the only copy of a key that the agent did not create.
-        fs::rename(key, beside(key, ".old")).with_context(|| advice(key))?;
+        fs::rename(key, key.with_added_extension("old")).with_context(|| advice(key))?;
     }
     write_temporary(certificate, &identity.certificate, 0o644).with_context(|| advice(certificate))?;
     replace(key, &identity.key, 0o600)?;
-    rename_into_place(certificate).with_context(|| advice(certificate))
+    file::commit(certificate, Durability::New).with_context(|| advice(certificate))
 }
 
 /// Contents of a file; `None` if it does not exist.
@@ -113,8 +100,8 @@ pub(super) fn serving_certificate(
 
 /// Completes a replacement that was interrupted after the key was written.
 pub(super) fn finish_pair(certificate: &Path, key: &Path) -> anyhow::Result<()> {
-    if !is_pair(certificate, key)? && is_pair(&temporary_path(certificate), key)? {
-        rename_into_place(certificate).with_context(|| advice(certificate))?;
+    if !is_pair(certificate, key)? && is_pair(&file::unfinished(certificate), key)? {
+        file::commit(certificate, Durability::New).with_context(|| advice(certificate))?;
     }
     Ok(())
 }
@@ -201,7 +188,7 @@ mod tests {
         };
 
         // Before the key is replaced the old pair stays valid, however much of the new certificate is written.
-        fs::write(temporary_path(&certificate), &new.certificate[..100]).unwrap();
+        fs::write(file::unfinished(&certificate), &new.certificate[..100]).unwrap();
         finish_pair(&certificate, &key).unwrap();
         assert_eq!(read(), old.certificate);
 

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use serde_json::{Value, json};
+use skep_base::Backoff;
 use skep_client::{Client, Collection, WriteOptions};
 use skep_object::Status;
 use std::sync::Arc;
@@ -15,8 +16,8 @@ use std::time::Duration;
 
 /// How long to wait for a signed certificate before creating another request.
 const TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Polling interval: doubles from the first value up to the second.
-const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(10));
+/// Delays between two reads of a pending request.
+const POLL: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 
 /// The CertificateSigningRequests of the cluster.
 #[async_trait]
@@ -104,7 +105,7 @@ pub(super) async fn obtain(requests: &dyn Requests, template: &Template) -> anyh
     let mut request = requests.create(body).await.map_err(|e| anyhow::anyhow!(e.message))?;
     let name = request["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let until = tokio::time::Instant::now() + TIMEOUT;
-    let mut pause = POLL_INTERVALS.0;
+    let mut delays = POLL.delays();
     loop {
         match state_of(&request) {
             RequestState::Certificate(certificate) => {
@@ -120,8 +121,7 @@ pub(super) async fn obtain(requests: &dyn Requests, template: &Template) -> anyh
             ),
             RequestState::Pending => {}
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(POLL_INTERVALS.1);
+        tokio::time::sleep(delays.failed()).await;
         match requests.get(&name).await {
             Ok(now) => request = now,
             Err(status) if status.is_not_found() => bail!("CertificateSigningRequest {name} was deleted"),

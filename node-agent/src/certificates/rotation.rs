@@ -117,7 +117,7 @@ impl Rotation {
             let template = Template::new(kind, &own.node, names.clone());
             ensure!(
                 found.common_name == template.common_name,
-                "the agent has not requested the certificate of {}: replace it by one of the new CA",
+                "the agent has not requested the certificate of {}: replace it with a certificate from the new CA",
                 found.common_name
             );
             own.renew(kind, &template, "the cluster has a new CA", &self.client).await?;
@@ -137,7 +137,7 @@ impl Rotation {
         let own = self.certificates.read(Kind::Client)?;
         ensure!(
             !own.is_some_and(|own| trust::has_issued(&ca, &own.der)),
-            "the agent's own certificate is of the CA that it is to distrust: let this machine join again"
+            "the agent's own certificate is signed by the CA that is being removed: join this machine again"
         );
         self.certificates.change_trust(|known| trust::without(known, &ca))?;
         self.tls.reload();

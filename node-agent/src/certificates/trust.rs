@@ -42,7 +42,7 @@ pub(super) fn check_successor(trusted: &[u8], ca: &Der, cross: &Der) -> Result<(
     if all(trusted).iter().any(|known| known == ca || (certifies && has_issued(known, cross))) {
         return Ok(());
     }
-    Err("no CA that this node trusts has certified the new one".to_owned())
+    Err("no CA that this node trusts has certified the new CA".to_owned())
 }
 
 /// The CAs with one more in front; `None` if they have it.

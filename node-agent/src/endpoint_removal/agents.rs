@@ -71,7 +71,7 @@ impl Agents {
         let config = match Config::from_file(&self.kubeconfig) {
             Ok(config) => config,
             Err(error) => {
-                tracing::warn!(%error, "cannot ask other nodes whether they still send to a deleted pod");
+                tracing::warn!(%error, "cannot ask other nodes whether they still send traffic to a deleted pod");
                 return Vec::new();
             }
         };

@@ -4,8 +4,8 @@
 mod changes;
 mod forward_chains;
 
+use crate::addresses::subnet;
 use crate::dataplane::DataplaneHandle;
-use crate::routes::Net;
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
@@ -14,7 +14,7 @@ use skep_dataplane::Ipv4Cidr;
 use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
 use skep_object::Object;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -107,10 +107,10 @@ fn dns_port(slices: &[Arc<Object>], pods: Ipv4Cidr) -> Option<u16> {
     }
     // Rules for IPv6 are not checked.
     let slice = slices.iter().map(|slice| slice.value()).find(|slice| slice["addressType"] != "IPv6")?;
-    let pods = Net::of(pods.addr.into(), pods.prefix)?;
+    let pods = subnet(pods.addr.into(), pods.prefix)?;
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();
-    let mut addresses = endpoints.flat_map(|one| one["addresses"].as_array().into_iter().flatten());
-    if addresses.any(|ip| ip.as_str().and_then(|ip| ip.parse().ok()).is_some_and(|ip| pods.contains(ip))) {
+    let addresses = endpoints.flat_map(|one| one["addresses"].as_array().into_iter().flatten());
+    if addresses.filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok()).any(|ip| pods.contains(&ip)) {
         return None;
     }
     let port = slice["ports"].as_array()?.iter().find(|port| port["name"] == "dns")?;

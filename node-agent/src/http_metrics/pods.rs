@@ -1,7 +1,7 @@
 //! The pods whose HTTP requests are counted.
 
+use crate::pod_view::{self, PodView};
 use crate::traffic::workload;
-use serde::Deserialize;
 use skep_client::Change;
 use skep_object::Object;
 use skep_object::pod::refs::MIRROR;
@@ -13,45 +13,6 @@ use std::sync::Arc;
 /// The annotation of pods that ask for it, with the value `true`.
 const ANNOTATION: &str = "skep.dev/http-metrics";
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Annotated {
-    metadata: Annotations,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Annotations {
-    annotations: Option<BTreeMap<Box<str>, Box<str>>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodFields {
-    spec: Spec,
-    status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    host_network: Option<bool>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    phase: Option<Box<str>>,
-    #[serde(rename = "podIPs")]
-    pod_ips: Option<Vec<PodIp>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodIp {
-    ip: Box<str>,
-}
-
 struct CountedPod {
     uid: Box<str>,
     /// None before the pod has its network.
@@ -62,23 +23,20 @@ struct CountedPod {
 impl CountedPod {
     /// `None` for a pod that does not ask for it or has ended, and for one in the node's network, whose address others share.
     fn read(object: &Object) -> Option<Self> {
-        let Annotated { metadata } = object.read().ok()?;
-        let mut annotations = metadata.annotations?;
+        let mut annotations = pod_view::annotations(object).ok()?;
         if annotations.get(ANNOTATION).is_none_or(|value| **value != *"true") {
             return None;
         }
-        let PodFields { spec, status } = object.read().ok()?;
-        if spec.host_network == Some(true) || matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"))
-        {
+        let PodView { spec, status }: PodView = object.read().ok()?;
+        if spec.host_network == Some(true) || status.has_ended() {
             return None;
         }
         let meta = object.meta();
-        let listed = status.pod_ips.into_iter().flatten();
         let (namespace, name) = (meta.namespace.to_string(), workload(meta).to_owned());
         Some(Self {
             // That of a static pod, by which its cgroup is named, is not the one of its API object.
             uid: annotations.remove(MIRROR).unwrap_or_else(|| meta.uid.clone()),
-            addresses: listed.filter_map(|one| one.ip.parse().ok()).collect(),
+            addresses: status.addresses().collect(),
             workload: Arc::new(ServerWorkload { namespace, name }),
         })
     }

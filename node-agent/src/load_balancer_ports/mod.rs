@@ -3,8 +3,7 @@
 
 mod plan;
 
-pub(crate) use plan::addresses;
-
+use crate::addresses;
 use crate::services::Informers;
 use crate::trace::sockets::server;
 use plan::{PortStates, answers};
@@ -101,7 +100,7 @@ fn note(services: &mut WantedPorts, change: &Change) -> bool {
 
 /// The ports that programs on the node and host ports of its pods use.
 fn used_ports(node: &Value, informers: &Informers) -> BTreeSet<String> {
-    let node = addresses(node);
+    let node = addresses::of_node(node);
     let servers = tcp_servers().into_iter().map(|bound| (bound, "TCP"));
     let servers = servers.chain(udp_servers().into_iter().map(|bound| (bound, "UDP")));
     let servers = servers.filter(|(bound, _)| answers(bound.ip(), &node));

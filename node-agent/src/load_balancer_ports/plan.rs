@@ -1,6 +1,5 @@
 //! Which ports of the node Services of type LoadBalancer may have.
 
-use serde_json::Value;
 use skep_object::load_balancer::NodePorts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -55,12 +54,6 @@ impl PortStates {
     pub(super) fn report(&self) -> NodePorts {
         self.0.iter().map(|(port, state)| (port.clone(), state.is_free)).collect()
     }
-}
-
-/// The addresses of a Node object.
-pub(crate) fn addresses(node: &Value) -> BTreeSet<IpAddr> {
-    let all = node.pointer("/status/addresses").and_then(Value::as_array);
-    all.into_iter().flatten().filter_map(|address| address["address"].as_str()?.parse().ok()).collect()
 }
 
 /// Whether a server that is bound to `bound` gets connections to one of the node's addresses.
@@ -118,7 +111,7 @@ mod tests {
     fn servers_at_other_addresses_do_not_use_the_ports_of_the_node() {
         let node = json!({"status": {"addresses": [
             {"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": "192.0.2.1"}]}});
-        let node = addresses(&node);
+        let node = crate::addresses::of_node(&node);
         let answers = |bound: &str| answers(bound.parse().unwrap(), &node);
         assert!(answers("0.0.0.0") && answers("::") && answers("192.0.2.1"));
         assert!(!answers("127.0.0.53") && !answers("172.17.0.1"));

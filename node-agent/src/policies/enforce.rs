@@ -219,7 +219,7 @@ impl Shared {
                 // After a panic, everything is computed anew.
                 Err(_) => {
                     enforcer = Enforcer::new(dataplane.clone(), domain_file.clone());
-                    Err("an internal error, of which the agent's log has the cause".to_owned())
+                    Err("an internal error; the agent's log has the cause".to_owned())
                 }
             };
             let took = began.elapsed();

@@ -21,8 +21,8 @@ pub(crate) use isolating::IsolatingPolicies;
 pub(crate) use pods::AnySource;
 pub(crate) use resolve::{DOMAIN_FILE, DomainSettings};
 
+use crate::addresses::NodeIps;
 use crate::dataplane::DataplaneHandle;
-use crate::flags::NodeIps;
 use crate::services::Informers;
 use crate::status::{AgentStatus, Subject};
 use crate::tasks;

@@ -1,5 +1,6 @@
 //! What policies need of pods, read from Pods and from the smaller PodPeers, which have the same fields.
 
+use crate::pod_view::{self, PodView};
 use serde::Deserialize;
 use skep_dataplane::{PodAttachment, Protocol};
 use skep_object::pod::refs::MIRROR;
@@ -35,13 +36,6 @@ impl AnySource {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodFields {
-    spec: Spec,
-    status: Status,
-}
-
-#[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
     host_network: Option<bool>,
@@ -62,32 +56,6 @@ struct Port {
     name: Option<Box<str>>,
     container_port: i32,
     protocol: Option<Box<str>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    phase: Option<Box<str>>,
-    #[serde(rename = "podIPs")]
-    pod_ips: Option<Vec<PodIp>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodIp {
-    ip: Box<str>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Annotated {
-    metadata: Annotations,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Annotations {
-    annotations: Option<BTreeMap<Box<str>, Box<str>>>,
 }
 
 impl Spec {
@@ -162,13 +130,11 @@ pub(super) struct Peer {
 impl Peer {
     /// Reads a Pod or PodPeer; `None` if it has no address of its own: it is in the host's network, has ended, or has not begun.
     pub(super) fn read(object: &Object, shared: &mut SharedPods) -> Option<Self> {
-        let PodFields { spec, status } = logged(object, object.read())?;
-        let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-        if spec.host_network == Some(true) || ended {
+        let PodView::<Spec> { spec, status } = logged(object, object.read())?;
+        if spec.host_network == Some(true) || status.has_ended() {
             return None;
         }
-        let ips = status.pod_ips.iter().flatten();
-        let addresses: Box<[IpAddr]> = ips.filter_map(|pod_ip| pod_ip.ip.parse().ok()).collect();
+        let addresses: Box<[IpAddr]> = status.addresses().collect();
         if addresses.is_empty() {
             return None;
         }
@@ -200,12 +166,11 @@ pub(super) struct OwnPod {
 impl OwnPod {
     /// Reads a Pod; `None` if it is in the host's network.
     pub(super) fn read(object: &Object, shared: &mut SharedPods) -> Option<Self> {
-        let PodFields { spec, .. } = logged(object, object.read())?;
+        let PodView::<Spec> { spec, .. } = logged(object, object.read())?;
         if spec.host_network == Some(true) {
             return None;
         }
-        let Annotated { metadata } = logged(object, object.read())?;
-        let mut annotations = metadata.annotations.unwrap_or_default();
+        let mut annotations = logged(object, pod_view::annotations(object))?;
         Some(Self {
             uid: object.meta().uid.clone(),
             static_uid: annotations.remove(MIRROR),

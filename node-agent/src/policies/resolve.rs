@@ -8,6 +8,7 @@ use crate::dns_http;
 use crate::status::{AgentStatus, Subject};
 use bytes::Bytes;
 use hyper::Method;
+use skep_base::file::{self, Durability};
 use skep_observe::{DomainRequest, DomainWatch, ResolvedDomain, ResolvedDomains};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,10 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE: usize = 4 << 20;
 /// Pause after a failure: short, because the DNS server may just have been restarted.
 const RETRY: Duration = Duration::from_millis(250);
-/// Interval between searches for addresses whose time is over.
+/// Interval between scans for expired addresses.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 
-const NO_SERVER: &str = "network policies allow connections by DNS name, but this node has no DNS server of Skep that could tell the \
+const NO_SERVER: &str = "network policies allow connections by DNS name, but this node has no skep-dns that reports the \
                          addresses, so these rules allow nothing: set dns.enabled in the Helm chart, or use ranges of addresses";
 
 /// What is needed for DNS names in policies.
@@ -62,9 +63,7 @@ impl DomainFile {
     }
 
     fn write(&self, domains: &SavedDomains) -> io::Result<()> {
-        let temporary = self.0.with_extension("new");
-        std::fs::write(&temporary, serde_json::to_vec(domains)?)?;
-        std::fs::rename(&temporary, &self.0)
+        file::replace(&self.0, &serde_json::to_vec(domains)?, 0o644, Durability::Unsynced)
     }
 
     /// Replaces the file. Returns an error in a sentence.
@@ -139,7 +138,7 @@ impl Shared {
                 Err(error) => {
                     let problem = format!(
                         "pods cannot reach new addresses of the names in their network policies, because the DNS server at {server} does \
-                         not tell them: {error:#}; check that skep-dns runs, was started by root, and has the same version as the agent"
+                         not report them: {error:#}; check that skep-dns runs, was started by root, and has the same version as the agent"
                     );
                     if !std::mem::replace(&mut has_failed, true) {
                         tracing::warn!("{problem}");

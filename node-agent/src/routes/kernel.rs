@@ -1,8 +1,8 @@
 //! Reads and changes the kernel's routes.
 
-use super::net::Net;
 use super::plan::{Change, LocalAddress, NextHop, NodeView, RoutePlan, Settings, changes, plan};
 use super::tunnel;
+use crate::addresses::subnet;
 use crate::uplink::own_address;
 use futures::TryStreamExt as _;
 use netlink_packet_route::AddressFamily;
@@ -14,6 +14,7 @@ use netlink_packet_route::route::{
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::{Handle, RouteMessageBuilder};
+use skep_base::cidr::IpNet;
 use skep_dataplane::Tunnel;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -82,12 +83,12 @@ impl std::fmt::Display for Error {
                 write!(
                     f,
                     "cannot add a route to {}/{} (did another program add one?): {e}",
-                    net.first(),
-                    net.prefix()
+                    net.addr(),
+                    net.prefix_len()
                 )
             }
             Error::Change(Change::Replace(net, _) | Change::Remove(net), e) => {
-                write!(f, "cannot change the route to {}/{}: {e}", net.first(), net.prefix())
+                write!(f, "cannot change the route to {}/{}: {e}", net.addr(), net.prefix_len())
             }
         }
     }
@@ -156,7 +157,7 @@ pub(super) async fn reconcile(
     let found = existing_routes(&handle, &settings.cluster, &through).await.map_err(Error::Read)?;
     let is_possible = |change: &Change| match change {
         Change::Add(net, hop) | Change::Replace(net, hop) => {
-            is_direct(hop) || through.addresses.iter().any(|ip| ip.is_ipv6() == net.is_ipv6())
+            is_direct(hop) || through.addresses.iter().any(|ip| ip.is_ipv6() == net.addr().is_ipv6())
         }
         Change::Remove(_) => true,
     };
@@ -174,7 +175,7 @@ pub(super) async fn reconcile(
 ///
 /// # Errors
 /// When reading from the kernel fails, or the first change that fails.
-pub(super) async fn remove(cluster: &[Net]) -> Result<(), Error> {
+pub(super) async fn remove(cluster: &[IpNet]) -> Result<(), Error> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
     tokio::spawn(connection);
     tunnel::remove(&handle).await.map_err(Error::RemoveTunnel)?;
@@ -260,11 +261,11 @@ async fn interfaces(
 /// Skep's routes to pods of this cluster in the main table. (Agents of other clusters may share the namespace.)
 async fn existing_routes(
     handle: &Handle,
-    cluster: &[Net],
+    cluster: &[IpNet],
     through: &Tunnel,
-) -> Result<BTreeMap<Net, Option<NextHop>>, rtnetlink::Error> {
+) -> Result<BTreeMap<IpNet, Option<NextHop>>, rtnetlink::Error> {
     let mut found = BTreeMap::new();
-    for v6 in cluster.iter().map(|net| net.first().is_ipv6()) {
+    for v6 in cluster.iter().map(|net| net.addr().is_ipv6()) {
         let mut query = RouteMessage::default();
         query.header.address_family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
         let mut all = handle.route().get(query).execute();
@@ -272,7 +273,8 @@ async fn existing_routes(
             let header = &route.header;
             if header.protocol == OURS
                 && header.table == RouteHeader::RT_TABLE_MAIN
-                && let Some(net) = destination(&route).filter(|net| cluster.iter().any(|all| all.covers(net)))
+                && let Some(net) =
+                    destination(&route).filter(|net| cluster.iter().any(|all| all.contains(net)))
             {
                 let hop = next_hop(&route, through);
                 // An unreachable route of lowest precedence has no effect beside another route.
@@ -293,12 +295,12 @@ fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn destination(route: &RouteMessage) -> Option<Net> {
+fn destination(route: &RouteMessage) -> Option<IpNet> {
     let to = route.attributes.iter().find_map(|a| match a {
         RouteAttribute::Destination(address) => ip_of(address),
         _ => None,
     });
-    Net::of(to?, route.header.destination_prefix_length)
+    subnet(to?, route.header.destination_prefix_length)
 }
 
 fn next_hop(route: &RouteMessage, through: &Tunnel) -> Option<NextHop> {
@@ -347,12 +349,12 @@ async fn apply(handle: &Handle, change: Change, through: &Tunnel) -> Result<(), 
 }
 
 /// A route as Skep creates it.
-fn route(net: Net, hop: Option<NextHop>, through: &Tunnel) -> RouteMessage {
-    let v6 = net.first().is_ipv6();
+fn route(net: IpNet, hop: Option<NextHop>, through: &Tunnel) -> RouteMessage {
+    let v6 = net.addr().is_ipv6();
     let mut route = RouteMessageBuilder::<IpAddr>::new().protocol(OURS);
     route.get_mut().header.address_family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
-    route.get_mut().header.destination_prefix_length = net.prefix();
-    route.get_mut().attributes.push(RouteAttribute::Destination(net.first().into()));
+    route.get_mut().header.destination_prefix_length = net.prefix_len();
+    route.get_mut().attributes.push(RouteAttribute::Destination(net.addr().into()));
     match hop {
         None => {}
         Some(NextHop::Unreachable) => route = route.kind(RouteType::Unreachable),
@@ -376,7 +378,7 @@ fn route(net: Net, hop: Option<NextHop>, through: &Tunnel) -> RouteMessage {
 }
 
 /// Matches Skep's route to a network for deletion, whatever its type and scope.
-fn deletion(net: Net) -> RouteMessage {
+fn deletion(net: IpNet) -> RouteMessage {
     let mut deletion = route(net, None, &Tunnel::default());
     deletion.header.scope = RouteScope::NoWhere;
     deletion.header.kind = RouteType::Unspec;
@@ -388,6 +390,7 @@ mod tests {
     use super::super::isolated::{interface, isolated};
     use super::super::plan::TunnelMode;
     use super::*;
+    use crate::addresses::parse_subnet;
     use netlink_packet_route::neighbour::NeighbourState;
     use rtnetlink::MulticastGroup;
     use serde_json::json;
@@ -404,7 +407,7 @@ mod tests {
 
     fn settings() -> Settings {
         Settings {
-            cluster: vec![Net::parse("10.244.0.0/16").unwrap(), Net::parse("fd00:10:244::/56").unwrap()],
+            cluster: vec![parse_subnet("10.244.0.0/16").unwrap(), parse_subnet("fd00:10:244::/56").unwrap()],
             tunnel: TunnelMode::Auto,
             tunnel_port: 4789,
             mtu: None,
@@ -501,7 +504,7 @@ mod tests {
             });
             let nodes: Vec<NodeView> =
                 std::iter::once(node("a", "192.0.2.1", &["10.128.0.0/24"])).chain(remote).collect();
-            let settings = Settings { cluster: vec![Net::parse("10.128.0.0/9").unwrap()], ..settings() };
+            let settings = Settings { cluster: vec![parse_subnet("10.128.0.0/9").unwrap()], ..settings() };
             let look = async || reconcile("a", &nodes, &settings, None, async |_| Ok(())).await.unwrap();
             let first = look().await;
             assert_eq!((first.errors.len(), first.changed), (0, 5001), "all nodes and the unassigned range");
@@ -557,7 +560,7 @@ mod tests {
             reconcile("a", &nodes()[..2], &settings(), None, async |_| Ok(())).await.unwrap();
             let mut monitor = Monitor::open(&super::super::WATCHED);
             let handle = super::super::isolated::handle();
-            let to_b = deletion(Net::parse("10.244.2.0/24").unwrap());
+            let to_b = deletion(parse_subnet("10.244.2.0/24").unwrap());
             handle.route().del(to_b).execute().await.unwrap();
             monitor.changed(Duration::ZERO, |message| message.is_some_and(is_relevant)).await;
             let done = reconcile("a", &nodes()[..2], &settings(), None, async |_| Ok(())).await.unwrap();

@@ -7,12 +7,10 @@
 #[cfg(test)]
 pub(crate) mod isolated;
 mod kernel;
-mod net;
 mod plan;
 mod reach;
 mod tunnel;
 
-pub(crate) use net::Net;
 pub(crate) use plan::{Settings, TunnelMode};
 pub(crate) use tunnel::own_address as tunnel_address;
 
@@ -24,6 +22,7 @@ use crate::uplink::Uplinks;
 use plan::NodeView;
 use reach::Peers;
 use rtnetlink::MulticastGroup;
+use skep_base::cidr::IpNet;
 use skep_client::{Change, Informer};
 use skep_network::monitor::{Monitor, RepairBackoff};
 use std::collections::BTreeMap;
@@ -65,7 +64,7 @@ impl Nodes {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub(crate) async fn remove(cluster: &[Net]) -> anyhow::Result<()> {
+pub(crate) async fn remove(cluster: &[IpNet]) -> anyhow::Result<()> {
     kernel::remove(cluster).await.map_err(|error| anyhow::anyhow!("{error}"))
 }
 
@@ -80,7 +79,7 @@ pub(crate) async fn follow(
     events: NodeEvents,
 ) {
     // With `ipv6.disable=1` the kernel rejects IPv6 routes.
-    settings.cluster.retain(|net| !net.is_ipv6() || skep_network::veth::has_ipv6());
+    settings.cluster.retain(|net| !net.addr().is_ipv6() || skep_network::veth::has_ipv6());
     let mut changes = nodes.subscribe();
     let mut monitor = Monitor::open(&WATCHED);
     let (peers, checked) = watch::channel(Peers::default());
@@ -117,7 +116,7 @@ pub(crate) async fn follow(
                     unreachable.map(|(node, why)| format!("cannot reach pods on node {node}: {why}"));
                 let problems: Vec<String> =
                     unreachable.chain(done.errors.iter().map(ToString::to_string)).collect();
-                let own = done.plan.own.ranges.into_iter().find(|range| !range.is_ipv6());
+                let own = done.plan.own.ranges.into_iter().find(|range| !range.addr().is_ipv6());
                 let current = Peers { own, others: done.plan.peers };
                 peers.send_if_modified(|before| {
                     *before != current && {

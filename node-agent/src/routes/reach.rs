@@ -8,7 +8,6 @@
 //!
 //! The host also reaches its pods from that address while its others are missing, as when its cable is unplugged.
 
-use super::net::Net;
 use super::plan::Peer;
 use crate::capacity::NodeEvents;
 use crate::status::{AgentStatus, Subject};
@@ -16,6 +15,7 @@ use futures::future::join_all;
 use netlink_packet_route::address::AddressScope;
 use netlink_packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
+use skep_base::cidr::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -42,7 +42,7 @@ const ROUNDS: u8 = 2;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Peers {
     /// IPv4 pod CIDR of this node.
-    pub(super) own: Option<Net>,
+    pub(super) own: Option<IpNet>,
     /// Other nodes.
     pub(super) others: Vec<Peer>,
 }
@@ -58,8 +58,8 @@ enum ProbeResult {
 }
 
 /// The address of a pod CIDR that is used for checks.
-fn address(range: &Net) -> Ipv4Addr {
-    match range.first() {
+fn address(range: &IpNet) -> Ipv4Addr {
+    match range.addr() {
         IpAddr::V4(ip) => ip,
         IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
     }
@@ -82,7 +82,7 @@ async fn connect(from: Ipv4Addr, to: (Ipv4Addr, u16)) -> ProbeResult {
 }
 
 /// Whether pods of this node, in `own`, reach those of another node; `None` if unknown.
-async fn can_reach_pods(own: &Net, peer: &Peer) -> Option<bool> {
+async fn can_reach_pods(own: &IpNet, peer: &Peer) -> Option<bool> {
     match connect(address(own), (address(&peer.pods), peer.port)).await {
         ProbeResult::Received => Some(true),
         ProbeResult::Unclear => None,
@@ -142,7 +142,7 @@ impl Checks {
                      all nodes"
                 )
             } else {
-                "the network between them, or the firewall of the latter, drops packets with pod IPs; allow them, or start all \
+                "the network between them, or the firewall of the destination node, drops packets with pod IPs; allow them, or start all \
                  agents with --tunnel=always"
                     .to_owned()
             };
@@ -220,12 +220,13 @@ pub(super) async fn check(
 mod tests {
     use super::super::isolated::{Namespace, connect as join, isolated, route};
     use super::*;
+    use crate::addresses::parse_subnet;
 
     fn peer(name: &str, is_tunnelled: bool) -> Peer {
         Peer {
             name: name.into(),
             node: "192.0.2.2".parse().unwrap(),
-            pods: Net::parse("10.244.2.0/24").unwrap(),
+            pods: parse_subnet("10.244.2.0/24").unwrap(),
             port: 10250,
             is_tunnelled,
         }
@@ -249,7 +250,7 @@ mod tests {
         let found: Vec<String> = checks.problems("a", &others, 4790).into_iter().collect();
         assert_eq!(
             found[0],
-            "pods on a cannot reach pods on n03: the network between them, or the firewall of the latter, drops packets with pod \
+            "pods on a cannot reach pods on n03: the network between them, or the firewall of the destination node, drops packets with pod \
              IPs; allow them, or start all agents with --tunnel=always"
         );
         assert!(
@@ -267,7 +268,7 @@ mod tests {
             let other = Namespace::new();
             join("eth0", "192.0.2.1/24", &other, "192.0.2.2/24").await;
             route("10.244.2.0/24", "192.0.2.2").await;
-            let own = Net::parse("10.244.1.0/24").unwrap();
+            let own = parse_subnet("10.244.1.0/24").unwrap();
             let _held = create_probe_interface(address(&own)).await.unwrap();
             let _held_there =
                 other.run(async || create_probe_interface("10.244.2.0".parse().unwrap()).await.unwrap());
@@ -277,7 +278,7 @@ mod tests {
             assert_eq!(can_reach_pods(&own, &peer).await, Some(true), "a refused connection is a response");
             let down = Peer {
                 node: "192.0.2.3".parse().unwrap(),
-                pods: Net::parse("10.244.3.0/24").unwrap(),
+                pods: parse_subnet("10.244.3.0/24").unwrap(),
                 ..peer
             };
             route("10.244.3.0/24", "192.0.2.3").await;

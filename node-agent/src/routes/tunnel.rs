@@ -6,7 +6,6 @@
 //! it is the source address for connections of the node itself to pods through the tunnel, so that replies
 //! return the same way.
 
-use super::net::Net;
 use futures::TryStreamExt as _;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use netlink_packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
@@ -14,6 +13,7 @@ use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVxlan};
+use skep_base::cidr::IpNet;
 use skep_dataplane::Tunnel;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -37,8 +37,8 @@ pub(super) fn next_hop(node: Ipv4Addr, v6: bool) -> IpAddr {
 }
 
 /// The tunnel's own address in a pod CIDR of the node: the second one.
-pub(crate) fn own_address(range: &Net) -> IpAddr {
-    match range.first() {
+pub(crate) fn own_address(range: &IpNet) -> IpAddr {
+    match range.addr() {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits().saturating_add(1)).into(),
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits().saturating_add(1)).into(),
     }
@@ -82,7 +82,7 @@ pub(super) struct Endpoint<'a> {
     /// The node's address.
     pub(super) ip: Ipv4Addr,
     /// The pod CIDRs of the node.
-    pub(super) ranges: &'a [Net],
+    pub(super) ranges: &'a [IpNet],
     /// UDP port.
     pub(super) port: u16,
     /// MTU of the network between nodes.
@@ -108,7 +108,7 @@ pub(super) async fn ensure(
         match configure_family(handle, index, range, end.others, &known).await {
             Ok(own) => made.addresses.push(own),
             // IPv6 is unavailable with `ipv6.disable=1` and on interfaces with an MTU below 1280.
-            Err(error) if range.is_ipv6() => refused = Some(error),
+            Err(error) if range.addr().is_ipv6() => refused = Some(error),
             Err(error) => return Err(error),
         }
     }
@@ -152,7 +152,7 @@ async fn ensure_interface(handle: &Handle, end: &Endpoint<'_>) -> Result<u32, rt
 async fn configure_family(
     handle: &Handle,
     index: u32,
-    range: &Net,
+    range: &IpNet,
     others: &BTreeSet<Ipv4Addr>,
     known: &Neighbours,
 ) -> Result<IpAddr, rtnetlink::Error> {
@@ -170,7 +170,7 @@ async fn configure_family(
         add.execute().await?;
     }
     for node in others {
-        let (hop, mac) = (next_hop(*node, range.is_ipv6()), mac_address(*node));
+        let (hop, mac) = (next_hop(*node, range.addr().is_ipv6()), mac_address(*node));
         let attribute = NeighbourAttribute::LinkLayerAddress(mac.to_vec());
         if known.get(&hop).is_some_and(|entry| entry.attributes.contains(&attribute)) {
             continue;
@@ -215,6 +215,7 @@ async fn neighbours(handle: &Handle, index: u32) -> Result<Neighbours, rtnetlink
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::addresses::parse_subnet;
 
     #[test]
     fn both_ends_derive_the_same_addresses() {
@@ -222,7 +223,7 @@ mod tests {
         assert_eq!(mac_address(node), [0x02, 0x53, 10, 245, 3, 7]);
         assert_eq!(next_hop(node, false), IpAddr::V4(node));
         assert_eq!(next_hop(node, true), "fe80::af5:307".parse::<IpAddr>().unwrap());
-        let own = |range: &str| own_address(&Net::parse(range).unwrap()).to_string();
+        let own = |range: &str| own_address(&parse_subnet(range).unwrap()).to_string();
         assert_eq!(own("10.244.7.0/24"), "10.244.7.1");
         assert_eq!(own("fd00:10:244:7::/64"), "fd00:10:244:7::1");
     }

@@ -6,8 +6,8 @@ use super::request::Request;
 use super::route::{self, PeerNode, Reachability, Route};
 use super::translation::{self, Target};
 use super::{Endpoint, Tracer, lasting, text};
+use crate::addresses::subnet;
 use crate::role::Role;
-use crate::routes::Net;
 use skep_dataplane::trace::{
     Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, planned_backends,
 };
@@ -124,17 +124,17 @@ impl Tracer {
         let node = &self.flags.node_name;
         let config = self.dataplane.0.config();
         let ranges = [
-            Net::of(config.service_cidr.addr.into(), config.service_cidr.prefix),
-            config.service_cidr6.and_then(|range| Net::of(range.addr.into(), range.prefix)),
+            subnet(config.service_cidr.addr.into(), config.service_cidr.prefix),
+            config.service_cidr6.and_then(|range| subnet(range.addr.into(), range.prefix)),
         ];
         let (finding, remedy) = match service {
             Some(service) => (
                 format!("{node} does not have {to} of Service {service}"),
                 format!(
-                    "if that lasts longer than some seconds, look for the cause in `kubectl skep status {node}`"
+                    "if that lasts longer than a few seconds, look for the cause in `kubectl skep status {node}`"
                 ),
             ),
-            None if ranges.iter().flatten().any(|range| range.contains(to.ip())) => (
+            None if ranges.iter().flatten().any(|range| range.contains(&to.ip())) => (
                 format!("no Service has the address and port {to}"),
                 "compare them with `kubectl get services -A`".to_owned(),
             ),

@@ -16,8 +16,6 @@ mod server;
 pub(crate) mod sockets;
 mod translation;
 
-pub(crate) use request::{path_of, query_of};
-
 use crate::agent::{Agent, pod_networks};
 use crate::dataplane::DataplaneHandle;
 use crate::flags::Flags;
@@ -96,7 +94,7 @@ impl Tracer {
     /// What is wrong with the request, or why there is no report.
     pub(crate) fn respond(&self, query: &str) -> Result<Value, String> {
         let request = Request::parse(query)?;
-        let busy = "the agent answers other traces; try again";
+        let busy = "the agent is busy with other traces; try again";
         let _request = self.requests.try_acquire().map_err(|_| busy)?;
         let _turn = self.turn.try_lock_for(PATIENCE).ok_or(busy)?;
         let maps = LiveMaps::open(self.dataplane.0.config()).map_err(text)?;
@@ -135,7 +133,7 @@ impl Tracer {
 
     /// Whether an address is in the pod CIDR of the cluster.
     fn is_pod_address(&self, ip: IpAddr) -> bool {
-        pod_networks(&self.flags).iter().any(|range| range.contains(ip))
+        pod_networks(&self.flags).iter().any(|range| range.contains(&ip))
     }
 
     /// The programs for test packets; `None` if they cannot be run so.

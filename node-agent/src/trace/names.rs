@@ -20,7 +20,7 @@ pub(super) struct Response {
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// An address, and the complete name that has it.
+/// An IP address and the FQDN that resolved to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Resolved {
     pub(super) name: String,
@@ -76,7 +76,7 @@ pub(super) fn resolve(
 /// # Errors
 /// When it does not respond, with the reason.
 pub(super) fn query(server: SocketAddr, name: &str, record: RecordType) -> Result<Response, String> {
-    let invalid = |why: &dyn std::fmt::Display| format!("{name} is no valid DNS name: {why}");
+    let invalid = |why: &dyn std::fmt::Display| format!("{name} is not a valid DNS name: {why}");
     let mut absolute = Name::from_ascii(name).map_err(|why| invalid(&why))?;
     absolute.set_fqdn(true);
     let mut message = Message::query();
@@ -174,6 +174,6 @@ mod tests {
         });
         let response = query(address, "a.example", RecordType::A).unwrap();
         assert_eq!(response.addresses, [IpAddr::from([192, 0, 2, 7])]);
-        assert!(query(address, "a..example", RecordType::A).unwrap_err().contains("no valid DNS name"));
+        assert!(query(address, "a..example", RecordType::A).unwrap_err().contains("not a valid DNS name"));
     }
 }

@@ -35,7 +35,7 @@ impl Subject<'_> {
 
     fn status(&self) -> String {
         format!(
-            "if that lasts longer than some seconds, look for the cause in `kubectl skep status {}`",
+            "if that lasts longer than a few seconds, look for the cause in `kubectl skep status {}`",
             self.node
         )
     }

@@ -1,13 +1,10 @@
 //! Query parameters of `/skep/trace`.
 
-use hyper::Uri;
 use skep_dataplane::Protocol;
 use skep_pods::server::query::Query;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// The path for traces.
-const PATH: &str = "/skep/trace";
 /// Maximum length of a DNS name.
 const MAX_NAME: usize = 253;
 
@@ -29,19 +26,6 @@ pub(super) enum Side {
     Client { to: String },
     /// The server at an address, with the client's.
     Server { address: IpAddr, from: IpAddr },
-}
-
-/// The path of a request to the port beside a kubelet, where only that for traces has query parameters.
-pub(crate) fn path_of(uri: &Uri) -> String {
-    match (uri.path(), uri.query()) {
-        (PATH, Some(query)) => format!("{PATH}?{query}"),
-        (path, _) => path.to_owned(),
-    }
-}
-
-/// The query parameters in a path for traces; `None` for other paths.
-pub(crate) fn query_of(path: &str) -> Option<&str> {
-    path.strip_prefix(PATH)?.strip_prefix('?')
 }
 
 fn parameter<T: FromStr>(query: &Query, name: &str, example: &str) -> Result<T, String> {
@@ -98,6 +82,7 @@ fn destination(query: &Query) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plain_http::{path_of, trace_query};
 
     #[test]
     fn both_sides_are_parsed() {
@@ -115,9 +100,9 @@ mod tests {
     #[test]
     fn query_parameters_are_kept_for_traces_only() {
         let path = |uri: &str| path_of(&uri.parse().unwrap());
-        assert_eq!(query_of(&path("/skep/trace?side=client&to=a")), Some("side=client&to=a"));
+        assert_eq!(trace_query(&path("/skep/trace?side=client&to=a")), Some("side=client&to=a"));
         assert_eq!(path("/metrics?debug=1"), "/metrics");
-        assert_eq!((query_of("/skep/trace"), query_of("/skep/traces?a=b")), (None, None));
+        assert_eq!((trace_query("/skep/trace"), trace_query("/skep/traces?a=b")), (None, None));
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl Tracer {
                 Ok(Some(address))
             }
             Err(why) => {
-                let remedy = "use the name of an existing Service, such as web.NAMESPACE, and see that the client may use DNS";
+                let remedy = "use the name of an existing Service, such as web.NAMESPACE, and check that the client may use DNS";
                 steps.push(TraceStep::fail(STAGE, format!("{name} has no address: {why}"), remedy));
                 Ok(None)
             }

@@ -1,6 +1,6 @@
 //! Explains how packets get from this node to an address.
 
-use crate::routes::Net;
+use crate::addresses::parse_subnet;
 use futures::TryStreamExt as _;
 use netlink_packet_route::route::{RouteAttribute, RouteType};
 use rtnetlink::RouteMessageBuilder;
@@ -65,7 +65,8 @@ impl PeerNode {
         };
         let mut ranges = texts(&node["spec"]["podCIDRs"], None);
         ranges.extend(node["spec"]["podCIDR"].as_str().map(str::to_owned));
-        let is_in_range = ranges.iter().filter_map(|range| Net::parse(range)).any(|range| range.contains(ip));
+        let is_in_range =
+            ranges.iter().filter_map(|range| parse_subnet(range)).any(|range| range.contains(&ip));
         let addresses = texts(&node["status"]["addresses"], Some("address"));
         if !is_in_range && !addresses.iter().any(|address| address.parse() == Ok(ip)) {
             return None;

@@ -98,7 +98,7 @@ fn refusal(target: &Target<'_>, service: &str, reason: DropReason, is_outdated: 
 }
 
 fn status(node: &str) -> String {
-    format!("if that lasts longer than some seconds, look for the cause in `kubectl skep status {node}`")
+    format!("if that lasts longer than a few seconds, look for the cause in `kubectl skep status {node}`")
 }
 
 fn listed(addresses: &BTreeSet<SocketAddr>) -> String {

@@ -40,7 +40,7 @@ async fn read_queries(at: SocketAddr, publish: &impl Fn(FlowEvent)) -> anyhow::R
         };
         let rest = text.split_off(end + 1);
         for line in text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            publish(serde_json::from_slice(line).context("a query has an unknown form")?);
+            publish(serde_json::from_slice(line).context("a query has an unknown format")?);
         }
         text = rest;
     }

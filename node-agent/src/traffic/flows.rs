@@ -83,7 +83,7 @@ impl Flows {
             return Err(failure);
         }
         if self.lines.receiver_count() >= MAX_LISTENERS {
-            return Err(format!("{MAX_LISTENERS} clients follow the connections of this node already"));
+            return Err(format!("{MAX_LISTENERS} clients already follow the connections of this node"));
         }
         let listener = (self.lines.subscribe(), self.node.clone());
         self.joined.notify_one();

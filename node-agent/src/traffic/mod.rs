@@ -18,7 +18,6 @@ mod tests;
 
 use crate::dataplane::DataplaneHandle;
 use crate::plain_http::{self, Answer};
-use crate::routes::Net;
 use crate::services::Informers;
 use crate::status::{AgentStatus, Subject};
 use crate::tasks;
@@ -35,6 +34,7 @@ use names::Names;
 pub(crate) use names::workload;
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
+use skep_base::cidr::IpNet;
 use skep_client::Informer;
 use skep_dataplane::trace::Direction;
 use skep_observe::{DnsReport, FlowEvent, Peer, ServiceName, TrafficReport, dns_metrics, workload_metrics};
@@ -63,7 +63,7 @@ pub(crate) struct Settings {
     /// Name of the node.
     pub(crate) node: String,
     /// Ranges of the cluster's pods.
-    pub(crate) pods: Vec<Net>,
+    pub(crate) pods: Vec<IpNet>,
     /// Address of the health and metrics of the node's DNS server, if it has one.
     pub(crate) dns: Option<SocketAddr>,
     /// Names of policies, for dropped packets.

@@ -28,7 +28,7 @@ struct Watch<'a>(&'a dyn ConnectionSource);
 impl<'a> Watch<'a> {
     fn begin(source: &'a dyn ConnectionSource) -> anyhow::Result<Self> {
         let watch = Watch(source);
-        source.watch_events(true).context("cannot switch the records of connections on")?;
+        source.watch_events(true).context("cannot enable connection records")?;
         Ok(watch)
     }
 }
@@ -36,7 +36,7 @@ impl<'a> Watch<'a> {
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.0.watch_events(false) {
-            tracing::warn!(%error, "cannot switch the records of connections off; a restart of the agent tries again");
+            tracing::warn!(%error, "cannot disable connection records; a restart of the agent tries again");
         }
     }
 }

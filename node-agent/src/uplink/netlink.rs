@@ -224,7 +224,8 @@ fn default_routes(message: &RouteMessage) -> Vec<DefaultRoute> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::routes::{Net, isolated::isolated};
+    use crate::addresses::parse_subnet;
+    use crate::routes::isolated::isolated;
     use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder, RouteNextHopBuilder};
     use std::net::Ipv4Addr;
 
@@ -233,7 +234,7 @@ mod tests {
         let settings = Settings {
             only: None,
             node: "192.0.2.10".parse().unwrap(),
-            pods: vec![Net::parse("10.244.0.0/16").unwrap()],
+            pods: vec![parse_subnet("10.244.0.0/16").unwrap()],
         };
         loop {
             *known = monitor.uplinks(&settings, known).await.unwrap();

@@ -2,12 +2,16 @@
 
 use std::fs::{self, File};
 
-use clap::{ArgAction, Command};
+use clap::{Arg, ArgAction, Command};
+use skep_settings::{Daemon, of_flag};
 
 use crate::root;
 
 /// Set by `cargo xtask docs`: sections are written instead of compared.
 pub const WRITE: &str = "SKEP_WRITE_DOCS";
+
+/// Introduces the flags of a daemon.
+const SETTINGS: &str = "Each [setting](#settings) that applies to this program is also a flag, with `--` before its key. The other flags:\n\n";
 
 /// Compares a section with the page, or writes it there.
 ///
@@ -45,20 +49,21 @@ fn replaced(page: &str, title: &str, section: &str) -> String {
     format!("{before}{heading}\n{}\n{after}", section.trim())
 }
 
-/// The section of a program: its flags, and those of its subcommands.
+/// The section of a daemon: its flags that are not settings, and the flags of its subcommands.
 #[must_use]
-pub fn program(command: &Command) -> String {
+pub fn program(daemon: Daemon, command: &Command) -> String {
     let mut command = command.clone();
     command.build();
     let mut text = about(&command);
-    text.push_str(&flags(&command));
+    text.push_str(SETTINGS);
+    text.push_str(&flags(command.get_arguments().filter(|flag| of_flag(daemon, flag).is_none())));
     for part in command.get_subcommands().filter(|part| part.get_name() != "help") {
         text.push_str(&format!(
             "\n### {} {}\n\n{}{}",
             command.get_name(),
             part.get_name(),
             about(part),
-            flags(part)
+            flags(part.get_arguments())
         ));
     }
     text
@@ -69,9 +74,9 @@ fn about(command: &Command) -> String {
     format!("{}\n\n", sentence(&about))
 }
 
-fn flags(command: &Command) -> String {
+fn flags<'a>(flags: impl Iterator<Item = &'a Arg>) -> String {
     let mut rows = Vec::new();
-    for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
+    for flag in flags.filter(|flag| !flag.is_hide_set()) {
         if matches!(
             flag.get_action(),
             ArgAction::Help | ArgAction::Version | ArgAction::HelpShort | ArgAction::HelpLong
@@ -126,7 +131,6 @@ pub fn table<const N: usize>(head: &[&str; N], rows: &[[String; N]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::Arg;
 
     #[test]
     fn a_section_is_replaced_and_the_others_stay() {
@@ -142,8 +146,12 @@ mod tests {
     fn flags_are_rows_with_defaults() {
         let port = Arg::new("port").long("port").value_name("PORT").default_value("1").help("Port | door");
         let file = Arg::new("file").short('f').value_name("FILE").required(true).help("File.");
-        let text = program(&Command::new("x").about("Does it").arg(port).arg(file));
+        let setting = Arg::new("cache-mib").long("cache-mib");
+        let text = program(Daemon::Dns, &Command::new("x").about("Does it").args([port, setting, file]));
         let rows = "| `--port PORT` | `1` | Port \\| door. |\n| `-f FILE` | required | File. |\n";
-        assert_eq!(text, format!("Does it.\n\n| flag | default | meaning |\n|---|---|---|\n{rows}"));
+        assert_eq!(
+            text,
+            format!("Does it.\n\n{SETTINGS}| flag | default | meaning |\n|---|---|---|\n{rows}")
+        );
     }
 }

@@ -1,6 +1,7 @@
 //! Addresses and ranges; servers in a `resolv.conf`, and of stub domains.
 
 use hickory_proto::rr::Name;
+use skep_base::cidr::{self, IpNet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 /// Name servers in a `resolv.conf`, without duplicates. The zone of a link-local address is a number or the name of an
@@ -61,29 +62,16 @@ pub fn is_self(server: SocketAddr, listening: &[SocketAddr], own: &[IpAddr]) -> 
     })
 }
 
-/// Whether a range, given as address and prefix length, contains an address.
-pub fn within((base, bits): (IpAddr, u8), ip: IpAddr) -> bool {
-    let number = |ip: IpAddr| match ip.to_canonical() {
-        IpAddr::V4(ip) => (true, u128::from(u32::from(ip)) << 96),
-        IpAddr::V6(ip) => (false, u128::from(ip)),
-    };
-    let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
-    let (a, b) = (number(base), number(ip));
-    a.0 == b.0 && a.1 & mask == b.1 & mask
+/// Whether a CIDR contains an address, which may be IPv4-mapped.
+pub fn within(range: IpNet, ip: IpAddr) -> bool {
+    range.contains(&ip.to_canonical())
 }
 
-/// Parses a range such as `10.244.0.0/16`; a single address is a range of one.
-pub fn range(text: &str) -> Option<(IpAddr, u8)> {
-    let (address, bits) = match text.split_once('/') {
-        Some((address, bits)) => (address.parse().ok()?, Some(bits.parse().ok()?)),
-        None => (text.parse().ok()?, None),
-    };
-    let all = match address {
-        IpAddr::V4(_) => 32,
-        IpAddr::V6(_) => 128,
-    };
-    let bits = bits.unwrap_or(all);
-    (bits <= all).then_some((address, bits))
+/// Parses a CIDR such as `10.244.0.0/16`, or a single address. An IPv4-mapped address counts as IPv4.
+pub fn range(text: &str) -> Option<IpNet> {
+    let range = cidr::parse(text).or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))?;
+    let address = range.addr().to_canonical();
+    Some(IpNet::new(address, range.prefix_len()).unwrap_or(address.into()))
 }
 
 /// Converts an IPv4-mapped address of a dual-stack socket to IPv4.

@@ -7,6 +7,7 @@
 use crate::core::addresses_of;
 use hickory_proto::rr::{Name, Record};
 use parking_lot::Mutex;
+use skep_base::file::{self, Durability};
 use skep_object::domain;
 use skep_observe::{DomainRequest, DomainWatch, ResolvedDomain, ResolvedDomains};
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -181,7 +182,7 @@ impl PolicyDomains {
     pub fn open(dir: &Path) -> Self {
         let file = dir.join("domains.json");
         let patterns = load(&file).unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "cannot read the names in network policies; the agent will tell them again");
+            tracing::warn!(file = %file.display(), %error, "cannot read the names in network policies; the agent will send them again");
             BTreeSet::new()
         });
         // The clock, so that the agent's confirmations for an earlier process mean nothing.
@@ -253,7 +254,7 @@ impl PolicyDomains {
         let is_applied = timeout(self.limit, applied.wait_for(|applied| *applied >= number)).await.is_ok();
         if !is_applied && !self.is_late.swap(true, Ordering::Relaxed) {
             tracing::warn!(
-                "the agent has not allowed the addresses of a name in network policies in time; pods reach new ones when it has"
+                "the agent did not allow the addresses of a DNS name in network policies in time; pods cannot reach new addresses until it does"
             );
         }
     }
@@ -307,9 +308,7 @@ impl PolicyDomains {
     /// Writes the names for the next process.
     fn save(&self) -> io::Result<()> {
         let patterns = serde_json::to_vec(&self.state.lock().watch.patterns)?;
-        let temporary = self.file.with_extension("new");
-        std::fs::write(&temporary, patterns)?;
-        std::fs::rename(&temporary, &self.file)
+        file::replace(&self.file, &patterns, 0o644, Durability::Unsynced)
     }
 
     /// Writes the names after changes, forever.

@@ -119,7 +119,7 @@ pub async fn server_changed(
     let metrics = Arc::new(Metrics::default());
     let forwarder = Forwarder::new(list(upstreams(at)), 1 << 20, metrics.clone());
     let handler = Arc::new(Handler {
-        access: Access::new(vec![("10.244.0.0".parse().unwrap(), 16)]),
+        access: Access::new(vec!["10.244.0.0/16".parse().unwrap()]),
         domain: Domain::new("cluster.local").unwrap(),
         view: Arc::new(view),
         forwarder: change(forwarder),

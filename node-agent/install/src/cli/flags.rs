@@ -16,7 +16,7 @@ pub(super) struct JoinSettings(pub(super) Settings);
 fn augment(command: Command, included: fn(&Key) -> bool, adapt: fn(&Key, Arg) -> Arg) -> Command {
     KEYS.iter().filter(|key| included(key)).fold(command, |command, key| {
         let action = if key.kind.takes_several() { ArgAction::Append } else { ArgAction::Set };
-        let arg = Arg::new(key.name).long(key.name).value_name(key.kind.placeholder()).help(key.help);
+        let arg = Arg::new(key.name).long(key.name).value_name(key.value_name).help(key.help_with_default());
         let arg = arg.action(action).allow_negative_numbers(true);
         command.arg(adapt(key, arg.visible_aliases(key.aliases.iter().copied())))
     })

@@ -10,6 +10,7 @@ use crate::{Cluster, Node, Paths, Settings, files, hardening};
 use anyhow::{Context, Result, bail};
 use http::Method;
 use serde_json::json;
+use skep_object::well_known::CONTROL_PLANE;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -126,7 +127,7 @@ pub(super) fn await_server(paths: &Paths) -> Result<Api> {
 
 /// Labels the node of a server as kubeadm does. Nodes are not allowed to set this label themselves.
 pub(super) fn mark_control_plane(api: &Api, name: &str) -> Result<()> {
-    let role = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
+    let role = json!({"metadata": {"labels": {CONTROL_PLANE: ""}}});
     api.call(Method::PATCH, &format!("/api/v1/nodes/{name}"), Some(&role))
         .context("cannot label the node as control plane")?;
     Ok(())
@@ -178,7 +179,7 @@ pub(super) fn node_name(settings: &Settings, before: Option<&Record>) -> Result<
     // The node gets it as a label, too.
     if !is_dns_name(&name) || name.len() > 63 {
         bail!(
-            "{name:?} is no valid node name, which has at most 63 lowercase letters, digits, `-` and `.`: set one with --node-name"
+            "{name:?} is not a valid node name, which has at most 63 lowercase letters, digits, `-` and `.`: set one with --node-name"
         );
     }
     // Some distributions call every machine localhost.localdomain.
@@ -194,7 +195,7 @@ pub(super) fn node_name(settings: &Settings, before: Option<&Record>) -> Result<
 pub(super) fn server_url(settings: &Settings, node: &Node) -> Result<String> {
     let address = settings.text("advertise-address").map(|text| text.parse::<IpAddr>()).transpose()?;
     let address = address.or(node.ips.first().copied()).context("the node has no address")?;
-    let port = settings.text("secure-port").unwrap_or_else(|| "6443".to_owned()).parse()?;
+    let port = settings.port("secure-port");
     Ok(format!("https://{}", std::net::SocketAddr::new(address, port)))
 }
 

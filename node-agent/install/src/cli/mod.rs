@@ -61,13 +61,13 @@ enum Command {
     Reset(reset::Options),
     /// Write an archive with logs, settings and state for a bug report
     SupportBundle {
-        /// The file; one in the current directory by default
+        /// Output file; default: a file in the current directory
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
     },
     /// Check whether this machine can be a node
     Check {
-        /// Leave out the checks for the first machine, such as that of the server's port
+        /// Skip the checks that apply only to `skep init`, such as the check of the server's port
         #[arg(long)]
         join: bool,
         /// Check whether this machine can join as a server
@@ -81,12 +81,12 @@ enum Command {
     Config,
     /// Run one of the node's programs, as the systemd units do
     Run {
-        /// The program
+        /// Program to run
         program: run::Program,
     },
     /// Print the completion script for a shell
     Completion {
-        /// The shell
+        /// Shell for which to print the script
         shell: clap_complete::Shell,
     },
     /// Print the version
@@ -131,5 +131,5 @@ pub fn main() -> ExitCode {
 
 fn settings_table() -> String {
     let width = KEYS.iter().map(|key| key.name.len()).max().unwrap_or_default();
-    KEYS.iter().map(|key| format!("{:width$}  {}\n", key.name, key.help)).collect()
+    KEYS.iter().map(|key| format!("{:width$}  {}\n", key.name, key.help_with_default())).collect()
 }

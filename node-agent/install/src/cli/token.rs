@@ -13,6 +13,7 @@ use http::Method;
 use jiff::{SignedDuration, Timestamp};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
+use skep_object::well_known::BOOTSTRAP_TOKEN;
 use skep_streams::pin;
 
 /// Default lifetime of a token.
@@ -29,9 +30,9 @@ const SERVERS_GROUP: &str = skep_client::node_keys::SERVER_TOKENS;
 pub(super) enum Action {
     /// Create a token and print it
     Create {
-        /// The token [default: a random one]
+        /// Token to create [default: a random token]
         token: Option<Token>,
-        /// Print the command that joins a machine with it
+        /// Print the `skep join` command with the token
         #[arg(long)]
         print_join_command: bool,
         /// Allow machines to join as servers, too. Whoever has such a token controls the cluster
@@ -60,7 +61,7 @@ fn ttl(text: &str) -> Result<SignedDuration, String> {
     }
     let parsed = duration(text.trim()).unwrap_or_else(|| text.to_owned()).parse::<SignedDuration>();
     let parsed = parsed.ok().filter(|time| time.is_positive());
-    parsed.ok_or_else(|| format!("{text:?} is no duration such as 30m or 24h"))
+    parsed.ok_or_else(|| format!("{text:?} is not a duration such as 30m or 24h"))
 }
 
 pub(super) fn run(paths: &Paths, action: &Action) -> Result<()> {
@@ -143,7 +144,7 @@ fn create(
         data["description"] = description.into();
     }
     let object = json!({
-        "apiVersion": "v1", "kind": "Secret", "type": "bootstrap.kubernetes.io/token",
+        "apiVersion": "v1", "kind": "Secret", "type": BOOTSTRAP_TOKEN,
         "metadata": {"name": format!("bootstrap-token-{id}"), "namespace": "kube-system"}, "stringData": data,
     });
     match api.create(SECRETS, &object) {

@@ -87,14 +87,14 @@ pub fn agent(cluster: &Cluster, node: &Node, files: &NodeFiles, settings: &Setti
 
 /// Where the agent reaches the health and metrics of the DNS server on its machine.
 fn dns_http_address(settings: &Settings) -> SocketAddr {
-    let address = settings.text("http-address").and_then(|address| address.parse().ok());
+    let address = settings.text_or_default("http-address").parse();
     let address = match address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)) {
         // The server has all addresses of the machine.
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
         address => address,
     };
-    SocketAddr::new(address, settings.port("http-port", 9153))
+    SocketAddr::new(address, settings.port("http-port"))
 }
 
 /// The arguments of `skep-dns`.

@@ -3,13 +3,9 @@
 
 #[cfg(feature = "cli")]
 mod files;
-mod kind;
-mod table;
-pub(crate) mod value;
 mod yaml;
 
-pub use kind::Kind;
-pub use table::{Daemon, KEYS, Key, Scope, find, nearest};
+pub use skep_settings::{Daemon, KEYS, Key, Kind, Scope, find, value};
 
 use anyhow::{Result, anyhow, bail};
 use std::collections::BTreeMap;
@@ -115,10 +111,16 @@ impl Settings {
         self.0.get(name).map(|setting| setting.values.join(","))
     }
 
-    /// The port that a key sets, or its default.
+    /// The value of a key, or else its default in the table of settings.
     #[must_use]
-    pub fn port(&self, name: &str, default: u16) -> u16 {
-        self.text(name).and_then(|text| text.parse().ok()).unwrap_or(default)
+    pub fn text_or_default(&self, name: &str) -> String {
+        self.text(name).unwrap_or_else(|| skep_settings::default_of(name).to_owned())
+    }
+
+    /// The port that a key sets, or else its default; 0 for a key that is not a port.
+    #[must_use]
+    pub fn port(&self, name: &str) -> u16 {
+        self.text_or_default(name).parse().unwrap_or_default()
     }
 
     /// Where a key was set.
@@ -177,6 +179,20 @@ impl Settings {
     }
 }
 
+/// The name of a setting that is most similar to an unknown name.
+fn nearest(name: &str) -> Option<&'static str> {
+    let plain = name.trim_start_matches('-').replace('_', "-").to_lowercase();
+    if let Some(key) = find(&plain) {
+        return Some(key.name);
+    }
+    let names = KEYS.iter().flat_map(|key| std::iter::once(key.name).chain(key.aliases.iter().copied()));
+    names
+        .map(|known| (strsim::jaro_winkler(&plain, known), known))
+        .filter(|(likeness, _)| *likeness > 0.8)
+        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .map(|(_, known)| known)
+}
+
 fn unknown(name: &str) -> String {
     match nearest(name) {
         Some(known) => format!("there is no setting {name:?}; did you mean {known}?"),
@@ -205,7 +221,7 @@ fn values(key: &Key, value: Value) -> Result<Option<Vec<String>>, String> {
         }
         Value::List(list) => match <[Value; 1]>::try_from(list) {
             Ok([Value::Scalar(text)]) => Ok(Some(vec![text])),
-            _ => Err(format!("takes one value, not a list ({})", key.help)),
+            _ => Err(format!("takes one value, not a list ({})", value::form(key.kind))),
         },
         Value::Map(map) => pairs(key, map).map(Some),
     }
@@ -226,7 +242,7 @@ fn pairs(key: &Key, map: Vec<(String, Value)>) -> Result<Vec<String>, String> {
                     all.push(format!("{name}={url}"));
                 }
             }
-            _ => return Err(format!("takes a value, not a mapping ({})", key.help)),
+            _ => return Err(format!("takes a value, not a mapping ({})", value::form(key.kind))),
         }
     }
     Ok(all)

@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
             }
             Some(Err(error)) => {
                 let what = format!(
-                    "this is no valid YAML ({}): check the indentation, and put values with characters such as : [ {{ * or @ into quotes",
+                    "this is not valid YAML ({}): check the indentation, and put values with characters such as : [ {{ * or @ into quotes",
                     error.info()
                 );
                 Err((error.marker().line(), what))

@@ -4,8 +4,9 @@
 //! Sources: core/v1 `NodeSpec` and `NodeAddress`. Other nodes reach a node at its `InternalIP`; `spec.podCIDRs`
 //! has one pod CIDR per family, and `spec.podCIDR` is the first of them.
 
-use super::net::Net;
+use crate::addresses::{parse_subnet, subnet};
 use serde_json::Value;
+use skep_base::cidr::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -23,7 +24,7 @@ pub(crate) enum TunnelMode {
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     /// Pod CIDR ranges of the cluster, one per family.
-    pub(crate) cluster: Vec<Net>,
+    pub(crate) cluster: Vec<IpNet>,
     /// Which nodes are reached through the tunnel.
     pub(crate) tunnel: TunnelMode,
     /// UDP port of the tunnel.
@@ -39,7 +40,7 @@ pub(crate) struct NodeView {
     /// When it was created, in RFC 3339 and UTC, so that the texts have the order of the times.
     created: Option<String>,
     ips: Vec<IpAddr>,
-    pods: Vec<Net>,
+    pods: Vec<IpNet>,
     /// Port of its agent.
     port: Option<u16>,
 }
@@ -48,13 +49,13 @@ impl NodeView {
     /// Reads a Node object.
     pub(crate) fn of(object: &Value) -> Self {
         let spec = &object["spec"];
-        let list = |value: &Value| -> Vec<Net> {
+        let list = |value: &Value| -> Vec<IpNet> {
             let texts = value.as_array().map(Vec::as_slice).unwrap_or_default();
-            texts.iter().filter_map(|net| Net::parse(net.as_str()?)).collect()
+            texts.iter().filter_map(|net| parse_subnet(net.as_str()?)).collect()
         };
         let mut pods = list(&spec["podCIDRs"]);
         if pods.is_empty() {
-            pods.extend(spec["podCIDR"].as_str().and_then(Net::parse));
+            pods.extend(spec["podCIDR"].as_str().and_then(parse_subnet));
         }
         let addresses = object["status"]["addresses"].as_array().map(Vec::as_slice).unwrap_or_default();
         let internal = addresses.iter().filter(|address| address["type"] == "InternalIP");
@@ -93,7 +94,7 @@ pub(crate) struct LocalAddress {
 /// The local address with the longest prefix whose network contains `ip`, as the kernel selects it. Of several interfaces in that network,
 /// such as Ethernet and Wi-Fi, the one with an address of the node, `own`.
 fn nearest<'a>(locals: &'a [LocalAddress], own: &[IpAddr], ip: IpAddr) -> Option<&'a LocalAddress> {
-    let reaches = |local: &&LocalAddress| Net::of(local.ip, local.prefix).is_some_and(|net| net.contains(ip));
+    let reaches = |local: &&LocalAddress| subnet(local.ip, local.prefix).is_some_and(|net| net.contains(&ip));
     locals.iter().filter(reaches).max_by_key(|local| (local.prefix, own.contains(&local.ip)))
 }
 
@@ -124,7 +125,7 @@ pub(crate) enum NextHop {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RoutePlan {
     /// Routes, by destination.
-    pub(crate) routes: BTreeMap<Net, NextHop>,
+    pub(crate) routes: BTreeMap<IpNet, NextHop>,
     /// Nodes whose pods are unreachable from here, with the reason.
     pub(crate) unreachable: BTreeMap<String, &'static str>,
     /// Addresses of this node for the tunnel.
@@ -141,7 +142,7 @@ pub(crate) struct Peer {
     /// IPv4 address of the node.
     pub(crate) node: Ipv4Addr,
     /// Its pod CIDR.
-    pub(crate) pods: Net,
+    pub(crate) pods: IpNet,
     /// Port of its agent.
     pub(crate) port: u16,
     /// Whether its pods are reached through the tunnel.
@@ -154,7 +155,7 @@ pub(crate) struct OwnNode {
     /// Its first IPv4 address, if the Node object has one.
     pub(crate) ip: Option<Ipv4Addr>,
     /// Its pod CIDRs.
-    pub(crate) ranges: Vec<Net>,
+    pub(crate) ranges: Vec<IpNet>,
 }
 
 impl RoutePlan {
@@ -180,14 +181,13 @@ impl RoutePlan {
 
 /// Whether a range overlaps with one of those that are taken. As these do not overlap with each other, it is enough to look
 /// at the two next to it.
-fn overlaps(taken: &BTreeSet<Net>, net: &Net) -> bool {
+fn overlaps(taken: &BTreeSet<IpNet>, net: &IpNet) -> bool {
     let (before, after) = (taken.range(..=*net).next_back(), taken.range(*net..).next());
-    before.is_some_and(|taken| taken.covers(net)) || after.is_some_and(|taken| net.covers(taken))
+    before.is_some_and(|taken| taken.contains(net)) || after.is_some_and(|taken| net.contains(taken))
 }
 
 /// Why a node's pods get no route when the agent does not know their range.
-const OUTSIDE: &str =
-    "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to the range of all pods";
+const OUTSIDE: &str = "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to a range that contains all pod CIDRs";
 
 /// Plans the routes of the node `own`. Pod CIDRs outside the cluster's range get none. If pod CIDRs overlap,
 /// this node's own has precedence, then that of the oldest node, also while it cannot be reached: a node
@@ -204,9 +204,9 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
     let mut taken = BTreeSet::new();
     for node in sorted {
         for &net in &node.pods {
-            if !cluster.iter().any(|all| all.covers(&net)) {
+            if !cluster.iter().any(|all| all.contains(&net)) {
                 // Pods can do without IPv6, and so can the agent.
-                if !net.is_ipv6() {
+                if !net.addr().is_ipv6() {
                     out.unreachable.insert(node.name.clone(), OUTSIDE);
                 }
                 continue;
@@ -230,7 +230,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
                     out.routes.insert(net, hop);
                     let is_tunnelled = matches!(hop, NextHop::Tunnel { .. });
                     if let (false, Some(ip), Some(port), false) =
-                        (net.is_ipv6(), node.ipv4(), node.port, node.name == own)
+                        (net.addr().is_ipv6(), node.ipv4(), node.port, node.name == own)
                     {
                         out.peers.push(Peer {
                             name: node.name.clone(),
@@ -247,7 +247,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
     }
     for &all in cluster {
         // If nodes have addresses in the range, this route would disconnect them.
-        if !nodes.iter().flat_map(|node| &node.ips).any(|ip| all.contains(*ip)) {
+        if !nodes.iter().flat_map(|node| &node.ips).any(|ip| all.contains(ip)) {
             out.routes.entry(all).or_insert(NextHop::Unassigned);
         }
     }
@@ -258,12 +258,12 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
 /// connected network and the tunnel is not forced, else the tunnel, which uses IPv4.
 fn next_hop(
     node: &NodeView,
-    net: Net,
+    net: IpNet,
     locals: &[LocalAddress],
     own_ips: &[IpAddr],
     settings: &Settings,
 ) -> Result<NextHop, &'static str> {
-    let gateway = node.ips.iter().copied().find(|ip| ip.is_ipv6() == net.is_ipv6());
+    let gateway = node.ips.iter().copied().find(|ip| ip.is_ipv6() == net.addr().is_ipv6());
     let is_own = |ip: IpAddr| locals.iter().any(|local| local.ip == ip);
     if let Some(gateway) = gateway.filter(|ip| settings.tunnel == TunnelMode::Auto && !is_own(*ip))
         && let Some(local) = nearest(locals, own_ips, gateway).filter(|local| local.is_shared)
@@ -274,7 +274,7 @@ fn next_hop(
     if is_own(end.into()) {
         return Err("its InternalIP is also assigned to this node");
     }
-    if settings.cluster.iter().any(|all| all.contains(end.into())) {
+    if settings.cluster.iter().any(|all| all.contains(&IpAddr::from(end))) {
         return Err("its InternalIP is in the pod CIDR range of the cluster");
     }
     Ok(NextHop::Tunnel { node: end })
@@ -284,16 +284,16 @@ fn next_hop(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     /// Adds a route.
-    Add(Net, NextHop),
+    Add(IpNet, NextHop),
     /// Changes the next hop of a route.
-    Replace(Net, NextHop),
+    Replace(IpNet, NextHop),
     /// Removes a route.
-    Remove(Net),
+    Remove(IpNet),
 }
 
 impl Change {
     /// The destination.
-    pub(crate) fn net(&self) -> Net {
+    pub(crate) fn net(&self) -> IpNet {
         match self {
             Change::Add(net, _) | Change::Replace(net, _) | Change::Remove(net) => *net,
         }
@@ -303,8 +303,8 @@ impl Change {
 /// The changes from the existing routes (`None` is a next hop that this agent does not use) to the planned
 /// ones. Additions and changes come before removals.
 pub(crate) fn changes(
-    present: &BTreeMap<Net, Option<NextHop>>,
-    planned: &BTreeMap<Net, NextHop>,
+    present: &BTreeMap<IpNet, Option<NextHop>>,
+    planned: &BTreeMap<IpNet, NextHop>,
 ) -> Vec<Change> {
     let put = planned.iter().flat_map(|(&net, &hop)| match present.get(&net) {
         None => vec![Change::Add(net, hop)],

@@ -1,8 +1,8 @@
 use super::*;
 use serde_json::json;
 
-fn net(text: &str) -> Net {
-    Net::parse(text).unwrap()
+fn net(text: &str) -> IpNet {
+    parse_subnet(text).unwrap()
 }
 
 fn node(name: &str, ip: &str, pods: &str) -> NodeView {
@@ -284,8 +284,8 @@ fn overlaps_are_found_among_the_neighbours() {
     for _ in 0..20_000 {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         let ip = IpAddr::from([10, 0, 0, (state >> 16) as u8]);
-        let range = Net::of(ip, 24 + (state >> 28) as u8 % 9).unwrap();
-        let expected = routes.iter().any(|taken: &Net| taken.covers(&range) || range.covers(taken));
+        let range = subnet(ip, 24 + (state >> 28) as u8 % 9).unwrap();
+        let expected = routes.iter().any(|taken: &IpNet| taken.contains(&range) || range.contains(taken));
         assert_eq!(overlaps(&routes, &range), expected, "{range:?} {routes:?}");
         if !expected {
             routes.insert(range);

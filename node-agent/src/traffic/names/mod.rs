@@ -1,8 +1,11 @@
 //! Who has an address: pods, nodes and Services, as far as this node knows them. Its own pods are known exactly; those of other nodes only
 //! by EndpointSlices, which have their names.
 
-use crate::routes::{Net, tunnel_address};
+use crate::addresses::{parse_subnet, subnet};
+use crate::pod_view::PodView;
+use crate::routes::tunnel_address;
 use serde::Deserialize;
+use skep_base::cidr::IpNet;
 use skep_client::Change;
 use skep_dataplane::k8s::Service;
 use skep_object::{Meta, Object};
@@ -74,7 +77,7 @@ struct OwnPod {
 /// What is known of the cluster.
 pub(super) struct Names {
     /// The cluster's ranges of pods.
-    ranges: Vec<Net>,
+    ranges: Vec<IpNet>,
     /// Pods of this node by namespace and name.
     own: BTreeMap<(Box<str>, Box<str>), OwnPod>,
     own_addresses: HashMap<IpAddr, Arc<PodName>>,
@@ -83,33 +86,6 @@ pub(super) struct Names {
     endpoints: HashMap<IpAddr, (Arc<PodName>, u32)>,
     /// ClusterIPs.
     services: HashMap<IpAddr, Arc<ServiceName>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodFields {
-    spec: PodSpec,
-    status: PodStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodSpec {
-    host_network: Option<bool>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodStatus {
-    phase: Option<String>,
-    #[serde(rename = "podIPs")]
-    pod_ips: Option<Vec<PodIp>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodIp {
-    ip: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -161,9 +137,8 @@ struct Target {
 impl OwnPod {
     /// `None` for a pod without addresses of its own.
     fn read(object: &Object) -> Option<Self> {
-        let PodFields { spec, status } = object.read().ok()?;
-        let listed = status.pod_ips.into_iter().flatten();
-        let addresses: Vec<IpAddr> = listed.filter_map(|one| one.ip.parse().ok()).collect();
+        let PodView { spec, status }: PodView = object.read().ok()?;
+        let addresses: Vec<IpAddr> = status.addresses().collect();
         if addresses.is_empty() || spec.host_network == Some(true) {
             return None;
         }
@@ -173,8 +148,7 @@ impl OwnPod {
             name: meta.name.clone(),
             workload: workload(meta).into(),
         };
-        let has_ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-        Some(Self { addresses, name: Arc::new(name), has_ended, is_deleted: false })
+        Some(Self { addresses, name: Arc::new(name), has_ended: status.has_ended(), is_deleted: false })
     }
 }
 
@@ -186,13 +160,13 @@ pub(crate) fn workload(pod: &Meta) -> &str {
 }
 
 /// The addresses of a Node, and those of its end of the tunnel in these ranges of pods.
-fn node_addresses(node: &Object, ranges: &[Net]) -> Vec<IpAddr> {
+fn node_addresses(node: &Object, ranges: &[IpNet]) -> Vec<IpAddr> {
     let fields: NodeFields = node.read().unwrap_or_default();
     let listed = fields.status.addresses.into_iter().flatten();
     // Some are host names.
     let own = listed.filter_map(|one| one.address.parse().ok());
-    let pods = fields.spec.pod_cidrs.into_iter().flatten().filter_map(|range| Net::parse(&range));
-    let pods = pods.filter(|pods| ranges.iter().any(|range| range.covers(pods)));
+    let pods = fields.spec.pod_cidrs.into_iter().flatten().filter_map(|range| parse_subnet(&range));
+    let pods = pods.filter(|pods| ranges.iter().any(|range| range.contains(pods)));
     own.chain(pods.map(|pods| tunnel_address(&pods))).collect()
 }
 
@@ -219,7 +193,7 @@ fn cluster_ips(service: &Object) -> Vec<IpAddr> {
 
 impl Names {
     /// Nothing is known but the ranges of pods.
-    pub(super) fn new(ranges: Vec<Net>) -> Self {
+    pub(super) fn new(ranges: Vec<IpNet>) -> Self {
         Names {
             ranges,
             own: BTreeMap::new(),
@@ -244,12 +218,12 @@ impl Names {
         if let Some(service) = self.services.get(&address) {
             return Owner::Service(service.clone());
         }
-        let is_pod = address.is_unspecified() || self.ranges.iter().any(|range| range.contains(address));
+        let is_pod = address.is_unspecified() || self.ranges.iter().any(|range| range.contains(&address));
         if !is_pod {
             return Owner::Outside;
         }
         // A node checks the others from the first IPv4 address of its range, the one before its end of the tunnel.
-        let range = Net::of(address, 32).filter(|_| address.is_ipv4());
+        let range = subnet(address, 32).filter(|_| address.is_ipv4());
         let node = range.and_then(|range| self.nodes.get(&tunnel_address(&range)));
         node.map_or(Owner::NamelessPod, |node| Owner::Node(node.clone()))
     }

@@ -40,7 +40,7 @@ fn change(old: Option<&Arc<Object>>, new: Option<&Arc<Object>>) -> Change {
 /// Names of a cluster with the pod range 10.244.0.0/16, the node `n1` at 192.0.2.1, its pod `shop/db-0` at 10.244.0.5, the pod
 /// `shop/api-7d9f8c6b5d-x2k4z` of another node at 10.244.1.7, and the Service `shop/api` at 10.96.0.7.
 pub(in super::super) fn cluster() -> Names {
-    let mut names = Names::new(vec![Net::parse("10.244.0.0/16").unwrap()]);
+    let mut names = Names::new(vec![parse_subnet("10.244.0.0/16").unwrap()]);
     names.node_changed(&change(None, Some(&node("n1", "192.0.2.1"))));
     names.pod_changed(&change(None, Some(&pod("db-0", &["10.244.0.5"], json!({}), "Running"))));
     names.slice_changed(&change(None, Some(&slice("api-1", &[("10.244.1.7", "api-7d9f8c6b5d-x2k4z")]))));

@@ -20,7 +20,7 @@ pub(super) fn check(settings: &Settings, part: Part, problems: &mut Problems) {
             "node-ip" => "correct it",
             _ => "correct it, or also set node-ip if another device forwards connections from there",
         };
-        problems.error(format!("{origin}: {key} is {ip}, which is no address of this machine: {remedy}"));
+        problems.error(format!("{origin}: {key} is {ip}, which is not an address of this machine: {remedy}"));
     }
 }
 

@@ -30,10 +30,10 @@ pub(super) fn check(
     };
     let tcp = |name, port| Port { name, protocol: "tcp", port };
     let dns = cluster.cluster_dns_port;
-    let api = tcp("the server", settings.port("secure-port", 6443));
+    let api = tcp("the server", settings.port("secure-port"));
     let mut from_pods =
         vec![Port { name: "DNS of pods", protocol: "udp", port: dns }, tcp("DNS of pods", dns)];
-    let mut from_machines = vec![tcp("logs, exec and metrics of this node", settings.port("port", 10250))];
+    let mut from_machines = vec![tcp("logs, exec and metrics of this node", settings.port("port"))];
     if part.has_server() {
         from_pods.push(api);
         from_machines.push(api);

@@ -20,7 +20,7 @@ pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: 
         programs(paths, server, problems);
     }
     if !paths.at("/run/systemd/system").is_dir() {
-        problems.error("systemd does not run here, but has to start the node's programs: use a machine with systemd, physical or virtual");
+        problems.error("systemd does not run here, but is needed to start the node's programs: use a machine with systemd, physical or virtual");
     }
     let settings_of_containerd = container_runtime(paths, problems).unwrap_or_default();
     if paths.is_machine() && nix::unistd::geteuid().is_root() {
@@ -176,7 +176,7 @@ fn clock(paths: &Paths, problems: &mut Problems) {
     const REMEDY: &str = "set it with `timedatectl set-ntp true`";
     let built = std::env::current_exe().and_then(|file| file.metadata()?.modified());
     if built.is_ok_and(|built| SystemTime::now() + Duration::from_secs(86400) < built) {
-        problems.error(format!("the clock is wrong, it is earlier than skep was built: {REMEDY}"));
+        problems.error(format!("the clock is wrong: it shows a time before skep was built: {REMEDY}"));
     } else if output(paths, "timedatectl", &["show", "--property=NTPSynchronized", "--value"])
         .is_some_and(|printed| printed.trim() == "no")
     {

@@ -9,15 +9,15 @@ use std::path::PathBuf;
 /// The agent's VXLAN interface.
 const TUNNEL: &str = "/sys/class/net/skep-vxlan";
 
-/// A TCP port: whether only the server needs it, the setting that changes it, its default, and its program.
-type Port = (bool, &'static str, u16, &'static str);
+/// A TCP port: whether only the server needs it, the setting that changes it, and its program.
+type Port = (bool, &'static str, &'static str);
 
 const PORTS: &[Port] = &[
-    (true, "secure-port", 6443, "the server"),
-    (false, "port", 10250, "the agent"),
-    (false, "healthz-port", 10248, "the agent"),
-    (false, "proxy-healthz-port", 10256, "the agent"),
-    (false, "http-port", 9153, "the DNS server"),
+    (true, "secure-port", "the server"),
+    (false, "port", "the agent"),
+    (false, "healthz-port", "the agent"),
+    (false, "proxy-healthz-port", "the agent"),
+    (false, "http-port", "the DNS server"),
 ];
 
 /// The listening sockets of a protocol.
@@ -64,7 +64,7 @@ impl Listeners {
 
 /// Checks all ports except that of the cluster's DNS.
 pub(super) fn check(paths: &Paths, settings: &Settings, part: Part, problems: &mut Problems) {
-    let (tcp, tunnel) = (Listeners::tcp(paths), settings.port("tunnel-port", 4789));
+    let (tcp, tunnel) = (Listeners::tcp(paths), settings.port("tunnel-port"));
     let is_used = Listeners::udp(paths).sockets.iter().any(|(used, _)| *used == tunnel);
     if is_used && !paths.at(TUNNEL).exists() {
         problems.warning(format!(
@@ -72,9 +72,9 @@ pub(super) fn check(paths: &Paths, settings: &Settings, part: Part, problems: &m
              networks: if there are such nodes, choose another port with tunnel-port on all nodes"
         ));
     }
-    for &(_, setting, default, user) in PORTS.iter().filter(|port| part.has_server() || !port.0) {
+    for &(_, setting, user) in PORTS.iter().filter(|port| part.has_server() || !port.0) {
         let remedy = format!("stop it, or choose another port with {setting}");
-        tcp.check(paths, settings.port(setting, default), user, &remedy, problems);
+        tcp.check(paths, settings.port(setting), user, &remedy, problems);
     }
     if let Some(port) = peer_address::port(settings) {
         let remedy = "stop it, or choose another port with peer-address";

@@ -47,7 +47,7 @@ pub(super) fn of_node(api: &Api, name: &str, machine: &str) -> Result<Identity> 
             return issued;
         }
         if !std::mem::replace(&mut has_said, true) {
-            eprintln!("  waiting until the cluster notices that the former agent of node {name} has ended");
+            eprintln!("  waiting until the cluster notices that the former agent of node {name} has exited");
         }
         std::thread::sleep(READY_PAUSE);
     }

@@ -28,7 +28,7 @@ impl Difference {
         Difference { least: self.least.max(other.least), most: self.most.min(other.most) }
     }
 
-    /// The difference that there is at least; zero if the clocks may be the same.
+    /// Lower bound of the clock skew; zero if the clocks may be the same.
     pub(super) fn certain(self) -> SignedDuration {
         match (self.least, self.most) {
             // One of the clocks was set meanwhile.

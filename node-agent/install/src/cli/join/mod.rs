@@ -184,7 +184,7 @@ fn read_cluster(api: &Api, check: fn(&str, &str) -> Result<()>) -> Result<Cluste
         Err(refusal) if refusal.code == 401 => bail!("the token has just expired: {}", discovery::NEW_TOKEN),
         Err(refusal) if refusal.code == 404 => {
             bail!(
-                "the server has no ConfigMap kube-system/skep-config: it is older than this machine's skep, or no Skep server"
+                "the server has no ConfigMap kube-system/skep-config: it is older than this machine's skep, or not a Skep server"
             )
         }
         Err(refusal) => return Err(refusal).context("the cluster's settings cannot be read"),

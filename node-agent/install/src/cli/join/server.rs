@@ -58,7 +58,7 @@ pub(super) fn check_cluster(paths: &Paths, ca: &[u8]) -> Result<()> {
         let Ok(found) = std::fs::read(&file) else { continue };
         // During a rotation, one side may know more CAs.
         if !pin::of_pem(&found).is_ok_and(|found| found.iter().any(|pin| expected.contains(pin))) {
-            bail!("{} is of another cluster: leave that one with `skep reset` first", file.display());
+            bail!("{} belongs to another cluster: leave that one with `skep reset` first", file.display());
         }
     }
     Ok(())
@@ -125,7 +125,7 @@ mod tests {
         crate::files::replace(&paths.data().join("pki/ca.crt"), own.as_bytes(), 0o600).unwrap();
         check_cluster(&paths, own.as_bytes()).unwrap();
         let error = check_cluster(&paths, other.as_bytes()).unwrap_err().to_string();
-        assert!(error.contains("pki/ca.crt is of another cluster"), "{error}");
+        assert!(error.contains("pki/ca.crt belongs to another cluster"), "{error}");
         std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -21,7 +21,7 @@ pub(in crate::cli) struct Target {
     /// Hash of the cluster's CA (repeatable)
     #[arg(long = "discovery-token-ca-cert-hash", value_name = "sha256:HASH", required = true)]
     pub(super) pins: Vec<Pin>,
-    /// Make this machine a server of the cluster, too; needs a token of `skep token create --server`
+    /// Make this machine a server of the cluster, too; needs a token from `skep token create --server`
     #[arg(long, visible_alias = "control-plane")]
     pub(super) server: bool,
 }
@@ -30,7 +30,7 @@ pub(in crate::cli) struct Target {
 fn parse_address(text: &str) -> Result<String, String> {
     let plain = text.trim();
     let plain = plain.strip_prefix("https://").unwrap_or(plain).trim_end_matches('/');
-    let bad = || format!("{text:?} is no address such as 192.0.2.1 or 192.0.2.1:6443");
+    let bad = || format!("{text:?} is not an address such as 192.0.2.1 or 192.0.2.1:6443");
     if let Ok(IpAddr::V6(ip)) = plain.trim_matches(['[', ']']).parse() {
         return Ok(format!("[{ip}]:6443"));
     }
@@ -88,7 +88,7 @@ mod tests {
             assert_eq!(parse_address(text).unwrap(), expected);
         }
         for bad in ["", ":6443", "a:b", "a:0", "http://a", "a/b"] {
-            assert!(parse_address(bad).unwrap_err().contains("is no address such as"), "{bad}");
+            assert!(parse_address(bad).unwrap_err().contains("is not an address such as"), "{bad}");
         }
     }
 }

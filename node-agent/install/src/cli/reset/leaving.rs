@@ -39,11 +39,11 @@ pub(super) fn leave(paths: &Paths, record: &Record, force: bool) -> Result<Rest>
     if !force {
         bail!(
             "this server cannot be removed from its cluster: {failure:#}; nothing was removed. `skep reset --force` resets this machine \
-             nevertheless; then remove the server on the machine of another one with {removal}"
+             nevertheless; then remove the server on another server's machine with {removal}"
         );
     }
     let warning = format!(
-        "this server still belongs to its cluster ({failure:#}): remove it on the machine of another one with {removal}"
+        "this server still belongs to its cluster ({failure:#}): remove it on another server's machine with {removal}"
     );
     terminal::report("warning", &warning);
     Ok(Rest::Servers(None))

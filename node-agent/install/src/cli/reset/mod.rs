@@ -47,13 +47,13 @@ const DIRECTORIES: &[&str] = &[
 /// What to keep.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct Options {
-    /// Keep the data of the cluster and of pods; `skep init` or `skep join` then continue with it
+    /// Keep the data of the cluster and of pods; `skep init` or `skep join` then reuse the data
     #[arg(long)]
     keep_data: bool,
     /// Also remove the data of local volumes, which is kept otherwise
     #[arg(long, conflicts_with = "keep_data")]
     purge_volumes: bool,
-    /// Remove the cluster's data without asking, and this machine's server also where the other servers lose their quorum
+    /// Remove the cluster's data without asking, and remove this machine's server even if the other servers lose their quorum
     #[arg(short, long, visible_alias = "yes", short_alias = 'y')]
     force: bool,
 }
@@ -171,7 +171,7 @@ fn print_kept(paths: &Paths, options: Options, local_volumes: &[PathBuf]) {
         }
     }
     if options.keep_data && member::is_replicated(paths) {
-        println!("Its server still belongs to the cluster: to the others it is one that does not answer.");
+        println!("Its server still belongs to the cluster: the other servers see it as unreachable.");
     }
 }
 

@@ -105,7 +105,7 @@ pub(super) fn end_containers(paths: &Paths, leftovers: &mut Leftovers) {
         last = await_end(paths, &processes, GRACE);
     }
     for process in last {
-        leftovers.add(format!("process {}, which does not end on SIGKILL", process.pid));
+        leftovers.add(format!("process {}, which does not exit on SIGKILL", process.pid));
     }
     for socket in sockets {
         let _ = std::fs::remove_file(socket);

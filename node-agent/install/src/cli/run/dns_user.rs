@@ -27,7 +27,7 @@ pub(super) fn find() -> (u32, u32) {
 /// Gives the user its data directory, and lets it read its kubeconfig. It must not write that, because the agent reads it as root. The
 /// directory above both stays closed: the server opens them before it changes its user.
 pub(super) fn give_files((user, group): (u32, u32), data: &Path, kubeconfig: &Path) -> Result<()> {
-    let failure = |path: &Path| format!("cannot give {} to the user {NAME}", path.display());
+    let failure = |path: &Path| format!("cannot change the owner of {} to {NAME}", path.display());
     // An earlier version has written them as root. A link may have been made by the user, to a file of somebody else.
     let is_plain = |file: &Path| fs::symlink_metadata(file).is_ok_and(|it| it.is_file() && it.nlink() == 1);
     for file in entries::paths(data).filter(|file| is_plain(file)) {

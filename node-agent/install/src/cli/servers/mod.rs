@@ -19,8 +19,8 @@ pub(super) const PATH: &str = "/skep/v1/servers";
 
 /// The problem of a machine whose server the others have removed.
 pub(super) const REMOVED: &str = "\
-    this machine's server was removed from its cluster: run `skep reset`, and then, if it is to be a server again, the command that \
-    `skep token create --server --print-join-command` prints on another one";
+    this machine's server was removed from its cluster: run `skep reset`, and then, to make it a server again, the command that \
+    `skep token create --server --print-join-command` prints on another server";
 
 /// A server of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

@@ -4,20 +4,19 @@ use super::member;
 use crate::cli::record::Record;
 use crate::{Paths, Settings};
 use anyhow::{Context, Result};
+use skep_settings::PEER_PORT;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// Default port for connections between servers.
-const PORT: u16 = 6444;
 const SETTING: &str = "peer-address";
 /// Time limit for a connection to another machine.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where other servers reach that of a node with this address; none if the setting turns that off.
 fn address(settings: &Settings, node: IpAddr) -> Option<SocketAddr> {
-    let Some(text) = settings.text(SETTING) else { return Some(SocketAddr::new(node, PORT)) };
-    let without_port = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
+    let Some(text) = settings.text(SETTING) else { return Some(SocketAddr::new(node, PEER_PORT)) };
+    let without_port = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PEER_PORT));
     text.parse::<SocketAddr>().or(without_port).ok()
 }
 
@@ -63,7 +62,7 @@ pub(in crate::cli) fn add(paths: &Paths, settings: &mut Settings, record: &Recor
         Ok(None) => Ok(()),
         Err(error) => {
             eprintln!(
-                "other servers cannot join, because this one cannot listen on port {PORT} of {ip} ({error}): free the port, or set \
+                "other servers cannot join, because this one cannot listen on port {PEER_PORT} of {ip} ({error}): free the port, or set \
                  {SETTING} to an address of this machine, then run `systemctl restart skep-server`"
             );
             Ok(())
@@ -82,7 +81,7 @@ fn default(
         return Ok(None);
     }
     if !has_others {
-        listen(SocketAddr::new(ip, PORT))?;
+        listen(SocketAddr::new(ip, PEER_PORT))?;
     }
     Ok(Some(ip))
 }
@@ -106,7 +105,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let mut settings = Settings::default();
-        assert_eq!(port(&settings), Some(PORT));
+        assert_eq!(port(&settings), Some(PEER_PORT));
         settings.set(SETTING, [at.to_string()]).unwrap();
         assert_eq!(port(&settings), Some(at.port()));
         let error = check(&settings, at.ip()).unwrap_err().to_string();

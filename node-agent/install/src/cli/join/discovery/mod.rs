@@ -79,7 +79,7 @@ pub(super) fn discover(address: &str, token: &Token, pins: &[Pin], timeout: Dura
             Some(info) => break (info, answer.clock.certain()),
             None if Instant::now() < end => std::thread::sleep(Duration::from_millis(500)),
             None => bail!(
-                "token {} is unknown to the cluster of {address}: it has expired, was deleted, or is of another cluster; {NEW_TOKEN}",
+                "token {} is unknown to the cluster of {address}: it has expired, was deleted, or belongs to another cluster; {NEW_TOKEN}",
                 token.id
             ),
         }

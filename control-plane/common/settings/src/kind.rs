@@ -13,11 +13,11 @@ pub enum Kind {
     Path,
     /// A path, or an empty string for none.
     PathOrNone,
-    /// A time with its unit.
+    /// A duration with its unit.
     Duration,
     /// A size in bytes.
     Size,
-    /// A whole number from the first to the second.
+    /// An integer within these inclusive bounds.
     Number(u32, u32),
     /// Number of `-v` flags.
     Count,
@@ -29,7 +29,7 @@ pub enum Kind {
     AddressWithPort,
     /// An address, or one of each family.
     Addresses,
-    /// A range of addresses, or one of each family.
+    /// A CIDR, or one of each family.
     Ranges,
     /// One of these words.
     Choice(&'static [&'static str]),
@@ -43,7 +43,7 @@ pub enum Kind {
     JoinedOrNone,
     /// Labels, as `key=value` or by key.
     Labels,
-    /// Other values by name, in the same forms.
+    /// Other pairs of name and value, written like labels.
     Pairs,
     /// Taints, as `key=value:effect`.
     Taints,
@@ -72,9 +72,10 @@ impl Kind {
 
     /// The placeholder of the value in help texts.
     #[must_use]
-    pub const fn placeholder(self) -> &'static str {
+    pub(crate) const fn placeholder(self) -> &'static str {
         match self {
-            Kind::Text | Kind::Choice(_) => "VALUE",
+            Kind::Choice([first, _]) if matches!(first.as_bytes(), b"true") => "BOOL",
+            Kind::Text | Kind::Choice(_) | Kind::List => "VALUE",
             Kind::Domain => "NAME",
             Kind::File => "FILE",
             Kind::Path | Kind::PathOrNone => "PATH",
@@ -85,7 +86,6 @@ impl Kind {
             Kind::AddressWithPort => "IP[:PORT]",
             Kind::Addresses => "IP[,IP]",
             Kind::Ranges => "CIDR[,CIDR]",
-            Kind::List => "VALUE",
             Kind::Arguments => "FLAG",
             Kind::Joined | Kind::JoinedOrNone => "VALUE[,VALUE]",
             Kind::Labels | Kind::Pairs => "KEY=VALUE",

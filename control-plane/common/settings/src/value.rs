@@ -1,15 +1,15 @@
-//! Values of settings: what people write for one thing in several ways becomes the text that the daemons read.
+//! Checks the values of settings, and normalizes them to the form that the daemons parse.
 
-use super::Kind;
+use crate::Kind;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-/// Characters that word processors and web pages put in the place of quotation marks and blanks. Programs take them for letters.
+/// Characters that word processors and web pages substitute for quotation marks and spaces. Parsers treat them as letters.
 const LOOKALIKES: [char; 8] =
     ['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}', '\u{a0}', '\u{202f}', '\u{200b}', '\u{2060}'];
 
 /// Reads the values of a key of this kind. The error says what is wrong with them.
-pub(super) fn read(kind: Kind, values: &[String]) -> Result<Vec<String>, String> {
+pub fn read(kind: Kind, values: &[String]) -> Result<Vec<String>, String> {
     let mut read = Vec::new();
     for value in values {
         check(value)?;
@@ -36,11 +36,11 @@ pub(super) fn read(kind: Kind, values: &[String]) -> Result<Vec<String>, String>
     }
 }
 
-/// Refuses a text with a character that only looks like a quotation mark or a blank.
-pub(super) fn check(text: &str) -> Result<(), String> {
+/// Refuses a text with a character that only looks like a quotation mark or a space.
+pub fn check(text: &str) -> Result<(), String> {
     match text.chars().find(|c| LOOKALIKES.contains(c)) {
         Some(c) => Err(format!(
-            "has the character U+{:04X}, which only looks like a quotation mark or a blank: type a plain one in its place",
+            "has the character U+{:04X}, which only looks like a quotation mark or a space: replace it with the ASCII character",
             u32::from(c)
         )),
         None => Ok(()),
@@ -65,7 +65,7 @@ fn one(kind: Kind, value: &str) -> Option<String> {
             return is_dns_name(&name).then_some(name);
         }
         Kind::Count => matches!(value, "0" | "1" | "2"),
-        Kind::Ranges => is_range(value),
+        Kind::Ranges => skep_base::cidr::parse(value).is_some(),
         Kind::Mirrors => is_mirror(value),
         Kind::Labels | Kind::Pairs => value.split_once('=').is_some_and(|(name, _)| !name.is_empty()),
         Kind::Taints => is_taint(value),
@@ -79,12 +79,12 @@ fn one(kind: Kind, value: &str) -> Option<String> {
 }
 
 /// What a value of this kind must be.
-fn form(kind: Kind) -> String {
+pub fn form(kind: Kind) -> String {
     let text = match kind {
         Kind::Number(least, most) => return format!("a number from {least} to {most}"),
         Kind::Choice(words) => return format!("one of {}", words.join(", ")),
         Kind::Count => "0, 1 or 2",
-        Kind::Duration => "a time with its unit, such as 30s, 1h30m or 7d",
+        Kind::Duration => "a duration with its unit, such as 30s, 1h30m or 7d",
         Kind::Size => "a size such as 10Mi, or -1 for no limit",
         Kind::Address => "an address such as 192.0.2.1",
         Kind::AddressOrNone => "an address such as 10.96.0.10",
@@ -105,7 +105,7 @@ fn form(kind: Kind) -> String {
         Kind::Arguments => {
             "one flag, such as --oidc-issuer-url=https://login.example.com; write several as a list"
         }
-        Kind::Text | Kind::List | Kind::Joined | Kind::JoinedOrNone => "a non-empty text",
+        Kind::Text | Kind::List | Kind::Joined | Kind::JoinedOrNone => "a non-empty string",
     };
     text.to_owned()
 }
@@ -131,7 +131,7 @@ const TIMES: [(&[&str], u32); 5] = [
 ];
 
 /// A time such as `1h30m`, `90 seconds` or `7d`, in one unit that all daemons know; none if it has no clear meaning.
-pub(crate) fn duration(text: &str) -> Option<String> {
+pub fn duration(text: &str) -> Option<String> {
     match text {
         "" => return None,
         "0" => return Some(text.to_owned()),
@@ -185,7 +185,7 @@ fn address_with_port(text: &str) -> Option<String> {
 }
 
 /// Whether a text is a DNS name in lower case.
-pub(crate) fn is_dns_name(text: &str) -> bool {
+pub fn is_dns_name(text: &str) -> bool {
     let label = |part: &str| {
         let good = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let ends = [part.bytes().next(), part.bytes().last()].iter().all(|byte| byte.is_some_and(good));
@@ -199,14 +199,6 @@ fn is_taint(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(key, effect)| !key.is_empty() && effects.contains(&effect))
 }
 
-fn is_range(text: &str) -> bool {
-    text.split_once('/').is_some_and(|(address, length)| match (address.parse(), length.parse::<u8>()) {
-        (Ok(IpAddr::V4(_)), Ok(length)) => length <= 32,
-        (Ok(IpAddr::V6(_)), Ok(length)) => length <= 128,
-        _ => false,
-    })
-}
-
 fn is_mirror(text: &str) -> bool {
     text.split_once('=').is_some_and(|(registry, url)| {
         // It becomes the name of a directory.
@@ -215,7 +207,7 @@ fn is_mirror(text: &str) -> bool {
     })
 }
 
-/// Whether a text is not several flags, of which the daemon would take the later ones for a part of the first one's value.
+/// Whether a text is a single argument. The daemon would read further flags in it as part of the first flag's value.
 fn is_argument(text: &str) -> bool {
     let name = text.split('=').next().unwrap_or_default();
     let is_flag = text.starts_with('-');

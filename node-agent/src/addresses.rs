@@ -1,0 +1,121 @@
+//! IP addresses of nodes, and CIDRs of pods and Services.
+
+use serde_json::Value;
+use skep_base::cidr::{self, IpNet};
+use skep_dataplane::{Ipv4Cidr, Ipv6Cidr};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+/// The CIDR with this prefix length that contains an address, without host bits; `None` if the prefix is too long.
+pub(crate) fn subnet(ip: IpAddr, prefix: u8) -> Option<IpNet> {
+    IpNet::new(ip, prefix).ok().map(|net| net.trunc())
+}
+
+/// Parses a CIDR and clears its host bits.
+pub(crate) fn parse_subnet(text: &str) -> Option<IpNet> {
+    cidr::parse(text).map(|net| net.trunc())
+}
+
+/// All IP addresses of a Node object.
+pub(crate) fn of_node(node: &Value) -> BTreeSet<IpAddr> {
+    let all = node.pointer("/status/addresses").and_then(Value::as_array);
+    all.into_iter().flatten().filter_map(|address| address["address"].as_str()?.parse().ok()).collect()
+}
+
+/// IP addresses of the node. The IPv4 address is used wherever IPv6 is not required.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NodeIps {
+    /// IPv4.
+    pub(crate) v4: Ipv4Addr,
+    /// IPv6, on dual-stack nodes.
+    pub(crate) v6: Option<Ipv6Addr>,
+}
+
+impl NodeIps {
+    /// The addresses that a Node object reports for traffic within the cluster; `None` without an IPv4 address.
+    pub(crate) fn of_node(node: &Value) -> Option<Self> {
+        let listed = node["status"]["addresses"].as_array().into_iter().flatten();
+        let internal = listed.filter(|address| address["type"] == "InternalIP");
+        let all: Vec<IpAddr> =
+            internal.filter_map(|address| address["address"].as_str()?.parse().ok()).collect();
+        let v4 = all.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })?;
+        let v6 = all.iter().find_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
+        Some(Self { v4, v6 })
+    }
+
+    /// All addresses, IPv4 first.
+    pub(crate) fn to_strings(self) -> Vec<String> {
+        std::iter::once(self.v4.to_string()).chain(self.v6.map(|ip| ip.to_string())).collect()
+    }
+}
+
+impl FromStr for NodeIps {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let all: Result<Vec<IpAddr>, _> = text.split(',').map(|ip| ip.trim().parse()).collect();
+        match all.as_deref() {
+            Ok([IpAddr::V4(v4)]) => Ok(Self { v4: *v4, v6: None }),
+            Ok([IpAddr::V4(v4), IpAddr::V6(v6)]) => Ok(Self { v4: *v4, v6: Some(*v6) }),
+            _ => {
+                Err(format!("invalid address {text:?}; use one such as 192.0.2.1, or 192.0.2.1,2001:db8::1"))
+            }
+        }
+    }
+}
+
+/// CIDR ranges: IPv4, and IPv6 in dual-stack clusters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Ranges {
+    /// IPv4.
+    pub(crate) v4: Ipv4Cidr,
+    /// IPv6.
+    pub(crate) v6: Option<Ipv6Cidr>,
+}
+
+impl FromStr for Ranges {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let all: Vec<&str> = text.split(',').map(str::trim).collect();
+        let bad = || {
+            format!(
+                "invalid CIDR range {text:?}; use one such as 10.244.0.0/16, or 10.244.0.0/16,fd00:10:244::/56"
+            )
+        };
+        // In either order: the order only matters to the API server.
+        let both = |v4: &str, v6: &str| Some(Self { v4: v4.parse().ok()?, v6: Some(v6.parse().ok()?) });
+        match all.as_slice() {
+            [v4] => Ok(Self { v4: v4.parse().map_err(|_| bad())?, v6: None }),
+            [a, b] => both(a, b).or_else(|| both(b, a)).ok_or_else(bad),
+            _ => Err(bad()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn net(text: &str) -> IpNet {
+        parse_subnet(text).unwrap()
+    }
+
+    #[test]
+    fn parses_and_compares_ranges() {
+        assert_eq!(net("10.244.3.7/24"), net("10.244.3.0/24"));
+        assert!(
+            net("0.0.0.0/0").contains(&net("10.0.0.0/8")) && net("10.0.0.0/8").contains(&net("10.0.0.0/8"))
+        );
+        assert!(!net("10.244.1.0/24").contains(&net("10.244.0.0/16")));
+        assert!(!net("10.244.1.0/24").contains(&net("10.244.2.0/25")));
+        assert_eq!(net("fd00:1:2:3::9/56"), net("fd00:1:2::/56"));
+        assert_eq!(net("fd00:1:2:3::9/56").addr().to_string(), "fd00:1:2::");
+        assert!(net("::/0").contains(&net("fd00::/64")) && net("fd00::9/128").contains(&net("fd00::9/128")));
+        assert!(!net("::/0").contains(&net("10.0.0.0/8")) && !net("0.0.0.0/0").contains(&net("::/96")));
+        for bad in ["", "10.0.0.0", "10.0.0.0/33", "fd00::/129", "fd00::", "10.0.0/8", "10.0.0.0/-1"] {
+            assert_eq!(parse_subnet(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! The few fields of a Pod that the agent's network code reads. Decoding only these keeps the agent's memory small.
+
+use serde::Deserialize;
+use skep_object::{Object, ObjectError};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// Spec and status of a Pod or PodPeer. A reader that needs more of the spec has its own type for it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PodView<S = NetworkSpec> {
+    pub(crate) spec: S,
+    pub(crate) status: Status,
+}
+
+/// The part of the spec that says whether the pod has its own network namespace.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct NetworkSpec {
+    pub(crate) host_network: Option<bool>,
+}
+
+/// Phase and addresses of a pod.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Status {
+    phase: Option<Box<str>>,
+    #[serde(rename = "podIPs")]
+    pod_ips: Option<Vec<PodIp>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodIp {
+    ip: Box<str>,
+}
+
+impl Status {
+    /// Whether the pod is in a terminal phase.
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    /// The valid IP addresses of the pod.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.pod_ips.iter().flatten().filter_map(|one| one.ip.parse().ok())
+    }
+}
+
+type Annotations = BTreeMap<Box<str>, Box<str>>;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Annotated {
+    metadata: Metadata,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    annotations: Option<Annotations>,
+}
+
+/// The annotations of a pod.
+pub(crate) fn annotations(pod: &Object) -> Result<Annotations, ObjectError> {
+    let Annotated { metadata } = pod.read()?;
+    Ok(metadata.annotations.unwrap_or_default())
+}
