@@ -1,4 +1,4 @@
-//! The few fields of a Pod that the agent's network code reads. Decoding only these keeps the agent's memory small.
+//! The few fields of a Pod that the agent's network code reads. Decoding only these keeps the agent's memory small. Pure: no clock or I/O.
 
 use serde::Deserialize;
 use skep_object::{Object, ObjectError};

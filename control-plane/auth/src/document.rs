@@ -1,5 +1,5 @@
 //! Reads configuration files strictly: unknown fields, duplicate keys and values of the wrong type are errors, each with the path
-//! of its field.
+//! of its field. Pure: no clock or I/O.
 
 use super::text;
 use serde_json::Value;

@@ -2,7 +2,7 @@
 //!
 //! [`Program::compile`] parses an expression, checks its types against the variables of an [`Env`] and estimates its cost;
 //! [`Program::run`] evaluates it on JSON with a cost limit. Variables are declared by structural schemas ([`Decl::of`]) or dynamic
-//! ([`Decl::any`]). This crate does no I/O, and limits time and memory.
+//! ([`Decl::any`]). This crate does no I/O, and limits time and memory. Pure: no clock or I/O.
 
 mod ast;
 mod call;

@@ -1,4 +1,4 @@
-//! What EndpointSlices and Endpoints have in common: their labels, and the ports and addresses of pods.
+//! What EndpointSlices and Endpoints have in common: their labels, and the ports and addresses of pods. Pure: no clock or I/O.
 
 use serde_json::{Map, Value, json};
 use skep_object::well_known;

@@ -1,4 +1,4 @@
-//! The subsets of Endpoints: addresses with the same ports, in canonical form.
+//! The subsets of Endpoints: addresses with the same ports, in canonical form. Pure: no clock or I/O.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

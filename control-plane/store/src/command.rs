@@ -1,4 +1,4 @@
-//! Commands in the replicated log, and their replies.
+//! Commands in the replicated log, and their replies. Pure: no clock or I/O.
 
 use std::sync::Arc;
 

@@ -93,6 +93,8 @@
 //!
 //! If the checkpoint is damaged, the store starts from the earlier state and the log since then, and loses nothing. That state is
 //! replaced when the log since then has become longer than the data.
+//!
+//! Generic: it names no kind.
 
 /// Whether the simulation has planted this bug. There are none in the released program: each use is compiled for tests only.
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! The transactions that a cluster of several stores remembers, so that each is applied once. Part of the replicated state, as
-//! deterministic as the rest of it.
+//! deterministic as the rest of it. Pure: no clock or I/O.
 
 use std::collections::BTreeMap;
 

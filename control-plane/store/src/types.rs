@@ -1,4 +1,4 @@
-//! Types of the public interface: keys, revisions, transactions, events.
+//! Types of the public interface: keys, revisions, transactions, events. Pure: no clock or I/O.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! What the eBPF programs and the node agent share: keys, values and constants of all maps, and packet arithmetic.
+//! What the eBPF programs and the node agent share: keys, values and constants of all maps, and packet arithmetic. Pure: no clock or I/O.
 //!
 //! This crate is `no_std` and has no dependencies, so that the same code runs in the kernel and in tests on the host.
 //!

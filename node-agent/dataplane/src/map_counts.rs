@@ -1,5 +1,5 @@
 //! Remembers numbers of map entries. The kernel does not keep them, so that counting reads the whole map. Has no clock:
-//! callers pass the time.
+//! callers pass the time. Pure: no clock or I/O.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Sizes of LRU maps, which depend on the number of CPUs. Does no I/O.
+//! Sizes of LRU maps, which depend on the number of CPUs. Does no I/O. Pure: no clock or I/O.
 
 use skep_abi::limits;
 

@@ -3,6 +3,7 @@
 //! The programs decide when a connection begins whether it is counted, by which of its sockets, and in which edge. They leave
 //! no mark at the socket, but the edge has one more open connection. So a socket belongs to an edge if it is connected to the
 //! edge's server, or to a client outside the node, and the edge has open connections whose sockets are not known yet.
+//! Pure: no clock or I/O.
 
 use std::collections::{BTreeSet, HashMap};
 

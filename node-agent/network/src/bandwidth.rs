@@ -3,7 +3,7 @@
 //! `kubernetes.io/ingress-bandwidth` limits traffic to the pod, `kubernetes.io/egress-bandwidth` traffic from
 //! it; both are quantities of bits per second from 1k to 1P (KEP-2819). Container runtimes pass them to the CNI
 //! capability `bandwidth` with a burst of 2 Gbit or more, which stands for "not configured": 250 MB would pass
-//! before the limit takes effect. The burst used here is a tenth of a second.
+//! before the limit takes effect. The burst used here is a tenth of a second. Pure: no clock or I/O.
 
 use k8s_openapi::api::core::v1::Pod;
 

@@ -5,7 +5,7 @@
 //!
 //! The table of edges is read first, then the sockets. A connection that ends in between has its traffic in neither; the next reading of
 //! the table has it. So a sum may lag for a moment, but it never has anything twice, never decreases, and is exact in the end. This is also
-//! true when sockets cannot be read: their connections count as ended until they are found again.
+//! true when sockets cannot be read: their connections count as ended until they are found again. Pure: no clock or I/O.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! The workload that a pod belongs to: by its controller, or by the pod's name where nothing else is known.
+//! The workload that a pod belongs to: by its controller, or by the pod's name where nothing else is known. Pure: no clock or I/O.
 
 /// The alphabet of the random five-character suffix of generated names (apimachinery `rand.String`).
 const RANDOM: &str = "bcdfghjklmnpqrstvwxz2456789";

@@ -1,4 +1,4 @@
-//! Changes of the CAs that a node trusts. Pure functions.
+//! Changes of the CAs that a node trusts. Pure: no clock or I/O.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls_pki_types::{CertificateDer, pem::PemObject};

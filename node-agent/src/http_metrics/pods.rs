@@ -1,4 +1,4 @@
-//! The pods whose HTTP requests are counted.
+//! The pods whose HTTP requests are counted. Pure: no clock or I/O.
 
 use crate::pod_view::{self, PodView};
 use crate::traffic::workload;

@@ -1,4 +1,4 @@
-//! A collection of the API as values that hold only what is needed of its objects.
+//! A collection of the API as values that hold only what is needed of its objects. Pure: no clock or I/O.
 
 use skep_client::{Change, CollectionUpdate, WatchEvent};
 use skep_object::Object;

@@ -1,4 +1,4 @@
-//! The addresses that pods got for DNS names in their network policies, and until when they may connect to them.
+//! The addresses that pods got for DNS names in their network policies, and until when they may connect to them. Pure: no clock or I/O.
 
 use skep_observe::ResolvedDomain;
 use std::collections::btree_map::Entry;

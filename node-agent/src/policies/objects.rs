@@ -1,4 +1,4 @@
-//! Reads policies and EndpointSlices.
+//! Reads policies and EndpointSlices. Pure: no clock or I/O.
 
 use serde_json::Value;
 use skep_object::Object;

@@ -1,4 +1,4 @@
-//! What policies need of pods, read from Pods and from the smaller PodPeers, which have the same fields.
+//! What policies need of pods, read from Pods and from the smaller PodPeers, which have the same fields. Pure: no clock or I/O.
 
 use crate::pod_view::{self, PodView};
 use serde::Deserialize;

@@ -1,4 +1,4 @@
-//! What policies are computed from, as far as it is known.
+//! What policies are computed from, as far as it is known. Pure: no clock or I/O.
 
 use super::collected::Collected;
 use super::domains::DomainAddresses;

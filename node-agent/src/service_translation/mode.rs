@@ -1,4 +1,5 @@
 //! The service translation of a pod, from its annotations: whether addresses of Services are replaced in its sockets or in its packets.
+//! Pure: no clock or I/O.
 
 use serde::Deserialize;
 use skep_object::Object;

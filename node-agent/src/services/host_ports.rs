@@ -1,4 +1,4 @@
-//! The host ports of this node's pods. Only a pod that changed is read again: a start causes several changes.
+//! The host ports of this node's pods. Only a pod that changed is read again: a start causes several changes. Pure: no clock or I/O.
 
 use skep_client::Change;
 use skep_dataplane::HostPort;

@@ -1,4 +1,4 @@
-//! Explains which Services do not fit into the Service maps.
+//! Explains which Services do not fit into the Service maps. Pure: no clock or I/O.
 
 use skep_dataplane::Shortage;
 

@@ -1,4 +1,4 @@
-//! DNS responses by workload, for metrics. The DNS server counts them by address.
+//! DNS responses by workload, for metrics. The DNS server counts them by address. Pure: no clock or I/O.
 
 use super::names::Names;
 use super::sums::{LimitedSums, OTHER, label};

@@ -1,4 +1,4 @@
-//! The connections of each client to each server, as the eBPF programs count them, with names.
+//! The connections of each client to each server, as the eBPF programs count them, with names. Pure: no clock or I/O.
 
 use super::events;
 use super::names::{Names, Owner};

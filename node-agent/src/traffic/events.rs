@@ -1,4 +1,4 @@
-//! Converts single records of the eBPF programs to the events of `/skep/flows`.
+//! Converts single records of the eBPF programs to the events of `/skep/flows`. Pure: no clock or I/O.
 
 use super::flows::FlowKind;
 use super::names::Names;

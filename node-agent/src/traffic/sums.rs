@@ -1,4 +1,4 @@
-//! Sums by workload, for metrics. Their number is limited: the metrics of all nodes end up in one database.
+//! Sums by workload, for metrics. Their number is limited: the metrics of all nodes end up in one database. Pure: no clock or I/O.
 
 use super::names::Owner;
 use skep_abi::{Edge, proto};

@@ -1,7 +1,7 @@
 //! Generated requests to compare Skep with kube-apiserver: creations, objects with one invalid field, patches, and sequences of
 //! server-side apply by several field managers.
 //!
-//! Pure: the same seed gives the same requests. The program `record-differential` sends them to a server; the recorded
+//! The same seed gives the same requests. The program `record-differential` sends them to a server; the recorded
 //! responses of kube-apiserver are in `tests/fixtures/differential`.
 
 pub mod admission;

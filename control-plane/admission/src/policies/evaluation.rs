@@ -1,4 +1,4 @@
-//! Evaluates a validating policy, without enforcing its decisions.
+//! Evaluates a validating policy, without enforcing its decisions. Pure: no clock or I/O.
 
 use super::configuration::{Policy, Programs, Validation};
 use crate::webhooks::conditions::conclude;

@@ -1,4 +1,4 @@
-//! Match conditions: CEL expressions that must all hold for a webhook to see a request.
+//! Match conditions: CEL expressions that must all hold for a webhook to see a request. Pure: no clock or I/O.
 
 use super::configuration::Condition;
 use skep_api::expressions::conditions::{BUDGET, RequestValues};

@@ -1,4 +1,4 @@
-//! Decides which webhooks and policies see a request, by their rules and selectors.
+//! Decides which webhooks and policies see a request, by their rules and selectors. Pure: no clock or I/O.
 
 use super::configuration::{Constraints, Rule};
 use serde_json::Value;

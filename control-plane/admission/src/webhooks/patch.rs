@@ -1,4 +1,4 @@
-//! Applies the patch of a mutating webhook, and completes objects that webhooks and policies change.
+//! Applies the patch of a mutating webhook, and completes objects that webhooks and policies change. Pure: no clock or I/O.
 
 use serde_json::{Map, Value};
 use skep_api::patch::{self, PatchError, PatchType};

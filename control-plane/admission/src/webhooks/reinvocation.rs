@@ -1,4 +1,4 @@
-//! Which mutating webhooks and policies are called a second time (`reinvocationPolicy`).
+//! Which mutating webhooks and policies are called a second time (`reinvocationPolicy`). Pure: no clock or I/O.
 
 use std::collections::BTreeSet;
 

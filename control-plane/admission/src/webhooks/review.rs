@@ -1,4 +1,4 @@
-//! AdmissionReviews: builds requests to webhooks, and reads their answers.
+//! AdmissionReviews: builds requests to webhooks, and reads their answers. Pure: no clock or I/O.
 
 use super::configuration::Step;
 use super::matching::namespace_of;

@@ -1,4 +1,4 @@
-//! Audit events (`audit.k8s.io/v1` `Event`) and their text.
+//! Audit events (`audit.k8s.io/v1` `Event`) and their text. Pure: no clock or I/O.
 
 use super::policy::{Level, Stage};
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! Names of old log files, as lumberjack's: `audit-2026-01-31T23-59-59.999.log`, with the time of the rotation in UTC. Pure.
+//! Names of old log files, as lumberjack's: `audit-2026-01-31T23-59-59.999.log`, with the time of the rotation in UTC.
+//! Pure: no clock or I/O.
 
 use super::config::Rotation;
 use jiff::civil::DateTime;

@@ -1,4 +1,4 @@
-//! The audit policy: which requests are recorded, and how much of them. Pure; [`read`](super::read) decodes it.
+//! The audit policy: which requests are recorded, and how much of them. [`read`](super::read) decodes it. Pure: no clock or I/O.
 
 use skep_registry::request::{RequestInfo, UserInfo};
 

@@ -1,4 +1,4 @@
-//! Decodes audit policies: every mistake is reported with its place.
+//! Decodes audit policies: every mistake is reported with its place. Pure: no clock or I/O.
 
 use super::policy::{Extent, GroupResources, Level, Policy, Rule, Stage, Stages};
 use skep_auth::document::{self, Node, UNKNOWN};

@@ -1,5 +1,5 @@
 //! The EncryptionConfiguration: how it is read and validated, with the messages of
-//! `k8s.io/apiserver/pkg/apis/apiserver/validation`.
+//! `k8s.io/apiserver/pkg/apis/apiserver/validation`. Pure: no clock or I/O.
 
 use super::kms::Plugin;
 use super::provider::Provider;

@@ -1,4 +1,5 @@
 //! Reads the usage of a node and its pods from the `/stats/summary` of its agent, which may also be another kubelet.
+//! Pure: no clock or I/O.
 
 use jiff::Timestamp;
 use serde::Deserialize;

@@ -1,5 +1,5 @@
 //! The AuthorizationConfiguration: its structure, how it is read from a file or made from flags, and its validation, with the
-//! messages of `k8s.io/apiserver/pkg/apis/apiserver/validation`.
+//! messages of `k8s.io/apiserver/pkg/apis/apiserver/validation`. Pure: no clock or I/O.
 
 use crate::document::{self, Node, joined};
 use skep_object::{FieldError, Path, names};

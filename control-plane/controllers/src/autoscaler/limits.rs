@@ -1,4 +1,4 @@
-//! Limits on scaling: replica bounds, stabilization windows and policies.
+//! Limits on scaling: replica bounds, stabilization windows and policies. Pure: no clock or I/O.
 
 use super::model::{Behavior, Rules, Spec};
 use jiff::{SignedDuration, Timestamp};

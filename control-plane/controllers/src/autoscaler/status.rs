@@ -1,4 +1,4 @@
-//! The new status of an autoscaler and its events.
+//! The new status of an autoscaler and its events. Pure: no clock or I/O.
 
 use crate::objects::time;
 use jiff::Timestamp;

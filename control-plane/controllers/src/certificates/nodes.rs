@@ -1,5 +1,5 @@
 //! Node certificates that are approved automatically: the serving certificate of the agent and the client certificate of its DNS
-//! server; and which names a machine with a bootstrap token cannot have. Pure functions.
+//! server; and which names a machine with a bootstrap token cannot have. Pure: no clock or I/O.
 
 use serde_json::Value;
 use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};

@@ -1,4 +1,4 @@
-//! Finds the most recent missed start time of a schedule (`mostRecentScheduleTime`).
+//! Finds the most recent missed start time of a schedule (`mostRecentScheduleTime`). Pure: no clock or I/O.
 
 use jiff::{SignedDuration, Timestamp};
 use skep_object::schedule::Schedule;

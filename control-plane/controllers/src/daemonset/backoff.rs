@@ -1,4 +1,4 @@
-//! Backoff for daemon pods that fail on a node.
+//! Backoff for daemon pods that fail on a node. Pure: no clock or I/O.
 
 use jiff::Timestamp;
 use std::collections::HashMap;

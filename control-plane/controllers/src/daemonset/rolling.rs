@@ -1,4 +1,4 @@
-//! One step of a DaemonSet's rolling update.
+//! One step of a DaemonSet's rolling update. Pure: no clock or I/O.
 
 use super::model::Fit;
 use super::plan::{ByNode, Input, name};

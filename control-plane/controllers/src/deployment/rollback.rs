@@ -1,4 +1,4 @@
-//! Rollback of a Deployment by its deprecated annotation. kubectl changes the template instead.
+//! Rollback of a Deployment by its deprecated annotation. kubectl changes the template instead. Pure: no clock or I/O.
 
 use super::model::{Annotations, Deployment, NOT_COPIED, ROLLBACK, ReplicaSet, without_hash};
 use super::plan::split_sets;

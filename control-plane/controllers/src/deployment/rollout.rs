@@ -1,4 +1,4 @@
-//! The replica counts of a Deployment's ReplicaSets during rollouts and scaling.
+//! The replica counts of a Deployment's ReplicaSets during rollouts and scaling. Pure: no clock or I/O.
 
 use super::model::{DESIRED, Deployment, MAX, ReplicaSet};
 

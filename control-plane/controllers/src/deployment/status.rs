@@ -1,4 +1,4 @@
-//! The status and conditions of a Deployment.
+//! The status and conditions of a Deployment. Pure: no clock or I/O.
 
 use super::model::{Deployment, ReplicaSet};
 use crate::objects;

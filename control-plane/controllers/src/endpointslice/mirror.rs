@@ -1,4 +1,4 @@
-//! Mirroring of Endpoints to EndpointSlices: a pure function of the Endpoints and the existing slices.
+//! Mirroring of Endpoints to EndpointSlices, from the Endpoints and the existing slices. Pure: no clock or I/O.
 
 use super::plan::{Group, Plan, Slice, group_of, identity, same_list};
 use crate::objects::controller_reference;

@@ -1,5 +1,5 @@
 //! Topology hints for Services with the annotation `service.kubernetes.io/topology-mode: Auto` (KEP-2433): each zone gets a share of
-//! the endpoints that corresponds to its share of the CPUs, from its own endpoints as far as possible.
+//! the endpoints that corresponds to its share of the CPUs, from its own endpoints as far as possible. Pure: no clock or I/O.
 
 use super::plan::{Desired, Slice, identity};
 use serde_json::{Value, json};

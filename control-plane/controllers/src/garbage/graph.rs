@@ -1,4 +1,4 @@
-//! The graph of owners and dependents, and what to do with each object; no I/O.
+//! The graph of owners and dependents, and what to do with each object; no I/O. Pure: no clock or I/O.
 
 use skep_object::meta::OwnerReference;
 use skep_object::{Meta, Object};

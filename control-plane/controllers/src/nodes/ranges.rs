@@ -1,4 +1,4 @@
-//! Allocation of pod CIDRs from the cluster CIDR; no I/O.
+//! Allocation of pod CIDRs from the cluster CIDR; no I/O. Pure: no clock or I/O.
 
 use skep_base::cidr::{self, IpNet};
 use std::collections::{BTreeSet, HashMap};

@@ -1,4 +1,4 @@
-//! Taints of a node by its conditions; a pure function.
+//! Taints of a node by its conditions. Pure: no clock or I/O.
 
 use super::zones::Eviction;
 use crate::objects;

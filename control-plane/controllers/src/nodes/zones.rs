@@ -1,5 +1,5 @@
 //! Selects the unreachable nodes whose pods are evicted, like upstream's node lifecycle controller: at a limited rate per zone,
-//! and not at all while no node is ready, since then the network or this server has probably failed.
+//! and not at all while no node is ready, since then the network or this server has probably failed. Pure: no clock or I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

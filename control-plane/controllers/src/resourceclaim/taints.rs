@@ -1,4 +1,4 @@
-//! The `NoExecute` taints of devices, and when the pods with such devices are evicted (KEP-5055).
+//! The `NoExecute` taints of devices, and when the pods with such devices are evicted (KEP-5055). Pure: no clock or I/O.
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;

@@ -1,5 +1,5 @@
 //! Owner references of a StatefulSet's claims (KEP-1847). Depending on the retention policy, a claim has no owner, or is
-//! owned by the set while the pod's ordinal is in range, or by the pod when it is scaled down.
+//! owned by the set while the pod's ordinal is in range, or by the pod when it is scaled down. Pure: no clock or I/O.
 
 use super::model::{API_VERSION, KIND, Set};
 use crate::objects::controller_reference;

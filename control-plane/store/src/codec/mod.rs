@@ -1,4 +1,5 @@
 //! Encoding on disk and between members: little-endian primitives, raft's types, log entries, and the codec of values.
+//! Pure: no clock or I/O.
 
 mod log;
 mod values;

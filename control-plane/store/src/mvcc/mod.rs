@@ -1,5 +1,5 @@
 //! The state machine: keys with their versions, and the history of changes. It is deterministic, without clock or I/O: the same
-//! commands in the same order give the same state on every member.
+//! commands in the same order give the same state on every member. Pure: no clock or I/O.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},

@@ -6,7 +6,7 @@
 //! (discovery/v1 `EndpointConditions`); while slices are rewritten an endpoint may be in two of them, and is ready if
 //! it is in one of them (discovery/v1 `EndpointSlice`).
 //!
-//! The structs only have the fields that are used here, so that many slices are cheap to decode.
+//! The structs only have the fields that are used here, so that many slices are cheap to decode. Pure: no clock or I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -3,7 +3,7 @@
 //!
 //! The order of writes matters: first the verdicts, then the classes of addresses, then the rule sets of pods, then
 //! removals. If only classes or only rule sets change, every connection has its old or its new verdict after each
-//! write: none is refused that the tables allow before and after the update, and none is allowed that both deny.
+//! write: none is refused that the tables allow before and after the update, and none is allowed that both deny. Pure: no clock or I/O.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;

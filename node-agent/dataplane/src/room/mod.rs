@@ -1,7 +1,7 @@
 //! Decides what the Service maps hold if not everything fits. Does no I/O.
 //!
 //! Older Services come first, so that nobody can displace them by creating new ones. The tables of consistent hashing,
-//! which are the largest entries by far, only get room that no Service needs for its endpoints.
+//! which are the largest entries by far, only get room that no Service needs for its endpoints. Pure: no clock or I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! The order of writes matters. Entries that nothing refers to are removed first. Then, for one backend set after the
 //! other: the backends and slots of a new generation, the Services that refer to them, and the removal of what is unused
 //! now. So the maps are consistent after each write, an update needs room for one additional set only, and an agent that
-//! is killed in between only leaves unused entries, which the next plan removes.
+//! is killed in between only leaves unused entries, which the next plan removes. Pure: no clock or I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Packets for [`super::DryRun`]: the first one of a connection, as it is on a pod's interface.
+//! Packets for [`super::DryRun`]: the first one of a connection, as it is on a pod's interface. Pure: no clock or I/O.
 
 use std::net::{IpAddr, SocketAddr};
 

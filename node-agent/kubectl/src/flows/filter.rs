@@ -1,4 +1,4 @@
-//! Which events are shown.
+//! Which events are shown. Pure: no clock or I/O.
 
 use crate::pods::{Pod, Pods};
 use crate::trace::namespace;

@@ -1,4 +1,4 @@
-//! One line of text for an event, and the command that explains a failure.
+//! One line of text for an event, and the command that explains a failure. Pure: no clock or I/O.
 
 use crate::output::{WIDTH, printable_line};
 use skep_observe::{FlowEvent, Peer};

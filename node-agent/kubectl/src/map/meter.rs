@@ -1,4 +1,4 @@
-//! Rates from sums that a node reports again and again.
+//! Rates from sums that a node reports again and again. Pure: no clock or I/O.
 
 /// Time over which rates are averaged, in seconds.
 const AVERAGING: f64 = 10.0;

@@ -1,4 +1,4 @@
-//! The vertices of the map.
+//! The vertices of the map. Pure: no clock or I/O.
 
 use crate::pods::Pods;
 use skep_base::cidr::IpNet;

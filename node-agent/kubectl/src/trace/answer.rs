@@ -1,4 +1,4 @@
-//! The answer: the steps of the connection, and whether it works.
+//! The answer: the steps of the connection, and whether it works. Pure: no clock or I/O.
 
 use crate::output::printable;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! The client and the server as they are written on the command line.
+//! The client and the server as they are written on the command line. Pure: no clock or I/O.
 
 use std::net::IpAddr;
 use std::str::FromStr;

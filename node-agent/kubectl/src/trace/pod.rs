@@ -1,4 +1,4 @@
-//! What a Pod object says about a side of the connection.
+//! What a Pod object says about a side of the connection. Pure: no clock or I/O.
 
 use serde_json::Value;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What the API says about the Service that a client connects to.
+//! What the API says about the Service that a client connects to. Pure: no clock or I/O.
 
 use super::arguments::Port;
 use super::pod::PodView;

@@ -1,6 +1,7 @@
 //! HTTP/1 requests that pods serve, by route: from the messages that the eBPF programs report to metrics.
 //!
 //! `first_line` reads a message, `route` shortens its path, `pairing` finds the response of a request, and `sums` counts both.
+//! Pure: no clock or I/O.
 
 mod first_line;
 mod pairing;

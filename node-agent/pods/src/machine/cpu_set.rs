@@ -1,4 +1,4 @@
-//! Sets of CPUs, in the format of the kernel: `0-3,8`.
+//! Sets of CPUs, in the format of the kernel: `0-3,8`. Pure: no clock or I/O.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -44,8 +44,6 @@ pub struct Facts {
 }
 
 const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-/// Default for the maximum number of pods.
-pub const MAX_PODS: u32 = 110;
 /// Lease duration in seconds.
 const LEASE_SECONDS: i64 = 40;
 /// Interval between renewals of the lease.

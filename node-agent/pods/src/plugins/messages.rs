@@ -1,5 +1,5 @@
 //! Plugins register with the node by a socket in a directory. The messages are those of `pluginregistration` v1.
-//! Source: `pkg/kubelet/pluginmanager`, `k8s.io/kubelet/pkg/apis/pluginregistration`.
+//! Source: `pkg/kubelet/pluginmanager`, `k8s.io/kubelet/pkg/apis/pluginregistration`. Pure: no clock or I/O.
 
 use crate::grpc::rpc::{Call, Empty};
 use prost::Message;

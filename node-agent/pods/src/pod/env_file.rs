@@ -73,7 +73,7 @@ mod tests {
             ("A ='1'", "has no name directly before"),
             ("A=1", "without single quotes"),
             ("A=\"1\"", "without single quotes"),
-            ("A='1'2", "goes on after"),
+            ("A='1'2", "has text after"),
             ("A='1\nB=2", "has no closing quote"),
         ] {
             let error = find(&format!("X='0'\n{line}"), "B").unwrap_err();

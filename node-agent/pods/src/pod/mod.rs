@@ -1,5 +1,5 @@
-//! What a pod needs and what to do next with it, as pure functions without clock, I/O or tokio: admission, the configuration of sandbox
-//! and containers, the state machine in [`plan`], and the status.
+//! What a pod needs and what to do next with it: admission, the configuration of sandbox
+//! and containers, the state machine in [`plan`], and the status. Pure: no clock or I/O.
 
 pub mod admit;
 pub mod allocation;

@@ -1,5 +1,5 @@
 //! Who has an address: pods, nodes and Services, as far as this node knows them. Its own pods are known exactly; those of other nodes only
-//! by EndpointSlices, which have their names.
+//! by EndpointSlices, which have their names. Pure: no clock or I/O.
 
 use crate::addresses::{parse_subnet, subnet};
 use crate::pod_view::PodView;

@@ -1,7 +1,7 @@
 //! The decisions of API priority and fairness, without clock, I/O and locks. Times are durations since the server started.
 //!
 //! A [`Limiter`] classifies each request by the first FlowSchema that matches, and gives it seats of the schema's priority level. It is
-//! told when requests end; requests that have waited are then listed in [`Limiter::started`].
+//! told when requests end; requests that have waited are then listed in [`Limiter::started`]. Pure: no clock or I/O.
 
 mod config;
 mod configure;

@@ -68,7 +68,7 @@ async fn keys_are_only_for_machines_with_a_token_for_servers_and_the_hash_of_the
     let why = refusal("abcdef.fedcba9876543210", &known).await;
     assert!(why.contains("the token is unknown or has expired"), "{why}");
     let why = refusal(&for_nodes, &known).await;
-    assert!(why.contains("the token is not one for servers"), "{why}");
+    assert!(why.contains("the token is not for servers"), "{why}");
     let dir = tempfile::tempdir().unwrap();
     let other = Pki::open_or_create(dir.path(), Timestamp::now()).unwrap();
     let why = refusal(&token, &pins(&other)).await;

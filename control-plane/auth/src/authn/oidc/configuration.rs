@@ -1,4 +1,4 @@
-//! The AuthenticationConfiguration: its structure, and how it is read from a file or made from flags.
+//! The AuthenticationConfiguration: its structure, and how it is read from a file or made from flags. Pure: no clock or I/O.
 
 use crate::document::{self, Node};
 use skep_client::text::tidy_pem;

@@ -1,4 +1,4 @@
-//! Checks the claims of a token and maps them to a user. Error messages are upstream's.
+//! Checks the claims of a token and maps them to a user. Error messages are upstream's. Pure: no clock or I/O.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

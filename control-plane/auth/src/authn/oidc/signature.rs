@@ -1,4 +1,4 @@
-//! Signatures of ID tokens (JWS compact serialization) and the keys of issuers (JSON Web Key Sets).
+//! Signatures of ID tokens (JWS compact serialization) and the keys of issuers (JSON Web Key Sets). Pure: no clock or I/O.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::signature::{

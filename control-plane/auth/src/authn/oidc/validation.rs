@@ -1,5 +1,5 @@
 //! Validates the AuthenticationConfiguration and compiles its expressions, with the rules and messages of
-//! `k8s.io/apiserver/pkg/apis/apiserver/validation`.
+//! `k8s.io/apiserver/pkg/apis/apiserver/validation`. Pure: no clock or I/O.
 
 use super::configuration::{
     ClaimMappings, ClaimRule, Configuration, Issuer, JwtAuthenticator, Mapping, UserRule,

@@ -1,4 +1,4 @@
-//! The choice among several API servers, without I/O.
+//! The choice among several API servers, without I/O. Pure: no clock or I/O.
 
 use super::failover::Failure;
 use http::Uri;

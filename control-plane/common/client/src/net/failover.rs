@@ -8,7 +8,7 @@
 //! - A deletion with a UID or a resource version as its precondition: it never deletes another object.
 //! - A request for a token or for a review, of which the API server stores nothing.
 //!
-//! All others fail, since only their author can find out whether they were executed.
+//! All others fail, since only their author can find out whether they were executed. Pure: no clock or I/O.
 
 use http::Method;
 use serde_json::Value;

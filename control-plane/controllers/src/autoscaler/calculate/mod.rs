@@ -1,4 +1,4 @@
-//! The replica count for one metric, by upstream's documented algorithm; pure functions.
+//! The replica count for one metric, by upstream's documented algorithm. Pure: no clock or I/O.
 
 use super::model::{Reading, Sample, Samples};
 use jiff::{SignedDuration, Timestamp};

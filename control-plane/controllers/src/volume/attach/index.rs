@@ -1,4 +1,4 @@
-//! Indexes of attachments and of pods with claims, by node, and of PersistentVolumes by what they stand for.
+//! Indexes of attachments and of pods with claims, by node, and of PersistentVolumes by what they stand for. Pure: no clock or I/O.
 
 use super::model::{Attachment, User, Volume};
 use crate::runtime::Key;

@@ -1,4 +1,4 @@
-//! CSIStorageCapacities of nodes with local volumes, by which the scheduler finds nodes with enough space; pure functions.
+//! CSIStorageCapacities of nodes with local volumes, by which the scheduler finds nodes with enough space. Pure: no clock or I/O.
 
 use super::model::Node;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 //! ```text
 //! message := version u8 = 1 | cluster u64 | sender u64 | receiver u64 | membership u64 | kind u8 | content
 //! answer  := version u8 = 1 | kind u8 | content
-//! ```
+//! ``` Pure: no clock or I/O.
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};

@@ -1,5 +1,5 @@
 //! What the rules of network policies say about a connection, looked up as the programs do: in the node's maps, or in
-//! tables that are not in the kernel.
+//! tables that are not in the kernel. Pure: no clock or I/O.
 
 use std::convert::Infallible;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The backends from which the programs select for a client of a Service. Looks them up in the same order.
+//! The backends from which the programs select for a client of a Service. Looks them up in the same order. Pure: no clock or I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! The page's data: vertices and links with their figures, and the pods behind the selected vertex. Pure.
+//! The page's data: vertices and links with their figures, and the pods behind the selected vertex. Pure: no clock or I/O.
 
 use super::traffic::{Edge, EdgeKey, FIGURES, NodeTraffic, Traffic};
 use super::vertex::{End, Vertex};

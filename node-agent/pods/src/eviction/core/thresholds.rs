@@ -6,9 +6,6 @@ use jiff::SignedDuration;
 use skep_object::{Quantity, duration};
 use std::str::FromStr;
 
-/// Default of `--eviction-hard`.
-pub const DEFAULT_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
-
 /// An amount of a resource.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Amount {
@@ -202,6 +199,8 @@ impl Policy {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const DEFAULT_HARD: &str = "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
 
     fn policy(hard: &str, soft: &str, grace: &str, reclaim: &str) -> Result<Policy, String> {
         let [hard, soft]: [Limits; 2] = [hard.parse()?, soft.parse()?];
