@@ -1,5 +1,5 @@
 //! The built-in kinds: their table rows, and one file for each kind or small family with its
-//! [`Strategy`](skep_api::Strategy). Types, required fields and simple defaults are in the schema. Pure: no clock or I/O.
+//! [`Strategy`]. Types, required fields and simple defaults are in the schema. Pure: no clock or I/O.
 
 pub mod addresses;
 pub mod admission;

@@ -2,7 +2,7 @@
 //! traces of connections, and the state of the dataplane.
 //!
 //! This crate converts the counters of [`skep_dataplane::Dataplane::counters`] to one row per pod ([`PodRow`]) and to
-//! the Prometheus text format ([`prometheus`]). What agents serve as JSON, such as [`NodeReport`], is also available
+//! the Prometheus text format ([`prometheus()`]). What agents serve as JSON, such as [`NodeReport`], is also available
 //! without the feature `kernel`, for clients. All functions are pure.
 
 #[cfg(feature = "kernel")]

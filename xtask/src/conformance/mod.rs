@@ -62,7 +62,7 @@ pub struct ConformanceArgs {
     /// Run only the tests in this file, one name per line.
     #[arg(long)]
     tests: Option<PathBuf>,
-    /// Number of parallel processes. Tests marked [Serial] run alone, after the others.
+    /// Number of parallel processes. Tests marked `[Serial]` run alone, after the others.
     #[arg(long, default_value_t = 3)]
     procs: u32,
     /// Number of nodes, which are in network namespaces. The group `storage` has one.

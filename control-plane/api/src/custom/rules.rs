@@ -105,13 +105,13 @@ pub enum Old<'a> {
 
 /// A boolean expression.
 pub trait Condition: Send + Sync {
-    /// Evaluates it, using at most [`PER_CALL`].
+    /// Evaluates it, using at most [`PER_CALL`](crate::expressions::PER_CALL).
     fn evaluate(&self, input: &Input<'_>) -> Evaluated<bool>;
 }
 
 /// A string expression.
 pub trait Message: Send + Sync {
-    /// Evaluates it, using at most [`PER_CALL`].
+    /// Evaluates it, using at most [`PER_CALL`](crate::expressions::PER_CALL).
     fn evaluate(&self, input: &Input<'_>) -> Evaluated<String>;
 }
 

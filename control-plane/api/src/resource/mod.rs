@@ -437,7 +437,7 @@ impl Resource {
         }
     }
 
-    /// Validates and normalizes the body of a request: see [`schema::check`].
+    /// Validates and normalizes the body of a request: see [`schema::check()`].
     pub fn check(
         &self,
         value: &mut Value,

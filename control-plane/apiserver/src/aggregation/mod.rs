@@ -1,7 +1,7 @@
 //! API aggregation: an aggregated API server serves the group versions whose APIServices name its Service.
 //!
 //! This server authenticates and authorizes their requests and forwards them. It checks whether the aggregated servers are
-//! available ([`availability`](crate::aggregation::availability)), and includes their group versions in its own discovery and OpenAPI documents,
+//! available ([`availability`]), and includes their group versions in its own discovery and OpenAPI documents,
 //! from copies that are read in the background.
 
 pub mod apiservices;

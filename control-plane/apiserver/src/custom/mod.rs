@@ -3,7 +3,7 @@
 //!
 //! Every server updates its resource table after each change of the definitions. The leader also updates their status, after its
 //! table, so a definition is `Established` only once its resources are served. A table may be a moment behind the definitions;
-//! requests wait for it ([`catch_up`]).
+//! requests wait for it ([`catch_up`](crate::gate::catch_up)).
 
 mod conditions;
 mod convert;

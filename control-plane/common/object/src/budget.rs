@@ -1,4 +1,4 @@
-//! Limits of what a request can make the server build: trees, messages, and in [`compiling`] schemas and expressions.
+//! Limits of what a request can make the server build: trees and messages.
 
 use serde_json::Value;
 use std::borrow::Cow;

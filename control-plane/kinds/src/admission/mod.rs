@@ -1,5 +1,5 @@
 //! Admission webhooks and policies (`admissionregistration.k8s.io`), with the rules, selectors and match conditions that they
-//! share. Expressions are only collected here; a [`Compiler`](skep_api::expressions::Compiler) checks them.
+//! share. Expressions are only collected here; a [`Compiler`](skep_api::custom::rules::Compiler) checks them.
 
 mod binding;
 mod policy;

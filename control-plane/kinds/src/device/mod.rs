@@ -1,5 +1,5 @@
 //! Dynamic resource allocation (`resource.k8s.io`, KEP-4381): ResourceClaims, their templates, DeviceClasses, and the
-//! ResourceSlices that drivers publish. Selector expressions are only collected here; a [`Compiler`](skep_api::expressions::Compiler)
+//! ResourceSlices that drivers publish. Selector expressions are only collected here; a [`Compiler`](skep_api::custom::rules::Compiler)
 //! checks them.
 
 mod claim;

@@ -1,5 +1,4 @@
-//! ResourceQuotas. The usage of objects ([`usage`]), the scopes of quotas ([`scope`]) and the effect of a write ([`charge`]) are
-//! pure functions that the server and its controllers share.
+//! ResourceQuotas. What objects use of them is in [`skep_object::quota`], which the server and its controllers share.
 
 #[cfg(test)]
 mod tests;

@@ -138,7 +138,7 @@ impl ClientCertVerifier for AnyClientCertificate {
 }
 
 /// Server configuration: HTTP/2 and HTTP/1.1, optional client certificates. The handshake accepts invalid ones too, so that their
-/// requests get 401: [`Authn`](skep_auth::authn::Authn) verifies them.
+/// requests get 401: authentication verifies them.
 pub fn server(
     certificate: Arc<CurrentCertificate>,
     ca_pem: &str,

@@ -77,7 +77,7 @@ fn with_program(unit: &str, program: &Path) -> String {
     unit.replace("/usr/bin/skep", &program).replace("ProtectHome=yes", "ProtectHome=read-only")
 }
 
-/// The files that [`write`] has created, except settings that the user has changed since.
+/// The files that [`write()`] has created, except settings that the user has changed since.
 pub(super) fn written(paths: &Paths) -> Vec<PathBuf> {
     let starts_with = |file: &PathBuf, text: &str| {
         std::fs::read_to_string(file).is_ok_and(|content| content.starts_with(text))

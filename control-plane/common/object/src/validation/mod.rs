@@ -14,7 +14,7 @@ use serde_json::Value;
 
 /// Whether two parts of objects are equal. Only `null` and an empty list count as absent.
 ///
-/// Both must be in the stored form, which [`check`](skep_api::schema::check()) gives them. It has dropped the empty maps and the zeros
+/// Both must be in the stored form, which the check against the schema gives them. It has dropped the empty maps and the zeros
 /// that mean nothing, so `0`, `false`, `""` and `{}` are values that somebody has set.
 pub fn same(a: Option<&Value>, b: Option<&Value>) -> bool {
     let is_set = |value: &&Value| !value.is_null() && !value.as_array().is_some_and(Vec::is_empty);

@@ -268,7 +268,7 @@ pub struct VolumeUsage {
     /// What is used.
     #[prost(int64, tag = "3")]
     pub used: i64,
-    /// One of the constants in [`unit`].
+    /// One of the constants in [`mod@unit`].
     #[prost(int32, tag = "4")]
     pub unit: i32,
 }
