@@ -6,6 +6,7 @@ pub mod messages;
 use crate::grpc::call;
 use crate::plugins::messages::{InfoRequest, Plugin, PluginInfo, RegistrationStatus};
 use async_trait::async_trait;
+use skep_base::Backoff;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::io;
@@ -139,7 +140,7 @@ async fn follow(path: PathBuf, mut socket: watch::Receiver<Option<Identity>>, ha
                 pause = match tokio::time::timeout(pause, socket.changed()).await {
                     Ok(Ok(())) => RETRY,
                     Ok(Err(_)) => return,
-                    Err(_) => (pause * 2).min(RETRY_MAX),
+                    Err(_) => Backoff::new(RETRY, RETRY_MAX).after(Some(pause)),
                 };
             }
         }

@@ -36,6 +36,7 @@ use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
+use skep_base::Backoff;
 use skep_client::{Change, Informer};
 use skep_object::Object;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -599,12 +600,13 @@ impl Pods {
     /// Watches the runtime's container events, if supported; each one triggers a listing.
     async fn follow_events(self) {
         use futures::StreamExt;
-        let mut pause = Duration::from_secs(1);
+        const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+        let mut pause = BACKOFF.first;
         loop {
             match self.cx.rt.events().await {
                 Ok(mut stream) => {
                     self.events.store(true, Ordering::Relaxed);
-                    pause = Duration::from_secs(1);
+                    pause = BACKOFF.first;
                     while let Some(Ok(_)) = stream.next().await {
                         self.relist_now.notify_one();
                     }
@@ -614,7 +616,7 @@ impl Pods {
                 Err(e) => tracing::debug!(error = %e, "cannot watch container events"),
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(60));
+            pause = BACKOFF.after(Some(pause));
         }
     }
 
