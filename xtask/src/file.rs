@@ -17,7 +17,7 @@ pub(crate) fn update(path: &Path, content: &[u8], mode: u32) -> Result<()> {
         .with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// [`update`]s `to` with the content and the mode of `from`.
+/// Copies the content and the mode of `from` to `to`, with [`update`].
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     let cannot_read = || format!("cannot read {}", from.display());
     let mode = fs::metadata(from).with_context(cannot_read)?.permissions().mode();
