@@ -113,7 +113,7 @@ impl View {
             state.zone.snapshot()
         };
         let json = serde_json::to_vec(&snapshot)?;
-        file::replace(&self.file, &json, 0o644, Durability::OldOrNew)?;
+        file::replace(&self.file, &json, 0o600, Durability::OldOrNew)?;
         Ok(json.len())
     }
 

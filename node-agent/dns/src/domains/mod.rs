@@ -308,7 +308,7 @@ impl PolicyDomains {
     /// Writes the names for the next process.
     fn save(&self) -> io::Result<()> {
         let patterns = serde_json::to_vec(&self.state.lock().watch.patterns)?;
-        file::replace(&self.file, &patterns, 0o644, Durability::Unsynced)
+        file::replace(&self.file, &patterns, 0o600, Durability::Unsynced)
     }
 
     /// Writes the names after changes, forever.
