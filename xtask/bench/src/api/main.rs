@@ -5,6 +5,7 @@
 
 mod costly;
 mod load;
+mod scale;
 mod usage;
 mod webhooks;
 
@@ -18,7 +19,7 @@ use usage::Usage;
 use webhooks::Webhook;
 
 const USAGE: &str = "usage: skep-bench-api KUBECONFIG URL CABUNDLE PID..., with a webhook that allows everything with a warning, and \
-                     the processes of the server; or skep-bench-api KUBECONFIG --costly SECONDS";
+                     the processes of the server; or skep-bench-api KUBECONFIG --costly SECONDS; or skep-bench-api scale --help";
 
 /// Rounds of creations: number of parallel clients, and of created pods.
 const CREATES: &[(u64, u64)] = &[(1, 1_000), (16, 3_000), (64, 6_000)];
@@ -44,6 +45,9 @@ fn main() -> ExitCode {
 fn run() -> Result<()> {
     let mut words = std::env::args().skip(1);
     let kubeconfig = words.next().context(USAGE)?;
+    if kubeconfig == "scale" {
+        return scale::run();
+    }
     let url = words.next().context(USAGE)?;
     if url == "--costly" {
         let duration = Duration::from_secs(words.next().context(USAGE)?.parse().context(USAGE)?);

@@ -43,7 +43,8 @@ impl Usage {
         Ok(Measured { result, seconds, processor: self.processor()? - processor })
     }
 
-    fn processor(&self) -> Result<f64> {
+    /// CPU time of all processes since their start, in seconds.
+    pub(crate) fn processor(&self) -> Result<f64> {
         let mut total = Duration::ZERO;
         for pid in &self.pids {
             let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(i32::try_from(*pid)?));
@@ -55,10 +56,20 @@ impl Usage {
 
     /// Resident memory of all processes, in MiB.
     pub(crate) fn resident(&self) -> Result<f64> {
+        self.memory("VmRSS:")
+    }
+
+    /// The most resident memory that each process has had, in MiB.
+    pub(crate) fn peak(&self) -> Result<f64> {
+        self.memory("VmHWM:")
+    }
+
+    fn memory(&self, field: &'static str) -> Result<f64> {
         let mut kib = 0;
         for pid in &self.pids {
             let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
+            let line = status.lines().find_map(|line| line.strip_prefix(field));
+            let line = line.with_context(|| format!("pid {pid} has exited"))?;
             kib += line.trim().trim_end_matches(" kB").parse::<u64>()?;
         }
         Ok(kib as f64 / 1024.0)

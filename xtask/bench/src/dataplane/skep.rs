@@ -147,6 +147,7 @@ impl Skep {
             node_addr6: None,
             tc: TcMode::Probe,
             xdp: XdpMode::Off,
+            map_scale: 1,
             lb: LbMode::Snat,
         };
         let dataplane = Some(open(&config, &node.netns, &node.pods)?);
