@@ -21,6 +21,9 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 /// Maximum number of events remembered for aggregation.
 const MAX_REMEMBERED: usize = 4096;
 
+/// Shortest interval between two removals of outdated entries, each of which visits all that are remembered.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Number of events that a component may write at once about an object for one reason, and the time after which it may write another
 /// one, as in `client-go`.
 const BURST: u32 = 25;
@@ -111,7 +114,13 @@ impl Recorder {
     pub fn start(client: Arc<dyn Client>, component: &str, host: &str) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let source = Source { component: component.to_owned(), host: host.to_owned() };
-        let writer = Writer { client, source, recorded_events: HashMap::new(), limits: Limits::default() };
+        let writer = Writer {
+            client,
+            source,
+            recorded_events: HashMap::new(),
+            limits: Limits::default(),
+            sweep: Sweep::default(),
+        };
         tokio::spawn(writer.run(receiver));
         Recorder { sender }
     }
@@ -198,18 +207,36 @@ struct Recorded {
     at: Instant,
 }
 
+/// The time of the last removal of outdated entries.
+#[derive(Default)]
+struct Sweep(Option<Instant>);
+
+impl Sweep {
+    /// Whether the next removal is due; if so, it counts as done.
+    fn is_due(&mut self, now: Instant) -> bool {
+        let is_due = self.0.is_none_or(|last| now >= last + SWEEP_INTERVAL);
+        if is_due {
+            self.0 = Some(now);
+        }
+        is_due
+    }
+}
+
 /// Limits the events about each object for each reason: a ReplicaSet may create thousands of pods at once, and a container may fail for
 /// weeks.
 #[derive(Default)]
 struct Limits {
     /// When each has its whole burst again. Until then it is remembered.
     full_at: HashMap<(Reference, Severity, Cow<'static, str>), Instant>,
+    sweep: Sweep,
 }
 
 impl Limits {
     /// Whether an event may be written now.
     fn admit(&mut self, event: &Event, now: Instant) -> bool {
-        self.full_at.retain(|_, full_at| *full_at > now);
+        if self.sweep.is_due(now) {
+            self.full_at.retain(|_, full_at| *full_at > now);
+        }
         let key = (event.about.clone(), event.severity, event.reason.clone());
         let full_at = self.full_at.get(&key).copied().unwrap_or(now) + REFILL_INTERVAL;
         if full_at > now + BURST * REFILL_INTERVAL {
@@ -227,6 +254,7 @@ struct Writer {
     source: Source,
     recorded_events: HashMap<Event, Recorded>,
     limits: Limits,
+    sweep: Sweep,
 }
 
 impl Writer {
@@ -239,7 +267,9 @@ impl Writer {
     async fn write(&mut self, event: Event) {
         let (now, at) = (now(), Instant::now());
         let events = Collection::core("events").within(event.namespace());
-        self.recorded_events.retain(|_, recorded| at.duration_since(recorded.at) < AGGREGATION_INTERVAL);
+        if self.sweep.is_due(at) {
+            self.recorded_events.retain(|_, recorded| at.duration_since(recorded.at) < AGGREGATION_INTERVAL);
+        }
         if !self.limits.admit(&event, at) {
             // The next one that is written has the whole count.
             if let Some(recorded) = self.recorded_events.get_mut(&event) {

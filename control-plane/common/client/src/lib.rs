@@ -4,6 +4,7 @@
 //! Resources are identified by group, version and plural name. Bodies are JSON trees or typed structures, and results are shared
 //! [`Object`]s: in process these are the ones in the watch cache.
 
+pub mod compact;
 pub mod election;
 pub mod events;
 pub mod follow;
@@ -12,6 +13,8 @@ pub mod metrics;
 pub mod net;
 pub mod node_keys;
 pub mod options;
+pub mod placement;
+pub mod pod_cidrs;
 pub mod queue;
 pub mod release;
 pub mod servers;
@@ -21,9 +24,10 @@ pub mod typed;
 
 pub use events::{Recorder, Reference, Severity};
 pub use follow::{CollectionUpdate, Follower};
-pub use informer::{Change, Informer};
+pub use informer::{Change, Indexer, Informer, Term, required_labels};
 pub use net::{Config, ConfigError, Credentials, HttpClient, Overrides, SERVICE_ACCOUNT};
 pub use options::{DeleteOptions, ListOptions, Patch, Propagation, WatchOptions, WriteOptions};
+pub use pod_cidrs::PodCidrs;
 pub use queue::WorkQueue;
 pub use servers::KnownServers;
 pub use target::{Collection, Target};

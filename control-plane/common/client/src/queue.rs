@@ -1,5 +1,5 @@
 //! A work queue of keys for controllers: a key is queued at most once, is processed by one worker at a time, may be added with a
-//! delay, and is retried with exponential backoff.
+//! delay, may rest after its work, and is retried with exponential backoff.
 
 use crate::metrics::{ADDS, DEPTH, RETRIES, WAITS, WORK};
 use parking_lot::Mutex;
@@ -18,13 +18,20 @@ struct State<K> {
     name: Option<&'static str>,
     /// With the time since which they wait.
     ready: VecDeque<(K, Instant)>,
-    /// Keys in `ready`, and keys to be queued again when their worker is done.
+    /// Keys in `ready`, and keys to be queued again when their worker is done or their rest ends.
     dirty: HashSet<K>,
     /// With the time at which their work began.
     processing: HashMap<K, Instant>,
     delayed: BTreeSet<(Instant, K)>,
     due: BTreeMap<K, Instant>,
     failures: HashMap<K, u32>,
+    /// With the time at which their rest ends.
+    resting: HashMap<K, Instant>,
+    rests: BTreeSet<(Instant, K)>,
+    /// Keys in `processing` that must not rest afterwards.
+    urgent: HashSet<K>,
+    /// Number of keys added without a delay, whether they were queued already or not.
+    additions: u64,
 }
 
 /// The queue; share it behind an `Arc`.
@@ -43,6 +50,10 @@ impl<K: Clone + Ord + Hash> Default for WorkQueue<K> {
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
             failures: HashMap::new(),
+            resting: HashMap::new(),
+            rests: BTreeSet::new(),
+            urgent: HashSet::new(),
+            additions: 0,
         };
         WorkQueue { state: Mutex::new(state), wake: Notify::new() }
     }
@@ -55,9 +66,21 @@ impl<K> Drop for State<K> {
 }
 
 impl<K: Clone + Ord + Hash> State<K> {
-    fn add(&mut self, key: K) {
-        if self.dirty.insert(key.clone()) && !self.processing.contains_key(&key) {
+    /// Returns whether a worker can take the key now, and could not before.
+    fn add(&mut self, key: K) -> bool {
+        let is_new = !self.dirty.contains(&key) && self.dirty.insert(key.clone());
+        let is_ready = is_new && !self.processing.contains_key(&key) && !self.resting.contains_key(&key);
+        if is_ready {
             self.push(key);
+        }
+        is_ready
+    }
+
+    fn end_rest(&mut self, key: &K) {
+        let Some(end) = self.resting.remove(key) else { return };
+        self.rests.remove(&(end, key.clone()));
+        if self.dirty.contains(key) {
+            self.push(key.clone());
         }
     }
 
@@ -87,13 +110,30 @@ impl<K: Clone + Ord + Hash> State<K> {
     }
 
     /// Takes a key back from its worker.
-    fn finish(&mut self, key: &K) {
+    fn finish(&mut self, key: &K, rest: Duration) {
+        if !self.urgent.remove(key) && !rest.is_zero() {
+            let end = Instant::now() + rest;
+            self.resting.insert(key.clone(), end);
+            self.rests.insert((end, key.clone()));
+        }
         if let (Some(began), Some(name)) = (self.processing.remove(key), self.name) {
             WORK.observe([name], began.elapsed());
         }
-        if self.dirty.contains(key) {
+        if self.dirty.contains(key) && !self.resting.contains_key(key) {
             self.push(key.clone());
         }
+    }
+
+    /// Ends the rests that are over; returns the time at which the next one is.
+    fn end_rests(&mut self, now: Instant) -> Option<Instant> {
+        while let Some((end, key)) = self.rests.first() {
+            if *end > now {
+                return Some(*end);
+            }
+            let key = key.clone();
+            self.end_rest(&key);
+        }
+        None
     }
 
     /// Queues the delayed keys that are due; returns the time at which the next one is due.
@@ -124,8 +164,31 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
 
     /// Adds a key, unless it is queued already.
     pub fn add(&self, key: K) {
-        self.state.lock().add(key);
+        let mut state = self.state.lock();
+        state.additions += 1;
+        if state.add(key) {
+            drop(state);
+            self.wake.notify_one();
+        }
+    }
+
+    /// Adds a key and ends its rest.
+    pub fn add_urgent(&self, key: K) {
+        let mut state = self.state.lock();
+        state.additions += 1;
+        state.add(key.clone());
+        if state.processing.contains_key(&key) {
+            state.urgent.insert(key);
+        } else {
+            state.end_rest(&key);
+        }
+        drop(state);
         self.wake.notify_one();
+    }
+
+    /// How often a key was added without a delay, whether it was queued already or not.
+    pub fn additions(&self) -> u64 {
+        self.state.lock().additions
     }
 
     /// Adds a key after a delay; the shortest of several delays applies.
@@ -154,9 +217,10 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
             let due = {
                 let mut state = self.state.lock();
                 let now = Instant::now();
-                let due = state.queue_due(now);
+                let due = state.end_rests(now).into_iter().chain(state.queue_due(now)).min();
                 if let Some(key) = state.pop(now) {
-                    if !state.ready.is_empty() {
+                    // Another worker takes the next key, or waits until one is due.
+                    if !state.ready.is_empty() || due.is_some() {
                         self.wake.notify_one();
                     }
                     return key;
@@ -177,9 +241,14 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
 
     /// Marks a key as processed and resets its backoff.
     pub fn done(&self, key: &K) {
+        self.done_and_rest(key, Duration::ZERO);
+    }
+
+    /// Like [`done`](Self::done), but no worker gets the key before `rest` has passed. Its additions until then are merged.
+    pub fn done_and_rest(&self, key: &K, rest: Duration) {
         let mut state = self.state.lock();
         state.failures.remove(key);
-        state.finish(key);
+        state.finish(key, rest);
         drop(state);
         self.wake.notify_one();
     }
@@ -188,7 +257,7 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
     pub fn retry(&self, key: &K) {
         let delay = {
             let mut state = self.state.lock();
-            state.finish(key);
+            state.finish(key, Duration::ZERO);
             state.name.inspect(|name| RETRIES.add([name], 1));
             let failures = state.failures.entry(key.clone()).or_insert(0);
             *failures += 1;
@@ -275,5 +344,27 @@ mod tests {
         }
         assert_eq!(waits, [5, 10, 20, 40]);
         queue.done(&"a");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn additions_are_merged_while_a_key_rests_unless_one_is_urgent() {
+        let (queue, start, rest) = (WorkQueue::default(), Instant::now(), Duration::from_secs(1));
+        queue.add("a");
+        queue.next().await;
+        queue.add("a");
+        queue.done_and_rest(&"a", rest);
+        queue.add("a");
+        queue.add("b");
+        assert_eq!((queue.next().await, start.elapsed()), ("b", Duration::ZERO));
+        assert_eq!((queue.next().await, start.elapsed()), ("a", rest));
+        queue.done_and_rest(&"a", rest);
+        queue.add_urgent("a");
+        assert_eq!((queue.next().await, start.elapsed()), ("a", rest));
+        queue.add_urgent("a");
+        queue.done_and_rest(&"a", rest);
+        assert_eq!((queue.next().await, start.elapsed()), ("a", rest), "it was added during its work");
+        queue.done_and_rest(&"a", rest);
+        assert!(tokio::time::timeout(2 * rest, queue.next()).await.is_err(), "nothing was added");
+        assert_eq!(queue.additions(), 6);
     }
 }

@@ -6,9 +6,10 @@
 mod objects;
 
 use crate::{Client, Collection, CollectionUpdate, Follower, ListOptions, WatchEvent};
-use objects::Objects;
+use objects::{CONTROLLER, METADATA, Objects};
+pub use objects::{Indexer, Term, required_labels};
 use parking_lot::Mutex;
-use skep_object::Object;
+use skep_object::{LabelSelector, Meta, Object};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Weak};
 use tokio::sync::{mpsc, watch};
@@ -105,11 +106,7 @@ impl Informer {
         label_selector: &str,
         field_selector: &str,
     ) -> Self {
-        let shared = Arc::new(Shared {
-            view: Mutex::default(),
-            handlers: Mutex::default(),
-            synced: watch::channel(false).0,
-        });
+        let Informer { shared } = Informer::fed();
         let list = ListOptions {
             label_selector: label_selector.to_owned(),
             field_selector: field_selector.to_owned(),
@@ -117,6 +114,17 @@ impl Informer {
         };
         tokio::spawn(run(Follower::new(client, collection, list), Arc::downgrade(&shared)));
         Informer { shared }
+    }
+
+    /// An informer without a watch of its own, whose updates come from [`Informer::apply`].
+    pub(crate) fn fed() -> Self {
+        let synced = watch::channel(false).0;
+        Informer { shared: Arc::new(Shared { view: Mutex::default(), handlers: Mutex::default(), synced }) }
+    }
+
+    /// Applies an update, after which the cache is complete up to the revision `reached`.
+    pub(crate) fn apply(&self, update: CollectionUpdate, reached: u64) {
+        self.shared.apply(update, reached);
     }
 
     /// All objects of a collection.
@@ -162,9 +170,47 @@ impl Informer {
         self.shared.view.lock().objects.in_namespace(namespace).cloned().collect()
     }
 
-    /// The objects of a namespace whose `label` has this value, by name. Uses an index, which the first call creates.
-    pub fn labelled(&self, namespace: &str, label: &'static str, value: &str) -> Vec<Arc<Object>> {
-        self.shared.view.lock().objects.labelled(namespace, label, value)
+    /// The objects of a namespace that have a term of an index, by name.
+    pub fn indexed(&self, namespace: &str, indexer: &Indexer, term: Term<'_>) -> Vec<Arc<Object>> {
+        self.shared.view.lock().objects.indexed(Some(namespace), indexer, term)
+    }
+
+    /// The objects of all namespaces that have a term of an index, by namespace and name.
+    pub fn all_indexed(&self, indexer: &Indexer, term: Term<'_>) -> Vec<Arc<Object>> {
+        self.shared.view.lock().objects.indexed(None, indexer, term)
+    }
+
+    /// The objects of a namespace whose `label` has this value, by name. Like the following lookups, it uses an index.
+    pub fn labelled(&self, namespace: &str, label: &str, value: &str) -> Vec<Arc<Object>> {
+        self.indexed(namespace, &METADATA, (label, value))
+    }
+
+    /// The objects of a namespace that a selector matches, by name. It visits those with the rarest of the required labels.
+    pub fn selected(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<Object>> {
+        self.shared.view.lock().objects.selected(namespace, selector, false)
+    }
+
+    /// The objects of a namespace whose controller has this uid, by name.
+    pub fn controlled(&self, namespace: &str, uid: &str) -> Vec<Arc<Object>> {
+        self.indexed(namespace, &METADATA, (CONTROLLER, uid))
+    }
+
+    /// The objects of a namespace that a selector matches and that have no controller, by name.
+    pub fn adoptable(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<Object>> {
+        self.shared.view.lock().objects.selected(namespace, selector, true)
+    }
+
+    /// The objects that an owner controls or may adopt, by name.
+    pub fn claimable(&self, owner: &Meta, selector: &LabelSelector) -> Vec<Arc<Object>> {
+        // Under one lock, so that an object that is adopted meanwhile is found once.
+        let objects = &mut self.shared.view.lock().objects;
+        let mut found = objects.indexed(Some(&owner.namespace), &METADATA, (CONTROLLER, &owner.uid));
+        let orphans = objects.selected(&owner.namespace, selector, true);
+        if !orphans.is_empty() {
+            found.extend(orphans);
+            found.sort_by(|a, b| a.meta().name.cmp(&b.meta().name));
+        }
+        found
     }
 
     /// The objects that meet a condition.
