@@ -2,22 +2,34 @@
 //! with addresses of its first family only.
 
 use crate::Context;
+use crate::changes::Changes;
 use crate::endpointslice::enqueue_services_of_pods;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
-use crate::services::{addresses, endpoint_labels, hostname, ports_of, target_ref};
-use crate::subsets::{self, Subset, repack, truncate};
+use crate::services::{addresses, endpoint_labels, hostname, port_numbers, ports_of, target_ref};
+use crate::subsets::{self, Address, Subset, repack, truncate};
 use crate::trigger_times::{self, TriggerTimes};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::{Object, Status, well_known};
 use skep_views::collections::ENDPOINTS;
+use skep_views::json::list;
 use skep_views::{PodObject, ServiceObject};
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 const MANAGED_BY: (&str, &str) = (well_known::ENDPOINTS_MANAGED_BY, "endpoint-controller");
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+
+/// The result of a round.
+#[derive(Clone, Copy)]
+struct Settled {
+    /// The revisions of the Service and of the Endpoints.
+    revisions: (u64, Option<u64>),
+    /// The [`Packed::digest`] of the addresses in the Endpoints.
+    digest: u64,
+}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -26,6 +38,8 @@ struct Controller {
     pods: Informer,
     writes: ObservedWrites,
     times: TriggerTimes,
+    /// By the names of pods.
+    changes: Changes<Settled>,
     /// Deleted Services: their Endpoints are deleted too, whoever created them.
     gone: Arc<Mutex<HashSet<Key>>>,
 }
@@ -40,6 +54,7 @@ pub(crate) fn start(context: &Context) {
         pods: informers.pods.clone(),
         writes: ObservedWrites::default(),
         times: TriggerTimes::default(),
+        changes: Changes::default(),
         gone: Arc::default(),
     });
     let queue = Queue::default();
@@ -52,7 +67,11 @@ pub(crate) fn start(context: &Context) {
         key.into_iter().collect()
     });
     enqueue_objects(&controller.endpoints, &queue);
-    enqueue_services_of_pods(&controller.pods, &controller.services, &queue);
+    let noted = controller.clone();
+    enqueue_services_of_pods(&controller.pods, &controller.services, &queue, move |key, pod, change| {
+        noted.changes.note(key, pod);
+        noted.times.note(key, change);
+    });
     work("endpoints", &queue, 5, move |key| {
         let controller = controller.clone();
         async move { controller.reconcile(&key).await }
@@ -76,25 +95,38 @@ impl Controller {
             }
             self.gone.lock().remove(key);
             self.times.forget(key);
+            self.changes.forget(key);
             return Ok(None);
         };
         self.gone.lock().remove(key);
         let service = ServiceObject::new(object.clone());
         if !service.selects_pods() {
+            self.changes.forget(key);
             return Ok(None);
         }
-        let candidates = self.pods.namespace(&key.namespace);
-        let pods = PodObject::all(candidates.into_iter().filter(|pod| service.selects(&pod.meta().labels)));
-        let trigger = self.times.next(key, &object, &pods);
-        let old = present.map(|e| e.value());
-        let Some(mut new) = desired(&service, &pods, old.as_ref()) else { return Ok(None) };
-        trigger_times::annotate(&mut new, trigger);
-        let options = WriteOptions::default();
-        let written = match old {
-            None => self.client.create(&endpoints, new, &options).await?,
-            Some(_) => self.client.update(&endpoints.object(&*key.name), new, &options).await?,
-        };
-        self.writes.record(key, written.revision());
+        let mut revisions = (object.revision(), present.as_ref().map(|present| present.revision()));
+        let since = self.changes.take(key).filter(|(last, _)| last.revisions == revisions);
+        if let Some((last, _)) = since.as_ref().filter(|(_, changed)| changed.is_empty()) {
+            self.changes.settle(key, *last);
+            return Ok(None);
+        }
+        let pods = PodObject::all(self.pods.selected(&key.namespace, &service.label_selector()));
+        let trigger = self.times.next(key, &object);
+        let packed = Packed::new(&service, &pods);
+        let (digest, last) = (packed.digest(), since.map(|(last, _)| last.digest));
+        if last != Some(digest)
+            && let Some(mut new) = desired(&service, &packed, present.map(|old| old.value()), last.is_some())
+        {
+            trigger_times::annotate(&mut new, trigger);
+            let options = WriteOptions::default();
+            let written = match revisions.1 {
+                None => self.client.create(&endpoints, new, &options).await?,
+                Some(_) => self.client.update(&endpoints.object(&*key.name), new, &options).await?,
+            };
+            self.writes.record(key, written.revision());
+            revisions.1 = Some(written.revision());
+        }
+        self.changes.settle(key, Settled { revisions, digest });
         Ok(None)
     }
 }
@@ -103,18 +135,17 @@ fn ignore_missing(result: Result<(), Status>) -> Result<(), Status> {
     result.or_else(|status| if status.is_not_found() { Ok(()) } else { Err(status) })
 }
 
-/// The desired object; `None` if it is up to date.
-fn desired(service: &ServiceObject, pods: &[PodObject], old: Option<&Value>) -> Option<Value> {
-    let (new, truncated) = subsets(service, pods);
+/// The desired object; `None` if it is up to date. `differs` says that the addresses of the old one are known to be others.
+fn desired(service: &ServiceObject, packed: &Packed<'_>, old: Option<Value>, differs: bool) -> Option<Value> {
     let mut labels = endpoint_labels(service);
     labels.insert(MANAGED_BY.0.into(), MANAGED_BY.1.into());
-    let labels = Value::Object(labels);
-    let mut tree = old.cloned().unwrap_or_else(|| {
+    let old_metadata = old.as_ref().map(|old| old["metadata"].clone());
+    let mut tree = old.unwrap_or_else(|| {
         let meta = service.meta();
         json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": meta.name, "namespace": meta.namespace}})
     });
-    tree["metadata"]["labels"] = labels;
-    match (truncated, tree["metadata"]["annotations"].as_object_mut()) {
+    tree["metadata"]["labels"] = labels.into();
+    match (packed.truncated, tree["metadata"]["annotations"].as_object_mut()) {
         (true, _) => tree["metadata"]["annotations"][OVER_CAPACITY] = "truncated".into(),
         (false, Some(annotations)) => {
             annotations.remove(OVER_CAPACITY);
@@ -123,44 +154,98 @@ fn desired(service: &ServiceObject, pods: &[PodObject], old: Option<&Value>) -> 
             tree["metadata"].as_object_mut()?.remove("annotations");
         }
     }
+    let new = packed.trees();
     // A different order alone causes no write.
-    if repack(&subsets::read(&tree)) != repack(&subsets::read(&json!({"subsets": new}))) {
-        tree["subsets"] = new.into();
+    if differs || repack(&subsets::read(&tree)) != repack(&new) {
+        tree["subsets"] = new.into_iter().map(Subset::value).collect();
+    } else if old_metadata.as_ref() == Some(&tree["metadata"]) {
+        return None;
     }
-    if tree["subsets"].as_array().is_none_or(Vec::is_empty) {
+    if list(&tree, "/subsets").is_empty() {
         tree.as_object_mut()?.remove("subsets");
     }
-    (old != Some(&tree)).then_some(tree)
+    Some(tree)
 }
 
-/// The subsets, and whether they were truncated.
-fn subsets(service: &ServiceObject, pods: &[PodObject]) -> (Vec<Value>, bool) {
-    let family = service.family();
-    let included = |p: &&PodObject| {
-        !p.is_finished() && (!p.meta().deleting() || service.spec.publish_not_ready_addresses)
-    };
-    let pod_subset = |pod: &PodObject| -> Option<Subset> {
-        let ip = addresses(pod, family).into_iter().next()?;
-        let ports = ports_of(service, pod);
-        if ports.is_empty() && !(service.spec.ports.is_empty() && service.headless()) {
-            return None;
+/// The address of a pod. Only those that are written become JSON.
+#[derive(Clone, Copy)]
+struct PodAddress<'a> {
+    ip: &'a str,
+    hostname: Option<&'a str>,
+    pod: &'a PodObject,
+}
+
+impl Address for PodAddress<'_> {
+    fn ip_and_uid(&self) -> (&str, &str) {
+        (self.ip, &self.pod.meta().uid)
+    }
+}
+
+impl Hash for PodAddress<'_> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (self.ip_and_uid(), self.hostname, &self.pod.spec.node_name).hash(hasher);
+    }
+}
+
+impl PodAddress<'_> {
+    fn tree(&self) -> Value {
+        let mut out = json!({"ip": self.ip});
+        out["targetRef"] = target_ref(self.pod);
+        if !self.pod.spec.node_name.is_empty() {
+            out["nodeName"] = self.pod.spec.node_name.as_str().into();
         }
-        let mut address = json!({"ip": ip, "targetRef": target_ref(pod)});
-        if !pod.spec.node_name.is_empty() {
-            address["nodeName"] = pod.spec.node_name.as_str().into();
+        if let Some(hostname) = self.hostname {
+            out["hostname"] = hostname.into();
         }
-        if let Some(hostname) = hostname(service, pod) {
-            address["hostname"] = hostname.into();
+        out
+    }
+}
+
+/// The subsets of a Service.
+struct Packed<'a> {
+    subsets: Vec<Subset<PodAddress<'a>>>,
+    /// Whether addresses were left out.
+    truncated: bool,
+}
+
+impl<'a> Packed<'a> {
+    fn new(service: &ServiceObject, pods: &'a [PodObject]) -> Self {
+        let publishes_all = service.spec.publish_not_ready_addresses;
+        let needs_ports = !(service.spec.ports.is_empty() && service.headless());
+        let mut by_ports = BTreeMap::new();
+        for pod in pods.iter().filter(|pod| !pod.is_finished() && (!pod.meta().deleting() || publishes_all)) {
+            let Some(ip) = addresses(pod, service.family()).first().copied() else { continue };
+            let new = || Subset::new(endpoint_ports(ports_of(service, pod)));
+            let address = PodAddress { ip, hostname: hostname(service, pod), pod };
+            let subset = by_ports.entry(port_numbers(service, pod)).or_insert_with(new);
+            subset.add(address, pod.is_ready() || publishes_all);
         }
-        let mut out = Subset { ports: endpoint_ports(ports), ..Subset::default() };
-        let open = pod.is_ready() || service.spec.publish_not_ready_addresses;
-        if open { &mut out.ready } else { &mut out.not_ready }.push(address);
-        Some(out)
-    };
-    let all: Vec<Subset> = pods.iter().filter(included).filter_map(pod_subset).collect();
-    let mut packed = repack(&all);
-    let truncated = truncate(&mut packed);
-    (packed.into_iter().map(Subset::value).collect(), truncated)
+        let all: Vec<_> =
+            by_ports.into_values().filter(|subset| !subset.ports.is_empty() || !needs_ports).collect();
+        let mut subsets = repack(&all);
+        let truncated = truncate(&mut subsets);
+        Packed { subsets, truncated }
+    }
+
+    /// A hash of all that the Endpoints show. Beyond their capacity, a change of a pod may leave it as it is.
+    fn digest(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.truncated.hash(&mut hasher);
+        for Subset { ready, not_ready, ports } in &self.subsets {
+            (ready, not_ready, ports).hash(&mut hasher);
+        }
+        hasher.finish()
+    }
+
+    fn trees(&self) -> Vec<Subset> {
+        let trees = |all: &[PodAddress<'_>]| all.iter().map(PodAddress::tree).collect();
+        let subset = |of: &Subset<PodAddress<'_>>| Subset {
+            ready: trees(&of.ready),
+            not_ready: trees(&of.not_ready),
+            ports: of.ports.clone(),
+        };
+        self.subsets.iter().map(subset).collect()
+    }
 }
 
 /// Ports in the format of Endpoints, without empty names.
@@ -176,6 +261,26 @@ fn endpoint_ports(mut ports: Vec<Value>) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::decoded;
+
+    fn desired(service: &ServiceObject, pods: &[PodObject], old: Option<&Value>) -> Option<Value> {
+        super::desired(service, &Packed::new(service, pods), old.cloned(), false)
+    }
+
+    #[test]
+    fn beyond_the_capacity_only_visible_changes_count() {
+        let spec = json!({"selector": {"a": "b"}, "clusterIP": "None"});
+        let service: ServiceObject = decoded(&json!({"spec": spec}));
+        let pod = |n: usize| -> PodObject {
+            let ip = format!("10.0.{}.{}", n / 250, n % 250);
+            decoded(&json!({"status": {"podIP": ip, "conditions": [{"type": "Ready", "status": "True"}]}}))
+        };
+        let pods: Vec<PodObject> = (0..1002).map(pod).collect();
+        let digest = |pods: &[PodObject]| Packed::new(&service, pods).digest();
+        assert_eq!(digest(&pods), digest(&pods[..1001]));
+        assert_ne!(digest(&pods), digest(&pods[..1000]), "the annotation is removed");
+        assert_ne!(digest(&pods), digest(&pods[1..]));
+    }
 
     #[test]
     fn ready_and_unready_addresses_share_a_subset() {

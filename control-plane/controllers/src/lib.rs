@@ -8,6 +8,7 @@ mod authority;
 mod autoscaler;
 mod bootstrap;
 mod certificates;
+mod changes;
 mod claim;
 mod cronjob;
 mod daemonset;
@@ -25,7 +26,6 @@ mod loadbalancer;
 mod namespace;
 mod nodes;
 mod objects;
-mod podowners;
 mod podwriter;
 mod policies;
 mod quota;
@@ -42,6 +42,8 @@ mod statefulset;
 mod subsets;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 mod tokens;
 mod trigger_times;
 mod volume;
@@ -50,8 +52,8 @@ pub use authority::{AccountToken, Authority};
 pub use dns::ClusterDns;
 pub use loadbalancer::LoadBalancer;
 pub use nodes::check_cluster_cidr;
+pub use nodes::ipam::expose_pod_cidrs;
 use parking_lot::Mutex;
-use podowners::PodsByOwner;
 pub use policies::PolicyChecker;
 use selection::{CONTROLLERS, GARBAGE_COLLECTOR, OWN};
 pub use selection::{Selection, is_own};
@@ -165,14 +167,6 @@ impl Informers {
         Informer::start(self.client.clone(), SECRETS, "", &format!("type={kind}"))
     }
 
-    /// Frees the views of replaced versions after all present handlers have run. Handlers that compare two versions decode the old one,
-    /// which stays in the history of the watch cache.
-    fn forget_replaced_views(&self) {
-        for informer in self.by_collection.lock().values() {
-            informer.add_event_handler(|change| change.old.iter().for_each(|old| old.forget_derived()));
-        }
-    }
-
     async fn synced(&self) {
         let all: Vec<Informer> = self.by_collection.lock().values().cloned().collect();
         for informer in all {
@@ -183,7 +177,6 @@ impl Informers {
 
 pub(crate) struct Context {
     pub(crate) informers: Informers,
-    pub(crate) pods: PodsByOwner,
     pub(crate) nodes: nodes::Shared,
     pub(crate) config: Config,
     client_for: ClientFor,
@@ -207,8 +200,7 @@ impl Controllers {
         let informers = Informers::start(client_for("kube-controller-manager"));
         informers.synced().await;
         let nodes = nodes::Shared::start(&informers.pods);
-        let pods = PodsByOwner::follow(&informers.pods);
-        Controllers(Context { informers, pods, nodes, config, client_for })
+        Controllers(Context { informers, nodes, config, client_for })
     }
 
     /// Starts the selected controllers that kube-controller-manager does not have.
@@ -226,7 +218,6 @@ impl Controllers {
         for controller in CONTROLLERS.iter().filter(|controller| selection.includes(controller.name)) {
             (controller.start)(&self.0);
         }
-        self.0.informers.forget_replaced_views();
         if selection.includes(GARBAGE_COLLECTOR.0) {
             garbage::start(&self.0).await;
         }

@@ -8,7 +8,11 @@ use skep_client::{Client, DeleteOptions, Patch, Recorder, Reference, Target, Wri
 use skep_object::{Meta, Status};
 use skep_views::PodObject;
 use skep_views::collections::PODS;
+use std::fmt::Display;
 use std::sync::Arc;
+
+/// Of the pods that are created or deleted at once, this many have an event of their own, and all others share one, as in `client-go`.
+const SINGLE_EVENTS: usize = 9;
 
 /// Writes pods on behalf of one controller.
 pub(crate) struct PodWriter {
@@ -28,6 +32,17 @@ impl PodWriter {
             events: Recorder::start(client.clone(), controller, ""),
             client,
             writes: ObservedWrites::default(),
+        }
+    }
+
+    /// Records events about pods that were created or deleted.
+    fn report(&self, about: &Reference, reason: &'static str, verb: &str, names: &[impl Display]) {
+        let (single, others) = names.split_at(names.len().min(SINGLE_EVENTS));
+        for name in single {
+            self.events.normal(about, reason, format!("{verb} pod: {name}"));
+        }
+        if let Some(name) = others.last() {
+            self.events.normal(about, reason, format!("(combined from similar events): {verb} pod: {name}"));
         }
     }
 
@@ -63,52 +78,49 @@ impl PodWriter {
         let collection = PODS.within(&*key.namespace);
         let options = WriteOptions::default();
         let (mut left, mut batch) = (pods, 1);
-        while !left.is_empty() {
+        let (mut created, mut failed) = (Vec::new(), None);
+        while !left.is_empty() && failed.is_none() {
             let (now, later) = left.split_at(batch.min(left.len()));
             let calls = now.iter().map(|pod| self.client.create(&collection, pod.clone(), &options));
-            let (mut failed, mut missing) = (None, later.len());
             for result in join_all(calls).await {
                 match result {
                     Ok(pod) => {
                         self.writes.record(key, pod.revision());
-                        let message = format!("Created pod: {}", pod.meta().name);
-                        self.events.normal(about, "SuccessfulCreate", message);
+                        created.push(pod.meta().name.clone());
                     }
-                    Err(status) => {
-                        missing += 1;
-                        failed = Some(status);
-                    }
+                    Err(status) => failed = Some(status),
                 }
-            }
-            if let Some(status) = failed {
-                self.events.warning(about, "FailedCreate", format!("Error creating: {status}"));
-                return Err((missing, status));
             }
             left = later;
             batch *= 2;
         }
-        Ok(())
+        self.report(about, "SuccessfulCreate", "Created", &created);
+        let Some(status) = failed else { return Ok(()) };
+        self.events.warning(about, "FailedCreate", format!("Error creating: {status}"));
+        Err((pods.len() - created.len(), status))
     }
 
     /// Deletes pods that still exist.
     pub(crate) async fn delete(&self, key: &Key, about: &Reference, names: &[String]) -> Result<(), Status> {
-        let calls = names.iter().map(|name| async move {
-            match self.client.delete(&pod(key, name), &DeleteOptions::default()).await {
+        let calls = names
+            .iter()
+            .map(|name| async move { self.client.delete(&pod(key, name), &DeleteOptions::default()).await });
+        let (mut deleted, mut result) = (Vec::new(), Ok(()));
+        for (name, response) in names.iter().zip(join_all(calls).await) {
+            match response {
                 Ok(left) => {
-                    if let Some(left) = left {
-                        self.writes.record(key, left.revision());
-                    }
-                    self.events.normal(about, "SuccessfulDelete", format!("Deleted pod: {name}"));
-                    Ok(())
+                    left.inspect(|left| self.writes.record(key, left.revision()));
+                    deleted.push(name);
                 }
-                Err(status) if status.is_not_found() => Ok(()),
+                Err(status) if status.is_not_found() => {}
                 Err(status) => {
                     self.events.warning(about, "FailedDelete", format!("Error deleting: {status}"));
-                    Err(status)
+                    result = result.and(Err(status));
                 }
             }
-        });
-        join_all(calls).await.into_iter().collect()
+        }
+        self.report(about, "SuccessfulDelete", "Deleted", &deleted);
+        result
     }
 
     /// Patches a pod if it still exists.
@@ -139,7 +151,9 @@ mod tests {
         let about = Reference { name: "owner".to_owned(), ..Reference::default() };
         writer.create(&Key::new("d", "owner"), &about, &pods).await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert_eq!((api.names("pods").len(), api.names("events").len()), (100, 25));
+        assert_eq!((api.names("pods").len(), api.names("events").len()), (100, 10));
+        let last = "(combined from similar events): Created pod: p99";
+        assert!(api.events(10).await.iter().any(|event| event["message"] == last));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,8 @@
-//! The reconcile loop of all controllers: informer events add keys to a queue, and workers reconcile them.
+//! The reconcile loop of all controllers: informer events add keys to a queue, and workers reconcile them. Under a burst of
+//! changes, a key rests between its rounds, so that one round and one write serve many changes.
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use skep_client::{Change, Informer, WorkQueue};
 use skep_object::{Object, Status};
@@ -9,6 +11,18 @@ use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
+
+/// Longest rest of a key.
+const MAX_REST: Duration = Duration::from_millis(500);
+/// A key rests at most this many times as long as its last round took. A round that found nothing to write is short.
+const REST_FACTOR: u32 = 100;
+/// The load of one change, and of each second of CPU time. A controller keeps up with a load of one second per second: 50 changes, or a
+/// fifth of a core.
+const CHANGE_LOAD: Duration = Duration::from_millis(20);
+const CPU_LOAD: u32 = 5;
+/// The backlog of load that is no burst yet.
+const QUIET_LOAD: Duration = Duration::from_secs(2);
 
 /// Namespace (empty for cluster-scoped objects) and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,9 +60,17 @@ pub(crate) fn enqueue(
     });
 }
 
-/// Adds the key of each changed object.
+/// Adds the key of each changed object. A new generation ends the key's rest, since a user or a rollout waits for it.
 pub(crate) fn enqueue_objects(informer: &Informer, queue: &Queue) {
-    enqueue(informer, queue, |change| change.latest().map(|o| Key::of(o)).into_iter().collect());
+    let queue = queue.clone();
+    informer.add_event_handler(move |change| {
+        let Some(key) = change.latest().map(|object| Key::of(object)) else { return };
+        if concerns(change, |object| object.meta().generation) {
+            queue.add_urgent(key);
+        } else {
+            queue.add(key);
+        }
+    });
 }
 
 /// Whether a change concerns what `read` returns of an object. Most changes of nodes are only reports of their status.
@@ -73,6 +95,83 @@ pub(crate) fn enqueue_controllers(informer: &Informer, queue: &Queue, kind: &'st
     });
 }
 
+/// The load of a controller, from which the rests of its keys follow.
+struct Pace {
+    /// The additions of its queue that are counted already.
+    additions: u64,
+    /// When the backlog of load is gone.
+    idle_at: Instant,
+}
+
+/// The cost of one reconcile.
+#[derive(Clone, Copy)]
+struct Round {
+    /// From its start to its end.
+    took: Duration,
+    /// Without the time in which it waited.
+    cpu: Duration,
+}
+
+impl Pace {
+    /// Counts a round and the changes since the last one; returns the rest of the round's key.
+    fn rest(&mut self, round: Round, additions: u64, now: Instant) -> Duration {
+        let changes = u32::try_from(additions.saturating_sub(self.additions)).unwrap_or(u32::MAX);
+        self.additions = self.additions.max(additions);
+        let load = CHANGE_LOAD * changes + round.cpu * CPU_LOAD;
+        let backlog = (self.idle_at.saturating_duration_since(now) + load).min(QUIET_LOAD + MAX_REST);
+        self.idle_at = now + backlog;
+        backlog.saturating_sub(QUIET_LOAD).min(round.took * REST_FACTOR)
+    }
+}
+
+/// Runs a future, and measures its cost.
+async fn measured<T>(mut future: impl Future<Output = T> + Unpin) -> (T, Round) {
+    let (began, mut cpu) = (Instant::now(), Duration::ZERO);
+    let polled = std::future::poll_fn(|context| {
+        let start = Instant::now();
+        let poll = future.poll_unpin(context);
+        cpu += start.elapsed();
+        poll
+    });
+    let output = polled.await;
+    (output, Round { took: began.elapsed(), cpu })
+}
+
+struct Workers {
+    controller: &'static str,
+    queue: Queue,
+    reconcile: Box<dyn Fn(Key) -> BoxFuture<'static, Outcome> + Send + Sync>,
+    pace: Mutex<Pace>,
+}
+
+impl Workers {
+    async fn run(self: Arc<Self>) {
+        let (controller, queue) = (self.controller, &self.queue);
+        loop {
+            let key = queue.next().await;
+            match measured(AssertUnwindSafe((self.reconcile)(key.clone())).catch_unwind()).await {
+                (Ok(Ok(requeue_after)), round) => {
+                    let rest = self.pace.lock().rest(round, queue.additions(), Instant::now());
+                    queue.done_and_rest(&key, requeue_after.map_or(rest, |delay| delay.min(rest)));
+                    if let Some(delay) = requeue_after {
+                        queue.add_after(key, delay);
+                    }
+                }
+                (Ok(Err(status)), _) => {
+                    if !status.is_conflict() {
+                        tracing::debug!(controller, ?key, %status, "reconcile failed; trying again");
+                    }
+                    queue.retry(&key);
+                }
+                (Err(_), _) => {
+                    tracing::error!(controller, ?key, "reconcile panicked; trying again");
+                    queue.retry(&key);
+                }
+            }
+        }
+    }
+}
+
 /// Starts `workers` tasks that reconcile keys until the process ends. A key is retried with backoff after an error or a panic,
 /// which affects no other key.
 pub(crate) fn work<F, Fut>(controller: &'static str, queue: &Queue, workers: usize, reconcile: F)
@@ -81,33 +180,12 @@ where
     Fut: Future<Output = Outcome> + Send + 'static,
 {
     queue.report_as(controller);
-    let reconcile = Arc::new(reconcile);
+    // The objects that exist at the start are no burst.
+    let pace = Mutex::new(Pace { additions: queue.additions(), idle_at: Instant::now() });
+    let reconcile = Box::new(move |key| reconcile(key).boxed());
+    let shared = Arc::new(Workers { controller, queue: queue.clone(), reconcile, pace });
     for _ in 0..workers {
-        let (queue, reconcile) = (queue.clone(), reconcile.clone());
-        tokio::spawn(async move {
-            loop {
-                let key = queue.next().await;
-                let call = AssertUnwindSafe(reconcile(key.clone())).catch_unwind();
-                match call.await {
-                    Ok(Ok(requeue_after)) => {
-                        queue.done(&key);
-                        if let Some(delay) = requeue_after {
-                            queue.add_after(key, delay);
-                        }
-                    }
-                    Ok(Err(status)) => {
-                        if !status.is_conflict() {
-                            tracing::debug!(controller, ?key, %status, "reconcile failed; trying again");
-                        }
-                        queue.retry(&key);
-                    }
-                    Err(_) => {
-                        tracing::error!(controller, ?key, "reconcile panicked; trying again");
-                        queue.retry(&key);
-                    }
-                }
-            }
-        });
+        tokio::spawn(shared.clone().run());
     }
 }
 
@@ -161,5 +239,46 @@ mod tests {
         assert!(concerned(node("192.0.2.1", "1"), node("192.0.2.2", "1")));
         assert!(concerned(None, node("192.0.2.1", "1")));
         assert!(concerned(node("192.0.2.1", "1"), None));
+    }
+
+    #[test]
+    fn keys_rest_only_under_a_burst_and_by_the_cost_of_their_round() {
+        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let mut pace = Pace { additions: 0, idle_at: start };
+        let write = Round { took: ms(10), cpu: ms(1) };
+        for n in 1..=1000 {
+            assert_eq!(pace.rest(write, n, start + ms(n * 50)), Duration::ZERO, "20 changes a second");
+        }
+        let now = start + ms(60_000);
+        assert_eq!(pace.rest(write, 1050, now), Duration::ZERO, "50 changes at once");
+        assert_eq!(pace.rest(write, 5000, now), MAX_REST);
+        assert_eq!(pace.rest(Round { took: ms(1), cpu: ms(1) }, 5000, now), ms(100));
+        assert_eq!(pace.rest(write, 5001, now + ms(600)), Duration::ZERO, "the burst is over");
+        let expensive = Round { took: ms(600), cpu: ms(600) };
+        assert_eq!(pace.rest(expensive, 5002, now + ms(10_000)), MAX_REST);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_is_merged_and_a_change_after_it_is_handled_at_once() {
+        let (queue, key, starts) = (Queue::default(), Key::new("d", "a"), Arc::new(Mutex::new(Vec::new())));
+        let recorded = starts.clone();
+        work("test", &queue, 2, move |_| {
+            recorded.lock().push(Instant::now());
+            tokio::time::sleep(Duration::from_millis(5)).map(|()| Ok(None))
+        });
+        let mut last = Instant::now();
+        for _ in 0..2000 {
+            queue.add(key.clone());
+            last = Instant::now();
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let rounds = starts.lock().clone();
+        assert!(rounds.len() < 80, "{} rounds instead of 800", rounds.len());
+        assert!(rounds[rounds.len() - 1] >= last, "the last change has its round");
+        let now = Instant::now();
+        queue.add(key);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(starts.lock()[rounds.len()..], [now]);
     }
 }

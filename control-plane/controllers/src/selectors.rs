@@ -1,33 +1,83 @@
-//! Finds the objects whose selector matches a pod or a ReplicaSet, with each selector parsed once.
+//! Finds the objects whose selector matches a pod or a ReplicaSet, with each selector parsed once. A selector is indexed by one
+//! label that it requires, so that only selectors that require one of the pod's labels are tried, and those that require none.
 
 use crate::index::Index;
 use crate::runtime::Key;
-use skep_client::{Change, Informer};
-use skep_object::{LabelSelector, Object};
+use skep_client::{Change, Informer, Term, required_labels};
+use skep_object::{LabelSelector, Meta, Object};
 use skep_views::{View, Workload};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+use std::sync::Arc;
 
 /// Reads an object's selector; `None` selects nothing.
 type Parser = Box<dyn Fn(&Object) -> Option<LabelSelector> + Send>;
 
+struct Entry {
+    key: Key,
+    selector: LabelSelector,
+    /// Its places in [`Data::by_label`].
+    hashes: Vec<u64>,
+}
+
 struct Data {
     parse: Parser,
-    /// By namespace and name.
-    selectors: HashMap<Box<str>, BTreeMap<Box<str>, LabelSelector>>,
+    by_key: HashMap<Key, Arc<Entry>>,
+    /// By the [`hash`](Self::hash) of a namespace and a required label.
+    by_label: HashMap<u64, Vec<Arc<Entry>>>,
 }
 
 impl Data {
+    fn hash(&self, namespace: &str, label: Option<Term<'_>>) -> u64 {
+        self.by_label.hasher().hash_one((namespace, label))
+    }
+
     fn apply(&mut self, change: &Change) {
-        let Some(latest) = change.latest() else { return };
-        let meta = latest.meta();
-        if let Some(selector) = change.new.as_ref().and_then(|object| (self.parse)(object)) {
-            self.selectors.entry(meta.namespace.clone()).or_default().insert(meta.name.clone(), selector);
-        } else if let Some(of_namespace) = self.selectors.get_mut(&meta.namespace) {
-            of_namespace.remove(&meta.name);
-            if of_namespace.is_empty() {
-                self.selectors.remove(&meta.namespace);
+        let Some(key) = change.latest().map(|object| Key::of(object)) else { return };
+        let selector = change.new.as_ref().and_then(|object| (self.parse)(object));
+        if self.by_key.get(&key).map(|known| &known.selector) == selector.as_ref() {
+            return;
+        }
+        self.remove(&key);
+        if let Some(selector) = selector {
+            self.insert(key, selector);
+        }
+    }
+
+    /// Indexes a selector by the required label that the fewest others are indexed by.
+    fn insert(&mut self, key: Key, selector: LabelSelector) {
+        let choices = required_labels(&selector).into_iter().map(|labels| -> Vec<u64> {
+            labels.into_iter().map(|label| self.hash(&key.namespace, Some(label))).collect()
+        });
+        let others = |hashes: &Vec<u64>| -> usize {
+            hashes.iter().filter_map(|hash| self.by_label.get(hash)).map(Vec::len).sum()
+        };
+        let mut hashes = choices.min_by_key(others).unwrap_or_else(|| vec![self.hash(&key.namespace, None)]);
+        hashes.sort_unstable();
+        hashes.dedup();
+        let entry = Arc::new(Entry { key: key.clone(), selector, hashes });
+        for hash in &entry.hashes {
+            self.by_label.entry(*hash).or_default().push(entry.clone());
+        }
+        self.by_key.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: &Key) {
+        let Some(entry) = self.by_key.remove(key) else { return };
+        for hash in &entry.hashes {
+            let Some(entries) = self.by_label.get_mut(hash) else { continue };
+            entries.retain(|other| !Arc::ptr_eq(other, &entry));
+            if entries.is_empty() {
+                self.by_label.remove(hash);
             }
         }
+    }
+
+    /// The selectors that may match a pod.
+    fn candidates<'a>(&'a self, pod: &'a Meta) -> impl Iterator<Item = &'a Arc<Entry>> {
+        let labels = pod.labels.iter().map(|(key, value)| Some((&**key, &**value))).chain([None]);
+        let entries = labels.filter_map(|label| self.by_label.get(&self.hash(&pod.namespace, label)));
+        entries.flatten().filter(|entry| entry.key.namespace == *pod.namespace)
     }
 }
 
@@ -40,18 +90,19 @@ impl Selectors {
         informer: &Informer,
         parse: impl Fn(&Object) -> Option<LabelSelector> + Send + 'static,
     ) -> Self {
-        let data = Data { parse: Box::new(parse), selectors: HashMap::new() };
+        let data = Data { parse: Box::new(parse), by_key: HashMap::new(), by_label: HashMap::new() };
         Selectors(Index::follow(informer, data, Data::apply))
     }
 
     /// The objects that select a pod, by name.
     pub(crate) fn matching(&self, pod: &Object) -> Vec<Key> {
         let meta = pod.meta();
-        self.0.read(|data| {
-            let of_namespace = data.selectors.get(&meta.namespace).into_iter().flatten();
-            let matching = of_namespace.filter(|(_, selector)| selector.matches(&meta.labels));
-            matching.map(|(name, _)| Key::new(&meta.namespace, name)).collect()
-        })
+        let mut keys: Vec<Key> = self.0.read(|data| {
+            let matching = data.candidates(meta).filter(|entry| entry.selector.matches(&meta.labels));
+            matching.map(|entry| entry.key.clone()).collect()
+        });
+        keys.sort();
+        keys
     }
 
     /// The objects that select a pod before or after its change.
@@ -88,9 +139,8 @@ fn has_labels(pod: &Object, other: Option<&Object>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, object_of};
     use serde_json::{Value, json};
-    use std::sync::Arc;
 
     fn set(name: &str, namespace: &str, app: &str) -> Value {
         let metadata = json!({"name": name, "namespace": namespace});
@@ -155,5 +205,41 @@ mod tests {
         assert_eq!(change(pod("v", "web", None, ""), orphan("")), "a", "another pod of this name");
         assert_eq!(change(orphan(""), pod("u", "web", Some("x"), "")), "");
         assert_eq!(change(orphan(""), None), "");
+    }
+
+    #[test]
+    fn the_index_agrees_with_a_scan_and_tries_few_selectors() {
+        let parse = |object: &Object| LabelSelector::parse(object.value()["selector"].as_str()?).ok();
+        let mut data = Data { parse: Box::new(parse), by_key: HashMap::new(), by_label: HashMap::new() };
+        let put = |data: &mut Data, name: usize, selector: Option<&str>| {
+            let tree =
+                json!({"metadata": {"name": name.to_string(), "namespace": "d"}, "selector": selector});
+            data.apply(&Change { old: None, new: Some(object_of(&tree)) });
+        };
+        let pod = |a: &str, b: &str| Meta {
+            namespace: "d".into(),
+            labels: [("a".into(), a.into()), ("b".into(), b.into())].into(),
+            ..Meta::default()
+        };
+        let selectors = ["", "a=0", "a=1,b=1", "a in (1,0,1)", "a!=1", "b,a=9"].map(Some);
+        for step in 0..100 {
+            put(&mut data, step % 5, selectors.get(step % 7).copied().flatten());
+            for pod in [pod("0", "0"), pod("1", "0"), pod("1", "1"), pod("2", "1")] {
+                let matching = |entries: Vec<&Arc<Entry>>| {
+                    let matching = entries.into_iter().filter(|entry| entry.selector.matches(&pod.labels));
+                    let mut keys: Vec<Key> = matching.map(|entry| entry.key.clone()).collect();
+                    keys.sort();
+                    keys
+                };
+                assert_eq!(
+                    matching(data.candidates(&pod).collect()),
+                    matching(data.by_key.values().collect())
+                );
+            }
+        }
+        (0..5).for_each(|name| put(&mut data, name, None));
+        assert!(data.by_label.is_empty() && data.by_key.is_empty());
+        (0..100).for_each(|name| put(&mut data, name, Some(&format!("a=shop,b={name}"))));
+        assert_eq!(data.candidates(&pod("shop", "7")).count(), 2, "its own, and the first one");
     }
 }

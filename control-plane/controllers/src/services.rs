@@ -39,6 +39,11 @@ pub(crate) fn ports_of(service: &ServiceObject, pod: &PodObject) -> Vec<Value> {
     service.spec.ports.iter().filter_map(endpoint_port).collect()
 }
 
+/// The numbers in [`ports_of`], which alone differ between the pods of a Service.
+pub(crate) fn port_numbers(service: &ServiceObject, pod: &PodObject) -> Vec<Option<u16>> {
+    service.spec.ports.iter().map(|port| target(port, pod)).collect()
+}
+
 /// The number of a target port, which may be the name of a container port.
 fn target(port: &ServicePort, pod: &PodObject) -> Option<u16> {
     match &port.target_port {
@@ -53,17 +58,17 @@ fn target(port: &ServicePort, pod: &PodObject) -> Option<u16> {
 }
 
 /// The pod's addresses of a family (`IPv4` or `IPv6`).
-pub(crate) fn addresses(pod: &PodObject, family: &str) -> Vec<String> {
+pub(crate) fn addresses<'p>(pod: &'p PodObject, family: &str) -> Vec<&'p str> {
     let of_family = |text: &str| match text.parse::<IpAddr>() {
         Ok(IpAddr::V4(_)) => family == "IPv4",
         Ok(IpAddr::V6(_)) => family == "IPv6",
         Err(_) => false,
     };
     let status = &pod.status;
-    let all = status.pod_ips.iter().map(|ip| &ip.ip);
-    let mut out: Vec<String> = all.filter(|ip| of_family(ip)).map(|ip| ip.to_string()).collect();
+    let all = status.pod_ips.iter().map(|ip| ip.ip.as_str());
+    let mut out: Vec<&str> = all.filter(|ip| of_family(ip)).collect();
     if out.is_empty() && of_family(&status.pod_ip) {
-        out.push(status.pod_ip.to_string());
+        out.push(&status.pod_ip);
     }
     out
 }

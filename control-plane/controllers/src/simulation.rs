@@ -30,13 +30,22 @@ pub(crate) trait Simulation {
     fn check_end(&self);
 }
 
-/// Runs scenarios: `gate` by default, `long` with `SKEP_TEST_LONG`, or the one with the seed in `SKEP_TEST_SEED`.
-pub(crate) fn simulate<S: Simulation>(gate: u64, long: u64, start: impl Fn(&mut Scenario) -> S) {
+/// `gate` scenarios by default, `long` with `SKEP_TEST_LONG`, or the one with the seed in `SKEP_TEST_SEED`.
+pub(crate) fn scenarios(gate: u64, long: u64) -> impl Iterator<Item = Scenario> {
     let many = if std::env::var_os("SKEP_TEST_LONG").is_some() { long } else { gate };
     let one: Option<u64> = std::env::var("SKEP_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
-    for seed in one.map_or(0..many, |seed| seed..seed + 1) {
-        let now = Timestamp::from_second(1_767_225_600).unwrap();
-        let mut scenario = Scenario { seed, state: seed, now, changes: Vec::new() };
+    let now = Timestamp::from_second(1_767_225_600).unwrap();
+    one.map_or(0..many, |seed| seed..seed + 1).map(move |seed| Scenario {
+        seed,
+        state: seed,
+        now,
+        changes: Vec::new(),
+    })
+}
+
+/// Runs [`scenarios`].
+pub(crate) fn simulate<S: Simulation>(gate: u64, long: u64, start: impl Fn(&mut Scenario) -> S) {
+    for mut scenario in scenarios(gate, long) {
         let mut simulation = start(&mut scenario);
         run(&mut simulation, &mut scenario);
         simulation.check_end();
@@ -71,7 +80,7 @@ fn run(simulation: &mut impl Simulation, scenario: &mut Scenario) {
 
 /// The time and the random numbers (splitmix64) of a scenario. If its test fails, it prints its seed and the changes so far.
 pub(crate) struct Scenario {
-    seed: u64,
+    pub(crate) seed: u64,
     state: u64,
     pub(crate) now: Timestamp,
     changes: Vec<String>,

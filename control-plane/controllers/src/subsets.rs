@@ -8,21 +8,43 @@ use std::net::IpAddr;
 pub(crate) const MAX: usize = 1000;
 
 /// Addresses and the ports that all of them serve.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Subset {
-    pub(crate) ready: Vec<Value>,
-    pub(crate) not_ready: Vec<Value>,
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Subset<A = Value> {
+    pub(crate) ready: Vec<A>,
+    pub(crate) not_ready: Vec<A>,
     /// Empty only for headless Services.
     pub(crate) ports: Vec<Value>,
 }
 
-/// Identifies an address: the IP address and the uid of its pod.
-type Address = (Option<IpAddr>, String, String);
+/// An address in a subset.
+pub(crate) trait Address: Clone {
+    /// What identifies it: the IP address and the uid of its pod.
+    fn ip_and_uid(&self) -> (&str, &str);
+}
 
-fn address(value: &Value) -> Address {
-    let ip = value["ip"].as_str().unwrap_or_default();
-    let uid = value["targetRef"]["uid"].as_str().unwrap_or_default();
-    (ip.parse().ok(), ip.to_owned(), uid.to_owned())
+impl Address for Value {
+    fn ip_and_uid(&self) -> (&str, &str) {
+        (self["ip"].as_str().unwrap_or_default(), self["targetRef"]["uid"].as_str().unwrap_or_default())
+    }
+}
+
+/// Identifies an address, and sorts by its number.
+type Identity<'a> = (Option<IpAddr>, &'a str, &'a str);
+
+fn identity(address: &impl Address) -> Identity<'_> {
+    let (ip, uid) = address.ip_and_uid();
+    (ip.parse().ok(), ip, uid)
+}
+
+impl<A> Subset<A> {
+    /// A subset without addresses.
+    pub(crate) fn new(ports: Vec<Value>) -> Self {
+        Subset { ready: Vec::new(), not_ready: Vec::new(), ports }
+    }
+
+    pub(crate) fn add(&mut self, address: A, is_ready: bool) {
+        if is_ready { &mut self.ready } else { &mut self.not_ready }.push(address);
+    }
 }
 
 impl Subset {
@@ -49,43 +71,45 @@ pub(crate) fn read(endpoints: &Value) -> Vec<Subset> {
 
 /// Merges subsets: ports with the same addresses and readiness become one subset. An address that is both ready and not ready for
 /// a port counts as not ready (`RepackSubsets`).
-pub(crate) fn repack(subsets: &[Subset]) -> Vec<Subset> {
-    let mut known: BTreeMap<Address, &Value> = BTreeMap::new();
+pub(crate) fn repack<A: Address>(subsets: &[Subset<A>]) -> Vec<Subset<A>> {
+    let mut known: BTreeMap<Identity<'_>, &A> = BTreeMap::new();
     // Addresses by port, with their readiness.
-    let mut by_port: BTreeMap<Option<String>, BTreeMap<Address, bool>> = BTreeMap::new();
+    let mut by_port: BTreeMap<Option<String>, BTreeMap<Identity<'_>, bool>> = BTreeMap::new();
     for subset in subsets {
         let ports: Vec<Option<String>> = match subset.ports.as_slice() {
             [] => vec![None],
             ports => ports.iter().map(|port| Some(port.to_string())).collect(),
         };
         let all = subset.not_ready.iter().map(|a| (a, false)).chain(subset.ready.iter().map(|a| (a, true)));
-        for (value, ready) in all {
-            let key = address(value);
-            known.entry(key.clone()).or_insert(value);
-            for port in &ports {
-                let state = by_port.entry(port.clone()).or_default().entry(key.clone()).or_insert(ready);
-                *state &= ready;
+        let all: Vec<(Identity<'_>, &A, bool)> = all.map(|(a, ready)| (identity(a), a, ready)).collect();
+        for (key, value, _) in &all {
+            known.entry(*key).or_insert(*value);
+        }
+        for port in ports.into_iter().filter(|_| !all.is_empty()) {
+            let addresses = by_port.entry(port).or_default();
+            for (key, _, ready) in &all {
+                *addresses.entry(*key).or_insert(*ready) &= ready;
             }
         }
     }
-    let mut groups: BTreeMap<BTreeMap<Address, bool>, Vec<Value>> = BTreeMap::new();
+    let mut groups: BTreeMap<BTreeMap<Identity<'_>, bool>, Vec<Value>> = BTreeMap::new();
     for (port, addresses) in by_port {
         let ports = groups.entry(addresses).or_default();
         ports.extend(port.and_then(|text| serde_json::from_str(&text).ok()));
     }
-    let subset = |(addresses, ports): (BTreeMap<Address, bool>, Vec<Value>)| {
-        let mut out = Subset { ports, ..Subset::default() };
+    let mut packed = Vec::new();
+    for (addresses, ports) in groups {
+        let mut subset = Subset::new(ports);
         for (key, ready) in addresses {
-            let list = if ready { &mut out.ready } else { &mut out.not_ready };
-            list.extend(known.get(&key).map(|value| (*value).clone()));
+            known.get(&key).inspect(|value| subset.add(A::clone(value), ready));
         }
-        out
-    };
-    groups.into_iter().map(subset).collect()
+        packed.push(subset);
+    }
+    packed
 }
 
 /// Removes addresses beyond the maximum, not ready ones first and proportionally in all subsets. Returns whether any was removed.
-pub(crate) fn truncate(subsets: &mut [Subset]) -> bool {
+pub(crate) fn truncate<A>(subsets: &mut [Subset<A>]) -> bool {
     let ready: usize = subsets.iter().map(|s| s.ready.len()).sum();
     let not_ready: usize = subsets.iter().map(|s| s.not_ready.len()).sum();
     if ready + not_ready <= MAX {
@@ -156,7 +180,7 @@ mod tests {
         assert_eq!(repack(&both), [subset(&[], &["10.0.0.2"], &[80])]);
         let without = [subset(&["10.0.0.2"], &[], &[])];
         assert_eq!(repack(&without), without);
-        assert_eq!(repack(&[Subset::default()]), []);
+        assert_eq!(repack(&[subset(&[], &[], &[])]), []);
     }
 
     fn many(from: usize, number: usize) -> Vec<Value> {

@@ -160,6 +160,20 @@ impl Api {
         state.objects.keys().filter(|key| key.0 == resource).map(|key| key.2.clone()).collect()
     }
 
+    /// All objects of a resource.
+    pub(crate) fn all(&self, resource: &str) -> Vec<Arc<Object>> {
+        let state = self.state.lock();
+        state.objects.iter().filter(|(key, _)| key.0 == resource).map(|(_, object)| object.clone()).collect()
+    }
+
+    /// Deletes an object as another client.
+    pub(crate) fn remove(&self, resource: &str, object: &Object) {
+        let meta = object.meta();
+        self.change(|state| {
+            state.remove(&(resource.into(), meta.namespace.to_string(), meta.name.to_string()))
+        });
+    }
+
     /// All events, once there are as many as `number`.
     pub(crate) async fn events(&self, number: usize) -> Vec<Value> {
         while self.names("events").len() < number {
@@ -210,6 +224,7 @@ impl Client for Api {
                     let next = {
                         let state = state.lock();
                         let mut log = state.log.iter().enumerate().skip(seen);
+                        seen = state.log.len();
                         log.find(|(_, (of, revision, _))| *of == resource && *revision > from)
                             .map(|(at, (_, _, event))| (at, event.clone()))
                     };
@@ -224,13 +239,25 @@ impl Client for Api {
         Ok(events.boxed())
     }
 
-    async fn create(&self, to: &Collection, body: Value, _: &WriteOptions) -> Result<Arc<Object>, Status> {
+    async fn create(
+        &self,
+        to: &Collection,
+        mut body: Value,
+        _: &WriteOptions,
+    ) -> Result<Arc<Object>, Status> {
         let target = to.object(body["metadata"]["name"].as_str().unwrap_or_default());
-        let key = key(&target);
+        let mut key = key(&target);
         let exists = self.state.lock().writable("create", &key, None, None);
         match exists {
             Ok(_) => Err(Status::already_exists(&GroupResource::new("", key.0), &key.2)),
-            Err(status) if status.is_not_found() => Ok(self.change(|state| state.put(key, body))),
+            Err(status) if status.is_not_found() => Ok(self.change(|state| {
+                if let Some(prefix) = body["metadata"]["generateName"].as_str().filter(|_| key.2.is_empty()) {
+                    key.2 = format!("{prefix}{}", state.revision);
+                    body["metadata"]["name"] = key.2.as_str().into();
+                    body["metadata"]["namespace"] = key.1.as_str().into();
+                }
+                state.put(key, body)
+            })),
             Err(status) => Err(status),
         }
     }

@@ -4,9 +4,10 @@ use crate::runtime::Key;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
+use skep_client::Change;
 use skep_object::Object;
 use skep_object::well_known::LAST_CHANGE_TRIGGER_TIME;
-use skep_views::{PodObject, Service, View};
+use skep_views::{Pod, Service, View};
 use std::collections::HashMap;
 
 /// Sets the annotation, or removes that of an earlier change.
@@ -18,40 +19,26 @@ pub(crate) fn annotate(tree: &mut Value, at: Option<Timestamp>) {
     }
 }
 
-/// The times of changes that are known for a Service.
+/// For each Service that was reconciled: when it was created, and the first change of a pod's readiness since its last round.
 #[derive(Debug, Default)]
-struct Changes {
-    /// When it was created.
-    service: Option<Timestamp>,
-    /// When its pods became ready or unready, by their names.
-    pods: HashMap<Box<str>, Timestamp>,
-}
-
-impl Changes {
-    /// The earliest change since `before`; for a new Service its creation.
-    fn first_since(&self, before: Option<&Changes>) -> Option<Timestamp> {
-        let Some(before) = before else { return self.service };
-        let is_new = |name: &str, at: Timestamp| before.pods.get(name).is_none_or(|known| at > *known);
-        let pods = self.pods.iter().filter(|(name, at)| is_new(name, **at)).map(|(_, at)| *at);
-        let service = self.service.filter(|at| before.service.is_none_or(|known| *at > known));
-        pods.chain(service).min()
-    }
-}
-
-/// The changes that were seen when each Service was last reconciled.
-#[derive(Debug, Default)]
-pub(crate) struct TriggerTimes(Mutex<HashMap<Key, Changes>>);
+pub(crate) struct TriggerTimes(Mutex<HashMap<Key, (Timestamp, Option<Timestamp>)>>);
 
 impl TriggerTimes {
-    /// The time of the first change since the last call for this Service; `None` if there was none.
-    pub(crate) fn next(&self, key: &Key, service: &Object, pods: &[PodObject]) -> Option<Timestamp> {
+    /// Records a change of one of a Service's pods.
+    pub(crate) fn note(&self, key: &Key, change: &Change) {
+        let [old, new] = [&change.old, &change.new].map(|pod| Pod::of(pod.as_ref()?).readiness_changed());
+        if new > old
+            && let Some((_, first)) = self.0.lock().get_mut(key)
+        {
+            *first = first.iter().copied().chain(new).min();
+        }
+    }
+
+    /// The time of the first change since the last call for this Service, or the creation of a new one; `None` if there was no change.
+    pub(crate) fn next(&self, key: &Key, service: &Object) -> Option<Timestamp> {
         let created = Service::of(service).metadata.creation_timestamp?;
-        let pods = pods.iter().filter_map(|pod| Some((pod.meta().name.clone(), pod.readiness_changed()?)));
-        let now = Changes { service: Some(created), pods: pods.collect() };
-        let mut all = self.0.lock();
-        let first = now.first_since(all.get(key));
-        all.insert(key.clone(), now);
-        first
+        let last = self.0.lock().insert(key.clone(), (created, None));
+        last.filter(|(known, _)| created <= *known).map_or(Some(created), |(_, first)| first)
     }
 
     /// Forgets a deleted Service.
@@ -71,15 +58,20 @@ mod tests {
         let key = Key::new("d", "s");
         let service = json!({"metadata": {"name": "s", "creationTimestamp": "2026-01-01T00:00:00Z"}});
         let service = Object::from_value(service, 1, &[]).unwrap();
-        let pod = |name: &str, second: u8| -> PodObject {
-            let conditions = json!([{"type": "Ready", "status": "False", "lastTransitionTime": format!("2026-01-02T00:00:{second:02}Z")}]);
-            serde_json::from_value(json!({"metadata": {"name": name}, "status": {"conditions": conditions}}))
-                .unwrap()
+        let pod = |second: u8| {
+            let at = format!("2026-01-02T00:00:{second:02}Z");
+            let conditions = json!([{"type": "Ready", "status": "False", "lastTransitionTime": at}]);
+            crate::testing::object_of(&json!({"status": {"conditions": conditions}}))
         };
-        let next = |pods: &[PodObject]| times.next(&key, &service, pods).map(|at| at.to_string());
-        assert_eq!(next(&[pod("a", 1)]).unwrap(), "2026-01-01T00:00:00Z", "a new Service");
-        assert_eq!(next(&[pod("a", 1)]), None);
-        assert_eq!(next(&[pod("a", 9), pod("b", 5)]).unwrap(), "2026-01-02T00:00:05Z");
+        let next = |changes: &[(Option<u8>, u8)]| {
+            for (old, new) in changes {
+                times.note(&key, &Change { old: old.map(pod), new: Some(pod(*new)) });
+            }
+            times.next(&key, &service).map(|at| at.to_string())
+        };
+        assert_eq!(next(&[(None, 1)]).unwrap(), "2026-01-01T00:00:00Z", "a new Service");
+        assert_eq!(next(&[(Some(1), 1)]), None);
+        assert_eq!(next(&[(Some(1), 9), (None, 5)]).unwrap(), "2026-01-02T00:00:05Z");
         times.forget(&key);
         assert_eq!(next(&[]).unwrap(), "2026-01-01T00:00:00Z");
     }

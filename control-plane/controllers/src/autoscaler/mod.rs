@@ -252,17 +252,16 @@ impl Controller {
             update.condition("ScalingActive", false, "InvalidSelector", &why);
             why
         })?;
-        let candidates = self.pods.namespace(&key.namespace);
-        let own: Vec<Arc<Object>> =
-            candidates.into_iter().filter(|pod| selector.matches(&pod.meta().labels)).collect();
+        let own = self.pods.selected(&key.namespace, &selector);
+        // The pods of a ReplicaSet have the same labels.
+        let mut labels: Vec<_> = own.iter().map(|pod| &pod.meta().labels).collect();
+        labels.dedup();
         let mut selectors = self.selectors.lock();
         selectors.insert(key.clone(), selector);
-        let selects = |(other, selector): &(&Key, &LabelSelector)| {
-            other.namespace == key.namespace && own.iter().any(|pod| selector.matches(&pod.meta().labels))
-        };
         let all: Vec<String> = selectors
-            .iter()
-            .filter(selects)
+            .range(Key::new(&key.namespace, "")..)
+            .take_while(|(other, _)| other.namespace == key.namespace)
+            .filter(|(_, selector)| labels.iter().any(|labels| selector.matches(labels)))
             .map(|(key, _)| format!("{}/{}", key.namespace, key.name))
             .collect();
         if all.len() > 1 {

@@ -111,8 +111,7 @@ impl Controller {
 
     fn own_jobs(&self, cron: &Object) -> Vec<JobObject> {
         let meta = cron.meta();
-        let candidates = self.jobs.namespace(&meta.namespace).into_iter();
-        JobObject::all(candidates.filter(|job| controlled_by(job.meta(), &meta.uid)))
+        JobObject::all(self.jobs.controlled(&meta.namespace, &meta.uid))
     }
 
     /// Uids of active Jobs that neither the informer nor the server has.

@@ -1,4 +1,5 @@
-//! The DaemonSet controller: one pod on every eligible node.
+//! The DaemonSet controller: one pod on every eligible node. While all pods have the current template, a round plans only the nodes
+//! that have changed, or whose pods have.
 
 mod backoff;
 mod model;
@@ -6,24 +7,22 @@ mod plan;
 mod rolling;
 
 use crate::Context;
+use crate::changes::{Changes, Names};
 use crate::history::{History, Owner, Revision, Synced};
 use crate::objects::{controller_reference, reference};
-use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
-use crate::runtime::{
-    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
-};
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
 use crate::selectors::{Selectors, selector};
 use backoff::{Backoff, BackoffKey};
 use jiff::Timestamp;
-use model::{API_VERSION, DaemonSet, HASH_LABEL, KIND, SetStatus};
+use model::{API_VERSION, DaemonSet, HASH_LABEL, KIND, SetStatus, target};
 use parking_lot::Mutex;
-use plan::{Input, Plan, plan, revisions_to_delete};
+use plan::{BURST, Counts, Input, Plan, plan, revisions_to_delete};
 use serde_json::{Value, json};
-use skep_client::{Change, Informer, WriteOptions, typed};
+use skep_client::{Change, Indexer, Informer, WriteOptions, typed};
 use skep_object::{LabelSelector, Meta, Object, Status};
 use skep_views::collections::DAEMON_SETS;
-use skep_views::{Node, NodeObject, PodObject, View};
+use skep_views::{Node, NodeObject, Pod, PodObject, View};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -31,15 +30,42 @@ const CONTROLLER: &str = "daemon-set-controller";
 /// Source of its events.
 const COMPONENT: &str = "daemonset-controller";
 
+/// Finds the pods of DaemonSets by the uid of the set and their node.
+const PODS_BY_NODE: Indexer = Indexer {
+    name: "daemon node",
+    terms: |pod, add| {
+        if let Some(set) = pod.meta().controller().filter(|owner| &*owner.kind == KIND) {
+            add((&set.uid, target(&Pod::of(pod)).unwrap_or_default()));
+        }
+    },
+};
+
+/// A DaemonSet whose pods all have the current template.
+struct Settled {
+    uid: Box<str>,
+    generation: i64,
+    hash: String,
+    counts: Counts,
+}
+
+/// What a round plans.
+struct Scope {
+    nodes: Vec<Arc<Object>>,
+    pods: Vec<Arc<Object>>,
+    /// The numbers of the last round, and the nodes that have changed since; `None` if all nodes are planned.
+    since: Option<(Counts, Names)>,
+}
+
 struct Controller {
     sets: Informer,
     pods: Informer,
-    by_owner: PodsByOwner,
     nodes: Informer,
     history: History,
     writer: PodWriter,
     writes: ObservedWrites,
     backoff: Mutex<Backoff>,
+    /// By the names of nodes.
+    changes: Changes<Settled>,
 }
 
 /// Starts the controller.
@@ -48,26 +74,21 @@ pub(crate) fn start(context: &Context) {
     let controller = Arc::new(Controller {
         sets: context.informers.of(&DAEMON_SETS),
         pods: context.informers.pods.clone(),
-        by_owner: context.pods.clone(),
         nodes: context.informers.nodes.clone(),
         history: History::new(client.clone(), context),
         writer: PodWriter::new(client, COMPONENT),
         writes: ObservedWrites::default(),
         backoff: Mutex::default(),
+        changes: Changes::default(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.sets, &queue);
-    enqueue_controllers(&controller.pods, &queue, KIND);
+    let handler = controller.clone();
+    enqueue(&controller.pods, &queue, move |change| handler.pod_changed(change));
     let selectors = Selectors::follow(&controller.sets, selector);
     enqueue(&controller.pods, &queue, move |change| selectors.adopters(change));
-    let all = controller.sets.clone();
-    enqueue(&context.informers.nodes, &queue, move |change| {
-        if affects_scheduling(change) {
-            all.list().iter().map(|set| Key::of(set)).collect()
-        } else {
-            Vec::new()
-        }
-    });
+    let handler = controller.clone();
+    enqueue(&controller.nodes, &queue, move |change| handler.node_changed(change));
     work("daemonset", &queue, 2, move |key| {
         let controller = controller.clone();
         async move { controller.reconcile(&key).await }
@@ -80,7 +101,47 @@ fn affects_scheduling(change: &Change) -> bool {
     old.meta().labels != new.meta().labels || Node::of(old).spec.taints != Node::of(new).spec.taints
 }
 
+fn has_hash(pod: &Meta, hash: &str) -> bool {
+    pod.labels.get(HASH_LABEL).is_some_and(|label| **label == *hash)
+}
+
 impl Controller {
+    /// Records the node of a pod for its DaemonSet, before and after the change.
+    fn pod_changed(&self, change: &Change) -> Vec<Key> {
+        let note = |pod: &Arc<Object>| {
+            let set = pod.meta().controller().filter(|owner| &*owner.kind == KIND)?;
+            let key = Key::new(&pod.meta().namespace, &set.name);
+            self.changes.note(&key, target(&Pod::of(pod)).unwrap_or_default());
+            Some(key)
+        };
+        let mut keys: Vec<Key> = change.old.iter().chain(&change.new).filter_map(note).collect();
+        keys.dedup();
+        keys
+    }
+
+    fn node_changed(&self, change: &Change) -> Vec<Key> {
+        let Some(node) = change.latest().filter(|_| affects_scheduling(change)) else { return Vec::new() };
+        let keys: Vec<Key> = self.sets.list().iter().map(|set| Key::of(set)).collect();
+        keys.iter().for_each(|key| self.changes.note(key, &node.meta().name));
+        keys
+    }
+
+    /// Begins a round: the changed nodes with their pods, if these can be planned alone, and otherwise all.
+    fn scope(&self, key: &Key, set: &Meta, selector: &LabelSelector, hash: Option<&str>) -> Scope {
+        if let Some((last, changed)) = self.changes.take(key)
+            && (&last.uid, last.generation, Some(&*last.hash)) == (&set.uid, set.generation, hash)
+            && self.pods.adoptable(&key.namespace, selector).is_empty()
+        {
+            let pods_of = |node: &str| self.pods.indexed(&key.namespace, &PODS_BY_NODE, (&set.uid, node));
+            let pods: Vec<Arc<Object>> = changed.iter().flat_map(|node| pods_of(node)).collect();
+            if pods.iter().all(|pod| has_hash(pod.meta(), &last.hash)) {
+                let nodes = changed.iter().filter_map(|node| self.nodes.get("", node)).collect();
+                return Scope { nodes, pods, since: Some((last.counts, changed)) };
+            }
+        }
+        Scope { nodes: self.nodes.list(), pods: self.pods.claimable(set, selector), since: None }
+    }
+
     async fn reconcile(&self, key: &Key) -> Outcome {
         if !self.writer.writes.observed(key, &self.pods)
             || !self.writes.observed(key, &self.sets)
@@ -88,20 +149,17 @@ impl Controller {
         {
             return Ok(Some(CACHE_RETRY));
         }
-        let Some(object) = self.sets.get(&key.namespace, &key.name) else { return Ok(None) };
         // The garbage collector may delete the pods of a deleted DaemonSet at any time, so they are not managed any more.
-        if object.meta().deleting() {
+        let Some(object) = self.sets.get(&key.namespace, &key.name).filter(|set| !set.meta().deleting())
+        else {
+            self.changes.forget(key);
             return Ok(None);
-        }
+        };
         let set: DaemonSet = typed::decode(&object)?;
         let Some(selector) = LabelSelector::from_structure(Some(&set.spec.selector)) else {
             return Ok(None);
         };
         let meta = object.meta();
-        let reference = controller_reference(API_VERSION, KIND, &meta.name, &meta.uid);
-        let pods = self.by_owner.candidates(&key.namespace, &meta.uid, &selector);
-        let matches = |pod: &Meta| selector.matches(&pod.labels);
-        let pods = self.writer.claim(key, meta, &reference, pods, matches).await?;
         let owner = Owner {
             api_version: API_VERSION,
             kind: KIND,
@@ -112,23 +170,35 @@ impl Controller {
             collisions: set.status.collision_count,
         };
         let mut synced = self.history.sync(key, &owner).await?;
+        let Scope { nodes, pods, since } = self.scope(key, meta, &selector, synced.update.label(HASH_LABEL));
+        let reference = controller_reference(API_VERSION, KIND, &meta.name, &meta.uid);
+        let matches = |pod: &Meta| selector.matches(&pod.labels);
+        let pods = self.writer.claim(key, meta, &reference, PodObject::all(pods), matches).await?;
         let hash = self.current_hash(key, &mut synced, &pods).await?;
-        let nodes = NodeObject::all(self.nodes.list());
         let backoff_key = |node: &str| BackoffKey {
             uid: set.metadata.meta.uid.to_string(),
             generation: set.status.observed_generation,
             node: node.to_owned(),
         };
         let now = Timestamp::now();
-        let plan = plan(&Input {
-            set: &set,
-            nodes: &nodes,
-            pods: &pods,
-            hash: &hash,
-            collisions: synced.collisions,
-            now,
-            backoff: &|node| self.backoff.lock().remaining(&backoff_key(node), now),
-        });
+        let (plan, counts) = {
+            let input = Input {
+                set: &set,
+                nodes: &NodeObject::all(nodes),
+                pods: &pods,
+                hash: &hash,
+                collisions: synced.collisions,
+                now,
+                backoff: &|node| self.backoff.lock().remaining(&backoff_key(node), now),
+            };
+            let mut plan = plan(&input);
+            let settles = plan.is_final() && pods.iter().all(|pod| has_hash(pod.meta(), &hash));
+            let counts = since.or_else(|| settles.then(Default::default)).map(|(mut counts, changed)| {
+                plan.status = counts.update(&changed, &input);
+                counts
+            });
+            (plan, counts.filter(|_| settles))
+        };
         for node in &plan.failed {
             self.backoff.lock().failed(backoff_key(node), now);
         }
@@ -137,7 +207,13 @@ impl Controller {
             self.clean_up(key, &set, &synced, &pods).await?;
         }
         self.write_status(key, &object, &set.status, &plan.status).await?;
-        result.map(|()| plan.requeue_after)
+        result?;
+        if let Some(counts) = counts {
+            let (uid, generation) = (meta.uid.clone(), meta.generation);
+            self.changes.settle(key, Settled { uid, generation, hash, counts });
+        }
+        // The next pods are created without a rest.
+        Ok(if plan.create.len() == BURST { Some(CACHE_RETRY) } else { plan.requeue_after })
     }
 
     /// The hash of the current template. Duplicate revisions are merged, and their pods relabelled.

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use skep_object::scheduling::RequiredNodeAffinity;
 use skep_object::taint::{Toleration, find_untolerated};
 use skep_object::well_known;
-use skep_views::{NodeObject, PodObject};
+use skep_views::{NodeObject, Pod, PodObject};
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "DaemonSet";
@@ -78,6 +78,17 @@ pub(super) struct SetStatus {
 }
 
 impl SetStatus {
+    /// Adds the numbers of nodes in another status, multiplied by `sign`.
+    pub(super) fn add(&mut self, other: &SetStatus, sign: i64) {
+        self.desired_number_scheduled += sign * other.desired_number_scheduled;
+        self.current_number_scheduled += sign * other.current_number_scheduled;
+        self.number_misscheduled += sign * other.number_misscheduled;
+        self.number_ready += sign * other.number_ready;
+        self.updated_number_scheduled += sign * other.updated_number_scheduled;
+        self.number_available += sign * other.number_available;
+        self.number_unavailable += sign * other.number_unavailable;
+    }
+
     /// Writes the numbers into a status and keeps its conditions. Zeros are omitted except for the first four.
     pub(super) fn write(&self, status: &mut Value) {
         if !status.is_object() {
@@ -219,7 +230,7 @@ impl Placement {
 }
 
 /// The node that a pod is bound to, or else the one that its node affinity requires.
-pub(super) fn target(pod: &PodObject) -> Option<&str> {
+pub(super) fn target(pod: &Pod) -> Option<&str> {
     if !pod.spec.node_name.is_empty() {
         return Some(&pod.spec.node_name);
     }

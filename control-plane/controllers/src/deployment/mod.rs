@@ -10,7 +10,6 @@ mod status;
 use crate::Context;
 use crate::claim::{adoption, claim, release};
 use crate::objects::{controlled_by, controller_reference, reference};
-use crate::podowners::PodsByOwner;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
 };
@@ -34,9 +33,10 @@ struct Controller {
     client: Arc<dyn Client>,
     deployments: Informer,
     sets: Informer,
-    pods: PodsByOwner,
+    pods: Informer,
     events: Recorder,
     writes: ObservedWrites,
+    status_writes: ObservedWrites,
 }
 
 /// Starts the controller.
@@ -47,8 +47,9 @@ pub(crate) fn start(context: &Context) {
         client,
         deployments: context.informers.deployments.clone(),
         sets: context.informers.replica_sets.clone(),
-        pods: context.pods.clone(),
+        pods: context.informers.pods.clone(),
         writes: ObservedWrites::default(),
+        status_writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
     queue_changes(&controller.deployments, &controller.sets, &queue);
@@ -76,7 +77,7 @@ fn deployment_target(key: &Key) -> Target {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        if !self.writes.observed(key, &self.sets) {
+        if !self.writes.observed(key, &self.sets) || !self.status_writes.observed(key, &self.deployments) {
             return Ok(Some(CACHE_RETRY));
         }
         let Some(object) = self.deployments.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -106,7 +107,7 @@ impl Controller {
         owner: &Meta,
         selector: &LabelSelector,
     ) -> Result<Vec<ReplicaSet>, Status> {
-        let sets = self.sets.namespace(&key.namespace);
+        let sets = self.sets.claimable(owner, selector);
         let claims = claim(owner, sets, |set| set.meta(), |set| selector.matches(&set.labels));
         let mut own = claims.owned.iter().map(|set| typed::decode(set)).collect::<Result<Vec<_>, _>>()?;
         for set in claims.release {
@@ -212,8 +213,12 @@ impl Controller {
         }
         let target = deployment_target(key).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(()),
+            Ok(written) => {
+                self.status_writes.record(key, written.revision());
+                Ok(())
+            }
+            Err(status) if status.is_not_found() => Ok(()),
+            Err(status) => Err(status),
         }
     }
 
@@ -310,9 +315,10 @@ mod tests {
             client: api.clone(),
             deployments: api.informer("deployments").await,
             sets: api.informer("replicasets").await,
-            pods: PodsByOwner::follow(&api.informer("pods").await),
+            pods: api.informer("pods").await,
             events: Recorder::start(api.clone(), "test", ""),
             writes: ObservedWrites::default(),
+            status_writes: ObservedWrites::default(),
         };
         let web = Key::new("d", "web");
         assert!(controller.reconcile(&web).await.is_err());

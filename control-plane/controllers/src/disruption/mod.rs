@@ -74,9 +74,7 @@ pub(crate) fn start(context: &Context) {
     });
     let marked_pods = Queue::default();
     enqueue(&cleaner.pods, &marked_pods, |change| {
-        // Most pods lack the condition, and need not be parsed.
-        let marked = change.new.iter().filter(|pod| pod.contains(disruption::DISRUPTION_TARGET));
-        let pods = marked.map(|pod| PodObject::new(pod.clone()));
+        let pods = change.new.iter().map(|pod| PodObject::new(pod.clone()));
         pods.filter(|pod| time_until_stale(pod, Timestamp::now()).is_some())
             .map(|pod| Key::of(&pod.object))
             .collect()
@@ -96,10 +94,7 @@ impl Controller {
         let budget: Budget = typed::decode(&object)?;
         let about = reference(API_VERSION, KIND, &object);
         let pods = match LabelSelector::from_structure(Some(&budget.spec.selector)) {
-            Some(selector) => {
-                let candidates = self.pods.namespace(&key.namespace).into_iter();
-                PodObject::all(candidates.filter(|pod| selector.matches(&pod.meta().labels)))
-            }
+            Some(selector) => PodObject::all(self.pods.selected(&key.namespace, &selector)),
             None => Vec::new(),
         };
         if pods.is_empty() {

@@ -3,10 +3,11 @@
 mod plan;
 
 use crate::Context;
-use crate::endpointslice::{apply_plan, enqueue_services_of_slices, slices_of};
+use crate::changes::Changes;
+use crate::endpointslice::{Revisions, Scope, enqueue_services_of_slices};
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, work};
 use parking_lot::Mutex;
-use plan::{DnsPlan, MANAGED_BY, NAME, NAMESPACE, Node, ServiceAction, plan};
+use plan::{DnsPlan, MANAGED_BY, NAME, NAMESPACE, Node, Nodes, ServiceAction, plan};
 use skep_client::{Client, Informer, WriteOptions};
 use skep_views::collections::SERVICES;
 use std::net::IpAddr;
@@ -28,6 +29,8 @@ struct Controller {
     nodes: Informer,
     dns: ClusterDns,
     writes: ObservedWrites,
+    /// By the names of nodes, with the revisions of the Service and of its slices.
+    changes: Changes<(Option<u64>, Revisions)>,
     /// The last warning, so that it is logged only once.
     last_warning: Mutex<Option<String>>,
 }
@@ -43,15 +46,18 @@ pub(crate) fn start(context: &Context) {
         nodes: informers.nodes.clone(),
         dns,
         writes: ObservedWrites::default(),
+        changes: Changes::default(),
         last_warning: Mutex::default(),
     });
     let queue = Queue::default();
     let dns_service = || vec![Key::new(NAMESPACE, NAME)];
     // Queued at the start, since a cluster without nodes has no event that would create the Service.
     queue.add(Key::new(NAMESPACE, NAME));
+    let noted = controller.clone();
     enqueue(&controller.nodes, &queue, move |change| {
-        // Each time, all nodes are read.
-        if concerns(change, Node::of) { dns_service() } else { Vec::new() }
+        let Some(node) = change.latest().filter(|_| concerns(change, Node::of)) else { return Vec::new() };
+        noted.changes.note(&Key::new(NAMESPACE, NAME), &node.meta().name);
+        dns_service()
     });
     enqueue(&controller.services, &queue, move |change| {
         let ours = change.latest().filter(|s| *s.meta().name == *NAME && *s.meta().namespace == *NAMESPACE);
@@ -69,10 +75,19 @@ impl Controller {
         if !self.writes.observed(key, &self.slices) {
             return Ok(Some(CACHE_RETRY));
         }
-        let service = self.services.get(NAMESPACE, NAME).map(|service| service.value());
-        let nodes: Vec<Node> = self.nodes.list().iter().filter_map(|node| Node::of(node)).collect();
-        let own = slices_of(&self.slices, key, MANAGED_BY);
-        let DnsPlan { service, warning, slices } = plan(&self.dns, service.as_ref(), &own, &nodes);
+        let service = self.services.get(NAMESPACE, NAME);
+        let revision = service.as_ref().map(|service| service.revision());
+        let since = self.changes.take(key).filter(|((last, _), _)| *last == revision);
+        let since = since.map(|((_, slices), changed)| (slices, changed));
+        let scope = Scope::new(&self.slices, key, MANAGED_BY, since);
+        let nodes = match &scope.changed {
+            Some(changed) => changed.iter().filter_map(|name| self.nodes.get("", name)).collect(),
+            None => self.nodes.list(),
+        };
+        let nodes: Vec<Node> = nodes.iter().filter_map(|node| Node::of(node)).collect();
+        let present = service.map(|service| service.value());
+        let nodes = Nodes { read: &nodes, changed: scope.changed.as_ref() };
+        let DnsPlan { service, warning, slices } = plan(&self.dns, present.as_ref(), &scope.slices, nodes);
         self.warn_once(warning);
         let options = WriteOptions::default();
         let services = SERVICES.within(NAMESPACE);
@@ -84,7 +99,8 @@ impl Controller {
                 self.client.update(&services.object(NAME), tree, &options).await?;
             }
         }
-        apply_plan(&*self.client, key, slices, &self.writes).await?;
+        let slices = scope.apply(&*self.client, key, slices, &self.writes).await?;
+        self.changes.settle(key, (revision, slices));
         Ok(None)
     }
 

@@ -1,6 +1,7 @@
 //! The Service `kube-dns` and its EndpointSlices: a pure function of the nodes.
 
 use super::ClusterDns;
+use crate::changes::Names;
 use crate::endpointslice::{Plan, Slice};
 use crate::objects::controller_reference;
 use serde_json::{Value, json};
@@ -28,6 +29,14 @@ pub(super) struct Node {
     uid: String,
     zone: Option<String>,
     addresses: Vec<IpAddr>,
+}
+
+/// The nodes to plan.
+#[derive(Clone, Copy)]
+pub(super) struct Nodes<'a> {
+    pub(super) read: &'a [Node],
+    /// If only these were read, the endpoints of all others stay as they are.
+    pub(super) changed: Option<&'a Names>,
 }
 
 /// What to do with the Service.
@@ -115,7 +124,7 @@ fn corrected(dns: &ClusterDns, present: &Value) -> Option<Value> {
 }
 
 /// Computes the plan.
-pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], nodes: &[Node]) -> DnsPlan {
+pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], nodes: Nodes<'_>) -> DnsPlan {
     let mut out = DnsPlan { service: ServiceAction::Keep, warning: None, slices: Plan::default() };
     let Some(present) = present else {
         out.service = ServiceAction::Create(service(dns));
@@ -160,15 +169,19 @@ fn distribute(
     service: &Value,
     family: &str,
     slices: &[&Slice],
-    nodes: &[Node],
+    nodes: Nodes<'_>,
     out: &mut Plan,
 ) {
     let mut missing: BTreeMap<&str, Value> =
-        nodes.iter().filter_map(|node| Some((node.name.as_str(), node.endpoint(family)?))).collect();
+        nodes.read.iter().filter_map(|node| Some((node.name.as_str(), node.endpoint(family)?))).collect();
     let mut kept: Vec<(&Slice, Vec<Value>)> = Vec::new();
     for slice in slices {
         let present = slice.tree["endpoints"].as_array().into_iter().flatten();
-        let stay = present.filter_map(|old| missing.remove(old["nodeName"].as_str()?));
+        let stay = present.filter_map(|old| {
+            let name = old["nodeName"].as_str()?;
+            let is_read = nodes.changed.is_none_or(|changed| changed.contains(name));
+            if is_read { missing.remove(name) } else { Some(old.clone()) }
+        });
         kept.push((slice, stay.take(MAX).collect()));
     }
     let mut missing: Vec<Value> = missing.into_values().collect();
@@ -221,6 +234,10 @@ fn slice(dns: &ClusterDns, service: &Value, family: &str, endpoints: Vec<Value>)
 mod tests {
     use super::*;
     use crate::testing::object_of;
+
+    fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], read: &[Node]) -> DnsPlan {
+        super::plan(dns, present, slices, Nodes { read, changed: None })
+    }
 
     fn dns() -> ClusterDns {
         ClusterDns { address: "10.96.0.10".parse().unwrap(), port: 10053 }

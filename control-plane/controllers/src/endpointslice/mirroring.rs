@@ -1,7 +1,7 @@
 //! The EndpointSlice mirroring controller: EndpointSlices for Endpoints of Services without a selector.
 
 use super::mirror::{MANAGED_BY, mirror, should_mirror};
-use super::{apply_plan, enqueue_services_of_slices, slices_of};
+use super::{Scope, enqueue_services_of_slices};
 use crate::Context;
 use crate::objects::reference;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue_objects, work};
@@ -47,7 +47,7 @@ impl Controller {
         if !self.writes.observed(key, &self.slices) {
             return Ok(Some(CACHE_RETRY));
         }
-        let slices = slices_of(&self.slices, key, MANAGED_BY);
+        let scope = Scope::new(&self.slices, key, MANAGED_BY, None);
         let selects = |service: &Object| Service::of(service).spec.selector.is_some();
         let without_selector =
             self.services.get(&key.namespace, &key.name).is_some_and(|service| !selects(&service));
@@ -55,12 +55,12 @@ impl Controller {
         let mirrored =
             endpoints.map(|object| (object.value(), object)).filter(|(tree, _)| should_mirror(tree));
         let Some((tree, object)) = mirrored else {
-            let delete = slices.into_iter().map(|slice| slice.name).collect();
+            let delete = scope.slices.iter().map(|slice| slice.name.clone()).collect();
             let plan = super::Plan { delete, ..super::Plan::default() };
-            apply_plan(&*self.client, key, plan, &self.writes).await?;
+            scope.apply(&*self.client, key, plan, &self.writes).await?;
             return Ok(None);
         };
-        let mut mirror = mirror(&tree, &slices);
+        let mut mirror = mirror(&tree, &scope.slices);
         if object.meta().deleting() {
             mirror.plan.create.clear();
         }
@@ -81,7 +81,7 @@ impl Controller {
                 self.events.warning(&about, "TooManyAddressesToMirror", message);
             }
         }
-        apply_plan(&*self.client, key, mirror.plan, &self.writes).await?;
+        scope.apply(&*self.client, key, mirror.plan, &self.writes).await?;
         Ok(None)
     }
 }

@@ -1,24 +1,31 @@
-//! The EndpointSlice controller, for Services with a selector.
+//! The EndpointSlice controller, for Services with a selector. A round rebuilds the endpoints of the pods that have changed since the last
+//! one, and reads only the slices that these need.
 
 mod mirror;
 pub(crate) mod mirroring;
 mod plan;
+mod scope;
 mod topology;
 
 use crate::Context;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::changes::Changes;
+use crate::runtime::{
+    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, enqueue_objects, work,
+};
 use crate::selectors::Selectors;
 use crate::trigger_times::TriggerTimes;
 use parking_lot::Mutex;
-use plan::{Desired, MANAGED_BY, Zones, desired_endpoints, plan, waits_for_node};
+use plan::{Desired, MANAGED_BY, Zones, desired_endpoints, keep_unchanged, plan, waits_for_node};
 pub(crate) use plan::{Plan, Slice};
-use skep_client::{Change, Client, DeleteOptions, Informer, Recorder, Reference, WriteOptions};
-use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
-use skep_object::{LabelSelector, Object, Status, well_known};
-use skep_views::collections::ENDPOINT_SLICES;
+use scope::is_managed_by;
+pub(crate) use scope::{Revisions, Scope};
+use skep_client::{Change, Client, Informer, Recorder, Reference};
+use skep_object::well_known::{SERVICE_NAME, ZONE};
+use skep_object::{LabelSelector, Object, well_known};
 use skep_views::{PodObject, Service, ServiceObject, View};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use topology::{Capacity, set_hints, shares};
 
@@ -26,6 +33,14 @@ use topology::{Capacity, set_hints, shares};
 const TOPOLOGY_MODE: [&str; 2] = [well_known::TOPOLOGY_AWARE_HINTS, well_known::TOPOLOGY_MODE];
 /// Delay before a Service with a pod on an unknown node is reconciled again.
 const NODE_RETRY: Duration = Duration::from_secs(1);
+
+/// What the slices of a Service were planned from, apart from its pods.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Basis {
+    /// The revision of the Service.
+    service: u64,
+    zone_changes: u64,
+}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -35,6 +50,10 @@ struct Controller {
     nodes: Informer,
     writes: ObservedWrites,
     times: TriggerTimes,
+    /// By the names of pods.
+    changes: Changes<(Basis, Revisions)>,
+    /// How often a node was deleted or has changed its zone.
+    zone_changes: AtomicU64,
     events: Recorder,
     capacities: Mutex<HashMap<Box<str>, Capacity>>,
     /// Services whose endpoints have topology hints by annotation.
@@ -54,12 +73,18 @@ pub(crate) fn start(context: &Context) {
         nodes: informers.nodes.clone(),
         writes: ObservedWrites::default(),
         times: TriggerTimes::default(),
+        changes: Changes::default(),
+        zone_changes: AtomicU64::new(0),
         capacities: Mutex::default(),
         hinted: Mutex::default(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.services, &queue);
-    enqueue_services_of_pods(&controller.pods, &controller.services, &queue);
+    let noted = controller.clone();
+    enqueue_services_of_pods(&controller.pods, &controller.services, &queue, move |key, pod, change| {
+        noted.changes.note(key, pod);
+        noted.times.note(key, change);
+    });
     enqueue_services_of_slices(&controller.slices, &queue, MANAGED_BY);
     let updated = controller.clone();
     enqueue(&controller.nodes, &queue, move |change| updated.node_changed(change));
@@ -69,17 +94,25 @@ pub(crate) fn start(context: &Context) {
     });
 }
 
-/// Queues the Services that select a changed pod, before or after the change, if it affects their endpoints.
-pub(crate) fn enqueue_services_of_pods(pods: &Informer, services: &Informer, queue: &Queue) {
+/// Queues the Services that select a changed pod, before or after the change, if it affects their endpoints. Before that, `note` gets
+/// each Service with the name of the pod.
+pub(crate) fn enqueue_services_of_pods(
+    pods: &Informer,
+    services: &Informer,
+    queue: &Queue,
+    note: impl Fn(&Key, &str, &Change) + Send + Sync + 'static,
+) {
     let selectors = Selectors::follow(services, service_selector);
     enqueue(pods, queue, move |change: &Change| {
         let affected = selectors.affected(change);
-        // Most pods have no Service, and need not be decoded.
         if !affected.is_empty()
             && let (Some(old), Some(new)) = (&change.old, &change.new)
             && same_endpoint(&PodObject::new(old.clone()), &PodObject::new(new.clone()))
         {
             return Vec::new();
+        }
+        if let Some(pod) = change.latest() {
+            affected.iter().for_each(|key| note(key, &pod.meta().name, change));
         }
         affected
     });
@@ -104,6 +137,11 @@ fn same_endpoint(old: &PodObject, new: &PodObject) -> bool {
         && old.status.pod_ips == new.status.pod_ips
 }
 
+/// Whether an annotation of a Service requests topology hints.
+fn requests_hints(service: &Service) -> bool {
+    matches!(TOPOLOGY_MODE.iter().find_map(|name| service.metadata.annotation(name)), Some("Auto" | "auto"))
+}
+
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
         if !self.writes.observed(key, &self.slices) {
@@ -111,26 +149,40 @@ impl Controller {
         }
         let Some(object) = self.services.get(&key.namespace, &key.name) else {
             self.times.forget(key);
+            self.changes.forget(key);
             self.hinted.lock().remove(key);
             return Ok(None);
         };
         let service = ServiceObject::new(object.clone());
         if !service.selects_pods() {
+            self.changes.forget(key);
             return Ok(None);
         }
-        let candidates = self.pods.namespace(&key.namespace);
-        let pods = PodObject::all(candidates.into_iter().filter(|pod| service.selects(&pod.meta().labels)));
+        let basis =
+            Basis { service: object.revision(), zone_changes: self.zone_changes.load(Ordering::SeqCst) };
+        let since = self.changes.take(key).filter(|((last, _), _)| *last == basis);
+        let since = since.map(|((_, slices), changed)| (slices, changed));
+        let scope = Scope::new(&self.slices, key, MANAGED_BY, since);
+        let pods = PodObject::all(match &scope.changed {
+            Some(changed) => {
+                let pods = changed.iter().filter_map(|name| self.pods.get(&key.namespace, name));
+                pods.filter(|pod| service.selects(&pod.meta().labels)).collect()
+            }
+            None => self.pods.selected(&key.namespace, &service.label_selector()),
+        });
         let zones = self.zones(&pods);
-        let slices = slices_of(&self.slices, key, MANAGED_BY);
         let mut desired = desired_endpoints(&service, &pods, &zones);
-        self.set_hints(key, &object, &mut desired, &slices);
-        let mut plan = plan(&service, &desired, &slices);
+        if let Some(changed) = &scope.changed {
+            keep_unchanged(&mut desired, changed, &scope.slices, &scope.elsewhere);
+        }
+        self.set_hints(key, &object, &mut desired, &scope.slices);
+        let mut plan = plan(&service, &desired, &scope.slices);
         if object.meta().deleting() {
             // Its deletion may wait for that of its slices.
             plan.create.clear();
         }
-        plan.set_trigger_time(self.times.next(key, &object, &pods));
-        apply_plan(&*self.client, key, plan, &self.writes).await.inspect_err(|status| {
+        plan.set_trigger_time(self.times.next(key, &object));
+        let slices = scope.apply(&*self.client, key, plan, &self.writes).await.inspect_err(|status| {
             if !status.is_conflict() {
                 let message =
                     format!("Error updating Endpoint Slices for Service {}: {status}", object.meta().key());
@@ -139,6 +191,16 @@ impl Controller {
             }
         })?;
         let waits = pods.iter().any(|pod| !pod.is_finished() && waits_for_node(&service, pod, &zones));
+        // A node that appears gives endpoints their zone, and the topology hint of an endpoint depends on all others.
+        let lacks_node = |pod: &PodObject| {
+            !pod.spec.node_name.is_empty()
+                && !pod.is_finished()
+                && !zones.contains_key(pod.spec.node_name.as_str())
+        };
+        let is_complete = !waits && !pods.iter().any(lacks_node);
+        if is_complete && !requests_hints(&service) && !object.meta().deleting() {
+            self.changes.settle(key, (basis, slices));
+        }
         Ok(waits.then_some(NODE_RETRY))
     }
 
@@ -146,6 +208,9 @@ impl Controller {
     fn node_changed(&self, change: &Change) -> Vec<Key> {
         let Some(latest) = change.latest() else { return Vec::new() };
         let name = &latest.meta().name;
+        if change.old.is_some() && concerns(change, |node| node.meta().labels.get(ZONE).cloned()) {
+            self.zone_changes.fetch_add(1, Ordering::SeqCst);
+        }
         let new = change.new.as_ref().and_then(|node| Capacity::read(node));
         let zone = new.as_ref().map(|new| new.zone.clone());
         let mut capacities = self.capacities.lock();
@@ -162,15 +227,13 @@ impl Controller {
 
     /// Sets topology hints if an annotation of the Service requests them.
     fn set_hints(&self, key: &Key, service: &Object, desired: &mut Desired, slices: &[Slice]) {
-        let view = Service::of(service);
-        let mode = TOPOLOGY_MODE.iter().find_map(|name| view.metadata.annotation(name));
         let families: BTreeSet<String> = desired.keys().map(|(family, _)| family.clone()).collect();
         let about = Reference::to("v1", "Service", service);
         let disabled = |why: &str, family: &str| {
             let message = format!("{why}, addressType: {family}");
             self.events.warning(&about, "TopologyAwareHintsDisabled", message);
         };
-        if !matches!(mode, Some("Auto" | "auto")) {
+        if !requests_hints(&Service::of(service)) {
             if self.hinted.lock().remove(key) {
                 families.iter().for_each(|family| disabled("Topology Aware Hints has been disabled", family));
             }
@@ -203,51 +266,14 @@ impl Controller {
     }
 }
 
-/// The EndpointSlices of a Service that a controller manages.
-pub(crate) fn slices_of(slices: &Informer, key: &Key, manager: &str) -> Vec<Slice> {
-    let own = slices.labelled(&key.namespace, SERVICE_NAME, &key.name).into_iter().filter(|slice| {
-        slice.meta().labels.get(SLICE_MANAGED_BY).is_some_and(|m| **m == *manager) && !slice.meta().deleting()
-    });
-    own.map(|slice| Slice { name: slice.meta().name.to_string(), tree: slice.value() }).collect()
-}
-
 /// Queues the Service of each changed EndpointSlice that `manager` manages.
 pub(crate) fn enqueue_services_of_slices(slices: &Informer, queue: &Queue, manager: &'static str) {
     enqueue(slices, queue, move |change| {
-        let slice = change
-            .latest()
-            .filter(|s| s.meta().labels.get(SLICE_MANAGED_BY).is_some_and(|m| **m == *manager));
+        let slice = change.latest().filter(|slice| is_managed_by(slice, manager));
         let service =
             slice.and_then(|s| Some(Key::new(&s.meta().namespace, s.meta().labels.get(SERVICE_NAME)?)));
         service.into_iter().collect()
     });
-}
-
-/// Writes the changes of a plan.
-pub(crate) async fn apply_plan(
-    client: &dyn Client,
-    key: &Key,
-    plan: Plan,
-    writes: &ObservedWrites,
-) -> Result<(), Status> {
-    let slices = ENDPOINT_SLICES.within(&*key.namespace);
-    let options = WriteOptions::default();
-    // New endpoints are written before old ones are removed, so that none is missing in between.
-    for tree in plan.create {
-        let written = client.create(&slices, tree, &options).await?;
-        writes.record(key, written.revision());
-    }
-    for (name, tree) in plan.update {
-        let written = client.update(&slices.object(name), tree, &options).await?;
-        writes.record(key, written.revision());
-    }
-    for name in plan.delete {
-        match client.delete(&slices.object(name), &DeleteOptions::default()).await {
-            Err(status) if !status.is_not_found() => return Err(status),
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -298,6 +324,8 @@ mod tests {
             nodes: api.informer("nodes").await,
             writes: ObservedWrites::default(),
             times: TriggerTimes::default(),
+            changes: Changes::default(),
+            zone_changes: AtomicU64::new(0),
             events: Recorder::start(api.clone(), "test", ""),
             capacities: Mutex::default(),
             hinted: Mutex::default(),

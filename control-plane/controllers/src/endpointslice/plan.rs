@@ -1,5 +1,6 @@
 //! The EndpointSlices of a Service: a pure function of it, its pods and the existing slices.
 
+use crate::changes::Names;
 use crate::objects::controller_reference;
 use crate::services::{addresses, endpoint_labels, hostname, ports_of, target_ref};
 use crate::trigger_times;
@@ -8,10 +9,10 @@ use serde_json::{Value, json};
 use skep_object::well_known;
 use skep_views::json::list;
 use skep_views::{PodObject, ServiceObject};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// `maxEndpointsPerSlice`.
-const MAX: usize = 100;
+pub(super) const MAX: usize = 100;
 pub(super) const MANAGED_BY: &str = "endpointslice-controller.k8s.io";
 
 /// An existing EndpointSlice.
@@ -53,8 +54,9 @@ pub(super) fn plan(service: &ServiceObject, desired: &Desired, slices: &[Slice])
     if !service.selects_pods() {
         return out; // like upstream, keep the slices, since the endpoints are managed by others now
     }
-    let mut left = desired.clone();
-    let mut kept: Vec<(&Slice, Group, Vec<Value>)> = Vec::new();
+    let mut left: BTreeMap<&Group, BTreeMap<&String, &Value>> =
+        desired.iter().map(|(group, endpoints)| (group, endpoints.iter().collect())).collect();
+    let mut kept: Vec<(&Slice, Group, Vec<&Value>)> = Vec::new();
     for slice in slices {
         // A slice of a deleted Service with the same name, which the garbage collector would delete later.
         if !owned(slice, service) {
@@ -67,17 +69,17 @@ pub(super) fn plan(service: &ServiceObject, desired: &Desired, slices: &[Slice])
             continue;
         };
         let present = slice.tree["endpoints"].as_array().into_iter().flatten();
-        let stay: Vec<Value> = present.filter_map(|old| mine.remove(&identity(old))).collect();
+        let stay: Vec<&Value> = present.filter_map(|old| mine.remove(&identity(old))).collect();
         kept.push((slice, group, stay));
     }
     for (group, missing) in left {
-        let mut missing: Vec<Value> = missing.into_values().collect();
-        for (_, _, endpoints) in kept.iter_mut().filter(|(_, g, _)| *g == group) {
+        let mut missing: Vec<&Value> = missing.into_values().collect();
+        for (_, _, endpoints) in kept.iter_mut().filter(|(_, g, _)| g == group) {
             let room = MAX.saturating_sub(endpoints.len()).min(missing.len());
             endpoints.extend(missing.drain(..room));
         }
         for chunk in missing.chunks(MAX) {
-            out.create.push(slice(service, &group, chunk.to_vec()));
+            out.create.push(slice(service, group, chunk));
         }
     }
     let mut filled: HashMap<Group, bool> = HashMap::new();
@@ -90,23 +92,21 @@ pub(super) fn plan(service: &ServiceObject, desired: &Desired, slices: &[Slice])
             continue;
         }
         *has_slice = true;
-        let new = slice(service, &group, endpoints);
-        let same =
-            ["endpoints", "ports", "addressType"].iter().all(|key| same_list(&old.tree[*key], &new[*key]))
-                && old.tree["metadata"]["labels"] == new["metadata"]["labels"];
-        if !same {
-            let mut tree = old.tree.clone();
-            for key in ["endpoints", "ports"] {
-                tree[key] = new[key].clone();
-            }
-            tree["metadata"]["labels"] = new["metadata"]["labels"].clone();
+        // Family and ports are those of the group.
+        let labels = labels(service);
+        let same = list(&old.tree, "/endpoints").iter().eq(endpoints.iter().copied());
+        if !same || old.tree["metadata"]["labels"] != labels {
+            let others = old.tree.as_object().into_iter().flatten().filter(|(key, _)| *key != "endpoints");
+            let mut tree: Value = others.map(|(key, value)| (key.clone(), value.clone())).collect();
+            tree["endpoints"] = endpoints.into_iter().cloned().collect();
+            tree["metadata"]["labels"] = labels;
             out.update.push((old.name.clone(), tree));
         }
     }
     for (group, endpoints) in desired {
         let has_slice = filled.get(group).copied().unwrap_or(false);
         if endpoints.is_empty() && !has_slice {
-            out.create.push(slice(service, group, Vec::new()));
+            out.create.push(slice(service, group, &[]));
         }
     }
     out
@@ -152,7 +152,28 @@ pub(super) fn desired_endpoints(service: &ServiceObject, pods: &[PodObject], zon
     out
 }
 
-fn endpoint(service: &ServiceObject, pod: &PodObject, addresses: &[String], zones: &Zones) -> Value {
+/// Extends the endpoints of the `changed` pods to those that some slices should have: all other endpoints in these slices stay as they
+/// are. `elsewhere` has the families of the Service's other slices, which need no placeholder.
+pub(super) fn keep_unchanged(
+    desired: &mut Desired,
+    changed: &Names,
+    slices: &[Slice],
+    elsewhere: &BTreeSet<String>,
+) {
+    for slice in slices {
+        let is_kept = |old: &&Value| !changed.contains(old["targetRef"]["name"].as_str().unwrap_or_default());
+        let kept = list(&slice.tree, "/endpoints").iter().filter(is_kept);
+        let mut kept = kept.map(|old| (identity(old), old.clone())).peekable();
+        if kept.peek().is_some() {
+            desired.entry(group_of(&slice.tree)).or_default().extend(kept);
+        }
+    }
+    let mut filled = elsewhere.clone();
+    filled.extend(desired.iter().filter(|(_, all)| !all.is_empty()).map(|((family, _), _)| family.clone()));
+    desired.retain(|(family, _), endpoints| !endpoints.is_empty() || !filled.contains(family));
+}
+
+fn endpoint(service: &ServiceObject, pod: &PodObject, addresses: &[&str], zones: &Zones) -> Value {
     let (serving, terminating) = (pod.is_ready(), pod.meta().deleting());
     let ready = service.spec.publish_not_ready_addresses || (serving && !terminating);
     let mut out = json!({
@@ -210,15 +231,19 @@ pub(super) fn same_list(a: &Value, b: &Value) -> bool {
     a == b || (empty(a) && empty(b))
 }
 
-fn slice(service: &ServiceObject, (family, ports): &Group, endpoints: Vec<Value>) -> Value {
-    let meta = service.meta();
+fn labels(service: &ServiceObject) -> Value {
     let mut labels = endpoint_labels(service);
-    labels.insert(well_known::SERVICE_NAME.into(), (*meta.name).into());
+    labels.insert(well_known::SERVICE_NAME.into(), (*service.meta().name).into());
     labels.insert(well_known::SLICE_MANAGED_BY.into(), MANAGED_BY.into());
+    labels.into()
+}
+
+fn slice(service: &ServiceObject, (family, ports): &Group, endpoints: &[&Value]) -> Value {
+    let meta = service.meta();
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
-            "generateName": format!("{}-", meta.name), "namespace": meta.namespace, "labels": labels,
+            "generateName": format!("{}-", meta.name), "namespace": meta.namespace, "labels": labels(service),
             "ownerReferences": [controller_reference("v1", "Service", &meta.name, &meta.uid)],
         },
         "addressType": family,

@@ -69,7 +69,22 @@ fn may_own(owner: &Meta, dependent: &Meta) -> bool {
     owner.namespace.is_empty() || owner.namespace == dependent.namespace
 }
 
+/// All that actions depend on.
+fn ownership(meta: &Meta) -> (&[OwnerReference], &[Box<str>], bool) {
+    (&meta.owner_references, &meta.finalizers, meta.deleting())
+}
+
 impl Graph {
+    /// Whether an object may need an action. Its dependents, which may be thousands, are not visited.
+    pub(super) fn needs_action(&self, uid: &str) -> bool {
+        self.nodes.get(uid).is_some_and(|node| {
+            node.waits_for(ORPHAN)
+                || node.waits_for(FOREGROUND)
+                || self.next_action(uid) != Action::Keep
+                || !self.invalid_owners(uid).is_empty()
+        })
+    }
+
     pub(super) fn get(&self, uid: &str) -> Option<&Node> {
         self.nodes.get(uid)
     }
@@ -92,6 +107,13 @@ impl Graph {
     /// Adds or updates an object, and returns the objects whose next action may have changed.
     pub(super) fn upsert(&mut self, resource: usize, object: &Arc<Object>) -> Vec<Uid> {
         let meta = object.meta();
+        // Most changes are of a status or a lease.
+        if let Some(known) = self.nodes.get_mut(&meta.uid)
+            && ownership(known.meta()) == ownership(meta)
+        {
+            *known = Node { resource, object: object.clone() };
+            return Vec::new();
+        }
         let uid = meta.uid.clone();
         let mut affected = vec![uid.clone()];
         if let Some(old) = self.nodes.get(&uid) {

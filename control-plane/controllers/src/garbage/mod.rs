@@ -139,6 +139,7 @@ impl Collector {
             (Some(old), None) => affected.extend(graph.remove(&old.meta().uid)),
             (None, None) => {}
         }
+        affected.retain(|uid| graph.needs_action(uid));
         affected
     }
 

@@ -87,7 +87,7 @@ impl History {
     /// Adopts matching revisions, and returns those of the owner. None is released, since a rollback may need it.
     async fn own(&self, key: &Key, owner: &Owner<'_>) -> Result<Vec<Revision>, Status> {
         let meta = owner.object.meta();
-        let all = self.revisions.namespace(&key.namespace);
+        let all = self.revisions.claimable(meta, owner.selector);
         let claims =
             claim(meta, all, |revision| revision.meta(), |found| owner.selector.matches(&found.labels));
         let owned = claims.owned.iter().chain(&claims.release);

@@ -8,7 +8,6 @@ pub(crate) mod ttl;
 
 use crate::Context;
 use crate::objects::{controller_reference, reference};
-use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
@@ -19,12 +18,12 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use model::{FINALIZER, Job};
 use parking_lot::Mutex;
-use plan::{Input, Plan, plan};
+use plan::{BURST, Input, Plan, plan};
 use serde_json::{Value, json};
 use skep_client::{Informer, WriteOptions, typed};
 use skep_object::{LabelSelector, Object, Status};
-use skep_views::View;
 use skep_views::collections::JOBS;
+use skep_views::{PodObject, View};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -34,7 +33,6 @@ const KIND: &str = "Job";
 struct Controller {
     jobs: Informer,
     pods: Informer,
-    by_owner: PodsByOwner,
     writer: PodWriter,
     writes: ObservedWrites,
     /// Failures of Jobs that have not finished.
@@ -51,7 +49,6 @@ pub(crate) fn start(context: &Context) {
     let controller = Arc::new(Controller {
         jobs: context.informers.of(&JOBS),
         pods: context.informers.pods.clone(),
-        by_owner: context.pods.clone(),
         writer: PodWriter::new(context.client("job-controller"), "job-controller"),
         writes: ObservedWrites::default(),
         failures: Mutex::default(),
@@ -82,7 +79,7 @@ impl Controller {
         }
         let job: Job = typed::decode(&object)?;
         let Some(selector) = LabelSelector::from_structure(Some(&job.spec.selector)) else { return Ok(None) };
-        let members = self.by_owner.candidates(&key.namespace, &job.metadata.uid, &selector);
+        let members = PodObject::all(self.pods.claimable(object.meta(), &selector));
         let mut tree = object.value();
         let plan = plan(&Input {
             job: &job,
@@ -95,7 +92,8 @@ impl Controller {
         self.failures.lock().insert(key.clone(), plan.failures.clone());
         let written = tree["status"].take();
         self.apply_plan(key, &object, tree, written, &plan).await?;
-        Ok(plan.requeue_after)
+        // The next pods are created without a rest.
+        Ok(if plan.create.len() == BURST { Some(CACHE_RETRY) } else { plan.requeue_after })
     }
 
     async fn apply_plan(

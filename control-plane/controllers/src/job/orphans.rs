@@ -13,9 +13,9 @@ pub(super) fn start(controller: Arc<Controller>) {
     enqueue(&controller.pods, &queue, |change| {
         change.new.iter().filter(|pod| has_finalizer(pod)).map(|pod| Key::of(pod)).collect()
     });
-    let by_owner = controller.by_owner.clone();
+    let all = controller.pods.clone();
     enqueue(&controller.jobs, &queue, move |change| {
-        let pods = ended(change).flat_map(|job| by_owner.controlled(&job.meta().namespace, &job.meta().uid));
+        let pods = ended(change).flat_map(|job| all.controlled(&job.meta().namespace, &job.meta().uid));
         pods.filter(|pod| has_finalizer(pod)).map(|pod| Key::of(&pod)).collect()
     });
     work("job-orphans", &queue, 2, move |key| {
@@ -72,7 +72,6 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::podowners::PodsByOwner;
     use crate::podwriter::PodWriter;
     use crate::runtime::ObservedWrites;
     use crate::testing::Api;
@@ -90,7 +89,6 @@ mod tests {
         let pods = api.informer("pods").await;
         let controller = Controller {
             jobs: Informer::all(api.clone(), JOBS),
-            by_owner: PodsByOwner::follow(&pods),
             pods,
             writer: PodWriter::new(api.clone(), "test"),
             writes: ObservedWrites::default(),

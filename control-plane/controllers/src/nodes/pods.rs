@@ -15,9 +15,13 @@ pub(super) fn node_of(pod: &Object) -> Box<str> {
     Pod::of(pod).spec.node_name.as_str().into()
 }
 
-/// Whether a pod may have a node or have finished. Other pods are not decoded, so they need no memory for a view.
-fn may_be_indexed(pod: &Object) -> bool {
-    ["\"nodeName\"", "\"Succeeded\"", "\"Failed\""].iter().any(|text| pod.contains(text))
+/// Whether two versions of a pod have the same place in the index, as most do.
+fn same_place(old: &Object, new: &Object) -> bool {
+    let (before, after) = (Pod::of(old), Pod::of(new));
+    old.meta().uid == new.meta().uid
+        && before.spec.node_name == after.spec.node_name
+        && !before.is_finished()
+        && !after.is_finished()
 }
 
 #[derive(Default)]
@@ -41,7 +45,7 @@ impl PodIndex {
     }
 
     fn update(&self, change: &Change) {
-        if ![&change.old, &change.new].into_iter().flatten().any(|pod| may_be_indexed(pod)) {
+        if change.old.as_ref().zip(change.new.as_ref()).is_some_and(|(old, new)| same_place(old, new)) {
             return;
         }
         let replaced =

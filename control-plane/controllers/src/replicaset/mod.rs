@@ -4,13 +4,14 @@ pub(crate) mod plan;
 
 use crate::Context;
 use crate::objects::{self, controlled_by, controller_reference, reference};
-use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
-use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work};
+use crate::runtime::{
+    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
+};
 use crate::selectors::Selectors;
 use jiff::Timestamp;
 pub(crate) use plan::pod_from;
-use plan::{Input, Plan, Spec, plan};
+use plan::{BURST, Input, Plan, Spec, plan};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, WriteOptions};
 use skep_object::{LabelSelector, Meta, Object, Status};
@@ -52,8 +53,8 @@ struct Controller {
     client: Arc<dyn Client>,
     sets: Informer,
     pods: Informer,
-    by_owner: PodsByOwner,
     pod: PodWriter,
+    writes: ObservedWrites,
 }
 
 /// Starts the controller of ReplicaSets.
@@ -74,7 +75,7 @@ fn start_for(kind: &'static Kind, context: &Context) {
         client,
         sets: context.informers.of(&kind.collection),
         pods: context.informers.pods.clone(),
-        by_owner: context.pods.clone(),
+        writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.sets, &queue);
@@ -90,7 +91,7 @@ fn start_for(kind: &'static Kind, context: &Context) {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        if !self.pod.writes.observed(key, &self.pods) {
+        if !self.pod.writes.observed(key, &self.pods) || !self.writes.observed(key, &self.sets) {
             return Ok(Some(CACHE_RETRY));
         }
         let Some(object) = self.sets.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -99,18 +100,19 @@ impl Controller {
         let Some(selector) = (self.kind.selector)(&spec.selector) else { return Ok(None) };
         let meta = object.meta();
         let owner = controller_reference(self.kind.api_version, self.kind.name, &meta.name, &meta.uid);
-        let mut pods = self.by_owner.candidates(&key.namespace, &meta.uid, &selector);
+        let mut pods = PodObject::all(self.pods.claimable(meta, &selector));
         pods.retain(|pod| pod.is_active() || controlled_by(pod.meta(), &meta.uid));
         let pods = self.pod.claim(key, meta, &owner, pods, |pod| selector.matches(&pod.labels)).await?;
         let wanted = usize::try_from(spec.replicas.unwrap_or(1)).unwrap_or(0);
         // Only needed to choose pods to delete.
         let related =
-            if pods.len() > wanted { related_pods(&self.sets, &self.by_owner, meta) } else { Vec::new() };
+            if pods.len() > wanted { related_pods(&self.sets, &self.pods, meta) } else { Vec::new() };
         let input = Input { meta, spec: &spec, pods: &pods, related: &related, now: Timestamp::now() };
         let plan = plan(&input);
         let result = self.apply_plan(key, &object, owner, &spec, &plan).await;
         self.write_status(key, tree, &plan, result.as_ref().err()).await?;
-        result.map(|()| plan.requeue_after)
+        // The next pods are created without a rest.
+        result.map(|()| if plan.create == BURST { Some(CACHE_RETRY) } else { plan.requeue_after })
     }
 
     async fn apply_plan(
@@ -148,18 +150,21 @@ impl Controller {
         tree["status"] = status;
         let target = self.kind.collection.item(&key.namespace, &key.name).sub("status");
         match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(()),
+            Ok(written) => {
+                self.writes.record(key, written.revision());
+                Ok(())
+            }
+            Err(status) if status.is_not_found() => Ok(()),
+            Err(status) => Err(status),
         }
     }
 }
 
 /// The pods of the other sets with the same controller, such as a Deployment.
-fn related_pods(sets: &Informer, pods: &PodsByOwner, set: &Meta) -> Vec<PodObject> {
+fn related_pods(sets: &Informer, pods: &Informer, set: &Meta) -> Vec<PodObject> {
     let Some(owner) = set.controller() else { return Vec::new() };
-    let sets = sets.namespace(&set.namespace);
-    let others = sets.iter().map(|other| other.meta()).filter(|other| other.uid != set.uid);
-    let related = others.filter(|other| controlled_by(other, &owner.uid));
+    let sets = sets.controlled(&set.namespace, &owner.uid);
+    let related = sets.iter().map(|other| other.meta()).filter(|other| other.uid != set.uid);
     PodObject::all(related.flat_map(|other| pods.controlled(&set.namespace, &other.uid)))
 }
 
@@ -209,7 +214,7 @@ mod tests {
             api.put("pods", owned(&format!("{set}-1"), set));
         }
         let sets = api.informer("replicasets").await;
-        let pods = PodsByOwner::follow(&api.informer("pods").await);
+        let pods = api.informer("pods").await;
         let old = sets.get("d", "old").unwrap();
         let related = related_pods(&sets, &pods, old.meta());
         assert_eq!(related.iter().map(|pod| &*pod.meta().name).collect::<Vec<_>>(), ["new-1"]);

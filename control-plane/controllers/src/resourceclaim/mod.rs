@@ -9,7 +9,7 @@ use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
 use serde_json::{Value, json};
 use skep_client::{
-    Change, Client, ClientExt, DeleteOptions, Informer, Patch, Recorder, Reference, WriteOptions,
+    Change, Client, ClientExt, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
 use skep_object::device_claims::{PodClaim, allocation, has_room, pod_claims, users};
 use skep_object::{Object, Status};
@@ -100,8 +100,8 @@ impl Controller {
         }
         // An earlier attempt may have created it without telling the pod.
         let is_for_entry = |claim: &Value| claim["metadata"]["annotations"][plan::ENTRY] == *entry.entry;
-        let mut all = self.claims.namespace(&key.namespace).into_iter();
-        if let Some(found) = all.find(|claim| is_own(claim) && is_for_entry(&claim.value())) {
+        let mut all = self.claims.controlled(&key.namespace, uid).into_iter();
+        if let Some(found) = all.find(|claim| is_for_entry(&claim.value())) {
             return Ok(Some(found.meta().name.to_string()));
         }
         let template = self.templates.get(&key.namespace, template).ok_or_else(|| {
@@ -180,12 +180,21 @@ impl Controller {
 
 /// Whether a pod has ResourceClaims.
 fn has_claims(pod: &Object) -> bool {
-    // Most pods have neither field, and need not be parsed.
-    if !pod.contains("\"resourceClaims\"") && !pod.contains("\"extendedResourceClaimStatus\"") {
-        return false;
-    }
     let pod = Pod::of(pod);
     !pod.spec.resource_claims.is_empty() || pod.status.extended_resource_claim_status.is_some()
+}
+
+/// The pods of a namespace that have ResourceClaims.
+fn pods_with_claims(pods: &Informer, namespace: &str) -> Vec<Arc<Object>> {
+    const WITH_CLAIMS: Indexer = Indexer {
+        name: "resource claims",
+        terms: |pod, add| {
+            if has_claims(pod) {
+                add(("", ""));
+            }
+        },
+    };
+    pods.indexed(namespace, &WITH_CLAIMS, ("", ""))
 }
 
 /// The claims of a pod that does not need them any more.
@@ -209,17 +218,15 @@ fn affected_pods(change: &Change, pods: &Informer) -> Vec<Key> {
     if !change.new.as_ref().is_some_and(has_devices) || change.old.as_ref().is_some_and(has_devices) {
         return Vec::new();
     }
-    pods.namespace(namespace).iter().filter(|pod| has_claims(pod)).map(|pod| Key::of(pod)).collect()
+    pods_with_claims(pods, namespace).iter().map(|pod| Key::of(pod)).collect()
 }
 
 /// The pods that may wait for a new template.
 fn users_of_template(change: &Change, pods: &Informer) -> Vec<Key> {
     let Some(template) = change.new.as_ref().filter(|_| change.old.is_none()) else { return Vec::new() };
     let Key { namespace, name } = Key::of(template);
-    let is_user = |pod: &Object| {
-        has_claims(pod) && claims_of(pod).iter().any(|entry| entry.template.as_ref() == Some(&name))
-    };
-    pods.namespace(&namespace).iter().filter(|pod| is_user(pod)).map(|pod| Key::of(pod)).collect()
+    let is_user = |pod: &Object| claims_of(pod).iter().any(|entry| entry.template.as_ref() == Some(&name));
+    pods_with_claims(pods, &namespace).iter().filter(|pod| is_user(pod)).map(|pod| Key::of(pod)).collect()
 }
 
 /// Starts the controller.

@@ -7,7 +7,6 @@ mod plan;
 use crate::Context;
 use crate::history::{History, Owner, Revision, Synced};
 use crate::objects::reference;
-use crate::podowners::PodsByOwner;
 use crate::podwriter::PodWriter;
 use crate::runtime::{
     CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
@@ -18,9 +17,10 @@ use jiff::Timestamp;
 use model::{API_VERSION, KIND, Set, SetStatus, names_claim, parse_name, revision_of};
 use plan::{Action, Input, Plan, Version, plan};
 use serde_json::{Value, json};
-use skep_client::{Change, DeleteOptions, Informer, Reference, WriteOptions, typed};
+use skep_client::{Change, DeleteOptions, Indexer, Informer, Reference, WriteOptions, typed};
 use skep_object::meta::OwnerReference;
 use skep_object::{LabelSelector, Meta, Object, Status};
+use skep_views::PodObject;
 use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,10 +30,17 @@ const HASH_LABEL: &str = "controller.kubernetes.io/hash";
 /// Maximum number of concurrent pod operations.
 const BATCH_MAX: usize = 500;
 
+/// Finds claims by their name without the ordinal.
+const CLAIMS_BY_PREFIX: Indexer =
+    Indexer { name: "name prefix", terms: |claim, add| add(("", without_ordinal(&claim.meta().name))) };
+
+fn without_ordinal(name: &str) -> &str {
+    name.rsplit_once('-').map_or("", |(prefix, _)| prefix)
+}
+
 struct Controller {
     sets: Informer,
     pods: Informer,
-    by_owner: PodsByOwner,
     claims: Informer,
     history: History,
     writer: PodWriter,
@@ -47,7 +54,6 @@ pub(crate) fn start(context: &Context) {
     let controller = Arc::new(Controller {
         sets: context.informers.of(&STATEFUL_SETS),
         pods: context.informers.pods.clone(),
-        by_owner: context.pods.clone(),
         claims: context.informers.of(&PERSISTENT_VOLUME_CLAIMS),
         history: History::new(client.clone(), context),
         writer: PodWriter::new(client, CONTROLLER),
@@ -104,7 +110,7 @@ impl Controller {
             return Ok(None);
         };
         let meta = object.meta();
-        let pods = self.by_owner.candidates(&key.namespace, &meta.uid, &selector);
+        let pods = PodObject::all(self.pods.claimable(meta, &selector));
         let matches = |pod: &Meta| {
             let member = parse_name(&pod.name).is_some_and(|(set, _)| *set == *meta.name);
             member && selector.matches(&pod.labels)
@@ -141,13 +147,13 @@ impl Controller {
         result.map(|()| plan.requeue_after)
     }
 
-    /// All claims of the namespace by name, since the set's claims are identified by name.
+    /// The claims of all ordinals by name. Only the name says that a claim belongs to the set.
     fn known_claims(&self, set: &Set) -> HashMap<String, Claim> {
-        if set.spec.volume_claim_templates.is_empty() {
-            return HashMap::new();
-        }
-        let near = self.claims.namespace(&set.metadata.meta.namespace);
-        near.into_iter()
+        let namespace = &set.metadata.meta.namespace;
+        set.claim_names(0)
+            .flat_map(|(name, _)| {
+                self.claims.indexed(namespace, &CLAIMS_BY_PREFIX, ("", without_ordinal(&name)))
+            })
             .map(|claim| {
                 let meta = claim.meta();
                 let known = Claim { owners: meta.owner_references.clone(), deleting: meta.deleting() };

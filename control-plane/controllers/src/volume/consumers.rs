@@ -1,14 +1,13 @@
 //! The pods for whose node a claim waits (`WaitForFirstConsumer`).
 
-use super::protect::{claims_of, may_have_claims, may_use};
+use super::protect::{claims_of, has_claims};
 use crate::runtime::Key;
-use skep_client::{Change, Informer};
-use skep_object::Object;
+use skep_client::{Change, Indexer, Informer};
 use skep_views::{ConditionStatus, Pod, View};
 
 /// The claims of a pod that could not be scheduled.
 pub(super) fn claims_of_waiting_pod(change: &Change) -> Vec<Key> {
-    let Some(pod) = change.new.as_ref().filter(|pod| may_have_claims(pod)) else { return Vec::new() };
+    let Some(pod) = change.new.as_ref().filter(|pod| has_claims(pod)) else { return Vec::new() };
     let view = Pod::of(pod);
     if !view.spec.node_name.is_empty() || view.condition("PodScheduled", ConditionStatus::False).is_none() {
         return Vec::new();
@@ -16,15 +15,21 @@ pub(super) fn claims_of_waiting_pod(change: &Change) -> Vec<Key> {
     claims_of(pod).iter().map(|claim| Key::new(&pod.meta().namespace, claim)).collect()
 }
 
+/// Finds the pods that have no node yet by the names of their claims.
+const WAITING: Indexer = Indexer {
+    name: "waiting for claim",
+    terms: |pod, add| {
+        let view = Pod::of(pod);
+        if view.spec.node_name.is_empty() && !view.is_finished() {
+            claims_of(pod).iter().for_each(|claim| add(("", claim)));
+        }
+    },
+};
+
 /// The names of the pods that use a claim and have no node yet.
 pub(super) fn waiting_pods(pods: &Informer, claim: &Key) -> Vec<String> {
-    let waits = |pod: &Object| {
-        let view = Pod::of(pod);
-        view.spec.node_name.is_empty() && !view.is_finished() && claims_of(pod).contains(&claim.name)
-    };
-    let all = pods.namespace(&claim.namespace);
-    let users = all.iter().filter(|pod| may_use(pod, &claim.name) && waits(pod));
-    users.map(|pod| pod.meta().name.to_string()).collect()
+    let waiting = pods.indexed(&claim.namespace, &WAITING, ("", &claim.name));
+    waiting.iter().map(|pod| pod.meta().name.to_string()).collect()
 }
 
 #[cfg(test)]

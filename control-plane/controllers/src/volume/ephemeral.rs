@@ -82,8 +82,7 @@ impl Controller {
 
 /// Whether a pod has ephemeral volumes.
 fn has_ephemeral_volumes(pod: &Object) -> bool {
-    // Most pods have none, and need not be parsed.
-    pod.contains("\"ephemeral\"") && Pod::of(pod).spec.volumes.iter().any(|volume| volume.ephemeral.is_some())
+    Pod::of(pod).spec.volumes.iter().any(|volume| volume.ephemeral.is_some())
 }
 
 /// The pods that may need a claim of this name for an ephemeral volume: it begins with theirs, and a hyphen follows.

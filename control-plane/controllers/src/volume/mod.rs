@@ -15,7 +15,7 @@ use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, 
 use consumers::{claims_of_waiting_pod, waiting_pods};
 use plan::{ClaimAction, Event, FIRST_CONSUMER, VolumeAction};
 use serde_json::{Value, json};
-use skep_client::{Client, ClientExt, Informer, Recorder, Reference, Target, WriteOptions};
+use skep_client::{Client, ClientExt, Indexer, Informer, Recorder, Reference, Target, WriteOptions};
 use skep_object::classes::newest_marked;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::volume::matching::NodeRef;
@@ -32,6 +32,27 @@ use std::time::Duration;
 const NAME: &str = "persistent-volume-binder";
 /// Delay before a volume is looked at again whose claim is not bound yet (`PVClaimBinderSyncPeriod`).
 const UNBOUND_RETRY: Duration = Duration::from_secs(15);
+
+/// Finds volumes by the namespace and name of their claim, and those without one by their class.
+const VOLUMES_BY_CLAIM: Indexer = Indexer {
+    name: "claim",
+    terms: |volume, add| {
+        let volume = PersistentVolume::of(volume);
+        let claim = volume.spec.claim_ref.as_ref();
+        add(claim.map_or(("", volume.class()), |claim| (&claim.namespace, &claim.name)));
+    },
+};
+
+/// Finds unbound claims by their class.
+const UNBOUND_CLAIMS: Indexer = Indexer {
+    name: "unbound",
+    terms: |claim, add| {
+        let claim = PersistentVolumeClaim::of(claim);
+        if claim.metadata.annotation(BIND_COMPLETED).is_none() {
+            add(("", claim.class()));
+        }
+    },
+};
 
 /// Binds claims and volumes. There is one worker, and its informers must have seen all its writes, so that a volume is never
 /// bound twice.
@@ -91,7 +112,7 @@ impl Binder {
             return Ok(None);
         }
         let claim = object.value();
-        let volumes = self.volumes_for(object.meta(), &view.spec.volume_name);
+        let volumes = self.volumes_for(object.meta(), &view);
         let class = self.classes.get("", view.class()).map(|class| StorageClass::of(&class));
         let node = view.metadata.annotation(SELECTED_NODE).and_then(|name| self.nodes.get("", name));
         let node = node.as_ref().map(|node| NodeRef { name: &node.meta().name, labels: &node.meta().labels });
@@ -127,14 +148,15 @@ impl Binder {
         Ok(None)
     }
 
-    /// The volumes that matter for a claim: the one with the `name` in its spec, or else those that it may get. There may be thousands
-    /// of others, which are not parsed into trees.
-    fn volumes_for(&self, claim: &Meta, name: &str) -> Vec<Value> {
+    /// The volumes that matter for a claim: the one that its spec names, or else those that it may get.
+    fn volumes_for(&self, claim: &Meta, view: &PersistentVolumeClaim) -> Vec<Value> {
+        let name = &view.spec.volume_name;
         if !name.is_empty() {
             return self.volumes.get("", name).iter().map(|volume| volume.value()).collect();
         }
-        // Not by `Informer::filter`, which would stop the informer for that long.
-        let all = self.volumes.list();
+        // Free ones first, so that a volume that is reserved for the claim in between is not missed.
+        let mut all = self.volumes.indexed("", &VOLUMES_BY_CLAIM, ("", view.class()));
+        all.extend(self.volumes.indexed("", &VOLUMES_BY_CLAIM, (&claim.namespace, &claim.name)));
         all.iter().filter(|volume| plan::may_bind(volume, claim)).map(|volume| volume.value()).collect()
     }
 
@@ -248,12 +270,7 @@ fn versions(change: &skep_client::Change) -> impl Iterator<Item = &Arc<Object>> 
 
 /// Unbound claims of a class.
 fn pending(claims: &Informer, class: &str) -> Vec<Key> {
-    let completed = format!("\"{BIND_COMPLETED}\":");
-    // Most claims are bound, and need not be parsed.
-    let waits = |claim: &&Arc<Object>| {
-        !claim.contains(&completed) && PersistentVolumeClaim::of(claim).class() == class
-    };
-    claims.list().iter().filter(waits).map(|claim| Key::of(claim)).collect()
+    claims.all_indexed(&UNBOUND_CLAIMS, ("", class)).iter().map(|claim| Key::of(claim)).collect()
 }
 
 pub(crate) fn start(context: &Context) {

@@ -29,21 +29,18 @@ const CLASSES: Protected = Protected {
     finalizer: well_known::VAC_PROTECTION,
 };
 
-/// Whether a pod may have claims. Most have none, and need not be parsed.
-pub(super) fn may_have_claims(pod: &Object) -> bool {
-    pod.contains("\"persistentVolumeClaim\"") || pod.contains("\"ephemeral\"")
+/// Whether a pod has claims.
+pub(super) fn has_claims(pod: &Object) -> bool {
+    !Pod::of(pod).spec.volumes.is_empty()
 }
 
 /// Names of a pod's claims.
 pub(super) fn claims_of(pod: &Object) -> Vec<String> {
-    if !may_have_claims(pod) {
-        return Vec::new();
-    }
     Pod::of(pod).spec.volumes.iter().map(|volume| volume.claim(&pod.meta().name)).collect()
 }
 
 /// Whether a pod may use a claim, as far as its text says. Of thousands of pods, only these need to be parsed.
-pub(super) fn may_use(pod: &Object, claim: &str) -> bool {
+fn may_use(pod: &Object, claim: &str) -> bool {
     let is_ephemeral = claim.strip_prefix(&*pod.meta().name).is_some_and(|volume| volume.starts_with('-'));
     is_ephemeral || pod.contains(&format!("\"claimName\":\"{claim}\""))
 }
@@ -151,10 +148,8 @@ pub(crate) fn start_claims(context: &Context) {
     enqueue(&context.informers.pods, &of_claims, |change| {
         // Only deleted pods can end the use of a claim.
         let deleted = change.old.iter().filter(|_| change.new.is_none());
-        let ended = change
-            .new
-            .iter()
-            .filter(|pod| pod.meta().deleting() && may_have_claims(pod) && is_shut_down(pod));
+        let ended =
+            change.new.iter().filter(|pod| pod.meta().deleting() && has_claims(pod) && is_shut_down(pod));
         let keys = deleted.chain(ended).flat_map(|pod| {
             let namespace = pod.meta().namespace.to_string();
             claims_of(pod).into_iter().map(move |name| Key::new(&namespace, &name))

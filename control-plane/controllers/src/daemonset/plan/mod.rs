@@ -2,9 +2,10 @@
 
 use super::model::{DaemonSet, Fit, SetStatus, target};
 use super::rolling::{self, rolling_update};
+use crate::changes::Names;
 use jiff::Timestamp;
 use skep_views::{Availability, NodeObject, PodObject, PodPhase};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 /// Limit of pods created or deleted per reconcile.
@@ -13,8 +14,9 @@ pub(super) const BURST: usize = 250;
 /// The inputs of [`plan`].
 pub(super) struct Input<'a> {
     pub(super) set: &'a DaemonSet,
+    /// All nodes; or some, if all pods have the current template, since only a rollout weighs nodes against each other.
     pub(super) nodes: &'a [NodeObject],
-    /// Pods controlled by the DaemonSet.
+    /// Pods controlled by the DaemonSet: all, or those of the same nodes.
     pub(super) pods: &'a [PodObject],
     /// Hash of the current template.
     pub(super) hash: &'a str,
@@ -41,6 +43,11 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Whether nothing is left to do after this plan, until a pod or a node changes.
+    pub(super) fn is_final(&self) -> bool {
+        self.requeue_after.is_none() && self.create.len() < BURST && self.delete.len() < BURST
+    }
+
     fn requeue_in(&mut self, after: Duration) {
         self.requeue_after = Some(self.requeue_after.map_or(after, |known| known.min(after)));
     }
@@ -63,7 +70,9 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
     let fits: BTreeMap<&str, Fit> =
         input.nodes.iter().map(|node| (&*node.meta().name, placement.fit(node))).collect();
     let by_node = by_node(input.pods);
-    plan.status = status(input, &fits, &by_node);
+    let mut total = SetStatus::default();
+    fits.iter().for_each(|(node, fit)| total.add(&node_status(input, *fit, by_node.get(node)), 1));
+    plan.status = status(input, total);
     for (node, fit) in &fits {
         match (fit, by_node.get(node)) {
             (Fit::Run, None) => plan.create.push((*node).to_owned()),
@@ -170,29 +179,56 @@ fn manage_node(input: &Input<'_>, node: &str, fit: Fit, pods: &[&PodObject], pla
     }
 }
 
-fn status(input: &Input<'_>, fits: &BTreeMap<&str, Fit>, by_node: &ByNode<'_>) -> SetStatus {
-    let mut status = SetStatus {
+/// What a node with these pods adds to the status.
+fn node_status(input: &Input<'_>, fit: Fit, pods: Option<&Vec<&PodObject>>) -> SetStatus {
+    let first = pods.and_then(|pods| pods.first());
+    if fit != Fit::Run {
+        return SetStatus { number_misscheduled: first.is_some().into(), ..SetStatus::default() };
+    }
+    let available = first.is_some_and(|pod| input.available(pod));
+    SetStatus {
+        desired_number_scheduled: 1,
+        current_number_scheduled: first.is_some().into(),
+        number_ready: first.is_some_and(|pod| pod.is_ready()).into(),
+        updated_number_scheduled: first.is_some_and(|pod| input.set.updated(pod, input.hash)).into(),
+        number_available: available.into(),
+        number_unavailable: (!available).into(),
+        ..SetStatus::default()
+    }
+}
+
+fn status(input: &Input<'_>, total: SetStatus) -> SetStatus {
+    SetStatus {
         observed_generation: input.set.metadata.meta.generation,
         collision_count: input.collisions,
-        ..SetStatus::default()
-    };
-    for (node, fit) in fits {
-        let first = by_node.get(node).and_then(|pods| pods.first());
-        match (fit, first) {
-            (Fit::Run, None) => status.desired_number_scheduled += 1,
-            (Fit::Run, Some(pod)) => {
-                status.desired_number_scheduled += 1;
-                status.current_number_scheduled += 1;
-                status.number_ready += i64::from(pod.is_ready());
-                status.number_available += i64::from(input.available(pod));
-                status.updated_number_scheduled += i64::from(input.set.updated(pod, input.hash));
-            }
-            (_, Some(_)) => status.number_misscheduled += 1,
-            (_, None) => {}
-        }
+        ..total
     }
-    status.number_unavailable = status.desired_number_scheduled - status.number_available;
-    status
+}
+
+/// The numbers of the status by node, so that a plan for some nodes yields the status for all.
+#[derive(Default)]
+pub(super) struct Counts {
+    total: SetStatus,
+    by_node: HashMap<Box<str>, SetStatus>,
+}
+
+impl Counts {
+    /// Replaces the numbers of the `changed` nodes by those of the input's nodes; returns the status.
+    pub(super) fn update(&mut self, changed: &Names, input: &Input<'_>) -> SetStatus {
+        for old in changed.iter().filter_map(|node| self.by_node.remove(node)) {
+            self.total.add(&old, -1);
+        }
+        let (placement, pods) = (input.set.placement(), by_node(input.pods));
+        for node in input.nodes {
+            let name = &node.meta().name;
+            let new = node_status(input, placement.fit(node), pods.get(&**name));
+            if new != SetStatus::default() {
+                self.total.add(&new, 1);
+                self.by_node.insert(name.clone(), new);
+            }
+        }
+        status(input, self.total.clone())
+    }
 }
 
 /// The oldest revisions beyond the limit that no pod uses.

@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 /// Limit of pods created, deleted or newly recorded as finished per reconcile.
-const BURST: usize = 500;
+pub(super) const BURST: usize = 500;
 /// Reasons of events about failed Jobs.
 const FAILURES: [&str; 5] = [
     "PodFailurePolicy",

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 /// Limit of pods created or deleted per reconcile (`BurstReplicas`).
-const BURST: usize = 500;
+pub(super) const BURST: usize = 500;
 
 /// The fields read of `spec`.
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -1,6 +1,6 @@
 //! Volumes, their attachments to nodes, and the pods that need them, reduced to what the attach-detach controller reads.
 
-use super::super::protect::may_have_claims;
+use super::super::protect::has_claims;
 use ring::digest::{SHA256, digest};
 use skep_client::Reference;
 use skep_object::Object;
@@ -120,7 +120,7 @@ pub(super) struct User {
 impl User {
     /// Reads a pod; `None` if it has no node or no claims, or no longer runs.
     pub(super) fn read(pod: &Object) -> Option<Self> {
-        if !may_have_claims(pod) {
+        if !has_claims(pod) {
             return None;
         }
         let view = Pod::of(pod);

@@ -23,9 +23,9 @@ fn suffix(node: &Node) -> String {
     format!(".{}", node.uid)
 }
 
-/// Whether the object with this name is one of the node's.
-pub(super) fn is_of(node: &Node, name: &str) -> bool {
-    name.ends_with(&suffix(node))
+/// The uid of the node in the name of an object.
+pub(super) fn node_uid(name: &str) -> &str {
+    name.rsplit_once('.').map_or("", |(_, uid)| uid)
 }
 
 fn capacity(node: &Node, class: &str, free: &str) -> Value {
@@ -48,7 +48,7 @@ pub(super) fn changes(node: &Node, classes: &[String], present: &[Value]) -> Vec
         None => Vec::new(),
     };
     let name = |object: &Value| text(object, "/metadata/name").to_owned();
-    let own: Vec<&Value> = present.iter().filter(|object| is_of(node, &name(object))).collect();
+    let own: Vec<&Value> = present.iter().filter(|object| node_uid(&name(object)) == node.uid).collect();
     let mut changes = Vec::new();
     for object in &own {
         // Class and topology cannot be changed.

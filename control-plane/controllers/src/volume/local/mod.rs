@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use plan::{Action, Progress, RETRY_SECONDS, discarded, plan, without_node};
 use serde_json::{Value, json};
 use skep_client::{
-    Client, ClientExt, Collection, DeleteOptions, Informer, Patch, Recorder, Reference, WriteOptions,
+    Client, ClientExt, Collection, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
 use skep_object::local_volumes::{self, render_requests};
 use skep_object::volume::class_of;
@@ -27,11 +27,15 @@ use skep_views::collections::{
 };
 use skep_views::json::text;
 use skep_views::{PersistentVolume, StorageClass, View};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 const NAME: &str = crate::LOCAL_VOLUMES;
+
+/// Finds CSIStorageCapacities by the uid of their node.
+const BY_NODE: Indexer =
+    Indexer { name: "node", terms: |object, add| add(("", capacity::node_uid(&object.meta().name))) };
 
 /// An informer, and the writes that it must have seen before the next plan.
 struct Source {
@@ -53,8 +57,8 @@ impl Source {
     }
 }
 
-/// The nodes of claims that need volumes, and of volumes; the latter have keys without namespace.
-type NodeIndex = Arc<Mutex<HashMap<Key, String>>>;
+/// Nodes with their claims that need volumes, and with their volumes; the latter have keys without namespace.
+type NodeIndex = Arc<Mutex<BTreeSet<(String, Key)>>>;
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -103,7 +107,8 @@ impl Controller {
     /// The claims and volumes of a node.
     fn objects_of(&self, node: &str) -> (Vec<Claim>, Vec<Value>) {
         let index = self.index.lock();
-        let keys: Vec<Key> = index.iter().filter(|(_, of)| *of == node).map(|(key, _)| key.clone()).collect();
+        let entries = index.range((node.to_owned(), Key::new("", ""))..).take_while(|(of, _)| of == node);
+        let keys: Vec<Key> = entries.map(|(_, key)| key.clone()).collect();
         drop(index);
         let (of_volumes, of_claims): (Vec<Key>, Vec<Key>) =
             keys.into_iter().partition(|key| key.namespace.is_empty());
@@ -229,10 +234,8 @@ impl Controller {
     async fn publish_capacity(&self, key: &Key, node: &Node) -> Result<(), Status> {
         let own = self.classes.filter(is_own_class);
         let own: Vec<String> = own.iter().map(|class| class.meta().name.to_string()).collect();
-        let present = self.capacities.informer.namespace(capacity::NAMESPACE);
-        // Each node has its own, so only these are decoded.
-        let present = present.iter().filter(|object| capacity::is_of(node, &object.meta().name));
-        let present: Vec<Value> = present.map(|object| object.value()).collect();
+        let present = self.capacities.informer.indexed(capacity::NAMESPACE, &BY_NODE, ("", &node.uid));
+        let present: Vec<Value> = present.iter().map(|object| object.value()).collect();
         let (all, options) = (CSI_STORAGE_CAPACITIES.within(capacity::NAMESPACE), WriteOptions::default());
         for change in capacity::changes(node, &own, &present) {
             let written = match change {
@@ -259,12 +262,12 @@ fn follow(informer: &Informer, index: &NodeIndex, queue: &Queue, node_of: fn(&Ob
     let index = index.clone();
     enqueue(informer, queue, move |change| {
         let Some(key) = change.latest().map(|object| Key::of(object)) else { return Vec::new() };
-        let new = change.new.as_deref().and_then(node_of);
+        let [old, new] = [&change.old, &change.new].map(|version| version.as_deref().and_then(node_of));
         let mut index = index.lock();
-        let old = match new.clone() {
-            Some(node) => index.insert(key, node),
-            None => index.remove(&key),
-        };
+        if let Some(node) = &old {
+            index.remove(&(node.clone(), key.clone()));
+        }
+        index.extend(new.clone().map(|node| (node, key)));
         [old, new].into_iter().flatten().map(|node| Key::new("", &node)).collect()
     });
 }
