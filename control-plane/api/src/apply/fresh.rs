@@ -135,8 +135,9 @@ fn owned_items(
 
 #[cfg(test)]
 mod tests {
-    use super::super::managed::UNOWNED;
+    use super::super::managed::{Managed, UNOWNED, Writer, track};
     use super::super::typed::compare;
+    use super::super::versions::OneVersion;
     use super::*;
     use crate::schema::Schemas;
     use serde_json::json;
@@ -203,6 +204,39 @@ mod tests {
             let third = self.below(3) == 0;
             third || (most.contains(&name) && self.below(8) > 0)
         }
+    }
+
+    #[test]
+    fn updates_that_decode_some_entries_equal_those_that_decode_all() {
+        let schema = Schemas::builtin().get("io.k8s.api.core.v1.Service").unwrap();
+        let (mut numbers, mut live, mut shared) = (Numbers(3), None::<Value>, 0);
+        for round in 0..1_500 {
+            let mut new = live.clone().unwrap_or(json!({"metadata": {}, "spec": {}, "status": {}}));
+            let (part, name) = [
+                ("metadata", "labels"),
+                ("metadata", "finalizers"),
+                ("spec", "ports"),
+                ("spec", "selector"),
+                ("spec", "type"),
+                ("status", "loadBalancer"),
+            ][numbers.below(6)];
+            new[part][name] = numbers.value(child(child(Some(schema), part), name), 3);
+            let (manager, now) = (["a", "b", "c", ""][numbers.below(4)], format!("{:04}", round / 3));
+            let subresource = if part == "status" { "status" } else { "" };
+            let writer = Writer { manager, api_version: "v1", subresource, reset: &[], now: &now };
+            let mut all = Managed::decode(new["metadata"].get("managedFields")).unwrap();
+            let tracked = track(schema, live.as_ref(), &mut new, &writer, &OneVersion).unwrap();
+            if !all.0.is_empty() {
+                shared += usize::from(all.0.len() > 1);
+                all.update(schema, live.as_ref(), &new, &writer, &OneVersion).unwrap();
+                assert_eq!(tracked, all.encode(), "{live:?} to {new}");
+            }
+            live = tracked.map(|tracked| {
+                new["metadata"]["managedFields"] = tracked;
+                new
+            });
+        }
+        assert!(shared > 500, "{shared} objects had several entries");
     }
 
     #[test]

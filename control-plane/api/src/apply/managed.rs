@@ -91,15 +91,21 @@ impl Managed {
     }
 
     /// Formats `managedFields`; `None` if there is no ownership.
-    pub(super) fn encode(mut self) -> Option<Value> {
-        self.0.sort_by_cached_key(|e| {
-            (e.operation, e.time.clone(), e.manager.clone(), e.api_version.clone(), e.subresource.clone())
-        });
-        let encode = |mut entry: Entry| {
+    pub(super) fn encode(self) -> Option<Value> {
+        self.encode_with(Vec::new())
+    }
+
+    /// The same, together with entries that are already formatted.
+    fn encode_with(self, mut entries: Vec<Value>) -> Option<Value> {
+        const ORDER: [&str; 5] = ["operation", "time", "manager", "apiVersion", "subresource"];
+        entries.extend(self.0.into_iter().map(|mut entry| {
             let fields = std::mem::take(&mut entry.fields).encode();
             encode_entry(&entry, fields)
-        };
-        (!self.0.is_empty()).then(|| self.0.into_iter().map(encode).collect())
+        }));
+        entries.sort_by(|a, b| {
+            ORDER.iter().map(|key| a[key].as_str()).cmp(ORDER.iter().map(|key| b[key].as_str()))
+        });
+        (!entries.is_empty()).then_some(Value::Array(entries))
     }
 
     /// Removes changed fields from all entries.
@@ -141,10 +147,16 @@ impl Managed {
     ) -> Result<(), PendingConversion> {
         self.follow_schema(schema, writer, versions);
         let changes = Changes::between(schema, (live, new), writer, self, versions)?;
+        self.record(changes, writer);
+        Ok(())
+    }
+
+    /// Gives the changed fields to the writer.
+    fn record(&mut self, changes: Changes, writer: &Writer<'_>) {
         // Like upstream, drop all ownership if list items have no identity.
         if changes.unkeyed {
             self.0.clear();
-            return Ok(());
+            return;
         }
         self.take(&changes);
         let mut fields = changes.into_touched();
@@ -158,7 +170,6 @@ impl Managed {
             self.0.push(mine);
         }
         self.cap();
-        Ok(())
     }
 
     /// Merges the oldest `Update` entries of the same version until at most [`UPDATE_ENTRIES_MAX`] are left.
@@ -342,6 +353,30 @@ fn managed_of_new_object(schema: Schema<'_>, new: &Value, writer: &Writer<'_>) -
     Some(Value::Array(vec![encode_entry(&entry, fields)]))
 }
 
+/// Whether each of these stored entries stays as it is unless an update changes its fields: none is adapted to a schema, converted or
+/// merged with another.
+fn are_independent(entries: &[Value], schema: Schema<'_>, writer: &Writer<'_>) -> bool {
+    schema.set().normalizer().is_none()
+        && (1..UPDATE_ENTRIES_MAX).contains(&entries.len())
+        && entries.iter().all(|entry| entry["apiVersion"] == writer.api_version)
+}
+
+/// Records changes in entries that [`are_independent`], and decodes only those that may change. Most updates are of the status, which
+/// leaves the large entry of the creator alone.
+fn record_in(entries: Vec<Value>, changes: Changes, writer: &Writer<'_>) -> Option<Value> {
+    let manager = Entry::new(writer, Operation::Update, FieldSet::default()).manager;
+    let (touched, gone) = changes.at(writer.api_version);
+    let (changing, others): (Vec<Value>, _) = entries.into_iter().partition(|entry| {
+        changes.unkeyed
+            || entry["manager"] == manager
+            || touched.may_intersect(&entry["fieldsV1"])
+            || gone.may_intersect(&entry["fieldsV1"])
+    });
+    let mut managed = Managed::decode(Some(&changing.into())).unwrap_or_default();
+    managed.record(changes, writer);
+    managed.encode_with(others)
+}
+
 /// Records a write other than an apply. It takes `managedFields` from `new` if the request sets them, or else from `live` (`None`
 /// for a new object), and gives the changed fields to the writer. Objects whose ownership is not tracked stay untracked. An error
 /// asks the caller for a conversion; `new` is unchanged then.
@@ -354,6 +389,14 @@ pub fn track(
 ) -> Result<Option<Value>, PendingConversion> {
     let before = live.and_then(|live| live.pointer("/metadata/managedFields"));
     let given = take_managed(new);
+    if let Some(stored) = before.and_then(Value::as_array)
+        && (given.is_none() || given.as_ref() == before)
+        && are_independent(stored, schema, writer)
+    {
+        let changes = Changes::between(schema, (live, new), writer, &Managed::default(), versions)?;
+        let entries = if let Some(Value::Array(given)) = given { given } else { stored.clone() };
+        return Ok(record_in(entries, changes, writer));
+    }
     let of_live = || Managed::decode(before).unwrap_or_default();
     // `managedFields` in a request to a subresource is ignored: the request may contain a converted view, such as `Scale`.
     let mut managed = match &given {

@@ -200,6 +200,17 @@ impl FieldSet {
         FieldSet(nodes.collect())
     }
 
+    /// Whether the set may have a field in common with a `fieldsV1`, which need not be decoded for that. List items are not compared,
+    /// since their keys have several spellings.
+    pub(super) fn may_intersect(&self, fields: &Value) -> bool {
+        self.0.iter().any(|(element, node)| {
+            !matches!(element, Element::Field(_))
+                || fields
+                    .get(element.wire())
+                    .is_some_and(|below| node.member || node.below.may_intersect(below))
+        })
+    }
+
     /// Removes the fields of another set, in time proportional to this one. Removing a parent does not remove its children.
     pub(super) fn subtract(&mut self, other: &FieldSet) {
         self.0.retain(|element, mine| {

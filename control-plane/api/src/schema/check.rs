@@ -90,11 +90,12 @@ pub fn check_patched(
         map.retain(|key, value| !(matches!(key.as_str(), "apiVersion" | "kind") && value.is_string()));
     }
     identify(gvk, value)?;
-    let shown = merged.map_or_else(|| value.to_string(), printed);
+    let result = merged.is_none().then(|| value.to_string());
     let describe = if merged.is_some() { Mismatch::in_map } else { Mismatch::in_json };
     let refuse = |why: String| {
         let nothing = GroupVersionKind::new("", "", "");
-        Status::invalid(&nothing, "", &[FieldError::invalid("patch", shown.as_str().into(), why)])
+        let shown = result.clone().or_else(|| merged.map(printed)).unwrap_or_default();
+        Status::invalid(&nothing, "", &[FieldError::invalid("patch", shown.into(), why)])
     };
     let ownership_reset = resets_ownership(value);
     let unknown = inspect_with(schema, value, describe).map_err(&refuse)?;

@@ -22,7 +22,9 @@ pub fn apply_defaults_of(schema: Schema<'_>, value: &mut Value, name: &str) {
         && let Some((found, inner)) = schema.field(name)
         && let Some(map) = value.as_object_mut()
     {
-        fill_field(found, inner, map, &mut Room::new());
+        let room = &mut Room::new();
+        set_default(found, map, room);
+        map.get_mut(name).into_iter().for_each(|value| fill(inner, value, room));
     }
 }
 
@@ -87,11 +89,16 @@ fn has_parts(schema: Schema<'_>) -> bool {
 fn structure(schema: Schema<'_>, map: &mut Map<String, Value>, room: &mut Room) {
     let Some(this) = schema.structure().filter(|_| !room.is_exceeded()) else { return };
     for field in this.fields.iter() {
-        fill_field(field, schema.of(field), map, room);
+        set_default(field, map, room);
+    }
+    for (name, value) in map.iter_mut().filter(|(_, value)| value.is_object() || value.is_array()) {
+        if let Some((_, inner)) = schema.field(name) {
+            fill(inner, value, room);
+        }
     }
 }
 
-fn fill_field(field: &Field, inner: Schema<'_>, map: &mut Map<String, Value>, room: &mut Room) {
+fn set_default(field: &Field, map: &mut Map<String, Value>, room: &mut Room) {
     // The defaults were generated at build time or validated with the schema; an invalid one is ignored.
     if let Some(default) = field.default.as_deref().or(field.zero.as_deref())
         && default_applies(field, map.get(field.name.as_ref()))
@@ -99,11 +106,6 @@ fn fill_field(field: &Field, inner: Schema<'_>, map: &mut Map<String, Value>, ro
     {
         let _ = room.take(values(&default) + if map.is_empty() { OBJECT_VALUES } else { 0 });
         map.insert(field.name.to_string(), default);
-    }
-    if has_parts(inner)
-        && let Some(value) = map.get_mut(field.name.as_ref())
-    {
-        fill(inner, value, room);
     }
 }
 

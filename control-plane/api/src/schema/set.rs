@@ -234,7 +234,10 @@ impl<'a> Schema<'a> {
     /// A field of a structure and its schema.
     pub fn field(self, name: &str) -> Option<(&'a Field, Schema<'a>)> {
         let fields = &self.structure()?.fields;
-        let at = fields.binary_search_by(|f| (*f.name).cmp(name)).ok()?;
+        // The first byte decides most comparisons, which saves a call of `memcmp` each.
+        let first = |name: &str| name.as_bytes().first().copied();
+        let order = |f: &Field| first(&f.name).cmp(&first(name)).then_with(|| (*f.name).cmp(name));
+        let at = fields.binary_search_by(order).ok()?;
         fields.get(at).map(|f| (f, self.of(f)))
     }
 
