@@ -2,11 +2,9 @@
 //! A request that arrives before the end waits for it.
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Shared, select_all};
-use skep_object::GroupResource;
-use skep_registry::cache::{CachedIndex, Caches, Index, Watcher};
+use futures::future::{BoxFuture, Shared};
 use std::sync::{Arc, OnceLock};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 
 /// The result of a compilation, once it is complete.
 pub(crate) type Compiled<T> = Shared<BoxFuture<'static, Result<Arc<T>, String>>>;
@@ -29,36 +27,6 @@ impl<T: Send + Sync + 'static> Compilation<T> {
         };
         self.0.get_or_init(start).clone()
     }
-}
-
-/// Calls `compile` with the current state of an index, now and after each change, until the result is dropped.
-pub fn compile_changes<I: Index>(
-    index: &Arc<CachedIndex<I>>,
-    caches: &Caches,
-    compile: impl Fn(&I) + Send + 'static,
-) -> JoinSet<()> {
-    let mut changes: Vec<Watcher> = Vec::new();
-    for &(group, resource, _) in I::RESOURCES {
-        if let Some(cache) = caches.cache(&GroupResource::new(group, resource)) {
-            changes.push(cache.view_and_watch(0, "").1);
-        }
-    }
-    let mut tasks = JoinSet::new();
-    if changes.is_empty() {
-        return tasks;
-    }
-    let index = Arc::downgrade(index);
-    tasks.spawn(async move {
-        while let Some(index) = index.upgrade() {
-            compile(&index.current());
-            drop(index);
-            let next = changes.iter_mut().map(|changes| changes.wait().boxed());
-            if select_all(next).await.0.is_err() {
-                return;
-            }
-        }
-    });
-    tasks
 }
 
 #[cfg(test)]

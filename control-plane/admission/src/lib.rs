@@ -6,7 +6,7 @@
 mod certificates;
 mod chain;
 mod classes;
-pub mod compilation;
+mod compilation;
 mod devices;
 mod escalation;
 mod event_rate;

@@ -2,6 +2,7 @@
 //! mirror pods, and the status of pods on its node, and may request tokens for those pods. The node authorizer controls reads.
 
 use super::{forbidden, list, text};
+use serde::Deserialize;
 use serde_json::Value;
 use skep_auth::authz::Rbac;
 use skep_auth::authz::node::{LEASES, name_of};
@@ -13,6 +14,24 @@ use skep_object::{GroupResource, Object, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The fields of a pod that its node must not change. A status is the most frequent write of nodes, so the rest is not decoded.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct GuardedPod {
+    metadata: GuardedFields,
+    spec: GuardedFields,
+    status: GuardedFields,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct GuardedFields {
+    labels: Option<Value>,
+    node_name: String,
+    resource_claim_statuses: Option<Value>,
+    extended_resource_claim_status: Option<Value>,
+}
 
 /// Finds an object by group, plural, namespace and name.
 type Find<'a> = dyn Fn(&str, &str, &str, &str) -> Result<Option<Arc<Object>>, Status> + Sync + 'a;
@@ -178,18 +197,26 @@ impl Check<'_> {
 
     fn pod_status(&self) -> Result<(), Status> {
         let node = self.node;
-        let old = &self.old.map(Object::value).unwrap_or_default();
-        if text(old, "/spec/nodeName") != node {
+        let old = &self.old.and_then(|old| old.read::<GuardedPod>().ok()).unwrap_or_default();
+        if old.spec.node_name != node {
             return self.refuse(format!(
                 "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
             ));
         }
-        for (pointer, what) in [
-            ("/metadata/labels", "cannot update labels through pod status"),
-            ("/status/resourceClaimStatuses", "cannot update resource claim statues"),
-            ("/status/extendedResourceClaimStatus", "cannot update extended resource claim status"),
+        for (pointer, before, what) in [
+            ("/metadata/labels", &old.metadata.labels, "cannot update labels through pod status"),
+            (
+                "/status/resourceClaimStatuses",
+                &old.status.resource_claim_statuses,
+                "cannot update resource claim statues",
+            ),
+            (
+                "/status/extendedResourceClaimStatus",
+                &old.status.extended_resource_claim_status,
+                "cannot update extended resource claim status",
+            ),
         ] {
-            if !same(self.new.pointer(pointer), old.pointer(pointer)) {
+            if !same(self.new.pointer(pointer), before.as_ref()) {
                 return self.refuse(format!("node {node:?} {what}"));
             }
         }

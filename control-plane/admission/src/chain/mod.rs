@@ -3,7 +3,6 @@
 
 mod calls;
 
-use crate::compilation::compile_changes;
 use crate::policies::Policies;
 use crate::webhooks::configuration::{Configurations, GROUP, Step, Webhook};
 use crate::webhooks::metrics::Metrics;
@@ -54,7 +53,7 @@ impl AdmissionWebhooks {
         let configurations = Arc::new(CachedIndex::new(caches.clone()));
         let own = compiler.clone();
         let compile = move |all: &Configurations| all.compile(&own);
-        let compiling = compile_changes(&configurations, &caches, compile);
+        let compiling = configurations.follow(compile);
         let policies = Policies::new(caches.clone(), authorizer.clone(), compiler.clone());
         let metrics = Metrics::default();
         AdmissionWebhooks {

@@ -12,7 +12,6 @@ mod params;
 mod permissions;
 mod validating;
 
-use super::compilation::compile_changes;
 use super::webhooks::configuration::{Constraints, GROUP, Step};
 use super::webhooks::matching::namespace_of;
 use super::webhooks::subject::{Subject, VersionedRequest};
@@ -64,7 +63,7 @@ impl Policies {
         let configurations = Arc::new(CachedIndex::new(caches.clone()));
         let own = compiler.clone();
         let compile = move |all: &Configurations| all.compile(&own);
-        let compiling = compile_changes(&configurations, &caches, compile);
+        let compiling = configurations.follow(compile);
         let metrics = Metrics::default();
         Policies { caches, authorizer, compiler, configurations, metrics, _compiling: compiling }
     }
