@@ -97,6 +97,8 @@ impl Call<'_> {
     ) -> Result<Option<Value>, Status> {
         match operation {
             apply::Operation::Apply => Ok(apply::take_managed(new)),
+            // As upstream, nobody owns the fields that a binding sets.
+            apply::Operation::Update if self.subresource == "binding" => Ok(apply::take_managed(new)),
             apply::Operation::Update => {
                 let schema = self.schema()?;
                 self.as_writer(now, |writer| apply::track(schema, old, new, writer, versions))
