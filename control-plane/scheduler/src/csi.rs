@@ -69,7 +69,7 @@ impl Scheduler {
             csi.limits = limits;
         });
         if is_changed {
-            state.queue.retry_if(|_, plugin| plugin == Plugin::NodeVolumeLimits);
+            state.queue.retry_for(&[Plugin::NodeVolumeLimits], |_, _| true);
         }
     }
 
@@ -77,7 +77,7 @@ impl Scheduler {
         let mut state = self.state.lock();
         state.attachment_changed(change);
         if change.new.is_none() {
-            state.queue.retry_if(|_, plugin| plugin == Plugin::NodeVolumeLimits);
+            state.queue.retry_for(&[Plugin::NodeVolumeLimits], |_, _| true);
         }
     }
 

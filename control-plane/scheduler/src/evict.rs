@@ -1,7 +1,7 @@
 //! Carries out preemption: nominates the pod to a node and deletes the victims.
 
 use crate::core::model::{DISRUPTION_TARGET, PREEMPTED, Pod};
-use crate::{NAME, Scheduler, State, now, reference};
+use crate::{Scheduler, State, now, reference};
 use serde_json::{Value, json};
 use skep_client::{DeleteOptions, Patch, WriteOptions};
 use skep_object::Status;
@@ -74,8 +74,8 @@ impl Scheduler {
         }
         for victim in victims.into_iter().filter(|victim| !victim.meta.deleting()) {
             let message = format!("Preempted by pod {} on node {node}", pod.meta.uid);
-            match self.evict(&victim).await {
-                Ok(()) => self.events.normal(&reference(&victim), "Preempted", message),
+            match self.evict(&victim, &pod.scheduler).await {
+                Ok(()) => self.events(&pod).normal(&reference(&victim), "Preempted", message),
                 Err(status) => {
                     let mut state = self.state.lock();
                     // The informer reports a victim that is gone already. After any other error the preemptor is scheduled again.
@@ -90,14 +90,14 @@ impl Scheduler {
     }
 
     /// Sets the condition `DisruptionTarget`, then deletes the pod. If it was not bound yet, it only loses its node.
-    async fn evict(&self, victim: &Pod) -> Result<(), Status> {
+    async fn evict(&self, victim: &Pod, scheduler: &str) -> Result<(), Status> {
         if self.state.lock().cancel_binding(&victim.meta.uid) {
             return Ok(());
         }
         let target = PODS.item(&victim.meta.namespace, &victim.meta.name);
         let mut condition = json!({
             "type": DISRUPTION_TARGET, "status": "True", "reason": PREEMPTED, "lastTransitionTime": now(),
-            "message": format!("{NAME}: preempting to accommodate a higher priority pod"),
+            "message": format!("{scheduler}: preempting to accommodate a higher priority pod"),
         });
         if victim.meta.generation > 0 {
             condition["observedGeneration"] = victim.meta.generation.into();
@@ -124,8 +124,8 @@ mod tests {
     use tokio::sync::oneshot;
 
     fn pod(uid: &str, priority: i64, cpu: i64) -> Arc<Pod> {
-        let request = Resources([("cpu".to_owned(), cpu)].into());
-        let mut pod = Pod { priority, request, ..Pod::default() };
+        let request = Resources::from_iter([("cpu", cpu)]);
+        let mut pod = Pod::default().with(|spec| (spec.priority, spec.request) = (priority, request));
         pod.meta.uid = uid.into();
         Arc::new(pod)
     }
@@ -161,7 +161,7 @@ mod tests {
         let mut state = with_waiting((*pod("waiting", 0, 2)).clone(), &[Plugin::NodeResourcesFit]);
         state.cluster.nominate(pod("u", 1, 4), "a");
         let mut node = state.cluster.node("a").unwrap().0.clone();
-        node.allocatable = Resources([("pods".to_owned(), 10), ("cpu".to_owned(), 4)].into());
+        node.allocatable = Resources::from_iter([("pods", 10), ("cpu", 4)]);
         state.put_node(node);
         assert!(!is_woken(&state));
         assert_eq!(state.nominate_preemptor(&pod("v", 2, 1), "a", &[]).len(), 1);

@@ -1,7 +1,7 @@
 //! Records why a pod was not scheduled: in an event, and in its condition `PodScheduled`.
 
 use crate::core::model::Pod;
-use crate::{NAME, Scheduler, now, reference};
+use crate::{Scheduler, now, reference};
 use serde_json::{Value, json};
 use skep_client::{Patch, WriteOptions};
 use skep_object::{Meta, Object, Status, conditions};
@@ -105,16 +105,14 @@ impl Scheduler {
     pub(crate) async fn needs_node(&self, pod: &Pod) -> bool {
         let target = PODS.item(&pod.meta.namespace, &pod.meta.name);
         match self.client.get(&target).await {
-            Ok(present) => {
-                present.meta().uid == pod.meta.uid && Pod::read(&present).waits_for_scheduler(NAME)
-            }
+            Ok(present) => present.meta().uid == pod.meta.uid && Pod::read(&present, None).waits_for_node(),
             Err(status) => !status.is_not_found(),
         }
     }
 
     /// Records a failure for users, and for autoscalers of the cluster.
     pub(crate) async fn record_failure(self: Arc<Self>, pod: Arc<Pod>, failure: Failure) {
-        self.events.warning(&reference(&pod), "FailedScheduling", failure.message.as_str());
+        self.events(&pod).warning(&reference(&pod), "FailedScheduling", failure.message.as_str());
         if let Err(status) = self.write_failure(&pod, &failure).await
             && !status.is_not_found()
         {

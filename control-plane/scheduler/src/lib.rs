@@ -6,10 +6,12 @@
 
 mod announcement;
 mod cancellation;
+mod config;
 pub mod core;
 mod csi;
 mod devices;
 mod evict;
+mod explainer;
 mod failure;
 pub mod metrics;
 mod queue;
@@ -18,17 +20,19 @@ mod storage;
 mod volumes;
 
 use crate::core::devices::Allocation;
-use crate::core::hints::{namespace_may_help, node_may_help, pod_may_help};
-use crate::core::model::{Node, Pod, Spread, waits_for_other_scheduler};
+use crate::core::hints::{HELPED_BY_NEW_PODS, namespace_may_help, node_may_help, pod_may_help};
+use crate::core::model::{Node, Pod, Spread, decode_ahead, waits_for_other_scheduler};
 use crate::core::plugins::filter::Plugin;
 use crate::core::plugins::limits::CsiVolume;
 use crate::core::plugins::spread::{CONTROLLERS, default_constraints, default_selector};
-use crate::core::preempt::{Budget, Outcome, preempt};
+use crate::core::preempt::{Budget, Budgets, Outcome, preempt};
+pub use crate::core::profile::{Config, NAME};
 use crate::core::state::Cluster;
 use crate::core::{Decision, FitError, schedule};
 use announcement::needs_preparation;
 use cancellation::{preempted, unless_cancelled};
 use devices::{DeviceSources, Devices};
+pub use explainer::Explainer;
 use failure::{Failure, LastReasons, Nomination};
 use parking_lot::{Mutex, MutexGuard};
 use queue::Queue;
@@ -36,20 +40,36 @@ use serde_json::{Value, json};
 use services::ServiceSelectors;
 use skep_api::expressions::devices::DeviceCompiler;
 use skep_client::{Change, Client, Collection, Informer, Recorder, Reference, WriteOptions};
-use skep_object::{GroupResource, Status};
+use skep_object::{GroupResource, Object, Status};
 use skep_views::collections::{
     CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS,
     PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS, SERVICES, STORAGE_CLASSES, VOLUME_ATTACHMENTS,
 };
 use skep_views::{View, Workload};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 use volumes::{AssumedVolume, SelectedNodes, Volumes};
 
-/// The value of `spec.schedulerName` that selects this scheduler.
-pub const NAME: &str = "default-scheduler";
+/// Decodes ahead what the scheduler reads of each object beyond the common views.
+pub type DecodeAhead = fn(&Object);
+
+/// What a server decodes before it leads, so that its scheduler starts at once.
+pub const VIEWS: &[(Collection, DecodeAhead)] = &[(PODS, decode_ahead)];
+
+/// Number of pods whose binding or failure is being written at once. Decisions are faster than writes, and wait for them.
+const WRITES: usize = 256;
+/// Number of recorders for each profile; each writes one event at a time.
+const RECORDERS: usize = 8;
+
+/// Why a pod was not bound.
+#[derive(Clone)]
+struct Verdict {
+    preemption: Outcome,
+    message: String,
+    plugins: BTreeSet<Plugin>,
+}
 
 #[derive(Default)]
 struct State {
@@ -57,6 +77,7 @@ struct State {
     volumes: Volumes,
     selected_nodes: SelectedNodes,
     service_selectors: ServiceSelectors,
+    budgets: Budgets,
     devices: Devices,
     /// Node and volume of each VolumeAttachment.
     attachments: HashMap<Box<str>, (String, CsiVolume)>,
@@ -68,10 +89,45 @@ struct State {
     last_reasons: LastReasons,
     /// For each preemptor: its victims that have not been seen to terminate.
     evicting: HashMap<Box<str>, HashSet<Box<str>>>,
+    /// The last pod that fitted nowhere and preempted nobody, after the version of the cluster at that time.
+    last_verdict: Option<(u64, Arc<Pod>, Verdict)>,
     cycle: usize,
 }
 
 impl State {
+    /// The node for a pod, or else the result of preemption. `failed` is called with the rejections, unless an equal pod has just had them.
+    fn decide(
+        &mut self,
+        pod: &Arc<Pod>,
+        defaults: &[Spread],
+        failed: impl FnOnce(&FitError),
+    ) -> Result<String, Verdict> {
+        self.cycle = self.cycle.wrapping_add(1);
+        let is_interchangeable = pod.is_interchangeable() && self.cluster.nomination(&pod.meta.uid).is_none();
+        if let Some((version, last, verdict)) = &self.last_verdict
+            && is_interchangeable
+            && *version == self.cluster.version()
+            && last.is_like(pod)
+        {
+            return Err(verdict.clone());
+        }
+        let failure = match schedule(pod, &self.cluster, defaults, self.cycle) {
+            Decision::Bind(node) => return Ok(node),
+            Decision::Unschedulable(failure) => failure,
+        };
+        failed(&failure);
+        let preemption = preempt(pod, &self.cluster, &failure, &self.budgets, self.cycle);
+        let verdict = Verdict {
+            message: preemption.message(&failure),
+            plugins: preemption.plugins(&failure),
+            preemption,
+        };
+        if is_interchangeable && !matches!(verdict.preemption, Outcome::Evict { .. }) {
+            self.last_verdict = Some((self.cluster.version(), pod.clone(), verdict.clone()));
+        }
+        Err(verdict)
+    }
+
     /// Withdraws the decision for a pod that could not be bound. Returns whether the pod waits for another one: if it `is_retried`, and was
     /// not deleted meanwhile. The informer would never remove that from the queue.
     fn withdraw(&mut self, pod: &Pod, choices: &[AssumedVolume], is_retried: bool) -> bool {
@@ -134,7 +190,8 @@ impl State {
     fn retry_neighbors(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
         if old.is_some() || new.is_some() {
             let cluster = &self.cluster;
-            self.queue.retry_if(|waiting, plugin| pod_may_help(cluster, old, new, waiting, plugin));
+            let plugins: &[Plugin] = if old.is_none() { &HELPED_BY_NEW_PODS } else { &Plugin::ALL };
+            self.queue.retry_for(plugins, |waiting, plugin| pod_may_help(cluster, old, new, waiting, plugin));
         }
         if let (Some(gone), None) = (old, new) {
             self.retry_nominated(&gone.node);
@@ -162,7 +219,7 @@ impl State {
     /// Applies a new node, or a new version of one, and retries the pods that it may help.
     fn put_node(&mut self, node: Node) {
         let known = self.cluster.node(&node.name).map(|(known, _)| known);
-        let is_same = known.is_some_and(|known| same_for_scheduling(known, &node));
+        let is_same = known.is_some_and(|known| known.is_same_for_filters(&node));
         let (name, old) = (node.name.clone(), known.filter(|_| !is_same).cloned());
         self.cluster.put_node(node);
         if is_same {
@@ -178,12 +235,8 @@ impl State {
     /// Forgets a deleted node. Its pods count no more, neither does its topology domain.
     fn remove_node(&mut self, name: &str) {
         self.cluster.remove_node(name);
-        self.queue.retry_if(|_, plugin| {
-            matches!(
-                plugin,
-                Plugin::VolumeRestrictions | Plugin::PodTopologySpread | Plugin::InterPodAffinity
-            )
-        });
+        let plugins = [Plugin::VolumeRestrictions, Plugin::PodTopologySpread, Plugin::InterPodAffinity];
+        self.queue.retry_for(&plugins, |_, _| true);
         self.retry_nominated(name);
     }
 
@@ -216,16 +269,24 @@ enum Next {
 
 struct Scheduler {
     client: Arc<dyn Client>,
+    config: Arc<Config>,
+    nodes: Informer,
+    pods: Informer,
+    namespaces: Informer,
+    services: Informer,
     claims: Informer,
     volumes: Informer,
     storage_classes: Informer,
     csi_drivers: Informer,
+    csi_nodes: Informer,
+    attachments: Informer,
     capacities: Informer,
     devices: DeviceSources,
     budgets: Informer,
     /// The resources of [`CONTROLLERS`].
     controllers: HashMap<&'static str, Informer>,
-    events: Recorder,
+    /// By the position of the profile.
+    recorders: Vec<[Recorder; RECORDERS]>,
     state: Mutex<State>,
 }
 
@@ -233,64 +294,18 @@ struct Scheduler {
 /// selectors of devices.
 pub async fn run(
     client: Arc<dyn Client>,
+    config: Arc<Config>,
     selectors: Arc<dyn DeviceCompiler>,
     elected: impl Future<Output = ()> + Send,
 ) {
-    let all = |collection| Informer::all(client.clone(), collection);
-    let nodes = all(NODES);
-    let pods = all(PODS);
-    let services = all(SERVICES);
-    let controllers =
-        CONTROLLERS.map(|(group, _, resource)| (resource, all(Collection::of(group, "v1", resource))));
-    let controllers = HashMap::from(controllers);
-    let claims = all(PERSISTENT_VOLUME_CLAIMS);
-    let volumes = all(PERSISTENT_VOLUMES);
-    let namespaces = all(NAMESPACES);
-    let storage_classes = all(STORAGE_CLASSES);
-    let (csi_drivers, capacities) = (all(CSI_DRIVERS), all(CSI_STORAGE_CAPACITIES));
-    let (csi_nodes, attachments) = (all(CSI_NODES), all(VOLUME_ATTACHMENTS));
-    let budgets = all(POD_DISRUPTION_BUDGETS);
-    let devices = DeviceSources::start(&client, selectors);
-    let storage = [&claims, &volumes, &storage_classes, &csi_drivers, &capacities, &csi_nodes, &attachments];
-    let others = storage.into_iter().chain(controllers.values());
-    for informer in [&nodes, &pods, &services, &budgets, &namespaces].into_iter().chain(others) {
-        informer.synced().await;
-    }
-    devices.synced().await;
+    let scheduler = Scheduler::new(client, config, selectors).await;
     elected.await;
-    let scheduler = Arc::new(Scheduler {
-        events: Recorder::start(client.clone(), NAME, ""),
-        client,
-        claims: claims.clone(),
-        volumes: volumes.clone(),
-        storage_classes: storage_classes.clone(),
-        csi_drivers: csi_drivers.clone(),
-        capacities: capacities.clone(),
-        devices,
-        budgets,
-        controllers,
-        state: Mutex::default(),
-    });
+    scheduler.follow();
     *metrics::RUNNING.lock() = Arc::downgrade(&scheduler);
     let notify = scheduler.state.lock().queue.notify();
-    on_change(&namespaces, &scheduler, Scheduler::namespace_changed);
-    on_change(&services, &scheduler, Scheduler::service_changed);
-    on_change(&nodes, &scheduler, Scheduler::node_changed);
-    // The volumes of pods and attachments are looked up when these are read.
-    on_change(&volumes, &scheduler, |scheduler, change| scheduler.state.lock().volume_changed(change));
-    on_change(&csi_nodes, &scheduler, Scheduler::csi_node_changed);
-    on_change(&attachments, &scheduler, Scheduler::attachment_changed);
-    scheduler.follow_devices();
-    on_change(&pods, &scheduler, Scheduler::pod_changed);
-    on_change(&claims, &scheduler, |scheduler, change| scheduler.state.lock().claim_changed(change));
-    on_change(&capacities, &scheduler, Scheduler::capacity_changed);
-    for informer in [&storage_classes, &csi_drivers] {
-        on_change(informer, &scheduler, |scheduler, change| {
-            scheduler.state.lock().provisioning_changed(change);
-        });
-    }
-    loop {
-        match scheduler.schedule_next() {
+    let writes = Arc::new(Semaphore::new(WRITES));
+    while let Ok(write) = writes.clone().acquire_owned().await {
+        match scheduler.schedule_next(write) {
             // Lets other tasks of this thread run while the queue is long.
             Next::Decided => tokio::task::yield_now().await,
             Next::At(at) => {
@@ -315,6 +330,86 @@ fn on_change(informer: &Informer, scheduler: &Arc<Scheduler>, handler: fn(&Sched
 }
 
 impl Scheduler {
+    /// Starts the informers, and waits until they have all objects. The state is empty until [`Scheduler::follow`].
+    async fn new(
+        client: Arc<dyn Client>,
+        config: Arc<Config>,
+        selectors: Arc<dyn DeviceCompiler>,
+    ) -> Arc<Self> {
+        let mut informers = Vec::new();
+        let mut all = |collection| {
+            let informer = Informer::all(client.clone(), collection);
+            informers.push(informer.clone());
+            informer
+        };
+        let recorders = |name: &str| std::array::from_fn(|_| Recorder::start(client.clone(), name, ""));
+        let state = State {
+            cluster: Cluster::new(config.clone()),
+            queue: Queue::new(config.backoff),
+            ..State::default()
+        };
+        let scheduler = Scheduler {
+            nodes: all(NODES),
+            pods: all(PODS),
+            namespaces: all(NAMESPACES),
+            services: all(SERVICES),
+            claims: all(PERSISTENT_VOLUME_CLAIMS),
+            volumes: all(PERSISTENT_VOLUMES),
+            storage_classes: all(STORAGE_CLASSES),
+            csi_drivers: all(CSI_DRIVERS),
+            csi_nodes: all(CSI_NODES),
+            attachments: all(VOLUME_ATTACHMENTS),
+            capacities: all(CSI_STORAGE_CAPACITIES),
+            budgets: all(POD_DISRUPTION_BUDGETS),
+            controllers: CONTROLLERS
+                .map(|(group, _, resource)| (resource, all(Collection::of(group, "v1", resource))))
+                .into(),
+            devices: DeviceSources::start(&client, selectors),
+            recorders: config.profiles.iter().map(|profile| recorders(&profile.name)).collect(),
+            state: Mutex::new(state),
+            client,
+            config,
+        };
+        for informer in informers {
+            informer.synced().await;
+        }
+        scheduler.devices.synced().await;
+        Arc::new(scheduler)
+    }
+
+    /// Fills the state, and keeps it up to date. This writes nothing.
+    fn follow(self: &Arc<Self>) {
+        on_change(&self.namespaces, self, Scheduler::namespace_changed);
+        on_change(&self.services, self, Scheduler::service_changed);
+        on_change(&self.nodes, self, Scheduler::node_changed);
+        on_change(&self.budgets, self, Scheduler::budget_changed);
+        // The volumes of pods and attachments are looked up when these are read.
+        on_change(&self.volumes, self, |scheduler, change| scheduler.state.lock().volume_changed(change));
+        on_change(&self.csi_nodes, self, Scheduler::csi_node_changed);
+        on_change(&self.attachments, self, Scheduler::attachment_changed);
+        self.follow_devices();
+        on_change(&self.pods, self, Scheduler::pod_changed);
+        on_change(&self.claims, self, |scheduler, change| scheduler.state.lock().claim_changed(change));
+        on_change(&self.capacities, self, Scheduler::capacity_changed);
+        for informer in [&self.storage_classes, &self.csi_drivers] {
+            on_change(informer, self, |scheduler, change| {
+                scheduler.state.lock().provisioning_changed(change)
+            });
+        }
+    }
+
+    /// The recorder of a pod's profile. It is always the same one, so that the pod's events keep their order.
+    fn events(&self, pod: &Pod) -> &Recorder {
+        let sum: usize = pod.meta.uid.bytes().map(usize::from).sum();
+        &self.recorders[self.config.position(&pod.scheduler)][sum % RECORDERS]
+    }
+
+    fn budget_changed(&self, change: &Change) {
+        let Some(latest) = change.latest() else { return };
+        let budget = change.new.as_deref().and_then(Budget::read);
+        self.state.lock().budgets.set(latest.meta().key(), budget);
+    }
+
     fn node_changed(&self, change: &Change) {
         let mut state = self.state.lock();
         match (&change.old, &change.new) {
@@ -344,25 +439,29 @@ impl Scheduler {
     }
 
     fn pod_changed(&self, change: &Change) {
+        // Unbound pods of other schedulers use no resources and match no affinity; parsing them would be wasted.
+        let is_foreign = |new: &Object| {
+            change.old.is_none() && waits_for_other_scheduler(new, |name| self.config.serves(name))
+        };
+        let new = change
+            .new
+            .as_ref()
+            .filter(|new| !is_foreign(new))
+            .map(|new| Pod::read(new, change.old.as_deref()));
         let mut state = self.state.lock();
         if let Some(old) = &change.old
             && change.new.as_ref().is_none_or(|new| new.meta().uid != old.meta().uid)
         {
             state.pod_deleted(&old.meta().uid);
         }
-        let Some(new) = &change.new else { return };
-        // Unbound pods of other schedulers use no resources and match no affinity; parsing them would be wasted.
-        if change.old.is_none() && waits_for_other_scheduler(new, NAME) {
-            return;
-        }
-        let mut pod = Pod::read(new);
+        let Some(mut pod) = new else { return };
         pod.volumes = self.csi_volumes(&pod, &state.volumes);
         let pod = Arc::new(pod);
         let uid = &pod.meta.uid;
         if pod.meta.deleting() || pod.finished {
             state.victim_terminates(uid);
         }
-        if !pod.waits_for_scheduler(NAME) {
+        if !(pod.waits_for_node() && self.config.serves(&pod.scheduler)) {
             return state.count_pod(&pod);
         }
         if state.assumed.contains_key(uid) {
@@ -384,31 +483,49 @@ impl Scheduler {
         state.queue.put(pod);
     }
 
-    /// Schedules the next pod that is ready.
-    fn schedule_next(self: &Arc<Self>) -> Next {
-        let now = Instant::now();
-        let mut state = self.state.lock();
-        let Some(pod) = state.queue.pop(now) else {
-            return state.queue.next_due().map_or(Next::Nothing, Next::At);
-        };
+    /// Adds what a decision needs to know about a pod's namespace, volumes and devices. Also returns the system's spread constraints for the
+    /// pod. `None` if the pod waits until its claims are known.
+    fn prepare(&self, pod: &Pod, state: &mut State) -> Option<(Pod, Vec<Spread>)> {
         let pod = pod.resolved(state.cluster.namespaces());
         let mut pod = self.with_claim_states(pod, &state.volumes, &state.selected_nodes);
         pod.volumes = self.csi_volumes(&pod, &state.volumes);
         if pod.may_need_devices() {
-            let Some(needs) = self.device_needs(&pod, &mut state.devices) else { return Next::Decided };
-            pod.devices = Some(needs);
+            pod.devices = Some(self.device_needs(&pod, &mut state.devices)?);
         }
-        let pod = Arc::new(pod);
-        let defaults = match pod.spread.is_empty() {
-            true => self.default_spread(&pod, &state.service_selectors),
-            false => Vec::new(),
+        if !pod.spread.is_empty() {
+            return Some((pod, Vec::new()));
+        }
+        let selector = default_selector(&pod, state.service_selectors.of(&pod.meta), |resource, name| {
+            let controller = self.controllers.get(resource)?.get(&pod.meta.namespace, name)?;
+            Some(json!({"spec": {"selector": Workload::of(&controller).spec.selector}}))
+        });
+        let listed =
+            state.cluster.profile(&pod).default_spread.as_ref().filter(|_| !selector.is_everything());
+        let Some(listed) = listed else { return Some((pod, default_constraints(selector))) };
+        // The defaults of a profile count like a pod's own constraints.
+        pod.spread = listed.iter().map(|one| Spread { selector: selector.clone(), ..one.clone() }).collect();
+        Some((pod, Vec::new()))
+    }
+
+    /// Schedules the next pod that is ready. `write` is held until the result is written.
+    fn schedule_next(self: &Arc<Self>, write: OwnedSemaphorePermit) -> Next {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let Some(queued) = state.queue.pop(now) else {
+            return state.queue.next_due().map_or(Next::Nothing, Next::At);
         };
-        state.cycle = state.cycle.wrapping_add(1);
-        let cycle = state.cycle;
-        let decision = schedule(&pod, &state.cluster, &defaults, cycle);
+        let Some((pod, defaults)) = self.prepare(&queued, &mut state) else { return Next::Decided };
+        let pod = Arc::new(pod);
+        let deallocates = state.cluster.profile(&pod).deallocates;
+        let decision = state.decide(&pod, &defaults, |failure| {
+            let needs = pod.devices.as_ref().filter(|_| deallocates);
+            if let Some(claim) = needs.and_then(|needs| needs.to_deallocate(failure)) {
+                tokio::spawn(self.clone().deallocate(pod.clone(), claim.to_owned()));
+            }
+        });
         metrics::ALGORITHM.observe([], now.elapsed());
         match decision {
-            Decision::Bind(node) => {
+            Ok(node) => {
                 let chosen = state.cluster.node(&node).map(|(node, _)| {
                     let devices = pod.devices.as_ref().and_then(|needs| needs.allocate(node).ok());
                     (self.choices(&pod, node), devices.unwrap_or_default())
@@ -422,10 +539,12 @@ impl Scheduler {
                 state.select_node(&pod, &choices, &node);
                 let (task, cancelled) = oneshot::channel();
                 state.assumed.insert(pod.meta.uid.clone(), task);
-                if needs_preparation(&pod, &devices) {
+                // A preparation may take minutes, in which other pods go on.
+                let write = (!needs_preparation(&pod, &devices)).then_some(write);
+                if write.is_none() {
                     state.preparing.insert(pod.meta.uid.clone());
                 }
-                let bound = Pod { node: node.clone(), devices: None, ..(*pod).clone() };
+                let bound = Pod { node: node.clone(), volumes: pod.volumes.clone(), ..(*queued).clone() };
                 state.cluster.put_pod(Arc::new(bound));
                 state.end_nomination(&pod.meta.uid);
                 let history = state.queue.history(&pod.meta.uid).unwrap_or((now, 1));
@@ -433,76 +552,55 @@ impl Scheduler {
                 let binding = self.clone().bind(pod, node, choices, devices, cancelled);
                 tokio::spawn(async move {
                     let is_bound = binding.await;
-                    metrics::attempted(if is_bound { "scheduled" } else { "error" }, now);
+                    drop(write);
+                    metrics::attempted(&queued.scheduler, if is_bound { "scheduled" } else { "error" }, now);
                     if is_bound {
                         metrics::bound(history);
                     }
                 });
             }
-            Decision::Unschedulable(failure) => {
-                if let Some(claim) = pod.devices.as_ref().and_then(|needs| needs.to_deallocate(&failure)) {
-                    tokio::spawn(self.clone().deallocate(pod.clone(), claim.to_owned()));
-                }
+            Err(verdict) => {
                 if let Some(claim) = pod.devices.as_ref().and_then(|needs| needs.obsolete.clone()) {
                     let (scheduler, pod) = (self.clone(), pod.clone());
                     tokio::spawn(async move { scheduler.delete_extended_claim(&pod, &claim).await });
                 }
-                self.unschedulable(state, pod, &failure);
-                metrics::attempted("unschedulable", now);
+                if let Some(failure) = self.unschedulable(state, &pod, verdict) {
+                    let recording = self.clone().record_failure(pod, failure);
+                    tokio::spawn(async move {
+                        recording.await;
+                        drop(write);
+                    });
+                }
+                metrics::attempted(&queued.scheduler, "unschedulable", now);
             }
         }
         Next::Decided
     }
 
-    /// Tries preemption for an unschedulable pod and records the failure.
-    fn unschedulable(self: &Arc<Self>, mut state: MutexGuard<'_, State>, pod: Arc<Pod>, failure: &FitError) {
-        let may_help = state.cluster.has_pods_below(pod.priority)
-            && failure.rejections.values().any(|rejection| !rejection.unresolvable);
-        let budgets: Vec<Budget> = if may_help {
-            self.budgets.list().iter().filter_map(|budget| Budget::read(budget)).collect()
-        } else {
-            Vec::new()
-        };
-        let outcome = preempt(&pod, &state.cluster, failure, &budgets, state.cycle);
-        let (why, now) = (outcome.message(failure), Instant::now());
-        state.queue.reject(&pod.meta.uid, outcome.plugins(failure), now);
-        let is_due = state.last_reasons.is_due(&pod.meta, &why, now);
-        match outcome {
-            Outcome::Ineligible(_) => {
-                drop(state);
-                if is_due {
-                    let failure = Failure::unschedulable(why, Nomination::Keep);
-                    tokio::spawn(self.clone().record_failure(pod, failure));
-                }
-            }
-            Outcome::NotHelpful(..) => {
-                let nominated =
-                    state.cluster.nomination(&pod.meta.uid).is_some() || !pod.nominated.is_empty();
+    /// Puts an unschedulable pod back, and begins its preemption. Returns the failure if it has to be recorded.
+    fn unschedulable(
+        self: &Arc<Self>,
+        mut state: MutexGuard<'_, State>,
+        pod: &Arc<Pod>,
+        verdict: Verdict,
+    ) -> Option<Failure> {
+        let (Verdict { preemption, message, plugins }, now) = (verdict, Instant::now());
+        state.queue.reject(&pod.meta.uid, plugins, now);
+        let is_due = state.last_reasons.is_due(&pod.meta, &message, now);
+        let is_nominated = state.cluster.nomination(&pod.meta.uid).is_some() || !pod.nominated.is_empty();
+        let nomination = match preemption {
+            Outcome::NotHelpful(..) if is_nominated => {
                 state.end_nomination(&pod.meta.uid);
-                drop(state);
-                if is_due || nominated {
-                    let nomination = if nominated { Nomination::Clear } else { Nomination::Keep };
-                    tokio::spawn(self.clone().record_failure(pod, Failure::unschedulable(why, nomination)));
-                }
+                Nomination::Clear
             }
+            Outcome::Ineligible(_) | Outcome::NotHelpful(..) => is_due.then_some(Nomination::Keep)?,
             Outcome::Evict { node, victims } => {
-                let displaced = state.nominate_preemptor(&pod, &node, &victims);
-                drop(state);
-                let failure = Failure::unschedulable(why, Nomination::Set(node.clone()));
-                tokio::spawn(self.clone().record_failure(pod.clone(), failure));
-                tokio::spawn(self.clone().evict_victims(pod, node, victims, displaced));
+                let displaced = state.nominate_preemptor(pod, &node, &victims);
+                tokio::spawn(self.clone().evict_victims(pod.clone(), node.clone(), victims, displaced));
+                Nomination::Set(node)
             }
-        }
-    }
-
-    /// The spread constraints of a pod without its own.
-    fn default_spread(&self, pod: &Pod, services: &ServiceSelectors) -> Vec<Spread> {
-        let namespace = &pod.meta.namespace;
-        let selector = default_selector(pod, services.of(namespace), |resource, name| {
-            let controller = self.controllers.get(resource)?.get(namespace, name)?;
-            Some(json!({"spec": {"selector": Workload::of(&controller).spec.selector}}))
-        });
-        default_constraints(selector)
+        };
+        Some(Failure::unschedulable(message, nomination))
     }
 
     /// Prepares the volumes and devices of a pod, and binds it. Returns whether that succeeded.
@@ -561,7 +659,7 @@ impl Scheduler {
         match bound {
             Ok(_) => {
                 let message = format!("Successfully assigned {}/{} to {node}", meta.namespace, meta.name);
-                self.events.normal(&about, "Scheduled", message);
+                self.events(&pod).normal(&about, "Scheduled", message);
                 true
             }
             Err(status) => {
@@ -582,14 +680,6 @@ fn now() -> Value {
     skep_object::time::rfc3339(jiff::Timestamp::now()).into()
 }
 
-fn same_for_scheduling(a: &Node, b: &Node) -> bool {
-    a.labels == b.labels
-        && a.taints == b.taints
-        && a.unschedulable == b.unschedulable
-        && a.allocatable == b.allocatable
-        && a.features == b.features
-}
-
 fn reference(pod: &Pod) -> Reference {
     Reference {
         api_version: "v1".into(),
@@ -602,180 +692,6 @@ fn reference(pod: &Pod) -> Reference {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::{
-        Arc, AssumedVolume, Instant, Node, Plugin, Pod, Spread, State, default_constraints, json, oneshot,
-    };
-    use skep_object::{LabelSelector, Object};
-    use std::time::Duration;
-
-    /// A state with the node `a`, which takes one pod, and with a pod `waiting`, which these plugins have rejected.
-    pub(crate) fn with_waiting(mut waiting: Pod, plugins: &[Plugin]) -> State {
-        waiting.meta.uid = "waiting".into();
-        let (mut state, now) = (State::default(), Instant::now());
-        let mut node = Node { name: "a".into(), ..Node::default() };
-        node.allocatable.0.insert("pods".into(), 1);
-        state.put_node(node);
-        state.queue.put(Arc::new(waiting));
-        state.queue.pop(now);
-        state.queue.reject("waiting", plugins.iter().copied().collect(), now);
-        state
-    }
-
-    /// Whether the pod `waiting` is tried again as soon as its backoff allows.
-    pub(crate) fn is_woken(state: &State) -> bool {
-        state.queue.next_due().is_some_and(|due| due <= Instant::now() + Duration::from_secs(1))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_pod_that_was_deleted_before_it_was_bound_does_not_come_back() {
-        let mut pod = Pod::default();
-        pod.meta.uid = "u".into();
-        let pod = Arc::new(pod);
-        let mut state = State::default();
-        state.queue.put(pod.clone());
-        state.assumed.insert("u".into(), oneshot::channel().0);
-        assert!(state.withdraw(&pod, &[], true) && state.queue.next_due().is_some());
-        // As when the informer reports the deletion.
-        state.queue.remove("u");
-        assert!(!state.withdraw(&pod, &[], true) && state.queue.next_due().is_none());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_next_attempt_has_the_latest_version_of_a_pod() {
-        let (mut state, now) = (State::default(), Instant::now());
-        let version = |generation: i64| {
-            let mut pod = Pod::default();
-            (pod.meta.uid, pod.meta.generation) = ("u".into(), generation);
-            Arc::new(pod)
-        };
-        state.queue.put(version(1));
-        let attempt = state.queue.pop(now).unwrap();
-        state.assumed.insert("u".into(), oneshot::channel().0);
-        state.queue.update(version(2));
-        assert!(state.queue.pop(now).is_none(), "it is being bound");
-        assert!(state.withdraw(&attempt, &[], true));
-        let next = state.queue.pop(now + Duration::from_secs(1)).unwrap();
-        assert_eq!(next.meta.generation, 2);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_node_that_was_chosen_in_vain_is_free_for_others() {
-        let at = |node: &str| {
-            let mut pod = Pod { node: node.into(), ..Pod::default() };
-            pod.meta.uid = "u".into();
-            Arc::new(pod)
-        };
-        // Another client has bound the pod. Its failed binding may be seen before that, or after.
-        let assume = |state: &mut State| {
-            state.assumed.insert("u".into(), oneshot::channel().0);
-            state.cluster.put_pod(at("a"));
-            assert!(!is_woken(state));
-        };
-        let mut state = with_waiting(Pod::default(), &[Plugin::NodeResourcesFit]);
-        assume(&mut state);
-        assert!(!state.withdraw(&at(""), &[], false) && is_woken(&state));
-        let mut state = with_waiting(Pod::default(), &[Plugin::NodeResourcesFit]);
-        assume(&mut state);
-        state.count_pod(&at("b"));
-        assert!(is_woken(&state));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn volumes_that_were_chosen_in_vain_are_free_for_others() {
-        let using = |claims: &[&str]| {
-            let claims = claims.iter().map(|claim| (*claim).to_owned()).collect();
-            Pod { claims, ..Pod::default() }
-        };
-        let claim = Object::from_value(json!({"metadata": {"name": "other"}}), 1, &[]).unwrap();
-        let chosen = AssumedVolume::new("v", &claim);
-        for (claims, choices, expected) in [
-            (vec![], vec![], false),
-            (vec!["data"], vec![], true),
-            // Without a volume, only the node for which one is provisioned was chosen.
-            (vec!["other"], vec![], false),
-            (vec!["other"], vec![chosen], true),
-        ] {
-            let mut state = with_waiting(using(&["data"]), &[Plugin::VolumeBinding]);
-            state.withdraw(&using(&claims), &choices, false);
-            assert_eq!(is_woken(&state), expected, "{claims:?}");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_place_of_a_nominated_pod_is_free_for_others_once_it_goes() {
-        for (priority, expected) in [(1, true), (2, false)] {
-            let waiting = Pod { priority, ..Pod::default() };
-            let mut state = with_waiting(waiting, &[Plugin::NodeResourcesFit]);
-            let mut nominated = Pod { priority: 1, ..Pod::default() };
-            nominated.meta.uid = "u".into();
-            state.cluster.nominate(Arc::new(nominated), "a");
-            state.pod_deleted("u");
-            assert_eq!(is_woken(&state), expected, "pods of a higher priority did not wait for it");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn changes_of_a_node_wake_the_pods_that_are_nominated_to_it() {
-        let pod = |uid: &str| {
-            let mut pod = Pod { node: "a".into(), ..Pod::default() };
-            pod.meta.uid = uid.into();
-            Arc::new(pod)
-        };
-        // None of these changes helps against the plugin.
-        let changes: [fn(&mut State); 3] = [
-            |state| state.pod_deleted("victim"),
-            |state| {
-                let node = state.cluster.node("a").unwrap().0.clone();
-                state.put_node(Node { unschedulable: true, ..node });
-            },
-            |state| state.remove_node("a"),
-        ];
-        for (number, change) in changes.into_iter().enumerate() {
-            for (nominated, expected) in [("b", false), ("a", true)] {
-                let mut state = with_waiting(Pod::default(), &[Plugin::DynamicResources]);
-                state.cluster.put_pod(pod("victim"));
-                state.cluster.nominate(pod("waiting"), nominated);
-                change(&mut state);
-                assert_eq!(is_woken(&state), expected, "change {number}");
-            }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_pod_that_terminates_wakes_those_that_spread_from_it() {
-        let selector = LabelSelector::parse("app=web").unwrap();
-        let constraint = default_constraints(selector).swap_remove(0);
-        let waiting = Pod { spread: vec![Spread { hard: true, ..constraint }], ..Pod::default() };
-        let mut state = with_waiting(waiting, &[Plugin::PodTopologySpread]);
-        let mut pod = Pod { node: "a".into(), ..Pod::default() };
-        pod.meta.uid = "u".into();
-        pod.meta.labels.insert("app".into(), "web".into());
-        state.cluster.put_pod(Arc::new(pod.clone()));
-        state.count_pod(&Arc::new(pod.clone()));
-        assert!(!is_woken(&state));
-        pod.meta.deletion_timestamp = Some("2026-05-01T12:00:00Z".into());
-        state.count_pod(&Arc::new(pod));
-        assert!(is_woken(&state));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_deleted_node_frees_the_claims_of_its_pods() {
-        let mut state = with_waiting(Pod::default(), &[Plugin::VolumeRestrictions]);
-        state.remove_node("a");
-        assert!(is_woken(&state));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_node_wakes_the_pods_that_it_may_help() {
-        let mut state = with_waiting(Pod::default(), &[Plugin::TaintToleration]);
-        let node = |unschedulable: bool| Node { name: "b".into(), unschedulable, ..Node::default() };
-        state.put_node(node(false));
-        assert!(is_woken(&state));
-        let mut state = with_waiting(Pod::default(), &[Plugin::NodeUnschedulable]);
-        for (unschedulable, expected) in [(true, false), (true, false), (false, true)] {
-            state.put_node(node(unschedulable));
-            assert_eq!(is_woken(&state), expected);
-        }
-    }
-}
+mod scale;
+#[cfg(test)]
+mod tests;

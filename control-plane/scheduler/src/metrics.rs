@@ -1,6 +1,6 @@
 //! Metrics under kube-scheduler's names.
 
-use crate::{NAME, Scheduler};
+use crate::Scheduler;
 use parking_lot::Mutex;
 use skep_metrics::{Durations, Exposition, Kind, Numbers};
 use std::sync::Weak;
@@ -28,9 +28,9 @@ static WHOLE: Durations<1> = Durations::new(
 pub(crate) static RUNNING: Mutex<Weak<Scheduler>> = Mutex::new(Weak::new());
 
 /// Counts an attempt by its result: `scheduled`, `unschedulable` or `error`.
-pub(crate) fn attempted(result: &str, began: Instant) {
-    ATTEMPTS.add([NAME, result], 1);
-    ATTEMPT.observe([NAME, result], began.elapsed());
+pub(crate) fn attempted(profile: &str, result: &str, began: Instant) {
+    ATTEMPTS.add([profile, result], 1);
+    ATTEMPT.observe([profile, result], began.elapsed());
 }
 
 /// Counts a pod that was bound, by its arrival in the queue and its number of attempts.

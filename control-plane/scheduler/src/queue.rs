@@ -7,23 +7,26 @@
 
 use crate::core::model::Pod;
 use crate::core::plugins::filter::Plugin;
+use crate::core::profile::Backoff;
+use crate::core::state::remove_from;
+use crate::core::work;
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Backoff after the first failed attempt; it doubles after each further one (`podInitialBackoffSeconds`).
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum backoff (`podMaxBackoffSeconds`).
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// An unschedulable pod is retried after this time even if the cluster has not changed (`podMaxInUnschedulablePodsDuration`).
 const MAX_WAIT: Duration = Duration::from_secs(300);
 
 type Uid = Box<str>;
 /// Higher priority first, then by the time of the last failure, or else of the arrival.
 type Rank = (Reverse<i64>, u64, Uid);
+
+/// The hash of what changes of the cluster are compared with. Pods of one class are helped by the same changes.
+type Class = u64;
 
 /// What a failed pod waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,6 +64,10 @@ pub(crate) struct Queue {
     ranks: HashMap<Uid, Rank>,
     active: BTreeSet<Rank>,
     failed: HashMap<Uid, FailedPod>,
+    /// The pods that wait for a change, by each plugin that rejected them, or by `None`.
+    waiting: BTreeMap<Option<Plugin>, HashMap<Class, BTreeSet<Uid>>>,
+    classes: RandomState,
+    delays: Backoff,
     /// Failed pods by the time of their next attempt.
     due: BTreeSet<(Instant, Uid)>,
     /// Failed pods that wait for their turn: by the second in which their backoff ends, then by rank.
@@ -76,6 +83,10 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
+    pub(crate) fn new(delays: Backoff) -> Self {
+        Queue { delays, ..Queue::default() }
+    }
+
     /// Notified when a pod is ready, or becomes ready earlier than [`Queue::next_due`] returned.
     pub(crate) fn notify(&self) -> Arc<Notify> {
         self.notify.clone()
@@ -84,7 +95,7 @@ impl Queue {
     /// Adds or updates a pod.
     pub(crate) fn put(&mut self, pod: Arc<Pod>) {
         let uid = pod.meta.uid.clone();
-        let old = self.pods.insert(uid.clone(), pod.clone());
+        let old = self.replace(pod.clone());
         self.arrivals.entry(uid.clone()).or_insert_with(Instant::now);
         if let Some(old) = old
             && self.failed.contains_key(&uid)
@@ -112,8 +123,35 @@ impl Queue {
 
     /// Updates a pod that is being bound.
     pub(crate) fn update(&mut self, pod: Arc<Pod>) {
-        if let Some(known) = self.pods.get_mut(&pod.meta.uid) {
-            *known = pod;
+        if self.pods.contains_key(&pod.meta.uid) {
+            self.replace(pod);
+        }
+    }
+
+    /// Stores a version of a pod, which may be of another class. Returns the version before.
+    fn replace(&mut self, pod: Arc<Pod>) -> Option<Arc<Pod>> {
+        let uid = pod.meta.uid.clone();
+        self.set_waiting(&uid, false);
+        let old = self.pods.insert(uid.clone(), pod);
+        self.set_waiting(&uid, true);
+        old
+    }
+
+    /// Adds a pod that waits for a change to its class, or removes it from there. Does nothing for other pods.
+    fn set_waiting(&mut self, uid: &str, is_added: bool) {
+        let failed = self.failed.get(uid).filter(|failed| failed.wait == Wait::Change);
+        let (Some(failed), Some(pod)) = (failed, self.pods.get(uid)) else { return };
+        let own = (!pod.is_interchangeable()).then_some(uid);
+        let class =
+            self.classes.hash_one((Arc::as_ptr(&pod.spec), &pod.meta.namespace, &pod.meta.labels, own));
+        let plugins = failed.plugins.iter().copied().map(Some);
+        for plugin in plugins.chain(failed.plugins.is_empty().then_some(None)) {
+            let classes = self.waiting.entry(plugin).or_default();
+            if is_added {
+                classes.entry(class).or_default().insert(uid.into());
+            } else {
+                remove_from(classes, &class, |pods| pods.remove(uid) && pods.is_empty());
+            }
         }
     }
 
@@ -133,14 +171,15 @@ impl Queue {
 
     fn forget_failure(&mut self, uid: &str) {
         self.unlist(uid);
+        self.set_waiting(uid, false);
         self.failed.remove(uid);
     }
 
     /// Removes a pod.
     pub(crate) fn remove(&mut self, uid: &str) {
+        self.forget_failure(uid);
         self.pods.remove(uid);
         self.arrivals.remove(uid);
-        self.forget_failure(uid);
         self.held.remove(uid);
         self.failures.remove(uid);
         if let Some(rank) = self.ranks.remove(uid) {
@@ -171,7 +210,7 @@ impl Queue {
         }
         let failures = self.failures.entry(uid.into()).or_default();
         (failures.rejections, failures.errors) = (failures.rejections + 1, 0);
-        let backoff_end = now + backoff(failures.rejections);
+        let backoff_end = now + self.delays.after(failures.rejections);
         self.put_back(uid, FailedPod { plugins, wait: Wait::Change, backoff_end, due: now + MAX_WAIT });
     }
 
@@ -182,7 +221,7 @@ impl Queue {
         }
         let failures = self.failures.entry(uid.into()).or_default();
         failures.errors += 1;
-        let backoff_end = now + backoff(failures.errors);
+        let backoff_end = now + self.delays.after(failures.errors);
         let (plugins, wait) = (BTreeSet::new(), Wait::BackoffEnd);
         self.put_back(uid, FailedPod { plugins, wait, backoff_end, due: backoff_end });
     }
@@ -197,6 +236,7 @@ impl Queue {
         }
         self.start.get_or_insert(failed.backoff_end);
         self.failed.insert(uid.into(), failed);
+        self.set_waiting(uid, true);
         self.list(uid);
     }
 
@@ -237,12 +277,23 @@ impl Queue {
 
     /// Retries the unschedulable pods that a change may help: those for which `helps` selects one of the plugins that rejected them.
     pub(crate) fn retry_if(&mut self, helps: impl Fn(&Pod, Plugin) -> bool) {
-        let waiting = self.failed.iter().filter(|(_, failed)| failed.wait == Wait::Change);
-        let is_helped = |(uid, failed): &(&Uid, &FailedPod)| {
-            let helps = |pod: &Arc<Pod>| failed.plugins.iter().any(|plugin| helps(pod, *plugin));
-            failed.plugins.is_empty() || self.pods.get(*uid).is_some_and(helps)
-        };
-        let helped: Vec<Uid> = waiting.filter(is_helped).map(|(uid, _)| uid.clone()).collect();
+        self.retry_for(&Plugin::ALL, helps);
+    }
+
+    /// Like [`Queue::retry_if`], but visits only the pods that one of these plugins rejected.
+    pub(crate) fn retry_for(&mut self, plugins: &[Plugin], helps: impl Fn(&Pod, Plugin) -> bool) {
+        let mut helped: Vec<Uid> = Vec::new();
+        let concerned =
+            self.waiting.iter().filter(|(plugin, _)| plugin.is_none_or(|one| plugins.contains(&one)));
+        for (plugin, classes) in concerned {
+            work::visit(classes.len());
+            // Two stand for their class, since one may just have been nominated to the node that has changed.
+            let is_helped = |pods: &&BTreeSet<Uid>| {
+                let mut some = pods.iter().take(2).filter_map(|uid| self.pods.get(uid));
+                plugin.is_none_or(|plugin| some.any(|pod| helps(pod, plugin)))
+            };
+            helped.extend(classes.values().filter(is_helped).flatten().cloned());
+        }
         for uid in helped {
             self.retry(&uid);
         }
@@ -262,6 +313,7 @@ impl Queue {
 
     fn wait_for(&mut self, uid: &str, wait: Wait) {
         self.unlist(uid);
+        self.set_waiting(uid, false);
         if let Some(failed) = self.failed.get_mut(uid) {
             (failed.wait, failed.due) = (wait, failed.backoff_end);
         }
@@ -279,17 +331,15 @@ fn seconds(start: Option<Instant>, end: Instant) -> u64 {
     start.map_or(0, |start| end.duration_since(start).as_secs())
 }
 
-/// The time that a pod waits after this number of failures.
-fn backoff(failures: u32) -> Duration {
-    skep_base::Backoff::new(MIN_BACKOFF, MAX_BACKOFF).delay(failures.saturating_sub(1))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const MIN_BACKOFF: Duration = Backoff::DEFAULT.initial;
+    const MAX_BACKOFF: Duration = Backoff::DEFAULT.max;
+
     fn pod(uid: &str, priority: i64) -> Arc<Pod> {
-        let mut pod = Pod { priority, ..Pod::default() };
+        let mut pod = Pod::default().with(|spec| spec.priority = priority);
         pod.meta.uid = uid.into();
         Arc::new(pod)
     }

@@ -1,33 +1,34 @@
-//! The selectors of Services, kept decoded: each pod that is scheduled is compared with all of its namespace.
+//! The selectors of Services, kept decoded and indexed by label.
 
 use crate::Scheduler;
+use crate::core::index::{By, Index};
 use skep_client::Change;
-use skep_object::LabelSelector;
+use skep_object::{LabelSelector, Meta};
 use skep_views::{Service, View};
-use std::collections::{BTreeMap, HashMap};
 
 /// The selectors by namespace and name of the Service.
 #[derive(Default)]
-pub(crate) struct ServiceSelectors(HashMap<Box<str>, BTreeMap<Box<str>, LabelSelector>>);
+pub(crate) struct ServiceSelectors(Index<(Box<str>, Box<str>), LabelSelector>);
 
 impl ServiceSelectors {
     /// Applies a change seen by the informer.
     fn apply(&mut self, change: &Change) {
         let Some(meta) = change.latest().map(|service| service.meta()) else { return };
         let selector = change.new.as_ref().map(|service| Service::of(service).label_selector());
-        let selectors = self.0.entry(meta.namespace.clone()).or_default();
+        let key = (meta.namespace.clone(), meta.name.clone());
         match selector.filter(|selector| !selector.is_everything()) {
-            Some(selector) => selectors.insert(meta.name.clone(), selector),
-            None => selectors.remove(&meta.name),
-        };
-        if selectors.is_empty() {
-            self.0.remove(&meta.namespace);
+            Some(selector) => {
+                self.0.put(&key, selector.clone(), By::Selector(Some(&meta.namespace), &selector))
+            }
+            None => self.0.remove(&key),
         }
     }
 
-    /// The selectors of a namespace.
-    pub(crate) fn of(&self, namespace: &str) -> impl Iterator<Item = &LabelSelector> {
-        self.0.get(namespace).into_iter().flat_map(BTreeMap::values)
+    /// The selectors in a pod's namespace that may match the pod.
+    pub(crate) fn of(&self, pod: &Meta) -> impl Iterator<Item = &LabelSelector> {
+        let mut found = self.0.candidates(By::Labels(&pod.namespace, &pod.labels));
+        found.retain(|((namespace, _), _)| *namespace == pod.namespace);
+        found.into_iter().map(|(_, selector)| selector)
     }
 }
 
@@ -51,7 +52,14 @@ mod tests {
             Some(Arc::new(Object::from_value(tree, 1, &[]).unwrap()))
         };
         let mut selectors = ServiceSelectors::default();
-        let apps = |selectors: &ServiceSelectors| selectors.of("d").cloned().collect::<Vec<LabelSelector>>();
+        let apps = |selectors: &ServiceSelectors| -> Vec<LabelSelector> {
+            let pod = |app: &str| Meta {
+                namespace: "d".into(),
+                labels: [("app".into(), app.into())].into(),
+                ..Meta::default()
+            };
+            ["web", "api"].map(pod).iter().flat_map(|pod| selectors.of(pod)).cloned().collect()
+        };
         let web = service("a", json!({"app": "web"}));
         selectors.apply(&Change { old: None, new: web.clone() });
         selectors.apply(&Change { old: None, new: service("b", Value::Null) });

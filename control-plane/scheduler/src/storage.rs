@@ -37,7 +37,10 @@ impl State {
     /// Called after a change of a CSIStorageCapacity. Retries the pods with a claim that fits now, but did not before. `find` takes the
     /// namespace and name of a claim.
     fn capacity_changed(&mut self, change: &Change, find: impl Fn(&str, &str) -> Option<Value>) {
-        let Some(capacity) = change.new.as_ref().map(|capacity| capacity.value()) else { return };
+        let Some(key) = change.latest().map(|capacity| capacity.meta().key()) else { return };
+        let capacity = change.new.as_ref().map(|capacity| capacity.value());
+        self.cluster.capacities.set(key, capacity.as_ref());
+        let Some(capacity) = capacity else { return };
         let old = change.old.as_ref().and_then(|capacity| largest_volume(&capacity.value()));
         let new = largest_volume(&capacity);
         if new <= old {
@@ -47,9 +50,8 @@ impl State {
             let size = Some(size(&claim));
             capacity["storageClassName"] == class_of(&claim) && old < size && size <= new
         };
-        self.queue.retry_if(|pod, plugin| {
-            plugin == Plugin::VolumeBinding
-                && pod.claims.iter().any(|name| find(&pod.meta.namespace, name).is_some_and(fits_now))
+        self.queue.retry_for(&[Plugin::VolumeBinding], |pod, _| {
+            pod.claims.iter().any(|name| find(&pod.meta.namespace, name).is_some_and(fits_now))
         });
     }
 
@@ -62,16 +64,15 @@ impl State {
 
     /// Retries the pods that use a claim and have no node because of their volumes.
     pub(crate) fn retry_users(&mut self, namespace: &str, claim: &str) {
-        self.queue.retry_if(|pod, plugin| {
-            matches!(plugin, Plugin::VolumeBinding | Plugin::NodeVolumeLimits | Plugin::VolumeRestrictions)
-                && *pod.meta.namespace == *namespace
-                && pod.claims.iter().any(|name| name == claim)
+        let plugins = [Plugin::VolumeBinding, Plugin::NodeVolumeLimits, Plugin::VolumeRestrictions];
+        self.queue.retry_for(&plugins, |pod, _| {
+            *pod.meta.namespace == *namespace && pod.claims.iter().any(|name| name == claim)
         });
     }
 
     /// Retries the pods that have no node because of their volumes.
     pub(crate) fn retry_claims(&mut self) {
-        self.queue.retry_if(|_, plugin| plugin == Plugin::VolumeBinding);
+        self.queue.retry_for(&[Plugin::VolumeBinding], |_, _| true);
     }
 }
 

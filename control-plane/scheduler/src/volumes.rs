@@ -226,9 +226,9 @@ impl Scheduler {
                 exclusive.push(name.clone());
             }
             let size = claim.as_ref().map(claims::size);
-            let capacities = class.as_ref().and_then(|class| self.capacities(class));
+            let reports_capacity = class.as_ref().is_some_and(|class| self.reports_capacity(class));
             let volumes = claim.as_ref().map(|claim| volumes.for_claim(claim)).unwrap_or_default();
-            let state = claim_state(name, claim.as_ref(), &volumes, class.as_ref(), capacities.as_deref());
+            let state = claim_state(name, claim.as_ref(), &volumes, class.as_ref(), reports_capacity);
             states.push((size, (name.clone(), state)));
         }
         states.sort_by_key(|(size, _)| *size);
@@ -239,14 +239,13 @@ impl Scheduler {
         }
     }
 
-    /// All CSIStorageCapacities, if the driver of the class reports them.
-    fn capacities(&self, class: &Value) -> Option<Vec<Value>> {
-        let provisioner = class.get("provisioner")?.as_str()?;
+    /// Whether the driver of the class has CSIStorageCapacities.
+    fn reports_capacity(&self, class: &Value) -> bool {
+        let provisioner = class["provisioner"].as_str().unwrap_or_default();
         let driver = || self.csi_drivers.get("", provisioner);
         let reports = |driver: Arc<Object>| CsiDriver::of(&driver).spec.storage_capacity;
         // Local volumes have no CSIDriver: no object can have a name with a slash.
-        let reports = provisioner == local_volumes::PROVISIONER || driver().is_some_and(reports);
-        reports.then(|| self.capacities.list().iter().map(|capacity| capacity.value()).collect())
+        provisioner == local_volumes::PROVISIONER || driver().is_some_and(reports)
     }
 
     /// The volumes for the claims of a pod on a node.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub struct SelectorError(pub String);
 
 /// One requirement on a label.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Requirement {
     /// `key in (a,b)`, `key=a`.
     In(String, Vec<String>),
@@ -65,7 +65,7 @@ impl Requirement {
 }
 
 /// Requirements that must all be met; an empty list matches everything.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LabelSelector(pub Vec<Requirement>);
 
 impl LabelSelector {

@@ -1,5 +1,6 @@
 //! Volume binding: what the PersistentVolumeClaims of a pod require of its node (`VolumeBinding`).
 
+use super::index::{By, Index};
 use super::model::{Node, Pod};
 use super::plugins::zone::VolumeZones;
 use serde_json::Value;
@@ -48,13 +49,44 @@ pub struct Provisioning {
     available: Vec<Candidate>,
     /// `allowedTopologies` of the class, of which one must match; empty if all nodes are allowed.
     topologies: Vec<LabelSelector>,
-    /// Nodes with enough free storage; `None` if the driver does not report its capacity.
-    with_capacity: Option<Vec<LabelSelector>>,
+    /// The class and the free storage that a node needs of it; `None` if the driver does not report its capacity.
+    storage: Option<(String, Quantity)>,
+}
+
+/// A CSIStorageCapacity.
+#[derive(Debug)]
+struct Capacity {
+    class: String,
+    largest: Quantity,
+    nodes: LabelSelector,
+}
+
+/// All CSIStorageCapacities, by their class and the labels of their nodes.
+#[derive(Debug, Default)]
+pub struct Capacities(Index<String, Capacity>);
+
+impl Capacities {
+    /// Adds, replaces or removes the capacity with this namespace and name.
+    pub fn set(&mut self, key: String, capacity: Option<&Value>) {
+        let read = |capacity: &Value| {
+            let nodes = LabelSelector::from_structure(capacity.get("nodeTopology"))?;
+            Some((text(capacity, "/storageClassName").to_owned(), largest_volume(capacity)?, nodes))
+        };
+        let Some((class, largest, nodes)) = capacity.and_then(read) else { return self.0.remove(&key) };
+        let capacity = Capacity { class: class.clone(), largest, nodes: nodes.clone() };
+        self.0.put(&key, capacity, By::Selector(Some(&class), &nodes));
+    }
+
+    fn has_room(&self, class: &str, size: Quantity, node: &Node) -> bool {
+        let mut candidates = self.0.candidates(By::Labels(class, &node.labels)).into_iter();
+        candidates
+            .any(|(_, one)| one.class == class && one.largest >= size && one.nodes.matches(&node.labels))
+    }
 }
 
 impl Provisioning {
-    /// `volumes` are all PersistentVolumes, and `capacities` all CSIStorageCapacities if the driver reports them.
-    fn new(claim: &Value, volumes: &[Value], class: &Value, capacities: Option<&[Value]>) -> Self {
+    /// `volumes` are all PersistentVolumes.
+    fn new(claim: &Value, volumes: &[Value], class: &Value, reports_capacity: bool) -> Self {
         let requirement = |row: &Value| {
             let values = list(row, "/values").iter().filter_map(Value::as_str).map(str::to_owned).collect();
             Some(Requirement::In(row.get("key")?.as_str()?.to_owned(), values))
@@ -62,21 +94,16 @@ impl Provisioning {
         let topology = |term: &Value| {
             LabelSelector(list(term, "/matchLabelExpressions").iter().filter_map(requirement).collect())
         };
-        let enough = |capacity: &&Value| {
-            text(capacity, "/storageClassName") == text(class, "/metadata/name")
-                && largest_volume(capacity).is_some_and(|limit| limit >= size(claim))
-        };
-        let nodes = |capacity: &Value| LabelSelector::from_structure(Some(capacity.get("nodeTopology")?));
         let selected = annotation(claim, SELECTED_NODE);
         Provisioning {
             available: if selected.is_none() { available(claim, volumes) } else { Vec::new() },
             selected: selected.map(str::to_owned),
             topologies: list(class, "/allowedTopologies").iter().map(topology).collect(),
-            with_capacity: capacities.map(|all| all.iter().filter(enough).filter_map(nodes).collect()),
+            storage: reports_capacity.then(|| (text(class, "/metadata/name").to_owned(), size(claim))),
         }
     }
 
-    fn rejection_reason(&self, node: &Node) -> Option<&'static str> {
+    fn rejection_reason(&self, node: &Node, capacities: &Capacities) -> Option<&'static str> {
         if self.selected.as_ref().is_some_and(|selected| *selected != node.name) {
             return Some(NO_VOLUMES);
         }
@@ -86,7 +113,7 @@ impl Provisioning {
             return Some(NO_VOLUMES);
         }
         let full =
-            self.with_capacity.as_ref().is_some_and(|all| !all.iter().any(|t| t.matches(&node.labels)));
+            self.storage.as_ref().is_some_and(|(class, size)| !capacities.has_room(class, *size, node));
         full.then_some("node(s) did not have enough free storage")
     }
 }
@@ -134,14 +161,14 @@ pub fn own_claim_problem(pod: &Pod, name: &str, claim: Option<&Meta>) -> Option<
     is_foreign.then(why)
 }
 
-/// Determines the state of one claim. `claim` is `None` if it does not exist; `class` is its StorageClass. `capacities` are all
-/// CSIStorageCapacities if the class' driver reports them.
+/// Determines the state of one claim. `claim` is `None` if it does not exist; `class` is its StorageClass. `reports_capacity` says
+/// whether the class' driver has CSIStorageCapacities.
 pub fn claim_state(
     name: &str,
     claim: Option<&Value>,
     volumes: &[Value],
     class: Option<&Value>,
-    capacities: Option<&[Value]>,
+    reports_capacity: bool,
 ) -> ClaimState {
     let blocked = |why: String| ClaimState::Blocked(format!("persistentvolumeclaim {name:?} {why}"));
     let Some(claim) = claim else { return blocked("not found".into()) };
@@ -169,7 +196,7 @@ pub fn claim_state(
     };
     let provisioned = !matches!(text(class, "/provisioner"), "" | NO_PROVISIONER);
     if provisioned {
-        return ClaimState::Provision(Provisioning::new(claim, volumes, class, capacities));
+        return ClaimState::Provision(Provisioning::new(claim, volumes, class, reports_capacity));
     }
     ClaimState::Unbound(available(claim, volumes))
 }
@@ -184,7 +211,7 @@ impl ClaimStates {
     }
 
     /// Why this node is not feasible.
-    pub fn rejection_reason(&self, node: &Node) -> Option<&'static str> {
+    pub fn rejection_reason(&self, node: &Node, capacities: &Capacities) -> Option<&'static str> {
         let node_ref = NodeRef { name: &node.name, labels: &node.labels };
         let inaccessible = |state: &ClaimState| matches!(state, ClaimState::Bound(affinity, _) if !is_accessible(affinity.as_deref(), node_ref));
         if self.0.iter().any(|(_, state)| inaccessible(state)) {
@@ -193,7 +220,7 @@ impl ClaimStates {
         let Some(chosen) = self.match_volumes(node) else { return Some(NO_VOLUMES) };
         let not_provisioned = self.0.iter().find_map(|(name, state)| match state {
             ClaimState::Provision(provisioning) if chosen.iter().all(|(claim, _)| claim != name) => {
-                provisioning.rejection_reason(node)
+                provisioning.rejection_reason(node, capacities)
             }
             _ => None,
         });
@@ -264,6 +291,14 @@ mod tests {
         Node { name: zone.into(), labels: [("zone".into(), zone.into())].into(), ..Node::default() }
     }
 
+    fn indexed(capacities: Option<&[Value]>) -> Capacities {
+        let mut all = Capacities::default();
+        for (number, capacity) in capacities.into_iter().flatten().enumerate() {
+            all.set(number.to_string(), Some(capacity));
+        }
+        all
+    }
+
     fn blocked(state: ClaimState) -> String {
         match state {
             ClaimState::Blocked(why) => why,
@@ -273,15 +308,18 @@ mod tests {
 
     #[test]
     fn pods_with_missing_deleted_or_immediate_unbound_claims_are_not_scheduled() {
-        assert_eq!(blocked(claim_state("c", None, &[], None, None)), "persistentvolumeclaim \"c\" not found");
+        assert_eq!(
+            blocked(claim_state("c", None, &[], None, false)),
+            "persistentvolumeclaim \"c\" not found"
+        );
         let immediate = json!({"volumeBindingMode": "Immediate", "provisioner": "p"});
         let why = "pod has unbound immediate PersistentVolumeClaims";
-        assert_eq!(blocked(claim_state("c", Some(&claim("x")), &[], Some(&immediate), None)), why);
-        assert_eq!(blocked(claim_state("c", Some(&claim("")), &[], None, None)), why);
+        assert_eq!(blocked(claim_state("c", Some(&claim("x")), &[], Some(&immediate), false)), why);
+        assert_eq!(blocked(claim_state("c", Some(&claim("")), &[], None, false)), why);
         let mut deleted = claim("x");
         deleted["metadata"]["deletionTimestamp"] = "2026-05-01T12:00:00Z".into();
         assert_eq!(
-            blocked(claim_state("c", Some(&deleted), &[], None, None)),
+            blocked(claim_state("c", Some(&deleted), &[], None, false)),
             "persistentvolumeclaim \"c\" is being deleted"
         );
     }
@@ -318,22 +356,26 @@ mod tests {
         bound["spec"]["volumeName"] = "a".into();
         bound["metadata"]["annotations"] = json!({BIND_COMPLETED: "yes"});
         let states =
-            ClaimStates(vec![("c".into(), claim_state("c", Some(&bound), &[volume("a")], None, None))]);
+            ClaimStates(vec![("c".into(), claim_state("c", Some(&bound), &[volume("a")], None, false))]);
         assert_eq!(
-            (states.blocked(), states.rejection_reason(&node("a")), states.unbound()),
+            (states.blocked(), states.rejection_reason(&node("a"), &indexed(None)), states.unbound()),
             (None, None, vec![])
         );
         assert_eq!(
-            states.rejection_reason(&node("b")),
+            states.rejection_reason(&node("b"), &indexed(None)),
             Some("node(s) didn't match PersistentVolume's node affinity")
         );
-        assert!(blocked(claim_state("c", Some(&bound), &[], None, None)).contains("non-existent pv(s)"));
+        assert!(blocked(claim_state("c", Some(&bound), &[], None, false)).contains("non-existent pv(s)"));
         let mut labelled = volume("a");
         labelled["metadata"]["labels"] = json!({"topology.kubernetes.io/zone": "x"});
-        let states = ClaimStates(vec![("c".into(), claim_state("c", Some(&bound), &[labelled], None, None))]);
+        let states =
+            ClaimStates(vec![("c".into(), claim_state("c", Some(&bound), &[labelled], None, false))]);
         let mut node = node("a");
         node.labels.insert("topology.kubernetes.io/zone".into(), "y".into());
-        assert_eq!(states.rejection_reason(&node), Some("node(s) had no available volume zone"));
+        assert_eq!(
+            states.rejection_reason(&node, &indexed(None)),
+            Some("node(s) had no available volume zone")
+        );
     }
 
     #[test]
@@ -342,11 +384,14 @@ mod tests {
         let all = [volume("a"), volume("b")];
         let states = ClaimStates(vec![(
             "c".into(),
-            claim_state("c", Some(&claim("local")), &all, Some(&local), None),
+            claim_state("c", Some(&claim("local")), &all, Some(&local), false),
         )]);
-        assert_eq!((states.rejection_reason(&node("b")), states.unbound()), (None, vec!["c"]));
         assert_eq!(
-            states.rejection_reason(&node("z")),
+            (states.rejection_reason(&node("b"), &indexed(None)), states.unbound()),
+            (None, vec!["c"])
+        );
+        assert_eq!(
+            states.rejection_reason(&node("z"), &indexed(None)),
             Some("node(s) didn't find available persistent volumes to bind")
         );
     }
@@ -361,10 +406,10 @@ mod tests {
                 "nodeTopology": {"matchLabels": {"zone": zone}}})
         };
         let reason = |capacities: Option<&[Value]>, zone: &str| {
-            let state = claim_state("c", Some(&claim("gold")), &[], Some(&class), capacities);
+            let state = claim_state("c", Some(&claim("gold")), &[], Some(&class), capacities.is_some());
             let states = ClaimStates(vec![("c".into(), state)]);
             assert_eq!((states.blocked(), states.to_provision()), (None, vec!["c"]));
-            states.rejection_reason(&node(zone))
+            states.rejection_reason(&node(zone), &indexed(capacities))
         };
         assert_eq!((reason(None, "a"), reason(None, "b")), (None, None));
         assert_eq!(reason(None, "z"), Some(NO_VOLUMES));
@@ -385,9 +430,9 @@ mod tests {
     fn a_claim_keeps_the_node_for_which_its_volume_is_provisioned() {
         let class = json!({"volumeBindingMode": "WaitForFirstConsumer", "provisioner": "example.com/p"});
         let reasons = |claim: &Value, volumes: &[Value], capacities: Option<&[Value]>| {
-            let state = claim_state("c", Some(claim), volumes, Some(&class), capacities);
+            let state = claim_state("c", Some(claim), volumes, Some(&class), capacities.is_some());
             let states = ClaimStates(vec![("c".into(), state)]);
-            ["a", "b"].map(|name| states.rejection_reason(&node(name)))
+            ["a", "b"].map(|name| states.rejection_reason(&node(name), &indexed(capacities)))
         };
         let mut selected = claim("local");
         selected["metadata"]["annotations"] = json!({SELECTED_NODE: "b"});
@@ -409,15 +454,18 @@ mod tests {
         let all = [named("a1", "a"), named("a2", "a"), named("b1", "b")];
         let states = |names: [&str; 2]| {
             let state = |name: &str| {
-                (name.to_owned(), claim_state(name, Some(&claim("local")), &all, Some(&local), None))
+                (name.to_owned(), claim_state(name, Some(&claim("local")), &all, Some(&local), false))
             };
             ClaimStates(names.map(state).into())
         };
         let two = states(["c", "d"]);
         assert_eq!(two.match_volumes(&node("a")).unwrap(), [("c", "a1"), ("d", "a2")]);
-        assert_eq!((two.rejection_reason(&node("a")), two.match_volumes(&node("b"))), (None, None));
         assert_eq!(
-            two.rejection_reason(&node("b")),
+            (two.rejection_reason(&node("a"), &indexed(None)), two.match_volumes(&node("b"))),
+            (None, None)
+        );
+        assert_eq!(
+            two.rejection_reason(&node("b"), &indexed(None)),
             Some("node(s) didn't find available persistent volumes to bind")
         );
     }

@@ -2,8 +2,10 @@
 
 use super::model::{Node, Pod};
 use super::plugins::filter::{self, Plugin, Rejection};
-use super::plugins::{interpod, spread};
-use super::state::{Cluster, NodeInfo};
+use super::plugins::{interpod, limits, spread};
+use super::profile::Profile;
+use super::state::{Cluster, Matches, NodeId, NodeInfo};
+use super::work;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -11,6 +13,9 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub struct Filters<'a> {
     pod: &'a Pod,
+    cluster: &'a Cluster,
+    profile: &'a Profile,
+    matches: Matches<'a>,
     spread: spread::HardConstraints<'a>,
     interpod: interpod::RequiredTerms<'a>,
     /// Number of pods that use a `ReadWriteOncePod` claim of this pod.
@@ -18,7 +23,7 @@ pub struct Filters<'a> {
 }
 
 /// Worded as upstream's `VolumeRestrictions` plugin.
-const CLAIM_IN_USE: &str = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use \
+pub(super) const CLAIM_IN_USE: &str = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use \
                             by another pod";
 
 fn shares_exclusive_claim(pod: &Pod, other: &Pod) -> bool {
@@ -29,59 +34,94 @@ fn shares_exclusive_claim(pod: &Pod, other: &Pod) -> bool {
 
 impl<'a> Filters<'a> {
     /// Computes the counts.
-    pub fn new(pod: &'a Pod, cluster: &Cluster) -> Self {
-        let uses_claim = |(node, other): &(&str, &Arc<Pod>)| {
-            cluster.node(node).is_some() && shares_exclusive_claim(pod, other)
-        };
-        let claim_users = if pod.exclusive.is_empty() {
-            0
-        } else {
-            cluster.in_namespace(&pod.meta.namespace).filter(uses_claim).count()
-        };
+    pub fn new(pod: &'a Pod, cluster: &'a Cluster) -> Self {
+        let users = pod.exclusive.iter().flat_map(|claim| cluster.claim_users(&pod.meta.namespace, claim));
+        let users =
+            users.filter(|other| other.meta.uid != pod.meta.uid && cluster.node(&other.node).is_some());
+        let users: BTreeSet<&str> = users.map(|other| &*other.meta.uid).collect();
+        let matches = Matches::new(pod, cluster);
         Filters {
             pod,
-            spread: spread::HardConstraints::new(pod, cluster),
+            cluster,
+            profile: cluster.profile(pod),
+            spread: spread::HardConstraints::new(pod, cluster, &matches),
+            matches,
             interpod: interpod::RequiredTerms::new(pod, cluster),
-            claim_users: i64::try_from(claim_users).unwrap_or(i64::MAX),
+            claim_users: i64::try_from(users.len()).unwrap_or(i64::MAX),
         }
     }
 
-    /// Updates the counts for a pod that is added to a node (`by` 1) or removed from it (-1).
-    pub fn update(&mut self, node: &Node, other: &Pod, by: i64) {
-        self.spread.update(node, other, by);
+    /// Updates the counts for a pod that is added to a node (`by` 1) or removed from it (-1). From then on, the filters are valid for that
+    /// node only.
+    pub fn update(&mut self, node: NodeId, other: &Pod, by: i64) {
+        self.spread.update(node, other, by, &self.matches);
         self.interpod.update(node, other, by);
         if shares_exclusive_claim(self.pod, other) {
             self.claim_users += by;
         }
     }
 
-    /// Why a node is not feasible; `None` if it is. Pods of the same or higher priority that are nominated to the node count as
-    /// running there; since they may still go elsewhere, the pod must also fit without them.
-    pub fn rejection(&self, node: &Node, info: &NodeInfo, cluster: &Cluster) -> Option<Rejection> {
-        let first = |pod: &&Arc<Pod>| pod.priority >= self.pod.priority && pod.meta.uid != self.pod.meta.uid;
-        let mut waiting = cluster.nominated(&node.name).filter(first).peekable();
-        if waiting.peek().is_some() {
-            let (mut with, mut info) = (self.clone(), info.clone());
-            for other in waiting {
-                info.add(other.clone());
-                with.update(node, other, 1);
-            }
-            if let Some(rejection) = with.run(node, &info) {
-                return Some(rejection);
-            }
+    /// Why a node is not feasible, by the first filter that rejects it; `None` if it is feasible. Since nominated pods may still go
+    /// elsewhere, the pod must fit both with and without them.
+    pub fn rejection(&self, node: &Node, info: &NodeInfo) -> Option<Rejection> {
+        work::visit(1);
+        if let Some(with) = self.with_nominated(node, info)
+            && let Some(rejection) = with.0.run(node, &with.1)
+        {
+            return Some(rejection);
         }
         self.run(node, info)
     }
 
+    /// The rejections of all filters.
+    pub fn rejections(&self, node: &Node, info: &NodeInfo) -> Vec<Rejection> {
+        let with = self.with_nominated(node, info);
+        let check = |plugin: &Plugin| {
+            let with = with.as_ref().and_then(|with| with.0.check(*plugin, node, &with.1));
+            with.or_else(|| self.check(*plugin, node, info))
+        };
+        self.profile.filters.iter().filter_map(check).collect()
+    }
+
+    /// Filters and node as if the pods of the same or higher priority that are nominated to the node ran there; `None` without such pods.
+    pub(super) fn with_nominated(&self, node: &Node, info: &NodeInfo) -> Option<Box<(Self, NodeInfo)>> {
+        let first = |pod: &&Arc<Pod>| pod.priority >= self.pod.priority && pod.meta.uid != self.pod.meta.uid;
+        let mut waiting = self.cluster.nominated(&node.name).filter(first).peekable();
+        waiting.peek()?;
+        let (mut filters, mut info) = (self.clone(), info.clone());
+        for other in waiting {
+            info.add(other.clone());
+            filters.update(info.id, other, 1);
+        }
+        Some(Box::new((filters, info)))
+    }
+
     fn run(&self, node: &Node, info: &NodeInfo) -> Option<Rejection> {
-        let claims = || (self.claim_users > 0).then(|| Rejection::resolvable(CLAIM_IN_USE));
-        let devices = || self.pod.devices.as_ref()?.rejection(node);
-        filter::rejection(self.pod, node, info)
-            .or_else(|| Some(claims()?.by(Plugin::VolumeRestrictions)))
-            .or_else(|| Some(self.spread.rejection(node)?.by(Plugin::PodTopologySpread)))
-            .or_else(|| Some(self.interpod.rejection(node)?.by(Plugin::InterPodAffinity)))
-            .or_else(|| Some(devices()?.by(Plugin::DynamicResources)))
-            .or_else(|| Some(filter::features(self.pod, node)?.by(Plugin::NodeDeclaredFeatures)))
+        self.profile.filters.iter().find_map(|plugin| self.check(*plugin, node, info))
+    }
+
+    fn check(&self, plugin: Plugin, node: &Node, info: &NodeInfo) -> Option<Rejection> {
+        let Filters { pod, profile, .. } = *self;
+        let rejection = match plugin {
+            Plugin::NodeUnschedulable | Plugin::TaintToleration | Plugin::NodeAffinity => {
+                Rejection::unresolvable(filter::mismatch(plugin, self.matches.of(info.id), profile, node)?)
+            }
+            Plugin::NodePorts => filter::ports(pod, info)?,
+            Plugin::NodeResourcesFit => filter::resources(pod, profile, node, info)?,
+            Plugin::NodeVolumeLimits => limits::rejection(pod, info)?,
+            Plugin::VolumeBinding if pod.claim_states.0.is_empty() => return None,
+            Plugin::VolumeBinding => {
+                Rejection::unresolvable(pod.claim_states.rejection_reason(node, &self.cluster.capacities)?)
+            }
+            Plugin::VolumeRestrictions => {
+                (self.claim_users > 0).then(|| Rejection::resolvable(CLAIM_IN_USE))?
+            }
+            Plugin::PodTopologySpread => self.spread.rejection(info.id)?,
+            Plugin::InterPodAffinity => self.interpod.rejection(info.id)?,
+            Plugin::DynamicResources => pod.devices.as_ref()?.rejection(node)?,
+            Plugin::NodeDeclaredFeatures => filter::features(pod, node)?,
+        };
+        Some(rejection.by(plugin))
     }
 }
 
@@ -117,8 +157,7 @@ impl FitError {
             return "no nodes available to schedule pods".into();
         }
         let others = if self.names_nodes { self.total.saturating_sub(self.rejections.len()) } else { 0 };
-        let all =
-            self.rejections.values().flat_map(|rejection| rejection.reasons.iter().map(|r| (r.as_str(), 1)));
+        let all = self.rejections.values().flat_map(|rejection| rejection.reasons.iter().map(|r| (&**r, 1)));
         match &self.blocked {
             Some((_, why)) => format!("0/{} nodes are available: {why}.", self.total),
             None => fit_message(self.total, all.chain([(NOT_NAMED, others)])),

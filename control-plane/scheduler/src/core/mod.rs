@@ -2,19 +2,24 @@
 
 pub mod claims;
 pub mod devices;
+pub mod explain;
 pub mod fit;
 pub mod hints;
+pub mod index;
 pub mod model;
 pub mod plugins;
 pub mod preempt;
+pub mod profile;
 pub mod resources;
 pub mod state;
+pub(crate) mod work;
 
 pub use fit::{Filters, FitError};
 use model::{Node, Pod, Spread};
 use plugins::filter::Plugin;
+use plugins::score::Scorer;
 use plugins::{images, interpod, score, spread};
-use state::{Cluster, NodeInfo};
+use state::{Cluster, Matches, NodeId, NodeInfo};
 
 /// The result of one scheduling attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,45 +30,33 @@ pub enum Decision {
     Unschedulable(FitError),
 }
 
-/// Score weights of upstream's default profile.
-const WEIGHTS: Weights =
-    Weights { taints: 3, terms: 2, least: 1, balanced: 1, spread: 2, interpod: 2, devices: 2, images: 1 };
-
-struct Weights {
-    taints: i64,
-    terms: i64,
-    least: i64,
-    balanced: i64,
-    spread: i64,
-    interpod: i64,
-    devices: i64,
-    images: i64,
+/// A reason that keeps a pod from all nodes, with the plugin that has it.
+fn blocked(pod: &Pod) -> Option<(Plugin, &str)> {
+    let by_claims = pod.claim_states.blocked().map(|why| (Plugin::VolumeBinding, why));
+    by_claims.or_else(|| Some((Plugin::DynamicResources, pod.devices.as_ref()?.blocked.as_deref()?)))
 }
 
-/// Selects a node. `defaults` are the spread constraints for pods without their own; `cycle` rotates the order of nodes and
+/// Selects a node. `defaults` are the system's spread constraints for pods without their own; `cycle` rotates the order of nodes and
 /// breaks ties, and should change with each call.
 pub fn schedule(pod: &Pod, cluster: &Cluster, defaults: &[Spread], cycle: usize) -> Decision {
-    let filters = Filters::new(pod, cluster);
-    let total = cluster.nodes().count();
+    let (profile, total) = (cluster.profile(pod), cluster.node_count());
     let has_device_claims = !pod.device_claims.is_empty();
     let mut failure = FitError { total, has_device_claims, ..FitError::default() };
-    let by_claims = pod.claim_states.blocked().map(|why| (Plugin::VolumeBinding, why));
-    let by_devices = || Some((Plugin::DynamicResources, pod.devices.as_ref()?.blocked.as_deref()?));
-    if let Some((plugin, why)) = by_claims.or_else(by_devices) {
+    if let Some((plugin, why)) = blocked(pod) {
         failure.blocked = Some((plugin, why.to_owned()));
         return Decision::Unschedulable(failure);
     }
+    let filters = Filters::new(pod, cluster);
     // A nominated node is used as soon as the pod fits there.
     let nominated = cluster.nomination(&pod.meta.uid).and_then(|name| cluster.node(name));
     if let Some((node, info)) = nominated
-        && filters.rejection(node, info, cluster).is_none()
+        && filters.rejection(node, info).is_none()
     {
         return Decision::Bind(node.name.clone());
     }
-    failure.names_nodes = pod.named_nodes.is_some();
-    let mut feasible: Vec<(&Node, &NodeInfo)> = Vec::new();
-    let enough = feasible_nodes_to_find(total);
-    let nodes: Box<dyn Iterator<Item = (&Node, &NodeInfo)>> = if let Some(names) = &pod.named_nodes {
+    let named = pod.named_nodes.as_ref().filter(|_| profile.filters_by(Plugin::NodeAffinity));
+    let enough = profile.feasible_nodes_to_find(total);
+    let nodes: Box<dyn Iterator<Item = (&Node, &NodeInfo)>> = if let Some(names) = named {
         // A DaemonSet has a pod for each node. To compare each with all nodes would take quadratic time.
         Box::new(names.iter().filter_map(|name| cluster.node(name)))
     } else if total > enough {
@@ -72,31 +65,23 @@ pub fn schedule(pod: &Pod, cluster: &Cluster, defaults: &[Spread], cycle: usize)
     } else {
         Box::new(cluster.nodes())
     };
+    let (mut feasible, mut rejected) = (Vec::with_capacity(enough), Vec::new());
     for (node, info) in nodes {
-        match filters.rejection(node, info, cluster) {
-            None => {
-                feasible.push((node, info));
-                if feasible.len() == enough {
-                    break;
-                }
-            }
-            Some(rejection) => {
-                failure.rejections.insert(node.name.clone(), rejection);
-            }
+        match filters.rejection(node, info) {
+            None => feasible.push((node, info)),
+            Some(rejection) => rejected.push((node, rejection)),
+        }
+        if feasible.len() == enough {
+            break;
         }
     }
-    match highest_score(pod, cluster, defaults, &feasible, cycle) {
-        Some(node) => Decision::Bind(node.name.clone()),
-        None => Decision::Unschedulable(failure),
+    if let Some(node) = highest_score(pod, cluster, defaults, &feasible, cycle) {
+        return Decision::Bind(node.name.clone());
     }
-}
-
-/// How many feasible nodes are enough to choose from (`percentageOfNodesToScore`): all up to a hundred, then a share that
-/// shrinks with the size of the cluster.
-fn feasible_nodes_to_find(total: usize) -> usize {
-    const ALL: usize = 100;
-    let share = 50usize.saturating_sub(total / 125).max(5);
-    if total <= ALL { total.max(1) } else { (total * share / 100).max(ALL) }
+    failure.names_nodes = named.is_some();
+    failure.rejections =
+        rejected.into_iter().map(|(node, rejection)| (node.name.clone(), rejection)).collect();
+    Decision::Unschedulable(failure)
 }
 
 fn highest_score<'a>(
@@ -106,30 +91,55 @@ fn highest_score<'a>(
     feasible: &[(&'a Node, &NodeInfo)],
     cycle: usize,
 ) -> Option<&'a Node> {
-    if let [(node, _)] = feasible {
-        return Some(*node);
+    if feasible.len() < 2 {
+        return feasible.first().map(|(node, _)| *node);
     }
-    let nodes: Vec<&Node> = feasible.iter().map(|(n, _)| *n).collect();
-    let each = |f: &dyn Fn(&Node) -> i64| nodes.iter().map(|n| f(n)).collect::<Vec<i64>>();
-    let with_info =
-        |f: fn(&Pod, &Node, &NodeInfo) -> i64| feasible.iter().map(|(n, i)| f(pod, n, i)).collect();
-    let devices = |node: &Node| pod.devices.as_ref().map_or(0, |needs| needs.preference(node));
-    let scores: [(i64, Vec<i64>); 8] = [
-        (WEIGHTS.taints, score::normalize(each(&|n| score::soft_taints(pod, n)), true)),
-        (WEIGHTS.terms, score::normalize(each(&|n| score::preferred_terms(pod, n)), false)),
-        (WEIGHTS.least, with_info(score::least_allocated)),
-        (WEIGHTS.balanced, with_info(score::balanced)),
-        (WEIGHTS.spread, spread::scores(pod, defaults, cluster, &nodes)),
-        (WEIGHTS.interpod, interpod::scores(pod, cluster, &nodes)),
-        (WEIGHTS.devices, score::normalize(each(&devices), false)),
-        (WEIGHTS.images, images::scores(pod, cluster, &nodes)),
-    ];
-    let sum = |at: usize| scores.iter().map(|(weight, scores)| weight * scores[at]).sum::<i64>();
-    let sums: Vec<i64> = (0..nodes.len()).map(sum).collect();
+    let scores = scores(pod, cluster, defaults, feasible);
+    let sums: Vec<i64> =
+        (0..feasible.len()).map(|at| scores.iter().map(|(_, by_node)| by_node[at]).sum()).collect();
     let most = sums.iter().copied().max()?;
-    let ties: Vec<&Node> = nodes.iter().zip(&sums).filter(|(_, s)| **s == most).map(|(n, _)| *n).collect();
+    let ties: Vec<&Node> =
+        feasible.iter().zip(&sums).filter(|(_, s)| **s == most).map(|((n, _), _)| *n).collect();
     Some(ties[cycle % ties.len()])
 }
 
+/// The scores of the feasible nodes by each plugin of the pod's profile, multiplied by the plugin's weight.
+fn scores(
+    pod: &Pod,
+    cluster: &Cluster,
+    defaults: &[Spread],
+    feasible: &[(&Node, &NodeInfo)],
+) -> Vec<(Scorer, Vec<i64>)> {
+    let (profile, matches) = (cluster.profile(pod), Matches::new(pod, cluster));
+    let ids: Vec<NodeId> = feasible.iter().map(|(_, info)| info.id).collect();
+    let each = |score: &dyn Fn(&Node, &NodeInfo) -> i64| {
+        feasible.iter().map(|(node, info)| score(node, info)).collect()
+    };
+    let soft_taints = |_: &Node, info: &NodeInfo| matches.of(info.id).soft_taints.into();
+    let preference = |node: &Node, info: &NodeInfo| {
+        i64::from(matches.of(info.id).preference) + score::preference(&profile.added_terms, node)
+    };
+    let devices = |node: &Node, _: &NodeInfo| pod.devices.as_ref().map_or(0, |needs| needs.preference(node));
+    let weighted = |(scorer, weight): &(Scorer, i64)| {
+        let mut scores: Vec<i64> = match scorer {
+            Scorer::TaintToleration => score::normalize(each(&soft_taints), true),
+            Scorer::NodeAffinity => score::normalize(each(&preference), false),
+            Scorer::NodeResourcesFit => each(&|node, info| score::allocated(pod, profile, node, info)),
+            Scorer::NodeResourcesBalancedAllocation => {
+                each(&|node, info| score::balanced(pod, profile, node, info))
+            }
+            Scorer::PodTopologySpread => spread::scores(pod, defaults, cluster, &ids),
+            Scorer::InterPodAffinity => interpod::scores(pod, cluster, &ids),
+            Scorer::DynamicResources => score::normalize(each(&devices), false),
+            Scorer::ImageLocality => images::scores(pod, cluster, &ids),
+        };
+        scores.iter_mut().for_each(|score| *score *= weight);
+        (*scorer, scores)
+    };
+    profile.scores.iter().map(weighted).collect()
+}
+
+#[cfg(test)]
+mod plain;
 #[cfg(test)]
 mod tests;

@@ -41,6 +41,10 @@ fn cluster(nodes: &[Node]) -> Cluster {
     cluster
 }
 
+fn ids(cluster: &Cluster, nodes: &[Node]) -> Vec<NodeId> {
+    nodes.iter().map(|node| cluster.node(&node.name).unwrap().1.id).collect()
+}
+
 /// Schedules a pod and adds it to the node.
 fn place(cluster: &mut Cluster, pod: &Pod, defaults: &[Spread]) -> Decision {
     let decision = schedule(pod, cluster, defaults, 0);
@@ -71,7 +75,7 @@ fn pods_wait_for_the_claims_that_are_created_for_them() {
     };
     let created = read(json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "p-gpu-x"}]}));
     let waiting = read(json!({}));
-    assert!(!waiting.waits_for_scheduler("s") && created.waits_for_scheduler("s"));
+    assert!(!waiting.waits_for_node() && created.waits_for_node());
     assert!(created.requirements_differ(&waiting));
 }
 
@@ -229,7 +233,7 @@ fn a_pod_that_names_its_node_is_compared_with_no_other() {
 fn it_is_known_whether_pods_have_a_lower_priority() {
     let mut c = cluster(&["a", "b"].map(|name| node(name, &[], json!({}))));
     let on = |node: &str, name: &str, priority: i64| {
-        Arc::new(Pod { node: node.into(), priority, ..pod(name, json!({})) })
+        Arc::new(Pod { node: node.into(), ..pod(name, json!({"priority": priority})) })
     };
     assert!(!c.has_pods_below(5));
     // The first pod is updated, and then bound to another node.
@@ -351,7 +355,7 @@ fn soft_spread_constraints_count_their_own_pods_on_nodes_with_all_labels() {
     }
     let scores = |c: &Cluster, nodes: &[Node]| {
         let both = waiting([soft("kubernetes.io/hostname", "web"), soft("zone", "web")]);
-        plugins::spread::scores(&both, &[], c, &nodes.iter().collect::<Vec<&Node>>())
+        plugins::spread::scores(&both, &[], c, &ids(c, nodes))
     };
     let before = scores(&c, &nodes);
     assert!(before[2] > before[1] && before[1] > before[0], "{before:?}");
@@ -399,7 +403,7 @@ fn preferred_pod_affinity_scores_domains_by_the_pods_in_them() {
         json!({kind: {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": weight, "podAffinityTerm": term}]}})
     };
     let scores = |c: &Cluster, affinity: Value| {
-        plugins::interpod::scores(&pod("p", json!({"affinity": affinity})), c, &nodes.each_ref())
+        plugins::interpod::scores(&pod("p", json!({"affinity": affinity})), c, &ids(c, &nodes))
     };
     c.put_pod(Arc::new(Pod { node: "a".into(), ..pod("x", json!({})) }));
     let apart = prefer("podAntiAffinity", "kubernetes.io/hostname", 5);
@@ -470,6 +474,7 @@ fn namespace_selectors_of_pod_affinity_work_in_both_directions() {
 fn large_clusters_are_sampled_from_another_offset_each_cycle() {
     let nodes: Vec<Node> = (0..1000).map(|n| node(&format!("n{n:04}"), &[], json!({}))).collect();
     let c = cluster(&nodes);
+    let feasible_nodes_to_find = |total| profile::Profile::default().feasible_nodes_to_find(total);
     assert_eq!(
         (
             feasible_nodes_to_find(100),
@@ -507,7 +512,7 @@ fn nodes_with_the_images_of_a_pod_are_preferred() {
     };
     let app = |size: i64| json!([{"names": ["x@sha256:0", format!("{APP}:latest")], "sizeBytes": size}]);
     let score = |cluster: &Cluster, spec: Value| {
-        let nodes: Vec<&Node> = cluster.nodes().map(|(node, _)| node).collect();
+        let nodes: Vec<NodeId> = cluster.nodes().map(|(_, info)| info.id).collect();
         plugins::images::scores(&pod("p", spec), cluster, &nodes)
     };
     let container = json!({"containers": [{"image": APP}]});

@@ -181,7 +181,7 @@ impl State {
         let after = self.devices.by_claim.get(uid).map_or(&[][..], Vec::as_slice);
         let is_freed = before.iter().any(|device| !after.contains(device));
         let is_used = |pod: &Pod| claim.is_some_and(|claim| uses(pod, claim.meta()));
-        self.queue.retry_if(|pod, plugin| plugin == Plugin::DynamicResources && (is_freed || is_used(pod)));
+        self.queue.retry_for(&[Plugin::DynamicResources], |pod, _| is_freed || is_used(pod));
     }
 }
 
@@ -218,7 +218,7 @@ impl Scheduler {
         crate::on_change(&sources.slices, self, |scheduler, _| {
             let mut state = scheduler.state.lock();
             state.devices.inventory = None;
-            state.queue.retry_if(|_, plugin| plugin == Plugin::DynamicResources);
+            state.queue.retry_for(&[Plugin::DynamicResources], |_, _| true);
         });
     }
 

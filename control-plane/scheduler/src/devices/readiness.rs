@@ -35,7 +35,7 @@ impl Scheduler {
         }
         let about = crate::reference(pod);
         let message = format!("waiting for binding conditions for device on node {node}");
-        self.events.normal(&about, "BindingConditionsPending", message);
+        self.events(pod).normal(&about, "BindingConditionsPending", message);
         for name in slow {
             if let Err(why) = self.wait_for_claim(&pod.meta.namespace, name).await? {
                 self.release_claim(pod, name, true).await;

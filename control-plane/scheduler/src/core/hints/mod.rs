@@ -21,7 +21,8 @@ pub fn node_may_help(
     let has_other_resources = old.is_none_or(|old| old.allocatable != new.allocatable);
     match plugin {
         Plugin::NodeUnschedulable | Plugin::TaintToleration | Plugin::NodeAffinity => {
-            is_allowed(waiting, new) && old.is_none_or(|old| !is_allowed(waiting, old))
+            let profile = cluster.profile(waiting);
+            is_allowed(waiting, profile, new) && old.is_none_or(|old| !is_allowed(waiting, profile, old))
         }
         Plugin::NodeResourcesFit => cluster.node(&new.name).is_some_and(|(_, info)| {
             let now = Load { cluster, node: new, info, former: None };
@@ -35,6 +36,9 @@ pub fn node_may_help(
         Plugin::NodeDeclaredFeatures => old.is_none_or(|old| old.features != new.features),
     }
 }
+
+/// The only plugins for which [`pod_may_help`] can hold if a pod is new on its node.
+pub const HELPED_BY_NEW_PODS: [Plugin; 2] = [Plugin::PodTopologySpread, Plugin::InterPodAffinity];
 
 /// Whether a change of a pod with a node may help the pod `waiting`. Without `old` it is new there, without `new` it has ended or left.
 pub fn pod_may_help(
@@ -63,6 +67,12 @@ pub fn pod_may_help(
             gone.meta.namespace == waiting.meta.namespace
                 && gone.claims.iter().any(|claim| waiting.claims.contains(claim))
         }),
+        // The constraints are the defaults of its profile, whose selector is not known here.
+        Plugin::PodTopologySpread if waiting.spread.is_empty() => {
+            let is_deleting = |pod: Option<&Pod>| pod.map(|pod| pod.meta.deleting());
+            old.or(new).is_some_and(|pod| pod.meta.namespace == waiting.meta.namespace)
+                && (is_relabelled || is_deleting(old) != is_deleting(new))
+        }
         Plugin::PodTopologySpread => {
             waiting.spread.iter().filter(|constraint| constraint.hard).any(|constraint| {
                 let counts = |pod: Option<&Pod>| pod.is_some_and(|pod| is_counted(waiting, constraint, pod));
@@ -112,7 +122,8 @@ impl Load<'_> {
     /// Whether a pod gets the resources that it requests. With `preempts`, it can have those of pods with a lower priority. With
     /// `has_devices`, there are devices for the extended resources that the node has none of.
     fn has_room(&self, waiting: &Pod, preempts: bool, has_devices: bool) -> bool {
-        if !is_allowed(waiting, self.node) {
+        let profile = self.cluster.profile(waiting);
+        if !is_allowed(waiting, profile, self.node) {
             return false;
         }
         let is_victim = |pod: &Pod| preempts && pod.priority < waiting.priority;
@@ -135,7 +146,7 @@ impl Load<'_> {
             has_devices && all.get(name) == 0 && waiting.extended.iter().any(|one| one.resource == name)
         };
         let fits = |(name, wanted): (&str, i64)| {
-            wanted <= 0 || wanted <= all.get(name) - used(name) || is_device(name)
+            wanted <= 0 || wanted <= all.get(name) - used(name) || is_device(name) || profile.ignores(name)
         };
         i64::try_from(pods).is_ok_and(|pods| pods < all.get("pods")) && waiting.request.iter().all(fits)
     }

@@ -125,7 +125,7 @@ fn resources_help_only_where_the_pod_did_not_get_them_before() {
     let plain = node("4", json!({}), json!({}));
     let tainted = node("4", json!({}), json!({"taints": [{"key": "k", "effect": "NoSchedule"}]}));
     let mut with_gpu = plain.clone();
-    with_gpu.allocatable.0.insert("example.com/gpu".into(), 1);
+    with_gpu.allocatable.set("example.com/gpu", 1);
     let gpu = json!({"containers": [{"resources": {"requests": {"cpu": "1", "example.com/gpu": "1"}}}]});
     for (old, new, waiting, expected) in [
         (&tainted, &plain, cpu("1"), true),
@@ -156,12 +156,12 @@ fn resources_help_only_where_the_pod_did_not_get_them_before() {
 
 #[test]
 fn only_pods_that_cannot_be_preempted_prevent_preemption() {
-    let with_priority = |priority: i64, name: &str| Pod { priority, ..pod(name, cpu("2")) };
+    let with_priority = |priority: i64, name: &str| pod(name, cpu("2")).with(|spec| spec.priority = priority);
     let mut cluster = Cluster::default();
     cluster.put_node(node("4", json!({}), json!({})));
     cluster.put_pod(Arc::new(with_priority(1, "low")));
-    let waiting = Pod { priority: 5, ..pod("p", cpu("4")) };
-    let patient = Pod { may_preempt: false, ..waiting.clone() };
+    let waiting = pod("p", cpu("4")).with(|spec| spec.priority = 5);
+    let patient = waiting.clone().with(|spec| spec.may_preempt = false);
     for (priority, waiting, expected) in [(5, &waiting, true), (1, &waiting, false), (5, &patient, false)] {
         let gone = with_priority(priority, "gone");
         let helps = pod_may_help(&cluster, Some(&gone), None, waiting, Plugin::NodeResourcesFit);

@@ -1,10 +1,15 @@
 //! Filters that depend on one node and its pods.
 
-use super::limits;
-use crate::core::model::{Node, Pod};
-use crate::core::state::NodeInfo;
+use crate::core::model::{Node, Pod, Spec};
+use crate::core::profile::Profile;
+use crate::core::state::{Match, NodeInfo};
 use skep_object::taint::{Taint, find_untolerated};
 use skep_object::well_known::UNSCHEDULABLE;
+use std::borrow::Cow;
+
+/// Worded as upstream's.
+pub(crate) const TOO_MANY_PODS: &str = "Too many pods";
+pub(crate) const ENFORCED_AFFINITY: &str = "node(s) didn't match scheduler-enforced node affinity";
 
 /// The filters, by the plugin of kube-scheduler that decides the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,25 +40,43 @@ pub enum Plugin {
     NodeDeclaredFeatures,
 }
 
+impl Plugin {
+    /// All filters, in upstream's order.
+    pub const ALL: [Plugin; 12] = [
+        Plugin::NodeUnschedulable,
+        Plugin::TaintToleration,
+        Plugin::NodeAffinity,
+        Plugin::NodePorts,
+        Plugin::NodeResourcesFit,
+        Plugin::NodeVolumeLimits,
+        Plugin::VolumeBinding,
+        Plugin::VolumeRestrictions,
+        Plugin::PodTopologySpread,
+        Plugin::InterPodAffinity,
+        Plugin::DynamicResources,
+        Plugin::NodeDeclaredFeatures,
+    ];
+}
+
 /// Why a node is not feasible.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rejection {
     /// The plugin that rejects it; `None` if preemption does.
     pub plugin: Option<Plugin>,
     /// Worded as upstream's, since `kubectl describe` shows them.
-    pub reasons: Vec<String>,
+    pub reasons: Vec<Cow<'static, str>>,
     /// Whether removing pods from the node cannot help (`UnschedulableAndUnresolvable`).
     pub unresolvable: bool,
 }
 
 impl Rejection {
     /// A reason that preemption may resolve.
-    pub fn resolvable(reason: impl Into<String>) -> Self {
+    pub fn resolvable(reason: impl Into<Cow<'static, str>>) -> Self {
         Rejection { reasons: vec![reason.into()], ..Rejection::default() }
     }
 
     /// A reason that preemption cannot resolve.
-    pub fn unresolvable(reason: impl Into<String>) -> Self {
+    pub fn unresolvable(reason: impl Into<Cow<'static, str>>) -> Self {
         Rejection { unresolvable: true, ..Rejection::resolvable(reason) }
     }
 
@@ -63,78 +86,82 @@ impl Rejection {
     }
 }
 
-/// Runs the filters in upstream's order. The first failure is returned, except that all insufficient resources are listed.
-pub fn rejection(pod: &Pod, node: &Node, info: &NodeInfo) -> Option<Rejection> {
-    let claims = || pod.claim_states.rejection_reason(node);
-    unschedulable(pod, node)
-        .map(|why| Rejection::unresolvable(why).by(Plugin::NodeUnschedulable))
-        .or_else(|| Some(Rejection::unresolvable(taints(pod, node)?).by(Plugin::TaintToleration)))
-        .or_else(|| Some(Rejection::unresolvable(affinity(pod, node)?).by(Plugin::NodeAffinity)))
-        .or_else(|| Some(Rejection::resolvable(ports(pod, info)?).by(Plugin::NodePorts)))
-        .or_else(|| Some(resources(pod, node, info)?.by(Plugin::NodeResourcesFit)))
-        .or_else(|| Some(limits::rejection(pod, info)?.by(Plugin::NodeVolumeLimits)))
-        .or_else(|| Some(Rejection::unresolvable(claims()?).by(Plugin::VolumeBinding)))
+/// Why cordon, taints or node affinity keep a pod from a node, if `plugin` is the one that decides this.
+pub fn mismatch(plugin: Plugin, found: Match, profile: &Profile, node: &Node) -> Option<&'static str> {
+    match plugin {
+        Plugin::NodeUnschedulable if found.is_cordoned => Some("node(s) were unschedulable"),
+        Plugin::TaintToleration if found.is_tainted => Some("node(s) had untolerated taint(s)"),
+        Plugin::NodeAffinity if !profile.added_affinity.matches(&node.name, &node.labels) => {
+            Some(ENFORCED_AFFINITY)
+        }
+        Plugin::NodeAffinity if !found.is_selected => {
+            Some("node(s) didn't match Pod's node affinity/selector")
+        }
+        _ => None,
+    }
 }
 
-fn unschedulable(pod: &Pod, node: &Node) -> Option<String> {
-    if !node.unschedulable {
-        return None;
+/// Whether the node takes the pod as far as cordons, taints and node affinity decide.
+pub fn is_allowed(pod: &Pod, profile: &Profile, node: &Node) -> bool {
+    let found = Match::new(pod, node);
+    profile.filters.iter().all(|plugin| mismatch(*plugin, found, profile, node).is_none())
+}
+
+/// Whether the node is unschedulable, and the pod does not tolerate that.
+pub fn is_cordoned(pod: &Spec, node: &Node) -> bool {
+    node.unschedulable && {
+        let taint = Taint { key: UNSCHEDULABLE.into(), effect: "NoSchedule".into(), ..Taint::default() };
+        !pod.tolerations.iter().any(|t| t.tolerates(&taint))
     }
-    let taint = Taint { key: UNSCHEDULABLE.into(), effect: "NoSchedule".into(), ..Taint::default() };
-    let is_tolerated = pod.tolerations.iter().any(|t| t.tolerates(&taint));
-    (!is_tolerated).then(|| "node(s) were unschedulable".into())
 }
 
 /// The first `NoSchedule` or `NoExecute` taint that the pod does not tolerate.
-pub fn untolerated<'n>(pod: &Pod, node: &'n Node) -> Option<&'n Taint> {
+pub fn untolerated<'n>(pod: &Spec, node: &'n Node) -> Option<&'n Taint> {
     find_untolerated(&node.taints, &pod.tolerations, &["NoSchedule", "NoExecute"])
 }
 
-fn taints(pod: &Pod, node: &Node) -> Option<String> {
-    untolerated(pod, node).map(|_| "node(s) had untolerated taint(s)".into())
-}
-
-/// Whether the node matches the pod's node selector and required node affinity.
-pub fn matches_node_affinity(pod: &Pod, node: &Node) -> bool {
-    pod.node_affinity.matches(&node.name, &node.labels)
-}
-
-fn affinity(pod: &Pod, node: &Node) -> Option<String> {
-    (!matches_node_affinity(pod, node)).then(|| "node(s) didn't match Pod's node affinity/selector".into())
-}
-
-fn ports(pod: &Pod, info: &NodeInfo) -> Option<String> {
+/// Whether another pod on the node has one of the pod's host ports.
+pub fn ports(pod: &Pod, info: &NodeInfo) -> Option<Rejection> {
     let taken = || info.pods.values().flat_map(|p| &p.host_ports);
     let clash = pod.host_ports.iter().any(|want| taken().any(|have| have.conflicts(want)));
-    clash.then(|| "node(s) didn't have free ports for the requested pod ports".into())
+    clash.then(|| Rejection::resolvable("node(s) didn't have free ports for the requested pod ports"))
 }
 
-/// Whether the node lacks the feature that the pod needs. Upstream runs this filter after all others.
+/// Whether the node lacks the feature that the pod needs.
 pub fn features(pod: &Pod, node: &Node) -> Option<Rejection> {
     let is_missing = pod.feature.is_some_and(|feature| !node.features.iter().any(|one| one == feature));
     is_missing.then(|| Rejection::unresolvable("node(s) didn't match Pod's required features"))
 }
 
-/// Whether the node takes the pod as far as cordons, taints and node affinity decide.
-pub fn is_allowed(pod: &Pod, node: &Node) -> bool {
-    unschedulable(pod, node).is_none() && untolerated(pod, node).is_none() && matches_node_affinity(pod, node)
+/// The resources of which the node has less than the pod requests, with the free quantities.
+pub fn shortages<'p>(
+    pod: &'p Pod,
+    profile: &Profile,
+    node: &Node,
+    info: &NodeInfo,
+) -> impl Iterator<Item = (&'p str, i64)> {
+    pod.request.iter().filter_map(move |(name, wanted)| {
+        let all = node.allocatable.get(name);
+        let free = all.saturating_sub(info.requested.get(name));
+        let is_claimed = || all == 0 && pod.devices.as_ref().is_some_and(|needs| needs.provides(name));
+        (wanted > free.max(0) && !is_claimed() && !profile.ignores(name)).then_some((name, free))
+    })
 }
 
-fn resources(pod: &Pod, node: &Node, info: &NodeInfo) -> Option<Rejection> {
+/// Whether the node has too many pods or too few resources; all reasons are listed.
+pub fn resources(pod: &Pod, profile: &Profile, node: &Node, info: &NodeInfo) -> Option<Rejection> {
     let mut out = Rejection::default();
     if i64::try_from(info.pods.len()).unwrap_or(i64::MAX) >= node.allocatable.get("pods") {
-        out.reasons.push("Too many pods".to_owned());
+        out.reasons.push(TOO_MANY_PODS.into());
     }
-    let is_claimed = |name: &str| pod.devices.as_ref().is_some_and(|needs| needs.provides(name));
-    for (name, want) in pod.request.iter().filter(|(_, want)| *want > 0) {
-        let all = node.allocatable.get(name);
-        if all == 0 && is_claimed(name) {
-            continue;
-        }
-        if want > all - info.requested.get(name) {
-            out.reasons.push(format!("Insufficient {name}"));
-            out.unresolvable |= want > all;
-        }
+    for (name, _) in shortages(pod, profile, node, info) {
+        // In a full cluster, a decision rejects thousands of nodes for the first two.
+        out.reasons.push(match name {
+            "cpu" => "Insufficient cpu".into(),
+            "memory" => "Insufficient memory".into(),
+            _ => format!("Insufficient {name}").into(),
+        });
+        out.unresolvable |= pod.request.get(name) > node.allocatable.get(name);
     }
     (!out.reasons.is_empty()).then_some(out)
 }

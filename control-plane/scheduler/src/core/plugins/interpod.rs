@@ -1,143 +1,126 @@
 //! Pod affinity and anti-affinity (`InterPodAffinity`).
 
 use super::filter::Rejection;
-use crate::core::model::{Node, Pod, PodTerm};
-use crate::core::state::Cluster;
-use std::collections::BTreeMap;
+use crate::core::model::{Pod, PodTerm};
+use crate::core::state::{Cluster, DomainCounts, NodeId, Role};
 
-type Domain = (String, Box<str>);
+/// Numbers for the domains of several topology keys. Terms with the same key share them.
+#[derive(Clone, Default)]
+struct Sums<'a>(Vec<DomainCounts<'a>>);
 
-fn domain(term: &PodTerm, node: &Node) -> Option<Domain> {
-    node.labels.get(term.topology_key.as_str()).map(|value| (term.topology_key.clone(), value.clone()))
-}
+impl<'a> Sums<'a> {
+    fn of(&mut self, term: &PodTerm, cluster: &'a Cluster) -> &mut DomainCounts<'a> {
+        let topology = cluster.topology(&term.topology_key);
+        let known = self.0.iter().position(|counts| std::ptr::eq(counts.topology, topology));
+        let position = known.unwrap_or_else(|| {
+            self.0.push(DomainCounts::new(topology));
+            self.0.len() - 1
+        });
+        &mut self.0[position]
+    }
 
-type Counts = BTreeMap<Domain, i64>;
-
-fn count(counts: &mut Counts, at: Option<Domain>, by: i64) {
-    let Some(at) = at else { return };
-    let number = counts.get(&at).copied().unwrap_or(0) + by;
-    if number == 0 {
-        counts.remove(&at);
-    } else {
-        counts.insert(at, number);
+    /// The sum of the numbers of a node's domains.
+    fn at(&self, node: NodeId) -> i64 {
+        self.0.iter().filter_map(|counts| counts.at(node)).sum()
     }
 }
 
-/// The required terms of a pod and of the existing pods, counted over the cluster once.
+/// The required terms of a pod and of the existing pods, counted by domain.
 #[derive(Clone)]
 pub struct RequiredTerms<'a> {
     pod: &'a Pod,
-    /// Domains from which existing pods exclude this one by their anti-affinity: label, value and number of pods.
-    excluded_by_existing: BTreeMap<String, BTreeMap<Box<str>, i64>>,
-    /// For each affinity term: the domains that have a matching pod.
-    affinity: Vec<Counts>,
-    anti_affinity: Vec<Counts>,
+    cluster: &'a Cluster,
+    /// Existing pods that exclude this one by their anti-affinity.
+    excluding: Sums<'a>,
+    /// Pods that match all affinity terms (`podMatchesAllAffinityTerms`).
+    affinity: Sums<'a>,
+    /// Whether the pod is the first of a group with affinity to itself, and may go anywhere.
+    is_first: bool,
+    anti_affinity: Sums<'a>,
 }
 
 impl<'a> RequiredTerms<'a> {
-    /// Computes the counts. If the pod has no required terms, only pods that have terms are visited.
-    pub fn new(pod: &'a Pod, cluster: &Cluster) -> Self {
-        let mut out = RequiredTerms {
-            pod,
-            excluded_by_existing: BTreeMap::new(),
-            affinity: vec![Counts::new(); pod.affinity.len()],
-            anti_affinity: vec![Counts::new(); pod.anti_affinity.len()],
-        };
-        if pod.affinity.is_empty() && pod.anti_affinity.is_empty() {
-            cluster.with_pod_affinity().for_each(|(node, other)| out.update(node, other, 1));
-        } else {
-            cluster.pods().for_each(|(node, other)| out.update(node, other, 1));
+    /// Computes the counts from the groups and terms that match.
+    pub fn new(pod: &'a Pod, cluster: &'a Cluster) -> Self {
+        let (mut excluding, mut affinity, mut anti_affinity) = <(Sums<'a>, Sums<'a>, Sums<'a>)>::default();
+        let groups = cluster.groups();
+        for ((role, term), pods) in groups.terms_selecting(pod) {
+            if *role == Role::AntiAffinity {
+                excluding.of(term, cluster).add_all(pods, |_| 1);
+            }
         }
-        out
+        for term in &pod.affinity {
+            affinity.of(term, cluster);
+        }
+        for (group, pods) in pod.affinity.first().map(|term| groups.selected_by(term)).unwrap_or_default() {
+            if pod.affinity.iter().all(|t| t.names(&group.namespace) && t.selector.matches(&group.labels)) {
+                affinity.0.iter_mut().for_each(|counts| counts.add_all(pods, |_| 1));
+            }
+        }
+        for term in &pod.anti_affinity {
+            for (_, pods) in groups.selected_by(term) {
+                anti_affinity.of(term, cluster).add_all(pods, |_| 1);
+            }
+        }
+        let is_first = is_first(pod, &affinity);
+        RequiredTerms { pod, cluster, excluding, affinity, is_first, anti_affinity }
     }
 
     /// Updates the counts for a pod that is added to a node (`by` 1) or removed from it (-1).
-    pub fn update(&mut self, node: &Node, other: &Pod, by: i64) {
-        let pod = self.pod;
-        for term in other.anti_affinity.iter().filter(|t| t.selects(pod)) {
-            let Some((key, value)) = domain(term, node) else { continue };
-            let values = self.excluded_by_existing.entry(key).or_default();
-            let number = values.get(&value).copied().unwrap_or(0) + by;
-            if number == 0 {
-                values.remove(&value);
-            } else {
-                values.insert(value, number);
-            }
+    pub fn update(&mut self, node: NodeId, other: &Pod, by: i64) {
+        let (pod, cluster) = (self.pod, self.cluster);
+        for term in other.anti_affinity.iter().filter(|term| term.selects(pod)) {
+            self.excluding.of(term, cluster).add(node, by);
         }
-        // One pod must match all affinity terms (`podMatchesAllAffinityTerms`).
-        if !pod.affinity.is_empty() && pod.affinity.iter().all(|t| t.selects(other)) {
-            for (term, counts) in pod.affinity.iter().zip(&mut self.affinity) {
-                count(counts, domain(term, node), by);
-            }
+        if !pod.affinity.is_empty() && pod.affinity.iter().all(|term| term.selects(other)) {
+            self.affinity.0.iter_mut().for_each(|counts| counts.add(node, by));
+            self.is_first = is_first(pod, &self.affinity);
         }
-        for (term, counts) in pod.anti_affinity.iter().zip(&mut self.anti_affinity) {
-            if term.selects(other) {
-                count(counts, domain(term, node), by);
-            }
+        for term in pod.anti_affinity.iter().filter(|term| term.selects(other)) {
+            self.anti_affinity.of(term, cluster).add(node, by);
         }
     }
 
     /// Why a node is not feasible; `None` if it is.
-    pub fn rejection(&self, node: &Node) -> Option<Rejection> {
-        if !self.pod.affinity.is_empty() && !self.affinity_met(node) {
+    pub fn rejection(&self, node: NodeId) -> Option<Rejection> {
+        let is_met =
+            |counts: &DomainCounts<'_>| counts.at(node).is_some_and(|pods| pods > 0 || self.is_first);
+        if !self.affinity.0.iter().all(is_met) {
             return Some(Rejection::unresolvable("node(s) didn't match pod affinity rules"));
         }
-        let here =
-            |(term, counts): (&PodTerm, &Counts)| domain(term, node).is_some_and(|d| counts.contains_key(&d));
-        if self.pod.anti_affinity.iter().zip(&self.anti_affinity).any(here) {
+        if self.anti_affinity.at(node) > 0 {
             return Some(Rejection::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
-        let excluded = self.excluded_by_existing.iter().any(|(key, values)| {
-            node.labels.get(key.as_str()).is_some_and(|value| values.contains_key(value))
-        });
-        excluded.then(|| Rejection::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"))
-    }
-
-    fn affinity_met(&self, node: &Node) -> bool {
-        let terms = &self.pod.affinity;
-        let labelled = terms.iter().all(|t| domain(t, node).is_some());
-        let met =
-            |(term, counts): (&PodTerm, &Counts)| domain(term, node).is_some_and(|d| counts.contains_key(&d));
-        let all = terms.iter().zip(&self.affinity).all(met);
-        // The first pod of a group with affinity to itself may go anywhere.
-        let first = self.affinity.iter().all(Counts::is_empty) && terms.iter().all(|t| t.selects(self.pod));
-        labelled && (all || first)
+        let is_excluded = self.excluding.at(node) > 0;
+        is_excluded.then(|| Rejection::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"))
     }
 }
 
+fn is_first(pod: &Pod, affinity: &Sums<'_>) -> bool {
+    affinity.0.iter().all(DomainCounts::is_zero) && pod.affinity.iter().all(|term| term.selects(pod))
+}
+
 /// Scores of 0 to 100 by the preferred terms of the pod and of the existing pods.
-pub fn scores(pod: &Pod, cluster: &Cluster, nodes: &[&Node]) -> Vec<i64> {
-    // By label and value: with the host name as topology key, there are as many domains as nodes.
-    let mut weights: BTreeMap<String, BTreeMap<Box<str>, i64>> = BTreeMap::new();
-    let mut add = |term: &PodTerm, node: &Node, weight: i64| {
-        if let Some((key, value)) = domain(term, node) {
-            *weights.entry(key).or_default().entry(value).or_insert(0) += weight;
-        }
-    };
-    let mut add_weights = |node: &Node, other: &Pod| {
-        for (weight, term) in pod.preferred_affinity.iter().filter(|(_, t)| t.selects(other)) {
-            add(term, node, *weight);
-        }
-        for (weight, term) in other.preferred_affinity.iter().filter(|(_, t)| t.selects(pod)) {
-            add(term, node, *weight);
-        }
-        // Required affinity of an existing pod counts as a preference with weight 1 (`HardPodAffinityWeight`).
-        for term in other.affinity.iter().filter(|t| t.selects(pod)) {
-            add(term, node, 1);
-        }
-    };
-    if pod.preferred_affinity.is_empty() {
-        cluster.with_pod_affinity().for_each(|(node, other)| add_weights(node, other));
-    } else {
-        cluster.pods().for_each(|(node, other)| add_weights(node, other));
-    }
-    if weights.is_empty() {
+pub fn scores(pod: &Pod, cluster: &Cluster, nodes: &[NodeId]) -> Vec<i64> {
+    let (profile, groups) = (cluster.profile(pod), cluster.groups());
+    if profile.ignores_existing_preferences && pod.preferred_affinity.is_empty() {
         return vec![0; nodes.len()];
     }
-    let sum = |node: &&Node| -> i64 {
-        weights.iter().filter_map(|(key, values)| values.get(node.labels.get(key.as_str())?)).sum()
-    };
-    let raw: Vec<i64> = nodes.iter().map(sum).collect();
+    let mut weights = Sums::default();
+    for (weight, term) in &pod.preferred_affinity {
+        for (_, pods) in groups.selected_by(term) {
+            weights.of(term, cluster).add_all(pods, |_| *weight);
+        }
+    }
+    for ((role, term), pods) in groups.terms_selecting(pod) {
+        let weight = match role {
+            Role::Preferred(weight) => *weight,
+            Role::Affinity => profile.hard_affinity_weight,
+            Role::AntiAffinity => continue,
+        };
+        weights.of(term, cluster).add_all(pods, |_| weight);
+    }
+    let raw: Vec<i64> = nodes.iter().map(|node| weights.at(*node)).collect();
     let (least, most) = (raw.iter().copied().min().unwrap_or(0), raw.iter().copied().max().unwrap_or(0));
     raw.into_iter().map(|s| if most == least { 0 } else { 100 * (s - least) / (most - least) }).collect()
 }

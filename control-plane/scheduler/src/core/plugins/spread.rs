@@ -1,15 +1,15 @@
 //! Topology spread constraints (`PodTopologySpread`).
 
-use super::filter::{Rejection, matches_node_affinity, untolerated};
-use crate::core::model::{Node, Pod, Spread};
-use crate::core::state::Cluster;
+use super::filter::Rejection;
+use crate::core::model::{Pod, Spread};
+use crate::core::state::{Cluster, DomainCounts, Matches, NodeCounts, NodeId, Topology};
 use serde_json::Value;
 use skep_object::selector::Requirement;
 use skep_object::well_known::{HOSTNAME, ZONE};
 use skep_object::{GroupVersion, LabelSelector};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 const MISMATCH: &str = "node(s) didn't match pod topology spread constraints";
+const UNLABELLED: &str = "node(s) didn't match pod topology spread constraints (missing required label)";
 
 /// The controllers whose pods spread by default: group, kind and resource.
 pub const CONTROLLERS: [(&str, &str, &str); 3] = [
@@ -69,45 +69,6 @@ pub fn default_constraints(selector: LabelSelector) -> Vec<Spread> {
     vec![loose(HOSTNAME, 3), loose(ZONE, 5)]
 }
 
-/// Number of matching pods in each domain of a constraint.
-#[derive(Clone)]
-struct Counts<'a> {
-    constraint: &'a Spread,
-    domains: BTreeMap<String, i64>,
-    /// How many domains have each number of pods. There may be as many domains as nodes, and each node needs the minimum.
-    sizes: BTreeMap<i64, usize>,
-}
-
-impl<'a> Counts<'a> {
-    fn new(constraint: &'a Spread, domains: BTreeMap<String, i64>) -> Self {
-        let mut sizes = BTreeMap::new();
-        for number in domains.values() {
-            *sizes.entry(*number).or_insert(0) += 1;
-        }
-        Counts { constraint, domains, sizes }
-    }
-
-    fn add(&mut self, domain: &str, by: i64) {
-        let old = self.domains.get(domain).copied();
-        if let Some(old) = old
-            && let Some(domains) = self.sizes.get_mut(&old)
-        {
-            *domains -= 1;
-            if *domains == 0 {
-                self.sizes.remove(&old);
-            }
-        }
-        let new = old.unwrap_or(0) + by;
-        *self.sizes.entry(new).or_insert(0) += 1;
-        self.domains.insert(domain.to_owned(), new);
-    }
-
-    /// The number of pods in the domain with the fewest.
-    fn least(&self) -> i64 {
-        self.sizes.first_key_value().map_or(0, |(number, _)| *number)
-    }
-}
-
 /// Whether a constraint counts another pod. An empty selector counts none, although it matches all.
 pub fn is_counted(pod: &Pod, constraint: &Spread, other: &Pod) -> bool {
     other.meta.namespace == pod.meta.namespace
@@ -116,133 +77,149 @@ pub fn is_counted(pod: &Pod, constraint: &Spread, other: &Pod) -> bool {
         && constraint.selector.matches(&other.meta.labels)
 }
 
-/// Number of matching pods by node.
-fn matching<'c>(pod: &Pod, constraint: &Spread, cluster: &'c Cluster) -> HashMap<&'c str, i64> {
-    let mut out = HashMap::new();
-    for (node, _) in cluster.in_namespace(&pod.meta.namespace).filter(|(_, p)| is_counted(pod, constraint, p))
-    {
-        *out.entry(node).or_insert(0) += 1;
+/// The pods that a constraint counts, group by group.
+fn matching<'c>(pod: &Pod, constraint: &Spread, cluster: &'c Cluster) -> Vec<&'c NodeCounts> {
+    if constraint.selector.is_everything() {
+        return Vec::new();
     }
-    out
+    let groups = cluster.groups().matching(Some(&pod.meta.namespace), &constraint.selector);
+    groups.into_iter().filter(|(group, _)| !group.is_deleting).map(|(_, pods)| pods).collect()
 }
 
-fn included(pod: &Pod, constraint: &Spread, node: &Node) -> bool {
-    (!constraint.honor_affinity || matches_node_affinity(pod, node))
-        && (!constraint.honor_taints || untolerated(pod, node).is_none())
+/// Whether a constraint counts the pods of a node. The node must have the labels of `required`.
+fn is_included(constraint: &Spread, required: &[&Topology], matches: &Matches<'_>, node: NodeId) -> bool {
+    is_complete(required, node) && {
+        let found = matches.of(node);
+        (found.is_selected || !constraint.honor_affinity) && !(found.is_tainted && constraint.honor_taints)
+    }
 }
 
-fn complete(constraints: &[&Spread], node: &Node) -> bool {
-    constraints.iter().all(|c| node.labels.contains_key(c.topology_key.as_str()))
+fn is_complete(required: &[&Topology], node: NodeId) -> bool {
+    required.iter().all(|topology| topology.domain(node).is_some())
 }
 
-/// The `DoNotSchedule` constraints of a pod, counted over the cluster once.
+/// Number of matching pods in each domain of a `DoNotSchedule` constraint.
+#[derive(Clone)]
+struct Counts<'a> {
+    constraint: &'a Spread,
+    pods: DomainCounts<'a>,
+    /// Whether each domain has a node that is included.
+    is_eligible: Vec<bool>,
+    /// Whether fewer domains than `minDomains` are eligible.
+    lacks_domains: bool,
+    /// The two eligible domains with the fewest pods, each after its number of pods. One of them is not that of an updated node.
+    fewest: [Option<(i64, usize)>; 2],
+    /// 1 if the constraint selects the pod itself.
+    own: i64,
+}
+
+impl Counts<'_> {
+    /// The number of pods in the eligible domain with the fewest, where only `domain` may have been updated.
+    fn least(&self, domain: usize) -> i64 {
+        let elsewhere =
+            self.fewest.iter().flatten().find(|(_, other)| *other != domain).map(|(pods, _)| *pods);
+        let here = self.is_eligible[domain].then(|| self.pods.of_domain(domain));
+        if self.lacks_domains { 0 } else { elsewhere.into_iter().chain(here).min().unwrap_or(0) }
+    }
+}
+
+/// The `DoNotSchedule` constraints of a pod, counted by domain.
 #[derive(Clone)]
 pub struct HardConstraints<'a> {
     pod: &'a Pod,
+    /// Nodes that lack the label of any constraint are not counted.
+    required: Vec<&'a Topology>,
     counts: Vec<Counts<'a>>,
 }
 
 impl<'a> HardConstraints<'a> {
-    /// Computes the counts.
-    pub fn new(pod: &'a Pod, cluster: &Cluster) -> Self {
-        let hard: Vec<&Spread> = pod.spread.iter().filter(|c| c.hard).collect();
-        // Nodes that lack a topology label of any constraint are not counted.
-        let complete = |node: &Node| complete(&hard, node);
-        let counts = hard.iter().map(|constraint| {
-            let mut domains = BTreeMap::new();
-            let pods_by_node = matching(pod, constraint, cluster);
-            for (node, _) in cluster.nodes().filter(|(n, _)| complete(n) && included(pod, constraint, n)) {
-                if let Some(domain) = node.labels.get(constraint.topology_key.as_str()) {
-                    let here = pods_by_node.get(node.name.as_str()).copied().unwrap_or(0);
-                    *domains.entry(domain.to_string()).or_insert(0) += here;
+    /// Computes the counts from the groups that match.
+    pub fn new(pod: &'a Pod, cluster: &'a Cluster, matches: &Matches<'_>) -> Self {
+        let hard = pod.spread.iter().filter(|constraint| constraint.hard);
+        let required: Vec<&Topology> = hard.clone().map(|one| cluster.topology(&one.topology_key)).collect();
+        let count = |(constraint, topology): (&'a Spread, &&'a Topology)| {
+            let is_included = |node: NodeId| is_included(constraint, &required, matches, node);
+            let mut pods = DomainCounts::new(topology);
+            for group in matching(pod, constraint, cluster) {
+                pods.add_all(group, |node| is_included(node).into());
+            }
+            let (mut is_eligible, mut eligible) = (vec![false; topology.size()], 0);
+            let mut fewest: [Option<(i64, usize)>; 2] = [None; 2];
+            for (node, domain) in topology.nodes() {
+                if is_eligible[domain] || !is_included(node) {
+                    continue;
+                }
+                (is_eligible[domain], eligible) = (true, eligible + 1);
+                let here = (pods.of_domain(domain), domain);
+                if fewest[0].is_none_or(|first| here < first) {
+                    fewest = [Some(here), fewest[0]];
+                } else if fewest[1].is_none_or(|second| here < second) {
+                    fewest[1] = Some(here);
                 }
             }
-            Counts::new(constraint, domains)
-        });
-        let counts = counts.collect();
-        HardConstraints { pod, counts }
+            let lacks_domains = constraint.min_domains.is_some_and(|least| eligible < least);
+            let own = constraint.selector.matches(&pod.meta.labels).into();
+            Counts { constraint, pods, is_eligible, lacks_domains, fewest, own }
+        };
+        let counts = hard.zip(&required).map(count).collect();
+        HardConstraints { pod, required, counts }
     }
 
     /// Updates the counts for a pod that is added to a node (`by` 1) or removed from it (-1).
-    pub fn update(&mut self, node: &Node, other: &Pod, by: i64) {
-        if self.counts.is_empty() {
-            return;
-        }
-        let all: Vec<&Spread> = self.counts.iter().map(|c| c.constraint).collect();
-        if !complete(&all, node) {
-            return;
-        }
-        for counts in &mut self.counts {
-            let constraint = counts.constraint;
-            let Some(domain) = node.labels.get(constraint.topology_key.as_str()) else { continue };
-            if included(self.pod, constraint, node) && is_counted(self.pod, constraint, other) {
-                counts.add(domain, by);
+    pub fn update(&mut self, node: NodeId, other: &Pod, by: i64, matches: &Matches<'_>) {
+        for Counts { constraint, pods, .. } in &mut self.counts {
+            if is_counted(self.pod, constraint, other)
+                && is_included(constraint, &self.required, matches, node)
+            {
+                pods.add(node, by);
             }
         }
     }
 
     /// Why a node is not feasible; `None` if it is.
-    pub fn rejection(&self, node: &Node) -> Option<Rejection> {
-        for counts in &self.counts {
-            let Counts { constraint, domains, .. } = counts;
-            let Some(domain) = node.labels.get(constraint.topology_key.as_str()) else {
-                return Some(Rejection::unresolvable(format!("{MISMATCH} (missing required label)")));
+    pub fn rejection(&self, node: NodeId) -> Option<Rejection> {
+        self.counts.iter().find_map(|counts| {
+            let Some(domain) = counts.pods.topology.domain(node) else {
+                return Some(Rejection::unresolvable(UNLABELLED));
             };
-            let few = constraint.min_domains.is_some_and(|min| domains.len() < min);
-            let least = if few { 0 } else { counts.least() };
-            let own = i64::from(constraint.selector.matches(&self.pod.meta.labels));
-            let here = domains.get(&**domain).copied().unwrap_or(0);
-            if here + own - least > constraint.max_skew {
-                return Some(Rejection::resolvable(MISMATCH));
-            }
-        }
-        None
+            let skew = counts.pods.of_domain(domain) + counts.own - counts.least(domain);
+            (skew > counts.constraint.max_skew).then(|| Rejection::resolvable(MISMATCH))
+        })
     }
 }
 
 /// Scores of 0 to 100 by the `ScheduleAnyway` constraints: more where there are fewer matching pods.
-pub fn scores(pod: &Pod, defaults: &[Spread], cluster: &Cluster, nodes: &[&Node]) -> Vec<i64> {
-    let own: Vec<&Spread> = pod.spread.iter().filter(|c| !c.hard).collect();
-    let has_own = !own.is_empty();
-    let constraints: Vec<&Spread> = if pod.spread.is_empty() { defaults.iter().collect() } else { own };
-    if constraints.is_empty() {
+pub fn scores(pod: &Pod, defaults: &[Spread], cluster: &Cluster, nodes: &[NodeId]) -> Vec<i64> {
+    let soft = if pod.spread.is_empty() { defaults } else { &pod.spread }.iter().filter(|one| !one.hard);
+    let topologies: Vec<&Topology> = soft.clone().map(|one| cluster.topology(&one.topology_key)).collect();
+    if topologies.is_empty() {
         return vec![0; nodes.len()];
     }
     // A pod's own constraints ignore nodes without the label; the default constraints do not require it.
-    let complete = |node: &Node| !has_own || complete(&constraints, node);
-    let mut raw = vec![0f64; nodes.len()];
-    let (mut counted, mut pods_by_node): (Option<&LabelSelector>, HashMap<&str, i64>) = Default::default();
-    for constraint in &constraints {
-        let key = constraint.topology_key.as_str();
-        // The default constraints count the same pods.
-        if counted != Some(&constraint.selector) {
-            pods_by_node = matching(pod, constraint, cluster);
-            counted = Some(&constraint.selector);
-        }
-        let mut domains: HashMap<&str, i64> = HashMap::new();
-        for (name, count) in &pods_by_node {
-            if let Some((node, _)) = cluster.node(name)
-                && let Some(domain) = node.labels.get(key)
-                && complete(node)
-                && included(pod, constraint, node)
-            {
-                *domains.entry(&**domain).or_insert(0) += count;
+    let required = if pod.spread.is_empty() { &[][..] } else { &topologies };
+    let matches = Matches::new(pod, cluster);
+    let mut raw: Vec<Option<f64>> =
+        nodes.iter().map(|node| is_complete(required, *node).then_some(0.0)).collect();
+    for (constraint, topology) in soft.zip(&topologies) {
+        let scored = nodes.iter().zip(&raw).filter(|(_, score)| score.is_some()).map(|(node, _)| *node);
+        let groups = matching(pod, constraint, cluster);
+        let (size, counts) = if constraint.topology_key == HOSTNAME {
+            (scored.count(), on_nodes(&groups, nodes))
+        } else {
+            let mut pods = DomainCounts::new(topology);
+            for group in groups {
+                pods.add_all(group, |node| is_included(constraint, required, &matches, node).into());
+            }
+            (domains_of(topology, scored), nodes.iter().map(|node| pods.at(*node).unwrap_or(0)).collect())
+        };
+        let weight = ((size + 2) as f64).ln();
+        for ((score, node), count) in raw.iter_mut().zip(nodes).zip(counts) {
+            if let Some(score) = score.as_mut().filter(|_| topology.domain(*node).is_some()) {
+                *score += count as f64 * weight + (constraint.max_skew - 1) as f64;
             }
         }
-        let scored = nodes.iter().filter(|node| complete(node));
-        let values = scored.map(|node| node.labels.get(key).map_or("", |domain| &**domain));
-        let size = if key == HOSTNAME { values.count() } else { values.collect::<BTreeSet<&str>>().len() };
-        let weight = ((size + 2) as f64).ln();
-        for (score, node) in raw.iter_mut().zip(nodes) {
-            let Some(domain) = node.labels.get(key) else { continue };
-            let count =
-                if key == HOSTNAME { pods_by_node.get(node.name.as_str()) } else { domains.get(&**domain) };
-            let count = count.copied().unwrap_or(0);
-            *score += count as f64 * weight + (constraint.max_skew - 1) as f64;
-        }
     }
-    let rounded: Vec<Option<i64>> =
-        raw.iter().zip(nodes).map(|(score, node)| complete(node).then(|| score.round() as i64)).collect();
+    let rounded: Vec<Option<i64>> = raw.into_iter().map(|score| Some(score?.round() as i64)).collect();
     let known = || rounded.iter().flatten().copied();
     let (least, most) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
     rounded
@@ -253,4 +230,21 @@ pub fn scores(pod: &Pod, defaults: &[Spread], cluster: &Cluster, nodes: &[&Node]
             Some(score) => 100 * (most + least - score) / most,
         })
         .collect()
+}
+
+/// The number of pods of these groups on each node.
+fn on_nodes(groups: &[&NodeCounts], nodes: &[NodeId]) -> Vec<i64> {
+    let mut by_node = vec![0; nodes.iter().max().map_or(0, |last| last + 1)];
+    for group in groups {
+        crate::core::work::visit(group.len());
+        group.range(..by_node.len()).for_each(|(node, pods)| by_node[*node] += pods);
+    }
+    nodes.iter().map(|node| by_node[*node]).collect()
+}
+
+/// The number of domains that nodes are in. Those without the label count as one more.
+fn domains_of(topology: &Topology, nodes: impl Iterator<Item = NodeId>) -> usize {
+    let mut is_seen = vec![false; topology.size() + 1];
+    let domains = nodes.map(|node| topology.domain(node).unwrap_or(topology.size()));
+    domains.filter(|domain| !std::mem::replace(&mut is_seen[*domain], true)).count()
 }

@@ -1,13 +1,14 @@
 //! Preemption: which pods of lower priority to delete on which node (`DefaultPreemption`).
 
 use super::fit::{Filters, FitError, fit_message};
+use super::index::{By, Index};
 use super::model::{Node, Pod};
 use super::plugins::filter::{Plugin, Rejection};
 use super::state::{Cluster, NodeInfo};
 use skep_object::{LabelSelector, Object};
 use skep_views::{PodDisruptionBudget, View};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 /// Percentage of nodes to evaluate (`minCandidateNodesPercentage`).
@@ -50,6 +51,22 @@ impl Budget {
             && !pod.meta.labels.is_empty()
             && self.selector.matches(&pod.meta.labels)
             && !self.disrupted.contains(&*pod.meta.name)
+    }
+}
+
+/// The budgets that preemption respects, by the labels of their pods.
+#[derive(Debug, Default)]
+pub struct Budgets(Index<String, Budget>);
+
+impl Budgets {
+    /// Adds, replaces or removes the budget with this namespace and name.
+    pub fn set(&mut self, key: String, budget: Option<Budget>) {
+        match budget {
+            Some(budget) => {
+                self.0.put(&key, budget.clone(), By::Selector(Some(&budget.namespace), &budget.selector))
+            }
+            None => self.0.remove(&key),
+        }
     }
 }
 
@@ -104,13 +121,7 @@ struct Candidate<'a> {
 }
 
 /// Selects the victims. `cycle` is the offset at which the search over nodes starts; it should change with each call.
-pub fn preempt(
-    pod: &Pod,
-    cluster: &Cluster,
-    failure: &FitError,
-    budgets: &[Budget],
-    cycle: usize,
-) -> Outcome {
+pub fn preempt(pod: &Pod, cluster: &Cluster, failure: &FitError, budgets: &Budgets, cycle: usize) -> Outcome {
     if let Some(why) = ineligible(pod, cluster, failure) {
         return Outcome::Ineligible(why);
     }
@@ -126,7 +137,7 @@ pub fn preempt(
     let filters = Filters::new(pod, cluster);
     for at in 0..nodes.len() {
         let (node, info) = nodes[(cycle + at) % nodes.len()];
-        match candidate(pod, node, info, cluster, &filters, budgets) {
+        match candidate(pod, node, info, &filters, budgets) {
             Ok(candidate) => candidates.push(candidate),
             Err(rejection) => rejections.push(rejection),
         }
@@ -138,8 +149,7 @@ pub fn preempt(
         Some(best) => Outcome::Evict { node: best.node.name.clone(), victims: best.victims },
         None => {
             let never = failure.total.saturating_sub(rejections.len());
-            let reasons =
-                rejections.iter().flat_map(|rejection| rejection.reasons.iter().map(|r| (r.as_str(), 1)));
+            let reasons = rejections.iter().flat_map(|rejection| rejection.reasons.iter().map(|r| (&**r, 1)));
             let never = (NOT_HELPFUL, never);
             let plugins = rejections.iter().filter_map(|rejection| rejection.plugin).collect();
             Outcome::NotHelpful(fit_message(failure.total, reasons.chain([never])), plugins)
@@ -148,6 +158,9 @@ pub fn preempt(
 }
 
 fn ineligible(pod: &Pod, cluster: &Cluster, failure: &FitError) -> Option<&'static str> {
+    if !cluster.profile(pod).preempts {
+        return Some("DefaultPreemption is disabled in the scheduler's profile.");
+    }
     if !pod.may_preempt {
         return Some("not eligible due to preemptionPolicy=Never.");
     }
@@ -172,9 +185,8 @@ fn candidate<'a>(
     pod: &Pod,
     node: &'a Node,
     info: &NodeInfo,
-    cluster: &Cluster,
     filters: &Filters<'_>,
-    budgets: &[Budget],
+    budgets: &Budgets,
 ) -> Result<Candidate<'a>, Rejection> {
     let mut lower_priority: Vec<Arc<Pod>> =
         info.pods.values().filter(|other| other.priority < pod.priority).cloned().collect();
@@ -184,9 +196,9 @@ fn candidate<'a>(
     let (mut filters, mut info) = (filters.clone(), info.clone());
     for other in &lower_priority {
         info.remove(&other.meta.uid);
-        filters.update(node, other, -1);
+        filters.update(info.id, other, -1);
     }
-    if let Some(rejection) = filters.rejection(node, &info, cluster) {
+    if let Some(rejection) = filters.rejection(node, &info) {
         return Err(rejection);
     }
     lower_priority.sort_by_cached_key(importance);
@@ -197,10 +209,10 @@ fn candidate<'a>(
     let all = protected.into_iter().map(|pod| (pod, 1)).chain(free.into_iter().map(|pod| (pod, 0)));
     for (other, violation) in all {
         info.add(other.clone());
-        filters.update(node, &other, 1);
-        if filters.rejection(node, &info, cluster).is_some() {
+        filters.update(info.id, &other, 1);
+        if filters.rejection(node, &info).is_some() {
             info.remove(&other.meta.uid);
-            filters.update(node, &other, -1);
+            filters.update(info.id, &other, -1);
             violations += violation;
             victims.push(other);
         }
@@ -210,11 +222,13 @@ fn candidate<'a>(
 }
 
 /// Splits pods into those whose deletion violates a budget and the others; both keep their order.
-fn by_budgets(pods: Vec<Arc<Pod>>, budgets: &[Budget]) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
-    let mut left: Vec<i64> = budgets.iter().map(|budget| budget.allowed).collect();
+fn by_budgets(pods: Vec<Arc<Pod>>, budgets: &Budgets) -> (Vec<Arc<Pod>>, Vec<Arc<Pod>>) {
+    let mut left: HashMap<&str, i64> = HashMap::new();
     pods.into_iter().partition(|pod| {
         let mut violates = false;
-        for (_, left) in budgets.iter().zip(&mut left).filter(|(budget, _)| budget.covers(pod)) {
+        let candidates = budgets.0.candidates(By::Labels(&pod.meta.namespace, &pod.meta.labels));
+        for (key, budget) in candidates.into_iter().filter(|(_, budget)| budget.covers(pod)) {
+            let left = left.entry(key).or_insert(budget.allowed);
             *left -= 1;
             violates |= *left < 0;
         }

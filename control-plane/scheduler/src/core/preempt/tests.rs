@@ -49,7 +49,9 @@ fn failure(pod: &Pod, cluster: &Cluster) -> FitError {
 }
 
 fn attempt(pod: &Pod, cluster: &Cluster, budgets: &[Budget]) -> Outcome {
-    preempt(pod, cluster, &failure(pod, cluster), budgets, 0)
+    let mut all = Budgets::default();
+    budgets.iter().enumerate().for_each(|(number, budget)| all.set(number.to_string(), Some(budget.clone())));
+    preempt(pod, cluster, &failure(pod, cluster), &all, 0)
 }
 
 /// The node and its victims.
@@ -106,7 +108,7 @@ fn pods_of_the_same_priority_are_not_preempted() {
 #[test]
 fn preemption_policy_never_is_respected() {
     let c = cluster(&[node("a", 2)], &[on("a", pod("p1", 1, 2))]);
-    let p = Pod { may_preempt: false, ..pod("p", 5, 2) };
+    let p = pod("p", 5, 2).with(|spec| spec.may_preempt = false);
     let outcome = attempt(&p, &c, &[]);
     assert_eq!(
         outcome.message(&failure(&p, &c)),
@@ -273,7 +275,7 @@ fn a_pod_waits_also_for_what_keeps_it_from_preempting() {
     let c = cluster(&[node("a", 4)], &[on("a", pod("y", 1, 4))]);
     let failure = failure(&together, &c);
     assert_eq!(Vec::from_iter(failure.plugins()), [Plugin::NodeResourcesFit]);
-    let outcome = preempt(&together, &c, &failure, &[], 0);
+    let outcome = preempt(&together, &c, &failure, &Budgets::default(), 0);
     assert_eq!(
         Vec::from_iter(outcome.plugins(&failure)),
         [Plugin::NodeResourcesFit, Plugin::InterPodAffinity],

@@ -2,7 +2,8 @@ mod sharing;
 
 use super::*;
 use crate::core::model::Pod;
-use crate::core::plugins::filter::rejection;
+use crate::core::plugins::filter::resources;
+use crate::core::profile::Profile;
 use crate::core::state::{Cluster, NodeInfo};
 use crate::core::{Decision, schedule};
 use serde_json::json;
@@ -151,7 +152,7 @@ fn the_node_with_an_earlier_alternative_is_preferred() {
     let mut cluster = Cluster::default();
     for name in ["a", "b"] {
         let mut node = node(name);
-        node.allocatable.0.insert("pods".into(), 10);
+        node.allocatable.set("pods", 10);
         cluster.put_node(node);
     }
     let pod = Pod { devices: Some(Arc::new(needs)), ..Pod::default() };
@@ -348,17 +349,23 @@ fn extended_resources_get_a_claim_on_nodes_without_a_plugin_for_them() {
         ..DeviceNeeds::default()
     };
     let mut node = node("a");
-    node.allocatable.0.insert("pods".into(), 10);
+    node.allocatable.set("pods", 10);
     let found = needs.allocate(&node).unwrap().remove(0);
     assert_eq!((&*found.uid, found.devices.len()), ("pod", 2));
     let mapping =
         json!({"containerName": "main", "resourceName": gpu, "requestName": "container-0-request-0"});
     assert_eq!(found.extended.unwrap().mappings, [mapping]);
     let mut pod = Pod::from_tree(Meta::default(), &json!({"spec": spec}));
-    assert!(rejection(&pod, &node, &NodeInfo::default()).is_some(), "nobody provides the resource");
+    assert!(
+        resources(&pod, &Profile::default(), &node, &NodeInfo::default()).is_some(),
+        "nobody provides the resource"
+    );
     pod.devices = Some(Arc::new(needs));
-    assert_eq!(rejection(&pod, &node, &NodeInfo::default()), None);
-    node.allocatable.0.insert(gpu.into(), 1);
+    assert_eq!(resources(&pod, &Profile::default(), &node, &NodeInfo::default()), None);
+    node.allocatable.set(gpu, 1);
     assert_eq!(pod.devices.as_ref().unwrap().allocate(&node), Ok(Vec::new()));
-    assert!(rejection(&pod, &node, &NodeInfo::default()).is_some(), "the plugin has too few");
+    assert!(
+        resources(&pod, &Profile::default(), &node, &NodeInfo::default()).is_some(),
+        "the plugin has too few"
+    );
 }
