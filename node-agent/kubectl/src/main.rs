@@ -8,6 +8,7 @@ mod output;
 mod pods;
 mod render;
 mod trace;
+mod why;
 
 use anyhow::{Result, bail};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -15,7 +16,7 @@ use connection::ConnectionOptions;
 use futures::StreamExt as _;
 use render::NodeResponse;
 use skep_client::servers::short_lived::{connect, remember};
-use skep_client::{Config, ConfigError, HttpClient};
+use skep_client::{Client as _, Collection, Config, ConfigError, HttpClient, pod_cidrs};
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
@@ -65,13 +66,18 @@ enum Command {
     /// packet is sent to the server. Exits with code 1 if the connection fails. Requires permission to get nodes/traffic, pods and
     /// services, and to list pods and endpointslices.
     Trace(trace::Options),
+    /// Show why a pod is on its node, or why it waits for one.
+    ///
+    /// Evaluates the scheduler's filters and scores for the pod now: the nodes that each filter removes, the best scores, and the changes
+    /// that would make a node feasible. Requires permission to get the pod. Names and details of nodes need permission to list nodes.
+    Why(why::Options),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Output {
     /// Tables.
     Table,
-    /// A list with the report of each node.
+    /// The answers of the nodes or of the server.
     Json,
 }
 
@@ -91,10 +97,15 @@ fn main() -> Result<()> {
 
 async fn run(command: Command, config: &Config, client: &HttpClient) -> Result<()> {
     match command {
-        Command::Status { nodes, output } => show_status(&fetch_reports(client, nodes).await?, output),
+        Command::Status { nodes, output } => {
+            let shown = show_status(&fetch_reports(client, nodes).await?, output);
+            warn_of_pod_cidrs(client).await;
+            shown
+        }
         Command::Flows(options) => flows::run(config, client, &options).await,
         Command::Map(options) => map::run(client, &options).await,
         Command::Trace(options) => trace::run(client, &config.namespace, &options).await,
+        Command::Why(options) => why::run(client, &config.namespace, &options).await,
     }
 }
 
@@ -115,6 +126,15 @@ fn show_status(responses: &[NodeResponse], output: Output) -> Result<()> {
         bail!("no report from {failed} of {} nodes; the output has the reasons", responses.len());
     }
     Ok(())
+}
+
+/// Prints the cluster's warning that its pod CIDRs are nearly exhausted, if the user may read it.
+async fn warn_of_pod_cidrs(client: &HttpClient) {
+    let target = Collection::core("configmaps").item(pod_cidrs::NAMESPACE, pod_cidrs::CONFIG_MAP);
+    let Ok(map) = client.get(&target).await else { return };
+    if let Some(warning) = pod_cidrs::shortage(&map.value()) {
+        eprint!("{}", output::wrapped(&format!("Warning: {}\n", output::printable_line(warning))));
+    }
 }
 
 /// The directory that caches the addresses of a cluster's servers. It is below kubectl's cache, and named after the server in the

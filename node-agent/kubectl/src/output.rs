@@ -38,9 +38,15 @@ fn wrapped_line(line: &str) -> String {
     if line.chars().count() <= WIDTH || indent + NARROWEST > WIDTH {
         return line.to_owned();
     }
+    fill(before, last)
+}
+
+/// `before` and the words of `text`, in lines that fit a terminal and are indented by the width of `before`.
+pub(crate) fn fill(before: &str, text: &str) -> String {
+    let indent = before.chars().count();
     let (mut wrapped, mut column) = (before.to_owned(), indent);
     let mut is_command = false;
-    let words = last.split(|c: char| {
+    let words = text.split(|c: char| {
         is_command ^= c == '`';
         c == ' ' && !is_command
     });

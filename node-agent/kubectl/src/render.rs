@@ -125,12 +125,12 @@ fn node_row(node: &str, report: &NodeReport) -> Vec<String> {
     ]
 }
 
-fn table(head: &[&str]) -> Vec<Vec<String>> {
+pub(crate) fn table(head: &[&str]) -> Vec<Vec<String>> {
     vec![head.iter().map(|&cell| cell.to_owned()).collect()]
 }
 
 /// Formats rows like kubectl: columns separated by three spaces.
-fn lines(rows: &[Vec<String>]) -> String {
+pub(crate) fn lines(rows: &[Vec<String>]) -> String {
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max();
     let widths: Vec<usize> = (0..).map_while(width).collect();
