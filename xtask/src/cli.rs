@@ -136,7 +136,8 @@ enum Task {
         /// Directory of the cluster [default: target/cluster].
         #[arg(long)]
         dir: Option<PathBuf>,
-        /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, kube-proxy for `dataplane`.
+        /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, kube-proxy for `dataplane`,
+        /// the whole control plane for `scale`.
         #[arg(long)]
         against: Option<PathBuf>,
         /// The etcd that `store` is compared with [default: the one in --against, or on PATH, or else Debian's].
@@ -145,6 +146,12 @@ enum Task {
         /// Duration of the load in `node-port`; minimum duration of each load on Skep's store in `store`.
         #[arg(long, value_name = "MINUTES", value_parser = minutes, default_value = "1")]
         churn: Duration,
+        /// In `scale`: fill a cluster of 5,000 nodes. The shorter run precedes that only with --against.
+        #[arg(long)]
+        long: bool,
+        /// In `scale`: a factor above 0 and up to 1 on the numbers of nodes and pods, for a trial.
+        #[arg(long, value_parser = factor, default_value = "1")]
+        factor: f64,
     },
 }
 
@@ -249,7 +256,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Docs => docs::write(&layout)?,
         Task::Conformance(args) => return conformance::run(&layout, &args),
         Task::Fuzz(args) => return fuzz::run(&layout, &args),
-        Task::Bench { target, json, dir, against, etcd, churn } => {
+        Task::Bench { target, json, dir, against, etcd, churn, long, factor } => {
             let dir = cluster_dir(dir);
             let context = BenchContext {
                 layout: &layout,
@@ -257,11 +264,18 @@ fn run(task: Task) -> Result<ExitCode> {
                 against: against.as_deref(),
                 etcd: etcd.as_deref(),
                 churn,
+                long,
+                factor,
             };
             return bench::run(&context, target.as_deref(), json);
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn factor(text: &str) -> Result<f64, &'static str> {
+    let factor = text.parse().ok().filter(|factor| *factor > 0.0 && *factor <= 1.0);
+    factor.ok_or("choose a number above 0 and up to 1, such as 0.1")
 }
 
 fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> {

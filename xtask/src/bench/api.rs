@@ -125,14 +125,14 @@ pub(super) struct SkepServer {
 
 impl SkepServer {
     pub(super) fn start(layout: &Layout, dir: &Path) -> Result<Self> {
-        let config = Config {
-            name: "bench".into(),
-            secure_port: free_port()?,
-            server_ip: Ipv4Addr::LOCALHOST,
-            ..Config::new(dir)?
-        };
+        Self::with(layout, Config { name: "bench".into(), ..Config::new(dir)? })
+    }
+
+    /// Starts the server of `config` on a free port of the loopback address.
+    pub(super) fn with(layout: &Layout, config: Config) -> Result<Self> {
+        let config = Config { secure_port: free_port()?, server_ip: Ipv4Addr::LOCALHOST, ..config };
         for folder in ["logs", "pids"] {
-            fs::create_dir_all(dir.join(folder))?;
+            fs::create_dir_all(config.dir.join(folder))?;
         }
         // Also while it starts, which takes up to two minutes.
         let file = config.pid_file(&config.server(1).name);

@@ -7,6 +7,7 @@ mod idle;
 mod pods;
 mod report;
 mod results;
+mod scale;
 mod scratch;
 mod start;
 mod store;
@@ -81,6 +82,10 @@ pub struct BenchContext<'a> {
     pub etcd: Option<&'a Path>,
     /// Duration of a lasting load: of a node port, or at least of Skep's store with one member, and with three.
     pub churn: Duration,
+    /// Whether `scale` fills the largest cluster.
+    pub long: bool,
+    /// Factor on the numbers of nodes and pods in `scale`.
+    pub factor: f64,
 }
 
 /// A benchmark.
@@ -127,6 +132,11 @@ const BENCHES: &[Bench] = &[
         name: "pods",
         about: "time from the creation of pods until they are ready; memory and CPU time of an agent with 110 idle pods, after `up`",
         run: pods::run,
+    },
+    Bench {
+        name: "scale",
+        about: "rollouts on 1,000 simulated nodes, also with the watches of agents; with --against DIR compared with Kubernetes; with --long 5,000 nodes, 150,000 pods, a restart, lost nodes and one real agent",
+        run: scale::run,
     },
     Bench {
         name: "start",

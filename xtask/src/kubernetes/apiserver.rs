@@ -119,10 +119,12 @@ impl KubeApiserver {
             "--service-account-issuer=https://kubernetes.default.svc",
             &format!("--service-account-key-file={}", key.display()),
             &format!("--service-account-signing-key-file={}", key.display()),
-            "--authorization-mode=RBAC",
             "--allow-privileged=true",
             &format!("--service-cluster-ip-range={services}"),
         ]);
+        if !more.iter().any(|flag| flag.starts_with("--authorization-mode")) {
+            apiserver.arg("--authorization-mode=RBAC");
+        }
         apiserver.args(more);
         let log = server.log();
         let process = server.spawn(&place(&apiserver), &log)?;
@@ -156,7 +158,12 @@ impl KubeApiserver {
         ]
     }
 
-    /// etcd and kube-apiserver.
+    /// The CA of client certificates. Its key is beside it, with the extension `key`.
+    pub(crate) fn client_ca(&self) -> PathBuf {
+        self.kubeconfig.with_file_name("admin.crt")
+    }
+
+    /// etcd, kube-apiserver, and what was started beside them.
     pub(crate) fn processes(&self) -> Vec<Process> {
         self.processes.lock().clone()
     }
@@ -184,7 +191,8 @@ impl KubeApiserver {
         )
     }
 
-    fn spawn(&self, program: &Command, log: &Path) -> Result<Process> {
+    /// Starts a program that ends with the server.
+    pub(super) fn spawn(&self, program: &Command, log: &Path) -> Result<Process> {
         let process = proc::daemon(program, log)?;
         self.processes.lock().push(process);
         Ok(process)

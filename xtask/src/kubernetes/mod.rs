@@ -2,6 +2,7 @@
 //! in Skep's clusters, and the first one also runs the control plane. Pods get their network, and Services their proxy, from the caller.
 
 pub mod apiserver;
+pub(crate) mod control_plane;
 pub(crate) mod kubelet;
 mod plugin;
 

@@ -78,7 +78,15 @@ mod tests {
         let layout = Layout { root: dir.clone(), target: dir.clone() };
         let own = dir.join("own");
         let find = |against: Option<&Path>, etcd: Option<&Path>| {
-            program(&BenchContext { layout: &layout, dir: &dir, against, etcd, churn: Duration::ZERO })
+            program(&BenchContext {
+                layout: &layout,
+                dir: &dir,
+                against,
+                etcd,
+                churn: Duration::ZERO,
+                long: false,
+                factor: 1.0,
+            })
         };
         let missing = find(Some(&dir), None).unwrap_err().to_string();
         assert!(missing.starts_with("--against: ") && missing.ends_with("/etcd"), "{missing}");

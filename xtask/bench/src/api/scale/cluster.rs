@@ -22,6 +22,7 @@ const QUIET_ATTEMPTS: usize = 50;
 
 pub(super) struct Cluster {
     pub(super) admin: Connection,
+    pub(super) authority: Authority,
     pub(super) nodes: Vec<Node>,
     /// The processes of the control plane.
     pub(super) server: Usage,
@@ -30,11 +31,12 @@ pub(super) struct Cluster {
     idle: f64,
 }
 
-/// A point in time, with the CPU seconds until then.
+/// A point in time, with the CPU seconds and bytes until then.
 pub(super) struct Mark {
     at: Instant,
     server: f64,
     simulator: f64,
+    received: usize,
 }
 
 /// What a change has cost.
@@ -46,12 +48,14 @@ pub(super) struct Cost {
     /// CPU milliseconds for each pod, until the server was quiet.
     pub(super) server: f64,
     pub(super) simulator: f64,
+    /// Bytes for each pod that the server has sent, in the bodies of all responses.
+    pub(super) sent: f64,
 }
 
 /// Prints a result: for the caller, and at once for the terminal.
 pub(super) fn figure(name: &str, value: f64, unit: &str) {
     crate::print(name, value, unit);
-    eprintln!("    {name:<55} {value:>8.2} {unit}");
+    eprintln!("{}", format!("    {name:<54} {value:>9.2} {unit}").trim_end());
 }
 
 impl Cluster {
@@ -68,7 +72,7 @@ impl Cluster {
         figure("simulated nodes", count as f64, "");
         figure("registrations", count as f64 / begun.elapsed().as_secs_f64(), "1/s");
         let (server, simulator) = (Usage::of(options.server.clone()), Usage::of(vec![std::process::id()]));
-        let mut cluster = Cluster { admin, nodes, server, simulator, idle: 0.0 };
+        let mut cluster = Cluster { admin, authority, nodes, server, simulator, idle: 0.0 };
         cluster.quiet().await?;
         figure("server CPU without pods", cluster.rest(Duration::from_secs(10)).await?, "cores");
         Ok(cluster)
@@ -100,6 +104,7 @@ impl Cluster {
             at: Instant::now(),
             server: self.server.processor()?,
             simulator: self.simulator.processor()?,
+            received: self.admin.tally.lock().received,
         })
     }
 
@@ -124,6 +129,7 @@ impl Cluster {
             lag,
             server: (end.server - begun.server) * 1000.0 / pods,
             simulator: (end.simulator - begun.simulator) * 1000.0 / pods,
+            sent: (end.received - begun.received) as f64 / pods,
         })
     }
 }

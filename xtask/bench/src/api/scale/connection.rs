@@ -32,7 +32,7 @@ const PATIENCE: Duration = Duration::from_secs(300);
 pub(super) struct Item {
     pub(super) metadata: Metadata,
     pub(super) spec: Spec,
-    code: u16,
+    pub(super) code: u16,
 }
 
 #[derive(Default, Deserialize)]
@@ -45,6 +45,13 @@ pub(super) struct Metadata {
     pub(super) generation: u64,
     pub(super) deletion_timestamp: Option<IgnoredAny>,
     pub(super) labels: Labels,
+}
+
+impl Metadata {
+    /// The path of the pod that has this metadata.
+    pub(super) fn path(&self) -> String {
+        format!("/api/v1/namespaces/{}/pods/{}", self.namespace, self.name)
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -77,9 +84,9 @@ pub(super) struct List<T> {
 }
 
 #[derive(Deserialize)]
-struct Event<'a> {
+pub(super) struct Event<'a> {
     r#type: &'a str,
-    object: Item,
+    pub(super) object: Item,
 }
 
 /// One connection to the server, with one identity.
@@ -105,7 +112,21 @@ impl Connection {
         let exchange = async {
             net::collect(self.client.send(method, path, content_type, body).await?, MAX_RESPONSE).await
         };
-        timeout(self.client.timeout(), exchange).await.map_err(|_| Status::timeout("no response"))?
+        let late = |_| Status::timeout("no response");
+        let response = timeout(self.client.timeout(), exchange).await.map_err(late)??;
+        self.tally.lock().received += response.len();
+        Ok(response)
+    }
+
+    /// Sends a request without a body, which may fail. Counts failures other than a missing object.
+    pub(super) async fn try_once(&self, method: Method, path: &str) -> Option<Bytes> {
+        let response = self.attempt(method, path, JSON, Bytes::new()).await;
+        if let Err(status) = &response
+            && !status.is_not_found()
+        {
+            self.tally.lock().failed(path, status);
+        }
+        response.ok()
     }
 
     /// Sends a request until the server answers it. `None` if the object is missing, or in conflict with the request.
@@ -198,6 +219,7 @@ impl Watch {
                 continue;
             };
             if let Some(Ok(line)) = lines.next().await {
+                self.connection.tally.lock().received += line.len() + 1;
                 let Event { r#type, object } = serde_json::from_slice(&line).context("a watch event")?;
                 if r#type != "ERROR" {
                     self.revision = Some(object.metadata.resource_version.parse()?);

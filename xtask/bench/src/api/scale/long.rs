@@ -1,6 +1,7 @@
 //! A cluster that is filled, restarted, and then loses nodes.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -13,7 +14,7 @@ use super::Options;
 use super::cluster::{Cluster, Cost, figure};
 use super::connection::{Connection, JSON, Update, Watch};
 use super::objects::ZONES;
-use super::tally::Wait;
+use super::tally::{Wait, p99};
 use super::workload::{Constraint, Group, Services, TOLERATION, Workload};
 use crate::usage::Usage;
 
@@ -100,7 +101,7 @@ async fn fill(cluster: &Cluster, factor: f64) -> Result<()> {
     figure("simulator CPU per pod in the last tenth", last.simulator, "ms");
     figure("p99 of writes", p99(&mut tally.writes), "s");
     figure("p99 of lease renewals", p99(&mut tally.leases), "s");
-    figure("requests that had to be repeated", tally.failures as f64, "");
+    figure("requests that failed", tally.failures as f64, "");
     Ok(())
 }
 
@@ -123,25 +124,18 @@ async fn fill_tenth(cluster: &Cluster, tenth: usize, factor: f64) -> Result<Cost
     cluster.finish(begun, &workloads).await
 }
 
-/// The 99th percentile by nearest rank, in seconds.
-fn p99(durations: &mut [Duration]) -> f64 {
-    durations.sort_unstable();
-    let rank = (durations.len() * 99).div_ceil(100);
-    durations.get(rank.saturating_sub(1)).map_or(0.0, Duration::as_secs_f64)
-}
-
 /// Asks the caller to restart the server. All times include its shutdown.
 async fn restart(cluster: &mut Cluster) -> Result<()> {
     let (admin, nodes) = (&cluster.admin, cluster.nodes.len());
     let probe = Workload::new("restarted".into(), &[Group(1, Constraint::None, Services::Each)], 1.0, nodes);
     probe.prepare(admin).await?;
     let (lists, begun) = (admin.tally.lock().lists, Instant::now());
-    let since = |name: &str| figure(&format!("restart: {name}"), begun.elapsed().as_secs_f64(), "s");
+    let since = |name: &str| figure(name, begun.elapsed().as_secs_f64(), "s");
     println!("restart");
     let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?;
     let pid = answer.and_then(|line| line.ok()?.trim().parse().ok());
     cluster.server = Usage::of(vec![pid.context("the input must have the pid of the restarted server")?]);
-    since("old server exited");
+    since("restart: old server exited");
     let mut wait = Wait::new("ready servers", &admin.tally);
     loop {
         let is_ready = admin.attempt(Method::GET, "/readyz", JSON, Bytes::new()).await.is_ok();
@@ -149,14 +143,14 @@ async fn restart(cluster: &mut Cluster) -> Result<()> {
             break;
         }
     }
-    since("server is ready");
+    since("restart: server is ready");
     probe.create(admin).await?;
     probe.running(admin).await?;
-    since("a new pod runs");
+    since("restart: a new pod runs");
     probe.settled(admin).await?;
     let all_watch = || Wait::new("watches of pods", &admin.tally).until(nodes, |tally| tally.watches);
     all_watch().await?;
-    since("all nodes watch their pods");
+    since("restart: all nodes watch their pods");
     // A watch may still end with an error, and lead to a list.
     sleep(Duration::from_secs(2)).await;
     all_watch().await?;
@@ -170,11 +164,14 @@ async fn lose_nodes(cluster: &mut Cluster) -> Result<()> {
     let admin = &cluster.admin;
     let mut watch = Watch::new(admin, Collection::core("nodes"), ListOptions::default());
     watch.next().await?;
-    let lost: HashMap<String, usize> =
-        cluster.nodes.drain(..count).map(|node| (node.machine.name.clone(), node.machine.number)).collect();
+    let lost: HashMap<String, usize> = cluster
+        .nodes
+        .drain(..count)
+        .map(|node| (node.state.machine.name.clone(), node.state.machine.number))
+        .collect();
     let mut loss = Loss::new(admin, count);
     figure("lost nodes", count as f64, "");
-    let (sender, taints) = std::sync::mpsc::channel();
+    let (sender, taints) = mpsc::channel();
     tokio::select! {
         result = follow_taints(watch, lost, sender) => result?,
         result = loss.observe(admin, taints) => result?,
@@ -186,7 +183,7 @@ async fn lose_nodes(cluster: &mut Cluster) -> Result<()> {
 async fn follow_taints(
     mut watch: Watch,
     lost: HashMap<String, usize>,
-    tainted: std::sync::mpsc::Sender<usize>,
+    tainted: mpsc::Sender<usize>,
 ) -> Result<()> {
     let mut seen = HashSet::new();
     loop {
@@ -234,7 +231,7 @@ impl Loss {
         Loss { begun: Instant::now(), pods, started: tally.started, tainted: Vec::new() }
     }
 
-    async fn observe(&mut self, admin: &Connection, taints: std::sync::mpsc::Receiver<usize>) -> Result<()> {
+    async fn observe(&mut self, admin: &Connection, taints: mpsc::Receiver<usize>) -> Result<()> {
         let mut wait = Wait::new("seconds after the loss", &admin.tally);
         loop {
             let at = self.begun.elapsed();

@@ -3,6 +3,7 @@
 //! The simulation shares the CPUs with the server, so it runs in one thread, decodes little, and reports its own CPU time. Results go to
 //! the standard output, progress to the standard error.
 
+mod agents;
 mod cluster;
 mod connection;
 mod long;
@@ -43,6 +44,9 @@ struct Options {
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     #[arg(default_value = "plain,spread,anti-affinity,affinity,services,one-service,rolling-update")]
     shapes: Vec<Shape>,
+    /// After the shapes: what it costs if the nodes also do what agents and DNS servers do.
+    #[arg(long)]
+    agents: bool,
     /// Instead of the shapes: 150,000 pods, a restart, and a loss of nodes. After the line `restart`, restart the server and enter its pid.
     #[arg(long)]
     long: bool,
@@ -62,6 +66,7 @@ pub(crate) fn run() -> Result<()> {
         if options.long {
             return long::measure(&mut cluster, &options).await;
         }
-        shapes::measure(&cluster, &options.shapes, options.factor).await
+        shapes::measure(&cluster, &options.shapes, options.factor).await?;
+        if options.agents { agents::measure(&mut cluster, options.factor).await } else { Ok(()) }
     })
 }

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use http::Method;
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
-use skep_client::{Collection, Config, Credentials, ListOptions};
+use skep_client::{Collection, Config, Credentials, ListOptions, compact};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::connection::{BACKOFF, Connection, Item, JSON, MERGE, Metadata, STRATEGIC, Update, Watch};
 use super::objects::{self, Machine};
@@ -22,6 +24,8 @@ use super::tally::{Placement, Release, Shared, Wait};
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
 const STATUS_PERIOD: Duration = Duration::from_secs(300);
+/// How long an agent delays SIGTERM at most, until no node sends new connections to a pod.
+const SIGTERM_LIMIT: Duration = Duration::from_secs(2);
 /// Number of nodes that register at the same time.
 const REGISTERING: usize = 200;
 
@@ -57,9 +61,19 @@ impl Authority {
 
 /// A simulated node. It stops when this is dropped.
 pub(super) struct Node {
-    pub(super) machine: Arc<Machine>,
-    pub(super) connection: Connection,
+    pub(super) state: Arc<Simulated>,
     tasks: JoinSet<()>,
+}
+
+/// What the tasks of a node share.
+pub(super) struct Simulated {
+    pub(super) machine: Machine,
+    pub(super) connection: Connection,
+    pub(super) clock: Clock,
+    /// Running pods, by uid.
+    pub(super) pods: Mutex<HashMap<String, (Release, Ipv4Addr)>>,
+    /// The revision that its compact watch of EndpointSlices has reached; 0 without one.
+    pub(super) slices: watch::Sender<u64>,
 }
 
 /// When a node does what is periodic. The nodes' turns are spread evenly over each period.
@@ -86,13 +100,14 @@ pub(super) async fn start(count: usize, authority: &Authority, tally: &Arc<Share
     loop {
         let ready = tally.lock().nodes;
         for number in nodes.len()..count.min(ready + REGISTERING) {
-            let machine = Arc::new(Machine::new(number));
+            let machine = Machine::new(number);
             let connection =
                 authority.connect(&format!("system:node:{}", machine.name), "system:nodes", tally)?;
             let clock = Clock { epoch, turn: number as f64 / count as f64 };
-            let work = run(machine.clone(), connection.clone(), clock);
-            let mut node = Node { machine, connection, tasks: JoinSet::new() };
-            node.spawn(work);
+            let (pods, slices) = Default::default();
+            let state = Arc::new(Simulated { machine, connection, clock, pods, slices });
+            let mut node = Node { state: state.clone(), tasks: JoinSet::new() };
+            node.spawn(state.run());
             nodes.push(node);
         }
         if wait.is_over(ready, count, Duration::from_millis(10)).await? {
@@ -102,78 +117,105 @@ pub(super) async fn start(count: usize, authority: &Authority, tally: &Arc<Share
 }
 
 impl Node {
-    /// Runs a task as long as the node does. Its error ends the benchmark.
+    /// Runs a task as long as the node does.
     pub(super) fn spawn(&mut self, work: impl Future<Output = Result<()>> + Send + 'static) {
-        let tally = self.connection.tally.clone();
-        self.tasks.spawn(async move {
-            if let Err(error) = work.await {
-                tally.lock().error.get_or_insert(error);
+        self.tasks.spawn(checked(self.state.connection.tally.clone(), work));
+    }
+}
+
+/// Work whose error ends the benchmark.
+async fn checked(tally: Arc<Shared>, work: impl Future<Output = Result<()>>) {
+    if let Err(error) = work.await {
+        tally.lock().error.get_or_insert(error);
+    }
+}
+
+impl Simulated {
+    async fn run(self: Arc<Self>) -> Result<()> {
+        let Simulated { machine, connection, .. } = &*self;
+        let path = format!("/api/v1/nodes/{}", machine.name);
+        connection.write(Method::POST, "/api/v1/nodes", JSON, machine.node()).await?;
+        let mut node: Item = connection.get(&path).await?;
+        connection.create(LEASES, &machine.lease(&node.metadata.uid)).await?;
+        let run_pods = async {
+            let mut delays = BACKOFF.delays();
+            while node.spec.pod_cidr.is_empty() || !node.spec.taints.is_empty() {
+                sleep(delays.failed()).await;
+                node = connection.get(&path).await?;
             }
-        });
+            let network = node.spec.pod_cidr.split('/').next().unwrap_or_default().parse()?;
+            connection.tally.lock().nodes += 1;
+            Pods { node: self.clone(), network, last_host: 1, ending: HashSet::new() }.follow().await
+        };
+        tokio::try_join!(run_pods, self.renew(), self.report()).map(drop)
     }
-}
 
-async fn run(machine: Arc<Machine>, connection: Connection, clock: Clock) -> Result<()> {
-    let path = format!("/api/v1/nodes/{}", machine.name);
-    connection.write(Method::POST, "/api/v1/nodes", JSON, machine.node()).await?;
-    let mut node: Item = connection.get(&path).await?;
-    connection.create(LEASES, &machine.lease(&node.metadata.uid)).await?;
-    let run_pods = async {
-        let mut delays = BACKOFF.delays();
-        while node.spec.pod_cidr.is_empty() || !node.spec.taints.is_empty() {
-            sleep(delays.failed()).await;
-            node = connection.get(&path).await?;
+    async fn renew(&self) -> Result<()> {
+        let (path, mut ticks) = (format!("{LEASES}/{}", self.machine.name), self.clock.every(LEASE_PERIOD));
+        loop {
+            ticks.tick().await;
+            let begun = Instant::now();
+            let renewed =
+                self.connection.send(Method::PATCH, &path, MERGE, objects::renewal().into()).await?;
+            renewed.with_context(|| format!("{path} does not exist"))?;
+            self.connection.tally.lock().leases.push(begun.elapsed());
         }
-        let network = node.spec.pod_cidr.split('/').next().unwrap_or_default().parse()?;
-        connection.tally.lock().nodes += 1;
-        let pods = HashMap::new();
-        Pods { machine: &machine, connection: &connection, network, last_host: 1, pods }.follow().await
-    };
-    let (lease, status) = (renew(&machine, &connection, clock), report(&machine, &connection, clock));
-    tokio::try_join!(run_pods, lease, status).map(drop)
-}
+    }
 
-async fn renew(machine: &Machine, connection: &Connection, clock: Clock) -> Result<()> {
-    let (path, mut ticks) = (format!("{LEASES}/{}", machine.name), clock.every(LEASE_PERIOD));
-    loop {
-        ticks.tick().await;
-        let begun = Instant::now();
-        let renewed = connection.send(Method::PATCH, &path, MERGE, objects::renewal().into()).await?;
-        renewed.with_context(|| format!("{path} does not exist"))?;
-        connection.tally.lock().leases.push(begun.elapsed());
+    async fn report(&self) -> Result<()> {
+        let path = format!("/api/v1/nodes/{}/status", self.machine.name);
+        let mut ticks = self.clock.every(STATUS_PERIOD);
+        loop {
+            ticks.tick().await;
+            let patch = format!(r#"{{"status":{}}}"#, self.machine.status());
+            self.connection.write(Method::PATCH, &path, STRATEGIC, patch).await?;
+        }
+    }
+
+    /// Reports that a deleted pod has exited, and removes it.
+    async fn remove(self: Arc<Self>, pod: Metadata) -> Result<()> {
+        if *self.slices.borrow() > 0 {
+            let begun = Instant::now();
+            let wait = timeout(SIGTERM_LIMIT, self.await_other_nodes(pod.resource_version.parse()?)).await;
+            let mut tally = self.connection.tally.lock();
+            tally.removals.push(begun.elapsed());
+            tally.unconfirmed += usize::from(wait != Ok(true));
+        }
+        let (path, status) = (pod.path(), objects::exited(&pod.uid, &pod.labels.version));
+        self.connection.write(Method::PATCH, &format!("{path}/status"), STRATEGIC, status).await?;
+        self.connection.write(Method::DELETE, &path, JSON, objects::removal(&pod.uid)).await.map(drop)
+    }
+
+    /// An agent's wait before SIGTERM. Slices are not decoded, so the first change after the pod's deletion stands for that of its slice.
+    /// Returns whether the server has the reports of all nodes.
+    async fn await_other_nodes(&self, deleted: u64) -> bool {
+        let reached =
+            self.slices.subscribe().wait_for(|reached| *reached > deleted).await.map(|reached| *reached);
+        let path = compact::applied_path(reached.unwrap_or(deleted));
+        self.connection.try_once(Method::GET, &path).await.is_some_and(|others| others.trim_ascii() == b"[]")
     }
 }
 
-async fn report(machine: &Machine, connection: &Connection, clock: Clock) -> Result<()> {
-    let (path, mut ticks) = (format!("/api/v1/nodes/{}/status", machine.name), clock.every(STATUS_PERIOD));
-    loop {
-        ticks.tick().await;
-        let patch = format!(r#"{{"status":{}}}"#, machine.status());
-        connection.write(Method::PATCH, &path, STRATEGIC, patch).await?;
-    }
-}
-
-/// The pods of a node.
-struct Pods<'a> {
-    machine: &'a Machine,
-    connection: &'a Connection,
+/// Follows the pods of a node.
+struct Pods {
+    node: Arc<Simulated>,
     /// The first address of the node's range, which has 256.
     network: Ipv4Addr,
     last_host: u8,
-    /// By uid; none for a pod that the node has removed, until the watch shows that.
-    pods: HashMap<String, Option<(Release, Ipv4Addr)>>,
+    /// Uids of the pods that are being removed.
+    ending: HashSet<String>,
 }
 
-impl Pods<'_> {
+impl Pods {
     async fn follow(mut self) -> Result<()> {
-        let own = ListOptions::fields(format!("spec.nodeName={}", self.machine.name));
-        let mut watch = Watch::new(self.connection, Collection::core("pods"), own);
+        let own = ListOptions::fields(format!("spec.nodeName={}", self.node.machine.name));
+        let mut watch = Watch::new(&self.node.connection, Collection::core("pods"), own);
         loop {
             match watch.next().await? {
                 Update::Changed(pod) => self.changed(pod.metadata).await?,
                 Update::Deleted(pod) => self.forget(&pod.metadata.uid),
                 Update::Listed(pods) => {
-                    let mut gone: HashSet<String> = self.pods.keys().cloned().collect();
+                    let mut gone: HashSet<String> = self.node.pods.lock().keys().cloned().collect();
                     for pod in pods {
                         gone.remove(&pod.metadata.uid);
                         self.changed(pod.metadata).await?;
@@ -185,47 +227,43 @@ impl Pods<'_> {
     }
 
     async fn changed(&mut self, pod: Metadata) -> Result<()> {
-        let Metadata { name, namespace, uid, labels, deletion_timestamp, .. } = pod;
-        let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
-        let connection = self.connection;
-        let status = format!("{path}/status");
-        let report = |patch| connection.write(Method::PATCH, &status, STRATEGIC, patch);
-        match (deletion_timestamp, self.pods.get(&uid)) {
-            (None, Some(_)) | (Some(_), Some(None)) => {}
-            (None, None) => {
-                let ip = self.free_address()?;
-                if report(self.machine.running(&uid, &labels.version, ip)).await?.is_some() {
-                    let release = (namespace, labels.version);
-                    self.pods.insert(uid.clone(), Some((release.clone(), ip)));
-                    let placement = Placement { deployment: labels.app, node: self.machine.number, ip };
-                    let mut tally = connection.tally.lock();
-                    tally.running.entry(release).or_default().insert(uid, placement);
-                    tally.started += 1;
-                }
+        let node = self.node.clone();
+        if pod.deletion_timestamp.is_some() {
+            if self.ending.insert(pod.uid.clone()) {
+                tokio::spawn(checked(node.connection.tally.clone(), node.remove(pod)));
             }
-            (Some(_), _) => {
-                report(objects::exited(&uid, &labels.version)).await?;
-                connection.write(Method::DELETE, &path, JSON, objects::removal(&uid)).await?;
-                self.forget(&uid);
-                self.pods.insert(uid, None);
-            }
+            return Ok(());
+        }
+        if node.pods.lock().contains_key(&pod.uid) {
+            return Ok(());
+        }
+        let (path, ip) = (format!("{}/status", pod.path()), self.free_address()?);
+        let status = node.machine.running(&pod.uid, &pod.labels.version, ip);
+        if node.connection.write(Method::PATCH, &path, STRATEGIC, status).await?.is_some() {
+            let release = (pod.namespace, pod.labels.version);
+            node.pods.lock().insert(pod.uid.clone(), (release.clone(), ip));
+            let placement = Placement { deployment: pod.labels.app, node: node.machine.number, ip };
+            let mut tally = node.connection.tally.lock();
+            tally.running.entry(release).or_default().insert(pod.uid, placement);
+            tally.started += 1;
         }
         Ok(())
     }
 
     fn forget(&mut self, uid: &str) {
-        if let Some(Some((release, _))) = self.pods.remove(uid) {
-            self.connection.tally.lock().running.entry(release).or_default().remove(uid);
+        self.ending.remove(uid);
+        if let Some((release, _)) = self.node.pods.lock().remove(uid) {
+            self.node.connection.tally.lock().running.entry(release).or_default().remove(uid);
         }
     }
 
     /// Addresses are used in turn.
     fn free_address(&mut self) -> Result<Ipv4Addr> {
-        let address = |host: u8| Ipv4Addr::from_bits(self.network.to_bits() + u32::from(host));
-        let is_free = |host: &u8| self.pods.values().flatten().all(|(_, ip)| *ip != address(*host));
+        let (network, pods) = (self.network.to_bits(), self.node.pods.lock());
+        let address = |host: u8| Ipv4Addr::from_bits(network + u32::from(host));
+        let is_free = |host: &u8| pods.values().all(|(_, ip)| *ip != address(*host));
         let mut hosts = (self.last_host + 1..=254).chain(2..=self.last_host);
-        let host = hosts.find(is_free).context("the node has more pods than addresses")?;
-        self.last_host = host;
-        Ok(address(host))
+        self.last_host = hosts.find(is_free).context("the node has more pods than addresses")?;
+        Ok(address(self.last_host))
     }
 }

@@ -49,11 +49,7 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) fn new(number: usize) -> Self {
         let ip = Ipv4Addr::from_bits(ADDRESSES.to_bits() + 1 + number as u32);
-        Machine { number, name: Self::name(number), ip, booted: now() }
-    }
-
-    pub(super) fn name(number: usize) -> String {
-        format!("simulated-{number}")
+        Machine { number, name: format!("simulated-{number}"), ip, booted: now() }
     }
 
     pub(super) fn node(&self) -> String {

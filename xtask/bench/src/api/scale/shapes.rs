@@ -67,6 +67,6 @@ pub(super) async fn measure(cluster: &Cluster, shapes: &[Shape], factor: f64) ->
         figure(&format!("settled after the last pod: {name}"), cost.lag, "s");
     }
     figure("resident memory after all shapes", cluster.server.resident()?, "MiB");
-    figure("requests that had to be repeated", cluster.admin.tally.lock().failures as f64, "");
+    figure("requests that failed", cluster.admin.tally.lock().failures as f64, "");
     Ok(())
 }

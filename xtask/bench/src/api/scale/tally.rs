@@ -39,10 +39,17 @@ pub(super) struct Tally {
     /// Open watches of pods, and the lists before them.
     pub(super) watches: usize,
     pub(super) lists: usize,
+    /// Further watches that agents and DNS servers have opened.
+    pub(super) streams: usize,
+    /// Bytes in the bodies of all responses.
+    pub(super) received: usize,
+    /// Durations of waits before SIGTERM, and the number of those that ended without the reports of all nodes.
+    pub(super) removals: Vec<Duration>,
+    pub(super) unconfirmed: usize,
     /// Durations of lease renewals, and of all other writes.
     pub(super) leases: Vec<Duration>,
     pub(super) writes: Vec<Duration>,
-    /// Requests that had to be repeated.
+    /// Requests that have failed.
     pub(super) failures: usize,
     last_failure: String,
     /// What has ended the task of a node.
@@ -51,6 +58,9 @@ pub(super) struct Tally {
 
 impl Tally {
     pub(super) fn failed(&mut self, path: &str, status: &Status) {
+        if self.failures == 0 {
+            eprintln!("    the first request that failed:\n    {path:.76}\n    {:.76}", status.to_string());
+        }
         self.failures += 1;
         self.last_failure = format!("; the last request that failed: {path}: {status}");
     }
@@ -59,6 +69,13 @@ impl Tally {
     pub(super) fn count(&self, release: &Release) -> usize {
         self.running.get(release).map_or(0, HashMap::len)
     }
+}
+
+/// The 99th percentile by nearest rank, in seconds.
+pub(super) fn p99(durations: &mut [Duration]) -> f64 {
+    durations.sort_unstable();
+    let rank = (durations.len() * 99).div_ceil(100);
+    durations.get(rank.saturating_sub(1)).map_or(0.0, Duration::as_secs_f64)
 }
 
 /// A bounded wait that shows its progress.
