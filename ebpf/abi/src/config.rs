@@ -81,6 +81,8 @@ pub mod flags {
     /// The socket hooks leave UDP of the pods in `NAMESPACES` alone, so that its packets get DNAT: the kernel cannot abort a
     /// socket that is connected to a removed backend.
     pub const UDP_BY_PACKET: u32 = 1024;
+    /// `POD_RANGES` has entries.
+    pub const ADDED_POD_RANGES: u32 = 2048;
     /// The bits with [`super::Config::tunnel_port`].
     pub const TUNNEL_PORT: u32 = 0xffff << 16;
 }

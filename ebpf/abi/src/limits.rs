@@ -2,7 +2,7 @@
 //!
 //! Hash maps allocate entries when they are written (`BPF_F_NO_PREALLOC`; 16 bytes per bucket beforehand), and refuse
 //! new ones when they are full. LRU maps allocate all memory beforehand, so they are small, and evict the least
-//! recently used entries.
+//! recently used entries. The agent multiplies the sizes of the maps that grow with the cluster by its `--ebpf-map-scale`.
 
 /// `SERVICES`: front ends (address, port, protocol) and their addresses; for 30,000 Services with two front ends each.
 pub const SERVICES: u32 = 98_304;
@@ -54,6 +54,8 @@ pub const VERDICTS: u32 = 262_144;
 pub const POLICY_FLOWS: u32 = 32_768;
 /// `NODES`: addresses of all nodes; for 4,096 with four each.
 pub const NODES: u32 = 16_384;
+/// `POD_RANGES`: pod CIDRs that were added to the cluster.
+pub const POD_RANGES: u32 = 256;
 /// `STREAMS`: TCP connections that are being opened, or are open through a Service; a power of two.
 pub const STREAMS: u32 = 32_768;
 /// `EDGES`: (client, server, port, Service).

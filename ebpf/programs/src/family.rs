@@ -30,7 +30,7 @@ pub(crate) trait Family {
     fn tunnel(config: &Config) -> Addr;
     /// Whether the node has such an address.
     fn has_tunnel(config: &Config) -> bool;
-    /// Whether an address is in the cluster's pod CIDR.
+    /// Whether an address is in one of the cluster's pod CIDRs.
     fn is_pod(config: &Config, addr: &Addr) -> bool;
     /// Whether an address is in the Service CIDR.
     fn is_service(config: &Config, addr: &Addr) -> bool;

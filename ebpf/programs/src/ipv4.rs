@@ -13,6 +13,7 @@ use skep_abi::{Addr, Config, Uplink, proto};
 use crate::family::Family;
 use crate::frame::{Frame, store};
 use crate::packet::{End, Packet};
+use crate::pod_ranges;
 use crate::skb::{adjust_room, resize};
 
 /// IPv4.
@@ -58,7 +59,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn is_pod(config: &Config, addr: &Addr) -> bool {
-        config.cluster_cidr.contains(word(addr))
+        config.cluster_cidr.contains(word(addr)) || pod_ranges::is_added(config, addr)
     }
 
     #[inline(always)]

@@ -19,6 +19,7 @@ use crate::family::Family;
 use crate::frame::{Frame, store};
 use crate::maps::ANSWER;
 use crate::packet::{End, Packet};
+use crate::pod_ranges;
 use crate::skb::{adjust_room, load_at_l4, resize};
 
 /// IPv6.
@@ -58,7 +59,7 @@ impl Family for V6 {
 
     #[inline(always)]
     fn is_pod(config: &Config, addr: &Addr) -> bool {
-        config.cluster_cidr6.contains(addr)
+        config.cluster_cidr6.contains(addr) || pod_ranges::is_added(config, addr)
     }
 
     #[inline(always)]

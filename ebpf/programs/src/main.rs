@@ -37,6 +37,7 @@ mod ipv4;
 mod ipv6;
 mod maps;
 mod packet;
+mod pod_ranges;
 mod policy;
 mod ports;
 mod recvmsg;

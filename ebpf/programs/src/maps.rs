@@ -155,6 +155,10 @@ pub(crate) static POLICY_FLOWS: LruHashMap<FlowKey, Flow> =
 #[map]
 pub(crate) static NODES: HashMap<Addr, u32> = HashMap::with_max_entries(limits::NODES, BPF_F_NO_PREALLOC);
 
+/// Pod CIDRs of the cluster besides those in [`CONFIG`]. The values have no meaning.
+#[map]
+pub(crate) static POD_RANGES: LpmTrie<Addr, u8> = LpmTrie::with_max_entries(limits::POD_RANGES, 0);
+
 #[map]
 pub(crate) static STREAMS: Array<Stream> = Array::with_max_entries(limits::STREAMS, 0);
 

@@ -23,7 +23,7 @@ use crate::maps::{
     CONNTRACK, ENDPOINTS, NAMESPACES, NODE_ADDRS, NODES, PODS_CGROUP, STREAMS, TCP_PEERS, config,
     has_netns_cookie,
 };
-use crate::{edge, event, ports};
+use crate::{edge, event, pod_ranges, ports};
 
 /// Result of the program: the kernel continues with its own defaults.
 const CONTINUE: u32 = 1;
@@ -335,13 +335,14 @@ fn is_from_outside(config: &Config, ends: &Ends) -> bool {
     !is_pod(config, client)
 }
 
-/// Whether an address is in the cluster's range of pods.
+/// Whether an address is in one of the cluster's pod CIDRs.
 #[inline(always)]
 fn is_pod(config: &Config, addr: &Addr) -> bool {
-    match addr.as_v4() {
+    let is_in_first = match addr.as_v4() {
         Some(word) => config.cluster_cidr.contains(word),
         None => config.cluster_cidr6.contains(addr),
-    }
+    };
+    is_in_first || pod_ranges::is_added(config, addr)
 }
 
 #[inline(always)]

@@ -102,6 +102,8 @@ pub struct Config {
     pub xdp: XdpMode,
     /// How replies of backends on other nodes reach external clients.
     pub lb: LbMode,
+    /// Factor for the sizes of the maps of Services, network policies and nodes; at least 1.
+    pub map_scale: u32,
 }
 
 /// An interface to networks outside the cluster. Connections of pods leave it with SNAT, and NodePorts and external

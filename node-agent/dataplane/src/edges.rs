@@ -7,7 +7,7 @@ use aya::maps::{HashMap, Map, MapData};
 use skep_abi::{Addr, Edge, EdgeKey};
 
 use crate::batch;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::maps::{Raw, map_error, open, optional, removed};
 use crate::pins::Pins;
 
@@ -57,7 +57,8 @@ pub(crate) fn sync_nodes(pins: &Pins, addresses: &BTreeSet<IpAddr>) -> Result<us
         removed("NODES", nodes.remove(&Raw(*addr)))?;
     }
     for addr in desired.difference(&known) {
-        nodes.insert(Raw(*addr), 0_u32, 0).map_err(map_error("NODES"))?;
+        let inserted = nodes.insert(Raw(*addr), 0_u32, 0).map_err(map_error("NODES"));
+        inserted.map_err(|error| if error.is_full() { Error::TooManyNodes } else { error })?;
     }
     Ok(known.symmetric_difference(&desired).count())
 }

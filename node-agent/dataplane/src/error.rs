@@ -73,7 +73,8 @@ pub enum Error {
     /// A map is too small for the network policies. All entries that fit are in force.
     #[error(
         "eBPF map {name} has room for {size} entries, but the network policies need {needed}: connections that the missing \
-         ones would allow are denied. Use fewer or larger address ranges, or fewer different ports and selectors"
+         ones would allow are denied. Use fewer or larger address ranges, or fewer different ports and selectors, or raise the \
+         setting ebpf-map-scale"
     )]
     PoliciesTooLarge {
         /// The map's name.
@@ -83,6 +84,9 @@ pub enum Error {
         /// Number of entries that fit.
         size: usize,
     },
+    /// The map of the nodes' addresses is too small.
+    #[error("eBPF map NODES has no room for the addresses of all nodes: raise the setting ebpf-map-scale")]
+    TooManyNodes,
     /// A `bpf(2)` call failed.
     #[error("{call} for {what}: {source}")]
     Syscall {
@@ -110,7 +114,7 @@ impl Error {
     /// Whether a map is full (`E2BIG` of `BPF_MAP_UPDATE_ELEM`, or `ENOSPC` for a longest-prefix table).
     #[must_use]
     pub fn is_full(&self) -> bool {
-        matches!(self, Self::PoliciesTooLarge { .. })
+        matches!(self, Self::PoliciesTooLarge { .. } | Self::TooManyNodes)
             || matches!(self.errno(), Some(libc::E2BIG | libc::ENOSPC))
     }
 

@@ -17,7 +17,7 @@ use crate::handover::OlderLayouts;
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
-use crate::{edges, kernel_config, local_endpoints, net, pod_hooks, programs, uplinks};
+use crate::{edges, kernel_config, local_endpoints, map_scale, net, pod_hooks, programs, uplinks};
 
 /// Loads or adopts programs, maps and links of the node, and returns its maps.
 pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
@@ -25,6 +25,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         fs::read(&config.object).map_err(|source| Error::Object { path: config.object.clone(), source })?;
     let digest = digest(&object);
     let mut handover = OlderLayouts::find(pins)?.map(|older| older.begin(pins, &object)).transpose()?;
+    map_scale::resize(pins, config.map_scale)?;
     let mut report = OpenReport::default();
     for name in MAPS {
         if open_pin(&pins.map(name))?.is_some() {
@@ -38,7 +39,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
     if current {
         report.programs_adopted = HOOKS.len();
     } else {
-        load(pins, &object)?;
+        load(pins, &object, config.map_scale)?;
         report.programs_loaded = HOOKS.len();
     }
     let mut maps = Maps::open(pins)?;
@@ -56,7 +57,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         ..kernel_config::of(config)
     };
     let kept = flags::BYPASS_FORWARD | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
-    desired.flags |= found.flags & kept;
+    desired.flags |= found.flags & (kept | flags::ADDED_POD_RANGES);
     if report.maps_created == 0 {
         // The maps that it refers to are complete: older agents, which do not write them, clear the flag.
         desired.flags |= found.flags & flags::ONLY_PODS;
@@ -112,7 +113,7 @@ fn is_current(pins: &Pins, report: &OpenReport, digest: &[u8; 32]) -> Result<boo
 
 /// Loads the object with the pinned maps, creates and pins missing ones, and replaces the pins of programs. Links keep
 /// their current programs.
-fn load(pins: &Pins, object: &[u8]) -> Result<()> {
+fn load(pins: &Pins, object: &[u8], scale: u32) -> Result<()> {
     let (has_set_retval, has_netns_cookie) = (probe_set_retval(), probe_netns_cookie());
     let mut ebpf = {
         let mut loader = EbpfLoader::new();
@@ -121,17 +122,13 @@ fn load(pins: &Pins, object: &[u8]) -> Result<()> {
         for name in MAPS {
             loader.map_pin_path(name, pins.map(name));
         }
-        for (name, size) in programs::lru_sizes()? {
+        for (name, size) in programs::lru_sizes()?.into_iter().chain(map_scale::sizes(scale)) {
             loader.map_max_entries(name, size);
         }
         loader.load(object)?
     };
     // If the agent is killed before this is complete, the next one loads the object again.
-    let mut maps = Maps::open(pins)?;
-    let meta = maps.meta()?;
-    if meta.complete == stage::COMPLETE {
-        maps.set_meta(Meta { complete: stage::RELOADING, ..meta })?;
-    }
+    map_scale::outdate_programs(pins)?;
     // All programs are verified before the first pin is replaced.
     let mut loaded = Vec::new();
     for (hook, program) in programs::load_all(&mut ebpf, &HOOKS.iter().collect::<Vec<_>>()) {

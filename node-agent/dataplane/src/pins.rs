@@ -46,6 +46,7 @@ pub(crate) const MAPS: &[&str] = &[
     "VERDICTS",
     "POLICY_FLOWS",
     "NODES",
+    "POD_RANGES",
     "STREAMS",
     "EDGES",
     "EVENTS",

@@ -20,6 +20,7 @@ use crate::{kernel_config, local_endpoints};
 pub(crate) struct Policies {
     maps: PolicyMaps,
     tables: PolicyTables,
+    room: Sizes,
     /// Whether connections must be checked again. Also at the start: the agent before may have been killed after a
     /// change.
     has_changed: bool,
@@ -27,9 +28,9 @@ pub(crate) struct Policies {
 
 impl Policies {
     /// Opens and reads the maps.
-    pub(crate) fn open(pins: &Pins) -> Result<Self> {
+    pub(crate) fn open(pins: &Pins, room: Sizes) -> Result<Self> {
         let maps = PolicyMaps::open(pins)?;
-        Ok(Self { tables: maps.tables()?, maps, has_changed: true })
+        Ok(Self { tables: maps.tables()?, maps, room, has_changed: true })
     }
 
     /// The entries of the maps.
@@ -48,7 +49,7 @@ impl Policies {
             // First, so that the order of all other writes does not matter.
             kernel_config::set_flag(node, flags::POLICIES, false)?;
         }
-        let (tables, too_large) = fit(tables, Sizes::LIMITS);
+        let (tables, too_large) = fit(tables, self.room);
         // Attaching and detaching pods changes these entries, too.
         self.tables.pods = self.maps.pods()?;
         let attached = node.pods()?;
@@ -57,7 +58,7 @@ impl Policies {
         } else {
             BTreeMap::new()
         };
-        let plan = plan(&self.tables, &tables, &sets, Sizes::LIMITS);
+        let plan = plan(&self.tables, &tables, &sets, self.room);
         let mut writes = plan.first.len() + plan.last.len();
         self.write(&plan.first)?;
         for (ifindex, record) in &attached {

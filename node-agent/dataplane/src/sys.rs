@@ -316,6 +316,20 @@ pub(crate) fn map_def(map: BorrowedFd<'_>) -> io::Result<MapDef> {
     Ok(MapDef { kind, key_size, value_size, max_entries, flags })
 }
 
+/// Creates a map. The kernel keeps the first 15 bytes of its name.
+pub(crate) fn map_create(name: &str, def: &MapDef) -> io::Result<OwnedFd> {
+    #[repr(C)]
+    struct Attr {
+        /// Type, key size, value size, entries, flags, inner map, NUMA node.
+        numbers: [u32; 7],
+        name: [u8; 16],
+    }
+    let numbers = [def.kind, def.key_size, def.value_size, def.max_entries, def.flags, 0, 0];
+    let mut attr = Attr { numbers, name: [0; 16] };
+    attr.name.iter_mut().zip(name.bytes().take(15)).for_each(|(to, byte)| *to = byte);
+    bpf(bpf_cmd::BPF_MAP_CREATE, &mut attr).map(owned)
+}
+
 #[repr(C)]
 struct ElementAttr {
     map: u32,

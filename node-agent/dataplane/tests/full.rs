@@ -6,14 +6,18 @@
 use crate::common;
 
 use aya::maps::MapInfo;
+use aya::programs::ProgramInfo;
 use aya_obj::generated::bpf_map_type;
+use common::connected::{self, Connected};
 use common::node::{DROP, NEXT, Node, REDIRECT, V4, run};
 use common::packet::{Ip, Packet};
 use common::table::{Entry, Key, Table, connections};
 use common::{Sandbox, sandboxed};
 use skep_abi::conntrack::state;
 use skep_abi::{Addr, CtEntry, CtKey, CtKind, limits, proto};
-use skep_dataplane::{DropReason, Endpoint, PortSpec, Protocol, ServiceSpec, ServiceView, Shortage, Status};
+use skep_dataplane::{
+    Config, Dataplane, DropReason, Endpoint, PortSpec, Protocol, ServiceSpec, ServiceView, Shortage, Status,
+};
 use std::net::Ipv4Addr;
 
 const SYN: u8 = 0x02;
@@ -210,6 +214,39 @@ fn services_beyond_the_size_of_the_maps_do_not_stop_updates() {
         assert_eq!((reduced.services, reduced.shortage), (201, Shortage::default()));
         assert_eq!(entries(), 2 * 201);
         assert_eq!(sync(200).writes, 0);
+    });
+}
+
+#[test]
+fn maps_are_resized_over_a_restart_without_a_gap() {
+    sandboxed(|sandbox| {
+        let mut connected = Connected::new(sandbox);
+        let size = |name| MapInfo::from_pin(sandbox.map(name)).unwrap().max_entries();
+        let open = |map_scale| {
+            let dataplane = Dataplane::open(Config { map_scale, ..connected::config(sandbox) }).unwrap();
+            assert_eq!(dataplane.sync_services(&connected::view()).unwrap().writes, 0, "Services were kept");
+            dataplane
+        };
+        let nodes = (1..=limits::NODES + 1).map(|n| Ipv4Addr::from_bits(0x0b00_0000 + n).into()).collect();
+        let full = open(1).sync_nodes(&nodes).unwrap_err();
+        assert!(full.to_string().contains("ebpf-map-scale"), "{full}");
+
+        let larger = open(2);
+        assert_eq!((size("SLOTS"), size("VERDICTS")), (2 * limits::SLOTS, 2 * limits::VERDICTS));
+        assert_eq!(larger.sync_nodes(&nodes).unwrap(), 1, "the other addresses were copied");
+        connected.assert_works();
+        let slots = MapInfo::from_pin(sandbox.map("SLOTS")).unwrap().id();
+        let program = ProgramInfo::from_pin(sandbox.program("skep_connect4")).unwrap();
+        assert!(program.map_ids().unwrap().unwrap().contains(&slots), "programs read the new map");
+        drop(larger);
+
+        let _smaller = open(1);
+        assert_eq!(
+            (size("SLOTS"), size("NODES")),
+            (limits::SLOTS, 2 * limits::NODES),
+            "entries are never dropped"
+        );
+        connected.assert_works();
     });
 }
 

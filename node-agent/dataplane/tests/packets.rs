@@ -172,6 +172,23 @@ fn unrelated_packets_are_unchanged() {
 }
 
 #[test]
+fn pods_in_an_added_range_get_snat_only_to_the_outside() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        let network = |addr: &str, prefix| skep_dataplane::Network { addr: addr.parse().unwrap(), prefix };
+        let added: IpAddr = if p.node.is_ipv4() { "10.130.0.5" } else { "fd00:99:0:2::5" }.parse().unwrap();
+        let source = |from, to, port| {
+            run(sandbox, "skep_to_net", node.uplink, &Packet::tcp(Ip::new(from, to), port, 80, 0x02)).1.src()
+        };
+        node.dataplane.sync_pod_ranges(&[network("10.128.0.0", 11), network("fd00:99::", 48)]).unwrap();
+        assert_eq!((source(p.pod_a, added, 40_000), source(added, p.pod_a, 40_000)), (p.pod_a, added));
+        assert_eq!((source(p.pod_a, p.outside, 40_000), source(added, p.outside, 40_000)), (p.node, p.node));
+        node.dataplane.sync_pod_ranges(&[network("10.160.0.0", 11)]).unwrap();
+        assert_eq!(source(p.pod_a, added, 40_001), p.node, "the range was removed");
+    });
+}
+
+#[test]
 fn direct_connections_to_pods_get_no_snat() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);

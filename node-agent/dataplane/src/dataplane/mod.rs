@@ -22,7 +22,7 @@ use crate::error::Result;
 use crate::local_backends::LocalBackends;
 use crate::map_counts::MapCounts;
 use crate::maps::Maps;
-use crate::model::ServiceView;
+use crate::model::{Network, ServiceView};
 use crate::open_connections::CountedSockets;
 use crate::pins::{Pins, node_dir};
 use crate::policies::Policies;
@@ -33,7 +33,9 @@ use crate::services::Services;
 use crate::socket_scope::{self, SocketScope};
 use crate::stale_sockets::StaleSockets;
 use crate::tables::Write;
-use crate::{attach, kernel_config, load, local_endpoints, net, pods, status, uplinks};
+use crate::{
+    attach, kernel_config, load, local_endpoints, map_scale, net, pod_ranges, pods, status, uplinks,
+};
 
 /// The eBPF dataplane of one node. Dropping it detaches nothing: traffic continues.
 #[derive(Debug)]
@@ -80,7 +82,8 @@ impl Dataplane {
         let (mut maps, opened) = load::open(&pins, &config)?;
         // The clock's nanoseconds as the start for new IDs, so that it differs from that of earlier agents.
         let start = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as u32);
-        let services = Services::new(maps.tables()?, start);
+        let (service_room, policy_room) = map_scale::room(&pins)?;
+        let services = Services::new(maps.tables()?, start).with_room(service_room);
         tracing::info!(?opened, services = services.tables().services.len(), "opened the eBPF dataplane");
         let mut new_addresses = NewAddresses::find(&pins, &mut maps, services.tables())?;
         if let Err(error) = new_addresses.write(&mut maps) {
@@ -88,7 +91,7 @@ impl Dataplane {
             tracing::warn!(%error, "cannot store all addresses of Services; continuing with the next update");
         }
         let local_backends = LocalBackends::open(&pins, &maps, services.tables())?;
-        let policies = Policies::open(&pins)?;
+        let policies = Policies::open(&pins, policy_room)?;
         let namespaces = PodNamespaces::new();
         let inner = Mutex::new(Inner { maps, services, new_addresses, local_backends, policies, namespaces });
         let conntrack = Mutex::new(ConntrackCleaner::new());
@@ -174,6 +177,14 @@ impl Dataplane {
     pub fn sync_addresses(&self) -> Result<usize> {
         let desired = net::node_addresses()?;
         self.inner.lock().maps.sync_node_addrs(&desired)
+    }
+
+    /// Sets the pod CIDRs that the cluster has besides those of the [`Config`]. The setting is kept over restarts.
+    ///
+    /// # Errors
+    /// When a map cannot be changed.
+    pub fn sync_pod_ranges(&self, added: &[Network]) -> Result<()> {
+        pod_ranges::sync(&self.pins, &mut self.inner.lock().maps, added)
     }
 
     /// Attaches the programs to these uplinks, and detaches them from all others. Returns why XDP is not used on the

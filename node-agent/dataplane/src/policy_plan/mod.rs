@@ -71,13 +71,15 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// The sizes of the maps in the kernel. Older kernels refuse to replace an entry of a full longest-prefix table, so one
-    /// entry stays free.
-    pub(crate) const LIMITS: Self = Self {
-        classes: limits::PEER_CLASSES as usize,
-        blocks: limits::BLOCK_CLASSES as usize - 1,
-        verdicts: limits::VERDICTS as usize - 1,
-    };
+    /// The room in maps of the default sizes.
+    pub(crate) const LIMITS: Self =
+        Self::in_maps(limits::PEER_CLASSES, limits::BLOCK_CLASSES, limits::VERDICTS);
+
+    /// The room in maps of these sizes. Older kernels refuse to replace an entry of a full longest-prefix table, so one entry stays
+    /// free.
+    pub(crate) const fn in_maps(classes: u32, blocks: u32, verdicts: u32) -> Self {
+        Self { classes: classes as usize, blocks: blocks as usize - 1, verdicts: verdicts as usize - 1 }
+    }
 }
 
 /// The writes of an update, in the order in which they must be applied.

@@ -30,14 +30,16 @@ const fn usable(limit: u32) -> usize {
 }
 
 impl Entries {
-    /// What Services may use.
-    pub(crate) const ROOM: Self = Self {
+    /// What Services may use in maps of the default sizes.
+    pub(crate) const ROOM: Self =
+        Self::in_maps(limits::SERVICES, limits::SLOTS, limits::BACKENDS, limits::RANGES);
+
+    /// What Services may use in maps of these sizes.
+    pub(crate) const fn in_maps(services: u32, slots: u32, backends: u32, ranges: u32) -> Self {
         // Front ends are replaced in place, and removed before new ones are added.
-        services: limits::SERVICES as usize,
-        slots: usable(limits::SLOTS),
-        backends: usable(limits::BACKENDS),
-        ranges: usable(limits::RANGES),
-    };
+        let services = services as usize;
+        Self { services, slots: usable(slots), backends: usable(backends), ranges: usable(ranges) }
+    }
 
     /// What these sets need.
     pub(crate) fn of(sets: &[Set]) -> Self {

@@ -63,6 +63,11 @@ impl Services {
         Self { tables, ids, room: Entries::ROOM, last: None, endpoints: None, owners: None }
     }
 
+    /// The same for maps with this room.
+    pub(crate) fn with_room(self, room: Entries) -> Self {
+        Self { room, ..self }
+    }
+
     /// The entries of the maps.
     pub(crate) const fn tables(&self) -> &Tables {
         &self.tables

@@ -20,7 +20,7 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
 /// The maps that version 0.1.0 and older layouts lack.
-pub const LATER_MAPS: [&str; 20] = [
+pub const LATER_MAPS: [&str; 21] = [
     "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
     "UPLINKS",
@@ -35,6 +35,7 @@ pub const LATER_MAPS: [&str; 20] = [
     "VERDICTS",
     "POLICY_FLOWS",
     "NODES",
+    "POD_RANGES",
     "STREAMS",
     "EDGES",
     "EVENTS",

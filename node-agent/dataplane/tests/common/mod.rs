@@ -128,6 +128,7 @@ impl Sandbox {
             tc: TcMode::Probe,
             xdp: XdpMode::Off,
             lb: LbMode::Snat,
+            map_scale: 1,
         }
     }
 

@@ -1,0 +1,36 @@
+//! Pod CIDRs that were added to the running cluster.
+
+use std::collections::BTreeSet;
+
+use aya::maps::lpm_trie::{Key, LpmTrie};
+use aya::maps::{Map, MapData};
+use skep_abi::Addr;
+use skep_abi::config::flags;
+
+use crate::error::Result;
+use crate::kernel_config::set_flag;
+use crate::maps::{Maps, Raw, map_error, open, removed};
+use crate::model::Network;
+use crate::pins::Pins;
+
+const MAP: &str = "POD_RANGES";
+
+/// See [`crate::Dataplane::sync_pod_ranges`].
+pub(crate) fn sync(pins: &Pins, maps: &mut Maps, added: &[Network]) -> Result<()> {
+    let entry = |net: &Network| {
+        (Addr::from(net.addr), u32::from(net.prefix) + if net.addr.is_ipv4() { 96 } else { 0 })
+    };
+    let desired: BTreeSet<(Addr, u32)> = added.iter().map(entry).collect();
+    let mut ranges: LpmTrie<MapData, Raw<Addr>, u8> = open!(pins, "POD_RANGES", LpmTrie);
+    let keys =
+        ranges.keys().map(|key| key.map(|key| (key.data().0, key.prefix_len())).map_err(map_error(MAP)));
+    let known: BTreeSet<(Addr, u32)> = keys.collect::<Result<_>>()?;
+    // New ones first: a CIDR may replace a smaller one that is in use.
+    for (addr, prefix) in desired.difference(&known) {
+        ranges.insert(&Key::new(*prefix, Raw(*addr)), 0_u8, 0).map_err(map_error(MAP))?;
+    }
+    for (addr, prefix) in known.difference(&desired) {
+        removed(MAP, ranges.remove(&Key::new(*prefix, Raw(*addr))))?;
+    }
+    set_flag(maps, flags::ADDED_POD_RANGES, !desired.is_empty())
+}
