@@ -1,6 +1,8 @@
 //! Construction of the API server.
 
+use crate::added_cidrs::AddedCidrs;
 use crate::health::Health;
+use crate::scheduling::Placements;
 use crate::setup::Setup;
 use skep_admission::{AdmissionWebhooks, BuiltIn};
 use skep_apiserver::aggregation::Aggregator;
@@ -45,6 +47,7 @@ pub(crate) async fn api_server(
     let mut handlers = Handlers::default();
     let services = Services::new(caches.clone(), network.service_ranges);
     handlers.txn_hook("", "services", Arc::new(services));
+    handlers.txn_hook("", "configmaps", Arc::new(AddedCidrs::new(caches.clone(), flags)));
     let extends_expiration = identity.service_account_extend_token_expiration;
     let tokens = TokenRequests { keys: keys.clone(), caches: caches.clone(), extends_expiration };
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));
@@ -54,6 +57,8 @@ pub(crate) async fn api_server(
     let data = flags.encryption.settings(&flags.data_dir);
     let snapshots = SnapshotHandler { store: store.clone(), settings: data };
     handlers.prefix(snapshots::PATH, Arc::new(snapshots));
+    let placements = Placements::new(flags.scheduler.then(|| setup.scheduler.clone()), rbac.clone());
+    handlers.prefix(skep_client::placement::PATH, placements.clone());
     skep_apiserver::reviews::register(&mut handlers, &authn, &rbac);
     skep_apiserver::nodes::register(&mut handlers, rbac.clone(), caches.clone(), dialer.clone());
     skep_apiserver::resource_metrics::register(&mut handlers, caches.clone(), dialer.clone());
@@ -80,15 +85,17 @@ pub(crate) async fn api_server(
         authorizer: rbac,
         admission: Arc::new(admission),
         handlers,
-        limits: Limits::default(),
+        limits: Limits { seats: flags.capacity.seats(), ..Limits::default() },
     });
     server.report_process();
+    server.metrics().include(skep_controllers::expose_pod_cidrs);
     server.metrics().include(skep_scheduler::metrics::expose);
     if let Some(audit) = &setup.audit {
         server.record_with(audit.clone());
     }
     aggregator.attach(&server);
     servers.attach(&server);
+    placements.attach(&server);
     let definitions = custom::start(&server, cel, dialer).await?;
     Ok((Background { server, aggregator, definitions, token_uses, servers }, rotation))
 }

@@ -43,6 +43,7 @@ impl EncryptionFlags {
         data_dir: &Path,
         replication: Option<Replication>,
         timing: Timing,
+        history_bytes: usize,
     ) -> anyhow::Result<(Store, Vec<Check>)> {
         let reload = self.encryption_provider_config_automatic_reload;
         ensure!(
@@ -51,7 +52,14 @@ impl EncryptionFlags {
         );
         let settings = self.settings(data_dir);
         let is_single = replication.is_none();
-        let config = Config { replication, timing, ..Config::new(data_dir.join("store")) };
+        let lasting_history = skep_registry::cache::RECENT;
+        let config = Config {
+            replication,
+            timing,
+            history_bytes,
+            lasting_history,
+            ..Config::new(data_dir.join("store"))
+        };
         match encryption::open(&settings, config).await {
             Err(EncryptionError::Store(StoreError::Invalid(_))) if is_single => {
                 bail!(

@@ -2,6 +2,7 @@
 
 use crate::admission::AdmissionFlags;
 use crate::audit::AuditFlags;
+use crate::capacity::CapacityFlags;
 use crate::commands::Command;
 use crate::encryption::EncryptionFlags;
 use crate::identity::Identity;
@@ -82,6 +83,8 @@ pub(crate) struct Serve {
     #[arg(long, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) scheduler: bool,
     #[arg(long)]
+    pub(crate) scheduler_config: Option<PathBuf>,
+    #[arg(long)]
     pub(crate) load_balancer: LoadBalancer,
     #[arg(long, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) local_volumes: bool,
@@ -90,6 +93,8 @@ pub(crate) struct Serve {
     /// Hardening level for machines that join the cluster; it does not harden this server
     #[arg(long, value_name = "LEVEL", value_parser = HARDENING_LEVELS)]
     pub(crate) joining_hardening: Option<String>,
+    #[command(flatten)]
+    pub(crate) capacity: CapacityFlags,
     #[command(flatten)]
     pub(crate) admission: AdmissionFlags,
     #[command(flatten)]

@@ -1,7 +1,7 @@
 //! The port of the API.
 
 use anyhow::Context;
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::socket::{self, Backlog, setsockopt, sockopt};
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
@@ -14,6 +14,8 @@ const INTERVAL: u32 = 15;
 /// `kubectl exec` would otherwise run for ever.
 pub(crate) async fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+    // After a restart, all nodes connect at once. The kernel limits the backlog to `net.core.somaxconn`.
+    let _ = socket::listen(&listener, Backlog::MAXALLOWABLE);
     // Accepted connections inherit these options. Without them, the connections are only closed later.
     let _ = setsockopt(&listener, sockopt::TcpKeepIdle, &IDLE);
     let _ = setsockopt(&listener, sockopt::TcpKeepInterval, &INTERVAL);

@@ -1,9 +1,11 @@
 //! skep-server: parses the command line, then starts the control plane or runs an offline command.
 
+mod added_cidrs;
 mod admission;
 mod api;
 mod audit;
 mod authority;
+mod capacity;
 mod commands;
 mod encryption;
 mod flags;
@@ -15,19 +17,26 @@ mod lists;
 mod network;
 mod peers;
 mod private;
+mod scheduling;
 mod serve;
 mod setup;
 mod shared;
 mod shutdown;
 mod snapshot;
+mod warm;
 
+use capacity::CapacityFlags;
 use flags::Cli;
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use tracing_subscriber::EnvFilter;
 
 /// A write allocates and frees about a thousand small JSON nodes: with glibc's allocator it takes up to 20 % longer.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Number of threads of each runtime in this process.
+static THREADS: OnceLock<usize> = OnceLock::new();
 
 fn main() -> ExitCode {
     let cli = Cli::read(std::env::args_os()).unwrap_or_else(|error| error.exit());
@@ -46,22 +55,18 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     }
     init_logging(cli.serve.verbose);
     private::restrict_data_dir(&cli.serve.data_dir);
+    capacity::raise_open_files();
+    THREADS.get_or_init(|| cli.serve.capacity.threads());
     new_runtime()?.block_on(serve::run(cli.serve))
 }
 
 /// A runtime for a part of the server, or for a command on its data.
 fn new_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(runtime_threads(std::thread::available_parallelism().map_or(1, usize::from)))
+        .worker_threads(*THREADS.get_or_init(|| CapacityFlags::default().threads()))
         .max_blocking_threads(16)
         .enable_all()
         .build()
-}
-
-/// Number of runtime threads. At least two, so that one long computation does not block everything; at most eight, because each
-/// thread costs memory and the store, which writes in one thread, is the bottleneck by then.
-fn runtime_threads(cores: usize) -> usize {
-    cores.clamp(2, 8)
 }
 
 /// Logs to standard error, filtered by `RUST_LOG` if it is set, otherwise by the number of `-v` flags.
@@ -108,10 +113,5 @@ mod tests {
             &arguments,
             &exempt,
         );
-    }
-
-    #[test]
-    fn runtime_threads_are_limited_to_two_to_eight() {
-        assert_eq!([1, 2, 6, 128].map(super::runtime_threads), [2, 2, 6, 8]);
     }
 }

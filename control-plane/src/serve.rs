@@ -122,7 +122,7 @@ impl Server {
         let health = Health::default();
         let (background, rotation) = api_server(&setup, &certificates, &health).await?;
 
-        let Setup { flags, network, listener, audit, store, peer, .. } = setup;
+        let Setup { flags, network, listener, audit, scheduler, store, peer, .. } = setup;
         let (stop, stopped) = watch::channel(false);
         let serving = tokio::spawn(background.server.clone().serve(listener, tls, wait_until_true(stopped)));
         tracing::info!(advertise = %address.ip(), port = address.port(), "serving");
@@ -143,8 +143,9 @@ impl Server {
         let data = flags.encryption.settings(&flags.data_dir);
         tasks.extend(flags.snapshots.start(&background.server, data));
         let (caches, servers) = (background.server.registry().caches().clone(), background.servers.clone());
+        tasks.push(tokio::spawn(crate::capacity::check_open_files(caches.clone())));
         let port = address.port();
-        let leader = Leader { background, flags, network, rotation, port, health: health.clone() };
+        let leader = Leader { background, flags, network, rotation, scheduler, port, health: health.clone() };
         let leader = tokio::spawn(leader.run());
         Ok(Server { store, caches, servers, health, audit, serving, stop, leader, tasks })
     }

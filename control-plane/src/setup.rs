@@ -28,6 +28,7 @@ pub(crate) struct Setup {
     pub(crate) address: SocketAddr,
     pub(crate) keyring: Arc<Keyring>,
     pub(crate) audit: Option<Arc<Audit>>,
+    pub(crate) scheduler: Arc<skep_scheduler::Config>,
     pub(crate) store: Store,
     /// Health checks of key management services.
     pub(crate) kms_checks: Vec<Check>,
@@ -40,6 +41,7 @@ impl Setup {
     pub(crate) async fn open(mut flags: Serve, joins: bool) -> anyhow::Result<Setup> {
         // One of several servers may have to read settings from its store first.
         let single = if flags.peer_address.is_none() { Some(Network::new(&flags)?) } else { None };
+        let scheduler = crate::scheduling::configuration(flags.scheduler_config.as_deref())?;
         let listener = listen(SocketAddr::new(flags.bind_address, flags.secure_port)).await?;
         let keyring = Arc::new(Keyring::open(&flags.data_dir.join("pki"), joins)?);
         let audit = flags.audit.start()?;
@@ -49,7 +51,8 @@ impl Setup {
         };
         let replication = peers.as_ref().map(|peers| peers.replication(joins));
         let timing = Timing::of_election_timeout(flags.election_timeout);
-        let opened = flags.encryption.open_store(&flags.data_dir, replication, timing).await;
+        let history = flags.capacity.history_bytes();
+        let opened = flags.encryption.open_store(&flags.data_dir, replication, timing, history).await;
         let (store, kms_checks) = opened.map_err(|error| flags.snapshots.advise(error, &flags.data_dir))?;
         let peer = peers.map(|peers| (peers.address, peers.serve(&store)));
         let network = match single {
@@ -62,7 +65,7 @@ impl Setup {
             }
         };
         let address = SocketAddr::new(network.advertise, listener.local_addr()?.port());
-        Ok(Setup { flags, network, listener, address, keyring, audit, store, kms_checks, peer })
+        Ok(Setup { flags, network, listener, address, keyring, audit, scheduler, store, kms_checks, peer })
     }
 
     /// Has the cluster add this server, and returns when it has all data.

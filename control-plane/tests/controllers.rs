@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
+mod scheduling;
+
 use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
@@ -13,6 +15,7 @@ use skep_auth::authn::Authn;
 use skep_auth::authn::jwt::Keys;
 use skep_auth::authz::{Rbac, defaults};
 use skep_client::election::{Candidate, release};
+use skep_client::pod_cidrs::{self, PodCidrs};
 use skep_client::{Client, Collection, DeleteOptions, Informer, Patch, Target, WriteOptions};
 use skep_controllers::{
     AccountToken, Authority, Config, Controllers, LoadBalancer, PolicyChecker, Selection,
@@ -131,7 +134,7 @@ impl Cluster {
     fn start_scheduler(&self) {
         let client = self.client("system:kube-scheduler", &[]);
         let selectors = Arc::new(skep_cel::DeviceRules);
-        tokio::spawn(skep_scheduler::run(client, selectors, std::future::ready(())));
+        tokio::spawn(skep_scheduler::run(client, Arc::default(), selectors, std::future::ready(())));
     }
 }
 
@@ -257,6 +260,45 @@ async fn a_node_does_not_choose_its_pod_ranges() {
         async |body| node.patch(&nodes.object("n1"), &Patch::Merge(body), &WriteOptions::default()).await;
     patch(json!({"metadata": {"annotations": {"a": "b"}}})).await.unwrap();
     assert_eq!(patch(json!({"spec": {"podCIDR": "10.244.7.0/24"}})).await.unwrap_err().code, 403);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_get_pod_cidrs_from_an_added_range() {
+    let cluster = start_cluster().await;
+    let root = cluster.client("root", &["system:masters"]);
+    let (nodes, maps) = (Collection::core("nodes"), Collection::core("configmaps").within("kube-system"));
+    let (node_view, map_view) =
+        (Informer::all(root.clone(), nodes.clone()), Informer::all(root.clone(), maps.clone()));
+    let (dir, first) = (tempfile::tempdir().unwrap(), vec!["10.244.0.0/16".parse().unwrap()]);
+    let agent = cluster.client("system:node:n1", &["system:nodes"]);
+    let mut followed = PodCidrs::follow(root.clone(), first.clone(), dir.path());
+    let reviews = Collection::of("authorization.k8s.io", "v1", "subjectaccessreviews");
+    for group in ["system:nodes", "skep:dns"] {
+        for name in ["skep-config", "other", ""] {
+            let watch =
+                json!({"verb": "watch", "resource": "configmaps", "namespace": "kube-system", "name": name});
+            let spec = json!({"user": "system:node:n1", "groups": [group], "resourceAttributes": watch});
+            let review = create(&root, &reviews, json!({"spec": spec})).await.unwrap().value();
+            assert_eq!(review["status"]["allowed"] == true, name == "skep-config", "{group} {name:?}");
+        }
+    }
+
+    let large = json!({"metadata": {"name": "large"}, "spec": {"podCIDR": "10.244.0.0/16"}});
+    create(&root, &nodes, large).await.unwrap();
+    create(&root, &nodes, json!({"metadata": {"name": "n1"}})).await.unwrap();
+    let map = wait_for(&map_view, "skep-config", |map| pod_cidrs::shortage(map).is_some()).await;
+    assert!(pod_cidrs::shortage(&map).unwrap().contains(pod_cidrs::ADDED), "{map}");
+
+    let (target, options) = (maps.object("skep-config"), WriteOptions::default());
+    let add = Patch::Merge(json!({"data": {pod_cidrs::ADDED: "10.128.0.0/11"}}));
+    assert_eq!(agent.patch(&target, &add, &options).await.unwrap_err().code, 403);
+    root.patch(&target, &add, &options).await.unwrap();
+    wait_for(&node_view, "n1", |node| node["spec"]["podCIDR"] == "10.128.0.0/24").await;
+    let is_solved = |map: &Value| !pod_cidrs::added(map).is_empty() && pod_cidrs::shortage(map).is_none();
+    wait_for(&map_view, "skep-config", is_solved).await;
+    tokio::time::timeout(TIMEOUT, followed.changed()).await.unwrap();
+    assert_eq!(format!("{:?}", followed.all()), "[10.244.0.0/16, 10.128.0.0/11]");
+    assert_eq!(PodCidrs::stored(&first, dir.path()), followed.all());
 }
 
 /// A ready node without an agent.

@@ -108,6 +108,10 @@ pub const KEYS: &[Key] = &[
     server("scheduler", SWITCH)
         .default("true")
         .help("Run the scheduler; turn it off to run kube-scheduler instead"),
+    server("scheduler-config", Kind::File).help(
+        "KubeSchedulerConfiguration: profiles, plugins, weights and scoring strategies; read at the start, \
+         and must be the same on all servers",
+    ),
     server("load-balancer", Kind::Choice(&["off", "nodes"])).value("ADDRESSES").default("off").help(
         "Addresses of Services of type LoadBalancer: \"nodes\" assigns the addresses of the nodes; \
          \"off\" assigns none, for clusters with their own load balancer controller",
@@ -115,6 +119,18 @@ pub const KEYS: &[Key] = &[
     server("local-volumes", SWITCH).default("true").help(
         "Create the default StorageClass skep-local, whose volumes are directories on the nodes. \
          Once the StorageClass exists, delete it to turn such volumes off",
+    ),
+    server("request-seats", Kind::Number(100, 100_000)).value("COUNT").help(
+        "Seats that the priority levels share; most requests need one while they are handled. Default: \
+         75 for each CPU, from 600 to 4,800",
+    ),
+    server("history-mib", Kind::Number(16, 65536)).value("MIB").help(
+        "Memory for old versions of objects, from which watches and paged lists continue, in MiB. \
+         Default: 1/128 of the memory, from 256 to 2,048, but at most 1/8 of the memory",
+    ),
+    server("threads", Kind::Number(2, 256)).value("COUNT").help(
+        "Threads that handle requests; scheduler and controllers have as many again. Default: one for \
+         each CPU, from 2 to 8",
     ),
     server("server-args", Kind::Arguments)
         .passed_to(&[])
@@ -301,6 +317,11 @@ pub const KEYS: &[Key] = &[
          node; \"dsr\" (direct server return), directly from the pod's node, which preserves client \
          IPs. With \"dsr\", the network must pass packets with an unknown IP option and let nodes send \
          packets with each other's source address",
+    ),
+    agent("ebpf-map-scale", Kind::Number(1, 16)).value("FACTOR").default("1").help(
+        "Factor for the sizes of the eBPF maps of Services, network policies and nodes. Each unit has \
+         room for 229,376 endpoints (counted for each port), 131,072 pod addresses in policies and 4,096 \
+         dual-stack nodes",
     ),
     agent("container-log-max-size", Kind::Size)
         .default("10Mi")

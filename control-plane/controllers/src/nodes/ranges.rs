@@ -1,4 +1,4 @@
-//! Allocation of pod CIDRs from the cluster CIDR; no I/O. Pure: no clock or I/O.
+//! Allocation of pod CIDRs from the cluster CIDRs. Pure: no clock or I/O.
 
 use skep_base::cidr::{self, IpNet};
 use std::collections::{BTreeSet, HashMap};
@@ -84,7 +84,7 @@ pub fn check_cluster_cidr(cidrs: &str, masks: (u8, u8)) -> Result<(), String> {
     Ranges::parse_all(cidrs, masks).map(drop)
 }
 
-/// Node CIDRs of one family, each with the number of nodes that have it. The number can exceed one, because other clients can
+/// Node CIDRs of one cluster CIDR, each with the number of nodes that have it. The number can exceed one, because other clients can
 /// assign the same range to several nodes.
 #[derive(Debug)]
 struct Pool {
@@ -92,6 +92,8 @@ struct Pool {
     nodes: Vec<u16>,
     /// All CIDRs before this index are allocated.
     full: usize,
+    /// Number of CIDRs that nodes have.
+    used: usize,
 }
 
 impl Pool {
@@ -100,6 +102,7 @@ impl Pool {
         let mut shared = false;
         for nodes in &mut self.nodes[self.ranges.overlapping(cidr)] {
             shared |= *nodes > 0;
+            self.used += usize::from(*nodes == 0);
             *nodes = nodes.saturating_add(1);
         }
         shared
@@ -108,7 +111,10 @@ impl Pool {
     fn release(&mut self, cidr: &str) {
         let overlapping = self.ranges.overlapping(cidr);
         self.full = self.full.min(if overlapping.is_empty() { self.full } else { overlapping.start });
-        self.nodes[overlapping].iter_mut().for_each(|nodes| *nodes = nodes.saturating_sub(1));
+        for nodes in &mut self.nodes[overlapping] {
+            self.used -= usize::from(*nodes == 1);
+            *nodes = nodes.saturating_sub(1);
+        }
     }
 
     /// The first free CIDR.
@@ -127,17 +133,64 @@ struct Node {
     written: bool,
 }
 
+/// How many node CIDRs of a cluster CIDR are in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub(super) cluster: IpNet,
+    pub(super) used: usize,
+    pub(super) free: usize,
+}
+
+/// The IP family of which less than a tenth of the node CIDRs is free. A cluster with room for one node is not meant to grow.
+pub(super) fn short_family(usage: &[Usage]) -> Option<&'static str> {
+    let is_short = |is_ipv4: bool| {
+        let of_family = usage.iter().filter(|one| one.cluster.addr().is_ipv4() == is_ipv4);
+        let (free, all) = of_family.fold((0, 0), |sum, one| (sum.0 + one.free, sum.1 + one.free + one.used));
+        all > 1 && free * 10 < all
+    };
+    [("IPv4", true), ("IPv6", false)]
+        .into_iter()
+        .find(|(_, is_ipv4)| is_short(*is_ipv4))
+        .map(|(name, _)| name)
+}
+
 /// The node CIDRs of all nodes.
 #[derive(Debug)]
 pub(super) struct Allocator {
+    /// The ranges of `--cluster-cidr`, one for each family of the cluster.
+    first: Vec<Ranges>,
+    /// Those of `first`, then the added ones.
     pools: Vec<Pool>,
     nodes: HashMap<Box<str>, Node>,
 }
 
 impl Allocator {
-    pub(super) fn new(ranges: Vec<Ranges>) -> Self {
-        let pools = ranges.into_iter().map(|ranges| Pool { nodes: vec![0; ranges.count()], ranges, full: 0 });
-        Allocator { pools: pools.collect(), nodes: HashMap::new() }
+    pub(super) fn new(first: Vec<Ranges>) -> Self {
+        let mut allocator = Allocator { first, pools: Vec::new(), nodes: HashMap::new() };
+        allocator.set_added(Vec::new());
+        allocator
+    }
+
+    /// Replaces the added cluster CIDRs, which are used in this order when the first of their family is exhausted.
+    pub(super) fn set_added(&mut self, added: Vec<Ranges>) {
+        let pool = |ranges: Ranges| {
+            let mut pool = Pool { nodes: vec![0; ranges.count()], ranges, full: 0, used: 0 };
+            for range in self.nodes.values().flat_map(|node| &node.ranges) {
+                pool.mark_used(range);
+            }
+            pool
+        };
+        self.pools = self.first.iter().cloned().chain(added).map(pool).collect();
+    }
+
+    /// The usage of each cluster CIDR.
+    pub(super) fn usage(&self) -> Vec<Usage> {
+        let of = |pool: &Pool| Usage {
+            cluster: pool.ranges.cluster,
+            used: pool.used,
+            free: pool.nodes.len() - pool.used,
+        };
+        self.pools.iter().map(of).collect()
     }
 
     /// Whether this node is known to have its ranges.
@@ -170,7 +223,14 @@ impl Allocator {
         if let Some(node) = self.nodes.get(name).filter(|node| *node.uid == *uid) {
             return Some(node.ranges.clone());
         }
-        let ranges: Vec<String> = self.pools.iter_mut().map(Pool::free).collect::<Option<_>>()?;
+        let free = |first: &Ranges| {
+            let family = first.cluster.max_prefix_len();
+            self.pools
+                .iter_mut()
+                .filter(|pool| pool.ranges.cluster.max_prefix_len() == family)
+                .find_map(Pool::free)
+        };
+        let ranges: Vec<String> = self.first.iter().map(free).collect::<Option<_>>()?;
         self.record(name, uid, ranges.clone());
         self.nodes.entry(name.into()).and_modify(|node| node.written = false);
         Some(ranges)
@@ -260,6 +320,36 @@ mod tests {
         // Another client assigned a range first.
         all.record("b", "3", vec!["10.244.9.0/24".into()]);
         assert_eq!(all.allocate("c", "4").unwrap(), first);
+    }
+
+    #[test]
+    fn added_cidrs_are_used_when_the_first_of_their_family_is_exhausted() {
+        let added = |all: &[&str]| all.iter().map(|cidr| Ranges::parse(cidr, MASKS).unwrap()).collect();
+        let mut both = allocator("10.244.0.0/24,fd00::/63");
+        assert_eq!(give(&mut both, "a").unwrap(), "10.244.0.0/24,fd00::/64");
+        both.record("earlier", "earlier", vec!["10.1.0.0/24".into()]);
+        assert_eq!(give(&mut both, "b"), None);
+        both.set_added(added(&["fd01::/56", "10.1.0.0/16"]));
+        assert_eq!(give(&mut both, "b").unwrap(), "10.1.1.0/24,fd00:0:0:1::/64");
+        assert_eq!(give(&mut both, "c").unwrap(), "10.1.2.0/24,fd01::/64");
+        both.forget("a");
+        let used: Vec<_> = both.usage().iter().map(|usage| (usage.used, usage.free)).collect();
+        assert_eq!(used, [(0, 1), (1, 1), (1, 255), (3, 253)]);
+        assert_eq!(give(&mut both, "d").unwrap(), "10.244.0.0/24,fd00::/64");
+    }
+
+    #[test]
+    fn a_family_is_short_below_a_tenth() {
+        let mut both = allocator("10.0.0.0/8,fd00::/56");
+        for n in 1..=256 {
+            give(&mut both, &n.to_string()).unwrap();
+            assert_eq!(short_family(&both.usage()), (n > 230).then_some("IPv6"), "{n}");
+        }
+        both.set_added(vec![Ranges::parse("fd01::/56", MASKS).unwrap()]);
+        assert_eq!(short_family(&both.usage()), None);
+        let mut single = allocator("10.244.0.0/24");
+        give(&mut single, "a").unwrap();
+        assert_eq!(short_family(&single.usage()), None);
     }
 
     #[test]
