@@ -17,7 +17,7 @@ apiServer:
 # CIDR range of Services; with IPv6 two ranges, separated by a comma. If empty, it is read from the cluster (Kubernetes 1.33 and later).
 serviceCIDR: ""
 # CIDR range of pods, as in --cluster-cidr of kube-controller-manager. The role network needs it, and with any role Skep's DNS server, which
-# answers only clients in this range.
+# answers only clients in this range. Further ranges go to the key added-cluster-cidrs of the ConfigMap kube-system/skep-config.
 clusterCIDR: 10.244.0.0/16
 
 # Metrics and the data of `kubectl skep`, over HTTP: they also tell which workloads talk to each other, and which names they look up. With

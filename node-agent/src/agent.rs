@@ -17,10 +17,10 @@ use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
 use crate::traffic::{self, Traffic};
 use crate::uplink::{self, Uplinks};
-use crate::{connections, host, programs, routes, tasks};
+use crate::{connections, endpoint_removal, host, pod_cidrs, programs, routes, tasks};
 use anyhow::Context as _;
 use skep_base::cidr::IpNet;
-use skep_client::{Client, Config, HttpClient, Informer, KnownServers, Recorder, SERVICE_ACCOUNT};
+use skep_client::{Client, Config, HttpClient, Informer, KnownServers, PodCidrs, Recorder, SERVICE_ACCOUNT};
 use skep_dataplane::{Config as DataplaneConfig, Dataplane, TcMode, uplinks_from_pins};
 use skep_network::ipam::Ranges;
 use skep_network::veth::Sources;
@@ -36,7 +36,11 @@ pub(crate) struct Agent {
     pub(crate) flags: Flags,
     /// Addresses of the node.
     pub(crate) node_ip: NodeIps,
+    /// The pod CIDRs of the cluster.
+    pub(crate) pod_cidrs: PodCidrs,
     pub(crate) client: Arc<dyn Client>,
+    /// The same client, for paths without objects.
+    pub(crate) connection: HttpClient,
     pub(crate) informers: Informers,
     /// The revision up to which the Service maps contain all EndpointSlices.
     pub(crate) applied: watch::Sender<u64>,
@@ -68,16 +72,23 @@ impl Agent {
             cgroups.ensure(&cgroup, None).context("cannot create the node's cgroup")?;
         }
 
-        let client: Arc<dyn Client> = Arc::new(client);
+        let connection = client;
+        let client: Arc<dyn Client> = Arc::new(connection.clone());
         // The informers sync while the kernel verifies the eBPF programs.
-        let informers = Informers::start(&client, &flags.node_name);
+        let informers = Informers::start(&connection, &flags.node_name);
         tasks::spawn(servers.follow(informers.slices.clone()));
+        let pod_cidrs = match flags.role() {
+            Role::Services => pod_networks(&flags).into(),
+            Role::Node | Role::Network => {
+                PodCidrs::follow(client.clone(), pod_networks(&flags), &flags.data_dir)
+            }
+        };
         let node_ip = match flags.node_ip {
             Some(ip) => ip,
-            None => node_addresses(&informers.nodes, &flags.node_name).await?,
+            None => node_addresses(&informers.node, &flags.node_name).await?,
         };
         let settings =
-            uplink::Settings { only: flags.uplink.clone(), node: node_ip, pods: pod_networks(&flags) };
+            uplink::Settings { only: flags.uplink.clone(), node: node_ip, pods: pod_cidrs.clone() };
         let former =
             uplinks_from_pins(&flags.bpffs, &flags.cluster_name, &flags.node_name).unwrap_or_default();
         let former = Uplinks { all: former, ..Uplinks::default() };
@@ -88,6 +99,12 @@ impl Agent {
 
         let (publish_uplinks, uplinks) = watch::channel(found);
         let status = AgentStatus::default();
+        tasks::spawn(pod_cidrs::follow(
+            pod_cidrs.clone(),
+            pod_networks(&flags),
+            dataplane.clone(),
+            status.clone(),
+        ));
         tasks::spawn(uplink::follow(settings, dataplane.clone(), status.clone(), publish_uplinks));
         tasks::spawn(host::keep_forwarding(has_ipv6, uplinks.clone(), status.clone()));
         let events = NodeEvents::new(client.clone(), &flags.node_name);
@@ -95,7 +112,7 @@ impl Agent {
         let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
         let settings = traffic::Settings {
             node: flags.node_name.clone(),
-            pods: pod_networks(&flags),
+            pods: pod_cidrs.clone(),
             dns: flags.dns_http_address,
             policies: Box::new(move |ifindex, direction| isolating.names(ifindex, direction)),
         };
@@ -104,7 +121,9 @@ impl Agent {
         Ok(Self {
             flags,
             node_ip,
+            pod_cidrs,
             client,
+            connection,
             informers,
             applied: watch::Sender::default(),
             dataplane,
@@ -136,7 +155,9 @@ impl Agent {
         tasks::spawn(connections::remove_expired(dataplane.clone(), status.clone()));
         tasks::spawn(connections::abort_orphaned_sockets(dataplane.clone(), status.clone(), synced));
         tasks::spawn(capacity::watch(dataplane.clone(), status.clone(), self.events.clone()));
-        let nodes = self.informers.nodes.clone();
+        let (asked, applied) = (self.informers.slice_mirror.asked(), self.applied.subscribe());
+        tasks::spawn(endpoint_removal::report(self.connection.clone(), asked, applied));
+        let nodes = self.informers.node.clone();
         let health = ProxyHealth { status: status.clone(), nodes, node: name.clone() };
         tasks::spawn(health.serve(self.flags.proxy_healthz_port));
     }
@@ -180,6 +201,7 @@ impl Agent {
         };
         tasks::spawn(firewall::watch(
             traffic,
+            self.pod_cidrs.clone(),
             self.informers.slices.clone(),
             self.uplinks.clone(),
             self.dataplane.clone(),
@@ -191,9 +213,10 @@ impl Agent {
     /// Spawns the tasks that need the registered node: its pod CIDR and the routes to other nodes.
     pub(crate) fn spawn_routes(&self, network: &Network) {
         let (flags, nodes) = (&self.flags, &self.informers.nodes);
-        tasks::spawn(follow_range(network.clone(), nodes.clone(), flags.node_name.clone()));
+        tasks::spawn(follow_range(network.clone(), self.informers.node.clone(), flags.node_name.clone()));
+        tasks::spawn(capacity::watch_neighbors(self.status.clone(), self.events.clone()));
         let settings = routes::Settings {
-            cluster: pod_networks(flags),
+            cluster: self.pod_cidrs.all(),
             tunnel: flags.tunnel,
             tunnel_port: flags.tunnel_port,
             mtu: flags.mtu,
@@ -201,7 +224,7 @@ impl Agent {
         tasks::spawn(routes::follow(
             nodes.clone(),
             flags.node_name.clone(),
-            settings,
+            (settings, self.pod_cidrs.clone()),
             self.uplinks.clone(),
             self.dataplane.clone(),
             self.status.clone(),
@@ -269,7 +292,7 @@ pub(crate) fn network_config(flags: &Flags, node: Sources, uplink: Option<String
     }
 }
 
-/// The pod CIDR ranges of the cluster.
+/// The pod CIDRs of `--cluster-cidr`.
 pub(crate) fn pod_networks(flags: &Flags) -> Vec<IpNet> {
     let range = flags.cluster_cidr;
     let v4 = subnet(range.v4.addr.into(), range.v4.prefix);
@@ -301,6 +324,7 @@ async fn open_dataplane(
         tc: TcMode::Probe,
         xdp: flags.xdp,
         lb: flags.lb_mode,
+        map_scale: flags.ebpf_map_scale,
     };
     let dataplane = tokio::task::spawn_blocking(move || Dataplane::open(config)).await?;
     let dataplane = DataplaneHandle(Arc::new(dataplane.context("cannot start the dataplane")?));
@@ -314,7 +338,7 @@ async fn follow_range(network: Network, nodes: Informer, name: String) {
     nodes.synced().await;
     let mut has_warned = false;
     loop {
-        if let Some(ranges) = nodes.get("", &name).and_then(|node| pod_cidrs(&node.value())) {
+        if let Some(ranges) = nodes.get("", &name).and_then(|node| own_ranges(&node.value())) {
             network.set_ranges(ranges).await;
             let installed = programs::companion("skep-cni")
                 .and_then(|plugin| network.install(&plugin).map_err(anyhow::Error::from));
@@ -342,7 +366,7 @@ async fn follow_range(network: Network, nodes: Informer, name: String) {
 }
 
 /// The pod CIDRs of a Node object.
-fn pod_cidrs(node: &serde_json::Value) -> Option<Ranges> {
+fn own_ranges(node: &serde_json::Value) -> Option<Ranges> {
     let spec = &node["spec"];
     let listed = spec["podCIDRs"].as_array().into_iter().flatten().filter_map(|range| range.as_str());
     Ranges::of(listed).or_else(|| Ranges::of(spec["podCIDR"].as_str()))

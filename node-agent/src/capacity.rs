@@ -1,16 +1,22 @@
-//! Reports exhausted resources as Events of the node: conntrack entries, SNAT ports and Service maps.
+//! Reports exhausted resources as Events of the node: conntrack entries, SNAT ports, Service maps and neighbour tables.
 //! Established connections are not affected; new ones fail.
 
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use skep_client::{Client, Recorder, Reference};
-use skep_dataplane::{Counters, DropReason};
+use skep_dataplane::{Counters, DropReason, neighbors};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval between checks. Repeated Events are counted on one object.
 const PERIOD: Duration = Duration::from_secs(10);
+/// Interval between checks of the neighbour tables, which read all routes.
+const NEIGHBOR_PERIOD: Duration = Duration::from_secs(60);
+/// Open files that a node with many pods and probes may need. The number does not depend on the size of the cluster.
+const OPEN_FILES: u64 = 4096;
 
 /// Records Events about this node.
 #[derive(Clone)]
@@ -114,6 +120,37 @@ pub(crate) async fn watch(dataplane: DataplaneHandle, status: AgentStatus, event
             Err(error) => tracing::debug!(error, "cannot read drop counters"),
         }
         tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Reports neighbour tables that are too small for the nodes on this node's networks. Runs until the agent exits.
+pub(crate) async fn watch_neighbors(status: AgentStatus, events: NodeEvents) {
+    let mut reported = 0;
+    loop {
+        let warnings =
+            tokio::task::spawn_blocking(|| neighbors::warnings(Path::new("/proc"))).await.unwrap_or_default();
+        // Not for every node that joins, although the messages have their number.
+        if std::mem::replace(&mut reported, warnings.len()) < warnings.len() {
+            for warning in &warnings {
+                tracing::warn!("{warning}");
+                events.warn("NeighborTableTooSmall", warning.clone());
+            }
+        }
+        status.set_problems(Subject::Neighbors, warnings);
+        tokio::time::sleep(NEIGHBOR_PERIOD).await;
+    }
+}
+
+/// Raises the soft limit of open files to the hard limit, and warns if that is low.
+pub(crate) fn raise_open_files() {
+    let raise = |(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map(|()| hard);
+    match getrlimit(Resource::RLIMIT_NOFILE).and_then(raise) {
+        Ok(OPEN_FILES..) => {}
+        Ok(limit) => tracing::warn!(
+            "the agent may open only {limit} files: raise the hard limit to at least {OPEN_FILES}, with LimitNOFILE= in its systemd unit \
+             or with `ulimit -Hn`"
+        ),
+        Err(error) => tracing::warn!(%error, "cannot raise the limit of open files"),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The handle through which async code calls the dataplane.
 
-use skep_dataplane::{Dataplane, SocketScope, Tunnel, Uplinks};
+use skep_dataplane::{Dataplane, Network, SocketScope, Tunnel, Uplinks};
 use std::sync::Arc;
 
 /// Shared handle of the node's dataplane, with async wrappers for its blocking calls.
@@ -20,6 +20,13 @@ impl DataplaneHandle {
     pub(crate) async fn sync_addresses(&self) -> Result<usize, String> {
         let dataplane = self.0.clone();
         let done = tokio::task::spawn_blocking(move || dataplane.sync_addresses()).await;
+        done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+    }
+
+    /// Updates the added pod CIDRs in the maps.
+    pub(crate) async fn sync_pod_ranges(&self, added: Vec<Network>) -> Result<(), String> {
+        let dataplane = self.0.clone();
+        let done = tokio::task::spawn_blocking(move || dataplane.sync_pod_ranges(&added)).await;
         done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
     }
 

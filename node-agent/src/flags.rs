@@ -138,6 +138,8 @@ pub(crate) struct Flags {
     pub(crate) xdp: XdpMode,
     #[arg(long)]
     pub(crate) lb_mode: LbMode,
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16))]
+    pub(crate) ebpf_map_scale: u32,
     #[arg(long, value_enum)]
     pub(crate) tunnel: TunnelMode,
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]

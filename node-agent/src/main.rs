@@ -9,6 +9,7 @@ mod capacity;
 mod certificates;
 mod connections;
 mod dataplane;
+mod dns_feed;
 mod dns_http;
 mod endpoint_removal;
 mod firewall;
@@ -22,6 +23,7 @@ mod load_balancer_ports;
 mod node;
 mod node_report;
 mod plain_http;
+mod pod_cidrs;
 mod pod_flags;
 mod pod_interfaces;
 mod pod_view;
@@ -63,6 +65,7 @@ fn main() -> anyhow::Result<()> {
     };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    capacity::raise_open_files();
     if flags.role.remove {
         anyhow::ensure!(
             flags.role() != Role::Node,

@@ -58,6 +58,10 @@ pub(crate) enum Subject {
     PodNetwork,
     /// IP forwarding of the host.
     Forwarding,
+    /// Pod CIDRs that were added to the cluster.
+    PodCidrs,
+    /// The neighbour tables of the host.
+    Neighbors,
 }
 
 impl Subject {
@@ -84,6 +88,8 @@ impl Subject {
             Self::Xdp => "xdp",
             Self::PodNetwork => "pod network",
             Self::Forwarding => "forwarding",
+            Self::PodCidrs => "pod cidrs",
+            Self::Neighbors => "neighbours",
         }
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use serde_json::Value;
+use serde_json::{Value, json};
 use skep_images::load::get;
 use skep_tests::connectivity::{Server, agents_repair_routes, demo_on, node_reaches, on};
 use skep_tests::{Snapshot, TestCluster, objects};
@@ -64,6 +64,7 @@ fn pods_are_reached_from_other_nodes_and_everything_is_removed() -> Result<()> {
         !added.iter().any(|line| line.starts_with("ip_forward")),
         "forwarding was enabled on the machine: {added:?}"
     );
+    pods_in_an_added_cidr_are_reached(&cluster, &servers)?;
     assert_eq!(cluster.stop(), Vec::<String>::new());
     assert_eq!(before.added_since(), Vec::<String>::new());
     Ok(())
@@ -166,4 +167,37 @@ fn deleted_node_returns_only_with_a_new_agent(cluster: &TestCluster) -> Result<(
     assert_eq!(cluster.api.get(&path)?.status, 404);
     cluster.start_agent_on(2)?;
     cluster.wait("the node to register", || cluster.api.get(&path).is_ok_and(|node| node.status == 200))
+}
+
+/// Node 2 joins again when the first pod CIDR is exhausted. The agent of node 1 and both DNS servers are not restarted.
+fn pods_in_an_added_cidr_are_reached(cluster: &TestCluster, servers: &[ServedPod; 2]) -> Result<()> {
+    let node = &cluster.node(2)?.name;
+    let set_added = |list: &str| {
+        let settings = "/api/v1/namespaces/kube-system/configmaps/skep-config";
+        cluster.api.merge(settings, &json!({"data": {"added-cluster-cidrs": list}}))
+    };
+    let filler = json!({
+        "apiVersion": "v1", "kind": "Node", "metadata": {"name": "filler"},
+        "spec": {"podCIDR": cluster.config.cluster_cidr},
+    });
+    cluster.kubectl(&["delete", "pod", &servers[1].server.name, "--ignore-not-found"])?;
+    cluster.create("/api/v1/nodes", &filler)?;
+    cluster.kill_on(2, "skep-agent")?;
+    cluster.api.delete(&format!("/api/v1/nodes/{node}"))?.success()?;
+    cluster.start_agent_on(2)?;
+    cluster.wait_event(node, "CIDRNotAvailable", "added-cluster-cidrs")?;
+
+    assert_eq!(set_added(&cluster.config.service_cidr)?.status, 403, "it overlaps the Services");
+    set_added("100.80.0.0/16")?.success()?;
+    let added = ServedPod { server: Server::start(cluster, 2, |_| ())?, service: servers[1].service };
+    assert!(added.server.ips[0].to_string().starts_with("100.80.0."), "{:?}", added.server.ips);
+    cluster.api.delete("/api/v1/nodes/filler")?.success()?;
+    pod_reaches_other_node(cluster, &servers[0], &added)?;
+    pod_reaches_other_node(cluster, &added, &servers[0])?;
+    let (name, address) = (&servers[0].server.name, servers[0].service.ip().to_string());
+    cluster.wait("the DNS server to answer", || {
+        added.server.run(cluster, &["resolve", name]).is_ok_and(|found| found.contains(&address))
+    })?;
+    assert_eq!(set_added("")?.status, 403, "it is in use");
+    Ok(())
 }

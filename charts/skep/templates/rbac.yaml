@@ -20,6 +20,11 @@ rules:
 - apiGroups: [""]
   resources: [events]
   verbs: [create, patch]
+# The pod CIDRs that were added to the cluster.
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [skep-config]
+  verbs: [list, watch]
 # Whoever renews the lease of a node runs its pods: a kubelet, or Skep's own agent, beside which this one changes nothing.
 - apiGroups: [coordination.k8s.io]
   resources: [leases]

@@ -4,7 +4,7 @@
 use crate::core::resolv;
 use nix::ifaddrs::getifaddrs;
 use parking_lot::Mutex;
-use skep_base::cidr::IpNet;
+use skep_client::PodCidrs;
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ const ADDRESS_CACHE_TIME: Duration = Duration::from_secs(5);
 
 /// Allowed client ranges, and the machine's own addresses as last read.
 pub struct Access {
-    ranges: Vec<IpNet>,
+    ranges: PodCidrs,
     own: Mutex<(Option<Instant>, HashSet<IpAddr>)>,
 }
 
@@ -31,14 +31,14 @@ pub fn own_addresses() -> HashSet<IpAddr> {
 
 impl Access {
     /// Allows clients in these ranges and on this machine.
-    pub fn new(ranges: Vec<IpNet>) -> Self {
-        Access { ranges, own: Mutex::default() }
+    pub fn new(ranges: impl Into<PodCidrs>) -> Self {
+        Access { ranges: ranges.into(), own: Mutex::default() }
     }
 
     /// Whether a client is allowed.
     pub fn allows(&self, peer: SocketAddr) -> bool {
         let ip = resolv::plain(peer).ip();
-        ip.is_loopback() || self.ranges.iter().any(|range| resolv::within(*range, ip)) || self.is_own(ip)
+        ip.is_loopback() || self.ranges.any(|range| resolv::within(*range, ip)) || self.is_own(ip)
     }
 
     /// Whether an IP address belongs to this machine.

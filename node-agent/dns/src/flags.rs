@@ -31,7 +31,7 @@ pub struct Flags {
     pub port: u16,
     #[arg(long, value_parser = domain)]
     pub cluster_domain: Domain,
-    /// Pod CIDR of the cluster (repeatable). Only clients in these CIDRs and on this machine are answered
+    /// Pod CIDR of the cluster (repeatable). Only clients in these CIDRs, in added ones and on this machine are answered
     #[arg(long = "cluster-cidr", value_name = "CIDR", default_value = default_of("cluster-cidr"), value_parser = range)]
     pub cluster_cidrs: Vec<IpNet>,
     #[arg(long = "upstream", value_parser = server)]

@@ -16,6 +16,7 @@ pub mod metrics;
 pub mod protocol;
 pub mod serve;
 mod shares;
+mod sources;
 pub mod upstream;
 pub mod user;
 pub mod view;
@@ -27,7 +28,7 @@ use flags::Flags;
 use forward::Forwarder;
 use handler::Handler;
 use metrics::Metrics;
-use skep_client::{Client, Collection, Config, HttpClient, Informer, KnownServers};
+use skep_client::{Config, HttpClient, KnownServers, PodCidrs};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -76,9 +77,6 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
     let client = HttpClient::new(&config, "skep-dns").context("cannot create API client")?;
     // The addresses are those of the node, so they distinguish its client from others.
     let servers = KnownServers::open(client.clone(), &format!("{at:?}"), &files.data_dir).only_watches();
-    let client: Arc<dyn Client> = Arc::new(client);
-    let slices = Informer::all(client.clone(), Collection::of("discovery.k8s.io", "v1", "endpointslices"));
-    tokio::spawn(servers.follow(slices.clone()));
 
     let metrics = Arc::new(Metrics::default());
     let stub_domains: BTreeMap<_, _> = stub_domains
@@ -86,10 +84,15 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         .map(|(zone, servers)| (zone, Upstreams::new(UpstreamSource::List(servers), at.clone())))
         .collect();
     let view = Arc::new(View::open(&files.data_dir));
+    tokio::spawn(servers.follow(view.sources.slices().clone()));
     let policy_domains = Arc::new(PolicyDomains::open(&files.data_dir));
     tokio::spawn(policy_domains.clone().keep());
     let handler = Arc::new(Handler {
-        access: Access::new(flags.cluster_cidrs.clone()),
+        access: Access::new(PodCidrs::follow(
+            Arc::new(client.clone()),
+            flags.cluster_cidrs.clone(),
+            &files.data_dir,
+        )),
         domain: flags.cluster_domain.clone(),
         view: view.clone(),
         forwarder: Forwarder::new(upstreams, flags.cache_mib << 20, metrics.clone())
@@ -112,7 +115,7 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
     tracing::info!(?at, source = ?view.source(), "DNS server started");
 
     tokio::select! {
-        () = view.clone().follow(client, slices) => anyhow::bail!("the watch of the API server has ended"),
+        () = view.clone().follow(client) => anyhow::bail!("the watch of the API server has ended"),
         Some(Ok(Err(error))) = datagrams.join_next() => return Err(error).context("cannot serve UDP"),
         error = files.lost() => return Err(error),
         _ = terminate.recv() => {}

@@ -15,7 +15,10 @@ pub struct Cluster {
     pub name: String,
     /// Addresses of pods: a range, or one of each family with a comma between them.
     pub cluster_cidr: String,
-    /// Addresses of Services, in the same form.
+    /// Further ranges of pods that the cluster had when this machine joined, separated by commas. The daemons follow them by themselves.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub added_cluster_cidrs: String,
+    /// Addresses of Services, in the form of `cluster_cidr`.
     pub service_cluster_ip_range: String,
     /// Address of the cluster's DNS; empty without one.
     pub cluster_dns: String,
@@ -49,6 +52,7 @@ impl Cluster {
         Ok(Cluster {
             name: Self::NAME.to_owned(),
             cluster_cidr: settings.text_or_default("cluster-cidr"),
+            added_cluster_cidrs: String::new(),
             service_cluster_ip_range: services,
             cluster_dns,
             cluster_dns_port: settings.port("cluster-dns-port"),
@@ -66,6 +70,7 @@ impl Cluster {
         Ok(Cluster {
             name: Self::NAME.to_owned(),
             cluster_cidr: text("cluster-cidr")?,
+            added_cluster_cidrs: data.get("added-cluster-cidrs").cloned().unwrap_or_default(),
             service_cluster_ip_range: text("service-cluster-ip-range")?,
             cluster_dns: data.get("cluster-dns").cloned().unwrap_or_default(),
             cluster_dns_port: text("cluster-dns-port")?.parse().context("cluster-dns-port")?,
@@ -88,7 +93,8 @@ impl Cluster {
 
     /// The ranges of pods and Services, one by one.
     pub fn ranges(&self) -> impl Iterator<Item = &str> {
-        self.cluster_cidr.split(',').chain(self.service_cluster_ip_range.split(',')).map(str::trim)
+        let lists = [&self.cluster_cidr, &self.added_cluster_cidrs, &self.service_cluster_ip_range];
+        lists.into_iter().flat_map(|list| list.split(',')).map(str::trim).filter(|range| !range.is_empty())
     }
 }
 

@@ -77,7 +77,7 @@ pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Resul
         move |request| token::refusal(&role_flags, request),
         move |path| respond(reporter.clone(), role, path),
     );
-    let reported = || NodeIps::of_node(&agent.informers.nodes.get("", &flags.node_name)?.value());
+    let reported = || NodeIps::of_node(&agent.informers.node.get("", &flags.node_name)?.value());
     tokio::select! {
         () = server => Ok(()),
         new = node_address::replaced(agent.node_ip, reported), if flags.node_ip.is_none() => {
@@ -184,7 +184,8 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
             ),
             Err(error) => failures.push(error.to_string()),
         }
-        failures.extend(routes::remove(&pod_networks(flags)).await.err().map(|error| format!("{error:#}")));
+        let cidrs = skep_client::PodCidrs::stored(&pod_networks(flags), &flags.data_dir);
+        failures.extend(routes::remove(&cidrs).await.err().map(|error| format!("{error:#}")));
     }
     let (bpffs, cluster, node) = (&flags.bpffs, &flags.cluster_name, &flags.node_name);
     failures.extend(skep_dataplane::remove_all(bpffs, cluster, node).err().map(|error| error.to_string()));

@@ -9,7 +9,9 @@ use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
+use skep_base::cidr::IpNet;
 use skep_client::Informer;
+use skep_client::PodCidrs;
 use skep_dataplane::Ipv4Cidr;
 use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
@@ -60,6 +62,14 @@ impl FirewallCheck {
         Self { drops_pods: dropped.unwrap_or(false), ..Self::default() }
     }
 
+    /// The results for two pod CIDRs together.
+    fn merge(mut self, other: Self) -> Self {
+        let further: Vec<String> =
+            other.problems.into_iter().filter(|one| !self.problems.contains(one)).collect();
+        self.problems.extend(further);
+        Self { drops_pods: self.drops_pods || other.drops_pods, doubt: self.doubt.or(other.doubt), ..self }
+    }
+
     /// Whether the dataplane has to bypass the firewall. The first check without dropped traffic does not end
     /// that, since a firewall has no rules for a moment while it is reloaded.
     fn needs_bypass(&self, before: Option<&Self>) -> bool {
@@ -68,6 +78,17 @@ impl FirewallCheck {
 }
 
 impl RequiredTraffic {
+    /// The same traffic for each IPv4 pod CIDR of the cluster.
+    fn for_each_cidr(self, cidrs: &PodCidrs) -> Vec<Self> {
+        let of = |net: IpNet| match net {
+            IpNet::V4(net) => {
+                Some(Self { pods: Ipv4Cidr { addr: net.addr(), prefix: net.prefix_len() }, ..self })
+            }
+            IpNet::V6(_) => None,
+        };
+        cidrs.all().into_iter().filter_map(of).collect()
+    }
+
     /// `dns` is the port of the node's DNS server, to which pods connect. Other nodes arrive on the interface `own`.
     fn check(
         self,
@@ -120,6 +141,7 @@ fn dns_port(slices: &[Arc<Object>], pods: Ipv4Cidr) -> Option<u16> {
 /// Runs until the agent exits. `slices` are the cluster's EndpointSlices.
 pub(crate) async fn watch(
     traffic: RequiredTraffic,
+    cidrs: PodCidrs,
     slices: Informer,
     uplinks: watch::Receiver<Uplinks>,
     dataplane: DataplaneHandle,
@@ -129,13 +151,19 @@ pub(crate) async fn watch(
     let (mut known, mut bypassed): (Option<Arc<FirewallCheck>>, bool) = (None, false);
     let _ = tokio::time::timeout(SYNC_TIMEOUT, slices.synced()).await;
     loop {
-        let dns = dns_port(&slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns"), traffic.pods);
+        let (each, servers) =
+            (traffic.for_each_cidr(&cidrs), slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns"));
+        // None if the servers are pods in any of the CIDRs.
+        let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
         let (now, p, before) = (uplinks.borrow().clone(), dataplane.0.clone(), known.clone());
         let result = tokio::task::spawn_blocking(move || {
             let check = match Rules::try_read() {
                 Some(rules) => {
                     let own = interface_of(traffic.node).or_else(|| now.main_name()).unwrap_or_default();
-                    traffic.check(&rules, &own, &now.names, p.has_tunnel()?, dns)
+                    let has_tunnel = p.has_tunnel()?;
+                    let checks =
+                        each.iter().map(|traffic| traffic.check(&rules, &own, &now.names, has_tunnel, dns));
+                    checks.fold(FirewallCheck::default(), FirewallCheck::merge)
                 }
                 None => FirewallCheck::without_rules(),
             };

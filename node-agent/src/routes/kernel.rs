@@ -179,10 +179,20 @@ pub(super) async fn remove(cluster: &[IpNet]) -> Result<(), Error> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
     tokio::spawn(connection);
     tunnel::remove(&handle).await.map_err(Error::RemoveTunnel)?;
+    remove_routes(cluster, &[]).await
+}
+
+/// Removes Skep's routes to pods in these ranges, except those in `kept`.
+///
+/// # Errors
+/// When reading from the kernel fails, or the first change that fails.
+pub(super) async fn remove_routes(cluster: &[IpNet], kept: &[IpNet]) -> Result<(), Error> {
+    let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
+    tokio::spawn(connection);
     // A network may have two routes, of different precedence.
     for _ in 0..2 {
         let found = existing_routes(&handle, cluster, &Tunnel::default()).await.map_err(Error::Read)?;
-        for net in found.into_keys() {
+        for net in found.into_keys().filter(|net| !kept.iter().any(|all| all.contains(net))) {
             let change = Change::Remove(net);
             apply(&handle, change, &Tunnel::default()).await.map_err(|e| Error::Change(change, e))?;
         }
@@ -265,7 +275,7 @@ async fn existing_routes(
     through: &Tunnel,
 ) -> Result<BTreeMap<IpNet, Option<NextHop>>, rtnetlink::Error> {
     let mut found = BTreeMap::new();
-    for v6 in cluster.iter().map(|net| net.addr().is_ipv6()) {
+    for v6 in [false, true].into_iter().filter(|v6| cluster.iter().any(|net| net.addr().is_ipv6() == *v6)) {
         let mut query = RouteMessage::default();
         query.header.address_family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
         let mut all = handle.route().get(query).execute();

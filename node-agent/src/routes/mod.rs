@@ -23,6 +23,7 @@ use plan::NodeView;
 use reach::Peers;
 use rtnetlink::MulticastGroup;
 use skep_base::cidr::IpNet;
+use skep_client::PodCidrs;
 use skep_client::{Change, Informer};
 use skep_network::monitor::{Monitor, RepairBackoff};
 use std::collections::BTreeMap;
@@ -68,18 +69,31 @@ pub(crate) async fn remove(cluster: &[IpNet]) -> anyhow::Result<()> {
     kernel::remove(cluster).await.map_err(|error| anyhow::anyhow!("{error}"))
 }
 
+/// Sets the pod CIDRs of the cluster, and removes the routes in former ones, which reconciliation no longer sees.
+async fn update_cidrs(settings: &mut Settings, mut cidrs: Vec<IpNet>) {
+    let mut former = std::mem::take(&mut settings.cluster);
+    // With `ipv6.disable=1` the kernel rejects IPv6 routes.
+    let is_usable = |net: &IpNet| !net.addr().is_ipv6() || skep_network::veth::has_ipv6();
+    cidrs.retain(is_usable);
+    former.retain(|net| is_usable(net) && !cidrs.iter().any(|kept| kept.contains(net)));
+    if !former.is_empty()
+        && let Err(error) = kernel::remove_routes(&former, &cidrs).await
+    {
+        tracing::warn!(%error, ?former, "cannot remove the routes of former pod CIDRs");
+    }
+    settings.cluster = cidrs;
+}
+
 /// Reconciles the routes of node `own` until the informer ends, and reports nodes whose pods cannot be reached.
 pub(crate) async fn follow(
     nodes: Informer,
     own: String,
-    mut settings: Settings,
+    (mut settings, mut cidrs): (Settings, PodCidrs),
     uplinks: watch::Receiver<Uplinks>,
     dataplane: DataplaneHandle,
     status: AgentStatus,
     events: NodeEvents,
 ) {
-    // With `ipv6.disable=1` the kernel rejects IPv6 routes.
-    settings.cluster.retain(|net| !net.addr().is_ipv6() || skep_network::veth::has_ipv6());
     let mut changes = nodes.subscribe();
     let mut monitor = Monitor::open(&WATCHED);
     let (peers, checked) = watch::channel(Peers::default());
@@ -94,6 +108,7 @@ pub(crate) async fn follow(
             known.apply(&change);
         }
         let views: Vec<NodeView> = known.0.values().cloned().collect();
+        update_cidrs(&mut settings, cidrs.all()).await;
         let programs = async |tunnel| dataplane.sync_tunnel(tunnel).await;
         let uplink = uplinks.borrow().main_name();
         let done = kernel::reconcile(&own, &views, &settings, uplink.as_deref(), programs).await;
@@ -146,6 +161,7 @@ pub(crate) async fn follow(
         tokio::select! {
             is_open = node_changed => if !is_open { return },
             by = changed => removed_by = Some(by.unwrap_or_else(|| "unknown".to_owned())),
+            () = cidrs.changed() => {}
             () = tokio::time::sleep(pause) => {}
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

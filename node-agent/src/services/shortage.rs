@@ -9,15 +9,15 @@ const MAX_LISTED: usize = 3;
 pub(super) fn explain(shortage: &Shortage) -> Vec<String> {
     let refused = (!shortage.refused.is_empty()).then(|| {
         format!(
-            "the Service maps are full: new connections to {} are refused. Remove Services that are not needed: the \
-             oldest ones come first",
+            "the Service maps are full: new connections to {} are refused. Raise the setting ebpf-map-scale, or remove \
+             Services that are not needed: the oldest ones come first",
             listed(&shortage.refused)
         )
     });
     let random = (!shortage.random.is_empty()).then(|| {
         format!(
             "the Service maps have no room for consistent hashing: {} select endpoints at random. Use \
-             the annotation skep.dev/backend-selection for fewer Services",
+             the annotation skep.dev/backend-selection for fewer Services, or raise the setting ebpf-map-scale",
             listed(&shortage.random)
         )
     });

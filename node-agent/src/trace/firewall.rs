@@ -27,12 +27,8 @@ impl Tracer {
         if !packet.source.is_ipv4() {
             return Ok(None);
         }
-        let pods = self.flags.cluster_cidr.v4;
-        let network = if self.is_pod_address(packet.source) {
-            format!("{}/{}", pods.addr, pods.prefix)
-        } else {
-            packet.source.to_string()
-        };
+        let pods = self.pod_cidrs.all().into_iter().find(|pods| pods.contains(&packet.source));
+        let network = pods.map_or_else(|| packet.source.to_string(), |pods| pods.to_string());
         let connection = Connection {
             input: interfaces.input,
             output: interfaces.output,

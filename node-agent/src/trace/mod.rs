@@ -16,7 +16,7 @@ mod server;
 pub(crate) mod sockets;
 mod translation;
 
-use crate::agent::{Agent, pod_networks};
+use crate::agent::Agent;
 use crate::dataplane::DataplaneHandle;
 use crate::flags::Flags;
 use crate::policies::Policies;
@@ -28,6 +28,7 @@ use kept::Kept;
 use parking_lot::{MappedMutexGuard, Mutex};
 use request::{Request, Side};
 use serde_json::Value;
+use skep_client::PodCidrs;
 use skep_dataplane::trace::{DryRun, LiveMaps};
 use skep_dataplane::{PodAttachment, Protocol};
 use skep_network::Network;
@@ -44,6 +45,7 @@ const MAX_REQUESTS: usize = 4;
 /// Answers requests for traces.
 pub(crate) struct Tracer {
     flags: Flags,
+    pod_cidrs: PodCidrs,
     dataplane: DataplaneHandle,
     informers: Informers,
     policies: Policies,
@@ -76,6 +78,7 @@ impl Tracer {
     pub(crate) fn new(agent: &Agent, network: Option<Network>) -> Self {
         Self {
             flags: agent.flags.clone(),
+            pod_cidrs: agent.pod_cidrs.clone(),
             dataplane: agent.dataplane.clone(),
             informers: agent.informers.clone(),
             policies: agent.policies.clone(),
@@ -131,9 +134,9 @@ impl Tracer {
         Ok(attached.into_iter().map(|attached| attached.pod).find(|pod| pod.ifindex == ifindex))
     }
 
-    /// Whether an address is in the pod CIDR of the cluster.
+    /// Whether an address is in a pod CIDR of the cluster.
     fn is_pod_address(&self, ip: IpAddr) -> bool {
-        pod_networks(&self.flags).iter().any(|range| range.contains(&ip))
+        self.pod_cidrs.any(|range| range.contains(&ip))
     }
 
     /// The programs for test packets; `None` if they cannot be run so.

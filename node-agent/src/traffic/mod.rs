@@ -34,8 +34,8 @@ use names::Names;
 pub(crate) use names::workload;
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
-use skep_base::cidr::IpNet;
 use skep_client::Informer;
+use skep_client::PodCidrs;
 use skep_dataplane::trace::Direction;
 use skep_observe::{DnsReport, FlowEvent, Peer, ServiceName, TrafficReport, dns_metrics, workload_metrics};
 use source::ConnectionSource;
@@ -63,7 +63,7 @@ pub(crate) struct Settings {
     /// Name of the node.
     pub(crate) node: String,
     /// Ranges of the cluster's pods.
-    pub(crate) pods: Vec<IpNet>,
+    pub(crate) pods: PodCidrs,
     /// Address of the health and metrics of the node's DNS server, if it has one.
     pub(crate) dns: Option<SocketAddr>,
     /// Names of policies, for dropped packets.
@@ -311,16 +311,27 @@ impl Shared {
         // At once, because the tunnel and direct server return accept only known nodes. The regular readings report a failure.
         let _ = self.sync_nodes();
         tasks::spawn(self.clone().read_regularly(status));
+        let mut cidrs = self.names.lock().ranges.clone();
         loop {
             tokio::select! {
                 Some(change) = pods.recv() => self.names.lock().pod_changed(&change),
                 Some(change) = nodes.recv() => {
                     self.names.lock().node_changed(&change);
+                    // Nodes come in batches.
+                    while let Ok(change) = nodes.try_recv() {
+                        self.names.lock().node_changed(&change);
+                    }
                     let _ = self.sync_nodes();
                 }
                 Some(change) = slices.recv() => self.names.lock().slice_changed(&change),
                 Some(change) = services.recv() => self.names.lock().service_changed(&change),
-                else => return,
+                // A node in an added CIDR may have arrived before the CIDR.
+                () = cidrs.changed() => {
+                    for node in informers.nodes.list() {
+                        self.names.lock().node_changed(&skep_client::Change { old: None, new: Some(node) });
+                    }
+                    let _ = self.sync_nodes();
+                }
             }
         }
     }

@@ -131,7 +131,7 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
     });
     let policies: PolicyNames =
         Box::new(|ifindex, direction| vec![format!("shop/{ifindex}-{direction:?}").to_lowercase()]);
-    let settings = Settings { node: "n1".to_owned(), pods: Vec::new(), dns, policies };
+    let settings = Settings { node: "n1".to_owned(), pods: Vec::new().into(), dns, policies };
     let shared = Shared::new(settings, maps.clone());
     *shared.names.lock() = cluster();
     (maps, Traffic(Arc::new(shared)))

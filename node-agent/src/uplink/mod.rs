@@ -9,7 +9,7 @@ pub(crate) use netlink::{find, follow, own_address};
 
 use crate::addresses::NodeIps;
 use crate::addresses::subnet;
-use skep_base::cidr::IpNet;
+use skep_client::PodCidrs;
 use skep_dataplane::Uplink;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -67,7 +67,7 @@ pub(crate) struct Settings {
     /// The node's own addresses.
     pub(crate) node: NodeIps,
     /// Pod CIDR ranges of the cluster, one per family.
-    pub(crate) pods: Vec<IpNet>,
+    pub(crate) pods: PodCidrs,
 }
 
 /// The uplinks of a node.
@@ -130,7 +130,7 @@ fn choose(network: &Network, settings: &Settings, former: &Uplinks) -> Uplinks {
     };
     let stays = || former.main.as_ref().map(|(index, _)| *index);
     let main = default(false).or_else(|| default(true)).or_else(stays);
-    let has_v6 = settings.pods.iter().any(|range| range.addr().is_ipv6());
+    let has_v6 = settings.pods.any(|range| range.addr().is_ipv6());
     let has_v6_default =
         |link: &&Link| network.defaults.iter().any(|route| route.v6 && route.link == link.index);
     let v6_defaults = network.links.iter().filter(has_v6_default).map(|link| link.name.clone()).collect();
@@ -176,13 +176,13 @@ fn routable_addresses<'a>(
         .filter(move |address| address.link == link && is_routable(address.ip, &settings.pods))
 }
 
-fn is_routable(ip: IpAddr, pods: &[IpNet]) -> bool {
+fn is_routable(ip: IpAddr, pods: &PodCidrs) -> bool {
     let link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     let alone = subnet(ip, if ip.is_ipv4() { 32 } else { 128 });
-    let of_pods = alone.is_some_and(|ip| pods.iter().any(|range| range.contains(&ip)));
+    let of_pods = alone.is_some_and(|ip| pods.any(|range| range.contains(&ip)));
     !(ip.is_loopback() || ip.is_unspecified() || link_local || of_pods)
 }
 
@@ -231,7 +231,7 @@ mod tests {
 
     fn settings(only: Option<&str>) -> Settings {
         let pods =
-            ["10.244.0.0/16", "fd00:10:244::/56"].iter().map(|net| parse_subnet(net).unwrap()).collect();
+            ["10.244.0.0/16", "fd00:10:244::/56"].map(|net| parse_subnet(net).unwrap()).to_vec().into();
         Settings { only: only.map(Into::into), node: "10.0.0.1,fd00::1".parse().unwrap(), pods }
     }
 

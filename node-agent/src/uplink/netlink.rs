@@ -234,7 +234,7 @@ mod tests {
         let settings = Settings {
             only: None,
             node: "192.0.2.10".parse().unwrap(),
-            pods: vec![parse_subnet("10.244.0.0/16").unwrap()],
+            pods: vec![parse_subnet("10.244.0.0/16").unwrap()].into(),
         };
         loop {
             *known = monitor.uplinks(&settings, known).await.unwrap();

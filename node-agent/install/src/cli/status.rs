@@ -10,7 +10,7 @@ use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
-use skep_client::{Config, Credentials};
+use skep_client::{Config, Credentials, pod_cidrs};
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -159,6 +159,16 @@ fn cluster(api: &Api, record: &Record, machine: &Node, report: &mut Report) {
         report.problems.push(format!("the node is not Ready: {why}"));
     }
     report.problems.extend(changed_address(machine, &node));
+    // Other workers are not affected.
+    if (record.role == Role::Server || node["spec"]["podCIDR"].is_null())
+        && let Ok(map) = api.get(&format!(
+            "/api/v1/namespaces/{}/configmaps/{}",
+            pod_cidrs::NAMESPACE,
+            pod_cidrs::CONFIG_MAP
+        ))
+    {
+        report.problems.extend(pod_cidrs::shortage(&map).map(str::to_owned));
+    }
     if node["spec"]["unschedulable"] == true {
         report.problems.push(format!(
             "the node is cordoned and gets no new pods: allow them with `kubectl uncordon {name}`"

@@ -23,7 +23,7 @@ pub(crate) enum TunnelMode {
 /// Flags that concern routes.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    /// Pod CIDR ranges of the cluster, one per family.
+    /// Pod CIDR ranges of the cluster.
     pub(crate) cluster: Vec<IpNet>,
     /// Which nodes are reached through the tunnel.
     pub(crate) tunnel: TunnelMode,
@@ -187,7 +187,7 @@ fn overlaps(taken: &BTreeSet<IpNet>, net: &IpNet) -> bool {
 }
 
 /// Why a node's pods get no route when the agent does not know their range.
-const OUTSIDE: &str = "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to a range that contains all pod CIDRs";
+const OUTSIDE: &str = "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to a range that contains all pod CIDRs, or list further ones in the key added-cluster-cidrs of the ConfigMap kube-system/skep-config";
 
 /// Plans the routes of the node `own`. Pod CIDRs outside the cluster's range get none. If pod CIDRs overlap,
 /// this node's own has precedence, then that of the oldest node, also while it cannot be reached: a node

@@ -5,8 +5,8 @@ use crate::addresses::{parse_subnet, subnet};
 use crate::pod_view::PodView;
 use crate::routes::tunnel_address;
 use serde::Deserialize;
-use skep_base::cidr::IpNet;
 use skep_client::Change;
+use skep_client::PodCidrs;
 use skep_dataplane::k8s::Service;
 use skep_object::{Meta, Object};
 use skep_observe::{Peer, ServiceName, Workload, workload_by_pod_name};
@@ -77,7 +77,7 @@ struct OwnPod {
 /// What is known of the cluster.
 pub(super) struct Names {
     /// The cluster's ranges of pods.
-    ranges: Vec<IpNet>,
+    pub(super) ranges: PodCidrs,
     /// Pods of this node by namespace and name.
     own: BTreeMap<(Box<str>, Box<str>), OwnPod>,
     own_addresses: HashMap<IpAddr, Arc<PodName>>,
@@ -160,13 +160,13 @@ pub(crate) fn workload(pod: &Meta) -> &str {
 }
 
 /// The addresses of a Node, and those of its end of the tunnel in these ranges of pods.
-fn node_addresses(node: &Object, ranges: &[IpNet]) -> Vec<IpAddr> {
+fn node_addresses(node: &Object, ranges: &PodCidrs) -> Vec<IpAddr> {
     let fields: NodeFields = node.read().unwrap_or_default();
     let listed = fields.status.addresses.into_iter().flatten();
     // Some are host names.
     let own = listed.filter_map(|one| one.address.parse().ok());
     let pods = fields.spec.pod_cidrs.into_iter().flatten().filter_map(|range| parse_subnet(&range));
-    let pods = pods.filter(|pods| ranges.iter().any(|range| range.contains(pods)));
+    let pods = pods.filter(|pods| ranges.any(|range| range.contains(pods)));
     own.chain(pods.map(|pods| tunnel_address(&pods))).collect()
 }
 
@@ -193,9 +193,9 @@ fn cluster_ips(service: &Object) -> Vec<IpAddr> {
 
 impl Names {
     /// Nothing is known but the ranges of pods.
-    pub(super) fn new(ranges: Vec<IpNet>) -> Self {
+    pub(super) fn new(ranges: impl Into<PodCidrs>) -> Self {
         Names {
-            ranges,
+            ranges: ranges.into(),
             own: BTreeMap::new(),
             own_addresses: HashMap::new(),
             nodes: HashMap::new(),
@@ -218,7 +218,7 @@ impl Names {
         if let Some(service) = self.services.get(&address) {
             return Owner::Service(service.clone());
         }
-        let is_pod = address.is_unspecified() || self.ranges.iter().any(|range| range.contains(&address));
+        let is_pod = address.is_unspecified() || self.ranges.any(|range| range.contains(&address));
         if !is_pod {
             return Owner::Outside;
         }

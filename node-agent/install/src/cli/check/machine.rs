@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime};
 /// The oldest kernel that the eBPF programs run on.
 const KERNEL: (u32, u32) = (5, 10);
 const GIB: u64 = 1 << 30;
+/// Open files that are enough for a server of 5,000 nodes.
+const OPEN_FILES: u64 = 65_536;
 
 pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: &mut Problems) {
     let read = |path: &str| std::fs::read_to_string(paths.at(path)).ok();
@@ -43,6 +45,16 @@ pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: 
             "this kernel has no eBPF (CONFIG_BPF_SYSCALL): install a kernel of the distribution"
         };
         problems.error(text);
+    }
+    skep_dataplane::neighbors::warnings(&paths.at("/proc"))
+        .into_iter()
+        .for_each(|text| problems.warning(text));
+    // The kernel lowers the limit of the programs' systemd units to this one.
+    if let Some(limit @ ..OPEN_FILES) = read("/proc/sys/fs/nr_open").and_then(|text| text.trim().parse().ok())
+    {
+        problems.warning(format!(
+            "a process may open only {limit} files, too few for a large cluster: run `sysctl -w fs.nr_open=1048576`, and add it to /etc/sysctl.d"
+        ));
     }
     disk(paths, settings, problems);
     clock(paths, problems);

@@ -45,6 +45,7 @@ pub(super) fn check(paths: &Paths, cluster: &Cluster, remedy: &str, problems: &m
     let found = routes(&std::fs::read_to_string(paths.at("/proc/net/route")).unwrap_or_default());
     for (key, ranges) in [
         ("cluster-cidr", &cluster.cluster_cidr),
+        (skep_client::pod_cidrs::ADDED, &cluster.added_cluster_cidrs),
         ("service-cluster-ip-range", &cluster.service_cluster_ip_range),
     ] {
         for text in ranges.split(',').map(str::trim) {
