@@ -27,12 +27,15 @@ pub(crate) struct Checkpointer {
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) bytes: u64,
     pub(crate) interval: Duration,
+    /// Time between choosing the state for a checkpoint and writing it.
+    pub(crate) delay: Duration,
     /// Present if other members may need the log.
     pub(crate) replica: Option<Arc<Replica>>,
 }
 
 impl Checkpointer {
-    /// Runs until `stop` is true; then writes a final checkpoint if the next start would replay a long log otherwise.
+    /// Runs until `stop` is true; then writes a final checkpoint if the next start would replay a long log otherwise,
+    /// unless the history is to survive.
     pub(crate) async fn run(self, mut stop: watch::Receiver<bool>) {
         let mut written = 0;
         loop {
@@ -51,7 +54,14 @@ impl Checkpointer {
                 continue;
             }
             written = self.log.written_bytes();
-            match self.checkpoint(idle).await {
+            if !self.delay.is_zero() {
+                tokio::select! {
+                    () = async { drop(stop.wait_for(|stop| *stop).await) } => break,
+                    () = self.choose_and_wait() => {}
+                }
+            }
+            // An open database keeps thousands of pages in memory, whatever the size of its cache. That only pays if it is soon needed again.
+            match self.checkpoint(idle || !self.delay.is_zero()).await {
                 Ok(()) => self.keep_earlier().await,
                 // The log still has all entries, so no data is lost, but the disk fills up.
                 Err(error) => {
@@ -59,7 +69,8 @@ impl Checkpointer {
                 }
             }
         }
-        if self.log.failure().is_none()
+        if self.delay.is_zero()
+            && self.log.failure().is_none()
             && self.log.written_bytes() - written >= self.bytes / FINAL_CHECKPOINT_FRACTION
             && let Err(error) = self.checkpoint(true).await
         {
@@ -67,7 +78,23 @@ impl Checkpointer {
         }
     }
 
-    async fn checkpoint(&self, idle: bool) -> Result<(), StoreError> {
+    /// Chooses the state for the next checkpoint, and waits until the log has enough history after it.
+    async fn choose_and_wait(&self) {
+        let (shared, checkpoints) = (self.shared.clone(), self.checkpoints.clone());
+        // After a panic, the checkpoint has the later state.
+        let _ = blocking::spawn(move || checkpoints.lock().choose(&shared)).await;
+        let bytes = {
+            let machine = &self.shared.state.read().machine;
+            machine.live_bytes().max(self.bytes).min(machine.history_limit() as u64 / 2)
+        };
+        tokio::select! {
+            () = self.log.runs_short() => self.make_room().await,
+            () = self.log.wait_for_written_bytes(self.log.written_bytes() + bytes) => {}
+            () = tokio::time::sleep(self.delay) => {}
+        }
+    }
+
+    async fn checkpoint(&self, closes_database: bool) -> Result<(), StoreError> {
         #[cfg(test)]
         if planted!(LogPurgedBeforeCheckpoint) {
             let applied = self.shared.state.read().applied;
@@ -81,7 +108,7 @@ impl Checkpointer {
         let write = move || {
             let mut checkpoints = checkpoints.lock();
             let result = checkpoints.write(&shared);
-            if idle {
+            if closes_database {
                 checkpoints.close_database();
             }
             result.map(|()| checkpoints.current().cloned())

@@ -80,6 +80,9 @@ pub struct Config {
     /// Maximum memory of old versions and events, in bytes; beyond it the oldest history is compacted. Default 256 MiB, which holds the
     /// heartbeats of 5,000 nodes for ten minutes.
     pub history_bytes: usize,
+    /// How much of the history survives a restart: checkpoints are written this much later, so that the log has the changes since. It is
+    /// less if the log grows meanwhile by more than the size of the data, or than half of `history_bytes`. Default zero.
+    pub lasting_history: Duration,
     /// Cache size of the checkpoint database, in bytes. Default 8 MiB.
     pub checkpoint_cache_bytes: u64,
     /// Encrypts values on disk. A directory in which values are not encrypted stays so until [`crate::Store::rewrite`]. Default none.
@@ -99,6 +102,7 @@ impl Config {
             checkpoint_interval: Duration::from_secs(300),
             segment_bytes: 4 << 20,
             history_bytes: 256 << 20,
+            lasting_history: Duration::ZERO,
             checkpoint_cache_bytes: 8 << 20,
             cipher: None,
             replication: None,

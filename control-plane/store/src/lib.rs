@@ -72,9 +72,11 @@
 //!
 //! ```text
 //! "SKEPCKPT" | version u32 = 1 | codec u32 | generation u64 | revision u64 | compacted u64 | live keys u64 | digest u64
-//! | last entry applied: 0 u8, or 1 u8 and term, member, index u64 | membership | requests, with version 2 | crc u32 of all before
+//! | last entry applied: 0 u8, or 1 u8 and term, member, index u64 | membership | requests, with version 2 | changes | crc u32 of all before
 //! requests  count u32 | session u64, last entry with it u64, settled u64, count u32, decisions: number u64, 0 u8 and revision u64 of
 //!           a commit, or 1 u8 and index u64 of the condition that failed
+//! changes   revision u64 after which only these directories have changed | count u32 | length u32, directory, last change u64
+//!           absent in the files of earlier releases, which ignore it
 //! ```
 //!
 //! and the database maps `key, revision of the version (u64, big-endian)` to `1 u8, create revision u64, value`, or to `0 u8` where
@@ -82,7 +84,7 @@
 //! valid. Versions are added and synced, then `current` is replaced, then superseded versions are removed, so a checkpoint never
 //! overwrites data of the previous one; the digest verifies that the database matches `current`. The log is purged only up to a
 //! durable checkpoint. History from before the last checkpoint does not survive a restart: reads and watches of it fail with
-//! [`StoreError::Compacted`].
+//! [`StoreError::Compacted`]. [`Config::lasting_history`] therefore delays checkpoints.
 //!
 //! # Failure
 //!

@@ -144,7 +144,8 @@ impl Shared {
     pub(crate) fn notify_watchers(&self, from: Revision) {
         // Pairs with the fence in the watcher: either it reads the new state, or it is seen as not signaled here.
         fence(Ordering::SeqCst);
-        let watchers = self.watchers.lock();
+        let mut watchers = self.watchers.lock();
+        watchers.retain(|signal| Arc::strong_count(signal) > 1);
         let state = self.state.read();
         let revision = state.machine.revision();
         for signal in watchers.iter().filter(|signal| !signal.signaled.load(Ordering::Acquire)) {

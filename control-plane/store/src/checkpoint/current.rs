@@ -2,12 +2,14 @@
 
 use std::{fs, path::Path};
 
+use bytes::Bytes;
+
 use crate::{
     codec::{self, Malformed, Reader, ValueCodec},
     error::StoreError,
     files::io_error,
     head::{self, Head, VERSION},
-    mvcc::Fingerprint,
+    mvcc::{Fingerprint, LastChanges},
     requests::Requests,
     types::{LogId, StoredMembership},
 };
@@ -24,6 +26,7 @@ pub(crate) struct Current {
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
     pub(super) requests: Requests,
+    pub(super) last_changes: LastChanges,
 }
 
 impl Current {
@@ -49,6 +52,7 @@ impl Current {
         codec::put_u32(&mut out, self.codec.id());
         codec::put_u64(&mut out, self.generation);
         head::put(&mut out, self.fingerprint, self.applied.as_ref(), &self.membership, &self.requests);
+        put_last_changes(&mut out, &self.last_changes);
         let crc = crc32fast::hash(&out);
         codec::put_u32(&mut out, crc);
         out
@@ -85,8 +89,32 @@ impl Current {
             let codec = ValueCodec::from_id(r.u32()?).ok_or(Malformed("value codec"))?;
             let generation = r.u64()?;
             let Head { fingerprint, applied, membership, requests } = head::read(&mut r, version)?;
-            Ok(Current { generation, codec, fingerprint, applied, membership, requests })
+            // Earlier releases neither write nor read them.
+            let has_more = r.0.len() > crc.len();
+            let last_changes = if has_more {
+                read_last_changes(&mut r)?
+            } else {
+                LastChanges::unknown(fingerprint.revision)
+            };
+            Ok(Current { generation, codec, fingerprint, applied, membership, requests, last_changes })
         };
         read().map_err(Err)
     }
+}
+
+fn put_last_changes(out: &mut Vec<u8>, changes: &LastChanges) {
+    codec::put_u64(out, changes.others);
+    codec::put_u32(out, changes.by_directory.len() as u32);
+    for (directory, revision) in &changes.by_directory {
+        codec::put_slice(out, directory);
+        codec::put_u64(out, *revision);
+    }
+}
+
+fn read_last_changes(r: &mut Reader<'_>) -> Result<LastChanges, Malformed> {
+    let mut changes = LastChanges::unknown(r.u64()?);
+    for _ in 0..r.count(12)? {
+        changes.by_directory.insert(Bytes::copy_from_slice(r.slice()?), r.u64()?);
+    }
+    Ok(changes)
 }

@@ -57,6 +57,22 @@ fn stored_value(kv: &KeyValue, values: &Values) -> Result<Vec<u8>, CipherError> 
     Ok(out)
 }
 
+/// The state for a checkpoint.
+#[derive(Debug)]
+struct Chosen {
+    view: View,
+    dirty: Dirty,
+    live_bytes: u64,
+}
+
+impl Chosen {
+    fn now(shared: &Arc<Shared>) -> Chosen {
+        let (view, (dirty, live_bytes)) =
+            View::with(shared, |machine| (machine.take_dirty(), machine.live_bytes()));
+        Chosen { view, dirty, live_bytes }
+    }
+}
+
 /// The checkpoint directory. Every method blocks on the disk.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
@@ -65,6 +81,8 @@ pub(crate) struct Checkpoints {
     /// Encoding of the values in the next checkpoint.
     values: Values,
     current: Option<Current>,
+    /// The state for the next checkpoint, if it was chosen in advance.
+    chosen: Option<Chosen>,
     db: Option<sled::Db>,
     /// Superseded versions, to be removed with the next checkpoint.
     stale: Vec<Vec<u8>>,
@@ -128,7 +146,8 @@ impl Checkpoints {
             }
             machine
         };
-        let Current { applied, membership, requests, .. } = current;
+        let Current { applied, membership, requests, last_changes, .. } = current;
+        let machine = machine.with_last_changes(last_changes);
         Ok((checkpoints, State { machine, requests, applied, membership }))
     }
 
@@ -139,6 +158,7 @@ impl Checkpoints {
             cache_bytes,
             values: values.clone(),
             current: None,
+            chosen: None,
             db: None,
             stale: Vec::new(),
             tombstones: Vec::new(),
@@ -250,13 +270,20 @@ impl Checkpoints {
         Ok(kvs)
     }
 
-    /// Writes a checkpoint of the current state. If it fails, the previous one stays valid and the next one includes all changes.
+    /// Chooses the current state for the next checkpoint. The history from now on stays in memory until that is written.
+    pub(crate) fn choose(&mut self, shared: &Arc<Shared>) {
+        if !self.closed {
+            self.chosen.get_or_insert_with(|| Chosen::now(shared));
+        }
+    }
+
+    /// Writes a checkpoint of the chosen state, or else of the current one. If it fails, the previous one stays valid and the next one
+    /// includes all changes.
     pub(crate) fn write(&mut self, shared: &Arc<Shared>) -> Result<(), StoreError> {
         if self.closed {
             return Err(StoreError::Closed);
         }
-        let (view, (dirty, live_bytes)) =
-            View::with(shared, |machine| (machine.take_dirty(), machine.live_bytes()));
+        let Chosen { view, dirty, live_bytes } = self.chosen.take().unwrap_or_else(|| Chosen::now(shared));
         // If most keys have changed, a new database takes less space, and less work.
         let factor = if 2 * dirty.len() as u64 > view.fingerprint.live { 1 } else { REWRITE_FACTOR };
         let rewrite = self.failed || self.needs_rewrite(live_bytes.saturating_mul(factor));
@@ -278,6 +305,7 @@ impl Checkpoints {
         if self.closed {
             return Err(StoreError::Closed);
         }
+        self.chosen = None;
         // The log does not lead from the earlier state to this one. But without a valid checkpoint, there is no other until this one is
         // written.
         if self.is_valid() {
@@ -298,6 +326,7 @@ impl Checkpoints {
     /// Refuses further checkpoints, so that the directory can be opened again.
     pub(crate) fn close(&mut self) {
         self.db = None;
+        self.chosen = None;
         self.closed = true;
     }
 
@@ -324,7 +353,8 @@ impl Checkpoints {
         }
         let mut stale = Vec::new();
         let mut tombstones = Vec::new();
-        for (key, on_disk) in dirty {
+        // In order, so that each page of the database is read once, and can leave its cache soon.
+        for (key, on_disk) in dirty.iter().collect::<BTreeMap<_, _>>() {
             #[cfg(test)]
             if planted!(DeletionMissingInCheckpoint) && view.get(key)?.is_none() {
                 continue;
@@ -420,6 +450,7 @@ impl Checkpoints {
             applied: view.applied,
             membership: view.membership.clone(),
             requests: view.requests.clone(),
+            last_changes: view.last_changes.clone(),
         };
         let content = current.encode();
         #[cfg(test)]

@@ -53,8 +53,13 @@ fn checkpoint_and_log_restore_the_state() {
             let count = rng.below(60);
             random_entries(&mut rng, &shared, &mut log, count);
             if rng.below(4) > 0 {
+                let chosen = fingerprint(&shared);
+                if round % 3 == 1 {
+                    checkpoints.choose(&shared);
+                    random_entries(&mut rng, &shared, &mut log, count);
+                }
                 checkpoints.write(&shared).unwrap();
-                assert_eq!(checkpoints.current().unwrap().fingerprint, fingerprint(&shared));
+                assert_eq!(checkpoints.current().unwrap().fingerprint, chosen);
                 if rng.below(2) == 0 {
                     checkpoints.close_database();
                 }
@@ -321,4 +326,40 @@ fn remembered_requests_survive_a_restart() {
     let (_, shared) = open(dir.path());
     random_entries(&mut Rng(3), &shared, &mut log, 20);
     assert_eq!(apply_entry(&mut shared.state.write(), &entry), first, "the repetition gets the same reply");
+}
+
+#[test]
+fn the_last_changes_are_unknown_in_the_checkpoint_of_an_earlier_release() {
+    let dir = TempDir::new("checkpoint-last-changes");
+    let (mut checkpoints, shared) = open(dir.path());
+    let put = |key: &'static str| Op::Put { key: key.into(), value: "x".into() };
+    for op in [put("/a/b/c/key"), Op::Delete { key: "/a/b/c/key".into() }, put("/a/b/d/key")] {
+        shared.state.write().machine.txn(&Txn { compare: Vec::new(), ops: vec![op] });
+    }
+    checkpoints.write(&shared).unwrap();
+    drop((checkpoints, shared));
+    let unchanged_since = || {
+        let (_, shared) = open(dir.path());
+        ["/a/b/c/", "/a/b/e/"].map(|prefix| shared.state.read().machine.unchanged_since(prefix.as_bytes(), 3))
+    };
+    assert_eq!(unchanged_since(), [2, 0]);
+    let path = dir.path().join("current");
+    let mut file = fs::read(&path).unwrap();
+    // Without the checksum, two directories, and their revision and count.
+    file.truncate(file.len() - 4 - 2 * (4 + 7 + 8) - 12);
+    file.extend(crc32fast::hash(&file).to_le_bytes());
+    fs::write(&path, file).unwrap();
+    assert_eq!(unchanged_since(), [3, 3]);
+}
+
+#[test]
+fn a_chosen_state_is_not_written_after_the_state_was_replaced() {
+    let dir = TempDir::new("checkpoint-chosen");
+    let (mut checkpoints, shared) = open(dir.path());
+    random_entries(&mut Rng(1), &shared, &mut Vec::new(), 20);
+    checkpoints.choose(&shared);
+    shared.state.write().machine = Machine::restore(1 << 20, 1000, 950, []);
+    checkpoints.replace(&shared).unwrap();
+    checkpoints.write(&shared).unwrap();
+    assert_eq!(checkpoints.current().unwrap().fingerprint, fingerprint(&shared));
 }

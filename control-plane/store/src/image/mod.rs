@@ -23,7 +23,7 @@ use crate::{
     codec::{self, Malformed, Reader, ValueCodec, Values},
     error::{Compacted, StoreError},
     head::{self, Head, VERSION},
-    mvcc::{Fingerprint, Machine},
+    mvcc::{Fingerprint, LastChanges, Machine},
     requests::Requests,
     shared::Shared,
     types::{KeyValue, LogId, MAX_TXN_BYTES, Revision, StoredMembership},
@@ -48,6 +48,7 @@ pub(crate) struct View {
     pub(crate) membership: StoredMembership,
     pub(crate) requests: Requests,
     pub(crate) fingerprint: Fingerprint,
+    pub(crate) last_changes: LastChanges,
 }
 
 impl View {
@@ -67,6 +68,7 @@ impl View {
             membership: state.membership.clone(),
             requests: state.requests.clone(),
             fingerprint: state.machine.fingerprint(),
+            last_changes: state.machine.last_changes().clone(),
         };
         (view, extra)
     }

@@ -1,6 +1,8 @@
 //! The state machine: keys with their versions, and the history of changes. It is deterministic, without clock or I/O: the same
 //! commands in the same order give the same state on every member. Pure: no clock or I/O.
 
+mod directories;
+
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     ops::Bound,
@@ -9,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 
+pub(crate) use self::directories::LastChanges;
 use crate::{
     command::{Command, Reply},
     error::{Compacted, StoreError},
@@ -117,6 +120,9 @@ pub(crate) struct Machine {
     history_limit: usize,
     pins: Pins,
     dirty: Dirty,
+    last_changes: LastChanges,
+    /// The revision of the checkpoint from which the state was restored, and the last changes up to it.
+    restored: Option<(Revision, LastChanges)>,
 }
 
 impl Machine {
@@ -135,6 +141,8 @@ impl Machine {
             history_limit,
             pins: BTreeMap::new(),
             dirty: Dirty::new(),
+            last_changes: LastChanges::unknown(0),
+            restored: None,
         }
     }
 
@@ -145,7 +153,7 @@ impl Machine {
         compacted: Revision,
         kvs: impl IntoIterator<Item = KeyValue>,
     ) -> Machine {
-        let start = Machine::new(history_limit);
+        let start = Machine { last_changes: LastChanges::unknown(revision), ..Machine::new(history_limit) };
         let mut machine = Machine { revision, compacted, oldest: revision, freed: revision, ..start };
         for kv in kvs {
             let sum = checksum(&kv.key, &kv.value, kv.create_revision, kv.mod_revision);
@@ -157,6 +165,26 @@ impl Machine {
             machine.keys.insert(kv.key, Versions { current, past: VecDeque::new() });
         }
         machine
+    }
+
+    /// Adds to a restored state what its checkpoint knows about the changes before.
+    pub(crate) fn with_last_changes(self, last_changes: LastChanges) -> Machine {
+        Machine { restored: Some((self.revision, last_changes.clone())), last_changes, ..self }
+    }
+
+    pub(crate) fn last_changes(&self) -> &LastChanges {
+        &self.last_changes
+    }
+
+    /// The earliest revision after which, as far as is known, no key with this prefix has changed up to `at`.
+    pub(crate) fn unchanged_since(&self, prefix: &[u8], at: Revision) -> Revision {
+        let restored = self.restored.iter().filter(|(revision, _)| *revision >= at);
+        let known = restored.map(|(_, changes)| changes).chain([&self.last_changes]);
+        known.filter_map(|changes| changes.of(prefix)).fold(at, Revision::min)
+    }
+
+    pub(crate) fn history_limit(&self) -> usize {
+        self.history_limit
     }
 
     pub(crate) fn revision(&self) -> Revision {
@@ -240,6 +268,7 @@ impl Machine {
                 (EventKind::Delete, Version { create: 0, modified: revision, value: None, sum: 0 }, value)
             }
         };
+        self.last_changes.record(&key, revision);
         self.dirty.entry(key.clone()).or_insert(prev.as_ref().map(|prev| prev.mod_revision));
         self.digest = self.digest.wrapping_add(version.sum);
         self.live += u64::from(version.value.is_some());
@@ -348,20 +377,28 @@ impl Machine {
         at: Option<Revision>,
     ) -> Result<RangeResult, StoreError> {
         let revision = at.unwrap_or(self.revision);
-        self.check_readable(revision)?;
-        if revision > self.revision {
-            return Err(StoreError::FutureRevision { requested: revision, current: self.revision });
-        }
-        let limit = if limit == 0 { usize::MAX } else { limit };
-        let mut kvs = Vec::new();
-        let mut count = 0;
-        for (key, version) in self.iter_at(Bound::Included(start), end, revision) {
-            count += 1;
-            if kvs.len() < limit {
-                kvs.extend(version.key_value(key));
-            }
-        }
+        let kvs = self.page(start, end, limit, revision)?;
+        let is_cut = limit > 0 && kvs.len() == limit;
+        let count =
+            if is_cut { self.iter_at(Bound::Included(start), end, revision).count() } else { kvs.len() };
         Ok(RangeResult { more: count > kvs.len(), kvs, count, revision })
+    }
+
+    /// The first `limit` keys of a range (0: all); the others are not visited.
+    pub(crate) fn page(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        at: Revision,
+    ) -> Result<Vec<KeyValue>, StoreError> {
+        self.check_readable(at)?;
+        if at > self.revision {
+            return Err(StoreError::FutureRevision { requested: at, current: self.revision });
+        }
+        let found =
+            self.iter_at(Bound::Included(start), end, at).filter_map(|(key, version)| version.key_value(key));
+        Ok(found.take(if limit == 0 { usize::MAX } else { limit }).collect())
     }
 
     /// Live keys at `at` after `after`, up to about `bytes` in size, for reading the whole state in steps.

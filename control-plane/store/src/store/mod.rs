@@ -283,6 +283,28 @@ impl Store {
         self.inner.shared.state.read().machine.range(start, end, limit, at)
     }
 
+    /// As [`Store::range`], without counting the keys beyond the limit, so that the time depends on the limit only.
+    pub fn page(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: usize,
+        at: Revision,
+    ) -> Result<Vec<KeyValue>, StoreError> {
+        self.inner.shared.state.read().machine.page(start, end, limit, at)
+    }
+
+    /// A revision after which no key with this prefix was put or deleted up to `at`; `at` itself if no earlier one is known. For prefixes
+    /// like `/a/b/c/`, it is known beyond the history and across restarts.
+    pub fn unchanged_since(&self, prefix: &[u8], at: Revision) -> Revision {
+        self.inner.shared.state.read().machine.unchanged_since(prefix, at)
+    }
+
+    /// The store's [`Config::history_bytes`].
+    pub fn history_bytes(&self) -> usize {
+        self.inner.shared.state.read().machine.history_limit()
+    }
+
     /// Watches keys that begin with `prefix` for changes after revision `after`: first from the history, then live, in revision order
     /// without gaps or duplicates. Fails with [`StoreError::Compacted`] if that history was compacted. A future revision is allowed:
     /// changes up to it are not delivered.

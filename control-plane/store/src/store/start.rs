@@ -82,6 +82,7 @@ impl Store {
             snapshots,
             bytes: config.checkpoint_bytes,
             interval: config.checkpoint_interval,
+            delay: config.lasting_history,
             replica: replica.clone(),
         };
         let proposer = Proposer {
