@@ -24,7 +24,7 @@ pub(super) type Changes = Vec<u64>;
 pub(super) struct Rules {
     /// How long it waits for its end. Through a server that is cut off, it does not end.
     pub(super) patience: Duration,
-    /// Whether it may list the objects again. It must do so if none of them has changed since the next server was started.
+    /// Whether it may list the objects again. It must do so if the next server has not kept the changes since its revision.
     pub(super) may_list: bool,
 }
 

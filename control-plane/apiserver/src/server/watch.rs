@@ -46,7 +46,7 @@ struct Events {
     outage: Option<watch::Receiver<bool>>,
     /// Whether the next table contains the column definitions.
     headers: bool,
-    /// Whether an error has ended the watch.
+    /// Whether an error or the server's shutdown has ended the watch.
     over: bool,
     _guard: WatchGuard,
 }
@@ -103,6 +103,20 @@ async fn lose_quorum(outage: &mut Option<watch::Receiver<bool>>) -> Status {
         }
     }
     std::future::pending().await
+}
+
+/// Completes when a watch has to end: after its duration, when the server stops, or with the error of an outage.
+pub(crate) async fn end(
+    duration: Duration,
+    mut stop: watch::Receiver<bool>,
+    mut outage: Option<watch::Receiver<bool>>,
+    _guard: WatchGuard,
+) -> Option<Status> {
+    tokio::select! {
+        () = tokio::time::sleep(duration) => None,
+        _ = stop.wait_for(|stop| *stop) => None,
+        status = lose_quorum(&mut outage) => Some(status),
+    }
 }
 
 /// The body of a running watch; ends when the watch does, the server stops, or there is an outage that it was told of.
@@ -169,7 +183,10 @@ impl Events {
         }
         let batch = tokio::select! {
             batch = self.watch.next() => batch?,
-            _ = self.stop.wait_for(|stop| *stop) => return None,
+            _ = self.stop.wait_for(|stop| *stop) => {
+                self.over = true;
+                Ok(vec![self.watch.last_bookmark()?])
+            }
             status = lose_quorum(&mut self.outage) => Err(status),
         };
         let written = match batch {
@@ -189,7 +206,7 @@ impl Events {
         let protobuf = self.accept.media == Media::Protobuf;
         let shared = |change: &skep_registry::cache::Change| match protobuf {
             true => change.protobuf_frame().map_err(Status::internal),
-            false => Ok(change.frame().clone()),
+            false => Ok(change.frame()),
         };
         // A single change is sent from the buffer that all watchers share.
         if let (

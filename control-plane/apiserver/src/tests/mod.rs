@@ -19,6 +19,7 @@ mod peers;
 mod quotas;
 mod recorded;
 mod requests;
+mod restarts;
 pub(crate) mod secure;
 mod storage;
 mod watches;

@@ -222,7 +222,8 @@ async fn watch_reports_revisions_that_it_cannot_start_from_and_ends_after_its_ti
     for n in 0..3 {
         server.config_map(&format!("c{n}"), json!({})).await;
     }
-    // A cache that starts now has no earlier events.
+    // A cache that starts after a compaction has no earlier events.
+    server.store.compact(server.store.revision()).await.unwrap();
     let caches =
         skep_registry::cache::Caches::start(server.store.clone(), server.server.registry().caches().table())
             .await
@@ -311,4 +312,36 @@ async fn browsers_get_each_event_as_a_message() {
         let event: Value = serde_json::from_str(&text).unwrap();
         assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!(name)));
     }
+}
+
+#[tokio::test]
+async fn a_watch_ends_with_a_bookmark_when_the_server_stops() {
+    let server = test_server().await;
+    let start = version(&server.config_map("a", json!({})).await.body);
+    let query = format!("resourceVersion={start}&fieldSelector=metadata.name%3Da&allowWatchBookmarks=");
+    let mut with = Lines::open(&server, &format!("{query}true")).await;
+    let mut without = Lines::open(&server, &format!("{query}false")).await;
+    assert!(with.next().now_or_never().is_none() && without.next().now_or_never().is_none());
+    let changed = version(&server.config_map("b", json!({})).await.body);
+    server.server.registry().caches().fresh().await.unwrap();
+    server.server.stopping.send_replace(true);
+    let last = with.next().await.unwrap();
+    assert_eq!((&last["type"], version(&last["object"])), (&json!("BOOKMARK"), changed));
+    assert!(with.next().await.is_none() && without.next().await.is_none());
+}
+
+#[tokio::test]
+async fn each_page_counts_the_remaining_objects_of_its_revision() {
+    let server = test_server().await;
+    for n in 0..9 {
+        server.config_map(&format!("c{n}"), json!({})).await;
+    }
+    let (mut token, mut counts) = (String::new(), Vec::new());
+    for limit in [2, 3, 1, 3] {
+        let page = server.get(&format!("{MAPS}?limit={limit}&continue={token}")).await.body;
+        counts.push(page["metadata"]["remainingItemCount"].as_u64());
+        token = page["metadata"]["continue"].as_str().unwrap_or_default().to_owned();
+        server.config_map(&format!("later{}", counts.len()), json!({})).await;
+    }
+    assert_eq!((counts, &*token), (vec![Some(7), Some(4), Some(3), None], ""));
 }

@@ -1,9 +1,12 @@
-//! An index over the objects of several resources, updated from the watch cache on each access.
+//! An index over the objects of several resources, updated from the watch cache on each access, and optionally by a task.
 
 use super::{Caches, Lagged, Watcher};
+use futures::FutureExt;
+use futures::future::select_all;
 use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use skep_object::{GroupResource, Object};
 use std::sync::Arc;
+use tokio::task::JoinSet;
 
 /// An index that is maintained incrementally.
 pub trait Index: Default + Send + Sync + 'static {
@@ -15,6 +18,11 @@ pub trait Index: Default + Send + Sync + 'static {
 
     /// Adds or updates an object.
     fn put(&mut self, kind: Self::Kind, object: &Object);
+
+    /// Whether two successive versions of an object certainly have the same entries in the index, so that the later one is skipped.
+    fn is_unchanged(_kind: Self::Kind, _old: &Object, _new: &Object) -> bool {
+        false
+    }
 
     /// Removes an object; `object` is its last version.
     fn remove(&mut self, kind: Self::Kind, object: &Object);
@@ -49,6 +57,31 @@ impl<I: Index> CachedIndex<I> {
     /// The index, up to date with the watch cache.
     pub fn current(&self) -> MappedRwLockReadGuard<'_, I> {
         RwLockReadGuard::map(self.fresh(), |state| &state.index)
+    }
+
+    /// Updates the index after each change, so that requests find little to do, and calls `then` with it. Ends when the result is dropped.
+    pub fn follow(self: &Arc<Self>, then: impl Fn(&I) + Send + 'static) -> JoinSet<()> {
+        let mut changes: Vec<_> = {
+            let state = self.state.read();
+            let caches = state.sources.iter().filter_map(|source| self.caches.cache(&source.resource));
+            caches.map(|cache| cache.wake.subscribe()).collect()
+        };
+        let mut tasks = JoinSet::new();
+        if changes.is_empty() {
+            return tasks;
+        }
+        let index = Arc::downgrade(self);
+        tasks.spawn(async move {
+            while let Some(index) = index.upgrade() {
+                then(&index.current());
+                drop(index);
+                let next = changes.iter_mut().map(|changes| changes.changed().boxed());
+                if select_all(next).await.0.is_err() {
+                    return;
+                }
+            }
+        });
+        tasks
     }
 
     fn fresh(&self) -> RwLockReadGuard<'_, State<I>> {
@@ -86,9 +119,10 @@ impl<I: Index> State<I> {
             loop {
                 let changes = source.watcher.take(BATCH)?;
                 for change in &changes {
+                    let is_unchanged = |old| I::is_unchanged(source.kind, old, &change.object);
                     if change.deleted {
                         self.index.remove(source.kind, &change.object);
-                    } else {
+                    } else if !change.previous.as_deref().is_some_and(is_unchanged) {
                         self.index.put(source.kind, &change.object);
                     }
                 }

@@ -1,9 +1,10 @@
 //! The resource table and its caches, which change together at runtime.
 
-use super::{Cache, Caches, prefix_of};
+use super::feed::Past;
+use super::{Cache, Caches};
 use skep_api::{Resource, ResourceTable};
 use skep_object::GroupResource;
-use skep_store::{StoreError, WatchItem, Watcher, prefix_end};
+use skep_store::StoreError;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -31,10 +32,10 @@ fn storage_rows(table: &ResourceTable) -> HashMap<GroupResource, &Arc<Resource>>
 
 impl Live {
     /// A table with empty caches.
-    pub(super) fn new(table: ResourceTable) -> Self {
+    pub(super) fn new(table: ResourceTable, history_bytes: usize) -> Self {
         let caches = storage_rows(&table)
             .into_iter()
-            .map(|(resource, row)| (resource, Arc::new(Cache::new(row))))
+            .map(|(resource, row)| (resource, Arc::new(Cache::new(row, history_bytes))))
             .collect();
         Live { table, caches }
     }
@@ -61,18 +62,18 @@ impl Caches {
             let cache = match old.caches.get(&resource) {
                 Some(cache) => cache.clone(),
                 None => {
-                    let cache = Arc::new(Cache::new(row));
-                    joining.push((prefix_of(&resource), cache.clone()));
+                    let cache = Arc::new(Cache::new(row, self.store.history_bytes()));
+                    joining.push(cache.clone());
                     cache
                 }
             };
             caches.insert(resource, cache);
         }
-        let leaving: Vec<(String, Arc<Cache>)> = old
+        let leaving: Vec<Arc<Cache>> = old
             .caches
             .iter()
             .filter(|(resource, _)| !caches.contains_key(*resource))
-            .map(|(resource, cache)| (prefix_of(resource), cache.clone()))
+            .map(|(_, cache)| cache.clone())
             .collect();
         let mut attempt = 0;
         while let Err(why) = self.join(&joining, &leaving, &mut || {
@@ -89,55 +90,25 @@ impl Caches {
 
     /// Fills new caches and publishes them once each contains everything that the feed has applied.
     ///
-    /// The objects are loaded at one revision without blocking the feed. Later changes are applied while the feed is paused; the
+    /// The objects are loaded without blocking the feed. Later changes are applied while the feed is paused; the
     /// cache then ignores them when the feed delivers them again. Removed caches, which the feed no longer updates, are also
     /// brought up to date, so that their watches deliver every change before they end.
     fn join(
         &self,
-        joining: &[(String, Arc<Cache>)],
-        leaving: &[(String, Arc<Cache>)],
+        joining: &[Arc<Cache>],
+        leaving: &[Arc<Cache>],
         publish: &mut dyn FnMut(),
     ) -> Result<(), StoreError> {
-        let mut catching_up = Vec::new();
-        for (prefix, cache) in joining {
-            let read = self.store.range(prefix.as_bytes(), &prefix_end(prefix.as_bytes()), 0, None)?;
-            let objects = read.kvs.iter().filter_map(|kv| {
-                let local = std::str::from_utf8(&kv.key).ok()?.strip_prefix(prefix.as_str())?;
-                Some((local.into(), kv.value.clone(), kv.mod_revision))
-            });
-            cache.reset(objects.collect(), read.revision);
-            catching_up.push((prefix, cache, self.store.watch(prefix.as_bytes(), read.revision)?));
-        }
+        let fill = |cache: &Arc<Cache>| self.fill(cache, Past::Refilled);
+        let filled: Vec<u64> = joining.iter().map(fill).collect::<Result<_, _>>()?;
         let _feeding = self.feeding.lock();
-        for (prefix, cache, watcher) in &mut catching_up {
-            catch_up(prefix, cache, watcher)?;
+        for (cache, revision) in joining.iter().zip(filled) {
+            self.catch_up(cache, revision)?;
         }
-        for (prefix, cache) in leaving {
-            catch_up(prefix, cache, &mut self.store.watch(prefix.as_bytes(), self.reached())?)?;
+        for cache in leaving {
+            self.catch_up(cache, self.reached())?;
         }
         publish();
         Ok(())
-    }
-}
-
-/// Applies all pending events of a watcher to a cache.
-fn catch_up(prefix: &str, cache: &Cache, watcher: &mut Watcher) -> Result<(), StoreError> {
-    while let Some(item) = watcher.try_next().map_err(watch_error)? {
-        let WatchItem::Events { events, .. } = item else { continue };
-        for event in events.iter() {
-            let local = std::str::from_utf8(&event.key).ok().and_then(|key| key.strip_prefix(prefix));
-            if let Some(local) = local {
-                cache.apply(local, event);
-            }
-        }
-    }
-    cache.caught_up();
-    Ok(())
-}
-
-fn watch_error(end: skep_store::WatchEnd) -> StoreError {
-    match end {
-        skep_store::WatchEnd::Lagged(compacted) => StoreError::Compacted(compacted),
-        skep_store::WatchEnd::Closed => StoreError::Closed,
     }
 }

@@ -3,20 +3,26 @@
 //! One task watches the store and applies each change to the [`Cache`] of its resource; [`Caches::reached`] is the revision up to
 //! which all caches are complete. The resource table is changed together with the caches, by [`Caches::change_table`]. A watcher
 //! is a position in a cache's recent changes and has no queue of its own; if it falls behind, it gets an error, never a gap. One that
-//! selects objects by name or by the value of a field is only woken by changes of such objects.
+//! selects objects by namespace, name or the value of a field is only woken by changes of such objects.
+//!
+//! At a start, the recent changes are filled from the history of the store, so that watches continue over a restart.
 
+mod change;
 mod feed;
 mod index;
 mod live;
+mod parallel;
 mod resource;
 #[cfg(test)]
 mod tests;
 mod triggers;
 mod watcher;
 
+pub use change::{Change, frame_into, protobuf_frame_into};
 pub use index::{CachedIndex, Index};
 pub(crate) use live::Live;
-pub use resource::{Cache, Change, View, frame_into, protobuf_frame_into};
+pub use parallel::map_in_parallel;
+pub use resource::{Cache, RECENT, View};
 pub(crate) use triggers::{Property, Trigger};
 pub use watcher::{Lagged, Watcher};
 
@@ -74,8 +80,8 @@ impl Caches {
     /// Loads all objects and starts watching the store. Must be called within a tokio runtime.
     pub async fn start(store: Store, table: ResourceTable) -> Result<Arc<Caches>, StoreError> {
         let this = Arc::new(Caches {
+            live: RwLock::new(Arc::new(Live::new(table, store.history_bytes()))),
             store,
-            live: RwLock::new(Arc::new(Live::new(table))),
             table_changed: watch::channel(()).0,
             changing: Mutex::default(),
             feeding: Mutex::default(),
@@ -83,7 +89,7 @@ impl Caches {
             progress: Mutex::default(),
             defined: watch::channel(u64::MAX).0,
         });
-        let watcher = this.load()?;
+        let watcher = this.load(feed::Past::Refilled)?;
         tokio::spawn(feed::follow(Arc::downgrade(&this), watcher));
         Ok(this)
     }

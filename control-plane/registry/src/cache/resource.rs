@@ -1,105 +1,37 @@
 //! The cache of one resource: its objects and recent changes.
 
+use super::change::Change;
+use super::parallel::map_in_parallel;
 use super::triggers::{Groups, Objects, Property, Trigger, Wake};
 use super::watcher::Watcher;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::RwLock;
 use skep_api::Resource;
-use skep_api::protobuf::{self, Message, ProtobufError};
 use skep_object::Object;
-use skep_store::{Event, EventKind};
+use skep_store::{Event, EventKind, KeyValue};
 use std::collections::VecDeque;
 use std::ops::Bound;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Maximum number of changes that are kept.
-const RING_CHANGES: usize = 16_384;
-/// Maximum size of the kept changes, in bytes.
+/// How long the changes of a busy resource are kept, if they fit into half of the store's history. Bookmarks come more often.
+pub const RECENT: Duration = Duration::from_secs(75);
+/// Older changes are kept while all take less than this many bytes.
 const RING_BYTES: usize = 16 << 20;
-/// How long changes are kept: a client whose watch was interrupted for longer has to list the objects again. Without this limit, the
-/// memory would grow for days, since each resource that changes now and then would reach the others.
+/// How long changes are kept at most: a client whose watch was interrupted for longer has to list the objects again. Without this limit, the
+/// memory would grow for days, since each resource that changes now and then would reach the other limit.
 const RING_AGE: Duration = Duration::from_secs(600);
 /// Number of changes that are kept regardless of their size and age.
 const RING_LEAST: usize = 64;
 /// Maximum number of changes that are dropped at once, since readers wait for that.
 const DROPPED_AT_ONCE: usize = 256;
-/// For how many changes a replaced version keeps its decoded views. Informers in this process need them while they compare it with its
-/// successor; for the rest of the history they would only take memory.
-pub(super) const DECODED_CHANGES: usize = 256;
-
-/// Stored keys, values and revisions of a resource.
-pub(super) type Loaded = Vec<(Box<str>, Bytes, u64)>;
-
-/// One change of one object.
-#[derive(Debug)]
-pub struct Change {
-    /// Revision of the change.
-    pub revision: u64,
-    /// The new version; for a deletion the last version, at the revision of the deletion.
-    pub object: Arc<Object>,
-    /// The previous version; none for a new object.
-    pub previous: Option<Arc<Object>>,
-    /// Whether the object was deleted.
-    pub deleted: bool,
-    /// When the cache got it.
-    at: Instant,
-    frame: OnceLock<Bytes>,
-    protobuf: OnceLock<Result<Bytes, ProtobufError>>,
-}
-
-impl Change {
-    /// The event type for a watch without selectors: `ADDED`, `MODIFIED` or `DELETED`.
-    pub fn event_type(&self) -> &'static str {
-        match (self.deleted, &self.previous) {
-            (true, _) => "DELETED",
-            (false, None) => "ADDED",
-            (false, Some(_)) => "MODIFIED",
-        }
-    }
-
-    /// The change as a line of a JSON watch, encoded once for all watchers.
-    pub fn frame(&self) -> &Bytes {
-        self.frame.get_or_init(|| {
-            let mut out = BytesMut::with_capacity(self.object.body().len() + 96);
-            frame_into(self.event_type(), &self.object, &mut out);
-            out.freeze()
-        })
-    }
-
-    /// The change as a frame of a protobuf watch, encoded once for all watchers; an error if the kind has no protobuf form.
-    pub fn protobuf_frame(&self) -> Result<Bytes, ProtobufError> {
-        let frame = self.protobuf.get_or_init(|| {
-            let mut out = BytesMut::new();
-            protobuf_frame_into(self.event_type(), &self.object, &mut out)?;
-            Ok(out.freeze())
-        });
-        frame.clone()
-    }
-}
-
-/// Appends a frame of a protobuf watch.
-pub fn protobuf_frame_into(
-    event_type: &str,
-    object: &Object,
-    out: &mut BytesMut,
-) -> Result<(), ProtobufError> {
-    let message = Message::of(object)?;
-    let kind = protobuf::kind_of(object);
-    protobuf::object_frame(event_type, (&kind.0, &kind.1), &message, object.revision(), out);
-    Ok(())
-}
-
-/// Appends a line of a JSON watch.
-pub fn frame_into(event_type: &str, object: &Object, out: &mut BytesMut) {
-    out.put_slice(b"{\"type\":\"");
-    out.put_slice(event_type.as_bytes());
-    out.put_slice(b"\",\"object\":");
-    object.write_json(out);
-    out.put_slice(b"}\n");
-}
+/// For how many changes a change keeps its frames, and a replaced version its decoded views. Informers in this process need them while they
+/// compare it with its successor; for the rest of the history they would only take memory.
+pub(super) const DECODED_CHANGES: usize = 1024;
+/// Watches get this many bookmarks while changes fill the ring once, so that they can continue even if that takes only seconds.
+const MARKS_PER_RING: usize = 3;
 
 /// Objects at one revision.
 #[derive(Clone, Debug, Default)]
@@ -108,16 +40,23 @@ pub struct View {
     pub items: Vec<Arc<Object>>,
     /// The revision.
     pub revision: u64,
-    /// Number of further objects in the range.
-    pub remaining: usize,
+    /// Whether the range has further objects.
+    pub more: bool,
 }
 
+#[derive(Default)]
 pub(super) struct State {
     pub(super) objects: Objects,
     /// Size of all objects, in bytes.
     size: usize,
     pub(super) ring: VecDeque<Arc<Change>>,
+    /// Memory of the changes in the ring, and its limit.
     bytes: usize,
+    max_bytes: usize,
+    /// Clients that have not been told of this revision need a bookmark.
+    pub(super) mark: u64,
+    /// Memory of the changes since then.
+    unmarked_bytes: usize,
     /// Sequence number of the first change of the ring.
     pub(super) first: u64,
     /// All changes after this revision are in the ring.
@@ -134,26 +73,17 @@ pub(super) struct State {
 
 /// The cache of one resource.
 pub struct Cache {
-    prefix: String,
+    /// The prefix of its keys in the store.
+    pub(super) prefix: String,
     fields: Vec<skep_object::group::Str>,
     pub(super) state: RwLock<State>,
     pub(super) wake: watch::Sender<()>,
 }
 
 impl Cache {
-    pub(super) fn new(row: &Resource) -> Self {
-        let state = State {
-            objects: Objects::new(),
-            size: 0,
-            ring: VecDeque::new(),
-            bytes: 0,
-            first: 0,
-            floor: 0,
-            last: 0,
-            covered: 0,
-            generation: 0,
-            groups: Groups::default(),
-        };
+    /// An empty cache over a store whose history takes up to this many bytes. Changes share their buffers with that history.
+    pub(super) fn new(row: &Resource, history_bytes: usize) -> Self {
+        let state = State { max_bytes: RING_BYTES.max(history_bytes / 2), ..State::default() };
         Cache {
             prefix: super::prefix_of(&row.stored_in()),
             // If the served version differs from the stored one, the fields are read from the served version.
@@ -174,11 +104,18 @@ impl Cache {
         }
     }
 
-    pub(super) fn reset(&self, loaded: Loaded, revision: u64) {
-        let objects: Objects = loaded
-            .into_iter()
-            .filter_map(|(key, value, at)| self.decode(&key, value, at).map(|object| (key, object)))
-            .collect();
+    /// The local key of a key in the store.
+    pub(super) fn local<'a>(&self, key: &'a [u8]) -> Option<&'a str> {
+        std::str::from_utf8(key).ok()?.strip_prefix(&self.prefix)
+    }
+
+    /// Replaces all objects by those at `revision`, which have not changed since `floor`.
+    pub(super) fn reset(&self, stored: &[KeyValue], revision: u64, floor: u64) {
+        let decoded = map_in_parallel(stored, |kv| {
+            let local = self.local(&kv.key)?;
+            Some((Box::<str>::from(local), self.decode(local, kv.value.clone(), kv.mod_revision)?))
+        });
+        let objects: Objects = decoded.into_iter().flatten().collect();
         let mut state = self.state.write();
         let first = state.first + state.ring.len() as u64;
         let mut groups = std::mem::take(&mut state.groups);
@@ -186,14 +123,14 @@ impl Cache {
         *state = State {
             size: objects.values().map(|object| object.body().len()).sum(),
             objects,
-            ring: VecDeque::new(),
-            bytes: 0,
+            max_bytes: state.max_bytes,
             first,
-            floor: revision,
+            floor,
             last: revision,
             covered: revision,
             generation: state.generation + 1,
             groups,
+            ..State::default()
         };
         drop(state);
         self.wake_watchers(wakes);
@@ -239,17 +176,14 @@ impl Cache {
             },
         };
         state.last = event.revision;
-        let wakes = state.push(Change {
-            revision: event.revision,
-            object,
-            previous,
-            deleted,
-            at: Instant::now(),
-            frame: OnceLock::new(),
-            protobuf: OnceLock::new(),
-        });
+        let wakes = state.push(Change::new(object, previous, deleted));
         drop(state);
         self.wake_watchers(wakes);
+    }
+
+    /// Drops the changes that have become too old since the last one.
+    pub(super) fn drop_old_changes(&self) {
+        while self.state.write().drop_old(Instant::now()) {}
     }
 
     /// An object by its local key.
@@ -259,8 +193,7 @@ impl Cache {
 
     /// An object by its key in the store, if the cache has the version of this revision.
     pub(super) fn find(&self, key: &[u8], revision: u64) -> Option<Arc<Object>> {
-        let local = std::str::from_utf8(key).ok()?.strip_prefix(&self.prefix)?;
-        self.get(local).filter(|object| object.revision() == revision)
+        self.get(self.local(key)?).filter(|object| object.revision() == revision)
     }
 
     /// The number of objects, and their size in bytes.
@@ -341,27 +274,42 @@ impl Cache {
 impl State {
     /// Adds a change; returns what wakes the groups that it concerns.
     fn push(&mut self, change: Change) -> Vec<Wake> {
-        self.bytes += change.object.body().len();
+        self.bytes += change.cost();
+        self.unmarked_bytes += change.cost();
         let now = change.at;
-        let wakes = self.groups.add(self.first + self.ring.len() as u64, self.first, &change);
-        self.ring.push_back(Arc::new(change));
-        let passed = self.ring.len().checked_sub(DECODED_CHANGES + 1).and_then(|at| self.ring.get(at));
-        if let Some(change) = passed {
-            let replaced = change.previous.iter().chain(change.deleted.then_some(&change.object));
-            replaced.for_each(|object| object.forget_derived());
+        let mut wakes = self.groups.add(self.first + self.ring.len() as u64, self.first, &change);
+        if self.unmarked_bytes > self.max_bytes / MARKS_PER_RING {
+            (self.mark, self.unmarked_bytes) = (change.revision, 0);
+            wakes = self.groups.wakes();
         }
+        self.ring.push_back(Arc::new(change));
+        if let Some(passed) = self.ring.iter().nth_back(DECODED_CHANGES) {
+            passed.shrink();
+        }
+        self.drop_old(now);
+        wakes
+    }
+
+    /// Drops some of the changes that are beyond a limit. Returns whether there may be more.
+    fn drop_old(&mut self, now: Instant) -> bool {
         for _ in 0..DROPPED_AT_ONCE {
-            let Some(oldest) = self.ring.front().filter(|_| self.ring.len() > RING_LEAST) else { break };
-            let is_outdated = now.duration_since(oldest.at) > RING_AGE;
-            if !is_outdated && self.ring.len() <= RING_CHANGES && self.bytes <= RING_BYTES {
-                break;
+            let Some(oldest) = self.ring.front().filter(|_| self.ring.len() > RING_LEAST) else {
+                return false;
+            };
+            let max_bytes = match now.duration_since(oldest.at) {
+                age if age <= RECENT => self.max_bytes,
+                age if age <= RING_AGE => RING_BYTES,
+                _ => 0,
+            };
+            if self.bytes <= max_bytes {
+                return false;
             }
-            self.bytes -= oldest.object.body().len();
+            self.bytes -= oldest.cost();
             self.floor = oldest.revision;
             self.first += 1;
             self.ring.pop_front();
         }
-        wakes
+        true
     }
 
     fn select(&self, reached: u64, namespace: &str, start: &str, trigger: &Trigger) -> Option<View> {
@@ -374,6 +322,7 @@ impl State {
                 }
                 found.into_iter().cloned().collect()
             }
+            Property::Key | Property::Namespace => return None,
             Property::Field(_) => {
                 let is_within = |key: &&str| {
                     let rest = key.strip_prefix(namespace);
@@ -384,7 +333,7 @@ impl State {
             }
         };
         items.retain(|object| start.is_empty() || object.meta().key().as_str() >= start);
-        Some(View { items, revision: reached.max(self.last), remaining: 0 })
+        Some(View { items, revision: reached.max(self.last), more: false })
     }
 
     fn view(&self, reached: u64, namespace: &str, start: &str, limit: usize) -> View {
@@ -411,7 +360,7 @@ impl State {
             view.items = range.map(|(_, object)| object.clone()).collect();
         } else {
             view.items = range.by_ref().take(limit).map(|(_, object)| object.clone()).collect();
-            view.remaining = range.count();
+            view.more = range.next().is_some();
         }
         view
     }

@@ -19,10 +19,18 @@ struct Pods {
 
 impl Pods {
     fn new() -> Self {
+        Pods::with_history(0)
+    }
+
+    fn with_history(history_bytes: usize) -> Self {
         let table = skep_kinds::table();
         let row = table.get("", "v1", "pods").unwrap();
         let index = row.selectable_fields.iter().position(|path| path == "spec.nodeName").unwrap();
-        Pods { cache: Arc::new(Cache::new(row)), node_name: Property::Field(index), revision: 0 }
+        Pods {
+            cache: Arc::new(Cache::new(row, history_bytes)),
+            node_name: Property::Field(index),
+            revision: 0,
+        }
     }
 
     fn put(&mut self, name: &str, node: &str, text: &str) {
@@ -116,12 +124,18 @@ fn a_watcher_only_falls_behind_if_a_change_that_concerns_it_is_dropped() {
     (0..80).for_each(|_| pods.put("c", "n3", &text));
     assert!(matches!(all.take(100), Err(Lagged)));
     assert!(matches!(slow.take(100), Err(Lagged)));
-    assert!(!is_woken(&mut quiet) && taken(&mut quiet).is_empty());
+    assert!(is_woken(&mut quiet) && taken(&mut quiet).is_empty());
+    assert!(
+        pods.cache.watch(quiet.mark()).is_some(),
+        "it is woken for a bookmark from which it can continue"
+    );
+    pods.put("c", "n3", "");
+    assert!(!is_woken(&mut quiet));
     pods.put("a", "n1", "more");
     assert!(is_woken(&mut quiet));
     assert_eq!(taken(&mut quiet), ["MODIFIED a"]);
 
-    pods.cache.reset(Vec::new(), pods.revision);
+    pods.cache.reset(&[], pods.revision, pods.revision);
     assert!(is_woken(&mut quiet), "it has to begin again");
     assert!(matches!(quiet.take(100), Err(Lagged)));
 }
@@ -176,4 +190,51 @@ fn replaced_versions_lose_their_decoded_views_after_a_while() {
     assert!(replaced.upgrade().is_some(), "informers have yet to compare both versions");
     (0..super::resource::DECODED_CHANGES).for_each(|_| pods.put("b", "n", ""));
     assert!(replaced.upgrade().is_none() && current.upgrade().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_resource_keeps_more_changes_while_they_are_recent() {
+    let mut pods = Pods::with_history(40 << 20);
+    let text = "x".repeat(100 << 10);
+    (0..190).for_each(|_| pods.put("a", "n1", &text));
+    tokio::time::advance(super::RECENT).await;
+    pods.cache.drop_old_changes();
+    assert!(pods.cache.watch(0).is_some());
+    (0..20).for_each(|_| pods.put("a", "n1", &text));
+    assert!(pods.cache.watch(0).is_none() && pods.cache.watch(10).is_some(), "20 MiB are kept");
+    tokio::time::advance(Duration::from_secs(1)).await;
+    pods.cache.drop_old_changes();
+    assert!(pods.cache.watch(40).is_none() && pods.cache.watch(50).is_some(), "16 MiB are kept");
+}
+
+#[test]
+fn watchers_of_another_namespace_are_not_woken() {
+    let mut pods = Pods::new();
+    let named = || Some(Trigger { property: Property::Name, value: "a".into() });
+    let mut watchers = [(None, "d"), (None, "e"), (named(), "d"), (named(), "e"), (named(), "")].map(
+        |(selected, namespace)| pods.cache.watch(0).unwrap().limited_to(Trigger::within(selected, namespace)),
+    );
+    pods.put("a", "n1", "");
+    assert_eq!(watchers.each_mut().map(is_woken), [true, false, true, false, true]);
+    assert_eq!(watchers.each_mut().map(|watcher| taken(watcher).len()), [1, 0, 1, 0, 1]);
+}
+
+#[test]
+fn watchers_that_begin_at_any_revision_get_the_changes_of_their_node() {
+    let mut pods = Pods::new();
+    let mut running = Vec::new();
+    for n in 0..60_u64 {
+        pods.put(&format!("p{}", n % 7), &format!("n{}", n * n % 5), "");
+        let (after, node) = (n * 37 % (n + 1) * 11 % (n + 1), format!("n{}", n % 5));
+        running.push((after, pods.watch_node(after, &node), node));
+    }
+    for (after, mut watcher, node) in running {
+        let is_on_node = |pod: &Object| pod.value()["spec"]["nodeName"] == *node;
+        let mut expected = pods.cache.watch(after).unwrap().take(100).unwrap();
+        expected.retain(|change| {
+            is_on_node(&change.object) || change.previous.as_deref().is_some_and(is_on_node)
+        });
+        let found = watcher.take(100).unwrap();
+        assert!(found.iter().map(Arc::as_ptr).eq(expected.iter().map(Arc::as_ptr)), "{node} after {after}");
+    }
 }

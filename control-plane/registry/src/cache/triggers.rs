@@ -4,9 +4,11 @@
 //! a change costs nothing for the other groups. They also list what they watch, so a field that several of them select by gets an index of
 //! the objects.
 
-use super::resource::Change;
+use super::change::Change;
 use skep_object::Object;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -20,15 +22,39 @@ pub(crate) enum Property {
     Name,
     /// The selectable field with this index.
     Field(usize),
+    /// Namespace and name.
+    Key,
+    /// The namespace.
+    Namespace,
 }
 
 impl Property {
-    fn of(self, object: &Object) -> &str {
+    fn of(self, object: &Object) -> Cow<'_, str> {
         match self {
-            Property::Name => &object.meta().name,
-            Property::Field(index) => object.fields().get(index).map_or("", |text| text),
+            Property::Name => Cow::Borrowed(&object.meta().name),
+            Property::Field(index) => Cow::Borrowed(object.fields().get(index).map_or("", |text| text)),
+            Property::Key => Cow::Owned(object.meta().key()),
+            Property::Namespace => Cow::Borrowed(&object.meta().namespace),
         }
     }
+
+    /// The value after a change, and the value before if that differs.
+    fn values(self, change: &Change) -> [Option<Cow<'_, str>>; 2] {
+        let new = self.of(&change.object);
+        let old = change.previous.as_deref().map(|old| self.of(old)).filter(|old| *old != new);
+        [Some(new), old]
+    }
+}
+
+/// A short hash of a value.
+fn digest(value: &str) -> u32 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(value.as_bytes());
+    hasher.finish() as u32
+}
+
+fn digests(values: &[Option<Cow<'_, str>>; 2]) -> [u32; 2] {
+    values.each_ref().map(|value| value.as_deref().map_or(0, digest))
 }
 
 /// The value that an object must have to be selected.
@@ -38,6 +64,20 @@ pub(crate) struct Trigger {
     pub(crate) property: Property,
     /// Its value.
     pub(crate) value: Box<str>,
+}
+
+impl Trigger {
+    /// The narrowest trigger for a watch of one namespace (empty: of all) whose selector has this one.
+    pub(crate) fn within(selected: Option<Trigger>, namespace: &str) -> Option<Trigger> {
+        match selected {
+            selected if namespace.is_empty() => selected,
+            None => Some(Trigger { property: Property::Namespace, value: namespace.into() }),
+            Some(Trigger { property: Property::Name, value }) => {
+                Some(Trigger { property: Property::Key, value: super::local_key(namespace, &value).into() })
+            }
+            selected => selected,
+        }
+    }
 }
 
 /// All objects of a resource by local key.
@@ -72,7 +112,7 @@ struct KeysByValue(HashMap<Box<str>, BTreeSet<Box<str>>>);
 impl KeysByValue {
     fn new(property: Property, objects: &Objects) -> Self {
         let mut keys = KeysByValue(HashMap::new());
-        objects.iter().for_each(|(key, object)| keys.insert(property.of(object), key.clone()));
+        objects.iter().for_each(|(key, object)| keys.insert(&property.of(object), key.clone()));
         keys
     }
 
@@ -92,15 +132,15 @@ impl KeysByValue {
         }
         let key: Box<str> = change.object.meta().key().into();
         if let Some(old) = old
-            && let Some(keys) = self.0.get_mut(old)
+            && let Some(keys) = self.0.get_mut(&*old)
         {
             keys.remove(&key);
             if keys.is_empty() {
-                self.0.remove(old);
+                self.0.remove(&*old);
             }
         }
         if let Some(new) = new {
-            self.insert(new, key);
+            self.insert(&new, key);
         }
     }
 }
@@ -111,6 +151,9 @@ struct Values {
     groups: HashMap<Box<str>, Group>,
     /// None while few watchers select by the field.
     keys: Option<KeysByValue>,
+    /// Digests of the values of the latest changes. After a restart, thousands of watchers search the same changes for their own, and
+    /// these are much faster to read than the objects.
+    digests: VecDeque<[u32; 2]>,
 }
 
 /// All watchers of a resource that have a trigger.
@@ -121,14 +164,15 @@ impl Groups {
     /// Adds a change to the groups that it concerns; returns what wakes their watchers. `oldest` is the number of the oldest kept change.
     pub(super) fn add(&mut self, number: u64, oldest: u64, change: &Change) -> Vec<Wake> {
         let mut wakes = Vec::new();
-        for (property, Values { groups, keys }) in &mut self.0 {
+        for (property, Values { groups, keys, digests: latest }) in &mut self.0 {
             if let Some(keys) = keys {
                 keys.apply(*property, change);
             }
-            let new = property.of(&change.object);
-            let old = change.previous.as_deref().map(|old| property.of(old)).filter(|old| *old != new);
-            for value in [Some(new), old].into_iter().flatten() {
-                if let Some(group) = groups.get_mut(value) {
+            let values = property.values(change);
+            latest.drain(..latest.len().saturating_sub((number - oldest) as usize));
+            latest.push_back(digests(&values));
+            for value in values.iter().flatten() {
+                if let Some(group) = groups.get_mut(&**value) {
                     group.add(number, oldest);
                     wakes.push(group.wake.clone());
                 }
@@ -146,27 +190,31 @@ impl Groups {
         (oldest, kept): (u64, &VecDeque<Arc<Change>>),
         objects: &Objects,
     ) -> watch::Receiver<()> {
-        let Values { groups, keys } = self.0.entry(trigger.property).or_default();
+        let Values { groups, keys, digests: latest } = self.0.entry(trigger.property).or_default();
         let group = groups.entry(trigger.value.clone()).or_insert_with(|| Group {
             changes: VecDeque::new(),
             complete_from: oldest + kept.len() as u64,
             watchers: 0,
             wake: Arc::new(watch::channel(()).0),
         });
-        let concerns = |change: &Arc<Change>| {
-            let mut versions = [Some(&change.object), change.previous.as_ref()].into_iter().flatten();
-            versions.any(|object| trigger.property.of(object) == &*trigger.value)
+        let unread = kept.range((next - oldest) as usize..).rev();
+        for change in unread.clone().skip(latest.len()) {
+            latest.push_front(digests(&trigger.property.values(change)));
+        }
+        let concerns = |change: &Change| {
+            trigger.property.values(change).iter().flatten().any(|value| **value == *trigger.value)
         };
-        for number in (next..group.complete_from).rev() {
-            if kept.get((number - oldest) as usize).is_some_and(concerns) {
+        let (wanted, numbers) = (digest(&trigger.value), (next..oldest + kept.len() as u64).rev());
+        for ((number, change), found) in numbers.zip(unread).zip(latest.iter().rev()) {
+            if number < group.complete_from && found.contains(&wanted) && concerns(change) {
                 group.changes.push_front(number);
             }
         }
         group.complete_from = group.complete_from.min(next);
         group.watchers += 1;
         let wake = group.wake.subscribe();
-        // The name is part of the key.
-        if keys.is_none() && groups.len() >= INDEXED_FROM && trigger.property != Property::Name {
+        // The other properties are parts of the key.
+        if keys.is_none() && groups.len() >= INDEXED_FROM && matches!(trigger.property, Property::Field(_)) {
             *keys = Some(KeysByValue::new(trigger.property, objects));
         }
         wake
@@ -209,15 +257,19 @@ impl Groups {
     /// Forgets all changes and objects, since they are loaded again and the next change has the number `next`; returns what wakes all
     /// watchers.
     pub(super) fn reset(&mut self, next: u64) -> Vec<Wake> {
-        let mut wakes = Vec::new();
-        for Values { groups, keys } in self.0.values_mut() {
+        for Values { groups, keys, digests } in self.0.values_mut() {
             *keys = None;
+            digests.clear();
             for group in groups.values_mut() {
                 group.changes.clear();
                 group.complete_from = next;
-                wakes.push(group.wake.clone());
             }
         }
-        wakes
+        self.wakes()
+    }
+
+    /// What wakes all watchers.
+    pub(super) fn wakes(&self) -> Vec<Wake> {
+        self.0.values().flat_map(|values| values.groups.values()).map(|group| group.wake.clone()).collect()
     }
 }

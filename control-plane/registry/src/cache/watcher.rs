@@ -1,6 +1,7 @@
 //! A position in the recent changes of a resource.
 
-use super::resource::{Cache, Change, State};
+use super::change::Change;
+use super::resource::{Cache, State};
 use super::triggers::Trigger;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -16,6 +17,7 @@ pub struct Watcher {
     next: u64,
     after: u64,
     generation: u64,
+    mark: u64,
     wake: watch::Receiver<()>,
     /// Its place in a group; none if it reads all changes.
     member: Option<Member>,
@@ -36,7 +38,15 @@ impl Drop for Member {
 impl Watcher {
     pub(super) fn new(cache: &Arc<Cache>, state: &State, next: u64, after: u64) -> Self {
         let wake = cache.wake.subscribe();
-        Watcher { cache: cache.clone(), next, after, generation: state.generation, wake, member: None }
+        Watcher {
+            cache: cache.clone(),
+            next,
+            after,
+            generation: state.generation,
+            mark: 0,
+            wake,
+            member: None,
+        }
     }
 
     /// Limits the watcher to the changes that concern a trigger: others neither wake it nor make it fall behind.
@@ -60,6 +70,7 @@ impl Watcher {
         if state.generation != self.generation {
             return Err(Lagged);
         }
+        self.mark = state.mark;
         let mut taken = Vec::new();
         if let Some(Member { trigger, .. }) = &self.member {
             for number in state.groups.since(trigger, self.next, state.first).ok_or(Lagged)? {
@@ -87,6 +98,12 @@ impl Watcher {
             }
         }
         Ok(taken)
+    }
+
+    /// A client that has not been told of this revision needs a bookmark, because the changes after its own will be dropped soon. It is
+    /// updated by [`Watcher::take`], and a new one wakes the watcher.
+    pub(crate) fn mark(&self) -> u64 {
+        self.mark
     }
 
     /// Waits until there may be further changes. Cancel safe.

@@ -1,4 +1,4 @@
-//! Continue tokens of paginated lists, in upstream's format.
+//! Continue tokens of paginated lists, in upstream's format with one further field.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,6 +14,8 @@ pub struct Token {
     pub start: String,
     /// Revision of the list; none to continue with the latest state.
     pub revision: Option<u64>,
+    /// Number of objects from the start key on, if it is known, so that they are counted only for the first page.
+    pub remaining: Option<usize>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -23,13 +25,15 @@ struct Wire {
     rv: i64,
     #[serde(default)]
     start: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    remaining: Option<usize>,
 }
 
 impl Token {
     /// The opaque token.
     pub fn encode(&self) -> String {
         let rv = self.revision.and_then(|r| i64::try_from(r).ok()).unwrap_or(-1);
-        let wire = Wire { v: VERSION.into(), rv, start: self.start.clone() };
+        let wire = Wire { v: VERSION.into(), rv, start: self.start.clone(), remaining: self.remaining };
         URL_SAFE_NO_PAD.encode(serde_json::to_vec(&wire).unwrap_or_default())
     }
 
@@ -57,7 +61,7 @@ impl Token {
                 "continue key is not valid: encoded start key empty (version {VERSION})"
             )));
         }
-        Ok(Token { start: wire.start, revision: u64::try_from(wire.rv).ok() })
+        Ok(Token { start: wire.start, revision: u64::try_from(wire.rv).ok(), remaining: wire.remaining })
     }
 }
 
@@ -101,13 +105,16 @@ mod tests {
 
     #[test]
     fn tokens_are_encoded_as_upstream() {
-        for revision in [Some(7), None] {
-            let token = Token { start: "d/a\0".into(), revision };
+        for (revision, remaining) in [(Some(7), Some(3)), (Some(7), None), (None, None)] {
+            let token = Token { start: "d/a\0".into(), revision, remaining };
             assert_eq!(Token::decode(&token.encode()).unwrap(), token);
         }
         // As upstream writes it.
         let upstream = URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":5,"start":"d/x\u0000"}"#);
-        assert_eq!(Token::decode(&upstream).unwrap(), Token { start: "d/x\0".into(), revision: Some(5) });
+        assert_eq!(
+            Token::decode(&upstream).unwrap(),
+            Token { start: "d/x\0".into(), revision: Some(5), remaining: None }
+        );
         for bad in ["", "!", "e30", &URL_SAFE_NO_PAD.encode(r#"{"v":"v2","rv":1,"start":"a"}"#)] {
             assert_eq!(Token::decode(bad).unwrap_err().code, 400, "{bad}");
         }
@@ -115,7 +122,7 @@ mod tests {
 
     #[test]
     fn expired_status_contains_a_continue_token() {
-        let token = Token { start: "a".into(), revision: None };
+        let token = Token { start: "a".into(), revision: None, remaining: None };
         let value = status_value(&with_continue(Status::expired("old"), &token));
         assert_eq!(value["metadata"]["continue"], token.encode());
         assert!(value.get("details").is_none());

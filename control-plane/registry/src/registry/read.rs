@@ -149,19 +149,31 @@ impl Registry {
                     }
                 }
             }
-            let left = view.items.len() - seen + view.remaining;
-            if left == 0 {
+            if seen == view.items.len() && !view.more {
                 return Ok(listing);
             }
             let Some(last) = view.items.get(seen.wrapping_sub(1)) else { return Ok(listing) };
             let next = format!("{}\0", last.meta().key());
             if listing.items.len() == limit {
-                listing.token = Some(Token { start: next, revision: Some(revision) });
-                listing.remaining = query.selection.is_everything().then_some(left);
+                listing.remaining = self.remaining(row, query, &next, revision);
+                listing.token =
+                    Some(Token { start: next, revision: Some(revision), remaining: listing.remaining });
                 return Ok(listing);
             }
             view = self.served_step(row, cache, query, &next, step, Some(revision)).await?;
         }
+    }
+
+    /// The number of objects after a full page, which begin with the key `next`; none if there is a selector.
+    fn remaining(&self, row: &Resource, query: &ListQuery, next: &str, revision: u64) -> Option<usize> {
+        if !query.selection.is_everything() {
+            return None;
+        }
+        let known = query.token.as_ref().and_then(|token| token.remaining?.checked_sub(query.limit));
+        known.or_else(|| {
+            let (low, end) = key_range(row, &query.namespace, next);
+            Some(self.caches.store().range(low.as_bytes(), &end, 1, Some(revision)).ok()?.count)
+        })
     }
 
     /// Waits until the caches have every acknowledged write, or, for [`ReadVersion::Local`], every write that this server has.
@@ -221,29 +233,36 @@ impl Registry {
         if revision > current {
             return Err(too_large(revision, current));
         }
-        let prefix = prefix_of(&row.stored_in());
-        let within =
-            if query.namespace.is_empty() { prefix.clone() } else { format!("{prefix}{}/", query.namespace) };
-        let low = format!("{prefix}{start}").max(within.clone());
-        let end = prefix_end(within.as_bytes());
+        let (low, end) = key_range(row, &query.namespace, start);
         if low.as_bytes() >= end.as_slice() {
             return Ok(View { revision, ..View::default() });
         }
-        let read = self.caches.store().range(low.as_bytes(), &end, limit, Some(revision)).map_err(|why| {
-            match (&why, &query.token) {
-                (StoreError::Compacted(_), Some(_)) => {
-                    expired_token(&Token { start: start.to_owned(), revision: None })
+        // One more shows whether the range goes on.
+        let wanted = if limit == 0 { 0 } else { limit.saturating_add(1) };
+        let mut read =
+            self.caches.store().page(low.as_bytes(), &end, wanted, revision).map_err(|why| {
+                match (&why, &query.token) {
+                    (StoreError::Compacted(_), Some(_)) => {
+                        expired_token(&Token { start: start.to_owned(), revision: None, remaining: None })
+                    }
+                    (StoreError::Compacted(_), None) => {
+                        Status::expired("The resourceVersion for the provided list is too old.")
+                    }
+                    _ => store_status(why),
                 }
-                (StoreError::Compacted(_), None) => {
-                    Status::expired("The resourceVersion for the provided list is too old.")
-                }
-                _ => store_status(why),
-            }
-        })?;
-        let items =
-            read.kvs.iter().map(|kv| self.caches.object(row, kv)).collect::<Result<Vec<_>, Status>>()?;
-        Ok(View { remaining: read.count.saturating_sub(items.len()), items, revision })
+            })?;
+        let more = wanted > 0 && read.len() == wanted && read.pop().is_some();
+        let items = read.iter().map(|kv| self.caches.object(row, kv)).collect::<Result<Vec<_>, Status>>()?;
+        Ok(View { items, revision, more })
     }
+}
+
+/// The first key in the store, and the end of the keys, of the objects of a namespace (empty: of all) with local keys from `start` on.
+fn key_range(row: &Resource, namespace: &str, start: &str) -> (String, Vec<u8>) {
+    let prefix = prefix_of(&row.stored_in());
+    let within = if namespace.is_empty() { prefix.clone() } else { format!("{prefix}{namespace}/") };
+    let end = prefix_end(within.as_bytes());
+    (format!("{prefix}{start}").max(within), end)
 }
 
 /// The objects of a resource that is not stored. They have no revision.

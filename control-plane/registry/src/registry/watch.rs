@@ -2,7 +2,7 @@
 
 use super::Registry;
 use super::conversion::all_to_served;
-use crate::cache::{Caches, Change, Watcher};
+use crate::cache::{Caches, Change, Trigger, Watcher};
 use crate::selection::Selection;
 use skep_api::Resource;
 use skep_object::{Object, Status};
@@ -104,6 +104,17 @@ async fn served_changes(
     Ok(served)
 }
 
+impl WatchEvent {
+    fn revision(&self) -> u64 {
+        match self {
+            WatchEvent::Added(object, _)
+            | WatchEvent::Modified(object, _)
+            | WatchEvent::Deleted(object, _) => object.revision(),
+            WatchEvent::Bookmark { revision, .. } => *revision,
+        }
+    }
+}
+
 /// The event of a change for a selection; none if it does not match, or changes nothing that the row shows.
 fn event_for(row: &Resource, change: ServedChange, selection: &Selection) -> Option<WatchEvent> {
     let ServedChange { change, object, previous } = change;
@@ -143,7 +154,12 @@ pub struct Watch {
     initial_end: Option<u64>,
     deadline: Instant,
     next_bookmark: Instant,
+    /// The revision up to which changes have been read.
     revision: u64,
+    /// The revision from which the client would continue.
+    told: u64,
+    /// Whether all changes that have been read were also returned.
+    is_waiting: bool,
 }
 
 impl Registry {
@@ -171,6 +187,8 @@ impl Registry {
             deadline: now + query.timeout,
             next_bookmark: next_bookmark(now, now + query.timeout),
             revision: 0,
+            told: 0,
+            is_waiting: false,
             query,
         };
         let trigger = watch.query.selection.trigger(row);
@@ -190,6 +208,8 @@ impl Registry {
                 watch.watcher = Some(watcher);
             }
         }
+        watch.told = watch.revision;
+        let trigger = Trigger::within(trigger, &watch.query.namespace);
         watch.watcher = watch.watcher.map(|watcher| watcher.limited_to(trigger));
         Ok(watch)
     }
@@ -222,6 +242,7 @@ impl Watch {
             }
         }
         loop {
+            self.is_waiting = false;
             // Read before the changes, so that all changes up to this revision are included.
             let reached = self.caches.reached();
             let Some(watcher) = &mut self.watcher else { return Some(Err(self.too_old())) };
@@ -238,7 +259,8 @@ impl Watch {
                 let (row, selection) = (&self.row, &self.query.selection);
                 let events: Vec<WatchEvent> =
                     served.into_iter().filter_map(|one| event_for(row, one, selection)).collect();
-                if !events.is_empty() {
+                if let Some(last) = events.last() {
+                    self.told = last.revision();
                     return Some(Ok(events));
                 }
                 continue;
@@ -253,12 +275,14 @@ impl Watch {
             if now >= self.deadline {
                 return None;
             }
-            if self.query.bookmarks && now >= self.next_bookmark {
+            if self.query.bookmarks && (now >= self.next_bookmark || self.told < watcher.mark()) {
+                self.told = self.revision.max(watcher.mark());
                 self.next_bookmark = next_bookmark(now, self.deadline);
                 return Some(Ok(vec![WatchEvent::Bookmark { revision: self.revision, initial_end: false }]));
             }
             let until =
                 if self.query.bookmarks { self.next_bookmark.min(self.deadline) } else { self.deadline };
+            self.is_waiting = true;
             tokio::select! {
                 waited = watcher.wait() => if waited.is_err() { return None },
                 changed = self.table.changed() => if changed.is_err() { return None },
@@ -266,6 +290,14 @@ impl Watch {
                 () = tokio::time::sleep_until(until) => {}
             }
         }
+    }
+
+    /// Ends the watch, also after a cancelled [`Watch::next`]. Returns a bookmark if the client wants them and has all events.
+    pub fn last_bookmark(&mut self) -> Option<WatchEvent> {
+        let reached = self.caches.reached();
+        let mut watcher = self.watcher.take().filter(|_| self.is_waiting && self.query.bookmarks)?;
+        let revision = self.revision.max(reached);
+        watcher.take(1).ok()?.is_empty().then_some(WatchEvent::Bookmark { revision, initial_end: false })
     }
 
     fn too_old(&self) -> Status {

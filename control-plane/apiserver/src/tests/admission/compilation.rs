@@ -1,6 +1,5 @@
 //! Compilation of expressions in the background.
 
-use skep_admission::compilation::compile_changes;
 use skep_object::Object;
 use skep_registry::cache::CachedIndex;
 use skep_registry::cache::Index;
@@ -26,10 +25,10 @@ impl Index for Names {
 async fn changes_are_compiled_without_a_request() {
     let server = crate::tests::test_server().await;
     let caches = server.server.registry().caches().clone();
-    let index = Arc::new(CachedIndex::<Names>::new(caches.clone()));
+    let index = Arc::new(CachedIndex::<Names>::new(caches));
     let (compiled, mut states) = tokio::sync::mpsc::unbounded_channel();
     let compile = move |names: &Names| compiled.send(names.0.clone()).unwrap();
-    let _compiling = compile_changes(&index, &caches, compile);
+    let _compiling = index.follow(compile);
     assert!(states.recv().await.unwrap().is_empty());
     server.config_map("a", serde_json::json!({})).await;
     while states.recv().await.unwrap() != ["a"] {}
