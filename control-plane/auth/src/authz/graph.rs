@@ -1,7 +1,8 @@
 //! The graph of the node authorizer: objects referenced by the pods of a node, the volumes bound to their claims, the secrets
 //! of those volumes, and objects that refer to the node itself.
 
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
 use skep_object::Object;
 use skep_object::pod::refs;
 use skep_registry::cache::Index;
@@ -66,6 +67,39 @@ fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
     tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
+/// The text of a field at the top of canonical JSON, which has no whitespace.
+fn top_level<'a>(json: &'a [u8], quoted_name: &str) -> Option<&'a [u8]> {
+    let mut rest = json;
+    // Each name and each value follows one of `{`, `:` and `,`.
+    let mut next = || {
+        let text = rest.get(1..)?;
+        let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+        let (value, behind) = text.split_at_checked(values.byte_offset())?;
+        rest = behind;
+        Some(value)
+    };
+    let mut fields = std::iter::from_fn(|| Some((next()?, next()?)));
+    fields.find(|(name, _)| *name == quoted_name.as_bytes()).map(|(_, value)| value)
+}
+
+/// The spec of a pod whose references depend on nothing else but its name. Most pods are such, and most of their text is not the spec.
+fn deciding_spec(pod: &Object) -> Option<&[u8]> {
+    // The status has `resourceClaimStatuses` and `extendedResourceClaimStatus`.
+    let is_special = pod.contains(refs::MIRROR) || pod.contains("ClaimStatus");
+    if is_special { None } else { top_level(pod.body(), "\"spec\"") }
+}
+
+/// The parts of a pod that its references depend on.
+fn pod_tree(pod: &Object) -> Value {
+    let Some(spec) = deciding_spec(pod).and_then(|spec| serde_json::from_slice(spec).ok()) else {
+        return pod.value();
+    };
+    let mut tree = json!({"metadata": {"name": pod.meta().name}});
+    tree["spec"] = spec;
+    tree
+}
+
 impl Graph {
     /// Whether the pod is bound to the node.
     pub(super) fn has_pod(&self, node: &str, namespace: &str, name: &str) -> bool {
@@ -119,10 +153,10 @@ impl Graph {
     }
 
     fn put_pod(&mut self, object: &Object) {
-        let tree = object.value();
-        let node = text(&tree, "/spec/nodeName");
         let at = key_of(object);
         self.drop_pod(&at);
+        let tree = if object.contains("\"nodeName\"") { pod_tree(object) } else { Value::Null };
+        let node = text(&tree, "/spec/nodeName");
         if node.is_empty() {
             return;
         }
@@ -203,12 +237,62 @@ impl Index for Graph {
         }
     }
 
+    fn is_unchanged(kind: Kind, old: &Object, new: &Object) -> bool {
+        kind == Kind::Pod && deciding_spec(new).is_some_and(|spec| deciding_spec(old) == Some(spec))
+    }
+
     fn remove(&mut self, kind: Kind, object: &Object) {
         match kind {
             Kind::Pod => self.drop_pod(&key_of(object)),
             Kind::Volume => self.drop_volume(&object.meta().name),
             Kind::Attachment => drop(self.attachments.remove(&*object.meta().name)),
             Kind::Slice => drop(self.slices.remove(&*object.meta().name)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(change: impl FnOnce(&mut Value)) -> Object {
+        let mut tree = json!({
+            "apiVersion": "v1", "kind": "Pod", "number": 3,
+            "metadata": {"namespace": "d", "name": "p", "other": {"a": 1, "spec": {"nodeName": "forged"}}},
+            "spec": {"nodeName": "n", "resourceClaims": [{"name": "gpu"}],
+                "volumes": [{"name": "v", "ephemeral": {}}, {"secret": {"secretName": "s"}}]},
+        });
+        change(&mut tree);
+        Object::from_value(tree, 1, &[]).unwrap()
+    }
+
+    /// Which of the objects that the pods of these tests name are related to the node.
+    fn related(pod: &Object) -> [bool; 4] {
+        let mut graph = Graph::default();
+        graph.put(Kind::Pod, pod);
+        assert!(!graph.has_pod("forged", "d", "p"));
+        let kinds = [RefKind::Secret, RefKind::Claim, RefKind::ResourceClaim, RefKind::ResourceClaim];
+        let names = ["s", "p-v", "made", "extended"];
+        std::array::from_fn(|at| graph.has_reference("n", kinds[at], "d", names[at]))
+    }
+
+    #[test]
+    fn a_version_of_a_pod_is_skipped_only_if_its_references_are_the_same() {
+        let (plain, running) = (pod(|_| {}), pod(|tree| tree["status"]["phase"] = "Running".into()));
+        assert_eq!(related(&running), [true, true, false, false]);
+        assert!(Graph::is_unchanged(Kind::Pod, &plain, &running));
+        let claims = json!({"resourceClaimStatuses": [{"name": "gpu", "resourceClaimName": "made"}]});
+        let extended = json!({"extendedResourceClaimStatus": {"resourceClaimName": "extended"}});
+        for (other, expected) in [
+            (pod(|tree| tree["spec"]["nodeName"] = Value::Null), [false; 4]),
+            (pod(|tree| tree["spec"]["volumes"][1] = json!({})), [false, true, false, false]),
+            (pod(|tree| tree["metadata"]["annotations"][refs::MIRROR] = "".into()), [false; 4]),
+            (pod(|tree| tree["status"] = claims), [true, true, true, false]),
+            (pod(|tree| tree["status"] = extended), [true, true, false, true]),
+        ] {
+            assert_eq!(related(&other), expected);
+            assert!(!Graph::is_unchanged(Kind::Pod, &plain, &other), "{expected:?}");
+            assert!(!Graph::is_unchanged(Kind::Pod, &other, &plain), "{expected:?}");
         }
     }
 }

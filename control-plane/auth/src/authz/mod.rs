@@ -35,11 +35,14 @@ use skep_registry::hooks::{Authorizer, Decision};
 use skep_registry::request::{RequestInfo, UserInfo};
 use std::sync::Arc;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 /// RBAC and node authorizer over the watch cache; their indexes are updated before each decision.
 pub struct Rbac {
     policy: CachedIndex<Policy>,
-    graph: CachedIndex<Graph>,
+    graph: Arc<CachedIndex<Graph>>,
+    /// Updates the graph as pods change, so that no request has to catch up with many.
+    _following: JoinSet<()>,
     node_rules: Vec<Rule>,
     /// The configured authorizers, if they are not just these two.
     chain: Option<Arc<Chain>>,
@@ -76,11 +79,13 @@ impl Rbac {
         }
     }
 
-    /// An authorizer over the caches.
+    /// An authorizer over the caches. Must be called within a tokio runtime.
     pub fn new(caches: Arc<Caches>) -> Self {
+        let graph = Arc::new(CachedIndex::new(caches.clone()));
         Rbac {
-            policy: CachedIndex::new(caches.clone()),
-            graph: CachedIndex::new(caches),
+            policy: CachedIndex::new(caches),
+            _following: graph.follow(|_| {}),
+            graph,
             node_rules: NODE_ROLES.into_iter().flat_map(defaults::rules_of).collect(),
             chain: None,
         }
