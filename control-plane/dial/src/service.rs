@@ -19,14 +19,14 @@ struct Backend {
 }
 
 /// A pod, as an EndpointSlice names it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct PodReference {
     name: String,
     uid: String,
 }
 
 /// An endpoint of a Service, or another host.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
     host: String,
     port: u16,

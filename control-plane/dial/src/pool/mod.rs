@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use skep_registry::hooks::Body;
-use std::collections::VecDeque;
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::{self, Handle};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Maximum number of connections in the pool.
+/// Maximum number of unused connections to one endpoint. The pool grows with the endpoints in use, such as the agents of all nodes.
 const MAX_CONNECTIONS: usize = 256;
 /// How long an unused connection stays open: less than the 90 seconds after which many servers close it, so that no request arrives
 /// at that moment.
@@ -51,20 +51,30 @@ struct IdleConnection {
     since: Instant,
 }
 
+impl IdleConnection {
+    /// Whether it is open, and not unused for long.
+    fn is_alive(&self) -> bool {
+        !self.sender.is_closed() && self.since.elapsed() < MAX_IDLE
+    }
+}
+
 #[derive(Default)]
 struct Connections {
-    /// The one that was used last is at the end.
-    idle: VecDeque<IdleConnection>,
+    /// Of each endpoint, the one that was used last is at the end. No list is empty.
+    idle: HashMap<Endpoint, Vec<IdleConnection>>,
     /// Closes unused connections while there are any.
     cleaner: Option<JoinHandle<()>>,
 }
 
 impl Connections {
-    /// Removes connections that are closed, or unused for long.
-    fn clean(&mut self) {
-        let now = Instant::now();
-        let is_usable = |one: &IdleConnection| !one.sender.is_closed() && now < one.since + MAX_IDLE;
-        self.idle.retain(is_usable);
+    /// Changes the list of an endpoint, if it has one.
+    fn change<T>(&mut self, to: &Endpoint, change: impl FnOnce(&mut Vec<IdleConnection>) -> T) -> Option<T> {
+        let idle = self.idle.get_mut(to)?;
+        let result = change(idle);
+        if idle.is_empty() {
+            self.idle.remove(to);
+        }
+        Some(result)
     }
 }
 
@@ -114,21 +124,23 @@ impl Pool {
     /// An idle connection; that which was used last, so that the others can expire.
     fn take(&self, to: &Destination) -> Option<SendRequest<Body>> {
         let runtime = Handle::current().id();
-        let mut all = self.0.lock();
-        all.clean();
         let is_usable =
             |one: &IdleConnection| one.sender.is_ready() && one.runtime == runtime && one.to == *to;
-        let index = all.idle.iter().rposition(is_usable)?;
-        all.idle.remove(index).map(|one| one.sender)
+        self.0.lock().change(&to.endpoint, |idle| {
+            idle.retain(IdleConnection::is_alive);
+            let index = idle.iter().rposition(is_usable)?;
+            Some(idle.remove(index).sender)
+        })?
     }
 
     fn put(self: &Arc<Self>, to: &Destination, sender: SendRequest<Body>) {
         let mut all = self.0.lock();
-        if all.idle.len() >= MAX_CONNECTIONS {
-            all.idle.pop_front();
+        let idle = all.idle.entry(to.endpoint.clone()).or_default();
+        if idle.len() >= MAX_CONNECTIONS {
+            idle.remove(0);
         }
         let (runtime, since) = (Handle::current().id(), Instant::now());
-        all.idle.push_back(IdleConnection { to: to.clone(), sender, runtime, since });
+        idle.push(IdleConnection { to: to.clone(), sender, runtime, since });
         // A runtime that ended has ended its tasks.
         if all.cleaner.as_ref().is_none_or(JoinHandle::is_finished) {
             all.cleaner = Some(tokio::spawn(clean_regularly(Arc::downgrade(self))));
@@ -138,7 +150,10 @@ impl Pool {
     /// Closes unused connections. Returns whether there are others.
     fn clean(&self) -> bool {
         let mut all = self.0.lock();
-        all.clean();
+        all.idle.retain(|_, idle| {
+            idle.retain(IdleConnection::is_alive);
+            !idle.is_empty()
+        });
         if all.idle.is_empty() {
             all.cleaner = None;
         }
@@ -167,7 +182,7 @@ struct Attempt<'a> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
-            self.pool.0.lock().idle.retain(|one| one.to != *self.to);
+            self.pool.0.lock().change(&self.to.endpoint, |idle| idle.retain(|one| one.to != *self.to));
         }
     }
 }

@@ -85,7 +85,7 @@ async fn request_that_meets_a_closed_connection_is_sent_on_a_new_one() {
     let (connect, mut server) = connection();
     exchange(&pool, &to, connect, &mut server).await;
     drop(server);
-    assert!(pool.0.lock().idle[0].sender.is_ready(), "the pool has not noticed it yet");
+    assert!(pool.0.lock().idle[&to.endpoint][0].sender.is_ready(), "the pool has not noticed it yet");
     let (connect, mut server) = connection();
     exchange(&pool, &to, connect, &mut server).await;
 }
@@ -108,7 +108,7 @@ async fn request_without_an_answer_closes_all_connections_to_the_server() {
     let (pool, to) = pool();
     let ((first, mut one), (second, mut two)) = (connection(), connection());
     tokio::join!(exchange(&pool, &to, first, &mut one), exchange(&pool, &to, second, &mut two));
-    assert_eq!(pool.0.lock().idle.len(), 2);
+    assert_eq!(pool.0.lock().idle[&to.endpoint].len(), 2);
     tokio::select! {
         _ = pool.send(&to, request(), no_connection()) => panic!("there is no answer"),
         () = receive(&mut one) => {}
@@ -135,5 +135,16 @@ async fn number_of_connections_is_limited() {
         let (sender, _) = handshake(TokioIo::new(duplex(64).0)).await.unwrap();
         pool.put(&to, sender);
     }
-    assert_eq!(pool.0.lock().idle.len(), MAX_CONNECTIONS);
+    assert_eq!(pool.0.lock().idle[&to.endpoint].len(), MAX_CONNECTIONS);
+}
+
+#[tokio::test]
+async fn the_connections_to_many_nodes_stay_open() {
+    let (pool, to) = pool();
+    let nodes = (0..2 * MAX_CONNECTIONS).map(|node| Endpoint::other(format!("node-{node}"), 10250));
+    for endpoint in nodes {
+        let (sender, _) = handshake(TokioIo::new(duplex(64).0)).await.unwrap();
+        pool.put(&Destination { endpoint, ..to.clone() }, sender);
+    }
+    assert_eq!(pool.0.lock().idle.len(), 2 * MAX_CONNECTIONS);
 }
