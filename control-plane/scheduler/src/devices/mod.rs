@@ -4,8 +4,8 @@ mod extended;
 mod readiness;
 
 use crate::core::devices::{
-    AllocatedClaim, AllocatedDevice, Allocation, ClaimRequest, Definitions, DeviceNeeds, DevicesInUse,
-    Inventory, allocated_devices, is_extended_claim, release, reserve,
+    AllocatedClaim, AllocatedDevice, Allocation, ClaimRequest, Definitions, DeviceNeeds, DevicesInUse, Pools,
+    allocated_devices, is_extended_claim, release, reserve,
 };
 use crate::core::model::Pod;
 use crate::core::plugins::filter::Plugin;
@@ -83,8 +83,7 @@ impl DeviceSources {
 /// The devices of all claims. Those for a pod count from the decision on.
 #[derive(Default)]
 pub(crate) struct Devices {
-    /// All devices; none after a change of the ResourceSlices.
-    inventory: Option<Arc<Inventory>>,
+    pools: Pools,
     in_use: Arc<DevicesInUse>,
     /// Devices by uid of the claim.
     by_claim: HashMap<Box<str>, Vec<AllocatedDevice>>,
@@ -215,9 +214,9 @@ impl Scheduler {
                 _ => false,
             });
         });
-        crate::on_change(&sources.slices, self, |scheduler, _| {
+        crate::on_change(&sources.slices, self, |scheduler, change| {
             let mut state = scheduler.state.lock();
-            state.devices.inventory = None;
+            state.devices.pools.apply(change.old.as_ref(), change.new.as_ref());
             state.queue.retry_for(&[Plugin::DynamicResources], |_, _| true);
         });
     }
@@ -230,11 +229,7 @@ impl Scheduler {
     }
 
     fn read_device_needs(&self, pod: &Pod, devices: &mut Devices) -> Option<Arc<DeviceNeeds>> {
-        let read = || {
-            let slices: Vec<Value> = self.devices.slices.list().iter().map(|slice| slice.value()).collect();
-            Arc::new(Inventory::new(&slices))
-        };
-        let inventory = devices.inventory.get_or_insert_with(read).clone();
+        let inventory = devices.pools.inventory();
         let mut needs = DeviceNeeds { inventory, in_use: devices.in_use.clone(), ..DeviceNeeds::default() };
         for name in claim_names(pod) {
             let is_entry = |entry: &&PodClaim| entry.claim.as_deref() == Some(name);

@@ -7,7 +7,7 @@ use skep_object::validation::resources::quantity;
 use skep_views::json::list;
 
 /// The amounts that requests can take.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Policy {
     Any,
     /// One of these, which ascend.
@@ -20,7 +20,7 @@ enum Policy {
 }
 
 /// A capacity of a device.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Capacity {
     /// Its name, as requests have it.
     pub(super) name: String,

@@ -31,7 +31,7 @@ impl std::fmt::Display for DeviceId {
 }
 
 /// The nodes that can use devices.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum NodeAccess {
     /// The node with this name.
     Node(String),
@@ -82,7 +82,7 @@ impl NodeAccess {
 }
 
 /// A device.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Device {
     /// Its identity.
     pub(super) id: DeviceId,
@@ -99,7 +99,7 @@ pub(super) struct Device {
     /// Whether others are preferred, because devices of its pool need time until a pod can be bound.
     is_slow: bool,
     /// Its entry in the ResourceSlice.
-    pub(super) entry: Value,
+    pub(super) entry: Arc<Value>,
 }
 
 impl Device {
@@ -148,7 +148,7 @@ fn consumption(device: &Value, positions: &CounterPositions<'_>) -> Option<Vec<(
 /// The devices of all complete pools.
 #[derive(Debug, Default)]
 pub struct Inventory {
-    devices: Vec<Device>,
+    devices: Vec<Arc<Device>>,
     /// Positions of the devices that only one node can use, by its name.
     local: HashMap<String, Vec<usize>>,
     /// Positions of the other devices.
@@ -209,7 +209,7 @@ impl Inventory {
                 let own = || NodeAccess::read(entry).map(Arc::new);
                 let Some(nodes) = of_slice.clone().or_else(own) else { continue };
                 let taints = entry.get("taints").cloned().unwrap_or_default();
-                self.add(Device {
+                self.add(Arc::new(Device {
                     id: DeviceId {
                         driver: driver.clone(),
                         pool: pool.clone(),
@@ -223,13 +223,26 @@ impl Inventory {
                         .collect(),
                     counters,
                     is_slow,
-                    entry: entry.clone(),
-                });
+                    entry: Arc::new(entry.clone()),
+                }));
             }
         }
     }
 
-    fn add(&mut self, device: Device) {
+    /// Adds the pools of another inventory, and shares their devices.
+    pub(super) fn append(&mut self, other: &Inventory) {
+        let offset = self.counters.len();
+        self.counters.extend(&other.counters);
+        self.unsettled.extend_from_slice(&other.unsettled);
+        for mut device in other.devices.iter().cloned() {
+            if offset > 0 && !device.counters.is_empty() {
+                Arc::make_mut(&mut device).counters.iter_mut().for_each(|(position, _)| *position += offset);
+            }
+            self.add(device);
+        }
+    }
+
+    fn add(&mut self, device: Arc<Device>) {
         let position = self.devices.len();
         if !device.counters.is_empty() {
             self.counted.insert(device.id.clone(), position);
@@ -258,7 +271,7 @@ impl Inventory {
         let own = self.local.get(&node.name).into_iter().flatten();
         let mut positions: Vec<usize> = own.chain(&self.elsewhere).copied().collect();
         positions.sort_unstable();
-        let all = positions.into_iter().filter_map(|position| self.devices.get(position));
+        let all = positions.into_iter().filter_map(|position| self.devices.get(position)).map(Arc::as_ref);
         let mut all: Vec<&Device> = all.filter(|device| device.nodes.includes(node)).collect();
         all.sort_by_key(|device| device.is_slow);
         all

@@ -5,6 +5,7 @@ mod binding;
 mod capacity;
 mod extended;
 mod inventory;
+mod pools;
 mod request;
 mod reservation;
 mod search;
@@ -16,6 +17,7 @@ pub use extended::{
     ContainerRequest, ExtendedClaim, ExtendedResource, container_requests, is_extended_claim,
 };
 pub use inventory::{DeviceId, Inventory};
+pub use pools::Pools;
 pub use request::{ClaimRequest, Definitions};
 pub use reservation::{allocated_devices, release, reserve};
 pub use usage::{AllocatedDevice, Amounts, DevicesInUse};

@@ -194,3 +194,31 @@ fn a_search_among_many_devices_ends_without_a_solution() {
     let why = chosen(&needs(&partitions(10_000, &amounts), &[count(10)]), "a").unwrap_err();
     assert!(why.contains("too many attempts"), "{why}");
 }
+
+#[test]
+fn a_changed_slice_decodes_only_its_pool_and_gives_the_inventory_of_all_slices() {
+    let pool = |name: &str, total: i64| {
+        let mut slices = partitions(total, &[6, 4]);
+        for (number, slice) in slices.iter_mut().enumerate() {
+            slice["metadata"] = json!({"name": format!("{name}-{number}")});
+            slice["spec"]["pool"]["name"] = name.into();
+        }
+        slices.map(|slice| Arc::new(skep_object::Object::from_value(slice, 1, &[]).unwrap()))
+    };
+    let describe = |inventory: &Inventory| {
+        let (node, counters) = (node("a"), inventory.free_counters(&DevicesInUse::default()));
+        format!("{:?} {counters:?} {:?}", inventory.on(&node), inventory.unsettled_on(&node))
+    };
+    let mut slices = [pool("p", 10), pool("q", 20), pool("r", 30)].concat();
+    let mut pools = Pools::default();
+    slices.iter().rev().for_each(|slice| pools.apply(None, Some(slice)));
+    pools.inventory();
+    // The second pool gets another total; then the first one is incomplete, and then gone.
+    for (position, new, decoded) in [(2, Some(pool("q", 7)[0].clone()), 2), (0, None, 1), (0, None, 0)] {
+        let old = slices.splice(position..=position, new.clone()).next();
+        pools.apply(old.as_ref(), new.as_ref());
+        assert_eq!(crate::core::work::of(|| drop(pools.inventory())), decoded);
+        let trees: Vec<Value> = slices.iter().map(|slice| slice.value()).collect();
+        assert_eq!(describe(&pools.inventory()), describe(&Inventory::new(&trees)));
+    }
+}
