@@ -5,20 +5,13 @@ use jiff::Timestamp;
 use serde_json::Value;
 use skep_api::table::{self, column};
 use skep_api::{Column, Stored, Strategy};
+use skep_object::projection::Part::{self, All, Fields};
 use skep_object::validation::At;
 use skep_object::{GroupResource, GroupVersionKind};
 
 /// `network.skep.dev/v1` PodPeers: the labels, addresses and ports of a Pod, below the same paths as there.
 #[derive(Debug, Default)]
 pub struct PodPeer;
-
-/// What is shown of a value; of a list, the same of each item.
-enum Part {
-    All,
-    Fields(&'static [(&'static str, Part)]),
-}
-
-use Part::{All, Fields};
 
 const CONTAINERS: Part = Fields(&[
     ("name", All),
@@ -34,22 +27,6 @@ const PEER: Part = Fields(&[
     ("spec", Fields(&[("hostNetwork", All), ("containers", CONTAINERS), ("initContainers", CONTAINERS)])),
     ("status", Fields(&[("phase", All), ("podIPs", All)])),
 ]);
-
-impl Part {
-    fn of(&self, value: Value) -> Value {
-        match (self, value) {
-            (Fields(fields), Value::Object(mut map)) => {
-                let shown = fields.iter().filter_map(|(field, part)| {
-                    let value = map.remove(*field)?;
-                    Some(((*field).to_owned(), part.of(value)))
-                });
-                Value::Object(shown.collect())
-            }
-            (Fields(_), Value::Array(items)) => items.into_iter().map(|item| self.of(item)).collect(),
-            (_, value) => value,
-        }
-    }
-}
 
 fn of_pod(pod: Value) -> Value {
     let mut peer = PEER.of(pod);

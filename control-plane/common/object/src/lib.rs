@@ -22,6 +22,7 @@ pub mod meta;
 pub mod names;
 pub mod object;
 pub mod pod;
+pub mod projection;
 pub mod quantity;
 pub mod quota;
 pub mod schedule;
