@@ -13,6 +13,7 @@ pub mod alloc;
 pub mod audit;
 pub mod background;
 pub mod bootstrap;
+mod compact;
 pub mod custom;
 pub mod discovery;
 pub mod encryption;

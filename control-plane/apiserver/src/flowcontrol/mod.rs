@@ -133,7 +133,8 @@ impl FlowControl {
                 return Err(too_many(delay));
             }
         }
-        if info.verb == "watch" {
+        // Compact watches get their events in batches, whose cost does not grow with the number of writes.
+        if info.verb == "watch" && crate::compact::Request::of(info, query).is_none() {
             seat.watch(info);
         }
         Ok(seat)

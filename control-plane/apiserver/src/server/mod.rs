@@ -13,6 +13,7 @@ mod verbs;
 mod watch;
 
 use crate::audit::Audit;
+use crate::compact::Compact;
 use crate::flowcontrol::{self, FlowControl};
 use crate::gate::{Gate, Handlers};
 use crate::server::metrics::Metrics;
@@ -61,6 +62,7 @@ pub struct ApiServer {
     pub(crate) registry: Arc<Registry>,
     pub(crate) authenticator: Arc<dyn Authenticator>,
     pub(crate) gate: Gate,
+    pub(crate) compact: Compact,
     pub(crate) limits: Limits,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) metrics: Arc<Metrics>,
@@ -86,6 +88,8 @@ impl ApiServer {
         });
         let mut handlers = parts.handlers;
         handlers.path("/metrics", metrics.clone()).prefix(flowcontrol::PAGES, flow_control.clone());
+        let compact = Compact::new(parts.caches.clone());
+        handlers.path(skep_client::compact::APPLIED, compact.applied.clone());
         crate::server::subresources::register(&mut handlers);
         let registry =
             Arc::new(Registry::new(parts.caches.clone(), parts.admission, handlers.extensions.clone()));
@@ -99,6 +103,7 @@ impl ApiServer {
             registry,
             authenticator: parts.authenticator,
             gate,
+            compact,
             limits: parts.limits,
             flow_control,
             metrics,

@@ -4,6 +4,7 @@
 
 use super::watch;
 use crate::audit::Recorder;
+use crate::compact;
 use crate::gate::Permit;
 use crate::http::accept::{self, Accept, AcceptedFormats, Form, Offer};
 use crate::http::options::{self, Deletion};
@@ -185,6 +186,26 @@ impl ApiServer {
         Ok(response)
     }
 
+    /// Handles a list or watch in the compact format.
+    async fn serve_compact(
+        &self,
+        request: compact::Request,
+        permit: &Permit<'_>,
+        parts: &http::request::Parts,
+    ) -> Result<Response<Body>, Status> {
+        let start = match request {
+            compact::Request::List(kind) => return self.compact.list(kind).await,
+            compact::Request::Watch(kind, revision) => (kind, revision),
+        };
+        let query = parts.uri.query().unwrap_or_default();
+        let duration = options::watch(permit.row(), permit.info(), query)?.timeout;
+        let outage = watch::outage(&parts.headers, self.registry.caches.store())?;
+        let peer = parts.extensions.get::<Arc<Peer>>().cloned().unwrap_or_default();
+        let guard = watch::WatchGuard::new(peer, self.metrics.clone());
+        let end = watch::end(duration, self.stopping.subscribe(), outage, guard);
+        self.compact.watch(start, permit.user(), query, end)
+    }
+
     async fn dispatch(
         self: &Arc<Self>,
         permit: &Permit<'_>,
@@ -195,6 +216,9 @@ impl ApiServer {
         let (row, info) = (permit.row(), permit.info());
         let (parts, sent) = request.into_parts();
         let query = parts.uri.query().unwrap_or_default();
+        if let Some(request) = compact::Request::of(info, query) {
+            return self.serve_compact(request, permit, &parts).boxed().await;
+        }
         let accept = negotiate(row, info, accepted_formats)?;
         let include = if accept.form == Form::Table { included(query)? } else { IncludeObject::default() };
         let cx = RequestContext {

@@ -38,6 +38,7 @@ use exchange::{Exchange, Message};
 use failover::Failure;
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use http::{HeaderName, HeaderValue, Method, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
@@ -169,6 +170,27 @@ impl HttpClient {
         answer.map_err(|_| Status::timeout(format!("{path}: no response within {:?}", self.timeout)))?
     }
 
+    /// Starts a watch whose response `decode` reads. It ends when the client leaves its server.
+    pub(crate) async fn watch_as<T: Send + 'static>(
+        &self,
+        path: &str,
+        decode: impl FnOnce(Response<Incoming>) -> BoxStream<'static, Result<T, Status>>,
+    ) -> Result<BoxStream<'static, Result<T, Status>>, Status> {
+        let mut exchange = self.exchange(Method::GET, path, JSON, Bytes::new()).await?;
+        exchange.is_watch = true;
+        let response = tokio::time::timeout(self.timeout, exchange.response())
+            .await
+            .map_err(|_| Status::timeout(format!("{path}: no response")))??;
+        let (sessions, session) = (self.sessions.clone(), exchange.session);
+        let left = session.left();
+        let events = decode(response).inspect(move |event| {
+            if event.as_ref().is_err_and(failover::is_out_of_service) {
+                sessions.leave(&session, Failure::ConnectionLost);
+            }
+        });
+        Ok(events.take_until(left).boxed())
+    }
+
     /// One page of a list.
     async fn page(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
         let path = list_path(collection, options);
@@ -222,20 +244,7 @@ impl Client for HttpClient {
     }
 
     async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        let path = watch_path(collection, options);
-        let mut exchange = self.exchange(Method::GET, &path, JSON, Bytes::new()).await?;
-        exchange.is_watch = true;
-        let response = tokio::time::timeout(self.timeout, exchange.response())
-            .await
-            .map_err(|_| Status::timeout(format!("{path}: no response")))??;
-        let (sessions, session) = (self.sessions.clone(), exchange.session);
-        let left = session.left();
-        let events = watch::events(response.into_body()).inspect(move |event| {
-            if event.as_ref().is_err_and(failover::is_out_of_service) {
-                sessions.leave(&session, Failure::ConnectionLost);
-            }
-        });
-        Ok(events.take_until(left).boxed())
+        self.watch_as(&watch_path(collection, options), |response| watch::events(response.into_body())).await
     }
 
     async fn create(

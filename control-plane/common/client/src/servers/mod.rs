@@ -137,7 +137,7 @@ fn lists_api_servers(slice: &Object) -> bool {
 }
 
 /// The addresses of the API servers in EndpointSlices, in order.
-fn addresses(slices: &[Arc<Object>]) -> Vec<SocketAddr> {
+pub fn addresses(slices: &[Arc<Object>]) -> Vec<SocketAddr> {
     let slices = slices.iter().filter(|slice| lists_api_servers(slice));
     let mut found: Vec<SocketAddr> = slices.flat_map(|slice| ready_addresses(&slice.value())).collect();
     found.sort_unstable();
