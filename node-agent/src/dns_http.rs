@@ -3,6 +3,7 @@
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -11,16 +12,30 @@ use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use skep_local_peer::TrustedServer;
+use std::convert::Infallible;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use tokio::net::TcpStream;
 
+/// The body of a request.
+type Body = UnsyncBoxBody<Bytes, Infallible>;
+
 /// Sends a request. The connection lasts as long as both results.
 pub(crate) async fn send(
-    mut at: SocketAddr,
+    at: SocketAddr,
     method: Method,
     path: &str,
     body: Bytes,
-) -> anyhow::Result<(SendRequest<Full<Bytes>>, Incoming)> {
+) -> anyhow::Result<(SendRequest<Body>, Incoming)> {
+    send_body(at, method, path, Full::new(body).boxed_unsync()).await
+}
+
+/// As [`send`], with a body that may have no end.
+pub(crate) async fn send_body(
+    mut at: SocketAddr,
+    method: Method,
+    path: &str,
+    body: Body,
+) -> anyhow::Result<(SendRequest<Body>, Incoming)> {
     if at.ip().is_unspecified() {
         at.set_ip(if at.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
     }
@@ -30,7 +45,7 @@ pub(crate) async fn send(
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
     let request = Request::builder().method(method).uri(path).header(HOST, at.to_string());
-    let response = sender.send_request(request.body(Full::new(body))?).await?;
+    let response = sender.send_request(request.body(body)?).await?;
     ensure!(response.status() == StatusCode::OK, "{} for {path}", response.status());
     Ok((sender, response.into_body()))
 }

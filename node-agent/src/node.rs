@@ -6,7 +6,7 @@ use crate::endpoint_removal::EndpointRemoval;
 use crate::flags::Flags;
 use crate::node_report::NodeReporter;
 use crate::trace::Tracer;
-use crate::{host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
+use crate::{dns_feed, host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
 use anyhow::Context as _;
 use skep_base::Backoff;
 use skep_network::Network;
@@ -78,6 +78,9 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
         .context("cannot listen on --healthz-port")?;
     tasks::spawn(plain_http::serve(health, plain_http::liveness));
     agent.spawn_proxy();
+    if let Some(at) = flags.dns_http_address {
+        dns_feed::spawn(at, &agent.informers);
+    }
 
     let facts = Facts::gather(&rt, &flags.data_dir).await;
     let registration = Registration {
@@ -95,13 +98,13 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
             .with_network(network.clone())
             .with_eviction(eviction.clone(), pressure.clone())
             .with_shutdown(is_shutting_down.clone());
-    certificates.spawn_renewal(Arc::new(agent.client.clone()), &agent.informers.nodes, &tls);
+    certificates.spawn_renewal(Arc::new(agent.client.clone()), &agent.informers.node, &tls);
     let archives = images::follow(flags, api.clone());
     let local_view = object.local_view();
     let _ = node.allocatable.set(local_view.allocatable.clone());
 
     let services = agent.informers.services.clone();
-    let (nodes, name) = (agent.informers.nodes.clone(), flags.node_name.clone());
+    let (nodes, name) = (agent.informers.node.clone(), flags.node_name.clone());
     let volumes = Volumes::new(api.clone(), node.clone());
     certificates.spawn_rotation(agent.client.clone(), &nodes, &tls, volumes.clone());
     let directory = flags.local_volumes().context("invalid --local-volumes-dir")?;
@@ -122,13 +125,8 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
         [csi, Arc::new(assignments.clone()), Arc::new(device_claims.clone())];
     plugins::spawn(flags.data_dir.clone(), Arc::new(handlers));
     let kubeconfig = flags.kubeconfig.clone().context("--kubeconfig is required with --role node")?;
-    let removal = EndpointRemoval::new(
-        agent.informers.slices.clone(),
-        agent.applied.subscribe(),
-        nodes.clone(),
-        &flags.node_name,
-        kubeconfig,
-    );
+    let (connection, applied) = (agent.connection.clone(), agent.applied.subscribe());
+    let removal = EndpointRemoval::new(connection, &agent.informers, applied, &flags.node_name, kubeconfig);
     let pods = Pods::new(Context {
         rt: rt.clone(),
         api,
@@ -192,7 +190,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let connected = async {
         let _ = is_registered.await;
         informers.services.synced().await;
-        informers.nodes.synced().await;
+        informers.node.synced().await;
         informers.pods.synced().await;
     };
     let work = async {

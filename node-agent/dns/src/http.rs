@@ -1,7 +1,8 @@
-//! HTTP endpoints for health, readiness and metrics, and for the node's agent: responses by client, a live stream of single ones, and the
-//! addresses of names in network policies. Those for the agent are only for root on this machine.
+//! HTTP endpoints for health, readiness and metrics, and for the node's agent: responses by client, a live stream of single ones, the
+//! addresses of names in network policies, and the Services and EndpointSlices that it passes on. Those for the agent are only for root on this machine.
 
 use crate::handler::Handler;
+use crate::sources::PREFIX;
 use crate::view::Source;
 use futures::StreamExt;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -77,6 +78,13 @@ async fn domains(request: Request<Incoming>, handler: &Handler) -> Response<Body
     }
 }
 
+/// Reads the objects that the node's agent passes on.
+async fn objects(request: Request<Incoming>, handler: &Handler) -> Response<Body> {
+    let (head, body) = request.into_parts();
+    let why = handler.view.sources.read(head.uri.path(), skep_client::net::lines(body)).await;
+    text(StatusCode::CONFLICT, format!("{why}\n"))
+}
+
 fn respond(path: &str, handler: &Handler) -> Response<Body> {
     if path != "/queries" {
         let (status, body) = page(path, handler);
@@ -106,6 +114,11 @@ pub(crate) async fn serve(listener: TcpListener, handler: Arc<Handler>) {
             let service = hyper::service::service_fn(move |request: Request<Incoming>| async move {
                 let answer = match request.uri().path() {
                     path if FOR_AGENT.contains(&path) && !is_trusted() => forbidden(),
+                    path if path.starts_with(PREFIX) && !is_trusted() => forbidden(),
+                    path if path.starts_with(PREFIX) => {
+                        has_stream.store(true, Ordering::Relaxed);
+                        objects(request, handler).await
+                    }
                     "/domains" => domains(request, handler).await,
                     path => respond(path, handler),
                 };

@@ -2,9 +2,10 @@
 
 use crate::core::zone::Key;
 use crate::core::{Service, Slice, Snapshot, Zone, objects};
+use crate::sources::Sources;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use skep_base::file::{self, Durability};
-use skep_client::{Change, Client, Collection, Informer};
+use skep_client::{Change, Collection, HttpClient, Informer};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -41,6 +42,7 @@ struct State {
 
 /// Data of the zone.
 pub struct View {
+    pub(crate) sources: Sources,
     state: RwLock<State>,
     changed: Notify,
     file: PathBuf,
@@ -71,6 +73,7 @@ impl View {
             }
         };
         View {
+            sources: Sources::new(),
             state: RwLock::new(State { source, zone }),
             changed: Notify::new(),
             file,
@@ -132,12 +135,20 @@ impl View {
         }
     }
 
-    /// Follows the API server, forever. `slices` are all EndpointSlices.
-    pub async fn follow(self: Arc<Self>, client: Arc<dyn Client>, slices: Informer) {
-        let namespaces = Informer::all(client.clone(), Collection::core("namespaces"));
-        let services = Informer::all(client, Collection::core("services"));
+    /// Follows the cluster, forever.
+    pub async fn follow(self: Arc<Self>, client: HttpClient) {
+        let namespaces = Informer::all(Arc::new(client.clone()), Collection::core("namespaces"));
+        tokio::select! {
+            () = self.sources.follow(&client) => {}
+            () = self.apply_changes(namespaces) => {}
+        }
+    }
+
+    /// Makes the zone of the objects once all are known, and then applies their changes.
+    async fn apply_changes(&self, namespaces: Informer) {
+        let (services, slices) = (self.sources.services(), self.sources.slices());
         for (informer, what) in
-            [(&namespaces, "namespaces"), (&services, "services"), (&slices, "endpointslices")]
+            [(&namespaces, "namespaces"), (services, "services"), (slices, "endpointslices")]
         {
             while timeout(WARNING_INTERVAL, informer.synced()).await.is_err() {
                 tracing::warn!(

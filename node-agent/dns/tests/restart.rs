@@ -151,6 +151,7 @@ async fn with_a_user_it_has_no_capabilities_and_tells_only_root_about_pods() {
     view.publish(zone());
     view.save().unwrap();
     chown(&data, Some(4321), None).unwrap();
+    chown(data.join("names.json"), Some(4321), None).unwrap();
     let (program, at, http) = start(&dir, &["--upstream", "127.0.0.1:9", "--user", "4321:4322"]);
     wait_until_started(http).await;
     let web = "web.default.svc.cluster.local";
@@ -166,9 +167,12 @@ async fn with_a_user_it_has_no_capabilities_and_tells_only_root_about_pods() {
     }
 
     skep_local_peer::TrustedServer::at(http).expect("the agent talks to it");
-    for (path, for_root, for_others) in
-        [("/clients", "200", "403"), ("/domains", "400", "403"), ("/metrics", "200", "200")]
-    {
+    for (path, for_root, for_others) in [
+        ("/clients", "200", "403"),
+        ("/domains", "400", "403"),
+        ("/objects/services/u/1", "409", "403"),
+        ("/metrics", "200", "200"),
+    ] {
         assert_eq!(&get(http, path).await.unwrap()[9..12], for_root, "{path}");
         assert_eq!(&get_as(Some(1234), http, path).await.unwrap()[9..12], for_others, "{path}");
     }

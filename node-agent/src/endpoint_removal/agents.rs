@@ -1,13 +1,15 @@
 //! Asks the agents of other nodes whether their Service maps have reached a revision.
 
-use super::plan::{Answer, Node};
+use super::plan::{Answer, Node, SILENCE};
 use crate::tasks;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use hyper::{Method, StatusCode};
 use parking_lot::Mutex;
+use skep_client::compact::applied_path;
 use skep_client::net::collect;
-use skep_client::{Config, HttpClient, Informer};
+use skep_client::{Config, HttpClient};
+use skep_object::Object;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,7 +27,6 @@ const MAX_ANSWER: usize = 1 << 10;
 
 /// The agents of all other nodes.
 pub(super) struct Agents {
-    nodes: Informer,
     /// Name of this node.
     own: String,
     kubeconfig: PathBuf,
@@ -36,7 +37,8 @@ pub(super) struct Agents {
 #[derive(Default)]
 struct KnownAgents {
     config: Option<Config>,
-    by_address: HashMap<SocketAddr, Arc<Agent>>,
+    /// With the time of their last use.
+    by_address: HashMap<SocketAddr, (Arc<Agent>, Instant)>,
 }
 
 /// The agent of another node.
@@ -50,21 +52,28 @@ struct Agent {
 }
 
 impl Agents {
-    pub(super) fn new(nodes: Informer, own: &str, kubeconfig: PathBuf) -> Self {
-        Agents { nodes, own: own.to_owned(), kubeconfig, known: Mutex::default() }
+    pub(super) fn new(own: &str, kubeconfig: PathBuf) -> Self {
+        Agents { own: own.to_owned(), kubeconfig, known: Mutex::default() }
     }
 
-    /// Waits until the Service maps of all other Ready nodes have reached a revision. Nodes that do not answer are left out.
-    pub(super) async fn applied(&self, revision: u64) {
-        let agents = futures::stream::iter(self.current());
+    /// Waits until the Service maps of these nodes have reached a revision. This node is left out, as are those that are not Ready or do
+    /// not answer.
+    pub(super) async fn applied(&self, nodes: &[Arc<Object>], revision: u64) {
+        let others = nodes.iter().filter(|node| *node.meta().name != *self.own);
+        let addresses = others.filter_map(|node| node.read::<Node>().ok()?.agent()).collect();
+        let agents = futures::stream::iter(self.at(addresses));
         agents.for_each_concurrent(AT_ONCE, |agent| agent.applied(revision)).await;
     }
 
-    /// The agents of the other Ready nodes. Connections to them are kept until the credentials change.
-    fn current(&self) -> Vec<Arc<Agent>> {
-        let others = self.nodes.filter(|node| *node.meta().name != *self.own);
-        let addresses: Vec<SocketAddr> =
-            others.iter().filter_map(|node| node.read::<Node>().ok()?.agent()).collect();
+    /// Clients for the API servers at these addresses, which are reached as agents are.
+    pub(super) fn clients(&self, addresses: Vec<SocketAddr>) -> Vec<HttpClient> {
+        self.at(addresses).iter().map(|server| server.client.clone()).collect()
+    }
+
+    /// The agents at these addresses. Connections to them are kept while they are used, until the credentials change.
+    fn at(&self, addresses: Vec<SocketAddr>) -> Vec<Arc<Agent>> {
+        let now = Instant::now();
+        self.known.lock().by_address.retain(|_, (_, used)| now.saturating_duration_since(*used) < SILENCE);
         if addresses.is_empty() {
             return Vec::new();
         }
@@ -76,16 +85,16 @@ impl Agents {
             }
         };
         let mut known = self.known.lock();
-        let mut former = std::mem::take(&mut known.by_address);
         if known.config.as_ref() != Some(&config) {
-            former.clear();
+            *known = KnownAgents { config: Some(config.clone()), by_address: HashMap::new() };
         }
-        for address in addresses {
-            let agent = former.remove(&address).or_else(|| Agent::new(address, &config).map(Arc::new));
-            known.by_address.extend(agent.map(|agent| (address, agent)));
-        }
-        known.config = Some(config);
-        known.by_address.values().cloned().collect()
+        let find = |address| {
+            let kept = known.by_address.remove(&address).map(|(agent, _)| agent);
+            let agent = kept.or_else(|| Agent::new(address, &config).map(Arc::new))?;
+            known.by_address.insert(address, (agent.clone(), now));
+            Some(agent)
+        };
+        addresses.into_iter().filter_map(find).collect()
     }
 }
 
@@ -129,7 +138,7 @@ impl Agent {
     }
 
     async fn ask(&self, revision: u64) -> Answer {
-        let path = format!("/skep/endpoints?revision={revision}");
+        let path = applied_path(revision);
         match self.client.send(Method::GET, &path, "", Bytes::new()).await {
             Ok(response) => {
                 // Read completely, so that the connection can be used again.

@@ -2,15 +2,21 @@
 //! requests.
 //!
 //! The EndpointSlices of the pod's Services say that it is not ready any more. Each node applies them to its Service maps on its own;
-//! the revision of the slices is what the other agents are asked for.
+//! the revision of the slices is what the API server is asked for, to which agents report theirs. Nodes that no server vouches for are
+//! asked directly.
 
 mod agents;
 mod plan;
+mod servers;
 
+pub(crate) use servers::report;
+
+use crate::services::Informers;
 use agents::Agents;
 use plan::EndpointSlice;
-use skep_client::Informer;
+use skep_client::{HttpClient, Informer};
 use skep_object::Object;
+use skep_object::well_known::SERVICE_NAME;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -18,7 +24,11 @@ use tokio::sync::watch;
 /// Waits for the removal of endpoints; clones share the connections to other agents.
 #[derive(Clone)]
 pub(crate) struct EndpointRemoval {
+    client: HttpClient,
     slices: Informer,
+    nodes: Informer,
+    /// Whether the API server serves compact watches, and so collects reports.
+    is_compact: watch::Receiver<bool>,
     /// The revision that the Service maps of this node have reached.
     applied: watch::Receiver<u64>,
     agents: Arc<Agents>,
@@ -29,15 +39,22 @@ fn read(slice: &Object) -> EndpointSlice {
 }
 
 impl EndpointRemoval {
-    /// `nodes` are all nodes of the cluster, of which `own` is this one. `kubeconfig` has the credentials for their agents.
+    /// `own` is the name of this node. `kubeconfig` has the credentials for other agents and servers than that of `client`.
     pub(crate) fn new(
-        slices: Informer,
+        client: HttpClient,
+        informers: &Informers,
         applied: watch::Receiver<u64>,
-        nodes: Informer,
         own: &str,
         kubeconfig: PathBuf,
     ) -> Self {
-        Self { slices, applied, agents: Arc::new(Agents::new(nodes, own, kubeconfig)) }
+        Self {
+            client,
+            slices: informers.slices.clone(),
+            nodes: informers.nodes.clone(),
+            is_compact: informers.slice_mirror.is_compact(),
+            applied,
+            agents: Arc::new(Agents::new(own, kubeconfig)),
+        }
     }
 
     /// Waits until no node sends new connections to a pod. Returns at once if no Service has it.
@@ -45,16 +62,33 @@ impl EndpointRemoval {
         self.slices.synced().await;
         let in_namespace = self.slices.namespace(&namespace);
         // A namespace may have thousands of slices, and to decode one takes much longer than to search its text.
-        let has_uid = |slice: &Object| String::from_utf8_lossy(slice.body()).contains(&uid);
         let is_listing = |slice: &Arc<Object>| {
-            plan::follows_pods(&slice.meta().labels) && has_uid(slice) && read(slice).lists(&uid)
+            plan::follows_pods(&slice.meta().labels) && slice.contains(&uid) && read(slice).lists(&uid)
         };
         let listing: Vec<Arc<Object>> = in_namespace.into_iter().filter(is_listing).collect();
         if listing.is_empty() {
             return;
         }
         let Some(revision) = self.removed(&listing, &uid).await else { return };
-        self.agents.applied(revision).await;
+        let nodes = match servers::unconfirmed(self.servers(), revision).await {
+            Some(names) => names.iter().filter_map(|name| self.nodes.get("", name)).collect(),
+            None => self.nodes.list(),
+        };
+        self.agents.applied(&nodes, revision).await;
+    }
+
+    /// The API servers that are asked for the reports of agents.
+    fn servers(&self) -> Vec<HttpClient> {
+        if !*self.is_compact.borrow() {
+            return Vec::new();
+        }
+        let mut all =
+            skep_client::servers::addresses(&self.slices.labelled("default", SERVICE_NAME, "kubernetes"));
+        if all.len() < 2 || self.nodes.count() <= servers::FEW {
+            all.clear();
+        }
+        // Its own one in any case, which it may reach only through a load balancer.
+        self.agents.clients(all).into_iter().chain([self.client.clone()]).collect()
     }
 
     /// Waits until these slices have no ready endpoint of the pod, and the Service maps of this node contain that. Returns their highest

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// The controller of Services with a selector.
 const OF_SELECTORS: &str = "endpointslice-controller.k8s.io";
 /// How long an agent that did not answer is left out.
-const SILENCE: Duration = Duration::from_secs(60);
+pub(super) const SILENCE: Duration = Duration::from_secs(60);
 /// How long a revision that an agent has reached is used for other pods. Revisions may start again at a lower one, when the cluster is
 /// restored from a snapshot.
 const FRESH: Duration = Duration::from_secs(2);

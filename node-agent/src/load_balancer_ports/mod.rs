@@ -42,7 +42,7 @@ pub(crate) async fn follow(client: Arc<dyn Client>, node: String, informers: Inf
         if is_due {
             next_check = Instant::now() + PERIOD;
         }
-        let object = informers.nodes.get("", &node).map(|object| object.value());
+        let object = informers.node.get("", &node).map(|object| object.value());
         if let Some(object) = &object
             && let Some(present) = read_ports(object)
         {

@@ -13,7 +13,8 @@ use crate::status::{AgentStatus, CompletedSync, Subject};
 use host_ports::PodPorts;
 use jiff::Timestamp;
 use reserved::Machines;
-use skep_client::{Change, Client, Collection, Informer};
+use skep_client::compact::{Kind, Mirror};
+use skep_client::{Change, Collection, HttpClient, Informer};
 use skep_dataplane::k8s::{self, EndpointSlice, NodeTopology, SERVICE_NAME_LABEL, Service};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
@@ -24,42 +25,59 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// Informers that the dataplane's view is computed from.
+/// Informers that the dataplane's view is computed from. Those for the whole cluster have only the fields that [`Kind::reduce`] keeps.
 #[derive(Clone)]
 pub(crate) struct Informers {
     /// Services of the cluster.
     pub(crate) services: Informer,
     /// Their EndpointSlices.
     pub(crate) slices: Informer,
-    /// Nodes; this node's labels contain its zone.
+    /// Nodes of the cluster.
     pub(crate) nodes: Informer,
+    /// The complete object of this node; its labels contain its zone.
+    pub(crate) node: Informer,
     /// Pods of this node.
     pub(crate) pods: Informer,
+    /// The source of `services`.
+    pub(crate) service_mirror: Mirror,
+    /// The source of `slices`.
+    pub(crate) slice_mirror: Mirror,
 }
 
 impl Informers {
-    /// Starts informers for all Services, EndpointSlices and nodes, and for the pods of `node`.
-    pub(crate) fn start(client: &Arc<dyn Client>, node: &str) -> Self {
-        let all = |collection| Informer::all(client.clone(), collection);
-        let pods = Collection::core("pods");
+    /// Starts informers for all Services, EndpointSlices and nodes, and for `node` and its pods.
+    pub(crate) fn start(client: &HttpClient, node: &str) -> Self {
+        let all = |kind| Mirror::start(client.clone(), kind);
+        let own = |resource, field: &str| {
+            Informer::start(
+                Arc::new(client.clone()),
+                Collection::core(resource),
+                "",
+                &format!("{field}={node}"),
+            )
+        };
+        let (service_mirror, slice_mirror) = (all(Kind::Services), all(Kind::Slices));
         Informers {
-            services: all(Collection::core("services")),
-            slices: all(Collection::of("discovery.k8s.io", "v1", "endpointslices")),
-            nodes: all(Collection::core("nodes")),
-            pods: Informer::start(client.clone(), pods, "", &format!("spec.nodeName={node}")),
+            services: service_mirror.informer().clone(),
+            slices: slice_mirror.informer().clone(),
+            nodes: all(Kind::Nodes).informer().clone(),
+            node: own("nodes", "metadata.name"),
+            pods: own("pods", "spec.nodeName"),
+            service_mirror,
+            slice_mirror,
         }
     }
 
     /// Waits until every list is complete.
     pub(crate) async fn synced(&self) {
-        for informer in [&self.services, &self.slices, &self.nodes, &self.pods] {
+        for informer in [&self.services, &self.slices, &self.nodes, &self.node, &self.pods] {
             informer.synced().await;
         }
     }
 
     /// The node's zone; empty if it has none.
     fn zone(&self, node: &str) -> String {
-        let own = self.nodes.get("", node);
+        let own = self.node.get("", node);
         own.and_then(|own| own.meta().labels.get(ZONE).map(ToString::to_string)).unwrap_or_default()
     }
 
@@ -82,8 +100,6 @@ struct Specs {
     known: BTreeMap<Key, Arc<ServiceSpec>>,
     /// Services that have changed since they were computed.
     stale: BTreeSet<Key>,
-    /// Highest revision of the EndpointSlices that have changed since the maps were last complete.
-    newest: u64,
     /// Whether a Service has `externalIPs`, so that the addresses of all nodes matter.
     has_external_ips: bool,
     /// The machines, with the Service of the API servers that they were read from; none after a change of a node.
@@ -96,7 +112,6 @@ impl Specs {
     }
 
     fn slice_changed(&mut self, change: &Change) {
-        self.newest = self.newest.max(change.latest().map_or(0, |slice| slice.revision()));
         let service = |slice: &Arc<Object>| {
             let meta = slice.meta();
             Some((meta.namespace.clone(), meta.labels.get(SERVICE_NAME_LABEL)?.clone()))
@@ -160,6 +175,7 @@ pub(crate) async fn follow(
 ) {
     let (mut services, mut slices) = (informers.services.subscribe(), informers.slices.subscribe());
     let (mut nodes, mut pods) = (informers.nodes.subscribe(), informers.pods.subscribe());
+    let (mut own, mut progress) = (informers.node.subscribe(), informers.slice_mirror.reached());
     informers.synced().await;
     let mut checks = HealthChecks::new(status.clone());
     let (mut specs, mut ports, mut zone) = (Specs::default(), PodPorts::default(), String::new());
@@ -167,7 +183,7 @@ pub(crate) async fn follow(
     let mut done = None;
     loop {
         // Before the changes are read, so that none up to this revision is missing.
-        let reached = informers.slices.reached();
+        let reached = *progress.borrow_and_update();
         while let Ok(change) = services.try_recv() {
             specs.service_changed(&change);
         }
@@ -180,6 +196,7 @@ pub(crate) async fn follow(
         while nodes.try_recv().is_ok() {
             specs.machines = None;
         }
+        while own.try_recv().is_ok() {}
         let was = std::mem::replace(&mut zone, informers.zone(&node));
         if was != zone {
             specs.stale.extend(informers.services.list().iter().map(|service| key(service)));
@@ -213,16 +230,11 @@ pub(crate) async fn follow(
         }
         if retry.is_none() {
             applied.send_if_modified(|known| std::mem::replace(known, reached) != reached);
-            // Changes that came since are in the maps, too, but only the next look at the informer tells whether all are.
-            retry = (reached < std::mem::take(&mut specs.newest)).then_some(Duration::ZERO);
         }
-        // The other nodes report every few minutes that they are alive.
-        let node_changed = async {
-            while let Some(change) = nodes.recv().await {
+        let machines_changed = async {
+            while nodes.recv().await.is_some() {
                 specs.machines = None;
-                if specs.has_external_ips
-                    || change.latest().is_some_and(|changed| *changed.meta().name == *node)
-                {
+                if specs.has_external_ips {
                     return true;
                 }
             }
@@ -231,7 +243,9 @@ pub(crate) async fn follow(
         tokio::select! {
             change = services.recv() => if let Some(change) = change { specs.service_changed(&change) } else { return },
             change = slices.recv() => if let Some(change) = change { specs.slice_changed(&change) } else { return },
-            is_open = node_changed => if !is_open { return },
+            result = progress.changed() => if result.is_err() { return },
+            is_open = machines_changed => if !is_open { return },
+            change = own.recv() => if change.is_none() { return },
             change = pods.recv() => if let Some(change) = change { ports.changed(&change) } else { return },
             problems = checks.retry() => status.set_problems(Subject::HealthChecks, problems),
             () = tokio::time::sleep(retry.unwrap_or(Duration::from_secs(600))) => {}
