@@ -128,7 +128,8 @@ impl Enforcer {
         let interface_changes = state.lock().interface_changes;
         let attached = self.attached(interface_changes)?;
         let (cluster, domain_changes, unsaved) = {
-            let state = state.lock();
+            let mut state = state.lock();
+            state.set_attached(&attached);
             if state.missing().is_some() {
                 return Ok(None);
             }
@@ -223,6 +224,7 @@ impl Shared {
                 }
             };
             let took = began.elapsed();
+            self.publish_needs(&self.state.lock());
             let mut problems = self.state.lock().refusals();
             match result {
                 Ok(None) => {}

@@ -2,7 +2,10 @@
 
 use super::Shared;
 use super::state::{Needs, Source, State, is_refusal};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use skep_client::{Client, Collection, Follower, ListOptions};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -23,13 +26,13 @@ pub(super) fn in_pages(client: &Arc<dyn Client>, collection: Collection) -> Foll
 }
 
 /// Waits until the policies need a source, or do not need it any more.
-async fn until_needed(needs: &mut watch::Receiver<Needs>, source: Source, is_needed: bool) {
+async fn until_needed(needs: &mut watch::Receiver<Needs>, source: &Source, is_needed: bool) {
     // Cannot fail, because the caller has the sender.
-    let _ = needs.wait_for(|needs| source.is_needed(*needs) == is_needed).await;
+    let _ = needs.wait_for(|needs| source.is_needed(needs) == is_needed).await;
 }
 
 /// Waits until the policies have not needed a source for [`KEPT_FOR`].
-async fn until_unused(needs: &mut watch::Receiver<Needs>, source: Source) {
+async fn until_unused(needs: &mut watch::Receiver<Needs>, source: &Source) {
     loop {
         until_needed(needs, source, false).await;
         if tokio::time::timeout(KEPT_FOR, until_needed(needs, source, true)).await.is_err() {
@@ -39,21 +42,38 @@ async fn until_unused(needs: &mut watch::Receiver<Needs>, source: Source) {
 }
 
 impl Shared {
-    /// Follows a source whenever policies need it. Runs forever.
-    pub(super) async fn follow(self: Arc<Self>, client: Arc<dyn Client>, source: Source) {
+    /// Follows each source whenever policies need it. Runs forever.
+    pub(super) async fn follow(self: Arc<Self>, client: Arc<dyn Client>) {
         let mut needs = self.needs.subscribe();
+        let (mut followed, mut running) = (BTreeSet::new(), FuturesUnordered::new());
         loop {
-            until_needed(&mut needs, source, true).await;
-            tokio::select! {
-                () = self.read(&client, source) => {}
-                () = until_unused(&mut needs, source) => {}
+            let needed = needs.borrow_and_update().clone();
+            for source in Source::ALWAYS.into_iter().chain(needed) {
+                if followed.insert(source.clone()) {
+                    running.push(self.follow_while_needed(&client, source));
+                }
             }
-            self.state.lock().forget(source);
+            tokio::select! {
+                _ = needs.changed() => {}
+                Some(source) = running.next() => {
+                    followed.remove(&source);
+                }
+            }
         }
     }
 
+    async fn follow_while_needed(&self, client: &Arc<dyn Client>, source: Source) -> Source {
+        let mut needs = self.needs.subscribe();
+        tokio::select! {
+            () = self.read(client, &source) => {}
+            () = until_unused(&mut needs, &source) => {}
+        }
+        self.state.lock().forget(&source);
+        source
+    }
+
     /// Applies all changes of a source to the state. Runs forever.
-    async fn read(&self, client: &Arc<dyn Client>, source: Source) {
+    async fn read(&self, client: &Arc<dyn Client>, source: &Source) {
         let collections = source.collections().into_iter();
         let mut followers: Vec<Follower> = collections.map(|one| in_pages(client, one)).collect();
         let (mut current, mut refusals) = (0, 0);
@@ -61,18 +81,18 @@ impl Shared {
             let status = match followers[current].next_update().await {
                 Ok(update) => {
                     refusals = 0;
-                    self.apply(source, update);
+                    self.apply(source.clone(), update);
                     continue;
                 }
                 Err(status) => status,
             };
             if !is_refusal(&status) {
-                self.state.lock().set_failure(source, status);
+                self.state.lock().set_failure(source.clone(), status);
                 continue;
             }
             refusals += 1;
             current = (current + 1) % followers.len();
-            if source == Source::ClusterPolicies && status.code == 404 {
+            if *source == Source::ClusterPolicies && status.code == 404 {
                 // A server that has just started may not know the definition yet, so known policies stay until the next answer.
                 let is_certain = refusals > 1 || !self.state.lock().has_cluster_policies();
                 if is_certain {
@@ -81,7 +101,7 @@ impl Shared {
                 }
             } else if refusals >= followers.len() {
                 self.cluster_changed(|state| {
-                    state.set_failure(source, status);
+                    state.set_failure(source.clone(), status);
                     true
                 });
             }

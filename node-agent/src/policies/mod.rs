@@ -1,7 +1,8 @@
 //! Network policies: follows the policies and what they refer to, and writes the rules of this node's pods to the dataplane.
 //!
 //! `follow` reads from the API server, `state` has what is known, `skep_policy` computes the tables from that, and `enforce` writes them.
-//! Namespaces and the pods of other nodes are followed only while policies refer to them, and addresses of DNS names (`resolve`) as well.
+//! Namespaces are followed only while there are policies; the pods of other nodes and addresses of DNS names (`resolve`) only where the
+//! policies for this node's pods refer to them.
 
 mod collected;
 mod decision;
@@ -134,9 +135,7 @@ impl Shared {
         slices.add_event_handler(move |change| {
             shared.node_changed(|state| state.slice_changed(change, &node));
         });
-        for source in Source::ALL {
-            tasks::spawn(self.clone().follow(client.clone(), source));
-        }
+        tasks::spawn(self.clone().follow(client.clone()));
         tasks::spawn(async move {
             pods.synced().await;
             slices.synced().await;
@@ -146,7 +145,8 @@ impl Shared {
 
     /// Applies what a source has sent.
     fn apply(&self, source: Source, update: CollectionUpdate) {
-        if self.cluster_changed(|state| state.apply(source, update)) && source.is_urgent() {
+        let is_urgent = source.is_urgent();
+        if self.cluster_changed(|state| state.apply(source, update)) && is_urgent {
             self.urgent.notify_one();
         }
     }
@@ -156,8 +156,7 @@ impl Shared {
         let state = &mut *self.state.lock();
         let differs = change(state);
         if differs {
-            let needs = state.needs();
-            self.needs.send_if_modified(|before| std::mem::replace(before, needs) != needs);
+            self.publish_needs(state);
             state.is_open &= state.policy_count() == 0;
             self.changed.notify_one();
         }
@@ -168,7 +167,14 @@ impl Shared {
     fn node_changed(&self, change: impl FnOnce(&mut State) -> bool) {
         let state = &mut *self.state.lock();
         if change(state) && !state.is_open {
+            self.publish_needs(state);
             self.changed.notify_one();
+        }
+    }
+
+    fn publish_needs(&self, state: &State) {
+        if *self.needs.borrow() != *state.needs() {
+            self.needs.send_replace(state.needs().clone());
         }
     }
 

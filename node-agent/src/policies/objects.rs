@@ -1,22 +1,44 @@
 //! Reads policies and EndpointSlices. Pure: no clock or I/O.
 
 use serde_json::Value;
-use skep_object::Object;
+use skep_object::{LabelSelector, Object};
 use skep_policy::Server;
 use std::net::IpAddr;
 
 /// The label of the cluster's DNS Service, which its EndpointSlices have, too.
 const DNS_LABEL: (&str, &str) = ("k8s-app", "kube-dns");
 
-/// Whether a NetworkPolicy treats other pods by their labels or by the names of their ports.
-pub(super) fn names_pods(policy: &Value) -> bool {
+/// Namespaces whose pods a policy treats by their labels or by the names of their ports.
+pub(super) enum PeerScope {
+    /// That of the policy.
+    Own,
+    /// Those with these labels.
+    Selected(LabelSelector),
+    /// All.
+    All,
+}
+
+/// Where a NetworkPolicy needs to know other pods.
+pub(super) fn peer_scopes(policy: &Value) -> Vec<PeerScope> {
     let rules = |direction: &str| policy["spec"][direction].as_array().into_iter().flatten();
-    let peers = rules("ingress").map(|rule| &rule["from"]).chain(rules("egress").map(|rule| &rule["to"]));
-    let has_selector =
-        |peer: &Value| peer.get("podSelector").or_else(|| peer.get("namespaceSelector")).is_some();
     let mut ports = rules("egress").filter_map(|rule| rule["ports"].as_array()).flatten();
-    peers.filter_map(Value::as_array).flatten().any(has_selector)
-        || ports.any(|port| port["port"].is_string())
+    if ports.any(|port| port["port"].is_string()) {
+        return vec![PeerScope::All];
+    }
+    let scope = |peer: &Value| match (&peer["namespaceSelector"], &peer["podSelector"]) {
+        (Value::Null, Value::Null) => None,
+        (Value::Null, _) => Some(PeerScope::Own),
+        (namespaces, _) => {
+            let selector = LabelSelector::from_structure(Some(namespaces));
+            Some(
+                selector
+                    .filter(|selector| !selector.is_everything())
+                    .map_or(PeerScope::All, PeerScope::Selected),
+            )
+        }
+    };
+    let peers = rules("ingress").map(|rule| &rule["from"]).chain(rules("egress").map(|rule| &rule["to"]));
+    peers.filter_map(Value::as_array).flatten().filter_map(scope).collect()
 }
 
 /// The DNS servers of an EndpointSlice that are processes of the node with these addresses, instead of pods with their own.
@@ -55,7 +77,7 @@ mod tests {
             (json!({"podSelector": {}, "ingress": [{}, {"from": [{"podSelector": {}}]}]}), true),
             (json!({"podSelector": {}, "egress": [{"to": [{"namespaceSelector": {}}]}]}), true),
         ] {
-            assert_eq!(names_pods(&json!({"spec": spec})), expected, "{spec}");
+            assert_eq!(!peer_scopes(&json!({"spec": spec})).is_empty(), expected, "{spec}");
         }
     }
 

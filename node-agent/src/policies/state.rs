@@ -2,14 +2,14 @@
 
 use super::collected::Collected;
 use super::domains::DomainAddresses;
-use super::objects::{dns_servers, names_pods};
+use super::objects::{PeerScope, dns_servers, peer_scopes};
 use super::pods::{AnySource, OwnPod, Peer, SharedPods, by_address};
 use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;
 use skep_object::{Object, Status};
 use skep_observe::DomainWatch;
 use skep_policy::{Cluster, DomainRules, Labels, LocalPod, Server};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -18,20 +18,27 @@ pub(super) fn network_policies() -> Collection {
     Collection::of("networking.k8s.io", "v1", "networkpolicies")
 }
 
+/// Maximum number of namespaces whose pods are followed separately. Beyond that, one watch of all pods costs the server less.
+const MAX_NAMESPACES: usize = 8;
+
 /// Collections that are followed for policies alone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Policies,
     ClusterPolicies,
     Namespaces,
+    /// The pods of all namespaces.
     Peers,
+    /// The pods of one namespace.
+    PeersIn(Box<str>),
 }
 
 impl Source {
-    pub(super) const ALL: [Self; 4] = [Self::Policies, Self::ClusterPolicies, Self::Namespaces, Self::Peers];
+    /// Those that are followed without being among the [`Needs`].
+    pub(super) const ALWAYS: [Self; 2] = [Self::Policies, Self::ClusterPolicies];
 
     /// Where it is read: from the first collection that the API server has and permits.
-    pub(super) fn collections(self) -> Vec<Collection> {
+    pub(super) fn collections(&self) -> Vec<Collection> {
         match self {
             Self::Policies => vec![network_policies()],
             Self::ClusterPolicies => {
@@ -42,43 +49,38 @@ impl Source {
             Self::Peers => {
                 vec![Collection::of("network.skep.dev", "v1", "podpeers"), Collection::core("pods")]
             }
+            Self::PeersIn(namespace) => {
+                Self::Peers.collections().iter().map(|all| all.within(&**namespace)).collect()
+            }
         }
     }
 
-    fn name(self) -> &'static str {
+    fn name(&self) -> &'static str {
         match self {
             Self::Policies => "networkpolicies",
             Self::ClusterPolicies => "clusternetworkpolicies",
             Self::Namespaces => "namespaces",
-            Self::Peers => "the cluster's pods",
+            Self::Peers | Self::PeersIn(_) => "the cluster's pods",
         }
     }
 
     /// Whether people make its changes, and wait for their effect. Pods change all the time.
-    pub(super) fn is_urgent(self) -> bool {
-        self != Self::Peers
+    pub(super) fn is_urgent(&self) -> bool {
+        !matches!(self, Self::Peers | Self::PeersIn(_))
     }
 
-    pub(super) fn is_needed(self, needs: Needs) -> bool {
-        match self {
-            Self::Policies | Self::ClusterPolicies => true,
-            Self::Namespaces => needs.namespaces,
-            Self::Peers => needs.peers,
-        }
+    pub(super) fn is_needed(&self, needs: &Needs) -> bool {
+        Self::ALWAYS.contains(self) || needs.contains(self)
     }
 }
 
-/// What the policies refer to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Needs {
-    namespaces: bool,
-    peers: bool,
-}
+/// What the policies of this node's pods refer to.
+pub(super) type Needs = BTreeSet<Source>;
 
 /// A policy of either kind.
 struct Policy {
     object: Arc<Object>,
-    names_pods: bool,
+    peers: Vec<PeerScope>,
 }
 
 impl PartialEq for Policy {
@@ -111,7 +113,10 @@ pub(super) struct State {
     policies: Collected<Policy>,
     cluster_policies: Collected<Policy>,
     namespaces: Collected<Arc<Labels>>,
-    peers: Collected<Peer>,
+    peers: BTreeMap<Source, Collected<Peer>>,
+    needs: Needs,
+    /// Namespaces of the attached interfaces, whose pods may have been deleted by force.
+    attached: BTreeSet<Box<str>>,
     /// Pods of this node.
     own: Collected<OwnPod>,
     /// DNS servers that are processes of this node, by EndpointSlice.
@@ -135,26 +140,33 @@ impl State {
         let was_refused = self.failures.remove(&source).is_some_and(|status| is_refusal(&status));
         let differs = match source {
             Source::Policies => self.policies.apply(update, |object| {
-                Some(Policy { object: object.clone(), names_pods: names_pods(&object.value()) })
+                Some(Policy { object: object.clone(), peers: peer_scopes(&object.value()) })
             }),
             Source::ClusterPolicies => self
                 .cluster_policies
-                .apply(update, |object| Some(Policy { object: object.clone(), names_pods: true })),
+                .apply(update, |object| Some(Policy { object: object.clone(), peers: vec![PeerScope::All] })),
             Source::Namespaces => {
                 self.namespaces.apply(update, |object| Some(Arc::new(object.meta().labels.clone())))
             }
-            Source::Peers => {
-                let shared = &mut self.shared;
-                self.peers.apply(update, |object| Peer::read(object, shared))
+            Source::Peers | Source::PeersIn(_) => {
+                let (peers, shared) = (self.peers.entry(source).or_default(), &mut self.shared);
+                return peers.apply(update, |object| Peer::read(object, shared)) || was_refused;
             }
         };
+        if differs {
+            self.update_needs();
+        }
         differs || was_refused
     }
 
     /// Records that the kind ClusterNetworkPolicy is not installed.
     pub(super) fn set_no_cluster_policies(&mut self) -> bool {
         let was_refused = self.failures.remove(&Source::ClusterPolicies).is_some();
-        self.cluster_policies.set_absent() || was_refused
+        let differs = self.cluster_policies.set_absent();
+        if differs {
+            self.update_needs();
+        }
+        differs || was_refused
     }
 
     pub(super) fn has_cluster_policies(&self) -> bool {
@@ -162,21 +174,34 @@ impl State {
     }
 
     /// Removes what is not followed any more.
-    pub(super) fn forget(&mut self, source: Source) {
+    pub(super) fn forget(&mut self, source: &Source) {
         match source {
             // Always followed.
             Source::Policies | Source::ClusterPolicies => {}
             Source::Namespaces => self.namespaces = Collected::default(),
-            Source::Peers => self.peers = Collected::default(),
+            Source::Peers | Source::PeersIn(_) => _ = self.peers.remove(source),
         }
-        self.failures.remove(&source);
+        self.failures.remove(source);
         self.shared.remove_unused();
     }
 
     /// Applies a change of a pod of this node.
     pub(super) fn own_pod_changed(&mut self, change: &Change) -> bool {
         let shared = &mut self.shared;
-        self.own.change(change, |object| OwnPod::read(object, shared))
+        let differs = self.own.change(change, |object| OwnPod::read(object, shared));
+        if differs {
+            self.update_needs();
+        }
+        differs
+    }
+
+    /// Records the attached interfaces.
+    pub(super) fn set_attached(&mut self, attached: &[PodAttachment]) {
+        let namespaces: BTreeSet<Box<str>> = attached.iter().map(|pod| Box::from(&*pod.namespace)).collect();
+        if namespaces != self.attached {
+            self.attached = namespaces;
+            self.update_needs();
+        }
     }
 
     /// Applies a change of an EndpointSlice; `node` are the addresses of this node.
@@ -190,9 +215,45 @@ impl State {
     }
 
     /// What has to be followed for the policies.
-    pub(super) fn needs(&self) -> Needs {
-        let mut policies = self.policies.values().chain(self.cluster_policies.values());
-        Needs { namespaces: self.policy_count() > 0, peers: policies.any(|policy| policy.names_pods) }
+    pub(super) fn needs(&self) -> &Needs {
+        &self.needs
+    }
+
+    fn update_needs(&mut self) {
+        let peers = self
+            .peer_namespaces()
+            .map(|namespaces| namespaces.into_iter().map(|name| Source::PeersIn(name.into())).collect());
+        let mut needs: Needs = peers.unwrap_or_else(|| [Source::Peers].into());
+        needs.extend((self.policy_count() > 0).then_some(Source::Namespaces));
+        self.needs = needs;
+    }
+
+    /// The namespaces whose pods the policies in the namespaces of this node's pods refer to; `None` for all.
+    fn peer_namespaces(&self) -> Option<BTreeSet<&str>> {
+        // A node does not return to single namespaces, because new pods would wait each time that it lists all pods again.
+        let stays = self.needs.contains(&Source::Peers)
+            && self.policies.values().any(|policy| !policy.peers.is_empty());
+        if stays || self.cluster_policies.values().any(|policy| !policy.peers.is_empty()) {
+            return None;
+        }
+        let attached = self.attached.iter().map(|namespace| &**namespace);
+        let local: BTreeSet<&str> =
+            self.own.values().map(|own| &*own.pod.namespace).chain(attached).collect();
+        let mut found = BTreeSet::new();
+        for Policy { object, peers } in self.policies.values() {
+            let own = &*object.meta().namespace;
+            for scope in peers.iter().filter(|_| local.contains(own)) {
+                match scope {
+                    PeerScope::Own => _ = found.insert(own),
+                    PeerScope::Selected(selector) => {
+                        let selected = self.namespaces.named().filter(|(_, labels)| selector.matches(labels));
+                        found.extend(selected.map(|(name, _)| name));
+                    }
+                    PeerScope::All => return None,
+                }
+            }
+        }
+        (found.len() <= MAX_NAMESPACES).then_some(found)
     }
 
     /// Records why a source is not up to date.
@@ -200,20 +261,21 @@ impl State {
         self.failures.insert(source, status);
     }
 
-    fn is_complete(&self, source: Source) -> bool {
+    fn is_complete(&self, source: &Source) -> bool {
         match source {
             Source::Policies => self.policies.is_complete,
             Source::ClusterPolicies => self.cluster_policies.is_complete,
             Source::Namespaces => self.namespaces.is_complete,
-            Source::Peers => self.peers.is_complete,
+            Source::Peers | Source::PeersIn(_) => {
+                self.peers.get(source).is_some_and(|peers| peers.is_complete)
+            }
         }
     }
 
     /// What has to be known before anything can be computed, and why it is not; `None` if all is known.
     pub(super) fn missing(&self) -> Option<String> {
-        let needs = self.needs();
-        let mut needed = Source::ALL.into_iter().filter(|source| source.is_needed(needs));
-        let source = needed.find(|source| !self.is_complete(*source))?;
+        let mut needed = Source::ALWAYS.into_iter().chain(self.needs.iter().cloned());
+        let source = needed.find(|source| !self.is_complete(source))?;
         let why = self.failures.get(&source).map_or("no answer yet", |status| status.message.as_str());
         Some(format!("the API server has not sent {}: {why}", source.name()))
     }
@@ -229,7 +291,9 @@ impl State {
                 status.message
             )
         };
-        refused.map(explain).collect()
+        let mut all: Vec<String> = refused.map(explain).collect();
+        all.dedup();
+        all
     }
 
     /// Finds the pods of these interfaces. `before` are those of the last call: a pod whose API object was deleted by force goes on until
@@ -261,7 +325,9 @@ impl State {
 
     /// Everything that policies are computed from, with the pods of this node.
     pub(super) fn cluster(&self, interfaces: &[Interface]) -> Cluster {
-        let mut addresses = by_address(self.peers.values());
+        let mut addresses = by_address(
+            self.needs.iter().filter_map(|source| self.peers.get(source)).flat_map(Collected::values),
+        );
         for Interface { attachment, pod } in interfaces {
             let Some(pod) = &pod.pod else { continue };
             addresses.extend(attachment.addresses.iter().map(|address| (*address, pod.clone())));
@@ -286,4 +352,84 @@ impl State {
 /// Whether the API server understood a request and does not allow it, or does not have the resource.
 pub(super) fn is_refusal(status: &Status) -> bool {
     matches!(status.code, 403 | 404)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+    use skep_policy::compile;
+
+    fn object(tree: Value) -> Arc<Object> {
+        Arc::new(Object::from_value(tree, 1, &[]).unwrap())
+    }
+
+    fn list(items: Vec<Arc<Object>>) -> CollectionUpdate {
+        CollectionUpdate::Page { items, is_first: true, is_last: true }
+    }
+
+    #[test]
+    fn the_pods_of_the_needed_namespaces_give_the_tables_of_all_pods() {
+        let mut seed = 1_u64;
+        let mut random = |below: u64| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (seed >> 33) % below
+        };
+        let mut kinds_of_needs = BTreeSet::new();
+        for _ in 0..100 {
+            let (mut namespaces, mut pods, mut policies) = (Vec::new(), Vec::new(), Vec::new());
+            for at in 0..12 {
+                let namespace = format!("n{at}");
+                namespaces.push(object(
+                    json!({"metadata": {"name": namespace, "labels": {"team": random(3).to_string()}}}),
+                ));
+                let metadata = json!({"namespace": namespace, "name": "p", "uid": "u", "labels": {"app": random(2).to_string()}});
+                let status = json!({"phase": "Running", "podIPs": [{"ip": format!("10.0.0.{at}")}]});
+                pods.push(object(json!({"metadata": metadata, "spec": {}, "status": status})));
+                let app = json!({"matchLabels": {"app": random(2).to_string()}});
+                let peer = match random(8) {
+                    0 => json!({"namespaceSelector": {}, "podSelector": app}),
+                    1..=3 => json!({"namespaceSelector": {"matchLabels": {"team": random(3).to_string()}}}),
+                    4 => json!({"podSelector": app}),
+                    _ => json!({"ipBlock": {"cidr": "10.0.0.0/30"}}),
+                };
+                let rules = [("ingress", "from"), ("egress", "to")][random(2) as usize];
+                let spec = json!({"podSelector": {}, rules.0: [{rules.1: [peer]}]});
+                policies
+                    .push(object(json!({"metadata": {"namespace": namespace, "name": "a"}, "spec": spec})));
+            }
+            let mut state = State::default();
+            state.apply(Source::Policies, list(policies));
+            state.set_no_cluster_policies();
+            state.apply(Source::Namespaces, list(namespaces));
+            assert_eq!((state.needs().len(), state.missing()), (1, None), "the node has no pod");
+
+            let own = &pods[..2];
+            own.iter()
+                .for_each(|pod| _ = state.own_pod_changed(&Change { old: None, new: Some(pod.clone()) }));
+            let attach = |(ifindex, pod): (u32, &Arc<Object>)| {
+                let namespace = pod.meta().namespace.to_string();
+                PodAttachment { ifindex, addresses: Vec::new(), uid: "u".into(), namespace, name: "p".into() }
+            };
+            let attached: Vec<PodAttachment> = (1..).zip(own).map(attach).collect();
+            state.set_attached(&attached);
+            let interfaces = state.interfaces(attached, &[]);
+            // Deleted by force: its containers still run.
+            state.own_pod_changed(&Change { old: Some(own[0].clone()), new: None });
+            for source in state.needs().clone().into_iter().skip(1) {
+                assert!(state.missing().is_some());
+                let is_within = |pod: &&Arc<Object>| {
+                    source == Source::Peers || source == Source::PeersIn(pod.meta().namespace.clone())
+                };
+                state.apply(source.clone(), list(pods.iter().filter(is_within).cloned().collect()));
+            }
+            assert_eq!(state.missing(), None);
+            kinds_of_needs.insert((state.needs().len().min(2), state.needs().contains(&Source::Peers)));
+            let tables = compile(&state.cluster(&interfaces));
+            state.needs = [Source::Peers].into();
+            state.apply(Source::Peers, list(pods));
+            assert_eq!(tables, compile(&state.cluster(&interfaces)));
+        }
+        assert_eq!(kinds_of_needs.len(), 3, "no pods, those of some namespaces, and all");
+    }
 }

@@ -44,8 +44,9 @@ impl Store {
     }
 }
 
-fn is_selected(object: &Object, fields: &str) -> bool {
-    fields.is_empty() || object.value()["spec"]["nodeName"] == NODE
+fn is_selected(object: &Object, namespace: Option<&str>, fields: &str) -> bool {
+    namespace.is_none_or(|namespace| *object.meta().namespace == *namespace)
+        && (fields.is_empty() || object.value()["spec"]["nodeName"] == NODE)
 }
 
 impl Api {
@@ -105,7 +106,11 @@ impl Client for Api {
         let of_resource = store.objects.iter().filter(|((resource, _), _)| *resource == collection.resource);
         let items = of_resource.map(|(_, object)| object.clone());
         Ok(ObjectList {
-            items: items.filter(|object| is_selected(object, &options.field_selector)).collect(),
+            items: items
+                .filter(|object| {
+                    is_selected(object, collection.namespace.as_deref(), &options.field_selector)
+                })
+                .collect(),
             revision: store.revision,
             continue_token: None,
         })
@@ -114,10 +119,10 @@ impl Client for Api {
     async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
         self.store.lock().permit(collection, &options.field_selector)?;
         let (resource, fields) = (collection.resource.to_string(), options.field_selector.clone());
-        let from = options.revision.unwrap_or_default();
+        let (from, namespace) = (options.revision.unwrap_or_default(), collection.namespace.clone());
         let start = (self.store.clone(), self.changed.subscribe(), 0);
         let events = futures::stream::unfold(start, move |(store, mut changed, mut at)| {
-            let (resource, fields) = (resource.clone(), fields.clone());
+            let (resource, namespace, fields) = (resource.clone(), namespace.clone(), fields.clone());
             async move {
                 loop {
                     changed.borrow_and_update();
@@ -129,7 +134,8 @@ impl Client for Api {
                                 return None;
                             };
                             let matches = *of == resource && object.revision() > from;
-                            (matches && is_selected(object, &fields)).then(|| (place, event.clone()))
+                            (matches && is_selected(object, namespace.as_deref(), &fields))
+                                .then(|| (place, event.clone()))
                         })
                     };
                     if let Some((place, event)) = next {

@@ -278,6 +278,32 @@ async fn peers_are_read_from_pods_where_the_api_server_has_no_podpeers() {
 }
 
 #[tokio::test]
+async fn peers_are_followed_once_the_node_has_a_pod_and_their_namespace_is_selected() {
+    let node = Node::start(|api| {
+        let mut client = pod("client", "u9", "n2", Some("10.244.2.9"));
+        client["metadata"]["namespace"] = "e".into();
+        api.put("podpeers", client);
+        api.put("namespaces", json!({"metadata": {"name": "e"}}));
+        let peers =
+            [json!({"podSelector": {}}), json!({"namespaceSelector": {"matchLabels": {"team": "a"}}})];
+        api.put("networkpolicies", policy("allow", &peers));
+    });
+    node.maps.until(|contents| contents.active == Some(true)).await;
+    assert_eq!(node.api.lists("podpeers"), 0, "the policy is for pods on other nodes");
+    node.api.put("pods", pod("web", "u1", "n1", None));
+    node.attach(7, "web", "u1");
+    node.policies.0.wait_for(7, PATIENCE).await.unwrap();
+    let known = IpAddr::from([10, 244, 2, 9]);
+    let has_class =
+        |contents: &Contents| contents.tables.classes.keys().any(|one| IpAddr::from(*one) == known);
+    assert_eq!((node.api.lists("podpeers"), has_class(&node.maps.0.borrow())), (1, false));
+    for (labels, expected) in [(json!({"team": "a"}), true), (json!({}), false)] {
+        node.api.put("namespaces", json!({"metadata": {"name": "e", "labels": labels}}));
+        node.maps.until(|contents| has_class(contents) == expected).await;
+    }
+}
+
+#[tokio::test]
 async fn nothing_changes_while_the_api_server_refuses_what_policies_need() {
     let node = Node::start(|api| {
         api.refuse("namespaces", Some(Reason::Forbidden));
