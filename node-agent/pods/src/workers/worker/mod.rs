@@ -2,6 +2,7 @@
 //! as tasks, so that the worker always handles messages.
 
 mod probes;
+mod refresh;
 
 use crate::cri::PodListing;
 use crate::pod::admit::{Rejection, is_static};
@@ -109,6 +110,7 @@ pub struct Worker {
     /// Last status change that was sent to the API.
     sent: Option<serde_json::Value>,
     refresh_at: Timestamp,
+    refreshed_at: Timestamp,
     refresh: Option<AbortHandle>,
     finish_again_at: Option<Timestamp>,
     limiter: Limiter,
@@ -123,9 +125,6 @@ fn with_status(pod: &Arc<Pod>, status: &PodStatus) -> Arc<Pod> {
     let (metadata, spec) = (pod.metadata.clone(), pod.spec.clone());
     Arc::new(Pod { metadata, spec, status: Some(status.clone()) })
 }
-
-/// Interval in seconds for refreshing volumes with contents from the API.
-const REFRESH: i64 = 45;
 
 impl Worker {
     /// A worker for `pod`.
@@ -160,6 +159,7 @@ impl Worker {
             keeps_status: false,
             sent: None,
             refresh_at,
+            refreshed_at: Timestamp::UNIX_EPOCH,
             refresh: None,
             finish_again_at: None,
             limiter: Limiter::default(),
@@ -358,7 +358,7 @@ impl Worker {
                 // Refresh volumes soon, but at most once per second: people change an annotation to have a
                 // ConfigMap or Secret reloaded immediately.
                 self.cx.api.mark_outdated(&p);
-                let soon = self.refresh_at - SignedDuration::from_secs(REFRESH - 1);
+                let soon = self.refreshed_at + SignedDuration::from_secs(1);
                 self.refresh_at = self.refresh_at.min(soon.max(Timestamp::now()));
             }
             self.raw = p;
@@ -509,7 +509,8 @@ impl Worker {
             if now >= self.refresh_at && self.refresh.as_ref().is_some_and(|r| !r.is_finished()) {
                 self.refresh_at = now + SignedDuration::from_secs(1);
             } else if now >= self.refresh_at {
-                self.refresh_at = now + SignedDuration::from_secs(REFRESH);
+                self.refresh_at = refresh::next(now, self.cx.api.node(), &id(&self.pod));
+                self.refreshed_at = now;
                 let (cx, pod, ips) = (self.cx.clone(), self.pod.clone(), self.ips());
                 if self.observed.any_sandbox_ready() {
                     let work = async move { cx.volumes.refresh(&pod, &ips).await };
