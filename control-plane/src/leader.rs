@@ -7,6 +7,7 @@ use crate::authority::Signer;
 use crate::flags::Serve;
 use crate::health::Health;
 use crate::network::Network;
+use crate::warm;
 use skep_apiserver::aggregation::{AggregatedResource, Aggregator};
 use skep_apiserver::background::{Background, administrator};
 use skep_apiserver::rotation::Rotation;
@@ -57,6 +58,7 @@ pub(crate) struct Leader {
     pub(crate) flags: Serve,
     pub(crate) network: Network,
     pub(crate) rotation: Arc<Rotation>,
+    pub(crate) scheduler: Arc<skep_scheduler::Config>,
     /// Port of the API.
     pub(crate) port: u16,
     pub(crate) health: Health,
@@ -66,11 +68,15 @@ impl Leader {
     /// Works whenever this server leads, until the future is dropped.
     pub(crate) async fn run(self) {
         let this = Arc::new(self);
-        let store = this.background.server.registry().caches().store().clone();
+        let caches = this.background.server.registry().caches();
+        let store = caches.store();
         let mut leadership = store.leadership();
         let mut authorities = this.rotation.certificates.authorities();
         loop {
+            let follows = leadership.borrow().term.is_none();
+            let decoding = follows.then(|| warm::keep_decoded(caches));
             let elected = leadership.wait_for(|now| now.term.is_some()).await.map(|now| now.term);
+            drop(decoding);
             // Otherwise the store has stopped.
             let Ok(Some(term)) = elected else { return };
             if store.members().len() > 1 {
@@ -98,7 +104,7 @@ impl Leader {
 
     /// Creates the cluster's initial objects, then starts the scheduler and the controllers.
     async fn act(self: Arc<Self>, term: Term) {
-        let Leader { background, flags, network, rotation, port, health } = &*self;
+        let Leader { background, flags, network, rotation, scheduler: profiles, port, health } = &*self;
         let initial = bootstrap::Config {
             advertise: network.advertise,
             port: *port,
@@ -118,12 +124,14 @@ impl Leader {
         }
 
         let Background { server, aggregator, .. } = background;
+        warm::decode_all(server.registry().caches()).await;
         let client = server.actor_client(administrator(), term);
-        let scheduler = server.actor_client(UserInfo::new("system:kube-scheduler", &[]), term);
+        let scheduler = server.actor_client(crate::scheduling::scheduler_user(), term);
         if let Some(candidate) = candidate(&client, "kube-scheduler", flags.scheduler).await {
             let scheduler = candidate.guard(scheduler);
             let selectors = Arc::new(skep_cel::DeviceRules);
-            tokio::spawn(skep_scheduler::run(scheduler, selectors, async move { candidate.elected().await }));
+            let elected = async move { candidate.elected().await };
+            tokio::spawn(skep_scheduler::run(scheduler, profiles.clone(), selectors, elected));
         }
         let caches = server.registry().caches().clone();
         let types = caches.clone();
