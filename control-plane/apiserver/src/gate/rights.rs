@@ -1,6 +1,7 @@
 //! The rights that a request needs: those of its attributes, except where Skep serves more than Kubernetes does.
 
 use skep_client::node_keys::TRAFFIC_PATHS;
+use skep_client::placement;
 use skep_registry::hooks::{Authorizer, Decision};
 use skep_registry::request::{RequestInfo, UserInfo};
 
@@ -13,6 +14,9 @@ const TRAFFIC: &str = "traffic";
 
 /// Decides whether a user may send a request.
 pub(super) async fn decide(authorizer: &dyn Authorizer, user: &UserInfo, info: &RequestInfo) -> Decision {
+    if let Some(pod) = explained_pod(info) {
+        return authorizer.authorize(user, &pod).await;
+    }
     match authorizer.authorize(user, info).await {
         Decision::Deny(why) => match traffic(info) {
             Some(traffic) => match authorizer.authorize(user, &traffic).await {
@@ -48,6 +52,20 @@ fn administration(info: &RequestInfo) -> Option<RequestInfo> {
         group: ADMINISTER.1.to_owned(),
         version: "v1".to_owned(),
         resource: resource.to_owned(),
+        is_resource: true,
+        ..RequestInfo::default()
+    })
+}
+
+/// The right that replaces that for the path which explains a pod's placement: to get the pod.
+fn explained_pod(info: &RequestInfo) -> Option<RequestInfo> {
+    let (namespace, name) = placement::pod_of(&info.path)?;
+    Some(RequestInfo {
+        verb: "get".to_owned(),
+        version: "v1".to_owned(),
+        resource: "pods".to_owned(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
         is_resource: true,
         ..RequestInfo::default()
     })
