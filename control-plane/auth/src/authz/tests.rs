@@ -352,7 +352,7 @@ fn every_default_binding_names_a_default_role() {
             );
         }
     }
-    assert!(bindings == 72 && all.len() == 161, "{bindings} bindings of {} objects", all.len());
+    assert!(bindings == 74 && all.len() == 165, "{bindings} bindings of {} objects", all.len());
 }
 
 #[test]
