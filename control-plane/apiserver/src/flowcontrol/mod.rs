@@ -4,6 +4,7 @@
 //! request that finds free seats takes one lock.
 
 mod dangling;
+mod heartbeats;
 mod limiter;
 mod pages;
 mod seat;
@@ -15,6 +16,7 @@ pub(crate) use pages::PAGES;
 pub(crate) use seat::Seat;
 
 pub(crate) use dangling::run as maintain_conditions;
+use heartbeats::Heartbeats;
 use http::{HeaderMap, HeaderName};
 use limiter::{Clock, FlowSchema, Limiter, Outcome, PriorityLevel, list_seats};
 use parking_lot::Mutex;
@@ -41,6 +43,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(60);
 pub(crate) struct FlowControl {
     caches: Arc<Caches>,
     state: Mutex<State>,
+    heartbeats: Mutex<Heartbeats>,
     began: Instant,
     clock: Clock,
     /// Maximum duration of a request.
@@ -85,6 +88,7 @@ impl FlowControl {
         let this = Arc::new(FlowControl {
             caches,
             state: Mutex::new(State { limiter, waiting: HashMap::new() }),
+            heartbeats: Mutex::default(),
             began: Instant::now(),
             clock: Clock(jiff::Timestamp::now()),
             longest: timeout,
@@ -106,6 +110,10 @@ impl FlowControl {
         wait: Duration,
         classification: &OnceLock<Classification>,
     ) -> Result<Seat, Status> {
+        let start = heartbeats::is_renewal(user, info).then(|| self.heartbeats.lock().arrive(self.now()));
+        if let Some(start) = start.flatten() {
+            tokio::time::sleep_until(self.began + start).await;
+        }
         let list = self.list_seats(info, query);
         let (id, dispatched) = {
             let mut state = self.state.lock();
