@@ -15,7 +15,7 @@ use skep_registry::hooks::{Operation, WriteRequest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The fields of a pod that its node must not change. A status is the most frequent write of nodes, so the rest is not decoded.
+/// The node of a pod, and the fields that it must not change. Nodes write pods often, so the rest is not decoded.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct GuardedPod {
@@ -121,10 +121,10 @@ impl Check<'_> {
 
     fn pod(&self) -> Result<(), Status> {
         let (node, name) = (self.node, self.request.name);
-        let runs_here = |pod: &Value| text(pod, "/spec/nodeName") == node;
+        let runs_here = |pod: &Object| pod.read::<GuardedPod>().is_ok_and(|pod| pod.spec.node_name == node);
         match (self.request.subresource, self.request.operation) {
             ("", Operation::Create) => self.mirror(),
-            ("", Operation::Delete) if self.old.is_some_and(|pod| runs_here(&pod.value())) => Ok(()),
+            ("", Operation::Delete) if self.old.is_some_and(runs_here) => Ok(()),
             ("", Operation::Delete) => {
                 self.refuse(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
             }
@@ -135,7 +135,7 @@ impl Check<'_> {
             ("eviction", Operation::Create) => {
                 let name = if name.is_empty() { text(self.new, "/metadata/name") } else { name };
                 let pod = self.existing("pods", self.request.namespace, name)?;
-                if runs_here(&pod.value()) {
+                if runs_here(&pod) {
                     return Ok(());
                 }
                 self.refuse(format!("node {node} can only evict pods with spec.nodeName set to itself"))
