@@ -30,6 +30,8 @@ const STARTING: usize = 50;
 const NODE_PERIOD: Duration = Duration::from_secs(10);
 const SEARCH_PERIOD: Duration = Duration::from_secs(30);
 const VOLUME_PERIOD: Duration = Duration::from_secs(45);
+/// Time within which a node learns that a pod was deleted.
+const DELETION_DELAY: Duration = Duration::from_secs(2);
 
 /// What is listed and then watched.
 enum Source {
@@ -140,7 +142,16 @@ async fn poll(
     loop {
         ticks.tick().await;
         for path in paths(&node) {
-            node.connection.try_once(Method::GET, &path).await;
+            // The right to read ends with the node's last pod in a namespace, which may have been deleted meanwhile.
+            if let Err(status) =
+                node.connection.attempt(Method::GET, &path, connection::JSON, Bytes::new()).await
+                && !status.is_not_found()
+            {
+                sleep(DELETION_DELAY).await;
+                if paths(&node).contains(&path) {
+                    node.connection.tally.lock().failed(&path, &status);
+                }
+            }
         }
     }
 }
