@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 
-use super::{CANNOT_RUN, Group, Report};
+use super::{CANNOT_RUN, Group, Report, Schedule};
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::run::command;
@@ -28,7 +28,9 @@ impl<'a> Background<'a> {
     /// Starts the group.
     pub(super) fn start(layout: &Layout, group: &'a Group, long: bool) -> Result<Self> {
         // Install and build everything first: this group and the next ones must not do so at the same time.
-        prereq::ensure(&[prereq::BUILD, prereq::MACHINES])?;
+        if group.schedule == Schedule::Background {
+            prereq::ensure(&[prereq::BUILD, prereq::MACHINES])?;
+        }
         builder::build(layout, builder::Profile::Tests)?;
         let log = layout.target.join(format!("test-{}.log", group.name));
         let file = fs::File::create(&log).with_context(|| format!("{}", log.display()))?;
@@ -37,7 +39,9 @@ impl<'a> Background<'a> {
             log.display()
         );
         // The build may have replaced this program's file. This path leads to the running program.
-        let mut test = command("/proc/self/exe");
+        let program = format!("/proc/{}/exe", std::process::id());
+        let mut test = command("nice");
+        test.args(["-n", if group.schedule == Schedule::Idle { "19" } else { "0" }, &program]);
         test.args(["test", group.name]).args(long.then_some("--long"));
         let process = test.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
         Ok(Self { group, begun: Instant::now(), process, log })

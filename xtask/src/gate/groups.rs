@@ -43,6 +43,10 @@ impl Gate {
             }
             if fallback.contains(&"--ignored") {
                 tests.arg("--run-ignored=only");
+            } else if filter != WITH_NODES {
+                // Many tests wait for timers or the disk. Those with nodes share the CPUs with the groups in the background.
+                let cpus = thread::available_parallelism().map_or(1, usize::from);
+                tests.arg(format!("--test-threads={}", cpus + 1));
             }
             tests
         } else {

@@ -41,9 +41,12 @@ enum Schedule {
     First,
     /// After the previous group.
     Next,
-    /// In the background, because it leaves CPUs idle and measures no time.
+    /// In the background, because it uses one CPU and measures no time.
     Background,
-    /// After the previous group and all in the background, because its tests need the CPUs.
+    /// In the background with the lowest priority, because it has no time limit.
+    Idle,
+    /// After the previous group. Its tests mostly wait, which leaves a CPU to the groups in the background. With `--long` those need all
+    /// CPUs and create network namespaces, so it waits for them.
     Clusters,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
@@ -51,10 +54,11 @@ enum Schedule {
 
 impl Schedule {
     /// Whether such a group waits for the end of those in the background.
-    const fn is_alone(self) -> bool {
+    const fn is_alone(self, long: bool) -> bool {
         match self {
-            Schedule::First | Schedule::Next | Schedule::Background => false,
-            Schedule::Clusters | Schedule::Long => true,
+            Schedule::First | Schedule::Next | Schedule::Background | Schedule::Idle => false,
+            Schedule::Clusters => long,
+            Schedule::Long => true,
         }
     }
 }
@@ -85,12 +89,6 @@ pub const GROUPS: &[Group] = &[
         groups::known_vulnerabilities,
     ),
     group("clippy", "compilation of everything with lints, warnings denied", Schedule::First, groups::clippy),
-    group(
-        "machines",
-        "the package on Debian machines with systemd, under emulation",
-        Schedule::Background,
-        groups::whole_machines,
-    ),
     group("ruff", "lints of the Python programs of the tests", Schedule::Next, groups::ruff),
     group(
         "scripts",
@@ -98,15 +96,21 @@ pub const GROUPS: &[Group] = &[
         Schedule::Next,
         groups::scripts,
     ),
+    group("unit", "tests of single crates", Schedule::Next, groups::unit),
+    group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
+    group(
+        "machines",
+        "the package on Debian machines with systemd, under emulation",
+        Schedule::Background,
+        groups::whole_machines,
+    ),
+    group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
     group(
         "doc",
         "documentation of the libraries, warnings denied, and its examples",
-        Schedule::Next,
+        Schedule::Idle,
         groups::doc,
     ),
-    group("unit", "tests of single crates", Schedule::Next, groups::unit),
-    group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
-    group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
     group("e2e", "clusters with containerd and kubectl", Schedule::Clusters, groups::e2e),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
@@ -154,11 +158,11 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
             // This group may install or build the same things as the thread.
             let _ = thread.join();
         }
-        if group.schedule.is_alone() {
+        if group.schedule.is_alone(long) {
             background.drain(..).for_each(|process| process.finish(&mut report));
         }
         eprintln!("\n=== {}: {}", group.name, group.about);
-        if group.schedule == Schedule::Background && number + 1 < groups.len() {
+        if matches!(group.schedule, Schedule::Background | Schedule::Idle) && number + 1 < groups.len() {
             background.push(Background::start(layout, group, long)?);
             continue;
         }
@@ -279,9 +283,9 @@ mod tests {
     }
 
     #[test]
-    fn clusters_wait_for_emulated_machines() {
+    fn clusters_wait_for_the_long_tests_of_emulated_machines() {
         let is_alone =
-            |name: &str| GROUPS.iter().find(|group| group.name == name).unwrap().schedule.is_alone();
+            |name: &str| GROUPS.iter().find(|group| group.name == name).unwrap().schedule.is_alone(true);
         assert!(is_alone("e2e") && is_alone("kernels") && !is_alone("api"));
     }
 }
