@@ -354,7 +354,13 @@ mod tests {
                 Some(main.with_file_name(format!("{name}.rs")))
             });
             for file in modules.chain([main.to_owned()]) {
-                assert!(!fs::read_to_string(&file).unwrap().contains("#[test]"), "{}", file.display());
+                let has_tests = match fs::read_to_string(&file) {
+                    Ok(source) => source.contains("#[test]"),
+                    Err(_) => fs::read_dir(file.with_extension(""))
+                        .unwrap()
+                        .any(|child| fs::read_to_string(child.unwrap().path()).unwrap().contains("#[test]")),
+                };
+                assert!(!has_tests, "{}", file.display());
                 checked += 1;
             }
         }
