@@ -90,6 +90,9 @@ struct Controller {
     uptime: Arc<Uptime>,
     events: Recorder,
     started: Instant,
+    /// Nodes whose pods are to be marked as not ready. It has workers of its own: after the loss of many nodes, their taints must not wait
+    /// for thousands of pods, since the scheduler would bind further pods to them meanwhile.
+    marking: Queue,
     state: Mutex<State>,
 }
 
@@ -107,6 +110,7 @@ pub(crate) fn start(context: &Context) {
         by_node: by_node.clone(),
         uptime: uptime.clone(),
         started,
+        marking: Queue::default(),
         state: Mutex::new(State {
             reports: HashMap::new(),
             grace_start: started,
@@ -122,6 +126,11 @@ pub(crate) fn start(context: &Context) {
     work("node-lifecycle", &queue, 8, move |key| {
         let controller = worker.clone();
         async move { controller.reconcile(&key).await }
+    });
+    let worker = controller.clone();
+    work("node-lifecycle-pods", &controller.marking, 2, move |key| {
+        let controller = worker.clone();
+        async move { controller.mark_pods(&key.name).await }
     });
     let timer = Queue::default();
     timer.add(Key::new("", "all"));
@@ -270,25 +279,28 @@ impl Controller {
             });
             self.client.patch(&target, &Patch::Merge(patch), &options).await?;
         }
-        self.mark_pods(&key.name, &node).await?;
+        let reporting =
+            node.status.conditions.iter().any(|c| c.kind == "Ready" && c.status != ConditionStatus::Unknown);
+        let unmarked = &mut self.state.lock().unmarked;
+        if reporting {
+            unmarked.remove(&*key.name);
+        } else if unmarked.contains(&*key.name) {
+            self.marking.add(key.clone());
+        }
         Ok(None)
     }
 
     /// Sets pods of an unreachable node to not ready, which removes them from the endpoints of Services.
-    async fn mark_pods(&self, name: &str, node: &Node) -> Result<(), Status> {
+    async fn mark_pods(&self, name: &str) -> Outcome {
         if !self.state.lock().unmarked.contains(name) {
-            return Ok(());
+            return Ok(None);
         }
-        let reporting =
-            node.status.conditions.iter().any(|c| c.kind == "Ready" && c.status != ConditionStatus::Unknown);
-        if !reporting {
-            let writes = self.by_node.on(name).into_iter().map(|pod| self.mark_pod(pod));
-            let results: Vec<_> =
-                futures::stream::iter(writes).buffer_unordered(CONCURRENT_WRITES).collect().await;
-            results.into_iter().collect::<Result<(), Status>>()?;
-        }
+        let writes = self.by_node.on(name).into_iter().map(|pod| self.mark_pod(pod));
+        let results: Vec<_> =
+            futures::stream::iter(writes).buffer_unordered(CONCURRENT_WRITES).collect().await;
+        results.into_iter().collect::<Result<(), Status>>()?;
         self.state.lock().unmarked.remove(name);
-        Ok(())
+        Ok(None)
     }
 
     async fn mark_pod(&self, key: Key) -> Result<(), Status> {

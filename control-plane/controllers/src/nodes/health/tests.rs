@@ -78,6 +78,8 @@ struct Cluster {
     controller: Controller,
     queue: Queue,
     beats: u32,
+    /// Whether the workers that mark pods get their turn.
+    marks_pods: bool,
 }
 
 impl Cluster {
@@ -99,6 +101,7 @@ impl Cluster {
             uptime: Uptime::start(),
             events: Recorder::start(api.clone(), "test", ""),
             started: now,
+            marking: Queue::default(),
             state: Mutex::new(State {
                 reports: HashMap::new(),
                 grace_start: now,
@@ -106,7 +109,7 @@ impl Cluster {
                 unmarked: BTreeSet::new(),
             }),
         };
-        Cluster { api, controller, queue: Queue::default(), beats: 0 }
+        Cluster { api, controller, queue: Queue::default(), beats: 0, marks_pods: true }
     }
 
     /// Waits until the informers have seen all writes.
@@ -142,6 +145,12 @@ impl Cluster {
                 let key = self.queue.next().await;
                 self.controller.reconcile(&key).await.unwrap();
                 self.queue.done(&key);
+                self.sync().await;
+            }
+            while self.marks_pods && !self.controller.marking.is_empty() {
+                let key = self.controller.marking.next().await;
+                self.controller.mark_pods(&key.name).await.unwrap();
+                self.controller.marking.done(&key);
                 self.sync().await;
             }
         }
@@ -185,4 +194,19 @@ async fn pods_are_evicted_from_an_unreachable_node_only_while_another_is_ready()
     assert!(cluster.evicts("b"));
     cluster.pass(5, &["a", "b"]).await;
     assert!(!cluster.evicts("b"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn taints_do_not_wait_for_pods_and_those_of_a_node_that_returns_stay_ready() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]).await;
+    cluster.pass(10, &["a", "b", "c"]).await;
+    cluster.marks_pods = false;
+    cluster.pass(60, &["a"]).await;
+    for name in ["b", "c"] {
+        assert_eq!(cluster.node(name)["spec"]["taints"][0]["key"], UNREACHABLE);
+        assert!(cluster.pod_is_ready(name));
+    }
+    cluster.marks_pods = true;
+    cluster.pass(5, &["a", "b"]).await;
+    assert!(cluster.pod_is_ready("b") && !cluster.pod_is_ready("c"));
 }
