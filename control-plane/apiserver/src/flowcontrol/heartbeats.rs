@@ -17,24 +17,33 @@ pub(super) fn is_renewal(user: &UserInfo, info: &RequestInfo) -> bool {
         && node::name_of(user).is_some()
 }
 
-/// Counts renewals by the second.
+/// Numbers of writes in a second.
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    renewals: u32,
+    others: u32,
+}
+
+/// Counts writes by the second.
 #[derive(Default)]
 pub(super) struct Heartbeats {
     second: u64,
-    in_this_second: u32,
-    in_the_second_before: u32,
+    current: Counts,
+    before: Counts,
 }
 
 impl Heartbeats {
-    /// Counts a renewal. Returns the time until which it waits, if it does.
-    pub(super) fn arrive(&mut self, now: Duration) -> Option<Duration> {
+    /// Counts a write. Returns the time until which it waits, if it does. Among many other writes, waiting would only delay a renewal.
+    pub(super) fn arrive(&mut self, is_renewal: bool, now: Duration) -> Option<Duration> {
         if now.as_secs() > self.second {
-            let in_the_second_before = if now.as_secs() == self.second + 1 { self.in_this_second } else { 0 };
-            *self = Heartbeats { second: now.as_secs(), in_this_second: 0, in_the_second_before };
+            let before = if now.as_secs() == self.second + 1 { self.current } else { Counts::default() };
+            *self = Heartbeats { second: now.as_secs(), current: Counts::default(), before };
         }
-        self.in_this_second = self.in_this_second.saturating_add(1);
+        let count = if is_renewal { &mut self.current.renewals } else { &mut self.current.others };
+        *count = count.saturating_add(1);
+        let waits = is_renewal && self.before.renewals >= MANY.max(self.before.others);
         let ticks = now.subsec_nanos() / TICK.subsec_nanos() + 1;
-        (self.in_the_second_before >= MANY).then(|| Duration::from_secs(now.as_secs()) + TICK * ticks)
+        waits.then(|| Duration::from_secs(now.as_secs()) + TICK * ticks)
     }
 }
 
@@ -44,20 +53,25 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn only_the_renewals_of_many_nodes_wait_and_begin_together() {
+    fn only_the_renewals_of_many_nodes_in_a_quiet_cluster_wait_and_begin_together() {
         let mut heartbeats = Heartbeats::default();
-        let mut starts_in = |second: u64, count: u32| {
-            let arrivals =
-                (0..count).map(|n| Duration::from_secs(second) + Duration::from_secs(1) * n / count);
+        // The second, its renewals and other writes, and at how many different times waiting renewals begin.
+        for (second, renewals, others, expected) in [
+            (0, 29, 0, 0),
+            (1, 500, 20, 0),
+            (2, 500, 501, 10),
+            (3, 500, 0, 0),
+            (4, 500, 0, 10),
+            (6, 500, 0, 0),
+        ] {
+            let second = Duration::from_secs(second);
+            assert!((0..others).all(|_| heartbeats.arrive(false, second).is_none()));
+            let arrivals = (0..renewals).map(|n| second + Duration::from_secs(1) * n / renewals);
             let starts = arrivals.filter_map(|now| {
-                heartbeats.arrive(now).inspect(|start| assert!(now < *start && *start <= now + TICK))
+                heartbeats.arrive(true, now).inspect(|start| assert!(now < *start && *start <= now + TICK))
             });
-            starts.collect::<BTreeSet<_>>().len()
-        };
-        assert_eq!(
-            [starts_in(0, 29), starts_in(1, 500), starts_in(2, 500), starts_in(4, 500)],
-            [0, 0, 10, 0]
-        );
+            assert_eq!(starts.collect::<BTreeSet<_>>().len(), expected, "{second:?}");
+        }
     }
 
     #[test]

@@ -110,7 +110,9 @@ impl FlowControl {
         wait: Duration,
         classification: &OnceLock<Classification>,
     ) -> Result<Seat, Status> {
-        let start = heartbeats::is_renewal(user, info).then(|| self.heartbeats.lock().arrive(self.now()));
+        let is_write = matches!(info.verb.as_str(), "create" | "update" | "patch" | "delete");
+        let start =
+            is_write.then(|| self.heartbeats.lock().arrive(heartbeats::is_renewal(user, info), self.now()));
         if let Some(start) = start.flatten() {
             tokio::time::sleep_until(self.began + start).await;
         }
