@@ -137,7 +137,7 @@ fn manage_own_chart(helm: &Helm<'_>) -> Result<()> {
 #[test]
 fn own_chart_changes_nothing_until_a_kubelet_replaces_the_agent_of_the_node() -> Result<()> {
     let cluster = TestCluster::start_nodes(1)?;
-    for program in xtask::helm::both_versions(&cluster.layout)? {
+    for program in skep_tests::versions(xtask::helm::both_versions(&cluster.layout)?) {
         println!("with {}", program.display());
         manage_own_chart(&Helm { cluster: &cluster, program })?;
     }

@@ -10,7 +10,7 @@ use xtask::cluster::containerd::DEMO_IMAGE;
 #[test]
 fn common_kubectl_commands_work_without_warnings() -> Result<()> {
     let mut cluster = TestCluster::start_nodes(1)?;
-    for kubectl in xtask::kubectl::oldest_and_newest(&cluster.layout)? {
+    for kubectl in skep_tests::versions(xtask::kubectl::oldest_and_newest(&cluster.layout)?) {
         println!("with {}", kubectl.display());
         cluster.use_kubectl(kubectl);
         look_at_nodes(&cluster)?;

@@ -7,11 +7,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 
-use super::{CANNOT_RUN, Group, Report, Schedule};
+use super::{CANNOT_RUN, Group, Report};
+use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::run::command;
-use crate::{builder, prereq};
 
 /// Lines of a failed group's log that are repeated at the end.
 const LAST_LINES: usize = 40;
@@ -25,12 +25,9 @@ pub(super) struct Background<'a> {
 }
 
 impl<'a> Background<'a> {
-    /// Starts the group.
+    /// Starts the group, with the lowest priority.
     pub(super) fn start(layout: &Layout, group: &'a Group, long: bool) -> Result<Self> {
-        // Install and build everything first: this group and the next ones must not do so at the same time.
-        if group.schedule == Schedule::Background {
-            prereq::ensure(&[prereq::BUILD, prereq::MACHINES])?;
-        }
+        // Build everything first: this group and the next ones must not do so at the same time.
         builder::build(layout, builder::Profile::Tests)?;
         let log = layout.target.join(format!("test-{}.log", group.name));
         let file = fs::File::create(&log).with_context(|| format!("{}", log.display()))?;
@@ -41,7 +38,7 @@ impl<'a> Background<'a> {
         // The build may have replaced this program's file. This path leads to the running program.
         let program = format!("/proc/{}/exe", std::process::id());
         let mut test = command("nice");
-        test.args(["-n", if group.schedule == Schedule::Idle { "19" } else { "0" }, &program]);
+        test.args(["-n", "19", &program]);
         test.args(["test", group.name]).args(long.then_some("--long"));
         let process = test.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
         Ok(Self { group, begun: Instant::now(), process, log })

@@ -19,7 +19,7 @@ use crate::{builder, helm, kernel, kernels, kubectl, lints, machines, prereq, py
 /// What all groups need to know.
 pub(super) struct Gate {
     pub(super) layout: Layout,
-    /// Whether larger samples are tested.
+    /// Whether the long tests run, and all with larger samples.
     pub(super) long: bool,
     /// Whether the group `kernels` records the verifier's statistics.
     pub(super) record: bool,
@@ -33,18 +33,19 @@ impl Gate {
     }
 
     /// Runs the tests of the workspace that match a nextest filter. All filters use the same build. Without nextest, runs
-    /// `cargo test` with the arguments `fallback`; their `--ignored` applies to both.
+    /// `cargo test` with the arguments `fallback`, which includes the long tests; their `--ignored` applies to both.
     fn tests(&self, filter: &str, fallback: &[&str]) -> Result<()> {
         let mut tests = if which("cargo-nextest").is_some() {
-            let mut tests =
-                self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast", "-E", filter]);
+            let mut tests = self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast"]);
             if self.long {
-                tests.args(["--profile", "long"]);
+                tests.args(["--profile", "long", "-E", filter]);
+            } else {
+                tests.args(["-E", &super::long::excluded_from(filter)]);
             }
             if fallback.contains(&"--ignored") {
                 tests.arg("--run-ignored=only");
-            } else if filter != WITH_NODES {
-                // Many tests wait for timers or the disk. Those with nodes share the CPUs with the groups in the background.
+            } else if !(self.long && filter == WITH_NODES) {
+                // Many tests wait for timers or the disk. Clusters under the load of `--long` do not.
                 let cpus = thread::available_parallelism().map_or(1, usize::from);
                 tests.arg(format!("--test-threads={}", cpus + 1));
             }

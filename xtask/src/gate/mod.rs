@@ -5,6 +5,7 @@ mod background;
 pub mod databases;
 pub mod ecosystem;
 mod groups;
+mod long;
 mod scripts;
 
 use std::thread;
@@ -41,26 +42,10 @@ enum Schedule {
     First,
     /// After the previous group.
     Next,
-    /// In the background, because it uses one CPU and measures no time.
-    Background,
-    /// In the background with the lowest priority, because it has no time limit.
+    /// In the background with the lowest priority, because it has no time limit. It gets the CPU time in which tests wait.
     Idle,
-    /// After the previous group. Its tests mostly wait, which leaves a CPU to the groups in the background. With `--long` those need all
-    /// CPUs and create network namespaces, so it waits for them.
-    Clusters,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
-}
-
-impl Schedule {
-    /// Whether such a group waits for the end of those in the background.
-    const fn is_alone(self, long: bool) -> bool {
-        match self {
-            Schedule::First | Schedule::Next | Schedule::Background | Schedule::Idle => false,
-            Schedule::Clusters => long,
-            Schedule::Long => true,
-        }
-    }
 }
 
 const fn group(
@@ -96,22 +81,22 @@ pub const GROUPS: &[Group] = &[
         Schedule::Next,
         groups::scripts,
     ),
-    group("unit", "tests of single crates", Schedule::Next, groups::unit),
-    group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
-    group(
-        "machines",
-        "the package on Debian machines with systemd, under emulation",
-        Schedule::Background,
-        groups::whole_machines,
-    ),
-    group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
     group(
         "doc",
         "documentation of the libraries, warnings denied, and its examples",
         Schedule::Idle,
         groups::doc,
     ),
-    group("e2e", "clusters with containerd and kubectl", Schedule::Clusters, groups::e2e),
+    group("unit", "tests of single crates", Schedule::Next, groups::unit),
+    group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
+    group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
+    group("e2e", "clusters with containerd and kubectl", Schedule::Next, groups::e2e),
+    group(
+        "machines",
+        "the package on Debian machines with systemd, under emulation",
+        Schedule::Long,
+        groups::whole_machines,
+    ),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
         "kernels",
@@ -121,7 +106,7 @@ pub const GROUPS: &[Group] = &[
     ),
 ];
 
-/// Runs the named groups, or all. `long` enables long groups and larger samples. With `record`, the group `kernels` records the
+/// Runs the named groups, or all. `long` enables long groups, long tests and larger samples. With `record`, the group `kernels` records the
 /// verifier's statistics.
 ///
 /// # Errors
@@ -158,11 +143,11 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
             // This group may install or build the same things as the thread.
             let _ = thread.join();
         }
-        if group.schedule.is_alone(long) {
+        if group.schedule == Schedule::Long {
             background.drain(..).for_each(|process| process.finish(&mut report));
         }
         eprintln!("\n=== {}: {}", group.name, group.about);
-        if matches!(group.schedule, Schedule::Background | Schedule::Idle) && number + 1 < groups.len() {
+        if group.schedule == Schedule::Idle && number + 1 < groups.len() {
             background.push(Background::start(layout, group, long)?);
             continue;
         }
@@ -199,11 +184,9 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
         let _ = helm::both_versions(layout);
         let _ = kubectl::oldest_and_newest(layout);
     }
-    if needs(&["e2e"]) {
+    if needs(&["e2e"]) && long {
         let _ = databases::REDIS.files(layout);
-        if long {
-            let _ = databases::POSTGRESQL.files(layout);
-        }
+        let _ = databases::POSTGRESQL.files(layout);
     }
     if needs(&["machines", "api", "e2e"]) {
         let _ = builder::build_static(layout);
@@ -283,9 +266,8 @@ mod tests {
     }
 
     #[test]
-    fn clusters_wait_for_the_long_tests_of_emulated_machines() {
-        let is_alone =
-            |name: &str| GROUPS.iter().find(|group| group.name == name).unwrap().schedule.is_alone(true);
-        assert!(is_alone("e2e") && is_alone("kernels") && !is_alone("api"));
+    fn emulated_machines_run_alone() {
+        let schedule = |name: &str| GROUPS.iter().find(|group| group.name == name).unwrap().schedule;
+        assert_eq!([schedule("machines"), schedule("kernels")], [Schedule::Long; 2]);
     }
 }

@@ -13,7 +13,7 @@ fn random_events_cause_no_duplicate_actions() {
         seed ^= seed << 17;
         seed % n
     };
-    let rounds = if std::env::var_os("SKEP_TEST_LONG").is_some() { 20_000 } else { 400 };
+    let rounds = if std::env::var_os("SKEP_TEST_LONG").is_some() { 20_000 } else { 150 };
     for round in 0..rounds {
         let policy = ["Always", "OnFailure", "Never"][next(3) as usize];
         let mut world = World::new(json!({"restartPolicy": policy, "containers": [

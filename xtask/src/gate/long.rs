@@ -1,0 +1,58 @@
+//! The tests that the gate runs only with `--long`. Each is expensive, and quicker tests cover the code that it runs.
+
+/// File and name of each test.
+const TESTS: &[(&str, &str)] = &[
+    // They test the simulation, not the store.
+    ("control-plane/store/src/simulation/tests.rs", "simulation_finds_bugs_of_clusters"),
+    ("control-plane/store/src/simulation/tests.rs", "simulation_finds_bugs_of_watches"),
+    ("control-plane/store/src/simulation/tests.rs", "simulation_finds_bugs_on_disks"),
+    // They work until a large limit is reached.
+    (
+        "control-plane/apiserver/src/tests/budget/stored.rs",
+        "a_server_starts_with_a_definition_past_the_limits_and_deletes_it",
+    ),
+    ("control-plane/cel/tests/rules.rs", "rules_end_at_the_cost_budget"),
+    ("node-agent/dataplane/tests/full.rs", "full_conntrack_table_keeps_active_connections"),
+    ("node-agent/dataplane/tests/full.rs", "services_beyond_the_size_of_the_maps_do_not_stop_updates"),
+    // They repeat a kill or an update many times.
+    ("node-agent/dataplane/tests/handover.rs", "interrupted_layout_change_is_completed_by_the_next_agent"),
+    ("node-agent/dataplane/tests/sockets.rs", "no_connection_fails_during_updates_and_restarts"),
+    ("tests/tests/agent_kill.rs", "requests_succeed_while_the_agent_is_killed"),
+    ("tests/tests/server_kill.rs", "acknowledged_writes_survive_kills_of_the_server"),
+    // They run three servers as processes; the store and the API server test several members in one.
+    ("control-plane/tests/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),
+    ("node-agent/install/tests/machines.rs", "servers_join_a_cluster_and_one_leaves_it"),
+    ("tests/tests/servers.rs", "writes_watches_and_rollouts_survive_the_loss_of_servers"),
+    // Each starts a cluster for one feature, whose parts have tests of their own.
+    ("tests/operator/tests/library.rs", "kind_of_an_aggregated_server_is_used_like_a_built_in_one"),
+    ("tests/tests/beside_kubelet.rs", "requests_succeed_while_kube_proxy_is_replaced_and_brought_back"),
+    ("tests/tests/databases.rs", "databases_keep_their_entries_when_pods_and_processes_end"),
+    ("tests/tests/devices.rs", "devices_and_processors_belong_to_one_pod_at_a_time"),
+    ("tests/tests/helm.rs", "chart_with_hooks_is_installed_upgraded_rolled_back_and_uninstalled"),
+    ("tests/tests/metrics.rs", "usage_is_shown_and_scales_a_deployment_up_and_down"),
+    ("tests/tests/network_policy.rs", "policies_hold_for_open_connections_restarts_and_new_pods"),
+    ("tests/tests/pressure.rs", "node_recovers_by_evicting_only_the_pod_that_caused_a_shortage"),
+    ("tests/tests/services.rs", "load_balancers_at_node_addresses_take_no_port_of_others"),
+    ("tests/tests/static_pods.rs", "pods_run_without_a_server"),
+];
+
+/// A nextest filter without these tests.
+pub(super) fn excluded_from(filter: &str) -> String {
+    let names: Vec<&str> = TESTS.iter().map(|(_, name)| *name).collect();
+    format!("({filter}) and not test(/(^|::)({})$/)", names.join("|"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Layout;
+
+    #[test]
+    fn all_listed_tests_exist() {
+        let root = Layout::find().root;
+        for (file, name) in TESTS {
+            let source = std::fs::read_to_string(root.join(file)).unwrap();
+            assert!(source.contains(&format!("fn {name}(")), "{file} has no test {name}");
+        }
+    }
+}
