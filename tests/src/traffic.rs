@@ -175,6 +175,10 @@ impl State {
                 }
                 match *endpoint {
                     "edges" => respond(&mut stream, 200, &self.report(node)),
+                    // The agent of the second node is too old for that.
+                    "flows" if query == "since=600" && *node != "node-2" => {
+                        respond(&mut stream, 200, &history(node))
+                    }
                     "flows" => self.stream_events(stream, node),
                     _ => respond(&mut stream, 404, &Value::Null),
                 }
@@ -227,7 +231,7 @@ impl State {
             *count
         };
         let seconds = 2 * count;
-        let (mut edges, mut dns) = (Vec::new(), Vec::new());
+        let (mut edges, mut dns, mut http, mut refusals) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for caller in
             self.workloads.iter().filter(|workload| node == format!("node-{}", workload.index % 3 + 1))
         {
@@ -238,10 +242,26 @@ impl State {
                 }
                 for called in self.called_by(caller) {
                     let opened = (1 + (caller.index + called.index) as u64 % 5) * seconds;
-                    let failed = if called.name == "queue" { opened } else { 0 };
+                    let (opened, failed) = match called.name.as_str() {
+                        "queue" => (opened, opened),
+                        "cache" => (0, opened),
+                        _ => (opened, 0),
+                    };
                     // The node knows no names of pods on other nodes.
                     let server = json!({"address": called.address(number)});
-                    edges.push(edge(caller.peer(number), server, called.service(), opened, failed));
+                    let client = caller.peer(number);
+                    if called.name == "db" {
+                        http.push(
+                            json!({"client": client, "server": server, "port": 8080, "requests": 35 * seconds,
+                            "errors": 7 * seconds, "timed": seconds, "seconds": 0.012 * seconds as f64}),
+                        );
+                    } else if called.name == "cache" {
+                        refusals.push(
+                            json!({"client": client, "server": server, "port": 8080, "protocol": "TCP",
+                            "policies": [format!("{}/only-api", called.namespace)]}),
+                        );
+                    }
+                    edges.push(edge(client, server, called.service(), opened, failed));
                 }
                 let resolver = json!({"namespace": "kube-system", "name": "kube-dns"});
                 let mut query = edge(caller.peer(number), json!({"node": node}), resolver, seconds, 0);
@@ -251,12 +271,12 @@ impl State {
                     "responses": {"NOERROR": seconds, "NXDOMAIN": 3 * seconds}}));
             }
         }
-        json!({"node": node, "at": time(seconds), "edges": edges, "dns": dns})
+        json!({"node": node, "at": time(seconds), "edges": edges, "dns": dns, "http": http, "refusals": refusals})
     }
 
     /// Sends an event of the first workload at intervals, until the client leaves.
     fn stream_events(&self, mut stream: TcpStream, node: &str) -> Result<()> {
-        begin(&mut stream, 200)?;
+        write!(stream, "HTTP/1.1 200 x\r\nContent-Type: application/x-ndjson\r\nConnection: close\r\n\r\n")?;
         let (client, server) = (&self.workloads[0], &self.workloads[1]);
         for second in 0.. {
             let event = json!({"at": time(second), "node": node, "kind": "opened", "client": client.peer(0),
@@ -274,6 +294,16 @@ fn edge(client: Value, server: Value, service: Value, opened: u64, failed: u64) 
     json!({"client": client, "server": server, "service": service, "port": 8080, "protocol": "TCP",
         "opened": opened, "closed": opened, "failed": failed, "sentBytes": 800 * opened, "receivedBytes": 24_000 * opened,
         "connectSeconds": 0.0004 * opened as f64, "rttSeconds": 0.0002 * opened as f64})
+}
+
+/// Three minutes of a node, with two refused connections whose times alternate with those of the other nodes.
+fn history(node: &str) -> Value {
+    let number: u64 = node.trim_start_matches("node-").parse().unwrap_or_default();
+    let event = |second| {
+        json!({"at": time(second), "node": node, "kind": "failed", "reason": "refused", "client": {"node": node},
+            "server": {"address": "192.0.2.1"}, "serverPort": 80, "protocol": "TCP"})
+    };
+    json!({"events": [event(10 + number), event(number)], "keptSeconds": 180})
 }
 
 /// An RFC 3339 timestamp.

@@ -2,6 +2,7 @@
 //! updates.
 
 mod deployments;
+mod map;
 mod monitoring;
 mod python;
 

@@ -10,8 +10,9 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
+use skep_tests::browser::Browser;
 use skep_tests::traffic::{MadeUpCluster, plugin};
-use skep_tests::{browser, until};
+use skep_tests::{sample, until};
 use xtask::layout::Layout;
 
 /// Time limit for all waits.
@@ -55,57 +56,55 @@ fn errors(cluster: &MadeUpCluster) -> String {
     fs::read_to_string(cluster.kubeconfig().with_file_name("errors")).unwrap_or_default()
 }
 
-/// Opens a page until it has all these texts; returns its elements.
-fn page_with(url: &str, texts: &[&str]) -> Result<String> {
-    let mut page = String::new();
-    let mut failure = None;
-    let has_all = until(LIMIT, || match browser::elements(url) {
-        Ok(elements) => {
-            page = elements;
-            texts.iter().all(|text| page.contains(*text))
-        }
-        Err(error) => {
-            failure = Some(error);
-            true
-        }
+/// Opens a page and waits until it has all these texts; returns its elements.
+fn page_with(browser: &mut Browser, url: &str, texts: &[&str]) -> Result<String> {
+    browser.open(url)?;
+    let mut page = Ok(String::new());
+    let has_all = until(LIMIT, || {
+        page = browser.elements();
+        page.as_ref().ok().is_none_or(|page| texts.iter().all(|text| page.contains(*text)))
     });
-    if let Some(failure) = failure {
-        return Err(failure);
-    }
+    let page = page?;
     let missing: Vec<_> = texts.iter().filter(|text| !page.contains(**text)).collect();
     ensure!(has_all, "{missing:?} not in {page}");
     Ok(page)
 }
 
 #[test]
-fn pure_functions_of_the_page_pass_their_own_tests() -> Result<()> {
-    let root = Layout::find().root;
-    let files = ["layout.js", "routes.js", "view.js"]
-        .map(|name| root.join("node-agent/kubectl/src/map/page").join(name));
-    let tests = root.join("tests/fixtures/map/tests.js");
-    let scripts: String = files
-        .iter()
-        .chain([&tests])
-        .map(|file| format!("<script src=\"file://{}\"></script>\n", file.display()))
-        .collect();
-    let dir = tempfile::tempdir()?;
-    let page = dir.path().join("tests.html");
-    fs::write(&page, format!("<!doctype html><meta charset=\"utf-8\"><body>{scripts}"))?;
-    let results = browser::elements(&format!("file://{}", page.display()))?;
-    let passed = results.matches("passed: ").count();
-    assert!(
-        passed > 0 && results.contains(&format!("{passed} tests")) && !results.contains("FAILED"),
-        "{results}"
-    );
+fn page_passes_its_own_tests_and_has_a_readable_geometry() -> Result<()> {
+    let page = Layout::find().root.join("node-agent/kubectl/src/map/page/index.html");
+    let mut browser = Browser::start()?;
+    browser.open(&format!("file://{}", page.display()))?;
+    for script in ["graphs.js", "geometry.js", "tests.js"] {
+        browser.run_fixture(script)?;
+    }
+    let (small, large) = (sample((3, 200)), sample((1, 10)));
+    let results: Vec<String> =
+        serde_json::from_value(browser.evaluate(&format!("runTests({small}, {large})"))?)?;
+    assert!(!results.is_empty() && results.iter().all(|line| line.starts_with("passed: ")), "{results:#?}");
     Ok(())
 }
 
 #[test]
 fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
-    let cluster = MadeUpCluster::start(5, "<b>web</b>")?;
+    let cluster = MadeUpCluster::start(6, "<b>web</b>")?;
     let (_running, url) = Running::map(&cluster)?;
+    let browser = &mut Browser::start()?;
     // From the second report on there are rates. Names of servers on other nodes come from the list of pods.
-    let page = page_with(&url, &["4.0/s · 0.4 ms", "10/s · 0.4 ms", "50 % failed", "3 nodes"])?;
+    let page = page_with(
+        browser,
+        &url,
+        &[
+            "4.0/s · 0.4 ms",
+            "10/s · 0.4 ms",
+            "50 % failed",
+            "3 nodes",
+            "70 req/s · 12 ms",
+            "20 % 5xx",
+            "99 kB/s",
+            "refused by shop/only-api",
+        ],
+    )?;
     for id in
         ["workload/shop/api", "service/shop/api", "workload/shop/db", "service/shop/queue", "outside/client"]
     {
@@ -113,25 +112,28 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
     }
     assert!(page.contains("<span class=\"name\">&lt;b&gt;web&lt;/b&gt;</span>"), "{page}");
     assert!(page.contains("Deployment · 2 pods") && !page.contains("kube-dns"), "{page}");
+    browser.check_geometry()?;
 
     // The state of the controls is in the address.
-    page_with(&format!("{url}#dns=1"), &["data-id=\"service/kube-system/kube-dns\""])?;
+    page_with(browser, &format!("{url}#dns=1"), &["data-id=\"service/kube-system/kube-dns\""])?;
     let api = page_with(
+        browser,
         &format!("{url}#selected=service%2Fshop%2Fapi"),
         &["api-7d9f8c6b5d-x0x4z", "api-7d9f8c6b5d-x1x4z"],
     )?;
     assert!(api.contains("Service · 2 pods, namespace shop"), "{api}");
-    page_with(&format!("{url}#selected=workload%2Fshop%2Fapi"), &["NXDOMAIN 6.0/s"])?;
+    page_with(browser, &format!("{url}#selected=workload%2Fshop%2Fapi"), &["NXDOMAIN 6.0/s"])?;
     let table = page_with(
+        browser,
         &format!("{url}#view=table&search=queue"),
         &["Service shop/queue", "8080/TCP", "50 %", "0.2 ms"],
     )?;
     assert!(!table.contains("Service shop/db"), "{table}");
 
     cluster.set_nodes(&["node-1", "node-2", "node-3"], &["node-2"]);
-    page_with(&url, &["1 node does not answer", "node-2 is switched off"])?;
+    page_with(browser, &url, &["1 node does not answer", "node-2 is switched off"])?;
     cluster.stop();
-    page_with(&url, &["The connection to the cluster is broken"])?;
+    page_with(browser, &url, &["The connection to the cluster is broken"])?;
     Ok(())
 }
 
@@ -139,11 +141,14 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
 fn map_shows_five_hundred_workloads() -> Result<()> {
     let cluster = MadeUpCluster::start(500, "web")?;
     let (_running, url) = Running::map(&cluster)?;
-    let page =
-        page_with(&url, &["data-id=\"workload/team-24/audit\"", "data-id=\"workload/shop/web\"", "3 nodes"])?;
+    let browser = &mut Browser::start()?;
+    let folded = page_with(browser, &url, &["data-id=\"namespace/team-24\"", "20 workloads", "3 nodes"])?;
+    assert_eq!(folded.matches("data-id=\"namespace/").count(), 25);
+    browser.evaluate("document.getElementById('fold').click()")?;
+    let page = browser.elements()?;
     assert_eq!(page.matches("data-id=\"workload/").count(), 500);
     assert_eq!(page.matches("class=\"title\"").count(), 25, "a title for each namespace");
-    Ok(())
+    browser.check_geometry()
 }
 
 #[test]
@@ -168,6 +173,20 @@ fn flows_follow_all_nodes_and_those_that_join() -> Result<()> {
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), ["node-1", "node-2", "node-4"], "{}", errors(&cluster));
     let errors = errors(&cluster);
     assert_eq!(errors.matches("node-3 cannot be followed").count(), 1, "{errors}");
+    Ok(())
+}
+
+#[test]
+fn flows_of_the_last_minutes_are_merged_and_what_is_missing_is_told() -> Result<()> {
+    let cluster = MadeUpCluster::start(5, "web")?;
+    let mut running = Running::start(&cluster, &["flows", "--since", "10m"])?;
+    let expected =
+        [1, 3, 11, 13].map(|at| format!("00:00:{at:02} node node-{} → 192.0.2.1:80 refused", at % 10));
+    assert_eq!(running.lines()?.collect::<Vec<_>>(), expected, "{}", errors(&cluster));
+    assert_eq!(running.0.wait()?.code(), Some(1));
+    let errors = errors(&cluster);
+    assert!(errors.starts_with("node-1 has only the last 3m0s, and 1 more node"), "{errors}");
+    assert!(errors.contains("node-2: its agent is too old to keep events; upgrade the node"), "{errors}");
     Ok(())
 }
 

@@ -48,7 +48,7 @@ enum Command {
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
-    /// Show connections, dropped packets and DNS queries as they happen.
+    /// Show connections, dropped packets and DNS queries as they happen, or with --since the failures of the last minutes.
     ///
     /// Prints a line for each TCP connection, dropped packet and DNS query of a pod, until Ctrl-C is pressed. Times are UTC. On a terminal,
     /// long pod names are shortened. Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. With permission
@@ -56,7 +56,7 @@ enum Command {
     Flows(flows::Options),
     /// Show the traffic between workloads as a map in the browser.
     ///
-    /// The map shows workloads and Services with connections per second, connect times, round-trip times and errors. The page is served on
+    /// The map shows workloads and Services with connections, bytes, HTTP requests, their times, errors and refusals. The page is served on
     /// 127.0.0.1 until Ctrl-C is pressed. Requires permission to list nodes and to get nodes/traffic. With permission to list pods, more
     /// addresses are shown as pod names.
     Map(map::Options),

@@ -47,7 +47,8 @@ pub fn serve(config: &Config, layout: &Layout) -> Result<String> {
 }
 
 /// The address that the plugin has printed. A line without an end may be half written.
-fn address(log: &str) -> Option<&str> {
+#[must_use]
+pub fn address(log: &str) -> Option<&str> {
     let (lines, _) = log.rsplit_once('\n')?;
     lines.split_whitespace().find(|word| word.starts_with("http://127.0.0.1:"))
 }

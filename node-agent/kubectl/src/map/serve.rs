@@ -31,6 +31,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("/layout.js", SCRIPT, include_str!("page/layout.js")),
     ("/routes.js", SCRIPT, include_str!("page/routes.js")),
+    ("/names.js", SCRIPT, include_str!("page/names.js")),
     ("/view.js", SCRIPT, include_str!("page/view.js")),
     ("/elements.js", SCRIPT, include_str!("page/elements.js")),
     ("/scene.js", SCRIPT, include_str!("page/scene.js")),

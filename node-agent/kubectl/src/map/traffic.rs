@@ -3,8 +3,9 @@
 use super::meter::{Coverage, Meter};
 use super::vertex::{End, Known, Side, Vertex};
 use jiff::Timestamp;
-use skep_observe::{DnsReport, EdgeReport, Peer, ServiceName, TrafficReport};
+use skep_observe::{DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, ServiceName, TrafficReport};
 use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
 
 /// Number of figures of an edge.
 pub(super) const FIGURES: usize = 9;
@@ -26,27 +27,51 @@ fn sums_of(edge: &EdgeReport) -> [f64; FIGURES] {
     ]
 }
 
-/// The key of an edge on a node. It contains no names: a node goes on counting when an address gets another pod, and an agent
-/// that has just started may not know the name of a Service yet.
+/// Number of figures of HTTP requests.
+pub(super) const HTTP_FIGURES: usize = 4;
+
+/// The sums of HTTP requests, as [`sums_of`] has those of connections.
+fn http_sums_of(http: &HttpReport) -> [f64; HTTP_FIGURES] {
+    [http.requests as f64, http.errors as f64, http.timed as f64, http.seconds]
+}
+
+/// The addresses of a client and a server. By them, an edge finds its refusals and HTTP requests, which another node may report.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct EdgeKey {
+pub(super) struct Pair {
     client: String,
-    server: String,
-    service_id: u32,
+    /// The server's address.
+    pub(super) server: String,
     /// The server's port.
     pub(super) port: u16,
     /// `TCP` or `UDP`.
     pub(super) protocol: String,
 }
 
+impl Pair {
+    fn new(client: &Peer, server: &Peer, port: u16, protocol: &str) -> Self {
+        Pair {
+            client: client.address.clone(),
+            server: server.address.clone(),
+            port,
+            protocol: protocol.to_owned(),
+        }
+    }
+}
+
+/// The key of an edge on a node. It contains no names: a node goes on counting when an address gets another pod, and an agent
+/// that has just started may not know the name of a Service yet.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct EdgeKey {
+    /// Its addresses.
+    pub(super) pair: Pair,
+    service_id: u32,
+}
+
 impl EdgeKey {
     fn of(edge: &EdgeReport) -> Self {
         EdgeKey {
-            client: edge.client.address.clone(),
-            server: edge.server.address.clone(),
+            pair: Pair::new(&edge.client, &edge.server, edge.port, &edge.protocol),
             service_id: edge.service_id,
-            port: edge.port,
-            protocol: edge.protocol.clone(),
         }
     }
 }
@@ -66,17 +91,42 @@ pub(super) struct Edge {
     pub(super) changed: f64,
 }
 
-/// Client and server of an edge.
-fn ends(edge: &EdgeReport, known: Known<'_>) -> (End, Option<End>) {
-    let has_server = edge.server != Peer::default() && edge.server.service.is_empty();
-    let server = has_server.then(|| End::of(&edge.server, Side::Server, known));
-    (End::of(&edge.client, Side::Client, known), server)
+/// Finds the ends of the edges in a report.
+#[derive(Clone, Copy)]
+struct Namer<'a> {
+    known: Known<'a>,
+    /// Empty for older agents, whose API servers are known only behind their Service.
+    api_servers: &'a [SocketAddr],
+}
+
+impl Namer<'_> {
+    /// Client and server of an edge.
+    fn ends(self, edge: &EdgeReport) -> (End, Option<End>) {
+        let api_ports = |peer: &Peer| {
+            let address = peer.address.parse().ok();
+            self.api_servers.iter().filter(move |server| Some(server.ip()) == address).map(SocketAddr::port)
+        };
+        let mut client = End::of(&edge.client, Side::Client, self.known);
+        if matches!(client.vertex, Vertex::Outside(_)) && api_ports(&edge.client).next().is_some() {
+            client = client.into_api_server(Side::Client);
+        }
+        if edge.server == Peer::default() || !edge.server.service.is_empty() {
+            return (client, None);
+        }
+        let server = End::of(&edge.server, Side::Server, self.known);
+        let is_api = edge
+            .service
+            .as_ref()
+            .is_some_and(|service| service.namespace == "default" && service.name == "kubernetes")
+            || api_ports(&edge.server).any(|port| port == edge.port);
+        (client, Some(if is_api { server.into_api_server(Side::Server) } else { server }))
+    }
 }
 
 impl Edge {
     /// An edge that was reported for the first time.
-    fn new(report: &EdgeReport, known: Known<'_>) -> Self {
-        let (client, server) = ends(report, known);
+    fn new(report: &EdgeReport, namer: Namer<'_>) -> Self {
+        let (client, server) = namer.ends(report);
         Edge { meter: Meter::starting_at([0.0; FIGURES]), client, service: None, server, changed: 0.0 }
     }
 
@@ -86,12 +136,12 @@ impl Edge {
     }
 
     /// Takes over what a node reports this many seconds after its last report. `None` for its first one, which says nothing about rates.
-    fn update(&mut self, report: &EdgeReport, seconds: Option<f64>, known: Known<'_>, now: f64) {
+    fn update(&mut self, report: &EdgeReport, seconds: Option<f64>, namer: Namer<'_>, now: f64) {
         let sums = sums_of(report);
         let has_changed = *self.meter.sums() != sums;
         // A quiet edge keeps its names: its pods may be gone, and their addresses in use again.
         if has_changed || !self.is_known() {
-            let (client, server) = ends(report, known);
+            let (client, server) = namer.ends(report);
             let has_other_server =
                 self.server.as_ref().map(|end| &end.name) != server.as_ref().map(|end| &end.name);
             if has_changed && (has_other_server || self.client.name != client.name) {
@@ -108,6 +158,26 @@ impl Edge {
             None => self.meter = Meter::starting_at(sums),
         }
         self.changed = now - report.idle_seconds;
+    }
+}
+
+/// Connections that network policies refuse.
+#[derive(Clone, Debug)]
+pub(super) struct Refusal {
+    /// Their addresses.
+    pub(super) pair: Pair,
+    /// An edge without figures, for the case that no node counts these connections. It has changed with the last dropped packet.
+    pub(super) edge: Edge,
+    /// Names of the policies.
+    pub(super) policies: Vec<String>,
+}
+
+impl Refusal {
+    fn of(report: &RefusalReport, namer: Namer<'_>, now: f64) -> Self {
+        let RefusalReport { client, server, port, protocol, policies, idle_seconds } = report.clone();
+        let pair = Pair::new(&client, &server, port, &protocol);
+        let edge = Edge::new(&EdgeReport { client, server, port, ..EdgeReport::default() }, namer);
+        Refusal { pair, edge: Edge { changed: now - idle_seconds, ..edge }, policies }
     }
 }
 
@@ -130,6 +200,10 @@ pub(super) struct NodeTraffic {
     pub(super) coverage: Coverage,
     /// Its edges.
     pub(super) edges: HashMap<EdgeKey, Edge>,
+    /// What its policies have lately refused.
+    pub(super) refusals: Vec<Refusal>,
+    /// HTTP requests to its pods.
+    pub(super) http: HashMap<Pair, Meter<HTTP_FIGURES>>,
     /// DNS queries of its pods, by address.
     pub(super) dns: HashMap<String, DnsClient>,
     /// Connections that are in no edge, because the node's map is full.
@@ -161,7 +235,15 @@ impl NodeTraffic {
             None => self.coverage = Coverage::default(),
         }
         self.at = Some(at);
-        self.add_edges(&report.edges, seconds, known, now);
+        let namer = Namer { known, api_servers: &report.api_servers };
+        self.add_edges(&report.edges, seconds, namer, now);
+        self.refusals = report.refusals.iter().map(|refusal| Refusal::of(refusal, namer, now)).collect();
+        let mut http = std::mem::take(&mut self.http);
+        for requests in &report.http {
+            let pair = Pair::new(&requests.client, &requests.server, requests.port, "TCP");
+            let meter = advance(http.remove(&pair), http_sums_of(requests), seconds);
+            self.http.insert(pair, meter);
+        }
         let mut dns = std::mem::take(&mut self.dns);
         for client in &report.dns {
             let address = &client.client.address;
@@ -172,12 +254,12 @@ impl NodeTraffic {
     }
 
     /// Edges that are not reported any more are forgotten: the node has removed them, and would count from zero again.
-    fn add_edges(&mut self, reports: &[EdgeReport], seconds: Option<f64>, known: Known<'_>, now: f64) {
+    fn add_edges(&mut self, reports: &[EdgeReport], seconds: Option<f64>, namer: Namer<'_>, now: f64) {
         let mut before = std::mem::take(&mut self.edges);
         for report in reports {
             let key = EdgeKey::of(report);
-            let mut edge = before.remove(&key).unwrap_or_else(|| Edge::new(report, known));
-            edge.update(report, seconds, known, now);
+            let mut edge = before.remove(&key).unwrap_or_else(|| Edge::new(report, namer));
+            edge.update(report, seconds, namer, now);
             self.edges.insert(key, edge);
         }
     }

@@ -15,6 +15,8 @@ pub(super) enum Vertex {
     Workload { namespace: String, name: String },
     /// A Service.
     Service { namespace: String, name: String },
+    /// The endpoints of the Service `default/kubernetes`. As a client, their machines if these are no nodes.
+    ApiServer(Side),
     /// Processes of the cluster's nodes, and pods in their network.
     Nodes(Side),
     /// Pods whose names are not known, for example because they were deleted.
@@ -45,6 +47,7 @@ impl fmt::Display for Vertex {
         match self {
             Vertex::Workload { namespace, name } => write!(f, "workload/{namespace}/{name}"),
             Vertex::Service { namespace, name } => write!(f, "service/{namespace}/{name}"),
+            Vertex::ApiServer(side) => write!(f, "apiserver/{}", side.name()),
             Vertex::Nodes(side) => write!(f, "nodes/{}", side.name()),
             Vertex::Pods(side) => write!(f, "pods/{}", side.name()),
             Vertex::Outside(side) => write!(f, "outside/{}", side.name()),
@@ -65,6 +68,7 @@ impl FromStr for Vertex {
             ["service", namespace, name] => {
                 Vertex::Service { namespace: namespace.to_owned(), name: name.to_owned() }
             }
+            ["apiserver", name] => Vertex::ApiServer(side(name).ok_or(())?),
             ["nodes", name] => Vertex::Nodes(side(name).ok_or(())?),
             ["pods", name] => Vertex::Pods(side(name).ok_or(())?),
             ["outside", name] => Vertex::Outside(side(name).ok_or(())?),
@@ -120,6 +124,11 @@ impl End {
         end(Vertex::Outside(side), "", &peer.address)
     }
 
+    /// The same machine as an API server.
+    pub(super) fn into_api_server(self, side: Side) -> Self {
+        End { vertex: Vertex::ApiServer(side), kind: String::new(), ..self }
+    }
+
     /// Whether it is no pod without a name.
     pub(super) fn is_known(&self) -> bool {
         !matches!(self.vertex, Vertex::Pods(_))
@@ -136,6 +145,7 @@ mod tests {
         for id in [
             "workload/shop/web",
             "service/shop/web",
+            "apiserver/server",
             "nodes/client",
             "nodes/server",
             "pods/server",
@@ -157,7 +167,7 @@ mod tests {
             workload: "web".into(),
             kind: "Deployment".into(),
             addresses: vec!["10.0.0.1".into()],
-            is_finished: false,
+            ..Pod::default()
         });
         let ranges: [IpNet; 1] = ["10.0.0.0/16".parse().unwrap()];
         let of = |peer: &Peer| {

@@ -1,12 +1,12 @@
 //! The page's data: vertices and links with their figures, and the pods behind the selected vertex. Pure: no clock or I/O.
 
-use super::traffic::{Edge, EdgeKey, FIGURES, NodeTraffic, Traffic};
+mod joined;
+
+use super::traffic::{Edge, NodeTraffic, Traffic};
 use super::vertex::{End, Vertex};
+use joined::{Joined, Totals};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A link that has been quiet for this time is not shown any more, in seconds.
-const GONE: f64 = 120.0;
 
 /// Maximum number of pods or addresses that are shown behind a vertex, the busiest ones.
 const MAX_PODS: usize = 100;
@@ -61,6 +61,8 @@ struct Link {
     dns: bool,
     /// Seconds since a connection was last opened, refused or closed; 0 while one is open.
     idle: f64,
+    /// The network policies that refuse the client.
+    policies: Vec<String>,
     #[serde(flatten)]
     figures: Figures,
 }
@@ -80,6 +82,12 @@ struct Figures {
     connect_seconds: Option<f64>,
     /// Mean round-trip time of connections, while they are in use and at their end.
     rtt_seconds: Option<f64>,
+    /// HTTP requests, if the server's pods count them.
+    requests: f64,
+    /// Those with a status code from 500.
+    errors: f64,
+    /// Mean time until their response began.
+    request_seconds: Option<f64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -105,43 +113,22 @@ struct Member {
     server: Option<Figures>,
 }
 
-/// Sums over several edges.
-#[derive(Clone, Debug, Default)]
-struct Totals {
-    rates: [f64; FIGURES],
-    open: f64,
-}
-
-impl Totals {
-    /// The present figures of an edge. Those of a node that does not answer are not known.
-    fn of(node: &NodeTraffic, key: &EdgeKey, edge: &Edge) -> Self {
-        if node.problem.is_some() {
-            return Totals::default();
-        }
-        let [opened, _, closed, ..] = *edge.meter.sums();
-        // The end of UDP sockets is not counted.
-        let open = if key.protocol == "TCP" { (opened - closed).max(0.0) } else { 0.0 };
-        Totals { rates: edge.meter.rates().map(|rate| node.coverage.correct(rate)), open }
-    }
-
-    fn add(&mut self, other: &Totals) {
-        for (sum, value) in self.rates.iter_mut().zip(other.rates) {
-            *sum += value;
-        }
-        self.open += other.open;
-    }
-
-    fn figures(&self) -> Figures {
-        let [opened, failed, _, sent_bytes, received_bytes, retransmitted, connect, rtt, rtts] = self.rates;
+impl Figures {
+    fn of(totals: &Totals) -> Self {
+        let [opened, failed, _, sent_bytes, received_bytes, retransmitted, connect, rtt, rtts] = totals.rates;
+        let [requests, errors, timed, seconds] = totals.http;
         Figures {
             opened,
             failed,
             retransmitted,
             sent_bytes,
             received_bytes,
-            open: self.open,
+            open: totals.open,
             connect_seconds: mean(connect, opened),
             rtt_seconds: mean(rtt, rtts),
+            requests,
+            errors,
+            request_seconds: mean(seconds, timed),
         }
     }
 }
@@ -154,17 +141,18 @@ fn mean(sum: f64, count: f64) -> Option<f64> {
 struct LinkTotals<'a> {
     totals: Totals,
     ports: BTreeSet<(u16, &'a str)>,
+    policies: BTreeSet<&'a String>,
     dns: bool,
     idle: f64,
 }
 
 /// Whether an edge has DNS queries, which almost every workload sends to the same Service.
-fn is_dns(key: &EdgeKey, edge: &Edge) -> bool {
+fn is_dns(Joined { pair, edge, .. }: &Joined<'_>) -> bool {
     let is_cluster_dns = |service: &Vertex| match service {
         Vertex::Service { namespace, name } => namespace == "kube-system" && name == "kube-dns",
         _ => false,
     };
-    key.port == 53 || edge.service.as_ref().is_some_and(is_cluster_dns)
+    pair.port == 53 || edge.service.as_ref().is_some_and(is_cluster_dns)
 }
 
 /// What is behind a vertex: for a Service, its endpoints.
@@ -188,38 +176,35 @@ impl Graph {
         let mut vertices: BTreeMap<&Vertex, Members<'_>> = BTreeMap::new();
         let mut links: BTreeMap<(&Vertex, &Vertex), LinkTotals<'_>> = BTreeMap::new();
         let mut roles: BTreeMap<&str, Roles> = BTreeMap::new();
-        for node in traffic.nodes.values() {
-            for (key, edge) in &node.edges {
-                let totals = Totals::of(node, key, edge);
-                let idle = if totals.open > 0.0 { 0.0 } else { now - edge.changed };
-                if idle > GONE {
-                    continue;
+        for joined in joined::edges(traffic, now) {
+            let (path, at_server) = (path_of(joined.edge), joined.at_server());
+            // A refusal belongs to the client and its link alone.
+            let totals_at = |index| if index == 0 { &joined.totals } else { &at_server };
+            for (index, ends) in path.windows(2).enumerate() {
+                let link = links.entry((ends[0].0, ends[1].0)).or_insert_with(|| LinkTotals {
+                    totals: Totals::default(),
+                    ports: BTreeSet::new(),
+                    policies: BTreeSet::new(),
+                    dns: true,
+                    idle: joined.idle,
+                });
+                link.totals.add(totals_at(index));
+                link.ports.insert((joined.pair.port, joined.pair.protocol.as_str()));
+                link.policies.extend(joined.policies.iter().filter(|_| index == 0));
+                link.dns &= is_dns(&joined);
+                link.idle = link.idle.min(joined.idle);
+            }
+            for (index, (vertex, end)) in path.into_iter().enumerate() {
+                let members = vertices.entry(vertex).or_default();
+                let Some(end) = end else { continue };
+                members.names.insert(&end.name);
+                if end.vertex == *vertex && !end.kind.is_empty() {
+                    members.kind = &end.kind;
                 }
-                let path = path_of(edge);
-                for pair in path.windows(2) {
-                    let link = links.entry((pair[0].0, pair[1].0)).or_insert_with(|| LinkTotals {
-                        totals: Totals::default(),
-                        ports: BTreeSet::new(),
-                        dns: true,
-                        idle,
-                    });
-                    link.totals.add(&totals);
-                    link.ports.insert((key.port, key.protocol.as_str()));
-                    link.dns &= is_dns(key, edge);
-                    link.idle = link.idle.min(idle);
-                }
-                for (index, (vertex, end)) in path.into_iter().enumerate() {
-                    let members = vertices.entry(vertex).or_default();
-                    let Some(end) = end else { continue };
-                    members.names.insert(&end.name);
-                    if end.vertex == *vertex && !end.kind.is_empty() {
-                        members.kind = &end.kind;
-                    }
-                    if selected.as_ref() == Some(vertex) {
-                        let roles = roles.entry(&end.name).or_default();
-                        let role = if index == 0 { &mut roles.client } else { &mut roles.server };
-                        role.get_or_insert_default().add(&totals);
-                    }
+                if selected.as_ref() == Some(vertex) {
+                    let roles = roles.entry(&end.name).or_default();
+                    let role = if index == 0 { &mut roles.client } else { &mut roles.server };
+                    role.get_or_insert_default().add(totals_at(index));
                 }
             }
         }
@@ -256,7 +241,9 @@ fn vertex_row(vertex: &Vertex, members: &Members<'_>) -> VertexRow {
         Vertex::Workload { namespace, name } | Vertex::Service { namespace, name } => {
             (namespace.clone(), name.clone())
         }
-        Vertex::Nodes(_) | Vertex::Pods(_) | Vertex::Outside(_) => (String::new(), String::new()),
+        Vertex::ApiServer(_) | Vertex::Nodes(_) | Vertex::Pods(_) | Vertex::Outside(_) => {
+            (String::new(), String::new())
+        }
     };
     let (id, kind) = (vertex.to_string(), members.kind.to_owned());
     VertexRow { id, kind, namespace, name, members: members.names.len() }
@@ -269,9 +256,11 @@ fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {
         from: from.to_string(),
         to: to.to_string(),
         ports: ports.chain(more).collect(),
-        dns: link.dns,
+        // A refused query is no routine.
+        dns: link.dns && link.policies.is_empty(),
         idle: link.idle,
-        figures: link.totals.figures(),
+        policies: link.policies.into_iter().cloned().collect(),
+        figures: Figures::of(&link.totals),
     }
 }
 
@@ -299,8 +288,8 @@ fn details(traffic: &Traffic, selected: &Vertex, roles: BTreeMap<&str, Roles>) -
             .into_iter()
             .map(|(name, roles)| Member {
                 name: name.to_owned(),
-                client: roles.client.map(|totals| totals.figures()),
-                server: roles.server.map(|totals| totals.figures()),
+                client: roles.client.as_ref().map(Figures::of),
+                server: roles.server.as_ref().map(Figures::of),
             })
             .collect(),
         more,

@@ -6,7 +6,7 @@ use crate::map::vertex::Known;
 use crate::pods::{Pod, Pods};
 use serde_json::{Value, json};
 use skep_base::cidr::IpNet;
-use skep_observe::{DnsReport, EdgeReport, Peer, ServiceName, TrafficReport};
+use skep_observe::{DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, ServiceName, TrafficReport};
 
 /// A cluster whose clock and reports are those of the test.
 #[derive(Default)]
@@ -222,7 +222,7 @@ fn the_pods_behind_a_vertex_have_their_own_figures() {
         workload: "web".into(),
         kind: "Deployment".into(),
         addresses: vec!["10.0.0.1".into()],
-        is_finished: false,
+        ..Pod::default()
     });
     let outside = |opened| EdgeReport {
         client: Peer { address: "192.0.2.1".into(), ..Peer::default() },
@@ -254,4 +254,90 @@ fn the_pods_behind_a_vertex_have_their_own_figures() {
     assert_eq!(graph["selected"]["members"][0]["client"], Value::Null);
     assert_eq!(cluster.graph_with("outside/client", 2.0)["selected"]["members"][0]["name"], "192.0.2.1");
     assert_eq!(cluster.graph_with("nonsense", 2.0)["selected"], Value::Null);
+}
+
+const JOB: &str = "workload/shop/job";
+
+/// Connections of `job-1` to `api-1` that have all failed.
+fn failing(failed: u64) -> EdgeReport {
+    EdgeReport { client: pod("job", "job-1", "10.0.0.9"), failed, ..edge(0) }
+}
+
+/// The report of the server's node, which knows only the address of the client.
+fn refusing(second: u32, idle_seconds: f64) -> TrafficReport {
+    let EdgeReport { client, server, port, protocol, .. } = failing(0);
+    let client = Peer { address: client.address, ..Peer::default() };
+    let policies = vec!["shop/only-web".to_owned()];
+    let refusal = RefusalReport { client, server, port, protocol, policies, idle_seconds };
+    TrafficReport { refusals: vec![refusal], ..report(second, &[]) }
+}
+
+#[test]
+fn a_refusal_names_its_policy_on_the_link_of_the_client_alone() {
+    let mut cluster = Cluster::default();
+    cluster.add("b", Ok(&refusing(0, 0.0)), 0.0);
+    // The client has not given up yet.
+    assert_eq!(link(&cluster.graph(0.0), "pods/client", API)["policies"], json!(["shop/only-web"]));
+    cluster.report("a", 0, &[failing(0)]);
+    cluster.report("a", 2, &[failing(4)]);
+    let graph = cluster.graph(2.0);
+    let (refused, behind) = (link(&graph, JOB, SERVICE), link(&graph, SERVICE, API));
+    assert_eq!((&refused["policies"], &behind["policies"]), (&json!(["shop/only-web"]), &json!([])));
+    assert!(near(&refused["failed"], 2.0) && near(&behind["failed"], 0.0), "{graph}");
+    assert_eq!(graph["links"].as_array().unwrap().len(), 2, "{graph}");
+    // Failures long after the last dropped packet have another cause.
+    cluster.add("b", Ok(&refusing(2, 200.0)), 2.0);
+    let graph = cluster.graph(2.0);
+    assert_eq!(link(&graph, JOB, SERVICE)["policies"], json!([]));
+    assert!(near(&link(&graph, SERVICE, API)["failed"], 2.0), "{graph}");
+}
+
+#[test]
+fn without_reported_refusals_a_server_that_accepts_others_is_not_blamed() {
+    let mut cluster = Cluster::default();
+    cluster.report("a", 0, &[edge(0), failing(0)]);
+    cluster.report("a", 2, &[edge(2), failing(30)]);
+    let graph = cluster.graph(2.0);
+    assert!(near(&link(&graph, JOB, SERVICE)["failed"], 15.0), "{graph}");
+    assert!(near(&link(&graph, SERVICE, API)["failed"], 0.0), "{graph}");
+}
+
+#[test]
+fn requests_that_the_node_of_the_server_counts_are_on_the_links_once() {
+    let mut cluster = Cluster::default();
+    for (second, count) in [(0, 1000), (2, 1140)] {
+        let open = EdgeReport { closed: 0, received_bytes: 100 * count, ..edge(1) };
+        let EdgeReport { client, server, port, .. } = edge(0);
+        let (errors, timed, seconds) = (count / 10, count / 2, count as f64 / 100.0);
+        let http = vec![HttpReport { client, server, port, requests: count, errors, timed, seconds }];
+        cluster.report("a", second, &[open, EdgeReport { service: None, service_id: 0, ..edge(1) }]);
+        cluster.add("b", Ok(&TrafficReport { http, ..report(second, &[]) }), second.into());
+    }
+    let graph = cluster.graph(2.0);
+    for link in [link(&graph, WEB, SERVICE), link(&graph, SERVICE, API)] {
+        assert!(near(&link["requests"], 70.0) && near(&link["errors"], 7.0), "{link}");
+        assert!(near(&link["requestSeconds"], 0.02) && near(&link["opened"], 0.0), "{link}");
+    }
+    assert!(near(&link(&graph, WEB, API)["requests"], 0.0), "{graph}");
+}
+
+#[test]
+fn an_api_server_without_an_agent_is_not_outside() {
+    let machine = Peer { address: "192.0.2.1".into(), ..Peer::default() };
+    let direct = |port| EdgeReport { server: machine.clone(), port, service: None, service_id: 0, ..edge(1) };
+    let service = Some(ServiceName { namespace: "default".into(), name: "kubernetes".into() });
+    let webhook = EdgeReport { client: machine.clone(), ..edge(1) };
+    let edges = [EdgeReport { service, service_id: 1, ..direct(6443) }, direct(6443), direct(22), webhook];
+    let mut cluster = Cluster::default();
+    // An older agent does not report the servers.
+    cluster.report("a", 0, &edges);
+    assert!(link(&cluster.graph(0.0), "service/default/kubernetes", "apiserver/server").is_object());
+
+    let mut cluster = Cluster::default();
+    let api_servers = vec!["192.0.2.1:6443".parse().unwrap()];
+    cluster.add("a", Ok(&TrafficReport { api_servers, ..report(0, &edges) }), 0.0);
+    let graph = cluster.graph(0.0);
+    assert_eq!(link(&graph, WEB, "apiserver/server")["ports"], json!(["6443/TCP"]));
+    assert_eq!(link(&graph, WEB, "outside/server")["ports"], json!(["22/TCP"]));
+    assert!(link(&graph, "apiserver/client", SERVICE).is_object(), "{graph}");
 }

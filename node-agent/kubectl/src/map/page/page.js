@@ -11,6 +11,10 @@ const state = {
   /** The namespaces to show, or null for all. */
   namespaces: parameters.has("namespaces") ? new Set(parameters.get("namespaces").split(",")) : null,
   dns: parameters.has("dns"),
+  /** Whether namespaces are folded, except the chosen ones: `all`, `none`, or empty until the map is crowded. */
+  fold: parameters.get("fold") ?? "",
+  /** The namespaces for which the opposite holds. */
+  except: new Set(parameters.get("except")?.split(",")),
   selected: parameters.get("selected") ?? "",
   isTable: parameters.get("view") === "table",
 };
@@ -21,7 +25,7 @@ let timer = 0;
 /** Counts requests: an answer that a later one has overtaken is ignored. */
 let requests = 0;
 
-const scene = createScene(select);
+const scene = createScene(select, toggleNamespace);
 const linkTable = createLinkTable(select);
 const details = createDetails(select);
 
@@ -30,12 +34,16 @@ function keepState() {
     search: state.search,
     namespaces: [...(state.namespaces ?? [])].join(","),
     dns: state.dns ? "1" : "",
+    fold: state.fold,
+    except: [...state.except].join(","),
     selected: state.selected,
     view: state.isTable ? "table" : "",
   };
   const kept = Object.entries(values).filter(([, value]) => value !== "");
   history.replaceState(null, "", `#${new URLSearchParams(kept)}`);
 }
+
+const isFolded = (namespace) => (state.fold === "all" && !state.namespaces?.has(namespace)) !== state.except.has(namespace);
 
 /** Shows the data again. `isNew` places everything anew. */
 function draw(isNew = false) {
@@ -53,11 +61,36 @@ function draw(isNew = false) {
   if (state.isTable) {
     count = linkTable.show(shown, state.search);
   } else {
-    scene.show(shown, state.search, isNew);
-    scene.appear();
+    if (state.fold === "" && needsFolding(shown)) {
+      state.fold = "all";
+      state.except.clear();
+    }
+    // The selected vertex is always in the picture.
+    const folded = foldedGraph(shown, (namespace) => isFolded(namespace) && namespace !== selected?.namespace);
+    scene.show(folded, state.search, isNew);
+    setText(byId("fold"), state.fold === "all" ? "Unfold all" : "Fold all");
   }
   showText(byId("empty"), count > 0 ? "" : emptyText(data, shown, state));
   showNamespaces();
+}
+
+/** Folds or unfolds a namespace. The focus goes to the button that undoes it. */
+function toggleNamespace(namespace) {
+  const folds = byId("titles").querySelector(`[data-namespace="${CSS.escape(namespace)}"]`) !== null;
+  if (isFolded(namespace) !== folds && !state.except.delete(namespace)) {
+    state.except.add(namespace);
+  }
+  showFolding();
+  const buttons = [...byId("scene").querySelectorAll("button")];
+  buttons.find(({ dataset }) => dataset.namespace === namespace || dataset.id === `namespace/${namespace}`)?.focus();
+}
+
+/** Places everything anew, without a selection, which would keep its namespace unfolded. */
+function showFolding() {
+  state.selected = "";
+  scene.select("");
+  keepState();
+  draw(true);
 }
 
 function select(id) {
@@ -66,7 +99,11 @@ function select(id) {
   keepState();
   draw();
   // The details may cover it.
-  scene.reveal(id, 0);
+  if (!state.isTable && scene.isFitted()) {
+    scene.fit();
+  } else {
+    scene.reveal(id, 0);
+  }
   // The pods behind it come with the next answer.
   refresh();
 }
@@ -109,6 +146,8 @@ function showNamespaces() {
 
 function chooseNamespaces(namespaces) {
   state.namespaces = namespaces;
+  state.fold = "";
+  state.except.clear();
   keepState();
   draw(true);
 }
@@ -121,7 +160,7 @@ function showState() {
   const silent = problems.length === nodes ? "No node answers" : `${countText(problems.length, "node does", "nodes do")} not answer`;
   const problem = problems.length > 0 ? `${silent}. ${[...named, ...more].join("; ")}` : "";
   showText(byId("problem"), error ? `The connection to the cluster is broken. ${error}` : problem);
-  const missing = omitted >= 0.005 ? `, ${rateText(omitted)} not shown because the table of a node is full` : "";
+  const missing = omitted >= NONE ? `, ${rateText(omitted)} not shown because the table of a node is full` : "";
   setText(byId("state"), countText(nodes - problems.length, "node", "nodes") + missing);
 }
 
@@ -157,7 +196,8 @@ for (const [id, isTable] of Object.entries({ "show-map": false, "show-table": tr
   byId(id).addEventListener("click", () => {
     state.isTable = isTable;
     keepState();
-    draw();
+    // The window or the namespaces may have changed while the map was hidden.
+    draw(scene.isFitted());
   });
 }
 
@@ -198,6 +238,16 @@ byId("zoom-in").addEventListener("click", () => scene.zoom(1.4));
 byId("zoom-out").addEventListener("click", () => scene.zoom(1 / 1.4));
 byId("fit").addEventListener("click", () => scene.fit());
 byId("arrange").addEventListener("click", () => draw(true));
+byId("fold").addEventListener("click", () => {
+  state.fold = state.fold === "all" ? "none" : "all";
+  state.except.clear();
+  showFolding();
+});
+let resizing = 0;
+window.addEventListener("resize", () => {
+  clearTimeout(resizing);
+  resizing = setTimeout(() => draw(scene.isFitted()), 200);
+});
 byId("close").addEventListener("click", closeDetails);
 
 function closeMenu() {

@@ -5,38 +5,76 @@
 const SCALES = [0.03, 2.5];
 
 /** Scales below which labels of links, and names of vertices, are hidden because they would be too small. */
-const LEGIBLE = { labels: 0.62, names: 0.42 };
+const LEGIBLE = { labels: 0.6, names: 0.4 };
 
 /** Distance in pixels from which a pressed pointer moves the map. */
 const DRAG = 4;
 
 const ARROWS = { ArrowRight: [1, 0], ArrowLeft: [-1, 0], ArrowDown: [0, 1], ArrowUp: [0, -1] };
 
-const linkKey = ({ from, to }) => `${from} ${to}`;
+/** Pixels around the fitted picture; the controls are below it. */
+const MARGIN = { side: 12, top: 14, bottom: 48 };
+
+const ruler = document.createElement("canvas").getContext("2d");
+
+const letterWidths = new Map();
+
+/** The width of a text, without kerning. The fonts are those of map.css. */
+function textWidth(font, text) {
+  const widths = letterWidths.get(font) ?? letterWidths.set(font, new Map()).get(font);
+  let width = 0;
+  for (const letter of text) {
+    if (!widths.has(letter)) {
+      ruler.font = `${font} system-ui, sans-serif`;
+      widths.set(letter, ruler.measureText(letter).width);
+    }
+    width += widths.get(letter);
+  }
+  return width;
+}
+
+const fitting = (font, width) => (text) => textWidth(font, text) <= width;
+
+/**
+ * The rows of a link's label, each with its class.
+ * @param {Link} link
+ */
+function labelRows(link) {
+  if (link.policies.length === 0) {
+    return labelLines(link).map((text, index, all) => ({ text, style: index === all.length - 1 ? troubleOf(link) : "" }));
+  }
+  const more = link.policies.length > 1 ? ` +${link.policies.length - 1}` : "";
+  const name = shortName(link.policies[0].split("/").at(-1) + more, [], 2, fitting("12px", SIZES.label.width - 6));
+  return ["refused by", ...name].map((text) => ({ text, style: "failing" }));
+}
 
 /**
  * The map in the page.
  * @param {(id: string) => void} select called when the user chooses a vertex
+ * @param {(namespace: string) => void} toggle called when the user folds or unfolds a namespace
  */
-function createScene(select) {
+function createScene(select, toggle) {
   const [map, scene] = [byId("map"), byId("scene")];
   const view = { x: 0, y: 0, scale: 1 };
   /** @type {ShownGraph} */
   let graph = { vertices: [], links: [] };
-  let layout = layOut(graph, null);
-  let [routes, centers] = [new Map(), new Map()];
+  let layout = layOut(graph, { width: 1, height: 1 }, null);
+  let [routes, places, names] = [new Map(), new Map(), new Map()];
+  /** What the places of the labels depend on. */
+  let labelSignature = "";
   let [selected, hovered] = ["", ""];
   /** The vertex that the Tab key reaches; arrow keys lead to the others. */
   let reachable = "";
   let hasDragged = false;
-  /** Whether everything is to be shown as soon as the map is visible. */
-  let isFitPending = false;
+  /** Whether the user has left the view as it was fitted. */
+  let isFitted = true;
 
   scene.style.setProperty("--vertex-width", `${SIZES.vertex.width}px`);
   scene.style.setProperty("--vertex-height", `${SIZES.vertex.height}px`);
 
   function move(x, y, scale) {
     Object.assign(view, { x, y, scale });
+    isFitted = false;
     scene.style.transform = `translate(${x}px, ${y}px) scale(${scale})`;
     scene.style.setProperty("--scale", scale);
     scene.classList.toggle("without-labels", scale < LEGIBLE.labels);
@@ -50,17 +88,21 @@ function createScene(select) {
     move(x - (x - view.x) * ratio, y - (y - view.y) * ratio, scale);
   }
 
+  /** The pixels that the fitted picture may use. */
+  const area = () => ({
+    width: Math.max(200, map.clientWidth - 2 * MARGIN.side),
+    height: Math.max(200, map.clientHeight - MARGIN.top - MARGIN.bottom),
+  });
+
   /** Shows everything. */
   function fit() {
-    const [width, height] = [map.clientWidth, map.clientHeight];
-    const margin = 24;
-    isFitPending = width === 0;
-    if (isFitPending) {
-      return;
-    }
-    const scales = [(width - 2 * margin) / (layout.width || 1), (height - 2 * margin) / (layout.height || 1)];
-    const scale = Math.min(1.15, Math.max(SCALES[0], Math.min(...scales)));
-    move((width - layout.width * scale) / 2, (height - layout.height * scale) / 2, scale);
+    const { width, height } = area();
+    const turns = [...routes.values()].flat().map((curve) => pointOn(curve, 0.5));
+    const all = boundsOf([...layout.boxes.values(), ...layout.frames.values(), ...places.values(), ...turns]);
+    const scale = Math.min(1.25, Math.max(SCALES[0], Math.min(width / all.width, height / all.height)));
+    const [x, y] = [all.x + all.width / 2, all.y + all.height / 2];
+    move(MARGIN.side + width / 2 - x * scale, MARGIN.top + height / 2 - y * scale, scale);
+    isFitted = true;
   }
 
   /** Moves a vertex into view if it is outside, or smaller than at this scale. */
@@ -91,24 +133,30 @@ function createScene(select) {
         near.add(from).add(to);
       }
     }
+    scene.classList.toggle("hovered", layout.boxes.has(hovered));
     scene.classList.toggle("focused", layout.boxes.has(selected));
     for (const node of childrenOf("vertices")) {
       node.classList.toggle("near", near.has(node.dataset.id));
-      setAttributes(node, { "aria-pressed": node.dataset.id === selected });
+      const isFolded = typeOf(node.dataset.id) === "namespace";
+      setAttributes(node, isFolded ? { "aria-expanded": false } : { "aria-pressed": node.dataset.id === selected });
     }
   }
 
-  function createVertex({ id }) {
-    const node = element("button", "vertex", [element("span", "name"), element("span", "detail")]);
-    node.type = "button";
-    node.dataset.id = id;
-    node.classList.add(id.split("/", 1)[0]);
+  /** Calls `action` for a click that does not end a drag. */
+  function onClick(node, action) {
     node.addEventListener("click", (event) => {
       // Keys have no details.
       if (!hasDragged || event.detail === 0) {
-        select(id);
+        action();
       }
     });
+  }
+
+  function createVertex({ id, name, inside }) {
+    const node = element("button", `vertex ${typeOf(id)}`, [element("span", "name"), element("span", "detail")]);
+    node.type = "button";
+    node.dataset.id = id;
+    onClick(node, () => (inside ? toggle(name) : select(id)));
     node.addEventListener("pointerenter", () => hover(id));
     node.addEventListener("pointerleave", () => hover(""));
     node.addEventListener("focus", () => {
@@ -132,17 +180,18 @@ function createScene(select) {
     }
   }
 
-  function updateVertex(node, vertex, search, { life, calls, called }) {
+  function updateVertex(node, vertex, search, { life, calls, called, trouble }) {
     const { name, detail } = wordsFor(vertex);
     const [nameNode, detailNode] = node.children;
-    setText(nameNode, name);
+    setText(nameNode, names.get(vertex.id));
     setText(detailNode, detail);
     const label = `${fullName(vertex)}, ${detail}: is called ${rateText(called)}, calls ${rateText(calls)}`;
     setAttributes(node, { "aria-label": label, title: vertex.namespace ? `${vertex.namespace}/${name}` : name });
     const { x, y } = layout.boxes.get(vertex.id);
     node.style.transform = `translate(${x}px, ${y}px)`;
     node.style.setProperty("--life", life);
-    node.classList.toggle("other", search !== "" && !matches(vertex, search));
+    node.dataset.trouble = trouble;
+    node.classList.toggle("other", search !== "" && !(vertex.inside ?? [vertex]).some((one) => matches(one, search)));
   }
 
   function createLink(link) {
@@ -156,20 +205,19 @@ function createScene(select) {
    * @param {Link} link
    */
   function updateLink(node, link) {
-    const isFailing = failedShare(link) > 0;
-    const width = 1.4 + 1.3 * Math.log10(1 + link.opened);
+    const trouble = troubleOf(link);
     setAttributes(node, {
       d: pathOf(routes.get(linkKey(link))),
-      "stroke-width": width.toFixed(1),
-      "marker-end": isFailing ? "url(#arrow-failing)" : "url(#arrow)",
+      "stroke-width": widthOf(link).toFixed(1),
+      "marker-end": `url(#arrow${trouble && "-"}${trouble})`,
+      "data-trouble": trouble,
     });
-    node.classList.toggle("failing", isFailing);
     node.style.setProperty("--life", String(lifeOf(link.idle)));
     setText(node.firstChild, tooltipText(link));
   }
 
   function createLabel(link) {
-    const node = svgElement("text", [svgElement("tspan"), svgElement("tspan")]);
+    const node = svgElement("g", [svgElement("rect"), svgElement("text", [0, 1, 2].map(() => svgElement("tspan")))]);
     Object.assign(node.dataset, { from: link.from, to: link.to });
     return node;
   }
@@ -179,13 +227,20 @@ function createScene(select) {
    * @param {Link} link
    */
   function updateLabel(node, link) {
-    const { x, y } = centers.get(linkKey(link));
-    const lines = labelLines(link);
-    const first = lines[1] === "" ? y + 4 : y - 3;
-    lines.forEach((line, index) => {
-      setText(node.children[index], line);
-      setAttributes(node.children[index], { x: Math.round(x), y: Math.round(first + 13 * index) });
+    const { y, anchor, split, isChip, isCrowded, ...place } = places.get(linkKey(link));
+    const [rows, [chip, label]] = [labelRows(link), node.children];
+    const x = Math.round(place.x + place.width * { start: 0, middle: 0.5, end: 1 }[anchor]);
+    const height = rows.length * SIZES.label.line + 4;
+    const top = Math.round(split > 0 ? y : y + (place.height - height) / 2);
+    const width = isChip ? Math.ceil(Math.max(...rows.map(({ text }) => textWidth("12px", text)))) + 8 : 0;
+    setAttributes(chip, { x: x - width / 2, y: top, width, height, rx: 5 });
+    setAttributes(label, { "text-anchor": anchor });
+    [...label.children].forEach((row, index) => {
+      const { text, style } = rows[index] ?? { text: "", style: "" };
+      setText(row, text);
+      setAttributes(row, { x, y: top + 13 + index * SIZES.label.line + (index > 0 ? split : 0), class: style });
     });
+    node.classList.toggle("crowded", isCrowded);
     node.style.setProperty("--life", String(lifeOf(link.idle)));
   }
 
@@ -193,12 +248,48 @@ function createScene(select) {
     Object.assign(node.style, { transform: `translate(${x}px, ${y}px)`, width: `${width}px`, height: `${height}px` });
   }
 
+  function createTitle([name]) {
+    const button = element("button");
+    button.type = "button";
+    button.dataset.namespace = name;
+    setAttributes(button, { title: `Fold ${name}`, "aria-expanded": true });
+    onClick(button, () => toggle(name));
+    return element("div", "title", [button]);
+  }
+
   function updateTitle(node, group) {
     const [name, { width, height }] = group;
     placeGroup(node, group);
-    setText(node, name);
-    // The name grows when the map gets smaller, but stays within the group.
-    node.style.setProperty("--largest", `${Math.min(height / 2, (1.5 * width) / (name.length + 3))}px`);
+    setText(node.firstChild, shortName(name, [...layout.frames.keys()], 1, fitting("600 12px", width - 36))[0]);
+    // The name grows when the map gets small, but stays within the group.
+    node.style.setProperty("--largest", `${Math.min(height / 2, (1.3 * width) / (name.length + 3))}px`);
+  }
+
+  /** Places vertices and lines, and fits the names. */
+  function arrange(isNew) {
+    layout = layOut(graph, area(), isNew ? null : layout);
+    routes = routesOf(graph.links, layout);
+    names = new Map();
+    const fits = fitting("500 13px", SIZES.vertex.width - 21);
+    for (const alike of groupedBy(graph.vertices, ({ id, namespace }) => `${typeOf(id)} ${namespace}`).values()) {
+      const all = alike.map((vertex) => wordsFor(vertex).name);
+      alike.forEach(({ id }, index) => names.set(id, shortName(all[index], all, 2, fits).join("\n")));
+    }
+  }
+
+  /** Places the labels. They stay where they are while only their figures change. */
+  function placeLabels(links, isArranged) {
+    const labels = links.map((link) => ({
+      key: linkKey(link),
+      rows: Math.max(2, labelRows(link).length),
+      rank: 2 * Math.sign(link.policies.length) + Number(troubleOf(link) !== ""),
+    }));
+    const before = labelSignature;
+    labelSignature = JSON.stringify(labels);
+    if (isArranged || labelSignature !== before) {
+      const widths = new Map(links.map((link) => [linkKey(link), widthOf(link)]));
+      places = labelPlaces(labels.sort((a, b) => b.rank - a.rank || widths.get(b.key) - widths.get(a.key)), routes, layout);
+    }
   }
 
   /**
@@ -210,38 +301,39 @@ function createScene(select) {
   function show(shown, search, isNew) {
     const signature = ({ vertices, links }) => JSON.stringify([vertices.map(({ id }) => id), links.map(linkKey)]);
     const hasChanged = isNew || signature(shown) !== signature(graph);
-    const isOther = isNew || isOutgrown(shown, layout);
     graph = shown;
     if (hasChanged) {
-      layout = layOut(graph, isOther ? null : layout);
-      const drawn = graph.links.filter(({ from, to }) => from !== to);
-      routes = new Map(drawn.map((link) => [linkKey(link), routeOf(link, layout)]));
-      centers = labelCenters(routes, layout.boxes.values());
+      arrange(isNew);
     }
-    const sums = new Map(graph.vertices.map(({ id }) => [id, { life: 0, calls: 0, called: 0 }]));
-    for (const { from, to, idle, opened } of graph.links) {
-      const [client, server] = [sums.get(from), sums.get(to)];
-      client.calls += opened;
-      server.called += opened;
-      client.life = Math.max(client.life, lifeOf(idle));
-      server.life = Math.max(server.life, lifeOf(idle));
+    const drawn = graph.links.filter((link) => routes.has(linkKey(link)));
+    placeLabels(drawn, hasChanged);
+    const sums = new Map(graph.vertices.map(({ id }) => [id, { life: 0, calls: 0, called: 0, trouble: "" }]));
+    for (const link of graph.links) {
+      const [client, server] = [sums.get(link.from), sums.get(link.to)];
+      client.calls += link.opened;
+      server.called += link.opened;
+      client.life = Math.max(client.life, lifeOf(link.idle));
+      server.life = Math.max(server.life, lifeOf(link.idle));
+      if (client === server) {
+        // There is no line for it.
+        client.trouble = troubleOf(link);
+      }
     }
-    const present = new Set(graph.vertices.map(({ group }) => group));
-    const namespaces = [...layout.groups].filter(([name]) => present.has(name) && !name.includes("/"));
     const idOf = ({ id }) => id;
     const nameOf = (group) => group[0];
-    showItems(byId("groups"), namespaces, nameOf, () => element("div", "group"), placeGroup);
-    showItems(byId("titles"), namespaces, nameOf, () => element("div", "title"), updateTitle);
+    showItems(byId("groups"), [...layout.frames], nameOf, () => element("div", "group"), placeGroup);
+    showItems(byId("titles"), [...layout.frames], nameOf, createTitle, updateTitle);
     showItems(byId("vertices"), graph.vertices, idOf, createVertex, (node, vertex) =>
       updateVertex(node, vertex, search, sums.get(vertex.id)),
     );
-    const drawn = graph.links.filter((link) => routes.has(linkKey(link)));
+    scene.classList.toggle("dense", drawn.length > 1.7 * graph.vertices.length);
+    // Lines with failures are on top.
+    drawn.sort((a, b) => Number(troubleOf(a) !== "") - Number(troubleOf(b) !== ""));
     showItems(byId("links"), drawn, linkKey, createLink, updateLink);
-    const labelled = drawn.filter((link) => centers.has(linkKey(link)));
-    showItems(byId("labels"), labelled, linkKey, createLabel, updateLabel);
+    showItems(byId("labels"), drawn.filter((link) => places.has(linkKey(link))), linkKey, createLabel, updateLabel);
     reach(layout.boxes.has(reachable) ? reachable : graph.vertices[0]?.id);
     emphasize();
-    if (isOther) {
+    if (hasChanged && (isFitted || layout.isNew)) {
       fit();
     }
   }
@@ -306,12 +398,7 @@ function createScene(select) {
     zoom,
     fit,
     reveal,
-    /** To be called when the map was hidden. */
-    appear() {
-      if (isFitPending) {
-        fit();
-      }
-    },
+    isFitted: () => isFitted,
     select(id) {
       selected = id;
       emphasize();

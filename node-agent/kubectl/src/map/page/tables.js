@@ -7,16 +7,19 @@
  */
 const FIGURES = [
   ["Connections", (link) => rateText(link.opened), (link) => link.opened],
-  ["Failed", (link) => failedText(link).replace(" failed", "") || "–", failedShare],
+  ["Failed", (link) => shareText(failedShare(link)) || "–", failedShare],
   ["Time to connect", (link) => timeText(link.connectSeconds), (link) => link.connectSeconds ?? -1],
   ["Round trip", (link) => timeText(link.rttSeconds), (link) => link.rttSeconds ?? -1],
   ["Open", (link) => String(link.open), (link) => link.open],
   ["Sent", (link) => bytesText(link.sentBytes), (link) => link.sentBytes],
   ["Received", (link) => bytesText(link.receivedBytes), (link) => link.receivedBytes],
+  ["Requests", (link) => (link.requests >= NONE ? rateText(link.requests) : "–"), (link) => link.requests],
+  ["5xx", (link) => shareText(errorShare(link)) || "–", errorShare],
+  ["Duration", (link) => timeText(link.requestSeconds), (link) => link.requestSeconds ?? -1],
 ];
 
 /** The columns that fit into the details. */
-const FEW_FIGURES = FIGURES.slice(0, 4);
+const FEW_FIGURES = FIGURES.filter(([title]) => ["Connections", "Failed", "Round trip", "Requests"].includes(title));
 
 /** A row's head: the name of a vertex, which selects it. */
 function nameCell(select) {
@@ -61,6 +64,7 @@ function createLinkTable(select) {
     To: (link) => fullName(link.server),
     Port: (link) => link.ports.join(", "),
     ...Object.fromEntries(FIGURES.map(([title, , sortedBy]) => [title, sortedBy])),
+    "Refused by": (link) => link.policies.join(", "),
   };
   // By names, since rows that are sorted by figures change their places all the time.
   let order = { title: "From", isDescending: false };
@@ -89,13 +93,15 @@ function createLinkTable(select) {
       const sort = order.isDescending ? "descending" : "ascending";
       setAttributes(cell, { "aria-sort": cell.textContent === order.title ? sort : "none" });
     }
-    const create = () => element("tr", "", [nameCell(select), nameCell(select), element("td"), ...figureCells(FIGURES)]);
+    const create = () =>
+      element("tr", "", [nameCell(select), nameCell(select), element("td"), ...figureCells(FIGURES), element("td", "policies")]);
     showItems(byId("link-rows"), sorted, linkKey, create, (row, link) => {
       const [from, to, port, ...figures] = row.children;
       updateName(from, link.client);
       updateName(to, link.server);
       setText(port, link.ports.join(", "));
       updateFigures(figures, FIGURES, link);
+      setText(row.lastChild, link.policies.join(", "));
       row.classList.toggle("failing", failedShare(link) > 0);
     });
   }
@@ -148,7 +154,7 @@ function createDetails(select) {
         both.failed += figures.failed;
       }
       const texts = [name, server ? rateText(server.opened) : "–", client ? rateText(client.opened) : "–"];
-      [...texts, failedText(both).replace(" failed", "") || "–"].forEach((text, index) => setText(row.children[index], text));
+      [...texts, shareText(failedShare(both)) || "–"].forEach((text, index) => setText(row.children[index], text));
     });
     byId("members").parentElement.classList.toggle("without-rows", selected?.members.length === 0);
     showText(byId("members-more"), selected?.more > 0 ? `and ${selected.more} more, which have less to do` : "");
@@ -156,7 +162,7 @@ function createDetails(select) {
 
   /** @param {Selected | undefined} selected */
   function dnsText(selected) {
-    const codes = Object.entries(selected?.dns ?? {}).filter(([, rate]) => rate >= 0.005);
+    const codes = Object.entries(selected?.dns ?? {}).filter(([, rate]) => rate >= NONE);
     if (codes.length === 0) {
       return "";
     }
@@ -181,10 +187,12 @@ function createDetails(select) {
       setText(byId("details-title"), name);
       setText(byId("details-kind"), vertex.namespace ? `${detail}, namespace ${vertex.namespace}` : detail);
       showText(byId("details-dns"), dnsText(selected));
+      const policies = new Set(links.filter(({ from, to }) => from === vertex.id || to === vertex.id).flatMap((link) => link.policies));
+      showText(byId("details-policies"), policies.size > 0 ? `Connections are refused by ${[...policies].join(", ")}` : "");
       showLinks(byId("calls"), links.filter(({ from }) => from === vertex.id), "to", byName);
       showLinks(byId("callers"), links.filter(({ to }) => to === vertex.id), "from", byName);
-      const titles = { nodes: "Nodes", pods: "Addresses", outside: "Addresses" };
-      setText(byId("members-title"), titles[vertex.id.split("/", 1)[0]] ?? "Pods");
+      const titles = { apiserver: "Servers", nodes: "Nodes", pods: "Addresses", outside: "Addresses" };
+      setText(byId("members-title"), titles[typeOf(vertex.id)] ?? "Pods");
       showMembers(selected);
     },
   };

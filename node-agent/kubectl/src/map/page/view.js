@@ -4,8 +4,9 @@
 /**
  * The server's response: the types of the same names in `graph/mod.rs`.
  * @typedef {{opened: number, failed: number, retransmitted: number, sentBytes: number, receivedBytes: number, open: number,
- *   connectSeconds: number | null, rttSeconds: number | null}} Figures
- * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number}} Link
+ *   connectSeconds: number | null, rttSeconds: number | null, requests: number, errors: number,
+ *   requestSeconds: number | null}} Figures
+ * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number, policies: string[]}} Link
  * @typedef {{id: string, kind: string, namespace: string, name: string, members: number}} VertexRow
  * @typedef {{name: string, client: Figures | null, server: Figures | null}} Member
  * @typedef {{id: string, members: Member[], more: number, dns: Record<string, number>, dnsSeconds: number | null}} Selected
@@ -13,7 +14,16 @@
  *   vertices: VertexRow[], links: Link[], selected: Selected | null}} Graph
  */
 
-/** @typedef {{vertices: (VertexRow & {group: string, isLast: boolean})[], links: Link[]}} ShownGraph */
+/**
+ * @typedef {VertexRow & {group: string, inside?: VertexRow[]}} ShownVertex `inside` has the vertices of a folded namespace
+ * @typedef {{vertices: ShownVertex[], links: Link[]}} ShownGraph
+ */
+
+/** Rates below this one count as zero: an average never reaches it. */
+const NONE = 0.005;
+
+/** A map with more vertices and namespaces than these begins with folded namespaces. */
+const CROWDED = { vertices: 50, namespaces: 3 };
 
 /** Seconds without a change after which a link fades, and after which it is almost gone. */
 const FADING = [15, 120];
@@ -22,7 +32,7 @@ const short = (value) => (value < 9.95 ? value.toFixed(1) : value.toFixed(0));
 
 /** A rate with its unit: `0.3/s`, `12/s`, `4.2k/s`. */
 function rateText(rate) {
-  if (rate < 0.005) {
+  if (rate < NONE) {
     return "0/s";
   }
   if (rate < 0.095) {
@@ -53,27 +63,63 @@ function bytesText(rate) {
 }
 
 /** The part of connections that fail, from 0 to 1. */
-const failedShare = ({ opened, failed }) => (failed >= 0.005 ? failed / (opened + failed) : 0);
+const failedShare = ({ opened, failed }) => (failed >= NONE ? failed / (opened + failed) : 0);
 
-function failedText(figures) {
-  const share = failedShare(figures) * 100;
-  if (share === 0) {
-    return "";
+/** The part of HTTP requests whose response has a code of 500 or more. */
+const errorShare = ({ requests, errors }) => (errors >= NONE ? errors / requests : 0);
+
+/** A share and what it counts, such as `4 % failed`; empty for none. */
+function shareText(share, what = "") {
+  return share === 0 ? "" : `${share < 0.01 ? "<1" : (share * 100).toFixed(0)} % ${what}`.trim();
+}
+
+const allBytes = ({ sentBytes, receivedBytes }) => sentBytes + receivedBytes;
+
+/**
+ * What is wrong with a link: `failing` if connections fail, `erring` if requests do, otherwise nothing.
+ * @param {Link} link
+ */
+function troubleOf(link) {
+  if (link.policies.length > 0 || failedShare(link) > 0) {
+    return "failing";
   }
-  return `${share < 1 ? "<1" : share.toFixed(0)} % failed`;
+  return errorShare(link) > 0 ? "erring" : "";
 }
 
 /**
- * The lines of a link's label. Its time is that to connect, or the round-trip time if there are only older connections.
+ * The width of a line. It grows with bytes, requests or new connections, whichever says most.
+ * @param {Link} link
+ */
+function widthOf(link) {
+  const load = Math.max(allBytes(link) / 5000, link.requests, link.opened + link.failed);
+  return Math.min(5.5, 1.2 + Math.log10(1 + load));
+}
+
+/**
+ * The rate and time of a link: of HTTP requests where they are counted, else of new connections, else of the open ones.
+ * @param {Link} link
+ */
+function activityText(link) {
+  const after = (seconds) => (seconds ? ` · ${timeText(seconds)}` : "");
+  if (link.requests >= NONE) {
+    return rateText(link.requests).replace("/s", " req/s") + after(link.requestSeconds);
+  }
+  if (link.open > 0 && link.opened < 0.095 && link.failed < NONE) {
+    return `${link.open} open${after(link.rttSeconds)}`;
+  }
+  // Where all fail, the rate of the attempts says more than a zero.
+  const rate = link.opened < NONE ? link.failed : link.opened;
+  return rate < NONE ? "quiet" : rateText(rate) + after(link.connectSeconds);
+}
+
+/**
+ * The rows of a link's label: activity, bytes and failures, as far as there are any.
  * @param {Link} link
  */
 function labelLines(link) {
-  const after = (seconds) => (seconds ? ` · ${timeText(seconds)}` : "");
-  if (link.opened < 0.005 && link.failed < 0.005) {
-    return [link.open > 0 ? `${link.open} open${after(link.rttSeconds)}` : "quiet", ""];
-  }
-  // Where all fail, the rate of the attempts says more than a zero.
-  return [rateText(link.opened < 0.005 ? link.failed : link.opened) + after(link.connectSeconds), failedText(link)];
+  const bytes = allBytes(link) >= 0.5 ? bytesText(allBytes(link)) : "";
+  const failures = shareText(failedShare(link), "failed") || shareText(errorShare(link), "5xx");
+  return [activityText(link), bytes, failures].filter((line) => line !== "");
 }
 
 /**
@@ -81,9 +127,13 @@ function labelLines(link) {
  * @param {Link} link
  */
 function tooltipText(link) {
+  const refusal = link.policies.length > 0 ? `refused by ${link.policies.join(", ")}` : "";
   const roundTrip = link.rttSeconds ? `round trip ${timeText(link.rttSeconds)}` : "";
-  return [...labelLines(link), roundTrip, link.ports.join(", ")].filter((line) => line !== "").join("\n");
+  return [...labelLines(link), refusal, roundTrip, link.ports.join(", ")].filter((line) => line !== "").join("\n");
 }
+
+/** The first part of the id of a vertex, such as `workload`. */
+const typeOf = (id) => id.split("/", 1)[0];
 
 const countText = (count, one, many) => (count === 1 ? `1 ${one}` : `${count} ${many}`);
 
@@ -92,17 +142,20 @@ const countText = (count, one, many) => (count === 1 ? `1 ${one}` : `${count} ${
  * @param {VertexRow} vertex
  */
 function wordsFor({ id, kind, name, members }) {
-  const type = id.split("/", 1)[0];
   const pods = countText(members, "pod", "pods");
-  switch (type) {
+  switch (typeOf(id)) {
+    case "namespace":
+      return { name, detail: members > 0 ? countText(members, "workload", "workloads") : "Namespace" };
+    case "apiserver":
+      return { name: "API server", detail: countText(members, "server", "servers") };
     case "workload":
       return { name, detail: kind === "Pod" ? "Pod" : `${kind || "Workload"} · ${pods}` };
     case "service":
-      return { name, detail: `Service · ${pods}` };
+      return { name, detail: id === "service/default/kubernetes" ? "Service" : `Service · ${pods}` };
     case "nodes":
       return { name: "Nodes", detail: countText(members, "node", "nodes") };
     case "pods":
-      return { name: "Other pods", detail: `${countText(members, "address", "addresses")} without a name` };
+      return { name: "Other pods", detail: `${members} without a name` };
     default:
       return { name: "Outside", detail: countText(members, "address", "addresses") };
   }
@@ -137,14 +190,52 @@ function shownGraph(graph, { namespaces, dns }) {
     (link) => (dns || !link.dns) && (isChosen(link.from) || isChosen(link.to)),
   );
   const ends = new Set(links.flatMap(({ from, to }) => [from, to]));
-  const vertices = graph.vertices
-    .filter(({ id }) => ends.has(id))
-    .map((vertex) => {
-      // What is in no namespace is a group of its own, with callers left and servers right of all others.
-      const group = vertex.namespace || vertex.id;
-      return { ...vertex, group, isLast: !vertex.namespace && vertex.id.endsWith("/server") };
-    });
+  // What is in no namespace is a group of its own.
+  const vertices = graph.vertices.filter(({ id }) => ends.has(id)).map((vertex) => ({ ...vertex, group: vertex.namespace || vertex.id }));
   return { vertices, links };
+}
+
+/** @param {ShownGraph} shown */
+const needsFolding = ({ vertices }) =>
+  vertices.length > CROWDED.vertices && new Set(vertices.map(({ namespace }) => namespace).filter(Boolean)).size > CROWDED.namespaces;
+
+/**
+ * One link with the figures of several.
+ * @param {Link[]} links
+ * @returns {Link}
+ */
+function mergedLink(links) {
+  const sum = (valueOf) => links.reduce((total, link) => total + valueOf(link), 0);
+  const mean = (field, weightOf) =>
+    sum((link) => link[field] * weightOf(link)) / sum((link) => (link[field] ? weightOf(link) : 0)) || null;
+  const union = (field) => [...new Set(links.flatMap((link) => link[field]))];
+  const rates = ["opened", "failed", "retransmitted", "sentBytes", "receivedBytes", "open", "requests", "errors"];
+  return {
+    ...links[0],
+    ...Object.fromEntries(rates.map((field) => [field, sum((link) => link[field])])),
+    connectSeconds: mean("connectSeconds", (link) => link.opened),
+    rttSeconds: mean("rttSeconds", (link) => link.opened + link.open),
+    requestSeconds: mean("requestSeconds", (link) => link.requests),
+    ports: union("ports"),
+    policies: union("policies"),
+    idle: Math.min(...links.map(({ idle }) => idle)),
+  };
+}
+
+/**
+ * A graph with one vertex for each folded namespace. The links within it become one to itself.
+ * @param {ShownGraph} shown
+ * @param {(namespace: string) => boolean} isFolded
+ * @returns {ShownGraph}
+ */
+function foldedGraph(shown, isFolded) {
+  const ids = new Map(shown.vertices.map(({ id, namespace }) => [id, namespace && isFolded(namespace) ? `namespace/${namespace}` : id]));
+  const vertices = [...groupedBy(shown.vertices, ({ id }) => ids.get(id))].map(([id, inside]) => {
+    const members = inside.filter((vertex) => typeOf(vertex.id) === "workload").length;
+    return id === inside[0].id ? inside[0] : { id, group: id, kind: "", namespace: "", name: inside[0].namespace, members, inside };
+  });
+  const links = groupedBy(shown.links.map((link) => ({ ...link, from: ids.get(link.from), to: ids.get(link.to) })), linkKey);
+  return { vertices, links: [...links.values()].map((same) => (same.length > 1 ? mergedLink(same) : same[0])) };
 }
 
 /**
