@@ -19,16 +19,25 @@ use std::sync::Arc;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct GuardedPod {
-    metadata: GuardedFields,
-    spec: GuardedFields,
-    status: GuardedFields,
+    metadata: GuardedMetadata,
+    spec: GuardedSpec,
+    status: GuardedStatus,
+}
+
+#[derive(Default, Deserialize)]
+struct GuardedMetadata {
+    labels: Option<Value>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct GuardedFields {
-    labels: Option<Value>,
+struct GuardedSpec {
     node_name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct GuardedStatus {
     resource_claim_statuses: Option<Value>,
     extended_resource_claim_status: Option<Value>,
 }
