@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
-use crate::bench::{self, BenchContext};
+use crate::bench::{self, BenchContext, DataplaneOptions};
 use crate::cluster::{self, Config, containerd, demo, down, node_exec, status, traffic, up};
 use crate::conformance::{self, ConformanceArgs};
 use crate::ebpf;
@@ -102,12 +102,12 @@ enum Task {
     },
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
-    /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, machines, ruff, scripts, doc, unit, bpf, api and e2e, and
-    /// with --long also ecosystem and kernels.
+    /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e, and
+    /// with --long also machines, ecosystem and kernels.
     Test {
         /// Run only these groups.
         groups: Vec<String>,
-        /// Use larger samples, and run the groups `ecosystem` and `kernels`, too.
+        /// Use larger samples, and run the long tests and the groups `machines`, `ecosystem` and `kernels`, too.
         #[arg(long)]
         long: bool,
         /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
@@ -136,8 +136,8 @@ enum Task {
         /// Directory of the cluster [default: target/cluster].
         #[arg(long)]
         dir: Option<PathBuf>,
-        /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, kube-proxy for `dataplane`,
-        /// the whole control plane for `scale`.
+        /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, the whole control
+        /// plane for `scale`, and for `dataplane` also kubelet and kube-proxy.
         #[arg(long)]
         against: Option<PathBuf>,
         /// The etcd that `store` is compared with [default: the one in --against, or on PATH, or else Debian's].
@@ -152,6 +152,8 @@ enum Task {
         /// In `scale`: a factor above 0 and up to 1 on the numbers of nodes and pods, for a trial.
         #[arg(long, value_parser = factor, default_value = "1")]
         factor: f64,
+        #[command(flatten)]
+        dataplane: DataplaneOptions,
     },
 }
 
@@ -256,7 +258,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Docs => docs::write(&layout)?,
         Task::Conformance(args) => return conformance::run(&layout, &args),
         Task::Fuzz(args) => return fuzz::run(&layout, &args),
-        Task::Bench { target, json, dir, against, etcd, churn, long, factor } => {
+        Task::Bench { target, json, dir, against, etcd, churn, long, factor, dataplane } => {
             let dir = cluster_dir(dir);
             let context = BenchContext {
                 layout: &layout,
@@ -266,6 +268,7 @@ fn run(task: Task) -> Result<ExitCode> {
                 churn,
                 long,
                 factor,
+                dataplane: &dataplane,
             };
             return bench::run(&context, target.as_deref(), json);
         }

@@ -4,6 +4,7 @@ mod api;
 mod budget;
 mod dataplane;
 mod idle;
+mod interval;
 mod pods;
 mod report;
 mod results;
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::{Config, new, up};
 use crate::layout::Layout;
 use crate::{builder, prereq};
+pub use dataplane::Options as DataplaneOptions;
 
 /// A result.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -31,6 +33,9 @@ pub struct Figure {
     pub name: String,
     /// Value.
     pub value: f64,
+    /// The 95 % confidence interval, if the value is a median of ratios.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval: Option<[f64; 2]>,
     /// Unit.
     pub unit: String,
     /// The goal, if there is one: `< 96` or `> 1000`.
@@ -66,7 +71,12 @@ impl Figure {
             Goal::AtLeast(limit) => (text(">=", limit), Some(value >= limit)),
             Goal::AtMost(limit) => (text("<=", limit), Some(value <= limit)),
         };
-        Figure { name: name.to_owned(), value, unit: unit.to_owned(), goal, met }
+        Figure { name: name.to_owned(), value, interval: None, unit: unit.to_owned(), goal, met }
+    }
+
+    /// The median of the ratios of several rounds, with its interval.
+    fn ratio(name: &str, ratios: Vec<f64>, goal: Goal) -> Self {
+        Figure { interval: interval::of_median(ratios.clone()), ..Self::new(name, median(ratios), "", goal) }
     }
 }
 
@@ -86,6 +96,8 @@ pub struct BenchContext<'a> {
     pub long: bool,
     /// Factor on the numbers of nodes and pods in `scale`.
     pub factor: f64,
+    /// Options of `dataplane`.
+    pub dataplane: &'a DataplaneOptions,
 }
 
 /// A benchmark.
@@ -115,7 +127,7 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "dataplane",
-        about: "connections to a ClusterIP compared with pod IPs and kube-proxy's rules (with --against DIR kube-proxy itself, also replaced in a cluster of Kubernetes); isolated pods; an agent with many Services; delay of network policies",
+        about: "with --against DIR nginx, wrk and iperf3 in pods, on five paths, compared with kube-proxy; otherwise rates and an agent among many Services, and the delay of network policies",
         run: dataplane::run,
     },
     Bench {

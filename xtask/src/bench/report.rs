@@ -64,7 +64,7 @@ pub(super) fn render(figures: &[Figure]) -> String {
 }
 
 fn single(figure: &Figure) -> Vec<String> {
-    vec![figure.name.clone(), number(figure.value), figure.unit.clone(), goal(figure)]
+    vec![figure.name.clone(), value(figure), figure.unit.clone(), goal(figure)]
 }
 
 /// Heading and row of the first three results, if they are named `NAME: OTHER`, `NAME: ours` and `NAME: ratio`. What precedes a colon in
@@ -79,8 +79,15 @@ fn comparison(figures: &[Figure]) -> Option<(Vec<String>, Vec<String>)> {
     let (about, name) = name.split_once(": ").unwrap_or(("FIGURE", name));
     let other = other.to_uppercase();
     let head = [about, other.as_str(), "OURS", "UNIT", "RATIO", "GOAL"].map(str::to_owned);
-    let [theirs, own, quotient] = [theirs, ours, ratio].map(|figure| number(figure.value));
+    let [theirs, own, quotient] = [theirs, ours, ratio].map(value);
     Some((head.to_vec(), vec![name.to_owned(), theirs, own, ours.unit.clone(), quotient, goal(ratio)]))
+}
+
+fn value(figure: &Figure) -> String {
+    match figure.interval.map(|ends| ends.map(number)) {
+        Some([lower, upper]) => format!("{} ({lower}-{upper})", number(figure.value)),
+        None => number(figure.value),
+    }
 }
 
 fn number(value: f64) -> String {

@@ -1,5 +1,5 @@
 //! Clusters of Kubernetes' own programs: control plane and kubelets, with this machine's containerd. Their nodes are network namespaces, as
-//! in Skep's clusters, and the first one also runs the control plane. Pods get their network, and Services their proxy, from the caller.
+//! in Skep's clusters, and the first one also runs the control plane. The caller chooses the network of pods and the proxy of Services.
 
 pub mod apiserver;
 pub(crate) mod control_plane;
@@ -21,14 +21,22 @@ use crate::cluster::program::{self, await_process, process_name, start};
 use crate::cluster::undo::Undo;
 use crate::cluster::{Config, Node, containerd, down, lan, up};
 use crate::layout::Layout;
+use crate::prereq::Prerequisite;
 use crate::proc::{self, Process, in_parallel, until};
-use crate::run::{captured, command, text};
+use crate::run::{captured, command, text, which};
 use crate::ui::Step;
 use apiserver::KubeApiserver;
 
 /// Programs of the cluster, which one folder must have.
 pub(crate) const PROGRAMS: &[&str] =
     &["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet"];
+/// What kube-proxy needs beside `iptables`.
+pub(crate) const PROXY_TOOLS: &[Prerequisite] = &[Prerequisite {
+    name: "nft",
+    why: "kube-proxy writes its rules with it",
+    package: "nftables",
+    is_present: || which("nft").is_some(),
+}];
 /// Time limit for servers and nodes to be ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -58,7 +66,7 @@ pub fn search_path() -> OsString {
 /// The cluster.
 pub(crate) struct Cluster {
     /// Folder with Kubernetes' programs.
-    pub(crate) programs: PathBuf,
+    programs: PathBuf,
     pub(crate) config: Config,
     pub(crate) api: Api,
     server: KubeApiserver,
@@ -120,14 +128,14 @@ impl Cluster {
     }
 
     /// One of Kubernetes' programs with the administrator's credentials.
-    pub(crate) fn component(&self, name: &str, arguments: &[&str]) -> Command {
+    fn component(&self, name: &str, arguments: &[&str]) -> Command {
         let mut program = command(self.programs.join(name));
         program.arg("--kubeconfig").arg(self.kubeconfig()).args(arguments);
         program
     }
 
     /// Starts a program on a node and waits until it is ready. `name` is that of its log.
-    pub(crate) fn run(
+    fn run(
         &self,
         name: &str,
         node: &Node,
@@ -140,7 +148,7 @@ impl Cluster {
     }
 
     /// The command on a node.
-    pub(crate) fn on_node(&self, node: &Node, program: &Command) -> Command {
+    fn on_node(&self, node: &Node, program: &Command) -> Command {
         on_node(&self.config, node, program)
     }
 
@@ -174,18 +182,32 @@ impl Cluster {
         range.with_context(|| format!("{} has no pod CIDR range", node.name))
     }
 
-    /// Gives pods a network without Skep: the CNI plugin `ptp`, and the routes between nodes that it lacks.
+    /// Gives pods a network without Skep: the CNI plugin `ptp`, and the routes and tunnels between nodes that it lacks.
     pub(crate) fn install_plugin(&self) -> Result<()> {
-        for node in &self.config.nodes {
-            let (pods, via) = (self.pod_range(node)?, node.ip.to_string());
-            for other in self.config.nodes.iter().filter(|other| other.name != node.name) {
-                let mut route = command("ip");
-                route.args(["route", "replace", &*pods, "via", &*via]);
-                captured(&mut self.on_node(other, &route))?;
+        let nodes = self.config.nodes.iter().map(|node| Ok((node, self.pod_range(node)?)));
+        let nodes = nodes.collect::<Result<Vec<_>>>()?;
+        for (node, pods) in &nodes {
+            for line in plugin::routes(node, &nodes) {
+                captured(&mut self.on_node(node, command("sh").args(["-c", &line])))?;
             }
-            plugin::install(&self.config, node, &pods)?;
+            plugin::install(&self.config, node, pods)?;
         }
         Ok(())
+    }
+
+    /// Starts kube-proxy in the mode `nftables` on all nodes, and waits until it has written rules.
+    pub(crate) fn start_proxies(&self) -> Result<()> {
+        in_parallel(&self.config.nodes, |node| {
+            let mut proxy = self.component("kube-proxy", &["--proxy-mode=nftables"]);
+            proxy.arg(format!("--hostname-override={}", node.name));
+            proxy.arg(format!("--cluster-cidr={}", self.config.cluster_cidr));
+            // Settings of the whole machine stay as they are.
+            proxy.arg("--conntrack-max-per-core=0");
+            proxy.args(["--conntrack-tcp-timeout-established=0s", "--conntrack-tcp-timeout-close-wait=0s"]);
+            let mut list = self.on_node(node, command("nft").args(["list", "table", "ip", "kube-proxy"]));
+            self.run(&process_name("kube-proxy", node), node, &proxy, || captured(&mut list).is_ok())
+                .map(drop)
+        })
     }
 
     /// Waits until all nodes are Ready, and adds this machine's routes to their pods.
@@ -243,7 +265,6 @@ fn start_server(programs: &Path, config: &Config) -> Result<KubeApiserver> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::which;
 
     #[test]
     fn program_that_does_not_run_is_named() {

@@ -1,8 +1,7 @@
-//! `cargo xtask bench dataplane`, the part in network namespaces: connections from one pod to another by pod IP and by
+//! The part `services` of `cargo xtask bench dataplane`: connections from one pod to another beside many Services, by pod IP and by
 //! ClusterIP, with Skep's programs, with the rules of kube-proxy, and with kube-proxy itself.
 //!
-//! Absolute rates depend on the machine. Each round therefore measures all variants, and the result is the median of the rounds'
-//! ratios.
+//! Absolute rates depend on the machine. Each round therefore measures all variants, and the program prints the rates and ratios of each round.
 
 mod netns;
 mod node;
@@ -25,7 +24,7 @@ use node::{Node, RuleSet};
 use proxy::{Api, Proxy};
 use rules::{SERVER, entry, measured};
 use skep::Skep;
-use stats::{estimate, order, percentile, ratios};
+use stats::{order, percentile, ratios};
 use worker::Metric;
 
 const USAGE: &str = "usage: skep-bench-dataplane --object FILE [--sizes 1,100,5000,30000] [--pairs 30] [--window MS] \
@@ -85,7 +84,7 @@ impl Plan {
                 _ => None,
             },
         };
-        if !options.is_empty() || plan.sizes.contains(&0) {
+        if !options.is_empty() || plan.sizes.contains(&0) || plan.pairs == 0 {
             bail!(USAGE);
         }
         Ok(plan)
@@ -108,8 +107,6 @@ struct Nodes {
 enum Variant {
     /// The pod's own address.
     PodIp,
-    /// The same while network policies apply to both pods.
-    Isolated,
     /// The ClusterIP, with Skep.
     Skep,
     /// The ClusterIP, with generated rules.
@@ -120,7 +117,7 @@ enum Variant {
 
 impl Nodes {
     fn variants(&self) -> Vec<Variant> {
-        let mut variants = vec![Variant::PodIp, Variant::Isolated, Variant::Skep];
+        let mut variants = vec![Variant::PodIp, Variant::Skep];
         variants.extend((0..self.rule_sets.len()).map(Variant::RuleSet));
         variants.extend((0..self.proxies.len()).map(Variant::KubeProxy));
         variants
@@ -129,7 +126,6 @@ impl Nodes {
     fn name(&self, variant: &Variant) -> String {
         match variant {
             Variant::PodIp => "the pod IP".to_owned(),
-            Variant::Isolated => "isolated pods".to_owned(),
             Variant::Skep => "Skep".to_owned(),
             Variant::RuleSet(at) => self.rule_sets[*at].0.name().to_owned(),
             Variant::KubeProxy(at) => self.proxies[*at].0.clone(),
@@ -143,21 +139,13 @@ impl Nodes {
         vip: Ipv4Addr,
         window: Duration,
     ) -> Result<worker::Sample> {
-        let isolated = *variant == Variant::Isolated;
-        if isolated {
-            self.skep.isolate(true)?;
-        }
         let (node, to) = match variant {
-            Variant::PodIp | Variant::Isolated => (&mut self.skep.node, SERVER),
+            Variant::PodIp => (&mut self.skep.node, SERVER),
             Variant::Skep => (&mut self.skep.node, vip),
             Variant::RuleSet(at) => (&mut self.rule_sets[*at].1, vip),
             Variant::KubeProxy(at) => (&mut self.proxies[*at].1.node, vip),
         };
-        let sample = node.sample(metric, to, window);
-        if isolated {
-            self.skep.isolate(false)?;
-        }
-        sample.with_context(|| format!("through {}", self.name(variant)))
+        node.sample(metric, to, window).with_context(|| format!("through {}", self.name(variant)))
     }
 }
 
@@ -197,7 +185,7 @@ fn run(plan: &Plan) -> Result<()> {
         }
     }
     let largest = plan.sizes.iter().copied().max().unwrap_or(1);
-    programs(&mut nodes.skep, entry(measured(largest), largest).vip)?;
+    print_counting(&mut nodes.skep, entry(measured(largest), largest).vip)?;
     print(&format!("eBPF maps with {largest} Services"), nodes.skep.map_bytes()? as f64 / 1_048_576.0, "MiB");
     let mut cold = Vec::new();
     for _ in 0..5 {
@@ -236,68 +224,28 @@ fn compare(plan: &Plan, nodes: &mut Nodes, size: usize, metric: Metric) -> Resul
         }
     }
     let title = format!("{}, {size} Services", metric.name());
+    let print_all =
+        |name: &str, values: &[f64], unit: &str| values.iter().for_each(|&value| print(name, value, unit));
     for variant in &variants {
         let name = nodes.name(variant);
-        let median_rate = rates
-            .get_mut(variant)
-            .map_or(0.0, |all| percentile(all.clone().as_mut_slice(), 0.5).unwrap_or(0.0));
-        print(&format!("{title}, {name}"), median_rate, metric.unit());
+        print_all(&format!("{title}, {name}"), &rates[variant], metric.unit());
         if metric != Metric::Bulk {
-            let median_p99 = p99s
-                .get(variant)
-                .map_or(0.0, |all| percentile(all.clone().as_mut_slice(), 0.5).unwrap_or(0.0));
-            print(&format!("{title}, {name}: p99"), median_p99, "µs");
+            print_all(&format!("{title}, {name}: p99"), &p99s[variant], "µs");
         }
     }
-    let print_ratio = |name: &str, ours: &Variant, theirs: &Variant| {
-        let Some(found) = estimate(ratios(&rates[ours], &rates[theirs])) else { return };
-        print(&format!("{name}: median"), found.median, "");
-        print(&format!("{name}: lower bound"), found.lower, "");
-        print(&format!("{name}: upper bound"), found.upper, "");
-    };
-    for variant in variants.iter().filter(|one| !matches!(one, Variant::Skep | Variant::Isolated)) {
-        print_ratio(&format!("{title}, Skep / {}", nodes.name(variant)), &Variant::Skep, variant);
+    for variant in variants.iter().filter(|one| **one != Variant::Skep) {
+        let name = format!("{title}, Skep / {}", nodes.name(variant));
+        print_all(&name, &ratios(&rates[&Variant::Skep], &rates[variant]), "");
     }
-    print_ratio(&format!("{title}, isolated pods / the pod IP"), &Variant::Isolated, &Variant::PodIp);
     Ok(())
 }
 
-/// Prints the time of a run of each eBPF program, for connections and for packets.
-fn programs(skep: &mut Skep, vip: Ipv4Addr) -> Result<()> {
-    let window = Duration::from_millis(500);
-    let cases = [
-        (Metric::Connect, SERVER, "connections to the pod IP"),
-        (Metric::Connect, vip, "connections to the ClusterIP"),
-        (Metric::Request, vip, "requests to the ClusterIP"),
-        (Metric::Bulk, vip, "bulk to the ClusterIP"),
-    ];
-    for (metric, to, name) in cases {
-        print_programs(skep, metric, to, name, window)?;
-    }
-    print_counting(skep, vip, window)?;
-    skep.isolate(true)?;
-    for (metric, name) in [
-        (Metric::Connect, "connections between isolated pods"),
-        (Metric::Request, "requests between isolated pods"),
-    ] {
-        print_programs(skep, metric, SERVER, name, window)?;
-    }
-    skep.isolate(false)
-}
-
 /// Prints the processor time of the program that counts connections.
-fn print_counting(skep: &mut Skep, vip: Ipv4Addr, window: Duration) -> Result<()> {
-    let programs = skep.nanoseconds(Metric::Connect, vip, window)?;
+fn print_counting(skep: &mut Skep, vip: Ipv4Addr) -> Result<()> {
+    let programs = skep.nanoseconds(Metric::Connect, vip, Duration::from_millis(500))?;
     let (_, connections) = programs.get("skep_connect4").context("no connection was opened")?;
     let (nanoseconds, runs) = programs.get("skep_stream").context("no connection was counted")?;
     let of_each = nanoseconds * *runs as f64 / *connections as f64;
     print("counting 10,000 connections a second", of_each * 10_000.0 / 1e9 * 100.0, "% of a core");
-    Ok(())
-}
-
-fn print_programs(skep: &mut Skep, metric: Metric, to: Ipv4Addr, name: &str, window: Duration) -> Result<()> {
-    for (program, (nanoseconds, _)) in skep.nanoseconds(metric, to, window)? {
-        print(&format!("{program} a run, {name}"), nanoseconds, "ns");
-    }
     Ok(())
 }

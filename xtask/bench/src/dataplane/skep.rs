@@ -11,16 +11,14 @@ use aya::programs::loaded_programs;
 use aya::sys::{Stats, enable_stats};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use skep_abi::policy::{rule_set, verdict, verdict_prefix};
-use skep_abi::{Addr, PodPolicies, VerdictKey, proto};
 use skep_dataplane::{
-    Config, Dataplane, Endpoint, LbMode, PodAttachment, PolicyTables, PortSpec, Protocol, ServiceSpec,
-    ServiceView, SocketScope, TcMode, Uplinks, XdpMode,
+    Config, Dataplane, Endpoint, LbMode, PodAttachment, PortSpec, Protocol, ServiceSpec, ServiceView,
+    SocketScope, TcMode, Uplinks, XdpMode,
 };
 
 use crate::netns::Netns;
 use crate::node::{INTERFACES, Node};
-use crate::rules::{CLIENT, CLUSTER_IPS, Entry, PODS, PORT, SERVER, entries};
+use crate::rules::{CLUSTER_IPS, Entry, PODS, PORT, entries};
 use crate::worker::Metric;
 
 /// Creates a mount namespace for this process. Must be called before it has other threads.
@@ -44,8 +42,6 @@ impl Drop for Dir {
 pub(crate) struct Skep {
     dataplane: Option<Dataplane>,
     config: Config,
-    /// Indexes of [`INTERFACES`].
-    interfaces: [u32; 2],
     /// Dropped before the directories, because the cgroup can be removed only after its processes have ended.
     pub(crate) node: Node,
     _bpffs: Dir,
@@ -79,26 +75,6 @@ fn view(services: usize) -> ServiceView {
         ..ServiceSpec::default()
     };
     entries(services).map(service).collect()
-}
-
-/// Network policies of the client's and the server's pod that allow the connections from one to the other, and nothing else.
-fn policies([client, server]: [u32; 2]) -> PolicyTables {
-    // The numbers have no meaning, but must differ.
-    let (clients, servers) = (1, 2);
-    let (accepts, connects, nothing) = (rule_set::FIRST, rule_set::FIRST + 1, rule_set::FIRST + 2);
-    let allow = |set: u64, class: u64| {
-        let key = VerdictKey { set, class, proto: proto::TCP, port: PORT.to_be_bytes(), pad: [0; 5] };
-        ((key, verdict_prefix::PORT), verdict::ALLOW)
-    };
-    PolicyTables {
-        classes: BTreeMap::from([(Addr::from(CLIENT), clients), (Addr::from(SERVER), servers)]),
-        verdicts: BTreeMap::from([allow(accepts, clients), allow(connects, servers)]),
-        pods: BTreeMap::from([
-            (client, PodPolicies { ingress: nothing, egress: connects, flags: 0 }),
-            (server, PodPolicies { ingress: accepts, egress: nothing, flags: 0 }),
-        ]),
-        ..PolicyTables::default()
-    }
 }
 
 fn open(config: &Config, netns: &Netns, pods: &[Netns; 2]) -> Result<Dataplane> {
@@ -151,11 +127,7 @@ impl Skep {
             lb: LbMode::Snat,
         };
         let dataplane = Some(open(&config, &node.netns, &node.pods)?);
-        let interfaces = node.netns.run(|| {
-            let [client, server] = INTERFACES.map(|(name, _)| nix::net::if_::if_nametoindex(name));
-            Ok([client?, server?])
-        })?;
-        Ok(Skep { dataplane, config, interfaces, node, _bpffs: bpffs, _cgroup: cgroup })
+        Ok(Skep { dataplane, config, node, _bpffs: bpffs, _cgroup: cgroup })
     }
 
     fn dataplane(&self) -> Result<&Dataplane> {
@@ -165,13 +137,6 @@ impl Skep {
     /// Writes this number of Services into the maps.
     pub(crate) fn load(&self, services: usize) -> Result<()> {
         self.dataplane()?.sync_services(&view(services))?;
-        Ok(())
-    }
-
-    /// Isolates both pods by network policies that allow the measured connections, or removes the policies.
-    pub(crate) fn isolate(&self, isolated: bool) -> Result<()> {
-        let tables = if isolated { policies(self.interfaces) } else { PolicyTables::default() };
-        self.dataplane()?.sync_policies(&tables, isolated)?;
         Ok(())
     }
 

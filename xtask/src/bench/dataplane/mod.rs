@@ -1,32 +1,82 @@
-//! The dataplane: connections to a ClusterIP compared with those to a pod and with other proxies, an agent with many Services and
-//! many changes, and the delay of network policies.
+//! The dataplane: the paths of traffic compared with kube-proxy, rates and the agent among many Services, and the delay of network policies.
 
 mod agent;
 mod changes;
 pub(super) mod node_port;
+mod paths;
 mod policies;
-mod replacement;
+mod services;
 
-use std::fs;
-use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
 
-use super::api::SkepServer;
 use super::scratch::Scratch;
-use super::{BenchContext, Figure, Goal, results};
-use crate::at_end::AtEnd;
-use crate::builder;
-use crate::kernel;
-use crate::kubernetes;
+use super::{BenchContext, Figure, Goal};
 use crate::layout::Layout;
-use crate::prereq;
-use crate::proc::{Process, until};
-use crate::run::command;
-use crate::ui::Step;
+use crate::{builder, kubernetes, prereq};
+
+/// Options of `cargo xtask bench dataplane`.
+#[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Options of `dataplane`")]
+pub struct Options {
+    /// Measure only these parts [default: with --against the five paths, without it the others].
+    #[arg(long, value_name = "PART", value_delimiter = ',')]
+    only: Vec<Part>,
+    /// Send only these loads on the paths.
+    #[arg(long, value_delimiter = ',')]
+    load: Vec<paths::Load>,
+    /// Number of rounds on the paths.
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    rounds: usize,
+    /// After the rounds, measure the run time of each eBPF program on the paths.
+    #[arg(long)]
+    programs: bool,
+    /// Leave the clusters of the paths running, in target/bench-dataplane; the next run uses them.
+    #[arg(long)]
+    keep: bool,
+    /// Use the binaries of the last build.
+    #[arg(long)]
+    no_build: bool,
+}
+
+/// A part of the benchmark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// The path between pods of one node.
+    SameNode,
+    /// The path between nodes of one network.
+    Routed,
+    /// The path between nodes of two networks.
+    Tunnel,
+    /// The path from outside to a pod of the node, and with a hop to one of another node.
+    NodePort,
+    /// The path between isolated pods of one node.
+    Isolated,
+    /// Rates beside up to 30,000 Services.
+    Services,
+    /// The agent's delay, memory and start among many Services.
+    Agent,
+    /// The delay of network policies.
+    Policies,
+}
+
+impl Part {
+    fn is_path(self) -> bool {
+        !matches!(self, Self::Services | Self::Agent | Self::Policies)
+    }
+}
+
+impl Options {
+    /// The selected paths, and the other selected parts.
+    fn parts(&self, has_against: bool) -> (Vec<Part>, Vec<Part>) {
+        let is_selected = |part: &Part| {
+            if self.only.is_empty() { part.is_path() == has_against } else { self.only.contains(part) }
+        };
+        Part::value_variants().iter().copied().filter(is_selected).partition(|part| part.is_path())
+    }
+}
 
 /// The program that measures in network namespaces.
 fn program(layout: &Layout) -> PathBuf {
@@ -34,100 +84,37 @@ fn program(layout: &Layout) -> PathBuf {
 }
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
-    let against = context.against.map(|folder| kubernetes::programs(folder, replacement::PROGRAMS));
-    let against = against.transpose()?;
+    let (layout, options) = (context.layout, context.dataplane);
+    let (paths, others) = options.parts(context.against.is_some());
+    let needed = [kubernetes::PROGRAMS, &["kube-proxy"]].concat();
+    let against = context.against.map(|folder| kubernetes::programs(folder, &needed)).transpose()?;
+    let missing = "the paths are compared with Kubernetes: name the folder of its programs with --against";
+    let upstream = (!paths.is_empty()).then(|| against.as_deref().context(missing)).transpose()?;
     prereq::kernel_ready()?;
     prereq::ensure(&[prereq::RUN])?;
     if against.is_some() {
-        prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, replacement::TOOLS])?;
+        prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, kubernetes::PROXY_TOOLS])?;
     }
-    builder::build(context.layout, builder::Profile::Release)?;
-    builder::build_benchmarks(context.layout)?;
-    let scratch = Scratch::new(context.layout, "dataplane")?;
-    measure(context.layout, against.as_deref(), &scratch.dir, figures)
-}
-
-fn measure(layout: &Layout, against: Option<&Path>, dir: &Path, figures: &mut Vec<Figure>) -> Result<()> {
-    // This comes first, because it needs the most programs, so that a missing or unsuitable one is noticed early.
-    if let Some(programs) = against {
-        figures.extend(replacement::measure(layout, programs, &dir.join("replacement"))?);
-    }
-    let mut bench = command(program(layout));
-    bench.env("PATH", kubernetes::search_path());
-    bench.arg("--object").arg(layout.bin().join("skep-ebpf.o"));
-    // `SKEP_BENCH_DATAPLANE="--pairs 4 --sizes 1,100"` gives quick results with less precision.
-    let options = std::env::var("SKEP_BENCH_DATAPLANE").unwrap_or_default();
-    bench.args(options.split_whitespace());
-    let server = match against {
-        Some(programs) => {
-            let server = SkepServer::start(layout, &dir.join("server"))?;
-            bench.arg("--kube-proxy").arg(programs.join("kube-proxy"));
-            bench.arg("--kubeconfig").arg(server.config.kubeconfig());
-            Some(server)
-        }
-        None => None,
-    };
-    run_program(&mut bench, figures)?;
-    drop(server);
-    figures.extend(agent::measure(layout, &dir.join("cluster"))?);
-    figures.extend(policies::measure(layout, &dir.join("policies"))?);
-    Ok(())
-}
-
-/// Runs the program with its progress on this terminal, and adds its results with their goals.
-fn run_program(bench: &mut Command, figures: &mut Vec<Figure>) -> Result<()> {
-    let step = Step::begin("measuring in network namespaces");
-    let mut child =
-        bench.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("skep-bench-dataplane")?;
-    let pid = i32::try_from(child.id())?;
-    let process = Process::now(pid);
-    let _end = AtEnd::new(move || {
-        process.iter().for_each(Process::kill_with_descendants);
-        remove_rest(pid);
-    })?;
-    let before = figures.len();
-    for line in
-        BufReader::new(child.stdout.take().context("skep-bench-dataplane has no standard output")?).lines()
-    {
-        let Figure { name, value, unit, .. } = results::parse(&line?)?;
-        step.note(&name);
-        figures.push(Figure::new(&name, value, &unit, goal(&name)));
-    }
-    let status = child.wait()?;
-    ensure!(status.success(), "skep-bench-dataplane failed ({status}): see its message above");
-    ensure!(figures.len() > before, "skep-bench-dataplane printed no results");
-    step.done("");
-    Ok(())
-}
-
-/// Removes the cgroup and the mount point that the program leaves if a signal ends it.
-fn remove_rest(pid: i32) {
-    let name = format!("skep-bench-{pid}");
-    for cgroup in kernel::cgroup_roots().into_iter().map(|root| root.join(&name)) {
-        // A killed process may stay in its cgroup for a moment.
-        if !until(Duration::from_secs(10), || kernel::remove_cgroup(&cgroup)) {
-            eprintln!("not removed: {}", cgroup.display());
+    if !options.no_build {
+        builder::build(layout, builder::Profile::Release)?;
+        if !others.is_empty() {
+            builder::build_benchmarks(layout)?;
         }
     }
-    let _ = fs::remove_dir(std::env::temp_dir().join(name));
-}
-
-/// Goals of the program's results: a Service is almost as fast as the pod's own address, and never slower than with another
-/// proxy. Network policies and counting cost little.
-fn goal(name: &str) -> Goal {
-    if name.ends_with(", isolated pods / the pod IP: median") {
-        return Goal::AtLeast(0.97);
+    if let Some(upstream) = upstream {
+        paths::measure(layout, upstream, &paths, options, figures)?;
     }
-    if name == "counting 10,000 connections a second" {
-        return Goal::AtMost(2.0);
+    let scratch = Scratch::new(layout, "dataplane")?;
+    if others.contains(&Part::Services) {
+        services::measure(layout, against.as_deref(), &scratch.dir.join("server"), figures)?;
     }
-    let Some((what, rest)) = name.split_once(", Skep / ") else { return Goal::None };
-    match rest.split_once(": ") {
-        Some(("the pod IP", "median")) => Goal::AtLeast(0.98),
-        Some(("the pod IP", "lower bound")) if !what.starts_with("bulk") => Goal::AtLeast(0.95),
-        Some((other, "median")) if other != "the pod IP" => Goal::AtLeast(1.0),
-        _ => Goal::None,
+    if others.contains(&Part::Agent) {
+        figures.extend(agent::measure(layout, &scratch.dir.join("cluster"))?);
     }
+    if others.contains(&Part::Policies) {
+        figures.extend(policies::measure(layout, &scratch.dir.join("policies"))?);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -135,45 +122,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_have_goals() {
-        let ratio_goal = |rest: &str| goal(&format!("connections, 100 Services, Skep / {rest}"));
-        assert_eq!(ratio_goal("the pod IP: median"), Goal::AtLeast(0.98));
-        assert_eq!(ratio_goal("the pod IP: lower bound"), Goal::AtLeast(0.95));
-        assert_eq!(ratio_goal("the pod IP: upper bound"), Goal::None);
-        assert_eq!(ratio_goal("nftables: median"), Goal::AtLeast(1.0));
-        assert_eq!(ratio_goal("kube-proxy (iptables): lower bound"), Goal::None);
-        assert_eq!(goal("bulk, 1 Services, Skep / the pod IP: lower bound"), Goal::None);
-        assert_eq!(goal("bulk, 1 Services, Skep / the pod IP: median"), Goal::AtLeast(0.98));
-        assert_eq!(goal("connections, 1 Services, Skep"), Goal::None);
-        assert_eq!(goal("requests, 1 Services, isolated pods / the pod IP: median"), Goal::AtLeast(0.97));
-        assert_eq!(goal("requests, 1 Services, isolated pods / the pod IP: lower bound"), Goal::None);
-        assert_eq!(goal("counting 10,000 connections a second"), Goal::AtMost(2.0));
-    }
-
-    #[test]
-    fn an_interrupted_program_leaves_no_directory() {
-        let source = include_str!("../../../bench/src/dataplane/skep.rs");
-        assert!(source.contains("format!(\"skep-bench-{}\", std::process::id())"));
-        // Greater than any pid.
-        let pid = i32::MAX;
-        let dir = std::env::temp_dir().join(format!("skep-bench-{pid}"));
-        fs::create_dir_all(&dir).unwrap();
-        remove_rest(pid);
-        assert!(!dir.exists());
-    }
-
-    #[test]
-    fn ratios_are_named_as_in_the_program() {
-        let source = include_str!("../../../bench/src/dataplane/main.rs");
-        for part in [
-            ", Skep / {}",
-            ": median",
-            ": lower bound",
-            "the pod IP",
-            ", isolated pods / the pod IP",
-            "counting 10,000 connections a second",
-        ] {
-            assert!(source.contains(part), "{part}");
-        }
+    fn paths_are_the_default_only_with_programs_to_compare_with() {
+        let counts = |only: &[Part], has_against| {
+            let (paths, others) = Options { only: only.to_vec(), ..Options::default() }.parts(has_against);
+            (paths.len(), others.len())
+        };
+        assert_eq!((counts(&[], true), counts(&[], false)), ((5, 0), (0, 3)));
+        assert_eq!(counts(&[Part::Agent, Part::Tunnel], true), (1, 1));
     }
 }

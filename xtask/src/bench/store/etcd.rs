@@ -86,6 +86,7 @@ mod tests {
                 churn: Duration::ZERO,
                 long: false,
                 factor: 1.0,
+                dataplane: &Default::default(),
             })
         };
         let missing = find(Some(&dir), None).unwrap_err().to_string();

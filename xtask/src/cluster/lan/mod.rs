@@ -41,7 +41,8 @@ fn machine_interface(config: &Config) -> String {
     format!("lan-{:.11}", config.name)
 }
 
-fn namespace(config: &Config) -> PathBuf {
+/// Mount point of the network namespace of the bridges.
+pub(crate) fn namespace(config: &Config) -> PathBuf {
     config.run_dir().join("netns").join(BRIDGES)
 }
 
@@ -146,9 +147,18 @@ pub fn connect_server(config: &Config, server: &Server, connected: bool) -> Resu
 /// # Errors
 /// When the only node is the machine, and when it cannot be created.
 pub fn external_client(config: &Config) -> Result<PathBuf> {
+    external_host(config, "client", Lan::EXTERNAL_CLIENT)
+}
+
+/// The same for a server outside the cluster.
+pub(crate) fn external_server(config: &Config) -> Result<PathBuf> {
+    external_host(config, "server", Lan::EXTERNAL_SERVER)
+}
+
+fn external_host(config: &Config, name: &str, host: u8) -> Result<PathBuf> {
     let lan = config.lan.context("a cluster whose only node is the machine has no network for clients")?;
-    let own = namespace(config).with_file_name("client");
-    connect(config, 0, &own, "client", &lan.addresses(config, Lan::EXTERNAL_CLIENT))?;
+    let own = namespace(config).with_file_name(name);
+    connect(config, 0, &own, name, &lan.addresses(config, host))?;
     Ok(own)
 }
 

@@ -20,6 +20,7 @@ impl Lan {
     pub const NODES: u8 = 200;
     /// The host numbers of servers are their own numbers after this one.
     const SERVERS: u8 = 240;
+    pub(super) const EXTERNAL_SERVER: u8 = 251;
     pub(super) const EXTERNAL_CLIENT: u8 = 252;
     pub(super) const GATEWAY: u8 = 253;
     pub(super) const MACHINE: u8 = 254;
@@ -128,6 +129,11 @@ impl Lan {
     #[must_use]
     pub fn external_client6(self) -> Ipv6Addr {
         self.host6(Self::EXTERNAL_CLIENT)
+    }
+
+    /// The IPv4 address of the server outside the cluster.
+    pub(crate) fn external_server(self) -> Ipv4Addr {
+        self.host(Self::EXTERNAL_SERVER)
     }
 
     /// The machine's IPv4 address.

@@ -16,7 +16,8 @@ use crate::run::{captured, command, which};
 use crate::ui::Step;
 use registry::Registry;
 use rootfs::{Rootfs, Sources};
-use table::{Content, IMAGES, ImageSpec, PACKAGES, REGISTRY};
+pub(crate) use table::Content;
+use table::{IMAGES, ImageSpec, PACKAGES, REGISTRY};
 
 /// `PATH` in the images.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -134,7 +135,42 @@ fn build_image(spec: &ImageSpec, sources: &Sources, out: &Path) -> Result<Vec<Pa
     Ok(archives.into_iter().map(|(file, _)| file).collect())
 }
 
-/// Downloads the packages and unpacks them into one folder; nothing is installed.
+/// Builds an image without a userland from files of packages, and returns its archive in `out`. The packages stay there for the next time.
+pub(crate) fn from_packages(
+    reference: &str,
+    packages: &[&str],
+    content: &[Content],
+    out: &Path,
+) -> Result<PathBuf> {
+    let sources = Sources { programs: PathBuf::new(), pause: PathBuf::new(), unpacked: out.join("packages") };
+    let (done, names) = (sources.unpacked.join(".complete"), packages.join(" "));
+    if !fs::read_to_string(&done).is_ok_and(|unpacked| unpacked == names) {
+        let step = Step::begin(format!("downloading {} packages for an image", packages.len()));
+        unpack(packages, &sources.unpacked)?;
+        fs::write(done, names)?;
+        step.done("");
+    }
+    let (root, archive) = (out.join("root"), out.join("image.tar"));
+    let rootfs = Rootfs::new(&root, &sources)?;
+    content.iter().try_for_each(|content| rootfs.add(content))?;
+    let image =
+        Image { reference, files: Files::Tree(&root), entrypoint: &[], cmd: &[], user: "", path: PATH };
+    oci::write_archive(&image, fs::File::create(&archive)?)?;
+    Ok(archive)
+}
+
+/// Downloads packages and unpacks them into one folder; nothing is installed.
+fn unpack(packages: &[&str], to: &Path) -> Result<()> {
+    let debs = to.join("debs");
+    fs::create_dir_all(&debs)?;
+    // Old package lists contain versions that the archive no longer has.
+    captured(command("apt-get").args(["update", "-qq"]))
+        .context("images are built from packages of Debian")?;
+    captured(command("apt-get").args(["download", "--quiet"]).args(packages).current_dir(&debs))?;
+    crate::apt::unpack_all(&debs, to)
+}
+
+/// Unpacks the packages of the suite's images, unless that was done.
 fn fetch(unpacked: &Path) -> Result<()> {
     let done = unpacked.join(".complete");
     if done.exists() && unpacked.join("busybox").exists() {
@@ -144,14 +180,8 @@ fn fetch(unpacked: &Path) -> Result<()> {
         bail!("--programs needs apt-get for packages of Debian: use --images with finished images instead");
     }
     let step = Step::begin(format!("downloading {} packages for the suite's images", PACKAGES.len()));
+    unpack(PACKAGES, unpacked)?;
     let debs = unpacked.join("debs");
-    fs::create_dir_all(&debs)?;
-    // Old package lists contain versions that the archive no longer has.
-    captured(command("apt-get").args(["update", "-qq"]))?;
-    captured(command("apt-get").args(["download", "--quiet"]).args(PACKAGES).current_dir(&debs))?;
-    for deb in fs::read_dir(&debs)? {
-        captured(command("dpkg").arg("--extract").arg(deb?.path()).arg(unpacked))?;
-    }
     // The `wget -T` of Debian 12's BusyBox crashes.
     crate::apt::Suite::open(&debs.join("apt"), "trixie")?
         .unpack("busybox-static", &unpacked.join("busybox"))?;

@@ -22,7 +22,7 @@ pub(super) struct ImageSpec {
 }
 
 /// A file, link or folder of an image.
-pub(super) enum Content {
+pub(crate) enum Content {
     /// A program of the suite: source, target and mode.
     Program(&'static str, &'static str, u32),
     /// A file of a package, with its libraries: source and target.

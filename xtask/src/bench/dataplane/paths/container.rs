@@ -1,0 +1,75 @@
+//! Runs programs in the containers of pods. Unlike `kubectl exec`, this takes hardly any time, and works with another network namespace.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+
+use crate::kernel;
+use crate::run::{captured, command};
+
+/// Joins the cgroups and executes the program, with the same pid.
+const JOIN: &str =
+    r#"while [ "$1" != -- ]; do echo 0 > "$1/cgroup.procs" || exit 1; shift; done; shift; exec "$@""#;
+
+/// The files and cgroups of a container, and a network namespace.
+#[derive(Clone)]
+pub(super) struct Container {
+    pid: i32,
+    /// One in each hierarchy.
+    cgroups: Vec<PathBuf>,
+    netns: PathBuf,
+}
+
+impl Container {
+    /// The container of a process.
+    pub(super) fn of(pid: i32) -> Result<Self> {
+        let listed = fs::read_to_string(format!("/proc/{pid}/cgroup")).context("the container has exited")?;
+        let paths: Vec<&str> = listed.lines().filter_map(|line| Some(line.split_once(":/")?.1)).collect();
+        let has_it = |dir: &PathBuf| {
+            let members = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+            members.lines().any(|member| member.parse() == Ok(pid))
+        };
+        let below = |root: PathBuf| paths.iter().map(|path| root.join(path)).find(has_it);
+        let cgroups = kernel::cgroup_roots().into_iter().filter_map(below).collect();
+        Ok(Container { pid, cgroups, netns: format!("/proc/{pid}/ns/net").into() })
+    }
+
+    /// The same container in another network namespace.
+    pub(super) fn with_network(&self, netns: PathBuf) -> Self {
+        Container { netns, ..self.clone() }
+    }
+
+    pub(super) fn netns(&self) -> PathBuf {
+        self.netns.clone()
+    }
+
+    /// A program of the container's image.
+    pub(super) fn command(&self, words: &[&str]) -> Command {
+        let mut join = command("sh");
+        join.args(["-c", JOIN, "sh"]).args(&self.cgroups).args(["--", "nsenter"]);
+        join.args([format!("--net={}", self.netns.display()), format!("--mount=/proc/{}/ns/mnt", self.pid)]);
+        join.args(words);
+        join
+    }
+
+    /// Sets up TCP in its network namespace. Closed connections leave no socket in TIME_WAIT, whose ports new ones would soon need; the long
+    /// limit for FIN_WAIT2 keeps a socket until the peer has closed it too, so the packets are the usual ones. Reno is the congestion control that
+    /// every namespace may use. The machine's may be BBR, whose pacing would limit short samples.
+    pub(super) fn set_up_tcp(&self) -> Result<()> {
+        let script = "cd /proc/sys/net/ipv4 && echo 0 > tcp_max_tw_buckets && echo 120 > tcp_fin_timeout && \
+                      echo reno > tcp_congestion_control";
+        captured(
+            command("nsenter").arg(format!("--net={}", self.netns.display())).args(["sh", "-c", script]),
+        )?;
+        Ok(())
+    }
+
+    /// The CPU weights of its cgroup and of those above it, which influence where the kernel runs a process.
+    pub(super) fn weights(&self) -> Vec<String> {
+        let dirs = self.cgroups.iter().flat_map(|cgroup| cgroup.ancestors());
+        let files = dirs.flat_map(|dir| ["cpu.shares", "cpu.weight"].map(|name| dir.join(name)));
+        files.filter_map(|file| Some(fs::read_to_string(file).ok()?.trim().to_owned())).collect()
+    }
+}

@@ -1,0 +1,140 @@
+//! The paths that traffic takes through a cluster, in Skep and in Kubernetes with kube-proxy, measured with real programs in real pods.
+//!
+//! Rates depend on the machine and on the moment. So the routes of a path take turns in many short rounds, and a result is the median of the
+//! rounds' ratios.
+
+mod checks;
+mod clusters;
+mod container;
+mod load;
+mod programs;
+mod routes;
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+
+use super::{Figure, Goal, Options, Part};
+use crate::bench::median;
+use crate::layout::Layout;
+use clusters::Cluster;
+pub(super) use load::Load;
+use routes::Comparison;
+
+/// Measures the paths among `parts`. `upstream` is the folder with Kubernetes' programs.
+pub(super) fn measure(
+    layout: &Layout,
+    upstream: &Path,
+    parts: &[Part],
+    options: &Options,
+    figures: &mut Vec<Figure>,
+) -> Result<()> {
+    let image = load::image(layout)?;
+    let dir = layout.target.join("bench-dataplane");
+    let skep = Cluster::skep(layout, &dir.join("skep"), options.keep)?;
+    let kubernetes = Cluster::kubernetes(layout, upstream, &dir.join("kubernetes"), options.keep)?;
+    let mut comparisons = routes::deploy(&skep, &kubernetes, &image)?;
+    comparisons.retain(|comparison| parts.contains(&comparison.part));
+    checks::verify(&comparisons)?;
+
+    let loads = if options.load.is_empty() { &Load::ALL } else { &options.load[..] };
+    let mut series: Vec<Series<'_>> = comparisons
+        .iter()
+        .flat_map(|comparison| loads.iter().map(move |&load| Series { comparison, load, rounds: Vec::new() }))
+        .collect();
+    let outcome = run_rounds(&mut series, options.rounds);
+    for path in series.chunks(loads.len()) {
+        let others = path.first().map_or(0, |series| series.comparison.others.len());
+        figures
+            .extend((0..others).flat_map(|other| path.iter().flat_map(move |series| series.figures(other))));
+    }
+    outcome?;
+    if options.programs {
+        for Series { comparison, load, .. } in &series {
+            figures.extend(programs::figures(comparison, *load)?);
+        }
+    }
+    Ok(())
+}
+
+fn run_rounds(all: &mut [Series<'_>], rounds: usize) -> Result<()> {
+    for round in 1..=rounds {
+        let begun = Instant::now();
+        all.iter_mut().try_for_each(Series::add_round)?;
+        eprintln!("ok  round {round} of {rounds} ({:.1} s)", begun.elapsed().as_secs_f64());
+    }
+    Ok(())
+}
+
+/// The samples of a path under one load.
+struct Series<'a> {
+    comparison: &'a Comparison,
+    load: Load,
+    /// The rates of each round, in the order of [`Comparison::routes`].
+    rounds: Vec<Vec<f64>>,
+}
+
+impl Series<'_> {
+    /// Measures each route once. Each round begins with another one.
+    fn add_round(&mut self) -> Result<()> {
+        let mut turns: Vec<_> = self.comparison.routes().enumerate().collect();
+        let mut rates = vec![0.0; turns.len()];
+        turns.rotate_left(self.rounds.len() % rates.len());
+        for (at, (name, route)) in turns {
+            let sample = self.load.sample(route).with_context(|| format!("{}: {name}", self.name()))?;
+            rates[at] = sample.rate();
+        }
+        self.rounds.push(rates);
+        Ok(())
+    }
+
+    fn name(&self) -> String {
+        format!("{}: {}", self.comparison.name, self.load.name())
+    }
+
+    /// The results beside one of [`Comparison::others`].
+    fn figures(&self, other: usize) -> Vec<Figure> {
+        let pairs: Vec<_> = self.rounds.iter().map(|rates| [rates[0], rates[1 + other]]).collect();
+        let other = &self.comparison.others[other];
+        compare(&self.name(), other.name, self.load.unit(), other.least, &pairs)
+    }
+}
+
+/// The median rates of the other and of Skep, and the median of their ratios. `rounds` has Skep's rate first.
+fn compare(name: &str, other: &str, unit: &str, least: f64, rounds: &[[f64; 2]]) -> Vec<Figure> {
+    if rounds.is_empty() {
+        return Vec::new();
+    }
+    let rate = |of: &str, at: usize| {
+        let rates = rounds.iter().map(|rates| rates[at]).collect();
+        Figure::new(&format!("{name}: {of}"), median(rates), unit, Goal::None)
+    };
+    let ratios = rounds.iter().map(|[ours, theirs]| ours / theirs).collect();
+    vec![
+        rate(other, 1),
+        rate("ours", 0),
+        Figure::ratio(&format!("{name}: ratio"), ratios, Goal::AtLeast(least)),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::report;
+
+    #[test]
+    fn ratios_are_those_of_the_same_round_and_fit_the_terminal() {
+        let rounds = [[200e3, 100e3], [330e3, 300e3], [480e3, 400e3]];
+        let figures = compare("NodePort, hop: requests x32", "kube-proxy", "MB/s", 1.25, &rounds);
+        let text = report::render(&figures);
+        assert_eq!(
+            text.lines().collect::<Vec<_>>(),
+            [
+                "NodePort, hop   KUBE-PROXY   OURS     UNIT   RATIO              GOAL",
+                "requests x32        300000   330000   MB/s   1.20 (1.10-2.00)   >= 1.25, MISSED",
+            ]
+        );
+        assert_eq!(compare("a: b", "c", "", 1.0, &[]), []);
+    }
+}
