@@ -1,4 +1,4 @@
-//! Who talks to whom: connections by client and server, and single events while somebody watches.
+//! Who talks to whom: connections by client and server, and single events.
 
 use crate::Addr;
 use crate::packet::Tuple;
@@ -50,8 +50,8 @@ pub struct Edge {
     pub last_seen: u64,
 }
 
-/// A record in the ring buffer `EVENTS`, about a TCP connection or a dropped packet. Written only while
-/// [`crate::config::flags::WATCHED`] is set.
+/// A record in the ring buffer `EVENTS`, about a TCP connection or a dropped packet. All are written while
+/// [`crate::config::flags::WATCHED`] is set; otherwise only failures and drops, within [`crate::quota`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Event {
@@ -64,7 +64,7 @@ pub struct Event {
     pub client_port: u16,
     /// An [`EventKind`].
     pub kind: u8,
-    /// A [`crate::DropReason`]; zero for events without one.
+    /// A [`crate::DropReason`] or [`Event::RESET`]; zero for events without one.
     pub reason: u8,
     /// Interface that the program ran on; zero for a socket.
     pub ifindex: u32,
@@ -84,6 +84,15 @@ pub struct Event {
 }
 
 impl Event {
+    /// The reason of a connection that was closed before either side sent a FIN: by a reset, or by a timeout.
+    pub const RESET: u8 = u8::MAX;
+
+    /// Whether it is about a connection that has failed or was reset, or about a drop.
+    #[inline(always)]
+    pub const fn is_failure(&self) -> bool {
+        self.kind == EventKind::Failed as u8 || self.reason != 0
+    }
+
     /// Sets the connection that a dropped packet belongs to. The side that opened it is the client, as far as the packet
     /// shows that; otherwise the sender is.
     #[inline(always)]

@@ -26,6 +26,7 @@ pub mod limits;
 pub mod packet;
 pub mod pod;
 pub mod policy;
+pub mod quota;
 pub mod reject;
 pub mod reject6;
 pub mod sctp;

@@ -45,6 +45,8 @@ pub const fn micros(nanos: u64) -> u32 {
 
 /// States of TCP sockets that the program tells apart (`BPF_TCP_*` in `linux/bpf.h`).
 pub mod tcp_state {
+    /// The connection is open in both directions.
+    pub const ESTABLISHED: u32 = 1;
     /// The socket waits for the answer to its SYN.
     pub const SYN_SENT: u32 = 2;
     /// The peer has acknowledged the socket's FIN, but may still send.
@@ -98,8 +100,7 @@ mod tests {
 
     #[test]
     fn syn_and_fin_are_not_payload() {
-        use tcp_state::{CLOSE_WAIT, FIN_WAIT2, LAST_ACK};
-        const ESTABLISHED: u32 = 1;
+        use tcp_state::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT2, LAST_ACK};
         // A client that sent 10 bytes and received 20.
         assert_eq!(payload(11, 20, ESTABLISHED, true), (10, 20), "it was reset");
         assert_eq!(payload(12, 20, FIN_WAIT2, true), (10, 20), "it ended the connection");

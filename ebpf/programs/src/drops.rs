@@ -1,5 +1,5 @@
-//! Dropped packets and refused calls: counts them, and reports them if somebody watches. The functions are not inlined,
-//! because their callers have no stack to spare.
+//! Dropped packets and refused calls: counts and reports them. The functions are not inlined, because their
+//! callers have no stack to spare.
 
 use aya_ebpf::programs::TcContext;
 use skep_abi::pod::DIR_TX;
@@ -22,12 +22,13 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
     let len = skb::len(ctx);
     count::dropped(ifindex, direction, reason, len);
     record!(ctx, "dropped at interface {}, reason {}", ifindex, reason as u8);
-    if event::is_watched()
-        && let Some(packet) = skb::current()
+    let at = event::now();
+    if let Some(packet) = skb::current()
+        && let tuple = &packet.tuple
+        && event::admits_failure(at, &tuple.src, &tuple.dst, tuple.dport)
     {
-        let tuple = &packet.tuple;
         event::write(|out| {
-            out.at = event::now();
+            out.at = at;
             out.kind = EventKind::Dropped as u8;
             out.reason = reason as u8;
             out.ifindex = ifindex;
@@ -46,14 +47,13 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
 #[inline(never)]
 pub(crate) fn call(netns: u64, addr: &Addr, port: u16, protocol: u8) {
     count::dropped(0, DIR_TX, DropReason::NoBackend, 0);
-    if event::is_watched() {
+    let (at, client) = (event::now(), edge::client(netns, addr.is_v4()).unwrap_or(Addr { words: [0; 4] }));
+    if event::admits_failure(at, &client, addr, port) {
         event::write(|out| {
-            out.at = event::now();
+            out.at = at;
             out.kind = EventKind::Dropped as u8;
             out.reason = DropReason::NoBackend as u8;
-            if let Some(client) = edge::client(netns, addr.is_v4()) {
-                out.edge.client = client;
-            }
+            out.edge.client = client;
             out.edge.server = *addr;
             out.edge.port = port;
             out.edge.proto = protocol;

@@ -42,7 +42,7 @@ fn find(key: &EdgeKey) -> Option<*mut Edge> {
     EDGES.get_ptr_mut(key).or_else(|| EDGES.get_ptr_mut(&OTHERS))
 }
 
-/// Counts what happened to a TCP connection, and reports it if somebody watches.
+/// Counts what happened to a TCP connection, and reports it if it is a failure or somebody watches.
 #[inline(never)]
 pub(crate) fn record(event: &Event) {
     if let Some(edge) = find(&event.edge) {
@@ -68,7 +68,13 @@ pub(crate) fn record(event: &Event) {
             (*edge).last_seen = event.at;
         }
     }
-    if event::is_watched() {
+    let EdgeKey { client, server, port, .. } = &event.edge;
+    let is_reported = if event.is_failure() {
+        event::admits_failure(event.at, client, server, *port)
+    } else {
+        event::is_watched()
+    };
+    if is_reported {
         event::write(|out| *out = *event);
     }
 }

@@ -1,10 +1,11 @@
-//! Single events, for somebody who watches: records in the ring buffer `EVENTS`.
+//! Single events: records in the ring buffer `EVENTS`.
 
 use aya_ebpf::helpers::bpf_ktime_get_ns;
-use skep_abi::{Event, config::flags};
+use skep_abi::quota::Quotas;
+use skep_abi::{Addr, Event, config::flags};
 
 use crate::count::add;
-use crate::maps::{EVENTS, OMITTED, config};
+use crate::maps::{EVENTS, OMITTED, QUOTAS, config};
 
 /// Whether somebody watches.
 #[inline(always)]
@@ -19,15 +20,31 @@ pub(crate) fn now() -> u64 {
     unsafe { bpf_ktime_get_ns() }
 }
 
+/// Whether a failure or a drop is to be written: always if somebody watches, and otherwise within the quotas. Others are counted.
+#[inline(always)]
+pub(crate) fn admits_failure(at: u64, client: &Addr, server: &Addr, port: u16) -> bool {
+    // SAFETY: the pointer is that of an element, and any of the values that CPUs write at the same time will do.
+    let admit = |quotas: *mut Quotas| unsafe { (*quotas).admit(at, client, server, port) };
+    if is_watched() || QUOTAS.get_ptr_mut(0).is_some_and(admit) {
+        return true;
+    }
+    omit();
+    false
+}
+
+#[inline(always)]
+fn omit() {
+    if let Some(omitted) = OMITTED.get_ptr_mut(0) {
+        // SAFETY: the pointer is that of an element.
+        unsafe { add(omitted, 1) };
+    }
+}
+
 /// Writes an event, which `fill` gets all zero; if the buffer has no room, only counts it.
 #[inline(always)]
 pub(crate) fn write(fill: impl FnOnce(&mut Event)) {
     let Some(mut entry) = EVENTS.reserve::<Event>(0) else {
-        if let Some(omitted) = OMITTED.get_ptr_mut(0) {
-            // SAFETY: the pointer is that of an element.
-            unsafe { add(omitted, 1) };
-        }
-        return;
+        return omit();
     };
     let words = entry.as_mut_ptr().cast::<u64>();
     for at in 0..size_of::<Event>() / size_of::<u64>() {

@@ -1,5 +1,5 @@
 //! The maps that programs share. Types come from `skep-abi`, sizes from its `limits`. The agent pins all but `SCRATCH`,
-//! `ANSWER` and `NEW_FRAGMENT`.
+//! `ANSWER`, `NEW_FRAGMENT` and `QUOTAS`.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
@@ -12,6 +12,7 @@ use skep_abi::{
     VerdictKey, limits,
 };
 
+use skep_abi::quota::Quotas;
 use skep_abi::reject6::Answer;
 
 use crate::packet::Packet;
@@ -168,7 +169,11 @@ pub(crate) static EDGES: HashMap<EdgeKey, Edge> = HashMap::with_max_entries(limi
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(limits::EVENTS, 0);
 
-/// Number of events for which `EVENTS` had no room.
+/// Not pinned: programs that are loaded anew begin with unused quotas.
+#[map]
+pub(crate) static QUOTAS: Array<Quotas> = Array::with_max_entries(1, 0);
+
+/// Number of events for which `EVENTS` or `QUOTAS` had no room.
 #[map]
 pub(crate) static OMITTED: Array<u64> = Array::with_max_entries(1, 0);
 

@@ -1,27 +1,24 @@
 //! Reads single events about connections from the ring buffer `EVENTS`.
 
 use std::fmt;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use aya::maps::{Array, Map, MapData, RingBuf};
-use skep_abi::Event;
+use skep_abi::{Event, limits};
 
+use crate::batch;
 use crate::error::{Error, Result};
 use crate::maps::{map_error, open};
 use crate::pins::{Pins, syscall};
-use crate::{batch, sys};
 
-/// Events from now on, see [`crate::Dataplane::events`]. `next` does not wait: it returns `None` if there is no event. The
-/// file descriptor is readable when there is one.
+/// Events from now on, see [`crate::Dataplane::events`]. The file descriptor is readable when there is one.
 pub struct Events {
-    records: RingBuf<MapData>,
+    records: MapData,
     omissions: Array<MapData, u64>,
     /// The part of the omissions that was returned.
     reported: u64,
-    /// When this was opened, in nanoseconds of `CLOCK_MONOTONIC`.
-    began: u64,
     _reader: Reader,
 }
 
@@ -47,18 +44,38 @@ impl Events {
     /// `is_read` tells whether there is another reader.
     pub(crate) fn open(pins: &Pins, is_read: &Arc<AtomicBool>) -> Result<Self> {
         let reader = Reader::new(is_read)?;
-        let time = sys::monotonic().map_err(syscall("clock_gettime", "the monotonic clock"))?;
-        let omissions: Array<MapData, u64> = open!(pins, "OMITTED", Array);
-        Ok(Self {
-            records: open!(pins, "EVENTS", RingBuf),
-            reported: omissions.get(&0, 0).map_err(map_error("OMITTED"))?,
-            omissions,
-            began: time.as_nanos() as u64,
+        let mut events = Self {
+            records: MapData::from_pin(pins.map("EVENTS")).map_err(map_error("EVENTS"))?,
+            omissions: open!(pins, "OMITTED", Array),
+            reported: 0,
             _reader: reader,
-        })
+        };
+        events.read(&mut drop)?;
+        events.take_omitted()?;
+        Ok(events)
     }
 
-    /// Number of events since the last call that are missing, because they were not read in time.
+    /// Passes on the events that wait, the oldest first. The buffer is mapped only during the call, since the mapping counts as 2 MiB of
+    /// the process's memory.
+    ///
+    /// # Errors
+    /// When the buffer cannot be mapped.
+    pub fn read(&mut self, each: &mut dyn FnMut(Event)) -> Result<()> {
+        let fd = self.as_fd().try_clone_to_owned().map_err(syscall("dup", "EVENTS"))?;
+        let records = MapData::from_fd(fd).and_then(|data| RingBuf::try_from(Map::RingBuf(data)));
+        let mut records = records.map_err(map_error("EVENTS"))?;
+        // At most a full buffer, even if the programs write faster than this reads.
+        for _ in 0..limits::EVENTS as usize / size_of::<Event>() {
+            let Some(record) = records.next() else { break };
+            // Programs of an earlier version may have left records of another size.
+            if record.len() == size_of::<Event>() {
+                each(batch::read(&record));
+            }
+        }
+        Ok(())
+    }
+
+    /// Number of events since the last call that are missing, because they were not read in time or exceeded a quota.
     ///
     /// # Errors
     /// When a map cannot be read.
@@ -68,32 +85,9 @@ impl Events {
     }
 }
 
-impl Iterator for Events {
-    type Item = Event;
-
-    fn next(&mut self) -> Option<Event> {
-        loop {
-            let record = self.records.next()?;
-            // Programs of an earlier version may have left records of another size.
-            if record.len() == size_of::<Event>() {
-                let event = batch::read::<Event>(&record);
-                if event.at >= self.began {
-                    return Some(event);
-                }
-            }
-        }
-    }
-}
-
 impl AsFd for Events {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.records.as_fd()
-    }
-}
-
-impl AsRawFd for Events {
-    fn as_raw_fd(&self) -> RawFd {
-        self.records.as_raw_fd()
+        self.records.fd().as_fd()
     }
 }
 

@@ -1,11 +1,13 @@
-//! Single events about connections and dropped packets, for somebody who watches.
+//! Single events about connections and dropped packets.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
 use crate::common;
 
-use std::net::TcpStream;
+use std::io::Read as _;
+use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsFd as _;
+use std::time::Instant;
 
 use aya::programs::SchedClassifier;
 use common::node::{run, run_program};
@@ -13,12 +15,48 @@ use common::packet::{Ip, Packet};
 use common::world::{Node, Plan, V4, ask, both, node, service, tcp_server};
 use common::{sandboxed, wire};
 use nix::poll::{PollFd, PollFlags, poll};
-use skep_abi::{Addr, Event, EventKind, limits};
+use skep_abi::{Addr, Event, EventKind, limits, quota};
 use skep_dataplane::{Config, Dataplane, DropReason, Events, Protocol, TcMode};
 
 /// Whether the file descriptor is readable.
 fn has_events(events: &Events) -> bool {
     poll(&mut [PollFd::new(events.as_fd(), PollFlags::POLLIN)], 0_u16).unwrap() == 1
+}
+
+fn read(events: &mut Events) -> Vec<Event> {
+    let mut seen = Vec::new();
+    events.read(&mut |event| seen.push(event)).unwrap();
+    seen
+}
+
+#[test]
+fn failures_are_reported_within_quotas_while_nobody_watches() {
+    both(|sandbox, p| {
+        let node = node(sandbox, p, TcMode::Probe);
+        node.dataplane.sync_services(&service(p, Protocol::Tcp, &[])).unwrap();
+        let mut events = node.dataplane.events().unwrap();
+        let program = SchedClassifier::from_pin(sandbox.program("skep_from_pod")).unwrap();
+        let packet = Packet::tcp(Ip::new(p.pods[0], p.vip), 40_000, 80, 0x02);
+        let (flood, began) = (1000, Instant::now());
+        for _ in 0..flood {
+            run_program(&program, node.veths[0], &packet);
+        }
+        let periods = began.elapsed().as_secs() + 2;
+        let reported = read(&mut events).len() as u64;
+        assert!((quota::PER_EDGE..=quota::PER_EDGE * periods).contains(&reported), "{reported}");
+        assert_eq!(events.take_omitted().unwrap(), flood - reported);
+
+        sandbox.enter_cgroup();
+        let listener = node.pods[1].run(move || TcpListener::bind((p.pods[1], 8080)).unwrap());
+        let connect = |port| node.pods[0].run(move || TcpStream::connect((p.pods[1], port)));
+        connect(9).unwrap_err();
+        let mut client = connect(8080).unwrap();
+        // Resets the connection, which it has not accepted.
+        drop(listener);
+        client.read(&mut [0]).unwrap_err();
+        let seen: Vec<_> = read(&mut events).iter().map(|event| (event.kind, event.reason)).collect();
+        assert_eq!(seen, [(EventKind::Failed as u8, 0), (EventKind::Closed as u8, Event::RESET)]);
+    });
 }
 
 #[test]
@@ -39,7 +77,7 @@ fn connections_are_reported_only_while_somebody_watches() {
         connect();
         server.join().unwrap();
         assert!(has_events(&events));
-        let seen: Vec<Event> = events.by_ref().collect();
+        let seen = read(&mut events);
         assert!(!has_events(&events));
         let [opened, closed, failed] = seen[..] else { panic!("{seen:?}") };
         let what = |event: Event| (EventKind::from_number(event.kind), u16::from_be(event.edge.port));
@@ -72,7 +110,7 @@ fn refused_calls_and_dropped_packets_are_reported_with_client_and_service() {
         node.pods[0].run(move || TcpStream::connect((p.vip, 80)).unwrap_err());
         let packet = Packet::tcp(Ip::new(p.pods[0], p.vip), 40_000, 80, 0x02);
         run(sandbox, "skep_from_pod", node.veths[0], &packet);
-        let seen: Vec<Event> = events.by_ref().collect();
+        let seen = read(&mut events);
         let [call, dropped] = seen[..] else { panic!("{seen:?}") };
         for event in [call, dropped] {
             let what = (EventKind::from_number(event.kind), event.reason);
@@ -105,9 +143,9 @@ fn events_that_nobody_reads_in_time_are_counted() {
         }
         let omitted = events.take_omitted().unwrap();
         assert!(omitted > 0);
-        assert_eq!(events.by_ref().count(), dropped - omitted as usize);
+        assert_eq!(read(&mut events).len(), dropped - omitted as usize);
         drop_one();
-        assert_eq!((events.by_ref().count(), events.take_omitted().unwrap()), (1, 0));
+        assert_eq!((read(&mut events).len(), events.take_omitted().unwrap()), (1, 0));
     });
 }
 
@@ -131,7 +169,7 @@ fn another_agent_keeps_the_edges_and_stops_the_events() {
         let mut events = dataplane.events().unwrap();
         connect();
         server.join().unwrap();
-        assert_eq!(events.next(), None, "neither old nor new ones");
+        assert_eq!(read(&mut events), [], "neither old nor new ones");
         assert_eq!(dataplane.edges().unwrap()[0].1.opened, 2);
     });
 }

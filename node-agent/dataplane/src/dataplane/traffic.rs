@@ -74,8 +74,8 @@ impl Dataplane {
         self.inner.lock().services.name(id)
     }
 
-    /// Sets whether the programs report each connection and each dropped packet to [`Dataplane::events`]. Off after
-    /// [`Dataplane::open`].
+    /// Sets whether the programs report each connection and each dropped packet to [`Dataplane::events`]. Otherwise, as after
+    /// [`Dataplane::open`], they report only failures and drops, within [`skep_abi::quota`].
     ///
     /// # Errors
     /// When a map cannot be changed.
@@ -83,7 +83,7 @@ impl Dataplane {
         kernel_config::set_flag(&mut self.inner.lock().maps, flags::WATCHED, watched)
     }
 
-    /// Reads what the programs report from now on, while [`Dataplane::watch_events`] is on.
+    /// Reads what the programs report from now on.
     ///
     /// # Errors
     /// When the buffer cannot be opened, or another reader exists.
