@@ -30,13 +30,14 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Maximum time of a connection without a stream.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The only path that takes query parameters.
+/// The paths that take query parameters.
 const TRACE: &str = "/skep/trace";
+const FLOWS: &str = "/skep/flows";
 
-/// The path of a request; for a trace, with its query parameters.
+/// The path of a request, with its query parameters if it takes any.
 pub(crate) fn path_of(uri: &Uri) -> String {
     match (uri.path(), uri.query()) {
-        (TRACE, Some(query)) => format!("{TRACE}?{query}"),
+        (path @ (TRACE | FLOWS), Some(query)) => format!("{path}?{query}"),
         (path, _) => path.to_owned(),
     }
 }

@@ -169,6 +169,7 @@ fn policies_select_who_reaches_a_pod_and_whom_it_reaches() -> Result<()> {
     scene.ingress(&json!([]))?;
     scene.expect("a policy without rules to isolate the pod", &[NONE, NONE, NONE])?;
     own_node_reaches_an_isolated_pod(&scene)?;
+    refused_packets_were_kept(&scene)?;
     refused_packets_are_shown(&scene)?;
     clients_are_selected_by_labels(&scene)?;
     ports_and_addresses_are_selected(&scene)?;
@@ -196,6 +197,18 @@ fn own_node_reaches_an_isolated_pod(scene: &Scene<'_>) -> Result<()> {
         line.starts_with("skep_pod_drop_packets_total{") && labels.iter().all(|label| line.contains(label))
     };
     ensure!(metrics.lines().any(counted), "no refused packet was counted:\n{metrics}");
+    Ok(())
+}
+
+/// The nodes have kept what happened while nobody watched, for those who may see traffic.
+fn refused_packets_were_kept(scene: &Scene<'_>) -> Result<()> {
+    let since = ["flows", "--since", "10m"];
+    let flows = |more: &[&str]| plugin(&scene.cluster.config.kubeconfig()).args(since).args(more).output();
+    let kept = String::from_utf8(flows(&["--drops", "--pod", "far"])?.stdout)?;
+    ensure!(kept.contains("default/far → default/web:") && kept.contains("policy default/web"), "{kept}");
+    let refused = flows(&["--as", "nobody", "--node", &scene.cluster.node(1)?.name])?;
+    let why = String::from_utf8(refused.stderr)?;
+    ensure!(refused.stdout.is_empty() && why.contains("skep:traffic-viewer"), "{why}");
     Ok(())
 }
 

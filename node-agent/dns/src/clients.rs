@@ -72,7 +72,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    fn event(&self, at: Timestamp) -> FlowEvent {
+    pub(crate) fn event(&self, at: Timestamp) -> FlowEvent {
         // Escapes everything that is not printable.
         let name = self.query.name().to_ascii();
         let name = name.strip_suffix('.').filter(|name| !name.is_empty()).unwrap_or(&name);
@@ -186,7 +186,7 @@ impl Reader {
                     let omitted = self.limit.take_omitted(self.began.elapsed());
                     if omitted > 0 {
                         let at = format!("{:.6}", Timestamp::now());
-                        return Some(FlowEvent { at, kind: "omitted".to_owned(), omitted, ..FlowEvent::default() });
+                        return Some(FlowEvent::omission(at, omitted));
                     }
                 }
             }
@@ -195,12 +195,12 @@ impl Reader {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use futures::StreamExt;
     use hickory_proto::rr::{Name, RecordType};
 
-    fn exchange(name: &str, code: ResponseCode) -> Exchange {
+    pub(crate) fn exchange(name: &str, code: ResponseCode) -> Exchange {
         Exchange {
             client: "10.244.0.5:4000".parse().unwrap(),
             transport: Transport::Udp,

@@ -70,6 +70,8 @@ struct QueryContext {
     began: Instant,
     /// The name outside the cluster to which an alias of the cluster leads.
     target: Option<Name>,
+    /// Whether the response says that a name does not exist which the client has only tried with a search domain.
+    is_search_attempt: bool,
 }
 
 /// Handles queries.
@@ -153,6 +155,7 @@ impl Handler {
             payload: SMALLEST,
             began,
             target: None,
+            is_search_attempt: false,
         };
         let mut code = None;
         if let Some(requested) = &message.edns {
@@ -186,7 +189,10 @@ impl Handler {
             match guard.zone() {
                 Some(zone) => {
                     let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-                    answer(zone, &self.domain, query.name(), query.query_type(), turn)
+                    let answered = answer(zone, &self.domain, query.name(), query.query_type(), turn);
+                    context.is_search_attempt = matches!(&answered, Answer::Reply(reply) if reply.code == ResponseCode::NXDomain)
+                        && self.domain.is_search_attempt(zone, query.name());
+                    answered
                 }
                 None if self.domain.holds(query.name()) => {
                     // It is unknown whether the name exists.
@@ -279,7 +285,8 @@ impl Handler {
         let names = response.queries.iter().map(Query::name).chain(&context.target);
         let unapplied = self.policy_domains.report(context.client.ip(), names, &response.answers);
         let clients = &self.metrics.clients;
-        let query = response.queries.first().filter(|_| clients.are_followed()).cloned();
+        let has_failed = code != ResponseCode::NoError && !context.is_search_attempt;
+        let query = response.queries.first().filter(|_| has_failed || clients.are_followed()).cloned();
         let limit = match context.transport {
             Transport::Udp => context.payload,
             Transport::Tcp => u16::MAX,
@@ -289,13 +296,12 @@ impl Handler {
         self.metrics.response(code, by, took);
         clients.count(context.client.ip(), code, took);
         if let Some(query) = query {
-            clients.publish(Exchange {
-                client: context.client,
-                transport: context.transport,
-                query,
-                code,
-                took,
-            });
+            let exchange =
+                Exchange { client: context.client, transport: context.transport, query, code, took };
+            if has_failed {
+                self.metrics.failures.lock().add(exchange.clone(), jiff::Timestamp::now());
+            }
+            clients.publish(exchange);
         }
         Response { bytes, unapplied }
     }

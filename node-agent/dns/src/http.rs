@@ -24,7 +24,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request: thousands of names and clients.
 const MAX_REQUEST: usize = 4 << 20;
 /// The paths that tell or change something about pods.
-const FOR_AGENT: [&str; 3] = ["/clients", "/queries", "/domains"];
+const FOR_AGENT: [&str; 4] = ["/clients", "/failures", "/queries", "/domains"];
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -44,6 +44,10 @@ fn page(path: &str, handler: &Handler) -> (StatusCode, String) {
         "/metrics" => (StatusCode::OK, handler.metrics.render(source, handler.forwarder.cached_responses())),
         "/clients" => {
             (StatusCode::OK, serde_json::to_string(&handler.metrics.clients.reports()).unwrap_or_default())
+        }
+        "/failures" => {
+            let failures = std::mem::take(&mut *handler.metrics.failures.lock());
+            (StatusCode::OK, serde_json::to_string(&failures.into_events()).unwrap_or_default())
         }
         _ => (StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
     }
@@ -201,6 +205,23 @@ mod tests {
     fn ask(handler: &Handler) {
         let action = query(handler, "nothing.default.svc.cluster.local.", RecordType::AAAA);
         assert!(matches!(action, Action::Respond(_)));
+    }
+
+    #[tokio::test]
+    async fn failures_are_taken_once_and_without_the_attempts_with_search_domains() {
+        let (_, handler) = start().await;
+        let mut zone = Zone::default();
+        zone.set_namespace("shop", true);
+        handler.view.publish(zone);
+        for name in ["wbe.shop.svc", "example.org.shop.svc", "example.org.svc", "example.org"] {
+            query(&handler, &format!("{name}.cluster.local."), RecordType::A);
+        }
+        let take = || {
+            let events: Vec<FlowEvent> = serde_json::from_str(&page("/failures", &handler).1).unwrap();
+            events.into_iter().map(|event| event.query.unwrap().name).collect::<Vec<_>>()
+        };
+        assert_eq!(take(), ["wbe.shop.svc.cluster.local"]);
+        assert_eq!(take(), [""; 0]);
     }
 
     #[tokio::test]

@@ -1,9 +1,11 @@
 //! Metrics in the Prometheus format.
 
 use crate::clients::Clients;
+use crate::failures::Failures;
 use crate::protocol::{CODE_NAMES, code_index};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -58,6 +60,8 @@ pub struct Metrics {
     pub loops: AtomicU64,
     /// Responses by client, for `/clients` and `/queries`.
     pub clients: Clients,
+    /// Failed lookups, for `/failures`.
+    pub(crate) failures: Mutex<Failures>,
 }
 
 fn add(counter: &AtomicU64, by: u64) {

@@ -169,6 +169,7 @@ async fn with_a_user_it_has_no_capabilities_and_tells_only_root_about_pods() {
     skep_local_peer::TrustedServer::at(http).expect("the agent talks to it");
     for (path, for_root, for_others) in [
         ("/clients", "200", "403"),
+        ("/failures", "200", "403"),
         ("/domains", "400", "403"),
         ("/objects/services/u/1", "409", "403"),
         ("/metrics", "200", "200"),

@@ -1,8 +1,10 @@
 //! Pods by name and address, with the workloads that they belong to. Nodes know the names of their own pods and of those behind
 //! Services; this completes them, if the user may list pods.
 
+use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::Deserialize;
+use serde_json::Value;
 use skep_client::{Collection, CollectionUpdate, Follower, HttpClient, ListOptions, WatchEvent};
 use skep_observe::{FlowEvent, Peer, Workload};
 use std::collections::HashMap;
@@ -31,6 +33,19 @@ pub(crate) struct Pod {
     pub(crate) addresses: Vec<String>,
     /// Whether the pod's containers have exited, so that another pod may get its addresses.
     pub(crate) is_finished: bool,
+    /// When its node started it.
+    pub(crate) started: Option<Timestamp>,
+    /// When the last one of its containers exited.
+    pub(crate) exited: Option<Timestamp>,
+}
+
+impl Pod {
+    /// Whether it had its addresses at a time. The API's times have whole seconds.
+    fn ran_at(&self, at: Timestamp) -> bool {
+        let had_ended =
+            self.is_finished && self.exited.is_none_or(|exited| exited.as_second() < at.as_second());
+        !had_ended && self.started.is_some_and(|started| started <= at)
+    }
 }
 
 /// All known pods.
@@ -94,6 +109,13 @@ impl Pods {
         }
     }
 
+    /// Adds missing names to a side of an earlier event, unless its address has got its pod later.
+    pub(crate) fn complete_at(&self, peer: &mut Peer, at: Timestamp) {
+        if !peer.pod.is_empty() || self.find(peer).is_some_and(|pod| pod.ran_at(at)) {
+            self.complete(peer);
+        }
+    }
+
     /// Adds missing names to an event.
     pub(crate) fn complete_event(&self, event: &mut FlowEvent) {
         self.complete(&mut event.client);
@@ -116,9 +138,11 @@ struct SpecFields {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct StatusFields {
     phase: Option<String>,
+    start_time: Option<String>,
+    container_statuses: Option<Vec<Value>>,
     #[serde(rename = "podIPs")]
     pod_ips: Option<Vec<PodAddress>>,
 }
@@ -189,7 +213,10 @@ fn pods_in(update: &CollectionUpdate) -> Vec<Pod> {
         let workload = Workload::of_pod(&meta.name, controller, template_hash);
         let is_in_host_network = spec.host_network == Some(true);
         let addresses = status.pod_ips.unwrap_or_default().into_iter().map(|address| address.ip);
+        let exit = |container: &Value| container["state"]["terminated"]["finishedAt"].as_str()?.parse().ok();
         Pod {
+            started: status.start_time.and_then(|time| time.parse().ok()),
+            exited: status.container_statuses.iter().flatten().filter_map(exit).max(),
             namespace: meta.namespace.to_string(),
             name: meta.name.to_string(),
             workload: workload.name.to_owned(),
@@ -213,6 +240,7 @@ mod tests {
             kind: "Job".into(),
             addresses: vec![address.into()],
             is_finished,
+            ..Pod::default()
         }
     }
 

@@ -1,5 +1,7 @@
 //! Traffic between workloads as an agent reports it: `/skep/edges` has the sums, `/skep/flows` single events as lines of JSON.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 
 /// One side of a connection.
@@ -92,6 +94,62 @@ pub struct TrafficReport {
     pub dns: Vec<DnsReport>,
     /// Connections that are counted in no edge, because the map was full.
     pub omitted: u64,
+    /// Connections that network policies have lately refused on this node.
+    pub refusals: Vec<RefusalReport>,
+    /// HTTP requests to those pods of this node that ask for it.
+    pub http: Vec<HttpReport>,
+    /// The endpoints of the Service `default/kubernetes`.
+    pub api_servers: Vec<SocketAddr>,
+}
+
+/// Connections of one client to one server whose packets were dropped because of network policies: by the server's node for ingress, by
+/// the client's for egress.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RefusalReport {
+    /// The side that opened the connections.
+    pub client: Peer,
+    /// The other side.
+    pub server: Peer,
+    /// The server's port.
+    pub port: u16,
+    /// As [`FlowEvent::protocol`].
+    pub protocol: String,
+    /// As [`FlowEvent::policies`].
+    pub policies: Vec<String>,
+    /// Time since the last dropped packet.
+    pub idle_seconds: f64,
+}
+
+/// HTTP/1 requests of one client to one pod, which only the pod's node counts. Sums without requests for long disappear, and begin again
+/// from zero.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HttpReport {
+    /// The side that sent the requests; empty for the clients beyond the node's limit.
+    pub client: Peer,
+    /// The pod that answered.
+    pub server: Peer,
+    /// The pod's port.
+    pub port: u16,
+    /// Requests that were answered.
+    pub requests: u64,
+    /// Those of them with a status code from 500.
+    pub errors: u64,
+    /// Those of them whose duration is known.
+    pub timed: u64,
+    /// Sum of these durations.
+    pub seconds: f64,
+}
+
+/// Response of `/skep/flows?since=SECONDS`: failures and drops that the node has kept.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FlowHistory {
+    /// In no order. One of the kind `omitted` has the number of those that were not kept.
+    pub events: Vec<FlowEvent>,
+    /// How far back the node can tell.
+    pub kept_seconds: u64,
 }
 
 /// DNS queries of one client.
@@ -129,7 +187,8 @@ pub struct FlowEvent {
     pub service: Option<ServiceName>,
     /// `TCP`, `UDP`, `SCTP`, `ICMP` or a number.
     pub protocol: String,
-    /// Why a packet was dropped, as in the metrics; `refused` if the server has refused a connection that has failed.
+    /// Why a packet was dropped, as in the metrics; `refused` if the server has refused a connection that has failed; `reset` if one was
+    /// closed by a reset or a timeout.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
     /// The network policies because of which it was dropped, as `namespace/name`.
@@ -150,10 +209,43 @@ pub struct FlowEvent {
     pub query: Option<DnsQuery>,
     /// For `omitted`: number of events that were not reported, because there were too many.
     pub omitted: u64,
+    /// For an event that was kept: the later ones that differ only in time, figures and the client's port.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repeated: Option<Repetitions>,
+}
+
+impl FlowEvent {
+    /// An event for this number of others, which are missing.
+    #[must_use]
+    pub fn omission(at: String, omitted: u64) -> Self {
+        Self { at, kind: "omitted".to_owned(), omitted, ..Self::default() }
+    }
+
+    /// When it happened last.
+    #[must_use]
+    pub fn until(&self) -> &str {
+        self.repeated.as_ref().map_or(&self.at, |repeated| &repeated.until)
+    }
+
+    /// How often it happened.
+    #[must_use]
+    pub fn times(&self) -> u64 {
+        self.repeated.as_ref().map_or(1, |repeated| repeated.times.saturating_add(1))
+    }
+}
+
+/// Events that are merged into an earlier one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Repetitions {
+    /// Their number, without the earlier one.
+    pub times: u64,
+    /// When the last one happened, as [`FlowEvent::at`].
+    pub until: String,
 }
 
 /// A DNS query and its response.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DnsQuery {
     /// The name.

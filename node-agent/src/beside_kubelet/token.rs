@@ -53,9 +53,15 @@ mod tests {
         assert_eq!(status(&flags, "/metrics", (own, "")), 500, "without the file");
         std::fs::write(&file, "secret\n").unwrap();
         assert_eq!(status(&flags, "/readyz", none), 200);
-        for path in
-            ["/metrics", "/skep/status", "/skep/edges", "/skep/flows", "/skep/trace?a=/readyz", "/readyz/"]
-        {
+        for path in [
+            "/metrics",
+            "/skep/status",
+            "/skep/edges",
+            "/skep/flows",
+            "/skep/flows?since=600",
+            "/skep/trace?a=/readyz",
+            "/readyz/",
+        ] {
             for wrong in [none, (own, ""), (own, "secre"), (own, "secreT"), ("authorization", "secret")] {
                 assert_eq!(status(&flags, path, wrong), 403, "{path} {wrong:?}");
             }

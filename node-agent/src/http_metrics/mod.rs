@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use pods::CountedPods;
 use skep_client::Informer;
 use skep_dataplane::HttpMessages;
-use skep_observe::HttpRequests;
+use skep_observe::{HttpReport, HttpRequests};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -76,6 +76,11 @@ impl HttpMetrics {
             tracing::debug!(%error, "cannot read HTTP messages");
         }
         state.requests.metrics()
+    }
+
+    /// See [`HttpRequests::by_client`].
+    pub(crate) fn by_client(&self, now: Duration) -> Vec<HttpReport> {
+        self.0.state.lock().requests.by_client(now)
     }
 }
 

@@ -1,11 +1,12 @@
-//! What the node's DNS server tells: responses by client, and single ones as they happen. It may be absent or busy, and its port may be that
-//! of another program; then reports have no DNS part.
+//! What the node's DNS server tells: responses by client, failed lookups, and all responses as they happen. It may be absent or busy, and
+//! its port may be that of another program; then reports have no DNS part.
 
 use crate::dns_http;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use skep_observe::{DnsReport, FlowEvent};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before the next attempt to follow queries.
 const RETRY: Duration = Duration::from_secs(5);
-/// Maximum size of the list of clients, which has 1,024 of them.
-const MAX_LIST: usize = 1 << 20;
+/// Maximum size of a list of clients or failures, which has 1,024 of them.
+const MAX_LIST: usize = 2 << 20;
 /// Maximum length of a line; a name has at most 255 bytes, escaped four times as many.
 const MAX_LINE: usize = 16 << 10;
 
@@ -50,10 +51,20 @@ async fn read_queries(at: SocketAddr, publish: &impl Fn(FlowEvent)) -> anyhow::R
 impl DnsServer {
     /// Responses by client, with addresses but no names. `None` if there is no such server, or it does not answer.
     pub(super) async fn clients(&self) -> Option<Vec<DnsReport>> {
+        self.list("/clients").await
+    }
+
+    /// The failed lookups since the last call, likewise.
+    pub(super) async fn take_failures(&self) -> Option<Vec<FlowEvent>> {
+        self.list("/failures").await
+    }
+
+    async fn list<T: DeserializeOwned>(&self, path: &str) -> Option<Vec<T>> {
         let at = self.address?;
-        let request = dns_http::read::<Vec<DnsReport>>(at, Method::GET, "/clients", Bytes::new(), MAX_LIST);
+        let request = dns_http::read(at, Method::GET, path, Bytes::new(), MAX_LIST);
         let read = timeout(TIMEOUT, request).await.map_err(anyhow::Error::from).flatten();
-        read.inspect_err(|error| tracing::debug!(%at, error = format!("{error:#}"), "no DNS clients")).ok()
+        read.inspect_err(|error| tracing::debug!(%at, path, error = format!("{error:#}"), "no list from DNS"))
+            .ok()
     }
 
     /// Passes on each query and its response, with addresses but no names. Does not return.

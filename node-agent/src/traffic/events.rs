@@ -46,8 +46,8 @@ pub(super) fn direction(record: &Event, pod: &[IpAddr]) -> Direction {
 pub(super) fn kind(record: &Event) -> FlowKind {
     match EventKind::from_number(record.kind) {
         Some(EventKind::Dropped) => FlowKind::Dropped,
-        Some(EventKind::Failed) => FlowKind::Failure,
-        Some(EventKind::Opened | EventKind::Closed) | None => FlowKind::Connection,
+        _ if record.is_failure() => FlowKind::Failure,
+        _ => FlowKind::Connection,
     }
 }
 
@@ -56,6 +56,7 @@ pub(super) fn flow_event(record: &Event, clocks: &Clocks, names: &Names) -> Opti
     let kind = EventKind::from_number(record.kind)?;
     let reason = match kind {
         EventKind::Failed if record.answers > 0 => "refused",
+        EventKind::Closed if record.reason == Event::RESET => "reset",
         _ => DropReason::from_number(record.reason).map(DropReason::name).unwrap_or_default(),
     };
     let kind = match kind {
@@ -148,6 +149,13 @@ mod tests {
             flow_event(&failed, &clocks(), &cluster()).unwrap().reason
         };
         assert_eq!([reason(1), reason(0)], ["refused", ""]);
+    }
+
+    #[test]
+    fn a_reset_is_a_failure() {
+        let reset = Event { reason: Event::RESET, ..record(EventKind::Closed, [10, 244, 1, 7]) };
+        let event = flow_event(&reset, &clocks(), &cluster()).unwrap();
+        assert_eq!((kind(&reset), &*event.kind, &*event.reason), (FlowKind::Failure, "closed", "reset"));
     }
 
     #[test]

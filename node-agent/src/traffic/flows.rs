@@ -19,7 +19,7 @@ const BACKLOG: usize = 1024;
 pub(super) enum FlowKind {
     /// A connection was opened or has ended.
     Connection,
-    /// A connection has failed.
+    /// A connection has failed, or was reset.
     Failure,
     /// A packet was dropped.
     Dropped,
@@ -52,8 +52,7 @@ fn line(event: &FlowEvent) -> Bytes {
 }
 
 fn omission(node: &str, omitted: u64) -> FlowEvent {
-    let at = format!("{:.6}", Timestamp::now());
-    FlowEvent { at, node: node.to_owned(), kind: "omitted".to_owned(), omitted, ..FlowEvent::default() }
+    FlowEvent { node: node.to_owned(), ..FlowEvent::omission(format!("{:.6}", Timestamp::now()), omitted) }
 }
 
 impl Flows {
@@ -107,6 +106,11 @@ impl Flows {
         while !self.has_listeners() {
             self.joined.notified().await;
         }
+    }
+
+    /// Waits until nobody listens.
+    pub(super) async fn unwanted(&self) {
+        self.lines.closed().await;
     }
 
     /// Whether there is room for another event of this kind in this second. Otherwise it is counted.

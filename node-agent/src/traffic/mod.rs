@@ -1,14 +1,15 @@
 //! Who talks to whom: the connections of this node's workloads, as sums for metrics and `/skep/edges`, and as they happen for `/skep/flows`.
 //!
 //! The eBPF programs count connections by client and server. `edges` has these counts as they were last read, with the traffic of open
-//! connections, `names` knows who has an address, and `sums` adds up by workload. While somebody listens, `records` reads single connections
-//! and drops, and `flows` sends them. `dns` adds what the node's DNS server knows, and `dns_sums` adds that up.
+//! connections, `names` knows who has an address, and `sums` adds up by workload. `records` reads single connections and drops, `flows` sends
+//! them to listeners, and `history` keeps the failures. `dns` adds what the node's DNS server knows, and `dns_sums` adds that up.
 
 mod dns;
 mod dns_sums;
 mod edges;
 mod events;
 mod flows;
+mod history;
 mod names;
 mod records;
 mod source;
@@ -28,8 +29,9 @@ use dns_sums::DnsSums;
 use edges::EdgeTable;
 use events::Clocks;
 use flows::{FlowKind, Flows};
+use history::History;
 use hyper::StatusCode;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use names::Names;
 pub(crate) use names::workload;
 use nix::time::{ClockId, clock_gettime};
@@ -37,7 +39,9 @@ use parking_lot::Mutex;
 use skep_client::Informer;
 use skep_client::PodCidrs;
 use skep_dataplane::trace::Direction;
-use skep_observe::{DnsReport, FlowEvent, Peer, ServiceName, TrafficReport, dns_metrics, workload_metrics};
+use skep_observe::{
+    DnsReport, FlowEvent, HttpReport, Peer, ServiceName, TrafficReport, dns_metrics, workload_metrics,
+};
 use source::ConnectionSource;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -52,11 +56,14 @@ const MIN_INTERVAL: Duration = Duration::from_millis(1500);
 /// How long the first reading waits for the pods that an earlier agent has attached. If their open connections were found later, all of
 /// their traffic would count as new.
 const ADOPTION: Duration = Duration::from_secs(10);
-/// Pause after a failure to read records.
-const RETRY: Duration = Duration::from_secs(1);
+/// Pause after a failure to read records, with listeners and without.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 /// Returns the network policies that isolate the pod with an interface in a direction, as `namespace/name`.
 pub(crate) type PolicyNames = Box<dyn Fn(u32, Direction) -> Vec<String> + Send + Sync>;
+
+/// Returns the HTTP requests by client and server, with addresses but no names, at a time of the programs' clock.
+pub(crate) type HttpClients = Box<dyn Fn(Duration) -> Vec<HttpReport> + Send + Sync>;
 
 /// Settings of [`Traffic::start`].
 pub(crate) struct Settings {
@@ -68,6 +75,8 @@ pub(crate) struct Settings {
     pub(crate) dns: Option<SocketAddr>,
     /// Names of policies, for dropped packets.
     pub(crate) policies: PolicyNames,
+    /// HTTP requests, for `/skep/edges`.
+    pub(crate) http: HttpClients,
 }
 
 /// The connections of this node's workloads; clones refer to the same ones.
@@ -84,8 +93,12 @@ struct Shared {
     /// The last response of `/skep/edges`, which all its readers share, and its time. It has some megabytes if the map is full.
     response: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     flows: Flows,
+    history: Mutex<History>,
+    /// Held while a response is made of the history, which takes some megabytes.
+    history_reader: tokio::sync::Mutex<()>,
     dns: DnsServer,
     policies: PolicyNames,
+    http: HttpClients,
 }
 
 /// What was read of the connections.
@@ -143,11 +156,23 @@ impl Traffic {
         }
     }
 
-    /// Response of `/skep/flows`.
-    pub(crate) fn flows(&self) -> Answer {
-        match self.0.flows.listen() {
-            Ok(lines) => plain_http::stream("application/x-ndjson", lines),
-            Err(why) => unavailable(&why),
+    /// Response of `/skep/flows` for these query parameters: a stream, or with `since` what was kept.
+    pub(crate) async fn flows(&self, query: &str) -> Answer {
+        let Some(since) = query.split('&').find_map(|parameter| parameter.strip_prefix("since=")) else {
+            return match self.0.flows.listen() {
+                Ok(lines) => plain_http::stream("application/x-ndjson", lines),
+                Err(why) => unavailable(&why),
+            };
+        };
+        let Ok(seconds) = since.parse::<u32>() else {
+            return plain_http::text(
+                StatusCode::BAD_REQUEST,
+                "since must be a number of seconds, such as 600\n",
+            );
+        };
+        match self.0.clone().encoded_history(SignedDuration::from_secs(seconds.into())).await {
+            Ok(history) => plain_http::answer(StatusCode::OK, "application/json", history),
+            Err(error) => unavailable(&format!("{error:#}")),
         }
     }
 }
@@ -158,7 +183,7 @@ fn unavailable(why: &str) -> Answer {
 
 impl Shared {
     fn new(settings: Settings, source: Arc<dyn ConnectionSource>) -> Self {
-        let Settings { node, pods, dns, policies } = settings;
+        let Settings { node, pods, dns, policies, http } = settings;
         Shared {
             source,
             names: Mutex::new(Names::new(pods)),
@@ -166,8 +191,11 @@ impl Shared {
             readings: Mutex::default(),
             response: tokio::sync::Mutex::default(),
             flows: Flows::new(node),
+            history: Mutex::default(),
+            history_reader: tokio::sync::Mutex::default(),
             dns: DnsServer { address: dns },
             policies,
+            http,
         }
     }
 
@@ -278,17 +306,47 @@ impl Shared {
 
     /// The report with the clients of the DNS server, which have no names yet.
     fn report(&self, mut dns: Vec<DnsReport>, max_age: Duration) -> anyhow::Result<TrafficReport> {
-        {
+        let clocks = read_clocks()?;
+        let (mut http, refusals) = ((self.http)(clocks.monotonic), self.history.lock().refusals(clocks.now));
+        let api_servers = {
             let names = self.names.lock();
-            dns.iter_mut().for_each(|report| name_client(&mut report.client, &names));
-        }
+            let sides = http.iter_mut().flat_map(|report| [&mut report.client, &mut report.server]);
+            sides.chain(dns.iter_mut().map(|report| &mut report.client)).for_each(|peer| name(peer, &names));
+            names.api_servers()
+        };
         self.read(max_age, |readings| TrafficReport {
             node: self.flows.node().to_owned(),
             at: readings.last.map(|last| format!("{:.6}", last.now)).unwrap_or_default(),
             edges: readings.last.map(|last| readings.edges.reports(last.monotonic)).unwrap_or_default(),
             dns,
             omitted: readings.edges.omitted(),
+            refusals,
+            http,
+            api_servers,
         })
+    }
+
+    /// The failures and drops of this time before now, as JSON.
+    async fn encoded_history(self: Arc<Self>, since: SignedDuration) -> anyhow::Result<Vec<u8>> {
+        let _turn = self.history_reader.lock().await;
+        self.keep_failed_queries().await;
+        let shared = self.clone();
+        let encode = move || {
+            let mut history = shared.history.lock().report(since, Timestamp::now());
+            history.events.iter_mut().for_each(|event| event.node = shared.flows.node().to_owned());
+            serde_json::to_vec(&history).context("cannot encode the events")
+        };
+        tokio::task::spawn_blocking(encode).await?
+    }
+
+    /// Moves the failed lookups from the DNS server to the history.
+    async fn keep_failed_queries(&self) {
+        for mut event in self.dns.take_failures().await.unwrap_or_default() {
+            let address = event.client.address.parse();
+            let client = address.map(|address| sums::label(&self.names.lock().owner(address)));
+            self.name_query(&mut event);
+            self.history.lock().add(client.unwrap_or_default(), &event);
+        }
     }
 
     /// Follows the names of the cluster, and reads connections at least every 15 seconds once they are known.
@@ -347,6 +405,8 @@ impl Shared {
         let first = tokio::task::spawn_blocking(move || shared.first_readings()).await;
         *self.readings.lock() = Some(first.unwrap_or_default());
         loop {
+            self.keep_failed_queries().await;
+            self.history.lock().expire(Timestamp::now());
             let dns = self.dns.clients().await;
             let shared = self.clone();
             let read = tokio::task::spawn_blocking(move || shared.read_all(dns)).await;
@@ -361,21 +421,15 @@ impl Shared {
         }
     }
 
-    /// Publishes events while somebody listens. Runs until the agent exits.
+    /// Publishes events until the agent exits.
     async fn publish(self: Arc<Self>) {
         loop {
-            self.flows.wanted().await;
-            let shared = self.clone();
-            let records = tokio::task::spawn_blocking(move || shared.publish_records());
-            let ended = tokio::select! {
-                ended = records => ended.map_err(anyhow::Error::from).flatten(),
-                () = self.dns.follow(|event| self.publish_query(event)) => Ok(()),
-            };
-            if let Err(error) = ended {
-                tracing::warn!(error = format!("{error:#}"), "cannot follow connections");
-                self.flows.fail(format!("{error:#}"));
-                tokio::time::sleep(RETRY).await;
-            }
+            let Err(error) = self.publish_events().await;
+            tracing::warn!(error = format!("{error:#}"), "cannot follow connections");
+            self.history.lock().began = None;
+            self.flows.fail(format!("{error:#}"));
+            tokio::time::sleep(RETRY.0).await;
+            let _ = tokio::time::timeout(RETRY.1, self.flows.wanted()).await;
         }
     }
 
@@ -384,16 +438,21 @@ impl Shared {
         if event.omitted > 0 {
             self.flows.omit(event.omitted);
         } else if self.flows.admits(FlowKind::Query) {
-            name_client(&mut event.client, &self.names.lock());
-            event.server = Peer { node: self.flows.node().to_owned(), ..Peer::default() };
+            self.name_query(&mut event);
             self.flows.send(event);
         }
     }
+
+    /// Adds names to an event of the DNS server.
+    fn name_query(&self, event: &mut FlowEvent) {
+        name(&mut event.client, &self.names.lock());
+        event.server = Peer { node: self.flows.node().to_owned(), ..Peer::default() };
+    }
 }
 
-/// Adds names to a client of the DNS server.
-fn name_client(client: &mut Peer, names: &Names) {
-    if let Ok(address) = client.address.parse() {
-        *client = names.peer(address);
+/// Adds names to a side that has only an address.
+fn name(peer: &mut Peer, names: &Names) {
+    if let Ok(address) = peer.address.parse() {
+        *peer = names.peer(address);
     }
 }

@@ -1,24 +1,30 @@
-//! Reads the records of the eBPF programs while somebody listens, on a blocking thread, and adds what is not in them.
+//! Reads the records of the eBPF programs in batches, and adds what is not in them. The programs write failures and drops always, and
+//! all other records while somebody listens.
 
 use super::events::{self, Clocks};
-use super::source::ConnectionSource;
-use super::{Shared, read_clocks, service_name};
-use anyhow::{Context, bail};
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, poll};
+use super::flows::FlowKind;
+use super::source::{ConnectionSource, EventReader};
+use super::{Shared, read_clocks, service_name, sums};
+use anyhow::Context;
+use parking_lot::Mutex;
 use skep_abi::{DropReason, Event};
 use skep_observe::{FlowEvent, ServiceName};
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::net::IpAddr;
-use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::{sleep, timeout};
 
-/// Maximum time until the end of the last stream is noticed, in milliseconds.
-const WAIT_MILLIS: u16 = 500;
-/// Number of records after which that is checked although there are more.
-const BATCH: usize = 4096;
-/// Maximum number of remembered names of Services.
-const MAX_SERVICES: usize = 1024;
+/// Minimum interval between batches while somebody listens: the buffer then has room for 500,000 records a second.
+const LIVE_PAUSE: Duration = Duration::from_millis(20);
+/// The same at other times.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Time after a record at which the number of omitted ones is read again: more than a period of the programs' quotas.
+const SETTLED: Duration = Duration::from_millis(1200);
 /// Minimum interval between lists of the pods' interfaces.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,15 +48,48 @@ impl Drop for Watch<'_> {
 }
 
 /// Converts records to events, with what only the dataplane knows.
-struct RecordConverter<'a> {
-    shared: &'a Shared,
-    /// By number.
+struct RecordConverter {
+    shared: Arc<Shared>,
+    /// By number, for one batch.
     services: HashMap<u32, ServiceName>,
     /// Addresses of the pods of this node by interface, and when they were listed.
     interfaces: (HashMap<u32, Vec<IpAddr>>, Option<Instant>),
 }
 
-impl RecordConverter<'_> {
+impl RecordConverter {
+    /// Sends the waiting records to the listeners, and keeps the failures among them. Returns whether there was any. Blocks.
+    fn publish(&mut self, records: &mut dyn EventReader) -> anyhow::Result<bool> {
+        let (shared, clocks) = (self.shared.clone(), read_clocks()?);
+        let Shared { flows, history, names, .. } = &*shared;
+        let is_live = flows.has_listeners();
+        let (mut has_read, mut omitted_failures) = (false, 0);
+        self.services.clear();
+        records.read(&mut |record| {
+            has_read = true;
+            let kind = events::kind(&record);
+            let is_failure = kind != FlowKind::Connection;
+            // Otherwise the programs have limited the records.
+            if is_live && !flows.admits(kind) {
+                omitted_failures += u64::from(is_failure);
+            } else if let Some(event) = self.event(&record, &clocks) {
+                if is_failure {
+                    let client = sums::label(&names.lock().owner(record.edge.client.into()));
+                    history.lock().add(client, &event);
+                }
+                if is_live {
+                    flows.send(event);
+                }
+            }
+        })?;
+        let omitted = records.take_omitted()?;
+        history.lock().omit(omitted + omitted_failures, clocks.now);
+        if is_live {
+            flows.omit(omitted);
+            flows.report_omitted();
+        }
+        Ok(has_read)
+    }
+
     fn event(&mut self, record: &Event, clocks: &Clocks) -> Option<FlowEvent> {
         let mut event = events::flow_event(record, clocks, &self.shared.names.lock())?;
         if let Some(service) = self.service(record.edge.service) {
@@ -71,9 +110,6 @@ impl RecordConverter<'_> {
             return Some(known.clone());
         }
         let name = service_name(&*self.shared.source, id)?;
-        if self.services.len() >= MAX_SERVICES {
-            self.services.clear();
-        }
         self.services.insert(id, name.clone());
         Some(name)
     }
@@ -90,29 +126,61 @@ impl RecordConverter<'_> {
     }
 }
 
-impl Shared {
-    /// Publishes records until nobody listens any more. Blocks.
-    pub(super) fn publish_records(&self) -> anyhow::Result<()> {
-        let mut records = self.source.events().context("cannot open the records of connections")?;
-        let _watch = Watch::begin(&*self.source)?;
-        let mut converter =
-            RecordConverter { shared: self, services: HashMap::new(), interfaces: (HashMap::new(), None) };
-        while self.flows.has_listeners() {
-            match poll(&mut [PollFd::new(records.as_fd(), PollFlags::POLLIN)], WAIT_MILLIS) {
-                Ok(_) | Err(Errno::EINTR) => {}
-                Err(error) => bail!("cannot wait for records of connections: {error}"),
+/// The reader of the records.
+struct Records {
+    readable: AsyncFd<OwnedFd>,
+    /// Shared with the thread of a batch, which goes on if nobody waits for it.
+    batch: Arc<Mutex<(Box<dyn EventReader>, RecordConverter)>>,
+}
+
+impl Records {
+    fn open(shared: Arc<Shared>) -> anyhow::Result<Self> {
+        let reader = shared.source.events()?;
+        let fd = reader.as_fd().try_clone_to_owned()?;
+        // SAFETY: an `OwnedFd` stays open and the same until it is dropped.
+        #[allow(unsafe_code)]
+        let readable = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
+        let converter =
+            RecordConverter { shared, services: HashMap::new(), interfaces: (HashMap::new(), None) };
+        Ok(Records { readable, batch: Arc::new(Mutex::new((reader, converter))) })
+    }
+
+    /// Publishes batches with this pause after each. Without records, it does not wake up.
+    async fn follow(&self, pause: Duration) -> anyhow::Result<Infallible> {
+        loop {
+            let batch = self.batch.clone();
+            let publish = move || {
+                let (reader, converter) = &mut *batch.lock();
+                let has_read = converter.publish(&mut **reader);
+                // Listeners are also told of omitted DNS queries.
+                has_read.map(|has_read| has_read || converter.shared.flows.has_listeners())
+            };
+            let is_active = tokio::task::spawn_blocking(publish).await??;
+            sleep(pause).await;
+            let limit = if is_active { SETTLED } else { Duration::MAX };
+            if let Ok(ready) = timeout(limit, self.readable.readable()).await {
+                ready?.clear_ready();
             }
-            let clocks = read_clocks()?;
-            for record in std::iter::from_fn(|| records.next_event()).take(BATCH) {
-                if self.flows.admits(events::kind(&record))
-                    && let Some(event) = converter.event(&record, &clocks)
-                {
-                    self.flows.send(event);
-                }
-            }
-            self.flows.omit(records.take_omitted()?);
-            self.flows.report_omitted();
         }
-        Ok(())
+    }
+}
+
+impl Shared {
+    /// Publishes records, and DNS queries while somebody listens.
+    pub(super) async fn publish_events(self: &Arc<Self>) -> anyhow::Result<Infallible> {
+        let records = Records::open(self.clone()).context("cannot open the records of connections")?;
+        self.history.lock().began = Some(read_clocks()?.now);
+        loop {
+            tokio::select! {
+                failed = records.follow(PAUSE) => return failed,
+                () = self.flows.wanted() => {}
+            }
+            let _watch = Watch::begin(&*self.source)?;
+            tokio::select! {
+                failed = records.follow(LIVE_PAUSE) => return failed,
+                () = self.dns.follow(|event| self.publish_query(event)) => {}
+                () = self.flows.unwanted() => {}
+            }
+        }
     }
 }

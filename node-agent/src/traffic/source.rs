@@ -30,9 +30,9 @@ pub(super) trait ConnectionSource: Send + Sync + 'static {
 }
 
 /// Reads records from now on; its file descriptor is readable when there are any.
-pub(super) trait EventReader: AsFd {
-    /// The oldest record that was not read yet.
-    fn next_event(&mut self) -> Option<Event>;
+pub(super) trait EventReader: AsFd + Send {
+    /// See [`Events::read`].
+    fn read(&mut self, each: &mut dyn FnMut(Event)) -> Result<()>;
     /// See [`Events::take_omitted`].
     fn take_omitted(&mut self) -> Result<u64>;
 }
@@ -76,8 +76,8 @@ impl ConnectionSource for Dataplane {
 }
 
 impl EventReader for Events {
-    fn next_event(&mut self) -> Option<Event> {
-        self.next()
+    fn read(&mut self, each: &mut dyn FnMut(Event)) -> Result<()> {
+        Events::read(self, each)
     }
 
     fn take_omitted(&mut self) -> Result<u64> {

@@ -1,10 +1,12 @@
-use super::names::tests::{cluster, delete_pod};
+use super::names::tests::{cluster, delete_pod, replace_pod};
 use super::source::EventReader;
 use super::*;
 use futures::StreamExt;
 use http_body_util::BodyExt;
+use serde_json::json;
 use skep_abi::{DropReason, Edge, EdgeKey, Event, EventKind, proto};
 use skep_dataplane::{AttachedPod, Error, OpenConnection, PodAttachment, Result};
+use skep_observe::FlowHistory;
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -28,9 +30,11 @@ impl AsFd for Reader {
 }
 
 impl EventReader for Reader {
-    fn next_event(&mut self) -> Option<Event> {
-        (&self.0.receiver).read_exact(&mut [0]).ok()?;
-        self.0.unread.lock().pop_front()
+    fn read(&mut self, each: &mut dyn FnMut(Event)) -> Result<()> {
+        while (&self.0.receiver).read_exact(&mut [0]).is_ok() {
+            each(self.0.unread.lock().pop_front().unwrap());
+        }
+        Ok(())
     }
 
     fn take_omitted(&mut self) -> Result<u64> {
@@ -131,7 +135,10 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
     });
     let policies: PolicyNames =
         Box::new(|ifindex, direction| vec![format!("shop/{ifindex}-{direction:?}").to_lowercase()]);
-    let settings = Settings { node: "n1".to_owned(), pods: Vec::new().into(), dns, policies };
+    let client = Peer { address: "10.244.1.7".into(), ..Peer::default() };
+    let http: HttpClients =
+        Box::new(move |_| vec![HttpReport { client: client.clone(), ..HttpReport::default() }]);
+    let settings = Settings { node: "n1".to_owned(), pods: Vec::new().into(), dns, policies, http };
     let shared = Shared::new(settings, maps.clone());
     *shared.names.lock() = cluster();
     (maps, Traffic(Arc::new(shared)))
@@ -154,7 +161,7 @@ fn event(line: Option<bytes::Bytes>) -> FlowEvent {
 }
 
 #[tokio::test]
-async fn records_are_read_only_while_somebody_listens() {
+async fn connections_are_reported_only_while_somebody_listens() {
     let (maps, traffic) = start(None);
     tokio::spawn(traffic.0.clone().publish());
     let mut lines = Box::pin(traffic.0.flows.listen().unwrap());
@@ -186,10 +193,10 @@ async fn listeners_learn_why_there_are_no_events() {
     let (maps, traffic) = start(None);
     maps.is_broken.store(true, Ordering::SeqCst);
     tokio::spawn(traffic.0.clone().publish());
-    let response = traffic.flows();
+    let response = traffic.flows("").await;
     assert_eq!(response.status(), StatusCode::OK);
     assert!(response.into_body().collect().await.unwrap().to_bytes().is_empty());
-    let response = traffic.flows();
+    let response = traffic.flows("").await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     let text = response.into_body().collect().await.unwrap().to_bytes();
     assert!(String::from_utf8_lossy(&text).contains("no buffer"), "{text:?}");
@@ -205,12 +212,51 @@ async fn dns_server() -> SocketAddr {
         if path == "/clients" {
             return plain_http::answer(StatusCode::OK, "application/json", clients.to_owned());
         }
+        if path == "/failures" {
+            let failure = json!([{"at": Timestamp::now().to_string(), "kind": "dns", "client": {"address": "10.244.0.5"}}]);
+            return plain_http::answer(StatusCode::OK, "application/json", failure.to_string());
+        }
         let line = bytes::Bytes::from(format!("{query}\n"));
         let lines = futures::stream::iter([line]).chain(futures::stream::pending());
         plain_http::stream("application/x-ndjson", lines)
     };
     tokio::spawn(plain_http::serve(listener, respond));
     address
+}
+
+#[tokio::test]
+async fn failures_are_kept_without_a_listener_and_with_the_names_of_their_time() {
+    let (maps, traffic) = start(Some(dns_server().await));
+    let at = read_clocks().unwrap().monotonic.as_nanos() as u64;
+    maps.records.omitted.store(5, Ordering::SeqCst);
+    tokio::spawn(traffic.0.clone().publish());
+    let kept = || traffic.0.history.lock().report(SignedDuration::MAX, Timestamp::now()).events.len();
+    let until_kept = async |events| {
+        while kept() < events {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    // The first batch has the omissions; the next one needs a wake-up.
+    until_kept(1).await;
+    maps.write(Event { at, ..record(EventKind::Opened, 1) });
+    for port in [2, 3] {
+        maps.write(Event { at, reason: DropReason::Policy as u8, ..record(EventKind::Dropped, port) });
+    }
+    maps.write(Event { at, ..record(EventKind::Failed, 4) });
+    until_kept(3).await;
+    assert!(!maps.is_watched.load(Ordering::SeqCst));
+    replace_pod(&mut traffic.0.names.lock(), "db-1");
+    let body = traffic.flows("since=600").await.into_body().collect().await.unwrap().to_bytes();
+    let history: FlowHistory = serde_json::from_slice(&body).unwrap();
+    let text = |e: &FlowEvent| format!("{} {} {} {} {}", e.node, e.kind, e.client.pod, e.times(), e.omitted);
+    let expected = ["n1 dropped db-0 2 0", "n1 failed db-0 1 0", "n1 dns db-1 1 0", "n1 omitted  1 5"];
+    assert_eq!(history.events.iter().map(text).collect::<Vec<_>>(), expected);
+
+    *traffic.0.readings.lock() = Some(Readings::default());
+    assert_eq!(traffic.0.report(Vec::new(), Duration::ZERO).unwrap().refusals[0].policies, ["shop/3-egress"]);
+    for wrong in ["since=", "since=10m", "since=-1", "since=99999999999999999999"] {
+        assert_eq!(traffic.flows(wrong).await.status(), StatusCode::BAD_REQUEST, "{wrong}");
+    }
 }
 
 #[tokio::test]
@@ -237,7 +283,7 @@ async fn report_has_edges_and_dns_clients_with_names() {
     let report: TrafficReport = serde_json::from_slice(&body).unwrap();
     assert_eq!((report.node.as_str(), report.edges.len(), report.dns.len()), ("n1", 1, 1));
     assert_eq!((report.edges[0].opened, report.edges[0].client.pod.as_str()), (3, "db-0"));
-    assert_eq!(report.dns[0].client.pod, "db-0");
+    assert_eq!((&*report.dns[0].client.pod, &*report.http[0].client.workload), ("db-0", "api"));
     assert!(maps.nodes.lock().contains(&IpAddr::from([192, 0, 2, 1])), "the programs know the other nodes");
 }
 

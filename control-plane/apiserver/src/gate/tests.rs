@@ -270,7 +270,7 @@ async fn no_wildcard_for_paths_opens_those_with_the_keys_of_the_cluster() {
 async fn the_right_to_see_traffic_allows_nothing_else() {
     let server = server().await;
     server.bind("viewer", "skep:traffic-viewer", None).await;
-    for path in ["edges", "flows", "status", "trace?to=x"] {
+    for path in ["edges", "flows", "flows?since=600", "status", "trace?to=x"] {
         let path = format!("/api/v1/nodes/n/proxy/skep/{path}");
         assert_eq!(server.code("viewer", "GET", &path).await, REACHED, "{path}");
         assert_eq!(server.code("viewer", "POST", &path).await, 403, "{path}");

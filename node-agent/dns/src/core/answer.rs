@@ -96,6 +96,14 @@ impl Domain {
         self.apex.zone_of(name)
     }
 
+    /// Whether a name that does not exist looks like one of the attempts that resolvers make with each search domain of a pod: it is in the
+    /// zone, but not that of a Service in an existing namespace.
+    pub fn is_search_attempt(&self, zone: &Zone, name: &Name) -> bool {
+        self.labels(name).is_some_and(
+            |labels| !matches!(&labels[..], [_, namespace, kind] if kind == "svc" && zone.has_namespace(namespace)),
+        )
+    }
+
     fn below(&self, labels: &[&str]) -> Option<Name> {
         let labels = labels.iter().map(|label| label.as_bytes());
         Name::from_labels(labels).ok()?.append_domain(&self.apex).ok()

@@ -4,6 +4,7 @@ mod metrics_token;
 
 use crate::agents::metrics_token::with_token;
 use bytes::Bytes;
+use http::header::CONTENT_TYPE;
 use http::{Method, Response};
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
@@ -72,6 +73,10 @@ pub(crate) async fn read<T: DeserializeOwned>(
 ) -> Result<T, Failure> {
     let work = async {
         let response = open(client, node, path).await?;
+        // An agent ignores the parameters that it does not know.
+        if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/x-ndjson") {
+            return Err(Failure::new("its agent is too old to keep events; upgrade the node"));
+        }
         collect(response, MAX_RESPONSE).await.map_err(|status| Failure::new(status.message))
     };
     let limit = client.timeout();

@@ -35,7 +35,8 @@ pub(super) fn line(event: &FlowEvent, style: Style) -> String {
     // The time of day in an RFC 3339 timestamp.
     let time = event.at.get(11..19).unwrap_or(&event.at);
     let (result, color) = result(event);
-    let result = printable_line(&result);
+    let times = event.repeated.as_ref().map(|_| format!(" ×{}", event.times())).unwrap_or_default();
+    let result = printable_line(&result) + &times;
     if event.kind == "omitted" {
         return format!("{} {result}", printable_line(time));
     }
@@ -148,7 +149,8 @@ fn result(event: &FlowEvent) -> (String, &'static str) {
         "opened" => (format!("connected in {}", duration(event.seconds)), ""),
         "closed" => {
             let (sent, received) = (size(event.sent_bytes), size(event.received_bytes));
-            (format!("closed, {sent} out, {received} in"), DIM)
+            let (end, color) = if event.reason == "reset" { ("reset", RED) } else { ("closed", DIM) };
+            (format!("{end}, {sent} out, {received} in"), color)
         }
         "failed" if event.reason == "refused" => ("refused".to_owned(), RED),
         // Without an answer, the kernel repeats the request after a second.
@@ -196,7 +198,7 @@ fn short(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{DnsQuery, ServiceName};
+    use skep_observe::{DnsQuery, Repetitions, ServiceName};
 
     const SHORT: Style = Style { is_colored: false, is_short: true };
 
@@ -253,6 +255,9 @@ mod tests {
         assert_eq!(end(&event("failed")).as_deref(), Some("failed"));
         let refused = FlowEvent { reason: "refused".into(), retransmitted: 1, ..event("failed") };
         assert_eq!(end(&refused).as_deref(), Some("refused"));
+        let repeated = Some(Repetitions { times: 2, ..Repetitions::default() });
+        let reset = FlowEvent { reason: "reset".into(), repeated, ..event("closed") };
+        assert_eq!(end(&reset).as_deref(), Some("reset, 1.2 kB out, 34 kB in ×3"));
         let policies = vec!["default/deny-all".to_owned()];
         let dropped = FlowEvent { reason: "policy".into(), policies, ..event("dropped") };
         assert_eq!(end(&dropped).as_deref(), Some("dropped: policy default/deny-all"));

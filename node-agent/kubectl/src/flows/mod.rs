@@ -1,15 +1,19 @@
-//! `kubectl skep flows`: connections, drops and DNS queries of all nodes as they happen.
+//! `kubectl skep flows`: connections, drops and DNS queries of all nodes as they happen, or the failures of the last minutes.
 
 mod filter;
 mod followers;
+mod history;
 mod line;
 
 use crate::agents::{self, Failure, Node};
-use crate::{output, pods};
+use crate::output;
+use crate::pods::{self, Pods};
 use anyhow::{Result, bail};
 use filter::Filter;
 use followers::{Followers, Message};
+use history::Answers;
 use line::{Style, line, trace_command};
+use parking_lot::Mutex;
 use skep_client::{ClientExt as _, Config, HttpClient};
 use skep_observe::FlowEvent;
 use std::io::{self, IsTerminal as _};
@@ -31,12 +35,15 @@ pub(crate) struct Options {
     /// Only events that this node observes; can be repeated. Default: all nodes, including nodes that join later.
     #[arg(long = "node", value_name = "NAME")]
     nodes: Vec<String>,
+    /// Show the failures and drops of this time before now, such as 10m, and exit. Nodes keep up to one hour.
+    #[arg(long, value_name = "TIME", value_parser = history::seconds)]
+    since: Option<u32>,
     /// Print each event as a line of JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Writes events until Ctrl-C is pressed.
+/// Writes events until Ctrl-C is pressed, or those that the nodes have kept.
 pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options) -> Result<()> {
     let filter = options.filter.clone().complete(&config.namespace)?;
     let listed = agents::nodes(client).await;
@@ -47,11 +54,17 @@ pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options)
         Err(error) => return Err(error),
     };
     let names = pods::watch(client).await;
-    let mut warnings = filter.explain_pods(&names.lock());
-    warnings.extend(missing_objects(client, &filter).await);
-    for warning in warnings {
-        eprintln!("{}", output::printable_line(&warning));
+    if let Some(seconds) = options.since {
+        let mut answers = Answers::fetch(client, &nodes, seconds).await;
+        history::complete(&mut answers.events, &names.lock());
+        answers.events.retain(|event| filter.admits(event));
+        // Otherwise the names are right, even if their objects do not exist any more.
+        if answers.events.is_empty() {
+            warn_of_names(client, &filter, &names).await;
+        }
+        return write_history(&answers, options.json);
     }
+    warn_of_names(client, &filter, &names).await;
     let mut interrupts = signal(SignalKind::interrupt())?;
     let (sender, mut messages) = mpsc::channel(QUEUE);
     let mut followers = Followers::new(config, sender.clone())?;
@@ -89,15 +102,44 @@ pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options)
     }
 }
 
-/// Which Services and namespaces of the filter do not exist, as far as the user may read them.
-async fn missing_objects(client: &HttpClient, filter: &Filter) -> Vec<String> {
-    let mut missing = Vec::new();
-    for (name, object) in filter.objects() {
-        if let Ok(None) = client.find(&object).await {
-            missing.push(format!("there is no {name}"));
+/// Writes the events that the nodes have kept, and what is missing.
+fn write_history(answers: &Answers, is_json: bool) -> Result<()> {
+    if let Some((node, failure)) = answers.failures.iter().find(|(_, failure)| failure.is_forbidden) {
+        bail!("{}", problem(node, failure));
+    }
+    let style = style();
+    for event in &answers.events {
+        if !write(event, is_json, style)? {
+            return Ok(());
         }
     }
-    missing
+    let note = |text: &str| eprintln!("{}", output::fill("", &output::printable_line(text)));
+    if let Some(limitation) = answers.limitation() {
+        note(&limitation);
+    }
+    for (node, failure) in &answers.failures {
+        note(&format!("{node}: {}", failure.message.trim()));
+    }
+    if !answers.failures.is_empty() {
+        bail!("the events of these nodes are missing");
+    }
+    if answers.events.is_empty() {
+        note("No failures or drops found.");
+    }
+    Ok(())
+}
+
+/// Says which pods, Services and namespaces of the filter do not exist, as far as the user may read them.
+async fn warn_of_names(client: &HttpClient, filter: &Filter, pods: &Mutex<Pods>) {
+    let mut warnings = filter.explain_pods(&pods.lock());
+    for (name, object) in filter.objects() {
+        if let Ok(None) = client.find(&object).await {
+            warnings.push(format!("there is no {name}"));
+        }
+    }
+    for warning in warnings {
+        eprintln!("{}", output::printable_line(&warning));
+    }
 }
 
 /// Why a node cannot be followed, in a line for the terminal.

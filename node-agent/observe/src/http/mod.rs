@@ -1,8 +1,10 @@
 //! HTTP/1 requests that pods serve, by route: from the messages that the eBPF programs report to metrics.
 //!
-//! `first_line` reads a message, `route` shortens its path, `pairing` finds the response of a request, and `sums` counts both.
+//! `first_line` reads a message, `route` shortens its path, `pairing` finds the response of a request, and `sums` and
+//! `clients` count both.
 //! Pure: no clock or I/O.
 
+mod clients;
 mod first_line;
 mod pairing;
 mod route;
@@ -10,11 +12,15 @@ mod sums;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use clients::ClientSums;
 use pairing::Connections;
 use skep_abi::HttpMessage;
 use skep_metrics::{Exposition, Kind};
 use sums::RequestSums;
+
+use crate::HttpReport;
 
 /// The workload of a pod that serves requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,6 +36,7 @@ pub struct ServerWorkload {
 pub struct HttpRequests {
     connections: Connections,
     sums: RequestSums,
+    clients: ClientSums,
     omitted: u64,
 }
 
@@ -44,6 +51,7 @@ impl HttpRequests {
         if let Some(workload) = workload(message.server.into())
             && let Some(exchange) = self.connections.read(message)
         {
+            self.clients.add(message, &exchange);
             self.sums.add(&workload, exchange, message.at);
         }
     }
@@ -51,6 +59,11 @@ impl HttpRequests {
     /// Counts messages that were lost before they could be read.
     pub fn omit(&mut self, messages: u64) {
         self.omitted = self.omitted.saturating_add(messages);
+    }
+
+    /// The sums by client and server, with addresses but no names. `now` is the time of the programs' clock.
+    pub fn by_client(&mut self, now: Duration) -> Vec<HttpReport> {
+        self.clients.reports(now)
     }
 
     /// All sums in the Prometheus format; empty if there are none.
@@ -82,6 +95,7 @@ mod tests {
         requests.read(&message("HTTP/1.1 200 OK\r\n", (1, 90), 20_000_000), is_server);
         requests.read(&message("GET / HTTP/1.1\r\n", (90, 50), 30_000_000), |_| None);
         requests.omit(3);
+        assert_eq!(requests.by_client(Duration::ZERO)[0].seconds, 0.02);
         let text = requests.metrics();
         let labels = r#"namespace="shop",workload="web",method="GET",route="/orders/{id}""#;
         for line in [

@@ -108,8 +108,8 @@ pub trait AgentEndpoints: Send + Sync + 'static {
         not_found()
     }
 
-    /// Response of `/skep/flows`: connections and drops as they happen, until the client leaves.
-    async fn flows(&self) -> Response<Body> {
+    /// Response of `/skep/flows` for these query parameters: connections and drops as they happen, or the failures that were kept.
+    async fn flows(&self, _query: &str) -> Response<Body> {
         not_found()
     }
 
@@ -240,7 +240,7 @@ impl Server {
             }
             ["skep", "endpoints"] => endpoints::answer(&*self.extra, &q).await,
             ["skep", "edges"] => self.extra.edges().await,
-            ["skep", "flows"] => self.extra.flows().await,
+            ["skep", "flows"] => self.extra.flows(r.uri().query().unwrap_or_default()).await,
             ["skep", "trace"] => {
                 let (extra, query) = (self.extra.clone(), r.uri().query().unwrap_or_default().to_owned());
                 match tokio::task::spawn_blocking(move || extra.trace(&query)).await {

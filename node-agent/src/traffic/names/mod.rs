@@ -8,11 +8,12 @@ use serde::Deserialize;
 use skep_client::Change;
 use skep_client::PodCidrs;
 use skep_dataplane::k8s::Service;
+use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Meta, Object};
 use skep_observe::{Peer, ServiceName, Workload, workload_by_pod_name};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// The label with the hash in the name of a Deployment's ReplicaSet (apps/v1 `DefaultDeploymentUniqueLabelKey`).
@@ -86,6 +87,8 @@ pub(super) struct Names {
     endpoints: HashMap<IpAddr, (Arc<PodName>, u32)>,
     /// ClusterIPs.
     services: HashMap<IpAddr, Arc<ServiceName>>,
+    /// Endpoints of the Service `default/kubernetes`, by the name of their EndpointSlice.
+    api_servers: BTreeMap<Box<str>, Vec<SocketAddr>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -118,6 +121,13 @@ struct NodeAddress {
 #[serde(default)]
 struct SliceFields {
     endpoints: Option<Vec<SliceEndpoint>>,
+    ports: Option<Vec<SlicePort>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SlicePort {
+    port: Option<u16>,
 }
 
 #[derive(Default, Deserialize)]
@@ -181,6 +191,19 @@ fn slice_pods(slice: &Object) -> Vec<(IpAddr, Box<str>)> {
     fields.endpoints.into_iter().flatten().filter_map(pod).collect()
 }
 
+/// The endpoints of an EndpointSlice, if it belongs to the Service `default/kubernetes`.
+fn api_servers(slice: &Object) -> Option<Vec<SocketAddr>> {
+    let meta = slice.meta();
+    if &*meta.namespace != "default" || &**meta.labels.get(SERVICE_NAME)? != "kubernetes" {
+        return None;
+    }
+    let SliceFields { endpoints, ports } = slice.read().ok()?;
+    let port = ports?.first()?.port?;
+    let server =
+        |endpoint: SliceEndpoint| Some(SocketAddr::new(endpoint.addresses?.first()?.parse().ok()?, port));
+    Some(endpoints?.into_iter().filter_map(server).collect())
+}
+
 /// A pod of which only the name is known.
 fn remote_pod(namespace: &str, name: Box<str>) -> Arc<PodName> {
     let workload = workload_by_pod_name(&name).into();
@@ -201,6 +224,7 @@ impl Names {
             nodes: HashMap::new(),
             endpoints: HashMap::new(),
             services: HashMap::new(),
+            api_servers: BTreeMap::new(),
         }
     }
 
@@ -236,6 +260,11 @@ impl Names {
     /// The addresses of all nodes.
     pub(super) fn node_addresses(&self) -> BTreeSet<IpAddr> {
         self.nodes.keys().copied().collect()
+    }
+
+    /// Addresses and ports of the API servers.
+    pub(super) fn api_servers(&self) -> Vec<SocketAddr> {
+        self.api_servers.values().flatten().copied().collect()
     }
 
     /// The Service with a ClusterIP.
@@ -300,7 +329,11 @@ impl Names {
 
     /// Applies a change of an EndpointSlice.
     pub(super) fn slice_changed(&mut self, change: &Change) {
+        if let Some(old) = change.old.as_ref().filter(|old| api_servers(old).is_some()) {
+            self.api_servers.remove(&old.meta().name);
+        }
         if let Some(new) = &change.new {
+            self.api_servers.extend(api_servers(new).map(|servers| (new.meta().name.clone(), servers)));
             let namespace = &new.meta().namespace;
             for (address, name) in slice_pods(new) {
                 self.add_endpoint(address, namespace, name);

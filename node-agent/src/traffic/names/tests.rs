@@ -141,3 +141,21 @@ fn a_node_that_takes_over_an_address_keeps_it() {
     names.node_changed(&change(Some(&node("n1", "192.0.2.1")), None));
     assert_eq!(names_of(&names, "192.0.2.1")[3], "n2");
 }
+
+#[test]
+fn api_servers_are_the_endpoints_of_their_service() {
+    let slice = |namespace: &str| {
+        let metadata =
+            json!({"namespace": namespace, "name": "kubernetes", "labels": {SERVICE_NAME: "kubernetes"}});
+        object(json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata,
+            "endpoints": [{"addresses": ["192.0.2.9"]}], "ports": [{"port": 6443}]}))
+    };
+    let mut names = cluster();
+    names.slice_changed(&change(None, Some(&slice("shop"))));
+    assert_eq!(names.api_servers(), []);
+    names.slice_changed(&change(None, Some(&slice("default"))));
+    names.slice_changed(&change(Some(&slice("shop")), None));
+    assert_eq!(names.api_servers(), [SocketAddr::from(([192, 0, 2, 9], 6443))]);
+    names.slice_changed(&change(Some(&slice("default")), None));
+    assert_eq!(names.api_servers(), []);
+}
