@@ -82,6 +82,8 @@ fn build_command(root: &Path, toolchain: &Toolchain, linker: &Path, options: &Eb
         format!("--cfg=bpf_target_arch=\"{}\"", std::env::consts::ARCH),
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
+        // With that option of LLVM, every struct and address would be cleared by a call of a loop over its bytes.
+        "-Clink-arg=--disable-expand-memcpy-in-order".to_owned(),
         format!("-Clinker={}", linker.display()),
     ];
     let prefixes = Prefixes::new(root, &options.target, &toolchain.sysroot);
