@@ -72,7 +72,7 @@ pub mod flags {
     /// The cluster has network policies: the source addresses of pods' packets are checked, and so are connections of
     /// pods with [`crate::pod::endpoint_flags::ISOLATED`]. Set when the maps with the policies are complete.
     pub const POLICIES: u32 = 64;
-    /// Somebody watches single events: programs write them to `EVENTS`.
+    /// Somebody watches single events: programs write all of them to `EVENTS`, not only failures and drops.
     pub const WATCHED: u32 = 128;
     /// SNAT also uses [`crate::snat::MORE_PORTS`]: the kernel gives none of them to the node's own connections.
     pub const MORE_SNAT_PORTS: u32 = 256;
@@ -83,6 +83,8 @@ pub mod flags {
     pub const UDP_BY_PACKET: u32 = 1024;
     /// `POD_RANGES` has entries.
     pub const ADDED_POD_RANGES: u32 = 2048;
+    /// Redirect packets past the kernel's IP forwarding if it would forward them unchanged: no rule of the host applies to them.
+    pub const HOST_ROUTING: u32 = 4096;
     /// The bits with [`super::Config::tunnel_port`].
     pub const TUNNEL_PORT: u32 = 0xffff << 16;
 }

@@ -138,6 +138,21 @@ pub struct Tuple {
 }
 
 impl Tuple {
+    /// Whether both have the same addresses, ports and protocol. (Without `==`, as [`Addr::is`].)
+    #[inline(always)]
+    pub const fn is(&self, other: &Self) -> bool {
+        let rest =
+            (self.sport ^ other.sport) | (self.dport ^ other.dport) | (self.proto ^ other.proto) as u16;
+        rest == 0 && self.src.is(&other.src) && self.dst.is(&other.dst)
+    }
+
+    /// A quick hash, whose upper bits are the best.
+    #[inline(always)]
+    pub const fn hash(&self) -> u32 {
+        let ports = (self.sport as u32) << 16 | self.dport as u32;
+        (self.src.words[3].swap_bytes() ^ self.dst.words[3] ^ ports).wrapping_mul(0x9e37_79b1)
+    }
+
     /// Reads the ports from a layer 4 header; false for protocols without ports and for ICMP other than echo.
     #[inline(always)]
     pub const fn read_ports(&mut self, l4: &L4Start) -> bool {

@@ -6,6 +6,9 @@ use skep_abi::packet::length;
 
 /// A packet that can be read.
 pub(crate) trait Frame {
+    /// The addresses of the first byte of its linear part, and of the byte after the last one.
+    fn bounds(&self) -> (usize, usize);
+
     /// Its protocol as `__sk_buff.protocol` has it: the EtherType, in network byte order.
     fn ethertype(&self) -> u32;
 
@@ -23,6 +26,11 @@ pub(crate) trait Frame {
 }
 
 impl Frame for TcContext {
+    #[inline(always)]
+    fn bounds(&self) -> (usize, usize) {
+        (self.data(), self.data_end())
+    }
+
     #[inline(always)]
     fn ethertype(&self) -> u32 {
         self.skb.protocol()
@@ -49,6 +57,17 @@ impl Frame for TcContext {
     }
 }
 
+/// As [`Frame::load`] for a header that is usually at the constant offset `usual`. There it is read without a helper, if it is in the
+/// linear part of the buffer. (At variable offsets, such reads cost the verifier too much.)
+#[inline(always)]
+pub(crate) fn load_header<T: Copy>(ctx: &impl Frame, offset: u32, usual: u32) -> Option<T> {
+    match at(ctx, usual as usize) {
+        // SAFETY: the bytes are in the frame, and every `T` here is plain bytes.
+        Some(bytes) if offset == usual => Some(unsafe { bytes.read() }.0),
+        _ => ctx.load(offset as usize).ok(),
+    }
+}
+
 /// Headers are aligned to two bytes only.
 #[repr(C, packed(2))]
 struct Aligned2<T>(T);
@@ -56,11 +75,12 @@ struct Aligned2<T>(T);
 /// Largest offset that is read. The verifier needs a limit.
 const MAX_OFFSET: usize = 255;
 
-/// Address of the bytes for a `T`, if the frame has them.
+/// Address of the bytes for a `T`, if the linear part has them.
 #[inline(always)]
-fn at<T>(ctx: &XdpContext, offset: usize) -> Option<*mut Aligned2<T>> {
-    let start = ctx.data() + offset;
-    (offset <= MAX_OFFSET && start + size_of::<T>() <= ctx.data_end()).then_some(start as *mut Aligned2<T>)
+fn at<T>(ctx: &impl Frame, offset: usize) -> Option<*mut Aligned2<T>> {
+    let (data, end) = ctx.bounds();
+    let start = data + offset;
+    (offset <= MAX_OFFSET && start + size_of::<T>() <= end).then_some(start as *mut Aligned2<T>)
 }
 
 /// Writes into a frame; `None` if it is too short.
@@ -72,6 +92,11 @@ pub(crate) fn store<T: Copy>(ctx: &XdpContext, offset: u32, value: T) -> Option<
 }
 
 impl Frame for XdpContext {
+    #[inline(always)]
+    fn bounds(&self) -> (usize, usize) {
+        (self.data(), self.data_end())
+    }
+
     #[inline(always)]
     fn ethertype(&self) -> u32 {
         self.load::<u16>(12).unwrap_or(0).into()

@@ -16,7 +16,7 @@ use crate::maps::{CONNTRACK, ENDPOINTS, config};
 use crate::packet::{Packed, Packet};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
-use crate::{direct_return, dnat, drops, forward, record, reorder, snat, stack};
+use crate::{direct_return, dnat, drops, forward, record, reorder, snat, stack, tunnel};
 
 /// The `tc_index` of a packet that has got DNAT. If its interface is stacked on another uplink, as a macvlan is, the program sees it again.
 const TRANSLATED: u32 = 0x5300;
@@ -54,7 +54,7 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
     } else if to_pod {
         to_pod_address::<F>(ctx, config, packet)
     } else {
-        nat::<F>(ctx, config, packet)
+        nat::<F>(ctx, config, uplink, packet)
     };
     match translated {
         Ok(()) => match forward::from_outside::<F>(ctx, config, packet) {
@@ -117,11 +117,16 @@ fn track_direct(packet: &mut Packet) -> Packed {
 }
 
 #[inline(always)]
-fn nat<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Result<(), DropReason> {
+fn nat<F: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    uplink: &Uplink,
+    packet: &mut Packet,
+) -> Result<(), DropReason> {
     if snat::unsnat_reply::<F>(ctx, config, packet).unpack()? != 0 {
         return Ok(());
     }
-    if config.flags & flags::PER_PACKET_SERVICES == 0 {
+    if config.flags & flags::PER_PACKET_SERVICES == 0 || tunnel::is_receiver::<F>(config, uplink, packet) {
         return Ok(());
     }
     let from_pod = F::is_pod(config, &packet.tuple.src);

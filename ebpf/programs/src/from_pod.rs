@@ -1,16 +1,15 @@
 //! Packets from a pod, on the host's side of its veth pair: counts them, applies DNAT to those for a Service that
-//! bypassed the socket hooks, and redirects those for a pod of the same node past the host's network stack. Network
-//! policies apply to the addresses between the two.
+//! bypassed the socket hooks, and redirects them past the host's network stack: into a pod of the same node, or by
+//! [`crate::forward`]. Network policies apply to the addresses after DNAT.
 
-use aya_ebpf::helpers::bpf_redirect_peer;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::gateway::{ETH_P_ARP_BE, MacAddr};
+use skep_abi::gateway::ETH_P_ARP_BE;
 use skep_abi::packet::{ETH_LEN, is_vlan};
-use skep_abi::pod::{DIR_RX, DIR_TX, endpoint_flags};
+use skep_abi::pod::{DIR_TX, endpoint_flags};
 use skep_abi::policy::Opener;
 use skep_abi::service::Origin;
-use skep_abi::{Config, DropReason, LocalEndpoint, config::flags, proto};
+use skep_abi::{Config, DropReason, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -20,7 +19,7 @@ use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
 use crate::skb::{DROP, NEXT};
 use crate::{
-    balance, count, dnat, drops, edge, forward, gateway, policy, record, reorder, skb, snat, tunnel,
+    balance, count, dnat, drops, edge, forward, gateway, policy, record, reorder, skb, snat, to_pod, tunnel,
 };
 
 /// Ingress of the host's side of a pod's veth pair.
@@ -104,34 +103,19 @@ fn deliver<F: Family>(
     let Some(endpoint) = endpoint else {
         return Ok(forward::from_pod::<F>(ctx, config, packet));
     };
-    let is_hairpin = has_dnat && packet.tuple.dst.is(&packet.tuple.src);
-    let through_stack =
-        config.flags & flags::REDIRECT_PEER == 0 || endpoint.flags & endpoint_flags::RATE_LIMITED != 0;
-    if !is_hairpin && endpoint.ifindex == ifindex {
-        return Ok(NEXT);
-    }
-    if !is_hairpin && through_stack {
-        return Ok(forward::to_pod(ctx, config, packet, endpoint.ifindex));
-    }
-    // `bpf_redirect_peer` skips the tc programs of the receiving pod, so its packets are checked and counted here.
-    if !is_hairpin
-        && endpoint.flags & endpoint_flags::ISOLATED != 0
-        && config.flags & flags::POLICIES != 0
-        && let Err(reason) = policy::check::<F>(ctx, packet, endpoint.ifindex, Opener::Peer).unpack()
-    {
-        return Ok(drops::packet(ctx, endpoint.ifindex, DIR_RX, reason));
-    }
-    if endpoint.flags & endpoint_flags::TRACKED != 0 {
-        let is_reply = from_backend::<F>(ctx, packet).unpack()? != 0;
-        if is_hairpin && !is_reply {
+    if has_dnat && packet.tuple.dst.is(&packet.tuple.src) {
+        if to_pod::from_backend::<F>(ctx, packet, endpoint).unpack()? == 0 {
             hairpin::<F>(ctx, config, packet).unpack()?;
         }
+        return Ok(to_pod::redirect(ctx, endpoint));
     }
-    count::received(endpoint.ifindex, skb::len(ctx));
-    record!(ctx, "from_pod: interface {} to {}", ifindex, endpoint.ifindex);
-    set_receiver(ctx, endpoint);
-    // SAFETY: the helper takes an index and checks it.
-    Ok(unsafe { bpf_redirect_peer(endpoint.ifindex, 0) as i32 })
+    if endpoint.ifindex == ifindex {
+        return Ok(NEXT);
+    }
+    if config.flags & flags::REDIRECT_PEER == 0 || endpoint.flags & endpoint_flags::RATE_LIMITED != 0 {
+        return Ok(forward::to_pod(ctx, config, packet, endpoint.ifindex));
+    }
+    Ok(to_pod::directly::<F>(ctx, config, packet, endpoint))
 }
 
 /// Notes a datagram that gets no DNAT, if its pod has connections that do.
@@ -143,18 +127,6 @@ fn send_directly<F: Family>(ctx: &TcContext, packet: &mut Packet) {
     if is_tracked && skb::transport::<F>(ctx, packet) && packet.has_ports() {
         dnat::leave_replies_alone(packet);
     }
-}
-
-/// Addresses the frame to the pod's side of its veth pair, from the host's side of the sender's. The pod itself would
-/// accept any frame, but a bridge or a virtual machine in it does not.
-#[inline(never)]
-fn set_receiver(ctx: &TcContext, endpoint: &LocalEndpoint) -> u32 {
-    let [a, b, c] = endpoint.mac;
-    if a | b | c == 0 {
-        return 0;
-    }
-    let Ok(host) = ctx.load::<MacAddr>(0) else { return 0 };
-    u32::from(ctx.store(0, &[endpoint.mac, host], 0).is_ok())
 }
 
 /// SNAT of a packet that a pod sends to itself through a Service: it would drop one from its own address.
@@ -190,16 +162,4 @@ fn to_backend<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) 
         return Packed::err(DropReason::NoBackend);
     }
     found
-}
-
-/// Restores the Service's address in replies to a pod of this node with per-packet DNAT.
-///
-/// Returns 1 for such a reply, 0 for any other packet.
-#[inline(always)]
-fn from_backend<F: Family>(ctx: &TcContext, packet: &mut Packet) -> Packed {
-    // A malformed packet is left to the pod.
-    if !skb::transport::<F>(ctx, packet) {
-        return Packed::ok(0);
-    }
-    dnat::from_backend::<F>(ctx, packet)
 }

@@ -4,14 +4,14 @@ use aya_ebpf::bindings::{BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM};
 use aya_ebpf::programs::{TcContext, XdpContext};
 use skep_abi::dsr::DsrOption4;
 use skep_abi::packet::{
-    ETH_P_IP_BE, ICMP_ECHO_REPLY, ICMP_PARAMETER, ICMP_TIME_EXCEEDED, ICMP_UNREACHABLE, IP_CHECK, IP_DST,
-    IP_SRC, IP_TTL, Ipv4Header, Tuple, is_unicast_host,
+    ETH_LEN, ETH_P_IP_BE, ICMP_ECHO_REPLY, ICMP_PARAMETER, ICMP_TIME_EXCEEDED, ICMP_UNREACHABLE, IP_CHECK,
+    IP_DST, IP_SRC, IP_TTL, Ipv4Header, Tuple, is_unicast_host,
 };
 use skep_abi::reject::{LONG_UNREACHABLE_LEN, QUOTED, TcpStart, UNREACHABLE_LEN, reset, unreachable};
 use skep_abi::{Addr, Config, Uplink, proto};
 
 use crate::family::Family;
-use crate::frame::{Frame, store};
+use crate::frame::{Frame, load_header, store};
 use crate::packet::{End, Packet};
 use crate::pod_ranges;
 use crate::skb::{adjust_room, resize};
@@ -79,7 +79,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn read_addresses(ctx: &impl Frame, packet: &mut Packet) -> bool {
-        let Ok(ip) = ctx.load::<Ipv4Header>(packet.l3 as usize) else { return false };
+        let Some(ip) = load_header::<Ipv4Header>(ctx, packet.l3, ETH_LEN) else { return false };
         packet.tuple.src = Addr::v4(ip.src);
         packet.tuple.dst = Addr::v4(ip.dst);
         packet.tuple.proto = ip.proto;
@@ -167,15 +167,10 @@ impl Family for V4 {
 
     #[inline(always)]
     fn decrement_ttl(ctx: &TcContext, l3: u32) -> Option<()> {
-        // The checksum is a sum of 16-bit words: the TTL shares one with the protocol.
-        let at = (l3 + IP_TTL) as usize;
-        let [ttl, protocol] = ctx.load::<[u8; 2]>(at).ok()?;
-        if ttl <= 1 {
-            return None;
-        }
-        let word = |ttl| u64::from(u16::from_ne_bytes([ttl, protocol]));
-        ctx.l3_csum_replace((l3 + IP_CHECK) as usize, word(ttl), word(ttl - 1), 2).ok()?;
-        ctx.store(at, &(ttl - 1), 0).ok()
+        let ip = load_header::<Ipv4Header>(ctx, l3, ETH_LEN).filter(|ip| ip.ttl > 1)?;
+        let new = ip.forwarded(ip.src, ip.dst);
+        // The checksum follows the TTL and the protocol.
+        ctx.store((l3 + IP_TTL) as usize, &[u16::from_ne_bytes([new.ttl, new.proto]), new.check], 0).ok()
     }
 
     #[inline(always)]

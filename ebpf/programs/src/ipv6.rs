@@ -20,7 +20,7 @@ use crate::frame::{Frame, store};
 use crate::maps::ANSWER;
 use crate::packet::{End, Packet};
 use crate::pod_ranges;
-use crate::skb::{adjust_room, load_at_l4, resize};
+use crate::skb::{adjust_room, resize};
 
 /// IPv6.
 pub(crate) enum V6 {}
@@ -253,7 +253,10 @@ fn walk(ctx: &impl Frame, packet: &mut Packet) -> u32 {
         if step == Step::Protocol {
             return 1;
         }
-        let Some(start) = load_at_l4::<ExtensionStart>(ctx, packet, 0) else { return 0 };
+        if !packet.has(size_of::<ExtensionStart>() as u32) {
+            return 0;
+        }
+        let Ok(start) = ctx.load::<ExtensionStart>(packet.l4 as usize) else { return 0 };
         match step {
             Step::Fragment => {
                 packet.l4 += 8;

@@ -45,6 +45,7 @@ mod reject;
 mod reorder;
 mod rewrite;
 mod route;
+mod route_cache;
 mod sctp;
 mod sendmsg;
 mod skb;

@@ -1,9 +1,19 @@
-//! Pod CIDRs that were added to the running cluster.
+//! The pod CIDRs: those of the configuration, and those that were added to the running cluster.
 
 use aya_ebpf::maps::lpm_trie::Key;
 use skep_abi::{Addr, Config, config::flags};
 
 use crate::maps::POD_RANGES;
+
+/// Whether an address of either family is in one of the cluster's pod CIDRs.
+#[inline(always)]
+pub(crate) fn contain(config: &Config, addr: &Addr) -> bool {
+    let is_in_first = match addr.as_v4() {
+        Some(word) => config.cluster_cidr.contains(word),
+        None => config.cluster_cidr6.contains(addr),
+    };
+    is_in_first || is_added(config, addr)
+}
 
 /// Whether an address is in an added pod CIDR. Clusters without any need no lookup.
 #[inline(always)]

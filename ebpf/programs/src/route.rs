@@ -11,7 +11,7 @@ const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
 
 /// Parameters and result of a lookup: `struct bpf_fib_lookup`.
-#[repr(C)]
+#[repr(C, align(8))]
 pub(crate) struct Route {
     family: u8,
     protocol: u8,
@@ -33,6 +33,13 @@ pub(crate) struct Route {
 }
 
 const _: () = assert!(size_of::<Route>() == 64);
+
+/// `struct bpf_redir_neigh`.
+#[repr(C)]
+pub(crate) struct NextHop {
+    pub(crate) family: u32,
+    addr: [u32; 4],
+}
 
 impl Route {
     /// Result of [`Self::lookup`] for a route into a tunnel (`BPF_FIB_LKUP_RET_UNSUPP_LWT`); the interface is not
@@ -67,16 +74,31 @@ impl Route {
     /// all fields are filled in.
     #[inline(always)]
     pub(crate) fn lookup(&mut self, ctx: *mut c_void, tuple: &Tuple, to: &Addr, to_port: u16) -> i64 {
-        self.family = if to.is_v4() { AF_INET } else { AF_INET6 };
-        self.protocol = tuple.proto;
-        self.sport = tuple.sport;
-        self.dport = to_port;
+        self.find(ctx, tuple.proto, (&tuple.src, tuple.sport), (to, to_port))
+    }
+
+    /// As [`Self::lookup`], for replies to `tuple`.
+    #[inline(always)]
+    pub(crate) fn lookup_source(&mut self, ctx: *mut c_void, tuple: &Tuple) -> i64 {
+        self.find(ctx, tuple.proto, (&tuple.dst, tuple.dport), (&tuple.src, tuple.sport))
+    }
+
+    #[inline(always)]
+    fn find(&mut self, ctx: *mut c_void, protocol: u8, from: (&Addr, u16), to: (&Addr, u16)) -> i64 {
+        self.family = if to.0.is_v4() { AF_INET } else { AF_INET6 };
+        self.protocol = protocol;
+        (self.src, self.sport) = (words(from.0), from.1);
+        (self.dst, self.dport) = (words(to.0), to.1);
         self.tos = 0;
-        self.src = words(&tuple.src);
-        self.dst = words(to);
         self.vlan = 0;
         // SAFETY: the helper reads and writes as many bytes as it is given, of a struct of the same layout.
         unsafe { bpf_fib_lookup(ctx, (&raw mut *self).cast(), size_of::<Self>() as i32, 0) }
+    }
+
+    /// The next hop that the lookup has found.
+    #[inline(always)]
+    pub(crate) fn next_hop(&self) -> NextHop {
+        NextHop { family: self.family.into(), addr: self.dst }
     }
 
     /// Whether the next hop has this address.

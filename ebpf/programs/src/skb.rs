@@ -3,11 +3,11 @@
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET;
 use aya_ebpf::helpers::{bpf_skb_adjust_room, bpf_skb_change_tail};
 use aya_ebpf::programs::TcContext;
-use skep_abi::packet::L4Start;
+use skep_abi::packet::{ETH_LEN, L4Start};
 use skep_abi::{Uplink, proto, sctp};
 
 use crate::family::Family;
-use crate::frame::Frame;
+use crate::frame::{Frame, load_header};
 use crate::maps::{self, SCRATCH};
 use crate::packet::{Packet, parsed};
 
@@ -34,6 +34,13 @@ pub(crate) fn ifindex(ctx: &TcContext) -> u32 {
 pub(crate) fn ingress_ifindex(ctx: &TcContext) -> u32 {
     // SAFETY: the context is valid for the program's run.
     unsafe { (*ctx.skb.skb).ingress_ifindex }
+}
+
+/// Whether the frame was sent to the interface's own MAC address (`PACKET_HOST`).
+#[inline(always)]
+pub(crate) fn is_for_host(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).pkt_type == 0 }
 }
 
 /// The uplink that the program runs on. `None` for a packet of a VLAN on top of that interface, which appears here
@@ -102,11 +109,11 @@ fn read<F: Family>(ctx: &impl Frame, l3: u32, slot: Slot) -> Option<&'static mut
 
 /// Bytes at an offset from [`Packet::l4`]; `None` if the packet or its buffer ends before they do.
 #[inline(always)]
-pub(crate) fn load_at_l4<T: Copy>(ctx: &impl Frame, packet: &Packet, offset: u32) -> Option<T> {
+fn load_at_l4<F: Family, T: Copy>(ctx: &impl Frame, packet: &Packet, offset: u32) -> Option<T> {
     if !packet.has(offset + size_of::<T>() as u32) {
         return None;
     }
-    ctx.load(packet.l4 as usize + offset as usize).ok()
+    load_header(ctx, packet.l4 + offset, ETH_LEN + F::HEADER_LEN + offset)
 }
 
 /// Parses up to the layer 4 header; false for a malformed packet, also for a first fragment without that whole header.
@@ -125,12 +132,12 @@ fn read_transport<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
     }
     if packet.has_ports() && packet.tuple.proto == proto::TCP {
         // The last eight bytes of a TCP header without options: a shorter one has no room for a checksum.
-        let Some(rest) = load_at_l4::<[u8; 8]>(ctx, packet, 12) else { return false };
+        let Some(rest) = load_at_l4::<F, [u8; 8]>(ctx, packet, 12) else { return false };
         packet.tcp_flags = rest[1];
     }
     if packet.has_ports() && packet.tuple.proto == proto::SCTP {
         // The chunk's whole header: of a first fragment, receivers keep only multiples of eight bytes.
-        let Some([kind, ..]) = load_at_l4::<[u8; 4]>(ctx, packet, sctp::CHUNK) else { return false };
+        let Some([kind, ..]) = load_at_l4::<F, [u8; 4]>(ctx, packet, sctp::CHUNK) else { return false };
         packet.tcp_flags = sctp::as_tcp_flags(kind);
     }
     true
@@ -144,7 +151,7 @@ fn read_ports<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
     {
         return true;
     }
-    let Some(l4) = load_at_l4::<L4Start>(ctx, packet, 0) else { return false };
+    let Some(l4) = load_at_l4::<F, L4Start>(ctx, packet, 0) else { return false };
     packet.has_ports = u8::from(packet.tuple.read_ports(&l4));
     true
 }

@@ -95,8 +95,11 @@ pub(crate) fn unsnat_reply<F: Family>(ctx: &TcContext, config: &Config, packet: 
     if !packet.has_ports() {
         return icmp_error::inbound::<F>(ctx, packet, CtKind::SnatReply);
     }
+    if !ports::is_snat_port(config, packet.tuple.dport) {
+        return Packed::ok(0);
+    }
     let now = skb::now();
-    if !ports::is_snat_port(config, packet.tuple.dport) || find_source(packet, now) == 0 {
+    if find_source(packet, now) == 0 {
         return Packed::ok(0);
     }
     if packet.has_more_fragments() {

@@ -15,6 +15,8 @@ use crate::{balance, fragment, icmp_error, skb};
 
 /// The first word of the control buffer of a redirected packet. The network stack clears that buffer.
 const REDIRECTED: u32 = 0x736b_6570;
+/// The same for one from a pod to a pod.
+const BETWEEN_PODS: u32 = REDIRECTED + 1;
 
 /// The `tc_index` of a packet that arrives for the second time, after [`receive_again`].
 const RECEIVED_AGAIN: u32 = 0x5301;
@@ -44,6 +46,20 @@ pub(crate) fn mark_redirected(ctx: &TcContext) {
     unsafe { (*ctx.skb.skb).cb[0] = REDIRECTED };
 }
 
+/// Marks a redirected packet as one from a pod to a pod of another node.
+#[inline(always)]
+pub(crate) fn mark_between_pods(ctx: &TcContext) {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).cb[0] = BETWEEN_PODS };
+}
+
+/// Whether a packet at the egress of an interface has that mark. It needs no NAT, so its headers need not be read again.
+#[inline(always)]
+pub(crate) fn is_between_pods(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).cb[0] == BETWEEN_PODS }
+}
+
 /// Whether a packet at the egress of an interface has passed the stack, although others bypass it.
 #[inline(always)]
 pub(crate) fn was_passed(ctx: &TcContext, config: &Config) -> bool {
@@ -51,16 +67,17 @@ pub(crate) fn was_passed(ctx: &TcContext, config: &Config) -> bool {
     config.flags & flags::BYPASS_FORWARD != 0 && unsafe { (*ctx.skb.skb).cb[0] } != REDIRECTED
 }
 
+/// Whether [`track`] has to see a packet to a pod if it opens a connection.
+#[inline(always)]
+pub(crate) fn is_tracked<F: Family>(config: &Config, packet: &Packet) -> bool {
+    let src = &packet.tuple.src;
+    config.flags & flags::BYPASS_FORWARD != 0 && !F::is_pod(config, src) && F::is_unicast_host(src)
+}
+
 /// Stores the path of a packet to a pod for its replies.
 #[inline(always)]
 pub(crate) fn track<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) {
-    let src = &packet.tuple.src;
-    if config.flags & flags::BYPASS_FORWARD != 0
-        && !F::is_pod(config, src)
-        && F::is_unicast_host(src)
-        && skb::transport::<F>(ctx, packet)
-        && packet.has_ports()
-    {
+    if is_tracked::<F>(config, packet) && skb::transport::<F>(ctx, packet) && packet.has_ports() {
         packet.by_stack = u8::from(was_passed(ctx, config));
         if packet.by_stack != 0 || packet.opens() {
             update(packet);

@@ -114,13 +114,14 @@ fn connecting(ops: *mut bpf_sock_ops) {
     let ends = Ends::read(ops);
     let flags = field!(ops, bpf_sock_ops_cb_flags);
     let Some(config) = config() else { return };
-    if is_loopback(&ends.remote) || !is_in_scope(ops, config) {
+    if is_loopback(&ends.remote) {
         return;
     }
     // SAFETY: the helper takes the context.
     let cookie = unsafe { bpf_get_socket_cookie(ops.cast()) };
     let service = service_of(cookie, &ends);
-    if service == 0 && is_internal(config, &ends) {
+    // A socket whose address `connect` has replaced is in scope.
+    if service == 0 && (is_internal(config, &ends) || !is_in_scope(ops, config)) {
         return;
     }
     remember(Stream { cookie, service, began: micros(event::now()) });
@@ -227,6 +228,7 @@ fn client_closed(ops: *mut bpf_sock_ops, state: u32) {
         ended.answers = answers;
     } else {
         (ended.sent, ended.received) = payload(acknowledged, received, state, true);
+        ended.reason = reason_of_end(state);
     }
     edge::record(&ended);
 }
@@ -240,7 +242,20 @@ fn server_closed(ops: *mut bpf_sock_ops, state: u32) {
     // The server sends what the client receives.
     let (received, sent) = payload(acknowledged, received, state, false);
     let ended = report(EventKind::Closed, event::now(), ends.inbound(), ends.remote_port);
-    edge::record(&Event { sent, received, rtt_micros: rtt, retransmitted, ..ended });
+    edge::record(&Event {
+        reason: reason_of_end(state),
+        sent,
+        received,
+        rtt_micros: rtt,
+        retransmitted,
+        ..ended
+    });
+}
+
+/// [`Event::reason`] of an established connection that has ended in this state.
+#[inline(always)]
+fn reason_of_end(state: u32) -> u8 {
+    if state == tcp_state::ESTABLISHED { Event::RESET } else { 0 }
 }
 
 /// Sets the server and the Service of a connection whose packets get DNAT: its socket is connected to the Service's
@@ -250,7 +265,7 @@ fn find_backend(connection: &mut Event, cookie: u64) {
     let Some(config) = config() else { return };
     let edge = &mut connection.edge;
     // Packets to pods have no other destination.
-    if is_pod(config, &edge.server) {
+    if pod_ranges::contain(config, &edge.server) {
         return;
     }
     let port = connection.client_port;
@@ -305,8 +320,8 @@ fn is_in_scope(ops: *mut bpf_sock_ops, config: &Config) -> bool {
     // SAFETY: the helper takes the context.
     let netns = unsafe { bpf_get_netns_cookie(ops.cast()) };
     // SAFETY: the value is not read.
-    let is_pod = unsafe { NAMESPACES.get(netns) }.is_some();
-    is_pod || netns == config.netns_cookie || PODS_CGROUP.get(0).is_some_and(|cgroup| *cgroup != 0)
+    let is_pod = || unsafe { NAMESPACES.get(netns) }.is_some();
+    netns == config.netns_cookie || PODS_CGROUP.get(0).is_some_and(|cgroup| *cgroup != 0) || is_pod()
 }
 
 /// Whether a connection without a Service stays within a pod or the node, or leads from the node to its own pod, as probes
@@ -314,8 +329,8 @@ fn is_in_scope(ops: *mut bpf_sock_ops, config: &Config) -> bool {
 #[inline(always)]
 fn is_internal(config: &Config, ends: &Ends) -> bool {
     // SAFETY: the value is not read.
-    let is_own_pod = unsafe { ENDPOINTS.get(&ends.remote) }.is_some();
-    is_own_pod && !is_pod(config, &ends.local) || ends.local.is(&ends.remote)
+    let is_own_pod = || unsafe { ENDPOINTS.get(&ends.remote) }.is_some();
+    ends.local.is(&ends.remote) || !pod_ranges::contain(config, &ends.local) && is_own_pod()
 }
 
 /// Whether the remote end is a client outside the cluster. All others count their connections themselves. Clients that
@@ -323,26 +338,18 @@ fn is_internal(config: &Config, ends: &Ends) -> bool {
 #[inline(always)]
 fn is_from_outside(config: &Config, ends: &Ends) -> bool {
     let client = &ends.remote;
+    let has_snat_port =
+        ports::is_snat_port(config, ends.remote_port) && pod_ranges::contain(config, &ends.local);
+    let is_from_pod = pod_ranges::contain(config, client);
+    // Most clients are pods, which need no lookup.
+    if is_from_pod && !has_snat_port || is_loopback(client) || is_link_local(client) {
+        return false;
+    }
     // SAFETY: the values are not read.
     unsafe {
-        if is_loopback(client) || is_link_local(client) || NODE_ADDRS.get(client).is_some() {
-            return false;
-        }
-        if NODES.get(client).is_some() {
-            return ports::is_snat_port(config, ends.remote_port) && is_pod(config, &ends.local);
-        }
+        NODE_ADDRS.get(client).is_none()
+            && if NODES.get(client).is_some() { has_snat_port } else { !is_from_pod }
     }
-    !is_pod(config, client)
-}
-
-/// Whether an address is in one of the cluster's pod CIDRs.
-#[inline(always)]
-fn is_pod(config: &Config, addr: &Addr) -> bool {
-    let is_in_first = match addr.as_v4() {
-        Some(word) => config.cluster_cidr.contains(word),
-        None => config.cluster_cidr6.contains(addr),
-    };
-    is_in_first || pod_ranges::is_added(config, addr)
 }
 
 #[inline(always)]

@@ -15,12 +15,15 @@ use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, SERVICES, config};
 use crate::packet::{End, Packet};
 use crate::skb::{self, NEXT};
-use crate::{direct_return, dnat, drops, fragment, record, rewrite, snat};
+use crate::{direct_return, dnat, drops, fragment, record, rewrite, snat, stack, tunnel};
 
 /// Egress of an uplink.
 #[classifier]
 fn skep_to_net(ctx: TcContext) -> i32 {
     record!(&ctx, "to_net: interface {} {} bytes", skb::ifindex(&ctx), skb::len(&ctx));
+    if stack::is_between_pods(&ctx) || tunnel::take_mark(&ctx) {
+        return NEXT;
+    }
     let (Some(config), Some(uplink)) = (config(), skb::uplink(&ctx)) else { return NEXT };
     match ctx.skb.protocol() {
         V4::ETHERTYPE => to_net::<V4>(&ctx, config, uplink),

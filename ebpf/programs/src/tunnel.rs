@@ -9,7 +9,7 @@ use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::packet::ETH_LEN;
 use skep_abi::pod::{DIR_RX, DIR_TX};
-use skep_abi::{Addr, Config, DropReason, config::flags, proto};
+use skep_abi::{Addr, Config, DropReason, Uplink, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -17,12 +17,20 @@ use crate::ipv6::V6;
 use crate::maps::config;
 use crate::packet::Packet;
 use crate::skb::{self, DROP, NEXT};
-use crate::{balance, dnat, drops, forward, record, reorder, snat};
+use crate::{balance, dnat, drops, forward, record, reorder, snat, stack};
+
+/// The `tc_index` of a packet in the tunnel, which it keeps when it gets its outer headers.
+const ENCAPSULATED: u32 = 0x5302;
 
 /// Egress of the VXLAN interface.
 #[classifier]
 fn skep_to_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "to_tunnel: {} bytes", skb::len(&ctx));
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).tc_index = ENCAPSULATED };
+    if stack::is_between_pods(&ctx) {
+        return NEXT;
+    }
     let Some(config) = config() else { return NEXT };
     let result = match ctx.skb.protocol() {
         V4::ETHERTYPE => to_tunnel::<V4>(&ctx, config),
@@ -46,6 +54,32 @@ fn skep_from_tunnel(ctx: TcContext) -> i32 {
         _ => Ok(NEXT),
     };
     verdict(&ctx, DIR_RX, result)
+}
+
+/// Whether a packet at the egress of an uplink comes from the tunnel, and so needs no NAT. Removes its mark.
+#[inline(always)]
+pub(crate) fn take_mark(ctx: &TcContext) -> bool {
+    // SAFETY: the context is valid for the program's run.
+    let index = unsafe { &mut (*ctx.skb.skb).tc_index };
+    // A pod with `CAP_NET_ADMIN` can set the index. Encapsulation clears the interface on which a packet has arrived.
+    let is_marked = *index == ENCAPSULATED && skb::ingress_ifindex(ctx) == 0;
+    if is_marked {
+        *index = 0;
+    }
+    is_marked
+}
+
+/// Whether a packet on an uplink is for the tunnel of this node, whose port no Service can have.
+#[inline(always)]
+pub(crate) fn is_receiver<F: Family>(config: &Config, uplink: &Uplink, packet: &Packet) -> bool {
+    let tuple = &packet.tuple;
+    F::ETHERTYPE == V4::ETHERTYPE
+        && tuple.proto == proto::UDP
+        && tuple.dport == config.tunnel_port().to_be()
+        && packet.has_ports()
+        && !packet.is_fragment()
+        && F::has_tunnel(config)
+        && tuple.dst.is(&F::snat_addr(uplink))
 }
 
 /// Whether the source of the outer IP header may use the tunnel. Nodes send over IPv4 only.

@@ -10,12 +10,9 @@ use skep_abi::packet::Tuple;
 use skep_abi::policy::{Opener, pod_flags};
 use skep_abi::{Addr, CtKind, FlowKey, proto};
 
-use crate::balance;
-use crate::family::Family as _;
-use crate::ipv4::V4;
-use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, ENDPOINTS, PACKET_CLIENTS, POD_POLICIES, config, netns_cookie};
 use crate::packet::Packet;
+use crate::{balance, pod_ranges};
 
 /// Whether a packet from or to the pod of an interface belongs to a connection that its receiver has opened.
 #[inline(never)]
@@ -65,8 +62,7 @@ fn has_nat_entry(tuple: &Tuple) -> u32 {
 #[inline(always)]
 fn is_in_cluster(addr: &Addr) -> bool {
     let Some(config) = config() else { return false };
-    let is_pod = if addr.is_v4() { V4::is_pod(config, addr) } else { V6::is_pod(config, addr) };
-    is_pod || balance::is_any_node(addr)
+    pod_ranges::contain(config, addr) || balance::is_any_node(addr)
 }
 
 /// The state of the TCP socket in the pod that would receive the other side's packets; zero if there is none.

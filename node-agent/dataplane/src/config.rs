@@ -129,6 +129,19 @@ pub struct Uplinks {
     pub main: Option<u32>,
 }
 
+/// What forwards the packets of pods to and from other machines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Forwarding {
+    /// The kernel, with all rules of the host.
+    #[default]
+    Kernel,
+    /// The programs, for a host without rules that apply to these packets. Fragments, packets with IP options and those whose source
+    /// the kernel may refuse are left to the kernel.
+    Ebpf,
+    /// The programs, whatever the host's rules say. Only replies to packets that netfilter has translated are left to the kernel.
+    Bypass,
+}
+
 /// How replies of pods on other nodes reach external clients that connect through this node. Nodes may use different modes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LbMode {

@@ -7,7 +7,7 @@ use skep_abi::snat::{has_more_ports, port_range};
 use skep_abi::{Addr, proto};
 
 use crate::attach::has_tcx;
-use crate::config::{Config, LbMode};
+use crate::config::{Config, Forwarding, LbMode};
 use crate::error::Result;
 use crate::maps::Maps;
 use crate::pins::Pins;
@@ -58,10 +58,33 @@ fn parse_range(text: &str) -> Option<(u16, u16)> {
 
 /// Sets or clears one of [`flags`].
 pub(crate) fn set_flag(maps: &mut Maps, flag: u32, is_set: bool) -> Result<()> {
+    set_bits(maps, flag, if is_set { flag } else { 0 })
+}
+
+/// Replaces the bits of `mask` in [`flags`].
+fn set_bits(maps: &mut Maps, mask: u32, bits: u32) -> Result<()> {
     let found = maps.config()?;
-    let others = found.flags & !flag;
-    let flags = others | if is_set { flag } else { 0 };
+    let flags = found.flags & !mask | bits;
     if found.flags == flags { Ok(()) } else { maps.set_config(skep_abi::Config { flags, ..found }) }
+}
+
+/// See [`crate::Dataplane::set_forwarding`].
+pub(crate) fn set_forwarding(maps: &mut Maps, forwarding: Forwarding) -> Result<()> {
+    let bits = match forwarding {
+        Forwarding::Kernel => 0,
+        Forwarding::Ebpf => flags::HOST_ROUTING,
+        Forwarding::Bypass => flags::BYPASS_FORWARD,
+    };
+    set_bits(maps, flags::HOST_ROUTING | flags::BYPASS_FORWARD, bits)
+}
+
+/// See [`crate::Dataplane::forwarding`].
+pub(crate) fn forwarding(maps: &Maps) -> Result<Forwarding> {
+    Ok(match maps.config()?.flags & (flags::HOST_ROUTING | flags::BYPASS_FORWARD) {
+        0 => Forwarding::Kernel,
+        flags::HOST_ROUTING => Forwarding::Ebpf,
+        _ => Forwarding::Bypass,
+    })
 }
 
 /// Whether an earlier agent has attached the programs as clsact filters.

@@ -70,7 +70,7 @@ pub mod trial;
 mod uplinks;
 
 pub use config::{
-    Config, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks, XdpMode,
+    Config, Forwarding, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks, XdpMode,
 };
 pub use conntrack::ConntrackCleanup;
 pub use dataplane::{Dataplane, counters_from_pins, remove_all, status_from_pins, uplinks_from_pins};

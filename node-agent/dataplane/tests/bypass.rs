@@ -16,6 +16,7 @@ use crate::uplinks::{add_second_uplink, both_uplinks, refuse_forwarded, second};
 use common::world::{NODE_PORT, Node, Plan, WAIT, ask, both, far_pod, node, service, tcp_server};
 use common::{Netns, Sandbox, wire};
 use rtnetlink::{LinkBridge, LinkUnspec};
+use skep_dataplane::Forwarding;
 use skep_dataplane::firewall::interface_of;
 use skep_dataplane::{Protocol, TcMode};
 
@@ -24,7 +25,7 @@ const BULK: usize = 300_000;
 /// A node that bypasses its FORWARD chain, which refuses everything; `None` if no tool can add rules.
 fn bypassing(sandbox: &Sandbox, p: &'static Plan) -> Option<Node> {
     let node = node(sandbox, p, TcMode::Probe);
-    node.dataplane.bypass_forward(true).unwrap();
+    node.dataplane.set_forwarding(Forwarding::Bypass).unwrap();
     refuse_forwarded().then_some(node)
 }
 

@@ -8,14 +8,14 @@ use std::net::IpAddr;
 
 use common::driver::{PASS, ROUTER, SEND, arrive, routed};
 use common::exposed::{NODE_PORT, ends, exposed, inbound, outbound, sync};
-use common::node::{DROP, Node, Plan, both, run};
+use common::node::{DROP, Node, Plan, REDIRECT, both, run};
 use common::packet::{IcmpError, Ip, Packet};
 use common::policies::entries;
 use common::table::{Key, connections};
 use common::{Sandbox, pool, wire};
 use skep_abi::conntrack::{idle_timeout, state};
 use skep_abi::{CtKey, CtKind, proto};
-use skep_dataplane::{Config, Dataplane, DropReason, LbMode};
+use skep_dataplane::{Config, Dataplane, DropReason, Forwarding, LbMode};
 
 const FIN: u8 = 0x01;
 const SYN: u8 = 0x02;
@@ -233,6 +233,20 @@ fn backend_node_replies_with_the_service_address() {
             assert_eq!(run(sandbox, "skep_from_net", node.uplink, &other).0, DROP);
         }
         assert_eq!(node.drops(), [(DropReason::TupleInUse, true, 2)]);
+    });
+}
+
+#[test]
+fn backend_node_passes_the_first_packet_to_the_pod_past_a_firewall() {
+    both(|sandbox, p| {
+        let node = Node::with(sandbox, LbMode::Dsr);
+        sync(&node, exposed(p, &[p.pod_a]));
+        node.dataplane.set_forwarding(Forwarding::Bypass).unwrap();
+        for packet in first(p, p.pod_a, 8080, 50_000) {
+            let sent = packet.clone().with_dsr_option(p.balancer, 80);
+            let forwarded = packet.clone().with_hops(packet.hops() - 1);
+            assert_eq!(run(sandbox, "skep_from_net", node.uplink, &sent), (REDIRECT, forwarded));
+        }
     });
 }
 

@@ -14,6 +14,7 @@ use common::{Sandbox, wire};
 use skep_abi::config::flags;
 use skep_abi::conntrack::state;
 use skep_abi::{CtEntry, CtKind};
+use skep_dataplane::Forwarding;
 use skep_dataplane::{Config, Dataplane, Endpoint, PortSpec, Protocol, ServiceSpec, ServiceView};
 
 const FIN: u8 = 0x01;
@@ -244,7 +245,7 @@ fn bypassing_netfilter_decrements_the_ttl() {
         let packet = |hops| Packet::tcp(Ip::new(p.pod_a, p.outside), 40_000, 443, SYN).with_hops(hops);
         let sent = |hops| run(sandbox, "skep_from_pod", node.a, &packet(hops));
         assert_eq!(sent(9), (NEXT, packet(9)), "without a bypass, netfilter sees the packet");
-        node.dataplane.bypass_forward(true).unwrap();
+        node.dataplane.set_forwarding(Forwarding::Bypass).unwrap();
         assert_eq!(sent(9), (REDIRECT, packet(8)));
         assert_eq!(sent(1), (NEXT, packet(1)), "the network stack sends the ICMP error");
         let nowhere = Packet::tcp(Ip::new(p.pod_a, p.router), 40_000, 443, SYN);

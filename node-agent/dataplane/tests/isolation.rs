@@ -19,6 +19,7 @@ use common::world::{self, Plan, V4, V6, WAIT};
 use common::{Netns, Sandbox, preloaded, wire};
 use nix::sys::socket::{LinkAddr, MsgFlags, sendto};
 use skep_abi::policy::ANY_CLASS;
+use skep_dataplane::Forwarding;
 use skep_dataplane::TcMode;
 
 const TCP: u8 = 6;
@@ -250,19 +251,20 @@ fn run(sandbox: &Sandbox, p: &'static Plan, seed: u64) {
     let ingress = Policies::of(dataplane).pod(to, Some(&rules), None);
     let egress = Policies::of(dataplane).pod(from, None, Some(&rules));
     let (mut r, mut numbers) = (Random(seed), 1..20_000);
-    for (what, sender, policies, queued, bypass) in [
-        ("ingress rules, redirected", &pod, &ingress, false, false),
-        ("ingress rules, through the stack", &pod, &ingress, true, false),
-        ("ingress rules, past FORWARD", &pod, &ingress, true, true),
-        ("ingress rules, from outside", &machine, &ingress, false, false),
-        ("ingress rules, from outside past FORWARD", &machine, &ingress, false, true),
-        ("egress rules, redirected", &pod, &egress, false, false),
-        ("egress rules, through the stack", &pod, &egress, true, false),
+    for (what, sender, policies, queued, forwarding) in [
+        ("ingress rules, redirected", &pod, &ingress, false, Forwarding::Kernel),
+        ("ingress rules, through the stack", &pod, &ingress, true, Forwarding::Kernel),
+        ("ingress rules, past FORWARD", &pod, &ingress, true, Forwarding::Bypass),
+        ("ingress rules, from outside", &machine, &ingress, false, Forwarding::Kernel),
+        ("ingress rules, from outside past FORWARD", &machine, &ingress, false, Forwarding::Bypass),
+        ("ingress rules, from outside by the programs", &machine, &ingress, false, Forwarding::Ebpf),
+        ("egress rules, redirected", &pod, &egress, false, Forwarding::Kernel),
+        ("egress rules, through the stack", &pod, &egress, true, Forwarding::Kernel),
     ] {
         println!("seed {seed}, {}: {what}", sender.address);
         enforce(dataplane, policies);
         dataplane.set_rate_limited(to, queued).unwrap();
-        dataplane.bypass_forward(bypass).unwrap();
+        dataplane.set_forwarding(forwarding).unwrap();
         send(&mut r, sender, &mut judge, &mut numbers);
     }
 }

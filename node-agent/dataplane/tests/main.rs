@@ -12,6 +12,7 @@ mod exposed;
 mod full;
 mod gateway;
 mod handover;
+mod host_routing;
 mod ipv6;
 mod isolation;
 mod model;

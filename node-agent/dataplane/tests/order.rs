@@ -7,6 +7,8 @@ use crate::common;
 use aya::util::KernelVersion;
 use common::foreign::accept_everything;
 use common::world::{Node, ask, both, node, service, tcp_server};
+use nix::net::if_::if_indextoname;
+use skep_dataplane::firewall::ingress_programs;
 use skep_dataplane::{Dataplane, Protocol, TcMode};
 
 #[test]
@@ -20,6 +22,8 @@ fn programs_that_accept_everything_do_not_keep_packets_from_the_dataplane() {
         let config = dataplane.config().clone();
         drop(dataplane);
         let _accepting = veths.map(accept_everything);
+        let interface = if_indextoname(veths[0]).unwrap();
+        assert_eq!(ingress_programs(interface.to_str().unwrap()).unwrap(), ["", "skep_from_pod"]);
         let server = pods[1].spawn(move || tcp_server(p.pods[1], 8080, 3)).join().unwrap();
         let reach = || {
             let seen = pods[0].run(move || ask((p.vip, 80).into(), 1000));

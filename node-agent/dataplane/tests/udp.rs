@@ -12,6 +12,7 @@ use common::node::set_flag;
 use common::packet::extension::fragment;
 use common::packet::{Ip, Packet};
 use common::policies::entries;
+use common::world::FORWARDINGS;
 use common::world::{NODE_PORT, Node, Plan, V4, WAIT, both, far_pod, node, service};
 use common::{Netns, Sandbox, preloaded, wire};
 use rtnetlink::packet_route::link::MacVlanMode;
@@ -247,10 +248,10 @@ fn fragments_arrive_in_any_order_and_with_any_length() {
             client.ask_in_any_order(to, server);
             client.ask(to, server, 65_000, Fragments::Of(1200, &reversed));
         };
-        for bypass in [false, true] {
-            node.dataplane.bypass_forward(bypass).unwrap();
+        for forwarding in FORWARDINGS {
+            node.dataplane.set_forwarding(forwarding).unwrap();
             for (netns, backend) in [(&node.pods[1], p.pods[1]), (&node.world, p.far_pod), pod] {
-                println!("backend {backend}, past FORWARD: {bypass}");
+                println!("backend {backend}, {forwarding:?}");
                 let (server, addresses) = (Peer::new(netns, backend, 8080), expose(&node, p, backend));
                 addresses.iter().for_each(|to| check(pod, *to, &server));
                 addresses[1..].iter().for_each(|to| check(outside, *to, &server));

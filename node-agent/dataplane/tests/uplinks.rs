@@ -7,7 +7,7 @@ use crate::common;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream, UdpSocket};
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::AsRawFd as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -16,15 +16,10 @@ use common::packet::{Ip, Packet};
 use common::policies::drops;
 use common::world::{NODE_PORT, Node, Plan, V4, WAIT, ask, both, far_pod, node, service, tcp_server};
 use common::{Netns, preloaded, wire};
-use nix::sched::{CpuSet, sched_setaffinity};
-use nix::sys::socket::sockopt::ReceiveTimeout;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
-};
-use nix::sys::time::{TimeVal, TimeValLike as _};
-use nix::unistd::Pid;
+use nix::sys::socket::{MsgFlags, recv, send};
 use rtnetlink::packet_route::route::RouteIpTunnel;
 use rtnetlink::{LinkMessageBuilder, LinkVxlan, RouteMessageBuilder};
+use skep_dataplane::Forwarding;
 use skep_dataplane::firewall::{Machine, Rules};
 use skep_dataplane::{
     Config, Dataplane, DropReason, Protocol, TcMode, Tunnel, TunnelSenders, Uplinks, uplinks_from_pins,
@@ -106,23 +101,6 @@ fn filters_of_an_earlier_agent_get_no_links_beside_them() {
     });
 }
 
-/// A socket for raw frames of `eth0`.
-fn frames() -> OwnedFd {
-    let all = Some(SockProtocol::EthAll);
-    let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all).unwrap();
-    // SAFETY: all zero is a valid address.
-    #[allow(unsafe_code)]
-    let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-    (to.sll_family, to.sll_ifindex) = (libc::AF_PACKET as u16, wire::index("eth0") as i32);
-    to.sll_protocol = (libc::ETH_P_ALL as u16).to_be();
-    // SAFETY: the call reads an address with its length.
-    #[allow(unsafe_code)]
-    let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const to).cast(), size_of_val(&to) as u32) };
-    assert_eq!(bound, 0);
-    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(10)).unwrap();
-    socket
-}
-
 #[test]
 fn vlan_packets_are_left_to_the_vlan_interface() {
     both(|sandbox, p| {
@@ -130,11 +108,8 @@ fn vlan_packets_are_left_to_the_vlan_interface() {
         // Connections are refused.
         node.dataplane.sync_services(&service(p, Protocol::Tcp, &[])).unwrap();
         node.world.run(move || {
-            // One processor keeps packets in order.
-            let mut one = CpuSet::new();
-            one.set(0).unwrap();
-            sched_setaffinity(Pid::from_raw(0), &one).unwrap();
-            let socket = frames();
+            wire::keep_order();
+            let socket = wire::frames();
             let mut tagged = Packet::tcp(Ip::new(p.world, p.node), 50_001, NODE_PORT, 0x02);
             tagged.0.splice(12..12, [0x81, 0, 0, 5]);
             let untagged = Packet::tcp(Ip::new(p.world, p.node), 50_002, NODE_PORT, 0x02);
@@ -184,11 +159,12 @@ fn traffic_bypasses_netfilter_forward_rules() {
         let complaint = Rules::read().explain_drop(&machine.forwarded()[0]).unwrap();
         assert!(complaint.contains("-j REJECT") && complaint.contains("chain FORWARD"), "{complaint}");
 
+        node.dataplane.set_forwarding(Forwarding::Kernel).unwrap();
         let server = node.world.spawn(move || tcp_server(p.world, 443, 1)).join().unwrap();
         let refused =
             node.pods[0].run(move || TcpStream::connect_timeout(&(p.world, 443).into(), WAIT.unwrap()));
         assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused);
-        node.dataplane.bypass_forward(true).unwrap();
+        node.dataplane.set_forwarding(Forwarding::Bypass).unwrap();
         let bulk = 300_000;
         assert_eq!(node.pods[0].run(move || ask((p.world, 443).into(), bulk)), format!("{} {bulk}", p.node));
         server.join().unwrap();
@@ -286,7 +262,7 @@ fn bypass_uses_the_tunnel_up_to_its_mtu() {
             return;
         }
         let far = connect_by_tunnel(&node, p);
-        node.dataplane.bypass_forward(true).unwrap();
+        node.dataplane.set_forwarding(Forwarding::Bypass).unwrap();
         let bulk = 300_000;
         let server = node.world.spawn(move || tcp_server(p.far_pod, 80, 1)).join().unwrap();
         assert_eq!(

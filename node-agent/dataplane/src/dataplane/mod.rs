@@ -15,6 +15,7 @@ use nix::fcntl::Flock;
 use parking_lot::Mutex;
 use skep_abi::config::flags;
 
+use crate::config::Forwarding;
 use crate::config::{Config, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks};
 use crate::connected::{self, PodNamespaces};
 use crate::conntrack::ConntrackCleaner;
@@ -198,14 +199,20 @@ impl Dataplane {
         Ok(report.xdp_unavailable)
     }
 
-    /// Sets whether packets of pods are redirected past netfilter's FORWARD hook, whose rules would drop them
-    /// ([`crate::firewall`]). The setting is kept over restarts. Replies to packets that have passed the host's
-    /// network stack still pass it, too.
+    /// Sets what forwards the packets of pods. Open connections continue. The setting is kept over restarts.
     ///
     /// # Errors
     /// When a map cannot be changed.
-    pub fn bypass_forward(&self, bypass: bool) -> Result<()> {
-        kernel_config::set_flag(&mut self.inner.lock().maps, flags::BYPASS_FORWARD, bypass)
+    pub fn set_forwarding(&self, forwarding: Forwarding) -> Result<()> {
+        kernel_config::set_forwarding(&mut self.inner.lock().maps, forwarding)
+    }
+
+    /// What forwards the packets of pods.
+    ///
+    /// # Errors
+    /// When a map cannot be read.
+    pub fn forwarding(&self) -> Result<Forwarding> {
+        kernel_config::forwarding(&self.inner.lock().maps)
     }
 
     /// Attaches the programs to the VXLAN interface, or detaches them if there is none. The setting is kept over

@@ -13,8 +13,10 @@ use super::FirstPacket;
 use super::rules::{self, Direction, PodConnection, Rules, Ruling};
 use super::selection::{self, Client, ServiceMaps, Translation};
 use crate::config::Config;
+use crate::config::Forwarding;
 use crate::conntrack;
 use crate::error::{Error, Result};
+use crate::kernel_config;
 use crate::maps::{Maps, Raw, ScopeMaps, map_error, open, optional};
 use crate::pins::Pins;
 use crate::policy_maps::PolicyMaps;
@@ -128,12 +130,12 @@ impl LiveMaps {
         self.has_node_addr(address.into())
     }
 
-    /// Whether packets of pods are redirected past netfilter's FORWARD hook.
+    /// What forwards the packets of pods.
     ///
     /// # Errors
     /// When the map cannot be read.
-    pub fn bypasses_forward(&self) -> Result<bool> {
-        Ok(self.maps.config()?.flags & flags::BYPASS_FORWARD != 0)
+    pub fn forwarding(&self) -> Result<Forwarding> {
+        kernel_config::forwarding(&self.maps)
     }
 
     /// Index of the VXLAN interface to nodes on other networks; zero without one.

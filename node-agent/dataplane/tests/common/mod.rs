@@ -16,6 +16,7 @@ pub mod table;
 pub mod wire;
 pub mod world;
 
+use std::cell::Cell;
 use std::fs;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use skep_dataplane::{Config, Dataplane, LbMode, TcMode, Uplinks, XdpMode};
+use skep_dataplane::{Config, Dataplane, Forwarding, LbMode, TcMode, Uplinks, XdpMode};
 
 use pool::Slot;
 
@@ -35,6 +36,8 @@ pub struct Sandbox {
     pub dir: PathBuf,
     pub cgroup: PathBuf,
     pub home_cgroup: PathBuf,
+    /// How a new [`world::node`] forwards packets.
+    pub forwarding: Cell<Forwarding>,
     _slot: Option<Slot>,
     _turn: MutexGuard<'static, ()>,
 }
@@ -100,7 +103,8 @@ impl Sandbox {
         fs::create_dir_all(&cgroup).unwrap();
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         let own = own.lines().find_map(|l| l.strip_prefix("0::/")).unwrap_or_default();
-        let sandbox = Self { dir, cgroup, home_cgroup: cgroups.join(own), _slot: slot, _turn: turn };
+        let (home_cgroup, forwarding) = (cgroups.join(own), Cell::new(Forwarding::Ebpf));
+        let sandbox = Self { dir, cgroup, home_cgroup, forwarding, _slot: slot, _turn: turn };
         sandbox.clear();
         sandbox
     }

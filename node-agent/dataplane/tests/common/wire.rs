@@ -4,6 +4,11 @@ use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
 use aya::programs::{Xdp, XdpMode};
+use nix::sched::{CpuSet, sched_setaffinity};
+use nix::sys::socket::sockopt::ReceiveTimeout;
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, setsockopt, socket};
+use nix::sys::time::{TimeVal, TimeValLike as _};
+use nix::unistd::Pid;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_dataplane::{Uplink, Uplinks};
@@ -30,6 +35,30 @@ pub fn raw(family: i32, protocol: u8) -> UdpSocket {
         assert!(fd >= 0, "{}", std::io::Error::last_os_error());
         OwnedFd::from_raw_fd(fd).into()
     }
+}
+
+/// A socket for raw frames of `eth0`.
+pub fn frames() -> OwnedFd {
+    let all = Some(SockProtocol::EthAll);
+    let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all).unwrap();
+    // SAFETY: all zero is a valid address.
+    #[allow(unsafe_code)]
+    let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
+    (to.sll_family, to.sll_ifindex) = (libc::AF_PACKET as u16, index("eth0") as i32);
+    to.sll_protocol = (libc::ETH_P_ALL as u16).to_be();
+    // SAFETY: the call reads an address with its length.
+    #[allow(unsafe_code)]
+    let bound = unsafe { libc::bind(socket.as_raw_fd(), (&raw const to).cast(), size_of_val(&to) as u32) };
+    assert_eq!(bound, 0);
+    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(10)).unwrap();
+    socket
+}
+
+/// Moves this thread, and those that it starts, to one CPU, which keeps their packets in order.
+pub fn keep_order() {
+    let mut one = CpuSet::new();
+    one.set(0).unwrap();
+    sched_setaffinity(Pid::from_raw(0), &one).unwrap();
 }
 
 /// Keeps new interfaces of this namespace from sending packets on their own (as IPv6 does).

@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use skep_dataplane::{
-    Config, Dataplane, Endpoint, PodAttachment, PortSpec, Protocol, ServiceSpec, ServiceView, TcMode,
+    Config, Dataplane, Endpoint, Forwarding, PodAttachment, PortSpec, Protocol, ServiceSpec, ServiceView,
+    TcMode,
 };
 
 use super::node::{v4, v6};
@@ -61,6 +62,7 @@ pub const V6: Plan = Plan {
     bits: 128,
     any: v6(0, 0, 0, 0, 0),
 };
+pub const FORWARDINGS: [Forwarding; 3] = [Forwarding::Kernel, Forwarding::Ebpf, Forwarding::Bypass];
 pub const NODE_PORT: u16 = 30_080;
 pub const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
@@ -71,13 +73,17 @@ pub struct Node {
     pub veths: [u32; 2],
 }
 
-/// Runs a test in a sandbox for each family.
+/// Runs a test in a sandbox for each family. Among the long tests, it runs again on nodes whose kernel forwards packets.
 pub fn both(test: fn(&Sandbox, &'static Plan)) {
-    for plan in [&V4, &V6] {
-        preloaded(move |sandbox| {
-            println!("node address {}", plan.node);
-            test(sandbox, plan);
-        });
+    let long = std::env::var_os("SKEP_TEST_LONG").map(|_| Forwarding::Kernel);
+    for forwarding in [Forwarding::Ebpf].into_iter().chain(long) {
+        for plan in [&V4, &V6] {
+            preloaded(move |sandbox| {
+                println!("node address {}, {forwarding:?}", plan.node);
+                sandbox.forwarding.set(forwarding);
+                test(sandbox, plan);
+            });
+        }
     }
 }
 
@@ -94,6 +100,7 @@ pub fn node(sandbox: &Sandbox, p: &'static Plan, tc: TcMode) -> Node {
     world.run(move || wire::address(wire::index("eth0"), p.world, p.prefix));
     let config = Config { uplinks: wire::uplinks("uplink"), tc, ..sandbox.config() };
     let dataplane = Dataplane::open(config).unwrap_or_else(|e| panic!("{e}"));
+    dataplane.set_forwarding(sandbox.forwarding.get()).unwrap();
     let mut veths = [0; 2];
     for (i, (netns, addr)) in pods.iter().zip(p.pods).enumerate() {
         let ifindex = wire::veth(&format!("veth{i}"), netns);
