@@ -91,7 +91,7 @@ impl Selection {
             let text = match field {
                 Field::Name => &*object.meta().name,
                 Field::Namespace => &*object.meta().namespace,
-                Field::At(index) => object.fields().get(*index).map_or("", |text| text),
+                Field::At(index) => object.field(*index),
             };
             (text == value) != *negate
         }) && self.labels.matches(&object.meta().labels)

@@ -57,11 +57,6 @@ struct PodSource {
     agents: Arc<Agents>,
 }
 
-/// The value of a selectable field.
-fn field(object: &Object, index: usize) -> &str {
-    object.fields().get(index).map_or("", |text| text)
-}
-
 impl Source for PodSource {
     fn objects<'a>(&'a self, query: SourceQuery<'a>) -> SourceObjects<'a> {
         Box::pin(async move {
@@ -72,8 +67,8 @@ impl Source for PodSource {
             };
             let (node_name, phase) = (index("spec.nodeName")?, index("status.phase")?);
             let mut pods = self.caches.peek_all(&GroupResource::new("", "pods"), Some(query.namespace));
-            pods.retain(|pod| field(pod, phase) == "Running" && query.selection.matches(pod));
-            let names: BTreeSet<&str> = pods.iter().map(|pod| field(pod, node_name)).collect();
+            pods.retain(|pod| pod.field(phase) == "Running" && query.selection.matches(pod));
+            let names: BTreeSet<&str> = pods.iter().map(|pod| pod.field(node_name)).collect();
             let resource = GroupResource::new("", "nodes");
             let nodes = names.into_iter().filter_map(|name| self.caches.peek(&resource, "", name)).collect();
             let usage = self.agents.read(nodes).await;
@@ -84,7 +79,7 @@ impl Source for PodSource {
                     tokio::task::yield_now().await;
                 }
                 let containers =
-                    usage.get(field(pod, node_name)).and_then(|node| node.pods.get(&*pod.meta().key()));
+                    usage.get(pod.field(node_name)).and_then(|node| node.pods.get(&*pod.meta().key()));
                 metrics.extend(containers.and_then(|containers| pod_metrics(pod.meta(), containers, now)));
             }
             Ok(metrics)

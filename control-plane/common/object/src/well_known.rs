@@ -92,6 +92,8 @@ pub const PVC_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VAC_PROTECTION: &str = "kubernetes.io/vac-protection";
 /// Annotation of a node whose volumes the control plane attaches.
 pub const CONTROLLER_MANAGED_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+/// Annotation of a node: for how many seconds its agent may cache ConfigMaps and Secrets.
+pub const CACHE_TTL: &str = "node.alpha.kubernetes.io/ttl";
 
 // Credentials
 

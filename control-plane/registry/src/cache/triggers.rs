@@ -32,7 +32,7 @@ impl Property {
     fn of(self, object: &Object) -> Cow<'_, str> {
         match self {
             Property::Name => Cow::Borrowed(&object.meta().name),
-            Property::Field(index) => Cow::Borrowed(object.fields().get(index).map_or("", |text| text)),
+            Property::Field(index) => Cow::Borrowed(object.field(index)),
             Property::Key => Cow::Owned(object.meta().key()),
             Property::Namespace => Cow::Borrowed(&object.meta().namespace),
         }

@@ -83,7 +83,7 @@ pub(super) async fn all_to_served(
 fn view(object: &Arc<Object>, tree: Value, fields: &[&str]) -> Result<View, Status> {
     let body = Object::canonical(tree).map_err(Status::internal)?;
     let same = body == object.body();
-    if same && fields.is_empty() && object.fields().is_empty() {
+    if same && fields.is_empty() && !object.has_fields() {
         return Ok(View::Same);
     }
     let body = if same { object.body().clone() } else { body };

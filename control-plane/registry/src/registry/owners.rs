@@ -14,7 +14,7 @@ pub(super) enum Cause {
 
 /// Removes owner references of an object that equal an earlier one, with a warning that names their UIDs.
 pub(super) fn remove_duplicates(object: &mut Value, cause: Cause, warnings: &mut Vec<String>) {
-    let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
+    let owners = object.get_mut("metadata").and_then(|meta| meta.get_mut("ownerReferences")?.as_array_mut());
     let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
     let (mut known, mut removed) = (HashSet::new(), Vec::new());
     owners.retain(|owner| {

@@ -22,8 +22,24 @@ fn rule(field: &str) -> Option<&'static (&'static str, &'static [&'static str], 
     SPECIAL_FIELDS.iter().find(|(name, ..)| *name == field)
 }
 
-/// Values of selectable fields in the requested order.
-pub(super) type Texts = Box<[Box<str>]>;
+/// Ends each value in [`Texts`]. UTF-8 has no such byte.
+const END: u8 = 0xff;
+
+/// Values of selectable fields in the requested order. They share one allocation, since each pod and each event has about ten.
+#[derive(Clone, Debug)]
+pub(super) struct Texts(Box<[u8]>);
+
+impl Texts {
+    /// The value at a position; empty if there is none.
+    pub(super) fn get(&self, index: usize) -> &str {
+        let text = self.0.split(|byte| *byte == END).nth(index).unwrap_or_default();
+        std::str::from_utf8(text).unwrap_or_default()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
 
 /// The rest of a path to find, and where its value is stored.
 struct PendingField<'l, 'a> {
@@ -51,14 +67,15 @@ pub(super) fn read(json: &[u8], fields: &[&str]) -> Result<(Meta, Texts), serde_
     let mut from = serde_json::Deserializer::from_slice(json);
     Level { meta: Some(&mut meta), pending }.deserialize(&mut from)?;
     from.end()?;
-    let mut found = texts.into_iter();
-    let text = |field: &&str| {
+    // Most objects have one owner, for which the list has reserved four places.
+    meta.owner_references.shrink_to_fit();
+    let (mut found, mut joined) = (texts.iter().map(String::as_str), Vec::new());
+    for field in fields {
         let (tried, absent) = rule(field).map_or((1, ""), |(_, paths, absent)| (paths.len(), *absent));
         let text = found.by_ref().take(tried).reduce(|text, next| if text.is_empty() { next } else { text });
-        text.filter(|text| !text.is_empty()).map_or_else(|| absent.into(), String::into_boxed_str)
-    };
-    let texts = fields.iter().map(text).collect();
-    Ok((meta, texts))
+        joined.extend(text.filter(|text| !text.is_empty()).unwrap_or(absent).bytes().chain([END]));
+    }
+    Ok((meta, Texts(joined.as_slice().into())))
 }
 
 /// Decodes a value that contains all of `pending`.
@@ -159,7 +176,8 @@ mod tests {
     use serde_json::json;
 
     fn of(tree: &Value, fields: &[&str]) -> Vec<String> {
-        read(tree.to_string().as_bytes(), fields).unwrap().1.iter().map(|text| text.to_string()).collect()
+        let texts = read(tree.to_string().as_bytes(), fields).unwrap().1;
+        (0..fields.len()).map(|index| texts.get(index).to_owned()).collect()
     }
 
     #[test]
@@ -168,6 +186,7 @@ mod tests {
         assert_eq!(of(&both, &["source", "reportingComponent"]), ["a", "b"]);
         let newer = json!({"source": {}, "reportingComponent": "b"});
         assert_eq!(of(&newer, &["reportingComponent", "source"]), ["b", "b"]);
+        assert_eq!(of(&json!({"a": "ÿ\0", "c": "ÿ"}), &["a", "b", "c"]), ["ÿ\0", "", "ÿ"]);
         assert_eq!(of(&json!({"spec": {}}), &["spec.unschedulable"]), ["false"]);
         assert_eq!(of(&json!({"spec": {"unschedulable": true}}), &["spec.unschedulable"]), ["true"]);
         assert_eq!(of(&json!({"spec": {"replicas": 3}}), &["spec.replicas"]), ["3"]);
@@ -185,6 +204,6 @@ mod tests {
     #[test]
     fn escaped_keys_are_matched() {
         let text = br#"{"sp\u0065c":{"nodeName":"n"},"rest":{"nodeName":"m"}}"#;
-        assert_eq!(*read(text, &["spec.nodeName"]).unwrap().1, ["n".into()]);
+        assert_eq!(read(text, &["spec.nodeName"]).unwrap().1.get(0), "n");
     }
 }

@@ -159,9 +159,14 @@ impl Object {
         &self.body
     }
 
-    /// Values of the resource's selectable fields, in the order of its row.
-    pub fn fields(&self) -> &[Box<str>] {
-        &self.fields
+    /// The value of the selectable field at this position in the resource's row; empty if there is none.
+    pub fn field(&self, index: usize) -> &str {
+        self.fields.get(index)
+    }
+
+    /// Whether selectable fields were decoded.
+    pub fn has_fields(&self) -> bool {
+        !self.fields.is_empty()
     }
 
     /// The canonical JSON before and after the position of the resource version. The first part ends with `"metadata":{`.
@@ -297,7 +302,7 @@ mod tests {
     fn written_objects_contain_the_resource_version() {
         let object = Object::from_value(pod(), 42, &["spec.nodeName", "status.phase"]).unwrap();
         assert_eq!(object.meta().key(), "d/a");
-        assert_eq!(object.fields(), ["n1".into(), "Running".into()] as [Box<str>; 2]);
+        assert_eq!([0, 1, 2, 3].map(|index| object.field(index)), ["n1", "Running", "", ""]);
         let shown: Value = serde_json::from_slice(&object.to_json()).unwrap();
         assert_eq!(shown["metadata"]["resourceVersion"], "42");
         assert_eq!(shown, object.value());

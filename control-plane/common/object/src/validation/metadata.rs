@@ -185,14 +185,10 @@ fn managed_fields(errors: &mut Errors, at: &At<'_, '_>) {
 /// Whether the desired state has changed: everything except type, metadata and status. The generation of kinds with
 /// `has_generation` counts this.
 pub fn desired_state_changed(new: &Value, old: &Value) -> bool {
-    let rest = |object: &Value| {
-        let mut map = object.as_object().cloned().unwrap_or_default();
-        for key in ["apiVersion", "kind", "metadata", "status"] {
-            map.remove(key);
-        }
-        Value::Object(map)
-    };
-    !same(Some(&rest(new)), Some(&rest(old)))
+    let is_desired = |key: &&String| !matches!(key.as_str(), "apiVersion" | "kind" | "metadata" | "status");
+    let added = new.as_object().into_iter().flat_map(|new| new.keys()).filter(|key| old.get(key).is_none());
+    let keys = old.as_object().into_iter().flat_map(|old| old.keys()).chain(added);
+    keys.filter(is_desired).any(|key| !same(new.get(key), old.get(key)))
 }
 
 #[cfg(test)]
