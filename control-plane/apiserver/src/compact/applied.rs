@@ -4,6 +4,7 @@
 //! of questions. Nothing is stored. The answer names the Ready nodes that have not confirmed the revision here, because they watch another
 //! server or none, have an older agent, or are silent. The client asks the other servers or these nodes itself.
 
+use super::feed::PAUSE_PER_WATCHER;
 use super::{cache_of, reduced};
 use crate::gate::{AuthorizedRequest, Handler};
 use async_trait::async_trait;
@@ -29,8 +30,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// The time between rounds for each agent, so that at most 1,000 reports arrive in a second.
-const INTERVAL_PER_AGENT: Duration = Duration::from_millis(1);
+/// The time between rounds for each agent, so that at most 1,000 reports arrive in a second. Up to 1,000 agents, each batch of changes so
+/// gets its round at once.
+const INTERVAL_PER_AGENT: Duration = PAUSE_PER_WATCHER;
 /// The minimum time between two looks at the reports of a round.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a round waits for an agent. One that takes longer is not waited for until it reports again.
@@ -54,6 +56,8 @@ impl Agent {
 type Answer = Shared<BoxFuture<'static, Bytes>>;
 
 struct Rounds {
+    /// The round that has begun last, with its revision, until it ends.
+    running: Option<(u64, Answer)>,
     /// The round that has not begun yet, with the highest revision of its requests.
     next: Option<(u64, Answer)>,
     not_before: Instant,
@@ -66,6 +70,8 @@ struct State {
     rounds: Mutex<Rounds>,
     /// The highest revision of all rounds; sent again with each of them.
     asked: watch::Sender<u64>,
+    /// The revision of the latest batch of changes that an agent has been sent.
+    sent: AtomicU64,
     /// Notified of each change of an agent.
     changed: watch::Sender<()>,
 }
@@ -87,16 +93,21 @@ impl State {
         self.changed.send_replace(());
     }
 
-    /// The answer of the next round, which asks for this revision or a later one.
-    fn next_round(self: &Arc<Self>, revision: u64) -> Answer {
+    /// The answer of a round that asks for this revision or a later one: the running round, or else the next.
+    fn round(self: &Arc<Self>, revision: u64) -> Answer {
         let mut rounds = self.rounds.lock();
+        if let Some((_, answer)) = rounds.running.as_ref().filter(|(asked, _)| *asked >= revision) {
+            return answer.clone();
+        }
         let (this, begin) = (self.clone(), rounds.not_before);
         let (highest, answer) = rounds.next.get_or_insert_with(|| {
             // In a task of its own: later pods need to know which agents are silent, even if these give up.
             let round = tokio::spawn(async move {
                 sleep_until(begin).await;
                 let revision = this.begin_round();
-                this.unconfirmed(revision).await
+                let names = this.unconfirmed(revision).await;
+                this.rounds.lock().running.take_if(|(asked, _)| *asked == revision);
+                names
             });
             (0, round.map(Result::unwrap_or_default).boxed().shared())
         });
@@ -104,11 +115,20 @@ impl State {
         answer.clone()
     }
 
+    /// Returns the revision to ask for. It covers the whole latest batch, whose other pods are about to ask.
     fn begin_round(&self) -> u64 {
+        let sent = self.sent.load(SeqCst).min(self.last_change());
         let agents = u32::try_from(self.agents.lock().len()).unwrap_or(u32::MAX);
         let mut rounds = self.rounds.lock();
         rounds.not_before = Instant::now() + INTERVAL_PER_AGENT * agents;
-        rounds.next.take().map_or(0, |(revision, _)| revision)
+        rounds.running = rounds.next.take().map(|(revision, answer)| (revision.max(sent), answer));
+        rounds.running.as_ref().map_or(0, |(revision, _)| *revision)
+    }
+
+    /// The revision of the last change of an EndpointSlice. Agents would learn of a later one only with the next bookmark, and count as
+    /// silent.
+    fn last_change(&self) -> u64 {
+        cache_of(&self.caches, Kind::Slices).map_or(0, |cache| cache.last_change())
     }
 
     /// Asks the agents for a revision, and waits for those of Ready nodes.
@@ -147,8 +167,9 @@ impl Applied {
         Applied(Arc::new(State {
             caches,
             agents: Mutex::default(),
-            rounds: Mutex::new(Rounds { next: None, not_before: Instant::now() }),
+            rounds: Mutex::new(Rounds { running: None, next: None, not_before: Instant::now() }),
             asked: watch::Sender::default(),
+            sent: AtomicU64::new(0),
             changed: watch::Sender::default(),
         }))
     }
@@ -173,8 +194,7 @@ impl Applied {
 
     async fn wait(&self, revision: u64) -> Result<Response<Body>, Status> {
         self.0.caches.wait(revision).await?;
-        // Agents would learn of a later revision only with the next bookmark, and count as silent.
-        let answer = self.0.next_round(revision.min(cache_of(&self.0.caches, Kind::Slices)?.last_change()));
+        let answer = self.0.round(revision.min(self.0.last_change()));
         // The headers go out at once, so that the request holds no seat while it waits.
         let body = answer.map(|names| Ok::<_, BodyError>(Frame::data(names))).into_stream();
         let mut response = Response::new(StreamBody::new(body).boxed_unsync());
@@ -215,6 +235,11 @@ pub(super) struct Membership {
 }
 
 impl Membership {
+    /// Records that the agent gets the changes up to a revision.
+    pub(super) fn has_been_sent(&self, revision: u64) {
+        self.state.sent.fetch_max(revision, SeqCst);
+    }
+
     /// Waits for a round with a revision that the agent has not reported. Cancel safe.
     pub(super) async fn asked(&mut self) -> u64 {
         loop {

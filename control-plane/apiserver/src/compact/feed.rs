@@ -14,8 +14,10 @@ use std::time::Duration;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The pause after a batch for each watcher: a feed sends at most 4,000 frames a second, up to [`LONGEST_PAUSE`].
-const PAUSE_PER_WATCHER: Duration = Duration::from_micros(250);
+/// The pause after a batch for each watcher: a feed sends at most 1,000 frames a second, up to [`LONGEST_PAUSE`]. A frame costs about the
+/// same with one change as with hundreds.
+pub(super) const PAUSE_PER_WATCHER: Duration = Duration::from_millis(1);
+/// As the shortest interval between two updates of kube-proxy's rules.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// Interval of empty batches, which keep the revisions of clients recent enough for another server.
 const BOOKMARK: Duration = Duration::from_secs(50);
@@ -179,6 +181,11 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
+    /// The revision at which the last batch has ended.
+    pub(super) fn revision(&self) -> u64 {
+        self.revision
+    }
+
     /// The next batch; 410 if its changes are no longer known. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Bytes, Status> {
         let from = self.revision;

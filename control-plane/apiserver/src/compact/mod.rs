@@ -40,8 +40,11 @@ impl Request {
     /// `None` if the answer is an ordinary one: the client has not asked for this format, or not for all objects of such a kind.
     pub(crate) fn of(info: &RequestInfo, query: &str) -> Option<Self> {
         let text = |name| param(query, name).unwrap_or_default();
-        let kind = Kind::ALL.into_iter().find(|kind| kind.collection().path() == info.path);
-        let kind = kind.filter(|_| text(PARAMETER.0) == PARAMETER.1)?;
+        // First, since every request comes here.
+        if text(PARAMETER.0) != PARAMETER.1 {
+            return None;
+        }
+        let kind = Kind::ALL.into_iter().find(|kind| kind.collection().path() == info.path)?;
         if ["labelSelector", "fieldSelector", "continue", "sendInitialEvents"]
             .iter()
             .any(|name| !text(name).is_empty())
@@ -156,7 +159,10 @@ impl Watch {
     async fn next(&mut self) -> Result<Bytes, Status> {
         let Some(member) = &mut self.member else { return self.changes.next().await };
         tokio::select! {
-            lines = self.changes.next() => lines,
+            lines = self.changes.next() => {
+                member.has_been_sent(self.changes.revision());
+                lines
+            }
             revision = member.asked() => Ok(Line::Report(revision).to_bytes()),
         }
     }

@@ -194,7 +194,7 @@ async fn watchers_share_a_batch_and_hear_of_no_heartbeat() {
     assert_eq!(batch.as_ptr(), same.as_ptr());
     let text = String::from_utf8_lossy(&batch);
     assert!(text.lines().count() == 2 && text.contains("False"), "{text}");
-    assert_eq!([3, 1000, 100_000].map(|watchers| pause(watchers).as_millis()), [0, 250, 1000]);
+    assert_eq!([3, 250, 100_000].map(|watchers| pause(watchers).as_millis()), [3, 250, 1000]);
 }
 
 #[tokio::test]
@@ -289,4 +289,31 @@ async fn a_deleted_pod_waits_for_the_agents_that_watch_and_learns_of_the_other_r
     drop(second);
     let answer = tokio::time::timeout(PATIENCE / 4, frame(&mut waiting)).await;
     assert_eq!(answer.unwrap(), r#"["elsewhere","n2"]"#);
+}
+
+#[tokio::test]
+async fn any_number_of_pods_in_a_batch_cost_each_agent_one_report() {
+    let site = secure().await;
+    for name in ["n1", "elsewhere"] {
+        put_node(&site, name, true, 0).await;
+    }
+    let mut watch = open(&site, NODE, "GET", &Kind::Slices.watch_path(reached(&site).await, true)).await;
+    put_slice(&site, "a", 1).await;
+    let first = reached(&site).await;
+    put_slice(&site, "b", 1).await;
+    reached(&site).await;
+    let last = super::cache_of(&site.server.registry.caches, Kind::Slices).unwrap().last_change();
+    while !String::from_utf8_lossy(&frame(&mut watch).await).contains(r#""name":"b""#) {}
+
+    let mut waiting = vec![open(&site, NODE, "GET", &applied_path(first)).await];
+    assert_eq!(frame(&mut watch).await, Line::Report(last).to_bytes());
+    for _ in 0..100 {
+        waiting.push(open(&site, NODE, "GET", &applied_path(last)).await);
+    }
+    assert_eq!(open(&site, NODE, "POST", &applied_path(last)).await.status(), 200);
+    let answer = frame(&mut waiting[0]).await;
+    assert_eq!(answer, r#"["elsewhere"]"#);
+    for other in &mut waiting[1..] {
+        assert_eq!(frame(other).await.as_ptr(), answer.as_ptr(), "one round answers all");
+    }
 }

@@ -1,7 +1,7 @@
 //! API priority and fairness (KEP-1040): FlowSchemas assign requests to priority levels, which share the server's seats.
 //!
 //! `limiter` decides, this module carries it out: it follows the configuration, lets requests wait, and gives their seats back. A
-//! request that finds free seats takes one lock.
+//! request that finds free seats takes one lock; a write takes a second one, to be counted by `heartbeats`.
 
 mod dangling;
 mod heartbeats;
