@@ -16,8 +16,10 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_s
 struct State<K> {
     /// In metrics; a queue without a name has none.
     name: Option<&'static str>,
-    /// With the time since which they wait.
+    /// With the time since which they wait. Those in `first` come before the others.
     ready: VecDeque<(K, Instant)>,
+    /// Keys in `dirty` that are handled before others.
+    first: HashSet<K>,
     /// Keys in `ready`, and keys to be queued again when their worker is done or their rest ends.
     dirty: HashSet<K>,
     /// With the time at which their work began.
@@ -45,6 +47,7 @@ impl<K: Clone + Ord + Hash> Default for WorkQueue<K> {
         let state = State {
             name: None,
             ready: VecDeque::new(),
+            first: HashSet::new(),
             dirty: HashSet::new(),
             processing: HashMap::new(),
             delayed: BTreeSet::new(),
@@ -85,8 +88,16 @@ impl<K: Clone + Ord + Hash> State<K> {
     }
 
     fn push(&mut self, key: K) {
-        self.ready.push_back((key, Instant::now()));
+        self.insert(key, Instant::now());
         self.count(1);
+    }
+
+    fn insert(&mut self, key: K, since: Instant) {
+        let at = match self.first.contains(&key) {
+            true => self.ready.partition_point(|(other, _)| self.first.contains(other)),
+            false => self.ready.len(),
+        };
+        self.ready.insert(at, (key, since));
     }
 
     /// Counts keys that have been queued.
@@ -101,6 +112,7 @@ impl<K: Clone + Ord + Hash> State<K> {
     fn pop(&mut self, now: Instant) -> Option<K> {
         let (key, since) = self.ready.pop_front()?;
         self.dirty.remove(&key);
+        self.first.remove(&key);
         self.processing.insert(key.clone(), now);
         if let Some(name) = self.name {
             DEPTH.add([name], -1);
@@ -182,6 +194,21 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
         } else {
             state.end_rest(&key);
         }
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    /// Adds a key that workers take before ordinary ones, also if it is queued already. It keeps its rest.
+    pub fn add_first(&self, key: K) {
+        let mut state = self.state.lock();
+        state.additions += 1;
+        if state.first.insert(key.clone())
+            && let Some(at) = state.ready.iter().position(|(other, _)| *other == key)
+            && let Some((key, since)) = state.ready.remove(at)
+        {
+            state.insert(key, since);
+        }
+        state.add(key);
         drop(state);
         self.wake.notify_one();
     }
@@ -280,6 +307,22 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn keys_that_are_added_first_overtake_the_others_once() {
+        let queue = WorkQueue::default();
+        ["busy", "a", "b", "c"].into_iter().for_each(|key| queue.add(key));
+        assert_eq!(queue.next().await, "busy");
+        ["c", "new", "c", "busy"].into_iter().for_each(|key| queue.add_first(key));
+        queue.done(&"busy");
+        assert_eq!(queue.next().await, "c");
+        queue.done(&"c");
+        queue.add("c");
+        for expected in ["new", "busy", "a", "b", "c"] {
+            assert_eq!(queue.next().await, expected);
+        }
+        assert!(queue.is_empty());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_key_is_queued_once_and_processed_by_one_worker() {

@@ -97,7 +97,7 @@ pub(crate) fn start(context: &Context) {
     enqueue(&controller.pods, &queue, move |change| handler.pod_changed(change));
     let handler = controller.clone();
     enqueue(&context.informers.nodes, &queue, move |change| handler.node_changed(change));
-    work("taint-eviction", &queue, 2, move |key| {
+    work("taint-eviction", &queue, 8, move |key| {
         let controller = controller.clone();
         async move { controller.reconcile(&key).await }
     });

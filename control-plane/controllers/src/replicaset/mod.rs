@@ -13,10 +13,11 @@ use jiff::Timestamp;
 pub(crate) use plan::pod_from;
 use plan::{BURST, Input, Plan, Spec, plan};
 use serde_json::{Value, json};
-use skep_client::{Client, Collection, Informer, WriteOptions};
+use skep_client::{Change, Client, Collection, Informer, WriteOptions};
+use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::{LabelSelector, Meta, Object, Status};
 use skep_views::collections::{REPLICA_SETS, REPLICATION_CONTROLLERS};
-use skep_views::{PodObject, View, Workload};
+use skep_views::{ConditionStatus, Pod, PodObject, View, Workload};
 use std::sync::Arc;
 
 /// The differences between the two kinds.
@@ -80,6 +81,13 @@ fn start_for(kind: &'static Kind, context: &Context) {
     let queue = Queue::default();
     enqueue_objects(&controller.sets, &queue);
     enqueue_controllers(&controller.pods, &queue, kind.name);
+    // After the loss of many nodes, thousands of sets wait for a new status. Replacements must not wait behind them.
+    let replacing = queue.clone();
+    controller.pods.add_event_handler(move |change| {
+        if let Some(set) = disrupted_set(change, kind.name) {
+            replacing.add_first(set);
+        }
+    });
     let selectors =
         Selectors::follow(&controller.sets, move |set| (kind.selector)(&Workload::decode(set).spec.selector));
     enqueue(&controller.pods, &queue, move |change| selectors.adopters(change));
@@ -87,6 +95,16 @@ fn start_for(kind: &'static Kind, context: &Context) {
         let controller = controller.clone();
         async move { controller.reconcile(&key).await }
     });
+}
+
+/// The set of a pod whose deletion begins with this change because of a disruption, such as an eviction.
+fn disrupted_set(change: &Change, kind: &str) -> Option<Key> {
+    let (old, pod) = (change.old.as_ref()?, change.new.as_ref()?);
+    let owner = pod.meta().controller().filter(|owner| *owner.kind == *kind)?;
+    let is_disrupted = pod.meta().deleting()
+        && !old.meta().deleting()
+        && Pod::of(pod).condition(DISRUPTION_TARGET, ConditionStatus::True).is_some();
+    is_disrupted.then(|| Key::new(&pod.meta().namespace, &owner.name))
 }
 
 impl Controller {
@@ -189,7 +207,7 @@ fn conditions(old: &Value, plan: &Plan, failure: Option<&Status>, now: Timestamp
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, object_of};
 
     #[test]
     fn selectors_are_parsed_in_the_format_of_each_kind() {
@@ -218,6 +236,25 @@ mod tests {
         let old = sets.get("d", "old").unwrap();
         let related = related_pods(&sets, &pods, old.meta());
         assert_eq!(related.iter().map(|pod| &*pod.meta().name).collect::<Vec<_>>(), ["new-1"]);
+    }
+
+    #[test]
+    fn a_set_comes_first_when_the_eviction_of_its_pod_begins() {
+        let pod = |condition: &str, deleted: Option<&str>| {
+            let owners = json!([{"kind": "ReplicaSet", "name": "web", "controller": true}]);
+            Some(object_of(&json!({
+                "metadata": {"name": "p", "namespace": "d", "ownerReferences": owners, "deletionTimestamp": deleted},
+                "status": {"conditions": [{"type": condition, "status": "True"}]},
+            })))
+        };
+        let set = |condition, old, new| {
+            disrupted_set(&Change { old: pod(condition, old), new: pod(condition, new) }, "ReplicaSet")
+        };
+        let deleted = Some("2026-01-01T00:00:00Z");
+        assert_eq!(set(DISRUPTION_TARGET, None, deleted), Some(Key::new("d", "web")));
+        assert_eq!(set(DISRUPTION_TARGET, None, None), None);
+        assert_eq!(set(DISRUPTION_TARGET, deleted, deleted), None);
+        assert_eq!(set("Ready", None, deleted), None);
     }
 
     #[test]
