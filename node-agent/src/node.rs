@@ -181,7 +181,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let registration = async {
         register(&object).await;
         agent.spawn_routes(&network);
-        object.spawn_updates();
+        object.spawn_updates(agent.informers.node.clone());
         let _ = registered.send(());
         anyhow::Ok(())
     };

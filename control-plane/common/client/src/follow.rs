@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Minimum and maximum delay before a failed list or watch is retried; it doubles after each failure. A watch that has lasted longer is
-/// continued at once, since another server may serve it.
-pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(15));
+/// continued at once, since another server may serve it. The maximum adds to the time for which a restart of the server holds up pods.
+pub const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(6));
 
 /// What a [`Follower`] receives.
 #[derive(Clone, Debug)]

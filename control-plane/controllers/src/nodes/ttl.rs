@@ -6,11 +6,10 @@ use crate::runtime::{Key, Outcome, Queue, work};
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_client::{Change, Client, Informer, Patch, WriteOptions};
+use skep_object::well_known::CACHE_TTL;
 use skep_views::collections::NODES;
 use skep_views::{Node, View};
 use std::sync::Arc;
-
-const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
 
 /// Fewest and most nodes, and the time in seconds. The ranges overlap, so that a node more or less does not change it back and forth.
 const STEPS: [(usize, usize, u32); 5] =
@@ -52,8 +51,8 @@ impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
         let Some(node) = self.nodes.get("", &key.name) else { return Ok(None) };
         let wanted = STEPS[*self.step.lock()].2.to_string();
-        if Node::of(&node).metadata.annotation(ANNOTATION) != Some(wanted.as_str()) {
-            let patch = Patch::Merge(json!({"metadata": {"annotations": {ANNOTATION: wanted}}}));
+        if Node::of(&node).metadata.annotation(CACHE_TTL) != Some(wanted.as_str()) {
+            let patch = Patch::Merge(json!({"metadata": {"annotations": {CACHE_TTL: wanted}}}));
             let target = NODES.object(key.name.as_str());
             match self.client.patch(&target, &patch, &WriteOptions::default()).await {
                 Err(status) if !status.is_not_found() => return Err(status),
@@ -124,6 +123,6 @@ mod tests {
         };
         controller.reconcile(&Key::new("", "n1")).await.unwrap();
         let node = api.get(&NODES.object("n1")).await.unwrap().value();
-        assert_eq!(node["metadata"]["annotations"], json!({"a": "b", ANNOTATION: "30"}));
+        assert_eq!(node["metadata"]["annotations"], json!({"a": "b", CACHE_TTL: "30"}));
     }
 }

@@ -21,14 +21,14 @@ use crate::pressure::{Condition, NodePressure};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_client::{ClientExt, Collection, Patch, Severity, WriteOptions};
+use skep_client::{ClientExt, Collection, Informer, Patch, Severity, WriteOptions};
 use skep_network::Network;
 use skep_object::{Quantity, Status, declared_features, well_known};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// The version of the kubelet whose work the agent does.
 pub(crate) const KUBELET_VERSION: &str = "v1.36.0";
@@ -329,15 +329,15 @@ impl NodeObject {
             .collect()
     }
 
-    /// Spawns the tasks that keep the lease and the status of the registered node up to date.
-    pub fn spawn_updates(&self) {
+    /// Spawns the tasks that keep the lease and the status of the registered node up to date. `nodes` follows its object.
+    pub fn spawn_updates(&self, nodes: Informer) {
         tokio::spawn(self.clone().keep_lease());
-        tokio::spawn(self.clone().keep_status());
+        tokio::spawn(self.clone().keep_status(nodes));
     }
 
-    /// Updates the status: checked every ten seconds and when the number of devices changes, written when it has changed or after five
-    /// minutes.
-    async fn keep_status(self) {
+    /// Updates the status: checked every ten seconds, when the number of devices changes and when the node counts as unreachable; written
+    /// when it has changed or after five minutes.
+    async fn keep_status(self, nodes: Informer) {
         let target = Collection::core("nodes").object(self.node.name.as_str());
         let mut written: Option<(Value, Instant)> = None;
         let mut was_ready: Option<bool> = None;
@@ -345,10 +345,17 @@ impl NodeObject {
         let mut waiting: Option<Wait> = None;
         let mut warned = Vec::new();
         let mut shutdown = self.shutdown.clone();
+        let unreachable = marked_unreachable(&nodes);
+        // The revision that was last read or written.
+        let mut seen = 0;
         loop {
             let mut retry = None;
-            let before = match self.api.client().find(&target).await {
+            // The API server is asked only if the informer is behind, or something is wrong.
+            let known = nodes.get("", &self.node.name).filter(|o| waiting.is_none() && o.revision() >= seen);
+            let found = if known.is_some() { Ok(known) } else { self.api.client().find(&target).await };
+            let before = match found {
                 Ok(Some(o)) => {
+                    seen = o.revision();
                     let node = o.value();
                     // Somebody may have changed its labels.
                     if has_platform(&node) { node } else { self.register().await.unwrap_or(node) }
@@ -396,7 +403,7 @@ impl NodeObject {
                         .patch(&target.sub("status"), &patch, &WriteOptions::default())
                         .await
                     {
-                        Ok(_) => written = Some((comparable, Instant::now())),
+                        Ok(o) => (written, seen) = (Some((comparable, Instant::now())), o.revision()),
                         Err(e) => {
                             tracing::warn!(error = %e.message, "cannot update node status");
                             retry = Some(REQUEST_RETRY);
@@ -421,6 +428,7 @@ impl NodeObject {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.assignments.resources_changed() => {}
+                () = unreachable.notified() => {}
                 Ok(()) = shutdown.changed() => {}
             }
         }
@@ -459,6 +467,19 @@ impl NodeObject {
         let node = client.get(&Collection::core("nodes").object(name)).await?.value();
         client.create(&leases, new_lease(&node, &now), &WriteOptions::default()).await.map(drop)
     }
+}
+
+/// Notified when the control plane has set the node's readiness to `Unknown`, as the agent learns after an outage.
+fn marked_unreachable(nodes: &Informer) -> Arc<Notify> {
+    let marked = Arc::new(Notify::new());
+    let notify = marked.clone();
+    nodes.add_event_handler(move |change| {
+        let node = change.new.as_ref().map(|node| node.value()).unwrap_or_default();
+        if skep_object::conditions::find(&node, "Ready").is_some_and(|ready| ready["status"] == "Unknown") {
+            notify.notify_one();
+        }
+    });
+    marked
 }
 
 /// The lease of a node. It belongs to the Node object, so that it is removed together with that.

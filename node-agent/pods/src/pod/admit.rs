@@ -10,12 +10,13 @@ use serde_json::{Value, json};
 use skep_object::pod::refs;
 use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests, quantities};
 use skep_object::taint::{Taint, Toleration, find_untolerated};
+use skep_object::well_known::CACHE_TTL;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
 pub use skep_object::scheduling::Quantities as Amounts;
 
-/// The fields of a Node object that matter for admission.
+/// The fields of a Node object that matter for its pods.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeView {
     /// Its name.
@@ -28,6 +29,8 @@ pub struct NodeView {
     pub allocatable: Amounts,
     /// Whether the container runtime supports `supplementalGroupsPolicy: Strict`.
     pub has_strict_groups: bool,
+    /// For how many seconds the control plane lets the agent cache ConfigMaps and Secrets.
+    pub cache_ttl: u32,
 }
 
 impl NodeView {
@@ -35,12 +38,14 @@ impl NodeView {
     pub fn read(node: &Value) -> Self {
         let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
         let taints = node["spec"]["taints"].as_array().into_iter().flatten();
+        let cache_ttl = node["metadata"]["annotations"][CACHE_TTL].as_str();
         Self {
             name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
             labels: labels.filter_map(|(k, v)| Some((k.as_str().into(), v.as_str()?.into()))).collect(),
             taints: taints.filter_map(|t| serde_json::from_value(t.clone()).ok()).collect(),
             allocatable: quantities(node["status"].get("allocatable")),
             has_strict_groups: node["status"]["features"]["supplementalGroupsPolicy"] == true,
+            cache_ttl: cache_ttl.and_then(|seconds| seconds.parse().ok()).unwrap_or(0),
         }
     }
 }

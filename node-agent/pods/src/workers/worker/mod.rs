@@ -509,7 +509,7 @@ impl Worker {
             if now >= self.refresh_at && self.refresh.as_ref().is_some_and(|r| !r.is_finished()) {
                 self.refresh_at = now + SignedDuration::from_secs(1);
             } else if now >= self.refresh_at {
-                self.refresh_at = refresh::next(now, self.cx.api.node(), &id(&self.pod));
+                self.refresh_at = refresh::next(now, &(self.cx.node_view)(), &id(&self.pod));
                 self.refreshed_at = now;
                 let (cx, pod, ips) = (self.cx.clone(), self.pod.clone(), self.ips());
                 if self.observed.any_sandbox_ready() {

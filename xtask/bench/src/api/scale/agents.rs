@@ -1,6 +1,6 @@
 //! What a real agent and its DNS server ask of the server besides leases, statuses and their own pods, and what that costs.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,14 +8,17 @@ use anyhow::{Context, Result, anyhow};
 use bytes::{Bytes, BytesMut};
 use futures::TryStreamExt;
 use http::Method;
+use serde_json::Value;
 use skep_client::compact::{self, Kind, Line};
+use skep_client::follow::BACKOFF;
 use skep_client::net::{self, LineStream};
 use skep_client::{Collection, ListOptions, pod_cidrs};
 use skep_object::Status;
+use skep_object::well_known::CACHE_TTL;
 use tokio::time::sleep;
 
 use super::cluster::{Cluster, Cost, figure};
-use super::connection::{self, BACKOFF, Connection, Event, Item};
+use super::connection::{self, Connection, Event, Item};
 use super::nodes::{Authority, Node, Simulated};
 use super::shapes::Shape;
 use super::tally::{Wait, p99};
@@ -26,10 +29,11 @@ const SHAPES: [Shape; 2] = [Shape::OneService, Shape::RollingUpdate];
 const REST: Duration = Duration::from_secs(45);
 /// Number of agents that start at the same time.
 const STARTING: usize = 50;
-/// Intervals in which an agent reads its Node, looks for the kind ClusterNetworkPolicy, and reads the ConfigMaps of its pods.
-const NODE_PERIOD: Duration = Duration::from_secs(10);
+/// Intervals in which an agent looks for the kind ClusterNetworkPolicy, and reads the ConfigMaps of its pods.
 const SEARCH_PERIOD: Duration = Duration::from_secs(30);
 const VOLUME_PERIOD: Duration = Duration::from_secs(45);
+/// By how many seconds the annotation [`CACHE_TTL`] of its Node extends the second one at most.
+const LONGEST_EXTENSION: u64 = 30;
 /// Time within which a node learns that a pod was deleted.
 const DELETION_DELAY: Duration = Duration::from_secs(2);
 
@@ -119,36 +123,44 @@ fn start(node: &mut Node, authority: &Authority) -> Result<usize> {
             count += 1;
         }
     }
-    node.spawn(poll(own.clone(), NODE_PERIOD, |node| {
-        [format!("/api/v1/nodes/{}", node.machine.name)].into()
-    }));
-    node.spawn(poll(own.clone(), SEARCH_PERIOD, |_| {
-        ["/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies?limit=500".to_owned()].into()
-    }));
-    node.spawn(poll(own, VOLUME_PERIOD, |node| {
-        let root = |namespace| format!("/api/v1/namespaces/{namespace}/configmaps/kube-root-ca.crt");
-        node.pods.lock().values().map(|((namespace, _), _)| root(namespace.clone())).collect()
-    }));
+    node.spawn(search_policies(own.clone()));
+    node.spawn(refresh_volumes(own));
     Ok(count)
 }
 
-/// Reads paths periodically.
-async fn poll(
-    node: Arc<Simulated>,
-    period: Duration,
-    paths: fn(&Simulated) -> BTreeSet<String>,
-) -> Result<()> {
-    let mut ticks = node.clock.every(period);
+async fn search_policies(node: Arc<Simulated>) -> Result<()> {
+    let path = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies?limit=500";
+    let mut ticks = node.clock.every(SEARCH_PERIOD);
     loop {
         ticks.tick().await;
-        for path in paths(&node) {
-            // The right to read ends with the node's last pod in a namespace, which may have been deleted meanwhile.
+        node.connection.try_once(Method::GET, path).await;
+    }
+}
+
+/// Reads the ConfigMap with the CA in each namespace in which the node has a pod.
+async fn refresh_volumes(node: Arc<Simulated>) -> Result<()> {
+    let own: Value = node.connection.get(&format!("/api/v1/nodes/{}", node.machine.name)).await?;
+    let ttl = own["metadata"]["annotations"][CACHE_TTL].as_str().unwrap_or("0").parse::<u64>()?;
+    let mut ticks = node.clock.every(VOLUME_PERIOD + Duration::from_secs(ttl.min(LONGEST_EXTENSION)));
+    drop(own);
+    loop {
+        ticks.tick().await;
+        let pods: BTreeMap<String, String> = node
+            .pods
+            .lock()
+            .iter()
+            .map(|(uid, ((namespace, _), _))| (namespace.clone(), uid.clone()))
+            .collect();
+        for (namespace, uid) in pods {
+            let path = format!("/api/v1/namespaces/{namespace}/configmaps/kube-root-ca.crt");
+            // The right to read ends with the node's last pod in a namespace, which may have been deleted meanwhile. Its successor may
+            // be on the same node.
             if let Err(status) =
                 node.connection.attempt(Method::GET, &path, connection::JSON, Bytes::new()).await
                 && !status.is_not_found()
             {
                 sleep(DELETION_DELAY).await;
-                if paths(&node).contains(&path) {
+                if node.pods.lock().contains_key(&uid) {
                     node.connection.tally.lock().failed(&path, &status);
                 }
             }

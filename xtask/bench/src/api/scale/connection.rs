@@ -10,7 +10,7 @@ use http::Method;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use skep_base::Backoff;
+use skep_client::follow::BACKOFF;
 use skep_client::net::{self, LineStream, MAX_RESPONSE};
 use skep_client::{Collection, Config, HttpClient, ListOptions, WatchOptions};
 use skep_object::Status;
@@ -21,8 +21,6 @@ use super::tally::Shared;
 pub(super) const JSON: &str = "application/json";
 pub(super) const MERGE: &str = "application/merge-patch+json";
 pub(super) const STRATEGIC: &str = "application/strategic-merge-patch+json";
-/// Delays after failures, as those of an agent's watches.
-pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(15));
 /// How long a request is repeated; long enough for a slow restart of the server.
 const PATIENCE: Duration = Duration::from_secs(300);
 

@@ -12,12 +12,13 @@ use anyhow::{Context, Result};
 use http::Method;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
+use skep_client::follow::BACKOFF;
 use skep_client::{Collection, Config, Credentials, ListOptions, compact};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, timeout};
 
-use super::connection::{BACKOFF, Connection, Item, JSON, MERGE, Metadata, STRATEGIC, Update, Watch};
+use super::connection::{Connection, Item, JSON, MERGE, Metadata, STRATEGIC, Update, Watch};
 use super::objects::{self, Machine};
 use super::tally::{Placement, Release, Shared, Wait};
 
