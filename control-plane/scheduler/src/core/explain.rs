@@ -271,6 +271,20 @@ mod tests {
     }
 
     #[test]
+    fn an_evaluation_is_no_longer_for_ten_times_the_nodes() {
+        let lines = |count: usize, cpu: &str| {
+            let nodes = Vec::from_iter((0..count).map(|n| (format!("n{n}"), format!("{}m", 2000 + n))));
+            let nodes = nodes.iter().zip(0..).map(|((name, cpu), n)| (&**name, &**cpu, n % 2 == 0));
+            let found = evaluate(&pod(cpu, Value::Null), &cluster(&Vec::from_iter(nodes)), &[], "", true);
+            let examples: usize = found.removed.iter().map(|one| one.examples.len()).sum();
+            [found.removed.len(), examples, found.changes.len(), found.scores.len()]
+        };
+        for cpu in ["1", "9"] {
+            assert_eq!(lines(500, cpu), lines(50, cpu));
+        }
+    }
+
+    #[test]
     fn nodes_are_hidden_from_those_who_may_not_list_them() {
         let cluster = cluster(&[("secret-1", "1500m", false), ("secret-2", "8", true)]);
         for cpu in ["1", "2"] {
