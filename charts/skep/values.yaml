@@ -27,7 +27,7 @@ metricsBindAddress: 0.0.0.0:10246
 # nothing.
 metricsToken: null
 
-# More flags of skep-agent, such as --lb-mode=dsr.
+# More flags of skep-agent, such as --lb-mode=dsr or --host-routing=kernel.
 extraArgs: []
 
 # Directories of the container runtime on the nodes, for the role network.

@@ -4,7 +4,7 @@ use crate::addresses::NodeIps;
 use crate::addresses::subnet;
 use crate::capacity::{self, NodeEvents};
 use crate::dataplane::DataplaneHandle;
-use crate::firewall::{self, RequiredTraffic};
+use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
 use crate::http_metrics::HttpMetrics;
 use crate::pod_interfaces::PodInterfaces;
@@ -110,14 +110,16 @@ impl Agent {
         let events = NodeEvents::new(client.clone(), &flags.node_name);
         let policies = Policies::new(flags.allow_any_source);
         let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
+        let http = HttpMetrics::start(&dataplane, informers.pods.clone(), status.clone());
+        let requests = http.clone();
         let settings = traffic::Settings {
             node: flags.node_name.clone(),
             pods: pod_cidrs.clone(),
             dns: flags.dns_http_address,
             policies: Box::new(move |ifindex, direction| isolating.names(ifindex, direction)),
+            http: Box::new(move |now| requests.by_client(now)),
         };
         let traffic = Traffic::start(settings, &dataplane, informers.clone(), status.clone());
-        let http = HttpMetrics::start(&dataplane, informers.pods.clone(), status.clone());
         Ok(Self {
             flags,
             node_ip,
@@ -199,14 +201,16 @@ impl Agent {
             port: flags.port,
             tunnel_port: flags.tunnel_port,
         };
-        tasks::spawn(firewall::watch(
+        let firewall = Firewall {
+            setting: flags.host_routing,
             traffic,
-            self.pod_cidrs.clone(),
-            self.informers.slices.clone(),
-            self.uplinks.clone(),
-            self.dataplane.clone(),
-            self.status.clone(),
-        ));
+            cidrs: self.pod_cidrs.clone(),
+            slices: self.informers.slices.clone(),
+            uplinks: self.uplinks.clone(),
+            dataplane: self.dataplane.clone(),
+            status: self.status.clone(),
+        };
+        tasks::spawn(firewall.watch());
         Ok(network)
     }
 

@@ -1,6 +1,7 @@
 //! Command-line flags of the agent. Flags without a comment are settings, which [`skep_settings::KEYS`] describes.
 
 use crate::addresses::{NodeIps, Ranges};
+use crate::firewall::HostRouting;
 use crate::pod_flags::PodFlags;
 use crate::policies::AnySource;
 use crate::role::{Role, RoleFlags, empty_pod_ranges};
@@ -134,6 +135,8 @@ pub(crate) struct Flags {
     pub(crate) proxy_healthz_port: u16,
     #[arg(long)]
     pub(crate) uplink: Option<String>,
+    #[arg(long, value_enum)]
+    pub(crate) host_routing: HostRouting,
     #[arg(long)]
     pub(crate) xdp: XdpMode,
     #[arg(long)]

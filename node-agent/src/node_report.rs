@@ -54,6 +54,7 @@ impl NodeReporter {
                 writes: done.report.writes,
             }),
             policies: self.status.policies(),
+            host_routing: self.status.host_routing(),
             ..NodeReport::default()
         };
         match dataplane {
@@ -143,8 +144,8 @@ impl AgentEndpoints for NodeReporter {
         self.traffic.edges().await
     }
 
-    async fn flows(&self) -> Answer {
-        self.traffic.flows()
+    async fn flows(&self, query: &str) -> Answer {
+        self.traffic.flows(query).await
     }
 }
 

@@ -4,7 +4,7 @@
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_dataplane::SyncReport;
-use skep_observe::{Histogram, PolicyReport, Problem, ProxyFigures};
+use skep_observe::{Histogram, PolicyReport, Problem, ProxyFigures, RoutingReport};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -114,6 +114,7 @@ struct Inner {
     proxy_metrics: ProxyFigures,
     policies: Option<PolicyReport>,
     policy_syncs: Histogram,
+    host_routing: Option<RoutingReport>,
 }
 
 /// Shared status; clones refer to the same one.
@@ -224,6 +225,16 @@ impl AgentStatus {
     /// Durations of updates of their rules.
     pub(crate) fn policy_syncs(&self) -> Histogram {
         self.0.lock().policy_syncs.clone()
+    }
+
+    /// Replaces what is reported about the path of packets.
+    pub(crate) fn set_host_routing(&self, report: RoutingReport) {
+        self.0.lock().host_routing = Some(report);
+    }
+
+    /// The path of packets, once the host's rules are checked.
+    pub(crate) fn host_routing(&self) -> Option<RoutingReport> {
+        self.0.lock().host_routing.clone()
     }
 
     /// Counters for metrics.

@@ -1,8 +1,10 @@
 //! Demo servers on given nodes, and checks that they can be reached from pods and nodes.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sched::{CloneFlags, setns};
 use serde_json::{Value, json};
 use skep_images::load::Outcome;
 use xtask::api::elements;
@@ -47,6 +49,26 @@ impl Server {
     /// Its addresses with the port.
     pub fn targets(&self) -> impl Iterator<Item = SocketAddr> {
         self.ips.iter().map(|ip| SocketAddr::new(*ip, 8080))
+    }
+
+    /// Opens a connection from its pod.
+    ///
+    /// # Errors
+    /// When the pod has no process, or the connection fails.
+    pub fn connect(&self, cluster: &TestCluster, target: SocketAddr) -> Result<TcpStream> {
+        let (variable, cgroup) =
+            (format!("POD_NAME={}\0", self.name), format!("/skep/{}/", cluster.config.name));
+        let has =
+            |file, part: &str| String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).contains(part);
+        let mut processes = fs::read_dir("/proc")?.flatten().map(|process| process.path());
+        let found =
+            processes.find(|at| has(at.join("environ"), &variable) && has(at.join("cgroup"), &cgroup));
+        let process = found.with_context(|| format!("pod {} has no process", self.name))?;
+        let inside = thread::spawn(move || {
+            setns(fs::File::open(process.join("ns/net"))?, CloneFlags::CLONE_NEWNET)?;
+            Ok(TcpStream::connect(target)?)
+        });
+        inside.join().map_err(|_| anyhow!("a thread panicked"))?
     }
 
     /// Runs the demo program in its pod; returns the output.

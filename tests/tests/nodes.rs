@@ -1,10 +1,12 @@
 //! Several nodes on one machine: pods and Services are reached from other nodes, and everything is removed with the cluster.
 
+use std::io::BufReader;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use skep_images::http;
 use skep_images::load::get;
 use skep_tests::connectivity::{Server, agents_repair_routes, demo_on, node_reaches, on};
 use skep_tests::{Snapshot, TestCluster, objects};
@@ -45,6 +47,7 @@ fn pods_are_reached_from_other_nodes_and_everything_is_removed() -> Result<()> {
     }
     machine_reaches_pods(&cluster, &servers)?;
     nodes_are_isolated(&cluster)?;
+    new_rules_of_a_host_apply_to_pods(&cluster, &servers[0].server, &servers[1].server)?;
     routes_work_without_agents(&cluster, &servers)?;
     deleted_node_returns_only_with_a_new_agent(&cluster)?;
 
@@ -134,6 +137,33 @@ fn nodes_are_isolated(cluster: &TestCluster) -> Result<()> {
     links.dedup();
     assert_eq!(links.len(), 3, "{links:?}");
     Ok(())
+}
+
+/// eBPF routes until a node gets a rule for forwarded packets. Open connections survive the change.
+fn new_rules_of_a_host_apply_to_pods(cluster: &TestCluster, client: &Server, server: &Server) -> Result<()> {
+    let status = format!("/api/v1/nodes/{}/proxy/skep/status", cluster.node(server.node)?.name);
+    let await_routing = |ebpf: bool, reason: &str| {
+        cluster
+            .wait(reason, || cluster.read(&status)["hostRouting"] == json!({"ebpf": ebpf, "reason": reason}))
+    };
+    await_routing(true, "the host has no rules for forwarded packets")?;
+    let target = server.targets().next().context("an address")?;
+    let open = client.connect(cluster, target)?;
+    open.set_read_timeout(Some(Duration::from_secs(30)))?;
+    let ask = || -> Result<String> {
+        http::write_request(&mut &open, "a", "/peer", true)?;
+        Ok(http::read_response(&mut BufReader::new(&open))?.body.trim().to_owned())
+    };
+    assert_eq!(ask()?, client.ips[0].to_string());
+
+    let nft = |words: &str| on(cluster, server.node, "nft", words);
+    nft("add table inet own { chain pods { type filter hook forward priority 0; }; }")?;
+    nft("add rule inet own pods tcp dport 8080 tcp flags == syn reject")?;
+    await_routing(false, "chain pods of table inet own may apply to packets of pods")?;
+    let new = client.connect(cluster, target);
+    assert!(new.as_ref().is_err_and(|error| error.to_string().contains("refused")), "{new:?}");
+    assert_eq!(ask()?, client.ips[0].to_string());
+    nft("delete table inet own").map(drop)
 }
 
 /// Routes exist without an agent, and the next agent repairs them.

@@ -25,7 +25,7 @@ pub(crate) fn json(responses: &[NodeResponse]) -> Value {
     json!({"items": responses.iter().map(one).collect::<Vec<_>>()})
 }
 
-/// Tables of nodes, network policies, programs, maps and problems. On a terminal, the table of nodes is split in two to fit the width.
+/// Tables of nodes, network policies, host routing, programs, maps and problems. On a terminal, the table of nodes is split in two to fit the width.
 pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
     let mut nodes = table(&[
         "NODE",
@@ -39,6 +39,7 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
         "PROBLEMS",
     ]);
     let mut policies = table(&["NODE", "POLICIES", "ISOLATED PODS", "LAST CHANGE"]);
+    let mut routing = table(&["NODE", "HOST ROUTING", "REASON"]);
     let mut programs = table(&["NODE", "PROGRAM", "ID", "INSTRUCTIONS", "ATTACHED TO"]);
     let mut maps = table(&["NODE", "MAP", "ENTRIES", "OF", "FILL", "KIB"]);
     let mut problems = table(&["NODE", "SUBJECT", "PROBLEM"]);
@@ -54,6 +55,9 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
         };
         nodes.push(node_row(node, report));
         policies.extend(report.policies.as_ref().and_then(|policies| policies_row(node, policies)));
+        if let Some(chosen) = &report.host_routing {
+            routing.push(vec![node.clone(), chosen.path().to_owned(), chosen.reason.clone()]);
+        }
         for program in &report.programs {
             let verified = program.verified_instructions.map_or("?".to_owned(), |n| n.to_string());
             let places = match program.attached_to.as_slice() {
@@ -81,7 +85,7 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
         true => vec![columns(&nodes, &[0, 1, 2, 3, 8]), columns(&nodes, &[0, 4, 5, 6, 7])],
         false => vec![nodes],
     };
-    all.extend(Some(policies).filter(has_rows));
+    all.extend([policies, routing].into_iter().filter(has_rows));
     all.extend([programs, maps]);
     let mut texts: Vec<String> = all.iter().map(|rows| lines(rows)).collect();
     if has_rows(&problems) {
@@ -149,7 +153,7 @@ pub(crate) fn lines(rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{MapReport, Problem, ProgramReport, SyncReport};
+    use skep_observe::{MapReport, Problem, ProgramReport, RoutingReport, SyncReport};
 
     fn responses() -> Vec<NodeResponse> {
         let program = |name: &str, places: &[&str]| ProgramReport {
@@ -186,6 +190,11 @@ mod tests {
                 policies: 12,
                 isolated_pods: 3,
                 last_change: Some("2026-01-01T00:00:05Z".into()),
+            }),
+            host_routing: Some(RoutingReport {
+                ebpf: false,
+                reason: "chain POSTROUTING of table nat (iptables-legacy) may apply to packets of pods"
+                    .into(),
             }),
             problems: vec![Problem {
                 subject: "conflicts".into(),
@@ -248,6 +257,12 @@ mod tests {
             "",
         ];
         assert_eq!(of_nodes, expected);
+        let routing = [
+            "NODE     HOST ROUTING   REASON",
+            "node-1   kernel         chain POSTROUTING of table nat (iptables-legacy) may",
+            "                        apply to packets of pods\n",
+        ];
+        assert!(crate::output::wrapped(&text).contains(&routing.join("\n")), "{text}");
     }
 
     #[test]

@@ -40,10 +40,13 @@ pub use open_traffic::{EdgeCounts, OpenTraffic};
 pub use pod_owner::{Workload, workload_by_pod_name};
 #[cfg(feature = "kernel")]
 pub use prometheus::prometheus;
-pub use report::{MapReport, NodeReport, PolicyReport, Problem, ProgramReport, SyncReport};
+pub use report::{MapReport, NodeReport, PolicyReport, Problem, ProgramReport, RoutingReport, SyncReport};
 #[cfg(feature = "kernel")]
 pub use rows::{PodRow, rows};
 pub use trace::{TraceOutcome, TraceReport, TraceService, TraceStep};
-pub use traffic::{DnsQuery, DnsReport, EdgeReport, FlowEvent, Peer, ServiceName, TrafficReport};
+pub use traffic::{
+    DnsQuery, DnsReport, EdgeReport, FlowEvent, FlowHistory, HttpReport, Peer, RefusalReport, Repetitions,
+    ServiceName, TrafficReport,
+};
 #[cfg(feature = "kernel")]
 pub use workloads::{WorkloadPair, WorkloadTraffic, workload_metrics};

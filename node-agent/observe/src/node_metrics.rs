@@ -92,6 +92,9 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
     single("skep_dataplane_backends", "Backends in the Service maps.", sync.map(|s| &s.backends as _));
     let name = "skep_dataplane_problems";
     single(name, "Problems of the dataplane; kubectl skep status lists them.", Some(&report.problems.len()));
+    let is_ebpf = report.host_routing.as_ref().map(|routing| u8::from(routing.ebpf));
+    let help = "1 if eBPF programs forward the packets of pods, 0 if the kernel's network stack does.";
+    single("skep_dataplane_ebpf_host_routing", help, is_ebpf.as_ref().map(|is_ebpf| is_ebpf as _));
     let policies = report.policies.as_ref().filter(|policies| policies.enforced);
     let name = "skep_network_policies";
     single(name, "Network policies that the node enforces.", policies.map(|p| &p.policies as _));
@@ -125,7 +128,7 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MapReport, PolicyReport, ProgramReport, SyncReport};
+    use crate::{MapReport, PolicyReport, ProgramReport, RoutingReport, SyncReport};
 
     #[test]
     fn histogram_buckets_are_cumulative() {
@@ -160,6 +163,7 @@ mod tests {
                 ..ProgramReport::default()
             }],
             last_sync: Some(SyncReport { services: 3, backends: 5, ..SyncReport::default() }),
+            host_routing: Some(RoutingReport { ebpf: true, ..RoutingReport::default() }),
             policies: Some(PolicyReport {
                 enforced: true,
                 policies: 2,
@@ -180,6 +184,7 @@ mod tests {
             "skep_dataplane_program_attachments{program=\"skep_connect4\",tag=\"0f\"} 1",
             "skep_dataplane_services 3",
             "skep_dataplane_problems 0",
+            "skep_dataplane_ebpf_host_routing 1",
             "skep_network_policies 2",
             "skep_isolated_pods 7",
             "skep_policy_sync_duration_seconds_count 1",

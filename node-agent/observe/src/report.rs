@@ -24,6 +24,8 @@ pub struct NodeReport {
     pub last_sync: Option<SyncReport>,
     /// The cluster's network policies; absent before they are known.
     pub policies: Option<PolicyReport>,
+    /// Who forwards the packets of pods; absent before the first check of the host's rules, and beside another CNI plugin.
+    pub host_routing: Option<RoutingReport>,
     /// Whether the kernel can abort sockets of removed endpoints; absent before the first attempt.
     pub ends_sockets: Option<bool>,
     /// What is not working, and why; empty if the node is healthy.
@@ -88,6 +90,24 @@ pub struct PolicyReport {
     pub isolated_pods: usize,
     /// When the rules of the node's pods last changed (RFC 3339); absent if the agent has not changed any.
     pub last_change: Option<String>,
+}
+
+/// Who forwards packets between the pods of a node and its other interfaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RoutingReport {
+    /// Whether the eBPF programs do, instead of the kernel's network stack.
+    pub ebpf: bool,
+    /// The setting, or the rules of the host that have decided.
+    pub reason: String,
+}
+
+impl RoutingReport {
+    /// The name of the path, as in the setting `host-routing`.
+    #[must_use]
+    pub const fn path(&self) -> &'static str {
+        if self.ebpf { "ebpf" } else { "kernel" }
+    }
 }
 
 /// A problem of the node.

@@ -18,7 +18,7 @@ use crate::trace::Tracer;
 use crate::{policies, qdiscs, routes, tasks};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
-use skep_dataplane::SocketScope;
+use skep_dataplane::{Forwarding, SocketScope};
 use skep_network::Network;
 use skep_network::veth::Sources;
 use skep_pods::api::Api;
@@ -49,6 +49,8 @@ pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Resul
         let api = Api::new(agent.client.clone(), &flags.node_name);
         limiter::spawn(agent.informers.pods.clone(), network, api);
     } else {
+        // The rules of the other CNI plugin must apply, also after an agent with another role.
+        agent.dataplane.0.set_forwarding(Forwarding::Kernel)?;
         let (client, dataplane) = (agent.client.clone(), agent.dataplane.clone());
         tasks::spawn(policies::count(client, dataplane, agent.status.clone()));
     }
@@ -107,9 +109,9 @@ fn unready(status: &AgentStatus, role: Role) -> Option<&'static str> {
 
 /// Responds to requests for metrics, status, traffic, traces and readiness.
 async fn respond(reporter: NodeReporter, role: Role, path: String) -> Answer {
-    match path.as_str() {
-        "/skep/edges" => return reporter.edges().await,
-        "/skep/flows" => return reporter.flows().await,
+    match path.split_once('?').unwrap_or((&path, "")) {
+        ("/skep/edges", _) => return reporter.edges().await,
+        ("/skep/flows", query) => return reporter.flows(query).await,
         _ => {}
     }
     let read = move || match path.as_str() {

@@ -1,28 +1,38 @@
-//! Checks the host's firewall, which Skep never changes. If it drops forwarded pod traffic, the dataplane
-//! bypasses it; if it drops traffic to the node itself, the problem is reported with the rule that causes it.
+//! Checks the host's firewall and its other rules, which Skep never changes. They decide whether the eBPF programs or the kernel forward
+//! the packets of pods ([`choice`]). Traffic that the firewall drops nevertheless is reported with the rule that causes it.
 
 mod changes;
-mod forward_chains;
+mod choice;
+mod survey;
+
+pub(crate) use choice::HostRouting;
 
 use crate::addresses::subnet;
 use crate::dataplane::DataplaneHandle;
+use crate::routes::TUNNEL_NAME;
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
+use choice::{Debounced, Finding, Kind};
 use skep_base::cidr::IpNet;
 use skep_client::Informer;
 use skep_client::PodCidrs;
-use skep_dataplane::Ipv4Cidr;
 use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
+use skep_dataplane::{Forwarding, Ipv4Cidr};
 use skep_object::Object;
+use skep_observe::RoutingReport;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use survey::Survey;
 use tokio::sync::watch;
 
-/// Interval between checks. Changed nftables rules are checked earlier, but there are no notifications about iptables-legacy.
+/// Interval between checks, which start the programs that list rules.
 const PERIOD: Duration = Duration::from_secs(60);
+
+/// Interval between surveys. There are no notifications about iptables-legacy, IPVS and the eBPF programs of others.
+const SURVEY_PERIOD: Duration = Duration::from_secs(10);
 
 /// Port of the nodes' DNS servers in a cluster that has no EndpointSlice for them yet.
 const DEFAULT_DNS_PORT: u16 = 10_053;
@@ -46,8 +56,10 @@ pub(crate) struct RequiredTraffic {
 /// Result of a check.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct FirewallCheck {
-    /// Whether forwarded pod traffic is dropped.
-    drops_pods: bool,
+    /// The rule that drops forwarded pod traffic.
+    drops_pods: Option<String>,
+    /// That as a problem with its remedy, for the case that the firewall is not bypassed.
+    blocks_pods: Option<String>,
     problems: Vec<String>,
     /// What it may block, depending on rules that cannot be evaluated. Only logged, since nothing may be wrong.
     doubt: Option<String>,
@@ -56,10 +68,7 @@ struct FirewallCheck {
 impl FirewallCheck {
     /// The result if no program lists the rules, as in the image for clusters with a kubelet.
     fn without_rules() -> Self {
-        let dropped = forward_chains::drop_packets();
-        let dropped =
-            dropped.inspect_err(|error| tracing::debug!(%error, "cannot list the chains of nftables"));
-        Self { drops_pods: dropped.unwrap_or(false), ..Self::default() }
+        Self { drops_pods: survey::dropping_chain(), ..Self::default() }
     }
 
     /// The results for two pod CIDRs together.
@@ -67,13 +76,18 @@ impl FirewallCheck {
         let further: Vec<String> =
             other.problems.into_iter().filter(|one| !self.problems.contains(one)).collect();
         self.problems.extend(further);
-        Self { drops_pods: self.drops_pods || other.drops_pods, doubt: self.doubt.or(other.doubt), ..self }
+        Self {
+            drops_pods: self.drops_pods.or(other.drops_pods),
+            blocks_pods: self.blocks_pods.or(other.blocks_pods),
+            doubt: self.doubt.or(other.doubt),
+            ..self
+        }
     }
 
-    /// Whether the dataplane has to bypass the firewall. The first check without dropped traffic does not end
-    /// that, since a firewall has no rules for a moment while it is reloaded.
-    fn needs_bypass(&self, before: Option<&Self>) -> bool {
-        self.drops_pods || before.is_some_and(|before| before.drops_pods)
+    /// The problems while packets of pods take this path.
+    fn problems_on(&self, path: Forwarding) -> Vec<String> {
+        let of_pods = self.blocks_pods.iter().filter(|_| path == Forwarding::Kernel);
+        of_pods.chain(&self.problems).cloned().collect()
     }
 }
 
@@ -113,10 +127,11 @@ impl RequiredTraffic {
         let forwarded: Vec<_> =
             uplinks.iter().flat_map(|uplink| Machine { uplink, ..machine }.forwarded()).collect();
         let received = machine.received();
-        let drops_pods = forwarded.iter().any(|flow| rules.explain_drop(flow).is_some());
+        let drops_pods = forwarded.iter().find_map(|flow| rules.dropping_rule(flow));
+        let blocks_pods = forwarded.iter().find_map(|flow| rules.explain_drop(flow));
         let problems = received.iter().filter_map(|flow| rules.explain_drop(flow)).collect();
-        let doubt = rules.explain_doubt(&if drops_pods { received } else { [received, forwarded].concat() });
-        FirewallCheck { drops_pods, problems, doubt }
+        let undecided = if drops_pods.is_some() { received } else { [received, forwarded].concat() };
+        FirewallCheck { drops_pods, blocks_pods, problems, doubt: rules.explain_doubt(&undecided) }
     }
 }
 
@@ -138,61 +153,89 @@ fn dns_port(slices: &[Arc<Object>], pods: Ipv4Cidr) -> Option<u16> {
     port["port"].as_u64()?.try_into().ok()
 }
 
-/// Runs until the agent exits. `slices` are the cluster's EndpointSlices.
-pub(crate) async fn watch(
-    traffic: RequiredTraffic,
-    cidrs: PodCidrs,
-    slices: Informer,
-    uplinks: watch::Receiver<Uplinks>,
-    dataplane: DataplaneHandle,
-    status: AgentStatus,
-) {
-    let mut changes = RuleChanges::subscribe();
-    let (mut known, mut bypassed): (Option<Arc<FirewallCheck>>, bool) = (None, false);
-    let _ = tokio::time::timeout(SYNC_TIMEOUT, slices.synced()).await;
-    loop {
-        let (each, servers) =
-            (traffic.for_each_cidr(&cidrs), slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns"));
-        // None if the servers are pods in any of the CIDRs.
-        let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
-        let (now, p, before) = (uplinks.borrow().clone(), dataplane.0.clone(), known.clone());
-        let result = tokio::task::spawn_blocking(move || {
-            let check = match Rules::try_read() {
-                Some(rules) => {
-                    let own = interface_of(traffic.node).or_else(|| now.main_name()).unwrap_or_default();
-                    let has_tunnel = p.has_tunnel()?;
-                    let checks =
-                        each.iter().map(|traffic| traffic.check(&rules, &own, &now.names, has_tunnel, dns));
-                    checks.fold(FirewallCheck::default(), FirewallCheck::merge)
-                }
-                None => FirewallCheck::without_rules(),
+/// The task that checks the host's rules, and sets the path of packets.
+pub(crate) struct Firewall {
+    pub(crate) setting: HostRouting,
+    pub(crate) traffic: RequiredTraffic,
+    pub(crate) cidrs: PodCidrs,
+    /// The cluster's EndpointSlices.
+    pub(crate) slices: Informer,
+    pub(crate) uplinks: watch::Receiver<Uplinks>,
+    pub(crate) dataplane: DataplaneHandle,
+    pub(crate) status: AgentStatus,
+}
+
+impl Firewall {
+    /// Runs until the agent exits. Until the first check, the path stays as the former agent has left it.
+    pub(crate) async fn watch(self) {
+        let changes = RuleChanges::subscribe();
+        let (mut debounced, mut logged) = (Debounced::default(), Vec::new());
+        let _ = tokio::time::timeout(SYNC_TIMEOUT, self.slices.synced()).await;
+        loop {
+            let surveyed = self.survey().await;
+            let (problems, doubt) = match self.apply(surveyed.clone(), &mut debounced).await {
+                Ok(result) => result,
+                Err(error) => (vec![format!("cannot check the host's firewall: {error}")], None),
             };
-            let bypass = check.needs_bypass(before.as_deref());
-            p.bypass_forward(bypass)?;
-            Ok::<_, skep_dataplane::Error>((Arc::new(check), bypass))
-        });
-        match result.await.map_err(|e| e.to_string()).and_then(|r| r.map_err(|e| e.to_string())) {
-            Ok((check, bypass)) => {
-                bypassed = bypass;
-                status.set_problems(Subject::Firewall, check.problems.clone());
-                if known.as_ref() != Some(&check) {
-                    if check.drops_pods {
-                        tracing::info!(
-                            "the host's firewall drops forwarded pod traffic; the dataplane bypasses it"
-                        );
-                    }
-                    check.problems.iter().chain(&check.doubt).for_each(|problem| tracing::warn!("{problem}"));
-                    known = Some(check);
+            let warnings: Vec<String> = problems.iter().cloned().chain(doubt).collect();
+            warnings.iter().filter(|one| !logged.contains(*one)).for_each(|one| tracing::warn!("{one}"));
+            logged = warnings;
+            self.status.set_problems(Subject::Firewall, problems);
+            let checked = Instant::now();
+            loop {
+                let is_due = changes.wait(SURVEY_PERIOD).await
+                    || debounced.is_pending()
+                    || checked.elapsed() >= PERIOD;
+                if is_due || self.survey().await != surveyed {
+                    break;
                 }
             }
-            Err(error) => status
-                .set_problems(Subject::Firewall, vec![format!("cannot check the host's firewall: {error}")]),
         }
-        // Two checks during one reload of the firewall must not end the bypass.
-        match bypassed {
-            true => tokio::time::sleep(PERIOD).await,
-            false => changes.wait(PERIOD).await,
+    }
+
+    async fn survey(&self) -> Option<Finding> {
+        let mut interfaces = self.uplinks.borrow().names.clone();
+        interfaces.push(TUNNEL_NAME.to_owned());
+        let survey = Survey { pods: self.cidrs.all(), interfaces };
+        let failed = |error| Some(Finding { kind: Kind::Rules, name: format!("unknown rules ({error})") });
+        tokio::task::spawn_blocking(move || survey.find()).await.unwrap_or_else(failed)
+    }
+
+    /// Checks the firewall and sets the path. Returns the problems, and [`FirewallCheck::doubt`].
+    async fn apply(
+        &self,
+        surveyed: Option<Finding>,
+        debounced: &mut Debounced,
+    ) -> anyhow::Result<(Vec<String>, Option<String>)> {
+        let check = self.check().await?;
+        let dropping = check.drops_pods.clone().map(|name| Finding { kind: Kind::Drop, name });
+        let found = debounced.update(surveyed.max(dropping), Instant::now());
+        let (path, reason) = choice::choose(self.setting, found);
+        let dataplane = self.dataplane.0.clone();
+        tokio::task::spawn_blocking(move || dataplane.set_forwarding(path)).await??;
+        let report = RoutingReport { ebpf: path != Forwarding::Kernel, reason };
+        if self.status.host_routing().as_ref() != Some(&report) {
+            tracing::info!(path = report.path(), reason = report.reason, "host routing");
+            self.status.set_host_routing(report);
         }
+        Ok((check.problems_on(path), check.doubt))
+    }
+
+    async fn check(&self) -> anyhow::Result<FirewallCheck> {
+        let (node, each) = (self.traffic.node, self.traffic.for_each_cidr(&self.cidrs));
+        let servers = self.slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns");
+        // None if the servers are pods in any of the CIDRs.
+        let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
+        let (uplinks, dataplane) = (self.uplinks.borrow().clone(), self.dataplane.0.clone());
+        let check = move || {
+            let Some(rules) = Rules::try_read() else { return Ok(FirewallCheck::without_rules()) };
+            let own = interface_of(node).or_else(|| uplinks.main_name()).unwrap_or_default();
+            let has_tunnel = dataplane.has_tunnel()?;
+            let checks =
+                each.iter().map(|traffic| traffic.check(&rules, &own, &uplinks.names, has_tunnel, dns));
+            Ok(checks.fold(FirewallCheck::default(), FirewallCheck::merge))
+        };
+        tokio::task::spawn_blocking(check).await?
     }
 }
 
@@ -215,21 +258,21 @@ mod tests {
         let judge = |rules: &Rules, has_tunnel| traffic.check(rules, "wg0", &uplinks, has_tunnel, Some(53));
         assert_eq!(judge(&filters("ACCEPT", "ACCEPT"), true), FirewallCheck::default());
         let forward = judge(&filters("ACCEPT", "DROP"), false);
-        assert_eq!(forward, FirewallCheck { drops_pods: true, ..FirewallCheck::default() });
-        let none = FirewallCheck::default();
-        assert!(forward.needs_bypass(None) && none.needs_bypass(Some(&forward)), "it may be reloading");
-        assert!(!none.needs_bypass(Some(&none)) && !none.needs_bypass(None));
         assert_eq!(
-            judge(&filters("ACCEPT", "ACCEPT\n-A FORWARD -i wg0 -j DROP"), false),
-            forward,
-            "any uplink counts"
+            forward.drops_pods.as_deref(),
+            Some("policy drop, chain FORWARD of table filter (iptables)")
         );
+        assert!(forward.problems_on(Forwarding::Bypass).is_empty(), "{forward:?}");
+        assert!(forward.problems_on(Forwarding::Kernel)[0].starts_with("traffic of pods is blocked"));
+        let on_one = judge(&filters("ACCEPT", "ACCEPT\n-A FORWARD -i wg0 -j DROP"), false);
+        assert!(on_one.drops_pods.is_some(), "any uplink counts");
+        let none = FirewallCheck::default();
         let open = filters("DROP\n-A INPUT -i wg0 -j ACCEPT\n-A INPUT -i skep+ -j ACCEPT", "ACCEPT");
         assert_eq!(judge(&open, true), none, "other nodes arrive on the interface with the node's address");
         let unknown = judge(&filters("DROP\n-A INPUT -m set --match-set a src -j ACCEPT", "ACCEPT"), false);
         assert!(unknown.problems.is_empty() && unknown.doubt.is_some(), "{unknown:?}");
         let input = judge(&filters("DROP", "ACCEPT"), false);
-        assert!(!input.drops_pods && input.problems.len() == 3, "{input:?}");
+        assert!(input.drops_pods.is_none() && input.problems.len() == 3, "{input:?}");
         assert!(input.problems[0].starts_with("DNS of pods (UDP port 53) is blocked"), "{input:?}");
         assert_eq!(judge(&filters("DROP", "ACCEPT"), true).problems.len(), 4, "and the tunnel");
     }

@@ -12,7 +12,7 @@ mod reach;
 mod tunnel;
 
 pub(crate) use plan::{Settings, TunnelMode};
-pub(crate) use tunnel::own_address as tunnel_address;
+pub(crate) use tunnel::{NAME as TUNNEL_NAME, own_address as tunnel_address};
 
 use crate::capacity::NodeEvents;
 use crate::dataplane::DataplaneHandle;

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Name of the interface.
-const NAME: &str = "skep-vxlan";
+pub(crate) const NAME: &str = "skep-vxlan";
 /// VXLAN network identifier.
 pub(super) const VNI: u64 = 83;
 /// Encapsulation overhead: IPv4, UDP and VXLAN headers and the inner Ethernet header (RFC 7348, section 5).

@@ -1,6 +1,7 @@
 //! Whether the host's firewall blocks a connection.
 
 use super::{Tracer, text};
+use skep_dataplane::Forwarding;
 use skep_dataplane::firewall::{Connection, Rules};
 use skep_dataplane::trace::{FirstPacket, LiveMaps};
 use skep_observe::TraceStep;
@@ -39,17 +40,19 @@ impl Tracer {
             network: &network,
         };
         let why = Rules::read().explain_drop(&connection.into());
-        let is_bypassed = interfaces.output.is_some() && maps.bypasses_forward().map_err(text)?;
+        let is_bypassed =
+            interfaces.output.is_some() && maps.forwarding().map_err(text)? != Forwarding::Kernel;
         Ok(Some(explain(&self.flags.node_name, why.as_deref(), is_bypassed)))
     }
 }
 
 fn explain(node: &str, why: Option<&str>, is_bypassed: bool) -> TraceStep {
     match why {
+        None if is_bypassed => TraceStep::pass(STAGE, format!("eBPF routes it past {node}'s own firewall")),
         None => TraceStep::pass(STAGE, format!("no rule of {node}'s own firewall certainly blocks it")),
         Some(_) if is_bypassed => TraceStep::pass(
             STAGE,
-            format!("{node}'s own firewall would block it, so packets of pods are redirected past it"),
+            format!("{node}'s own firewall would block it, but eBPF routes it past the rules"),
         ),
         Some(why) => {
             let (finding, remedy) = why.rsplit_once(": ").unwrap_or((why, "accept it there"));
@@ -73,6 +76,10 @@ mod tests {
                 && step.finding.ends_with("INPUT)")
         );
         assert_eq!(explain("node-1", Some(why), true).outcome, TraceOutcome::Pass);
-        assert_eq!(explain("node-1", None, false).outcome, TraceOutcome::Pass);
+        for (is_bypassed, finding) in [(false, "no rule of node-1's"), (true, "eBPF routes it past node-1's")]
+        {
+            let step = explain("node-1", None, is_bypassed);
+            assert!(step.outcome == TraceOutcome::Pass && step.finding.starts_with(finding), "{step:?}");
+        }
     }
 }

@@ -114,15 +114,17 @@ fn install_chart(layout: &Layout, cluster: &Cluster, helm: &Path, role: Role) ->
 /// The chart's values. Apart from the role, the DNS server and the range of pods, they differ from the defaults because the nodes share a
 /// machine: `cgroups` contains the cgroups of the nodes.
 fn values(config: &Config, role: Role, cgroups: &Path, dns: &str) -> Value {
+    let mut arguments = vec![
+        format!("--cluster-name={}", config.name),
+        format!("--cgroup-root={}/$(NODE_NAME)", cgroups.display()),
+    ];
+    arguments.extend_from_slice(&config.agent_args);
     json!({
         "role": role.name(),
         "clusterCIDR": config.cluster_cidr,
         "dns": {"enabled": true, "clusterIP": dns, "port": config.dns_port},
         "cni": {"confDir": format!("{NODE_DIR}/cni/net.d"), "binDir": format!("{NODE_DIR}/cni/bin")},
-        "extraArgs": [
-            format!("--cluster-name={}", config.name),
-            format!("--cgroup-root={}/$(NODE_NAME)", cgroups.display()),
-        ],
+        "extraArgs": arguments,
     })
 }
 

@@ -74,6 +74,9 @@ pub struct ConformanceArgs {
     /// The setting `hardening` of the cluster. `cis` omits AlwaysPullImages, since the images are imported.
     #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = skep::hardening::LEVELS, conflicts_with = "against")]
     hardening: String,
+    /// Argument for all agents, such as `--host-routing=kernel`; can be repeated.
+    #[arg(long = "agent-arg", value_name = "ARG", allow_hyphen_values = true)]
+    agent_args: Vec<String>,
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
@@ -138,7 +141,8 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     step.done(&format!("{} tests", known.len()));
 
     let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
-    let config = Config { hardening: args.against.is_none().then(|| args.hardening.clone()), ..config };
+    let hardening = args.against.is_none().then(|| args.hardening.clone());
+    let config = Config { hardening, agent_args: args.agent_args.clone(), ..config };
     let archives = image_archives(layout, programs.as_deref(), args.images.as_deref())?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;

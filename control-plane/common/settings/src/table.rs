@@ -306,6 +306,11 @@ pub const KEYS: &[Key] = &[
     agent("mtu", Kind::Number(576, 65535))
         .value("BYTES")
         .help("MTU of the network between nodes; default: the MTU of the interfaces"),
+    agent("host-routing", Kind::Choice(&["auto", "ebpf", "kernel"])).value("MODE").default("auto").help(
+        "Who forwards packets between pods and the node's other interfaces: \"ebpf\", past netfilter \
+         and IPsec policies; \"kernel\", through them; \"auto\" uses the kernel where the host has rules \
+         that may apply to these packets, except a firewall that drops them",
+    ),
     agent("xdp", Kind::Choice(&["off", "auto", "always"])).value("MODE").default("off").help(
         "Forward Service traffic for other nodes in the uplink's driver (XDP): \"off\"; \"auto\", if \
          the driver supports XDP; \"always\", also on veth interfaces, whose peer then needs an XDP \

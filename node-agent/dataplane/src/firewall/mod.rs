@@ -5,7 +5,9 @@
 //! packet of a connection as in the kernel. If a rule depends on something unknown, both of its results are followed.
 
 mod connection;
+mod legacy;
 mod parse;
+mod programs;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,6 +19,8 @@ use nix::net::if_::InterfaceFlags;
 use crate::config::Ipv4Cidr;
 
 pub use connection::Connection;
+pub use legacy::{IpFamily, legacy_chain};
+pub use programs::ingress_programs;
 
 /// A hook of netfilter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -328,9 +332,18 @@ impl Rules {
     /// One sentence with the rule that drops a connection, and the remedy; `None` if no rule certainly does.
     #[must_use]
     pub fn explain_drop(&self, flow: &Flow) -> Option<String> {
-        let rule =
-            self.outcomes(flow).find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))?;
+        let rule = self.certain_drop(flow)?;
         Some(format!("{} is blocked by the host's firewall ({rule}): {}", flow.name, self.remedy(rule, flow)))
+    }
+
+    /// The rule that drops a connection, with its chain and table; `None` if no rule certainly does.
+    #[must_use]
+    pub fn dropping_rule(&self, flow: &Flow) -> Option<String> {
+        self.certain_drop(flow).map(|rule| rule.to_string())
+    }
+
+    fn certain_drop<'a>(&'a self, flow: &'a Flow) -> Option<RuleLocation<'a>> {
+        self.outcomes(flow).find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))
     }
 
     /// One sentence about the connections that a rule with an unknown condition may drop; `None` if there are none.

@@ -1,5 +1,5 @@
 //! Finds firewall rules that drop packets to Skep's ports on this machine. Skep writes no firewall rules, so the user has to allow
-//! these packets. Forwarded packets of pods bypass the firewall.
+//! these packets. Forwarded packets of pods bypass the firewall, except with `host-routing: kernel`.
 
 use super::{Part, Problems};
 use crate::cli::address;
@@ -43,7 +43,12 @@ pub(super) fn check(
         from_machines.extend(port.map(|port| tcp("traffic between servers", port)));
     }
     let machine = Machine { uplink, address, pods, from_pods: &from_pods, from_machines: &from_machines };
-    let (rules, flows) = (Rules::read(), machine.received());
+    let (rules, mut flows) = (Rules::read(), machine.received());
+    if settings.text_or_default("host-routing") == "kernel" {
+        let [from_pods, to_pods] = machine.forwarded();
+        // Both directions have the same name and remedy.
+        flows.push(if rules.dropping_rule(&from_pods).is_some() { from_pods } else { to_pods });
+    }
     let blocked = flows.iter().filter_map(|flow| rules.explain_drop(flow));
     blocked.chain(rules.explain_doubt(&flows)).for_each(|message| problems.warning(message));
 }

@@ -1,0 +1,106 @@
+//! The tables of `iptables-legacy`, read from the kernel as that program does. Constants are from `linux/netfilter_ipv4/ip_tables.h` and
+//! its counterpart for IPv6.
+
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+
+// Socket options.
+const GET_INFO: libc::c_int = 64;
+const GET_ENTRIES: libc::c_int = 65;
+
+/// Length of the table's name, with which the values of both options begin.
+const NAME_LEN: usize = 32;
+
+// Offsets in `struct ipt_getinfo`, and its length. Each hook has the offsets of its first rule and of its policy among the entries.
+const VALID_HOOKS: usize = 32;
+const FIRST_RULES: usize = 36;
+const POLICIES: usize = 56;
+const SIZE: usize = 80;
+const INFO_LEN: usize = 84;
+
+/// Offset of the entries in `struct ipt_get_entries`.
+const ENTRIES: usize = 40;
+/// Offset of the verdict in `struct xt_standard_target`, which follows the entry of a policy.
+const VERDICT: usize = 32;
+/// That verdict for `NF_ACCEPT`.
+const ACCEPT: u32 = (-2_i32).cast_unsigned();
+
+/// The hooks of forwarded packets, with their chains.
+const HOOKS: [(usize, &str); 3] = [(0, "PREROUTING"), (2, "FORWARD"), (4, "POSTROUTING")];
+
+/// A version of IP.
+#[derive(Clone, Copy, Debug)]
+pub enum IpFamily {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+/// The name of a chain of this network namespace that forwarded packets pass, and that has rules or a policy which drops packets.
+///
+/// # Errors
+/// When the kernel refuses to list them.
+pub fn legacy_chain(family: IpFamily) -> io::Result<Option<String>> {
+    let (prefix, domain, level, entry_len) = match family {
+        IpFamily::V4 => ("ip", AddressFamily::Inet, libc::SOL_IP, 112),
+        IpFamily::V6 => ("ip6", AddressFamily::Inet6, libc::SOL_IPV6, 168),
+    };
+    // A request for any other table would create it.
+    let tables = match std::fs::read_to_string(format!("/proc/thread-self/net/{prefix}_tables_names")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        tables => tables?,
+    };
+    for name in tables.lines() {
+        let socket = socket(domain, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
+        if let Some(chain) = (Table { name, socket, level, entry_len }).used_chain()? {
+            return Ok(Some(format!("chain {chain} of table {name} ({prefix}tables-legacy)")));
+        }
+    }
+    Ok(None)
+}
+
+struct Table<'a> {
+    name: &'a str,
+    socket: OwnedFd,
+    /// Level of the socket options.
+    level: libc::c_int,
+    /// Length of `struct ipt_entry` or `struct ip6t_entry`.
+    entry_len: usize,
+}
+
+impl Table<'_> {
+    fn used_chain(&self) -> io::Result<Option<&'static str>> {
+        let info = self.get(GET_INFO, vec![0; INFO_LEN])?;
+        let hooks = || HOOKS.into_iter().filter(|(hook, _)| word(&info, VALID_HOOKS) & (1 << hook) != 0);
+        let offset = |list: usize, hook: usize| word(&info, list + 4 * hook) as usize;
+        let with_rules = hooks().find(|(hook, _)| offset(FIRST_RULES, *hook) != offset(POLICIES, *hook));
+        if let Some((_, chain)) = with_rules {
+            return Ok(Some(chain));
+        }
+        let size = word(&info, SIZE);
+        let mut request = [&[0; NAME_LEN][..], &size.to_ne_bytes()].concat();
+        request.resize(ENTRIES + size as usize, 0);
+        let entries = self.get(GET_ENTRIES, request)?;
+        let policy = |hook| word(&entries, ENTRIES + offset(POLICIES, hook) + self.entry_len + VERDICT);
+        Ok(hooks().find(|(hook, _)| policy(*hook) != ACCEPT).map(|(_, chain)| chain))
+    }
+
+    /// Reads a socket option, whose value the kernel reads first.
+    fn get(&self, option: libc::c_int, mut value: Vec<u8>) -> io::Result<Vec<u8>> {
+        value.iter_mut().zip(self.name.bytes().take(NAME_LEN - 1)).for_each(|(to, byte)| *to = byte);
+        let (socket, mut len) = (self.socket.as_raw_fd(), value.len() as libc::socklen_t);
+        // SAFETY: both pointers are to live values, and `len` is the length of the first.
+        #[allow(unsafe_code)]
+        let ret =
+            unsafe { libc::getsockopt(socket, self.level, option, value.as_mut_ptr().cast(), &raw mut len) };
+        if ret == 0 { Ok(value) } else { Err(io::Error::last_os_error()) }
+    }
+}
+
+/// The number at an offset; zero beyond the end.
+fn word(bytes: &[u8], at: usize) -> u32 {
+    bytes.get(at..).and_then(<[u8]>::first_chunk).map_or(0, |word| u32::from_ne_bytes(*word))
+}

@@ -1,0 +1,133 @@
+//! Pure: whether the eBPF programs or the kernel forward the packets of pods, and why.
+
+use skep_dataplane::Forwarding;
+use std::time::{Duration, Instant};
+
+/// How long rules have to stay away before they count as removed: a firewall has none, or only some, while it is reloaded.
+const RELOAD: Duration = Duration::from_secs(10);
+
+/// The setting `host-routing`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum HostRouting {
+    Auto,
+    Ebpf,
+    Kernel,
+}
+
+/// What a host does with forwarded packets. Each kind takes precedence over those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    /// Rules may apply to them.
+    Rules,
+    /// The firewall drops them, so pods have a network only if it is bypassed.
+    Drop,
+    /// IPsec protects them: pods rather have no network than send plain text.
+    Encryption,
+}
+
+/// Something on the host that only packets on the kernel's path pass.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Finding {
+    pub(super) kind: Kind,
+    /// Its name, such as `chain FORWARD of table ip filter`.
+    pub(super) name: String,
+}
+
+/// The path of packets, and its reason. `found` is the finding that takes precedence.
+pub(super) fn choose(setting: HostRouting, found: Option<&Finding>) -> (Forwarding, String) {
+    match (setting, found) {
+        (HostRouting::Kernel, _) => (Forwarding::Kernel, "host-routing is set to kernel".to_owned()),
+        (HostRouting::Ebpf, None) => (Forwarding::Ebpf, "host-routing is set to ebpf".to_owned()),
+        (HostRouting::Ebpf, Some(Finding { name, .. })) => {
+            (Forwarding::Bypass, format!("host-routing is set to ebpf, which bypasses {name}"))
+        }
+        (HostRouting::Auto, None) => {
+            (Forwarding::Ebpf, "the host has no rules for forwarded packets".to_owned())
+        }
+        (HostRouting::Auto, Some(Finding { kind: Kind::Drop, name })) => {
+            (Forwarding::Bypass, format!("the host's firewall would drop packets of pods ({name})"))
+        }
+        (HostRouting::Auto, Some(Finding { kind: Kind::Rules | Kind::Encryption, name })) => {
+            (Forwarding::Kernel, format!("{name} may apply to packets of pods"))
+        }
+    }
+}
+
+/// The findings of successive checks, without the gaps of a firewall that is reloaded.
+#[derive(Debug, Default)]
+pub(super) struct Debounced {
+    found: Option<Finding>,
+    /// Since when checks have found less than that.
+    missing_since: Option<Instant>,
+}
+
+impl Debounced {
+    /// The finding that counts after a check: a new one at once, the lack of a former one after [`RELOAD`].
+    pub(super) fn update(&mut self, found: Option<Finding>, now: Instant) -> Option<&Finding> {
+        let kind = |found: &Option<Finding>| found.as_ref().map(|found| found.kind);
+        if kind(&found) >= kind(&self.found) || now >= *self.missing_since.get_or_insert(now) + RELOAD {
+            *self = Self { found, missing_since: None };
+        }
+        self.found.as_ref()
+    }
+
+    /// Whether another check has to confirm the last one.
+    pub(super) fn is_pending(&self) -> bool {
+        self.missing_since.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Forwarding::{Bypass, Ebpf, Kernel};
+    use Kind::{Drop, Encryption, Rules};
+
+    fn finding(kind: Kind) -> Finding {
+        Finding { kind, name: "chain a".to_owned() }
+    }
+
+    #[test]
+    fn setting_overrides_the_findings() {
+        for (setting, expected) in [
+            (HostRouting::Auto, [Ebpf, Kernel, Bypass, Kernel]),
+            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass]),
+            (HostRouting::Kernel, [Kernel; 4]),
+        ] {
+            for (kind, expected) in
+                [None, Some(Rules), Some(Drop), Some(Encryption)].into_iter().zip(expected)
+            {
+                let (path, reason) = choose(setting, kind.map(finding).as_ref());
+                assert_eq!(path, expected, "{setting:?} {kind:?}");
+                assert_eq!(reason.contains("chain a"), kind.is_some() && setting != HostRouting::Kernel);
+                assert_eq!(reason.contains("host-routing"), setting != HostRouting::Auto, "{reason}");
+            }
+        }
+    }
+
+    #[test]
+    fn new_rules_count_at_once_and_a_reload_changes_nothing() {
+        let (mut debounced, began) = (Debounced::default(), Instant::now());
+        for (second, found, counts) in [
+            (0, None, None),
+            (1, Some(Rules), Some(Rules)),
+            (2, Some(Drop), Some(Drop)),
+            // Two reloads.
+            (20, None, Some(Drop)),
+            (25, Some(Rules), Some(Drop)),
+            (29, Some(Drop), Some(Drop)),
+            (40, None, Some(Drop)),
+            (41, Some(Drop), Some(Drop)),
+            // The firewall accepts packets of pods, and then it is turned off.
+            (50, Some(Rules), Some(Drop)),
+            (60, Some(Rules), Some(Rules)),
+            (61, None, Some(Rules)),
+            (70, None, Some(Rules)),
+            (71, None, None),
+        ] {
+            let result = debounced.update(found.map(finding), began + Duration::from_secs(second));
+            assert_eq!(result.map(|found| found.kind), counts, "after {second} s");
+            assert_eq!(debounced.is_pending(), found != counts, "after {second} s");
+        }
+    }
+}
