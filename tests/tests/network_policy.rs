@@ -204,7 +204,9 @@ fn own_node_reaches_an_isolated_pod(scene: &Scene<'_>) -> Result<()> {
 fn refused_packets_were_kept(scene: &Scene<'_>) -> Result<()> {
     let since = ["flows", "--since", "10m"];
     let flows = |more: &[&str]| plugin(&scene.cluster.config.kubeconfig()).args(since).args(more).output();
-    let kept = String::from_utf8(flows(&["--drops", "--pod", "far"])?.stdout)?;
+    let kept = flows(&["--drops", "--pod", "far"])?;
+    ensure!(kept.status.success(), "{}", String::from_utf8_lossy(&kept.stderr));
+    let kept = String::from_utf8(kept.stdout)?;
     ensure!(kept.contains("default/far → default/web:") && kept.contains("policy default/web"), "{kept}");
     let refused = flows(&["--as", "nobody", "--node", &scene.cluster.node(1)?.name])?;
     let why = String::from_utf8(refused.stderr)?;
