@@ -4,11 +4,11 @@
 //! [`core`] contains the logic as pure functions; the other modules perform I/O. It is a separate process, so
 //! that names resolve while the agent is down; while the API server is down it uses its last snapshot.
 
-mod failures;
 pub mod access;
 pub mod clients;
 pub mod core;
 pub mod domains;
+mod failures;
 pub mod flags;
 pub mod forward;
 pub mod handler;
