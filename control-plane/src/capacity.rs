@@ -1,7 +1,7 @@
 //! The server's limits that follow its machine: seats, history, threads and open files.
 
 use clap::{Args, value_parser};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::resource::{Resource, getrlimit};
 use skep_object::GroupResource;
 use skep_registry::cache::Caches;
 use std::path::Path;
@@ -84,9 +84,7 @@ fn memory(root: &Path) -> Option<u64> {
 
 /// Raises the soft limit of open files to the hard limit.
 pub(crate) fn raise_open_files() {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
-    if let Err(error) = raised {
+    if let Err(error) = skep_base::raise_open_files() {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
 }

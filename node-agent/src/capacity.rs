@@ -3,7 +3,6 @@
 
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use skep_client::{Client, Recorder, Reference};
 use skep_dataplane::{Counters, DropReason, neighbors};
@@ -143,8 +142,7 @@ pub(crate) async fn watch_neighbors(status: AgentStatus, events: NodeEvents) {
 
 /// Raises the soft limit of open files to the hard limit, and warns if that is low.
 pub(crate) fn raise_open_files() {
-    let raise = |(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map(|()| hard);
-    match getrlimit(Resource::RLIMIT_NOFILE).and_then(raise) {
+    match skep_base::raise_open_files() {
         Ok(OPEN_FILES..) => {}
         Ok(limit) => tracing::warn!(
             "the agent may open only {limit} files: raise the hard limit to at least {OPEN_FILES}, with LimitNOFILE= in its systemd unit \

@@ -5,8 +5,12 @@ mod accept;
 mod backoff;
 pub mod cidr;
 pub mod file;
+#[cfg(feature = "open-files")]
+mod open_files;
 pub mod url_path;
 
 #[cfg(feature = "accept")]
 pub use accept::accept;
 pub use backoff::{Backoff, Delays, jitter};
+#[cfg(feature = "open-files")]
+pub use open_files::raise_open_files;

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use skep_client::Config;
 use tokio::time::sleep;
 
@@ -61,8 +60,7 @@ pub(super) fn figure(name: &str, value: f64, unit: &str) {
 impl Cluster {
     /// Registers the nodes.
     pub(super) async fn start(options: &Options) -> Result<Self> {
-        let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-        setrlimit(Resource::RLIMIT_NOFILE, most, most).context("cannot raise the limit of open files")?;
+        skep_base::raise_open_files().context("cannot raise the limit of open files")?;
         let config = Config::from_file(&options.kubeconfig)?;
         let admin = Connection::new(&config, &Default::default())?;
         let authority = Authority::open(&config, &options.client_ca)?;
