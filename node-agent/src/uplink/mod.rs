@@ -66,7 +66,7 @@ pub(crate) struct Settings {
     pub(crate) only: Option<String>,
     /// The node's own addresses.
     pub(crate) node: NodeIps,
-    /// Pod CIDR ranges of the cluster, one per family.
+    /// Pod CIDRs of the cluster.
     pub(crate) pods: PodCidrs,
 }
 
