@@ -199,6 +199,30 @@ impl CtEntry {
         now.wrapping_sub(self.last_seen) as i32 > seconds as i32
     }
 
+    /// Records a packet with these TCP flags.
+    #[inline(always)]
+    pub const fn record(&mut self, protocol: u8, tcp: u8, sender: Sender, now: u32) {
+        self.set(Self::next_state(self.state, protocol, tcp, sender), now);
+    }
+
+    /// Sets state and time, as [`Self::touch`].
+    #[inline(always)]
+    pub const fn set(&mut self, state: u16, now: u32) {
+        self.touch(now);
+        if self.state != state {
+            self.state = state;
+        }
+    }
+
+    /// Sets the time of the last packet. Writes only if it changes: the two directions of a connection usually pass on different CPUs,
+    /// and each write takes the entry from the cache of the other one.
+    #[inline(always)]
+    pub const fn touch(&mut self, now: u32) {
+        if self.last_seen != now {
+            self.last_seen = now;
+        }
+    }
+
     /// The state bits after a packet with these TCP flags, or their equivalent ([`crate::sctp::as_tcp_flags`]).
     #[inline(always)]
     pub const fn next_state(old: u16, protocol: u8, tcp: u8, sender: Sender) -> u16 {

@@ -163,7 +163,7 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
         packet.direct_return = 0;
         match CONNTRACK.get_ptr_mut(key) {
             Some(reply) if belongs_to(&*reply, key.dport, tuple) => {
-                (*reply).last_seen = now;
+                (*reply).touch(now);
                 if (*reply).state & state::DIRECT_RETURN != 0 {
                     packet.direct_return = 1;
                     // Replies do not pass this node. A client that continues has received one. When it closes, the
@@ -181,8 +181,8 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
                 }
             }
         }
-        (*entry).last_seen = now;
-        (*entry).state = CtEntry::next_state(known, tuple.proto, packet.tcp_flags, Sender::Client) & !unknown;
+        let next = CtEntry::next_state(known, tuple.proto, packet.tcp_flags, Sender::Client);
+        (*entry).set(next & !unknown, now);
     }
     1
 }
@@ -343,12 +343,11 @@ fn update(packet: &mut Packet, key: CtKey, sender: Sender, now: u32) -> bool {
                 let _ = CONNTRACK.remove(key);
                 return false;
             }
-            (*forward).last_seen = now;
-            (*forward).state = CtEntry::next_state((*forward).state, tuple.proto, packet.tcp_flags, sender);
+            (*forward).record(tuple.proto, packet.tcp_flags, sender, now);
         }
     }
     // SAFETY: as in `existing`.
-    unsafe { (*entry).last_seen = now };
+    unsafe { (*entry).touch(now) };
     true
 }
 

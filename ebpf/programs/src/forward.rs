@@ -87,11 +87,7 @@ fn route<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Op
             && !packet.is_fragment()
             && !F::has_extensions(packet)
     };
-    if may_forward && skb::transport::<F>(ctx, packet) {
-        route_cache::find(ctx, config, packet)
-    } else {
-        None
-    }
+    if may_forward { route_cache::find::<F>(ctx, config, packet) } else { None }
 }
 
 /// Redirects a packet whose route leads to an uplink or into the tunnel.

@@ -98,11 +98,7 @@ fn track_direct(packet: &mut Packet) -> Packed {
     let now = skb::now();
     if let Some(entry) = CONNTRACK.get_ptr_mut(key) {
         // SAFETY: both directions may write times and bits, and either value is right.
-        unsafe {
-            (*entry).last_seen = now;
-            (*entry).state =
-                CtEntry::next_state((*entry).state, tuple.proto, packet.tcp_flags, Sender::Client);
-        }
+        unsafe { (*entry).record(tuple.proto, packet.tcp_flags, Sender::Client, now) };
         return Packed::ok(0);
     }
     // SAFETY: the value is not read.

@@ -85,8 +85,9 @@ fn deliver<F: Family>(
     if tunnel::is_entered_by::<F>(ctx, config, packet) {
         return Err(DropReason::TunnelSender);
     }
+    let dst = &packet.tuple.dst;
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
-    let endpoint = unsafe { ENDPOINTS.get(&packet.tuple.dst) };
+    let endpoint = if F::is_pod(config, dst) { unsafe { ENDPOINTS.get(dst) } } else { None };
     if packet.source_flags != 0 {
         // A pod may always reach itself.
         let is_self = endpoint.is_some_and(|endpoint| endpoint.ifindex == ifindex);

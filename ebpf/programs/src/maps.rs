@@ -1,5 +1,5 @@
 //! The maps that programs share. Types come from `skep-abi`, sizes from its `limits`. The agent pins all but `SCRATCH`,
-//! `ANSWER`, `NEW_FRAGMENT` and `QUOTAS`.
+//! `ANSWER`, `NEW_FRAGMENT` and `QUOTAS`. Maps that only one module uses, and that are not pinned either, are in that module.
 
 use aya_ebpf::Global;
 use aya_ebpf::bindings::BPF_F_NO_PREALLOC;

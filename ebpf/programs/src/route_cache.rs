@@ -1,5 +1,5 @@
-//! What the host's routes say about the packets of a connection. Each CPU keeps the answers until the next tick of the kernel's clock,
-//! at most 10 ms, so nothing has to tell it about changed routes.
+//! What the host's routes say about the packets of a connection. Each CPU keeps the answers for up to eight ticks of the kernel's clock,
+//! 8 to 80 ms, so nothing has to tell it about changed routes.
 
 use aya_ebpf::EbpfContext as _;
 use aya_ebpf::helpers::bpf_jiffies64;
@@ -9,6 +9,7 @@ use aya_ebpf::programs::TcContext;
 use skep_abi::packet::Tuple;
 use skep_abi::{Config, config::flags, proto};
 
+use crate::family::Family;
 use crate::maps::{TUNNEL, uplink};
 use crate::packet::Packet;
 use crate::route::{NextHop, Route};
@@ -17,12 +18,12 @@ use crate::{pod_ranges, skb};
 /// Each CPU has two to the power of this entries.
 const BITS: u32 = 8;
 
-/// The answer for one direction of a connection.
+/// The answer for one direction of a connection, or for all connections from an address to a pod.
 #[repr(C, align(8))]
 pub(crate) struct Entry {
     tuple: Tuple,
     /// When it was looked up; zero for an entry without an answer.
-    tick: u64,
+    period: u64,
     /// The interface on which the packets arrive.
     input: u32,
     /// Packets up to this length fit the MTU.
@@ -37,29 +38,46 @@ pub(crate) struct Entry {
 #[map]
 static ROUTES: PerCpuArray<Entry> = PerCpuArray::with_max_entries(1 << BITS, 0);
 
-/// The answer for a packet that was parsed completely. `None` if the kernel has to handle it, because it exceeds the MTU or, with
+/// The answer for a packet. `None` if the kernel has to handle it, because it is malformed, exceeds the MTU or, with
 /// [`flags::HOST_ROUTING`], because of its source.
 #[inline(always)]
-pub(crate) fn find(ctx: &TcContext, config: &Config, packet: &Packet) -> Option<&'static Entry> {
+pub(crate) fn find<F: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    packet: &mut Packet,
+) -> Option<&'static Entry> {
+    // Routes with several next hops may select one by ports. Those to pods have only one.
+    let has_ports = !F::is_pod(config, &packet.tuple.dst);
+    // SAFETY: the context is valid for the program's run.
+    let piece = unsafe { (*ctx.skb.skb).gso_size };
+    if (has_ports || piece != 0) && !skb::transport::<F>(ctx, packet) {
+        return None;
+    }
+    let len = longest_packet(ctx, packet, piece);
+    let key = if has_ports { packet.tuple } else { Tuple { sport: 0, dport: 0, ..packet.tuple } };
     // SAFETY: the map has one value per CPU, and tc programs run with bottom halves disabled.
-    let entry = unsafe { &mut *ROUTES.get_ptr_mut(packet.tuple.hash() >> (u32::BITS - BITS))? };
-    let len = longest_packet(ctx, packet);
-    let is_known = entry.tick == tick()
+    let entry = unsafe { &mut *ROUTES.get_ptr_mut(key.hash() >> (u32::BITS - BITS))? };
+    let is_known = entry.period == period()
         && entry.input == skb::ifindex(ctx)
         && len <= entry.len
-        && entry.tuple.is(&packet.tuple);
-    (is_known || look_up(ctx, config, &packet.tuple, len, entry) != 0).then_some(entry)
+        && entry.tuple.is(&key);
+    if is_known {
+        return Some(entry);
+    }
+    (entry.tuple, entry.period, entry.len) = (key, 0, len);
+    (look_up(ctx, config, entry) != 0).then_some(entry)
 }
 
 #[inline(always)]
-fn tick() -> u64 {
+fn period() -> u64 {
     // SAFETY: the helper has no precondition.
-    unsafe { bpf_jiffies64() }
+    unsafe { bpf_jiffies64() >> 3 }
 }
 
-/// Fills an entry. Returns 0 where [`find`] returns `None`.
+/// Completes an entry that has its tuple and length. Returns 0 where [`find`] returns `None`.
 #[inline(never)]
-fn look_up(ctx: &TcContext, config: &Config, tuple: &Tuple, len: u32, entry: &mut Entry) -> u32 {
+fn look_up(ctx: &TcContext, config: &Config, entry: &mut Entry) -> u32 {
+    let (tuple, len) = (&entry.tuple, entry.len);
     let (input, Some(tunnel)) = (skb::ifindex(ctx), TUNNEL.get(0)) else { return 0 };
     let mut route = Route::from(input);
     if config.flags & flags::HOST_ROUTING != 0 {
@@ -90,15 +108,14 @@ fn look_up(ctx: &TcContext, config: &Config, tuple: &Tuple, len: u32, entry: &mu
         }
         _ => entry.output = 0,
     }
-    (entry.tuple, entry.tick, entry.input, entry.len) = (*tuple, tick(), input, len);
+    (entry.period, entry.input) = (period(), input);
     1
 }
 
-/// Length of the longest IP packet that is sent for this buffer: with segmentation offload it holds several.
+/// Length of the longest IP packet that is sent for this buffer: with segmentation offload it holds several, each with `piece` bytes of
+/// data.
 #[inline(always)]
-fn longest_packet(ctx: &TcContext, packet: &Packet) -> u32 {
-    // SAFETY: the context is valid for the program's run.
-    let piece = unsafe { (*ctx.skb.skb).gso_size };
+fn longest_packet(ctx: &TcContext, packet: &Packet, piece: u32) -> u32 {
     if piece == 0 {
         return packet.end - packet.l3;
     }

@@ -44,10 +44,9 @@ pub(crate) fn existing_port(packet: &Packet, now: u32) -> u32 {
     match CONNTRACK.get_ptr_mut(key) {
         // SAFETY: as above; both directions may write times and bits, and either value is right.
         Some(reply) if unsafe { (*reply).addr.is(&tuple.src) && (*reply).port == tuple.sport } => unsafe {
-            (*entry).last_seen = now;
-            (*reply).last_seen = now;
+            (*entry).touch(now);
             let next = CtEntry::next_state((*reply).state, tuple.proto, packet.tcp_flags, Sender::Client);
-            (*reply).state = next & !state::BY_STACK | path(packet);
+            (*reply).set(next & !state::BY_STACK | path(packet), now);
             u32::from(port)
         },
         Some(_) => 0,
@@ -115,8 +114,7 @@ pub(crate) fn find_source(packet: &mut Packet, now: u32) -> u32 {
     let Some(entry) = CONNTRACK.get_ptr_mut(tuple.key(CtKind::SnatReply)) else { return 0 };
     // SAFETY: as in `existing_port`.
     unsafe {
-        (*entry).last_seen = now;
-        (*entry).state = CtEntry::next_state((*entry).state, tuple.proto, packet.tcp_flags, Sender::Server);
+        (*entry).record(tuple.proto, packet.tcp_flags, Sender::Server, now);
         packet.new_addr = (*entry).addr;
         packet.new_port = (*entry).port;
         packet.by_stack = u8::from((*entry).state & state::BY_STACK != 0);

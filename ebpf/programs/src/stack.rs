@@ -105,10 +105,7 @@ fn update(packet: &Packet) {
 #[inline(always)]
 fn renew(entry: *mut CtEntry, packet: &Packet, sender: Sender) {
     // SAFETY: both directions may write times and bits, and either value is right.
-    unsafe {
-        (*entry).last_seen = skb::now();
-        (*entry).state = CtEntry::next_state((*entry).state, packet.tuple.proto, packet.tcp_flags, sender);
-    }
+    unsafe { (*entry).record(packet.tuple.proto, packet.tcp_flags, sender, skb::now()) };
 }
 
 /// Sets [`Packet::by_stack`] for a packet of a pod, if it is a reply to one that [`track`] has stored, or an ICMP error about it.

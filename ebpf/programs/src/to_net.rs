@@ -7,7 +7,7 @@ use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::Sender;
 use skep_abi::packet::Tuple;
 use skep_abi::pod::DIR_TX;
-use skep_abi::{Config, CtEntry, CtKind, DropReason, ServiceKey, Uplink};
+use skep_abi::{Config, CtKind, DropReason, ServiceKey, Uplink};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -117,10 +117,6 @@ fn is_direct(packet: &Packet) -> bool {
     let Some(entry) = CONNTRACK.get_ptr_mut(packet.tuple.key(CtKind::Direct)) else { return false };
     let now = skb::now();
     // SAFETY: both directions may write times and bits, and either value is right.
-    unsafe {
-        (*entry).last_seen = now;
-        (*entry).state =
-            CtEntry::next_state((*entry).state, packet.tuple.proto, packet.tcp_flags, Sender::Server);
-    }
+    unsafe { (*entry).record(packet.tuple.proto, packet.tcp_flags, Sender::Server, now) };
     true
 }
