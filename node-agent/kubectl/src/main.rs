@@ -48,11 +48,11 @@ enum Command {
         #[arg(short, long, default_value = "table")]
         output: Output,
     },
-    /// Show connections, dropped packets and DNS queries as they happen, or with --since the failures of the last minutes.
+    /// Show connections, drops and DNS queries live, or recent failures.
     ///
     /// Prints a line for each TCP connection, dropped packet and DNS query of a pod, until Ctrl-C is pressed. Times are UTC. On a terminal,
     /// long pod names are shortened. Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. With permission
-    /// to list pods, more addresses are shown as pod names.
+    /// to list pods, more addresses are shown as pod names. With --since, prints the failures and drops that the nodes have kept, and exits.
     Flows(flows::Options),
     /// Show the traffic between workloads as a map in the browser.
     ///
