@@ -18,7 +18,7 @@ use common::{Netns, Sandbox, sandboxed, wire};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, connect, listen, socket,
 };
-use skep_dataplane::{Config, Dataplane, PortSpec, Protocol, TcMode, XdpMode};
+use skep_dataplane::{Config, Dataplane, Forwarding, PortSpec, Protocol, TcMode, XdpMode};
 
 /// Checks traffic between pods, host and external machine in all directions, and its counters.
 fn check_traffic(sandbox: &Sandbox, p: &'static Plan, tc: TcMode) -> Node {
@@ -442,6 +442,8 @@ fn echo(at: IpAddr, port: u16) {
 #[test]
 fn connections_survive_enabling_and_disabling_xdp() {
     both(|sandbox, p| {
+        // The kernel's count of forwarded packets tells which ones XDP has left alone.
+        sandbox.forwarding.set(Forwarding::Kernel);
         let Node { mut dataplane, world, pods: _pods, veths: _ } = {
             let node = node(sandbox, p, TcMode::Probe);
             far_pod(&node, p);
