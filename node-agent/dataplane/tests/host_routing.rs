@@ -11,6 +11,7 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use common::node::traffic;
 use common::packet::extension::{fragment, options};
 use common::packet::{Ip, Packet};
+use common::wire::forwarded;
 use common::world::{
     FORWARDINGS, NODE_PORT, Node, Plan, WAIT, ask, both, far_pod, node, service, tcp_server,
 };
@@ -26,17 +27,6 @@ const BULK: usize = 300_000;
 const UDP: u8 = 17;
 /// The MAC address of the node's interfaces.
 const NODE: [u8; 6] = [2, 0, 0, 0, 0, 1];
-
-/// Number of packets that the kernel has forwarded in this network namespace.
-fn forwarded() -> u64 {
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap();
-    let (v4, v6) = (read("snmp"), read("snmp6"));
-    let mut rows = v4.lines().map(str::split_whitespace);
-    let v4 =
-        rows.next().unwrap().zip(rows.next().unwrap()).find(|(name, _)| *name == "ForwDatagrams").unwrap().1;
-    let v6 = v6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams")).unwrap().trim();
-    v4.parse::<u64>().unwrap() + v6.parse::<u64>().unwrap()
-}
 
 /// Sends [`BULK`] bytes to `to`, which must arrive at `at` from the address `seen`.
 fn transfer(client: &Netns, to: SocketAddr, (server, at): (&Netns, SocketAddr), seen: IpAddr) {

@@ -376,23 +376,6 @@ fn sctp_sockets_reach_services_and_external_servers() {
     });
 }
 
-/// Number of packets that this namespace has forwarded.
-fn forwarded_packets(p: &Plan) -> u64 {
-    let read = |name| std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap();
-    let (name, value) = if p.node.is_ipv4() {
-        let text = read("snmp");
-        let mut rows = text.lines().filter(|line| line.starts_with("Ip:")).map(str::split_whitespace);
-        let (mut names, mut values) = (rows.next().unwrap(), rows.next().unwrap());
-        let at = names.position(|name| name == "ForwDatagrams").unwrap();
-        ("ForwDatagrams", values.nth(at).unwrap().to_owned())
-    } else {
-        let text = read("snmp6");
-        let row = text.lines().find(|line| line.starts_with("Ip6OutForwDatagrams")).unwrap();
-        ("Ip6OutForwDatagrams", row.split_whitespace().nth(1).unwrap().to_owned())
-    };
-    value.parse().unwrap_or_else(|_| panic!("{name}: {value}"))
-}
-
 /// Connections of each protocol from outside to the NodePort.
 struct Clients(TcpStream, UdpSocket);
 
@@ -474,10 +457,10 @@ fn connections_survive_enabling_and_disabling_xdp() {
             }
             clients.push(Clients::begin(&world, p));
             clients.iter_mut().for_each(Clients::exchange);
-            let before = forwarded_packets(p);
+            let before = wire::forwarded();
             clients.push(Clients::begin(&world, p));
             clients.iter_mut().for_each(Clients::exchange);
-            let by_stack = forwarded_packets(p) - before;
+            let by_stack = wire::forwarded() - before;
             let by_driver = mode == XdpMode::Always && full_checksums;
             assert_eq!(by_stack == 0, by_driver, "{mode:?}: {by_stack} packets passed the network stack");
         }

@@ -74,6 +74,17 @@ pub fn forward() {
     }
 }
 
+/// Number of packets that the kernel has forwarded in this network namespace.
+pub fn forwarded() -> u64 {
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap();
+    let (v4, v6) = (read("snmp"), read("snmp6"));
+    let mut rows = v4.lines().map(str::split_whitespace);
+    let v4 =
+        rows.next().unwrap().zip(rows.next().unwrap()).find(|(name, _)| *name == "ForwDatagrams").unwrap().1;
+    let v6 = v6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams")).unwrap().trim();
+    v4.parse::<u64>().unwrap() + v6.parse::<u64>().unwrap()
+}
+
 /// Sets an interface up.
 pub fn up(ifindex: u32) {
     netlink(async |h| h.link().set(LinkUnspec::new_with_index(ifindex).up().build()).execute().await);
