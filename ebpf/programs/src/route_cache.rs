@@ -15,7 +15,7 @@ use crate::packet::Packet;
 use crate::route::{NextHop, Route};
 use crate::{pod_ranges, skb};
 
-/// Each CPU has two to the power of this entries.
+/// Number of bits of an index: each CPU has 256 entries.
 const BITS: u32 = 8;
 
 /// The answer for one direction of a connection, or for all connections from an address to a pod.

@@ -69,7 +69,7 @@ pub(crate) fn take_mark(ctx: &TcContext) -> bool {
     is_marked
 }
 
-/// Whether a packet on an uplink is for the tunnel of this node, whose port no Service can have.
+/// Whether a packet on an uplink is for the tunnel of this node. It gets no DNAT, even if a Service claims that port.
 #[inline(always)]
 pub(crate) fn is_receiver<F: Family>(config: &Config, uplink: &Uplink, packet: &Packet) -> bool {
     let tuple = &packet.tuple;
