@@ -41,10 +41,9 @@ impl Request {
     pub(crate) fn of(info: &RequestInfo, query: &str) -> Option<Self> {
         let text = |name| param(query, name).unwrap_or_default();
         // First, since every request comes here.
-        if text(PARAMETER.0) != PARAMETER.1 {
-            return None;
-        }
-        let kind = Kind::ALL.into_iter().find(|kind| kind.collection().path() == info.path)?;
+        let version = param(query, PARAMETER.0)?;
+        let is_known = |kind: &Kind| version == PARAMETER.1 || version == kind.version();
+        let kind = Kind::ALL.into_iter().filter(is_known).find(|kind| kind.collection().path() == info.path)?;
         if ["labelSelector", "fieldSelector", "continue", "sendInitialEvents"]
             .iter()
             .any(|name| !text(name).is_empty())

@@ -20,6 +20,8 @@ use skep_object::projection::Part::{self, All, Fields, OfType, Prefixed};
 
 /// The query parameter that asks for a compact answer, and its value. A change of the format or of the kept fields needs a new value.
 pub const PARAMETER: (&str, &str) = ("skepCompact", "1");
+/// The value for Nodes, which have got annotations. Servers give the same answer to clients that ask with the first value.
+const NODES_VERSION: &str = "2";
 /// The query parameter by which an agent offers to answer [`Line::Report`].
 pub const REPORTS: &str = "skepReports";
 /// The media type of a compact answer.
@@ -31,7 +33,10 @@ pub const APPLIED: &str = "/skep/endpoints";
 const PAGE: usize = 500;
 
 const NODE: Part = Fields(&[
-    ("metadata", Fields(&[("name", All), ("creationTimestamp", All)])),
+    (
+        "metadata",
+        Fields(&[("name", All), ("creationTimestamp", All), ("annotations", Prefixed("network.skep.dev/"))]),
+    ),
     ("spec", Fields(&[("podCIDR", All), ("podCIDRs", All)])),
     (
         "status",
@@ -75,7 +80,7 @@ const SLICE: Part = Fields(&[
 /// A kind with a compact form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Pod ranges, addresses, port and readiness of Nodes.
+    /// Pod ranges, addresses, port, public key and readiness of Nodes.
     Nodes,
     /// Services.
     Services,
@@ -113,14 +118,19 @@ impl Kind {
         self == Kind::Nodes
     }
 
+    /// The value of [`PARAMETER`] for this kind.
+    pub fn version(self) -> &'static str {
+        if self == Kind::Nodes { NODES_VERSION } else { PARAMETER.1 }
+    }
+
     /// Path and query of a list. A compact answer has all objects; an ordinary one is the first page.
     pub fn list_path(self) -> String {
-        format!("{}?limit={PAGE}&{}={}", self.collection().path(), PARAMETER.0, PARAMETER.1)
+        format!("{}?limit={PAGE}&{}={}", self.collection().path(), PARAMETER.0, self.version())
     }
 
     /// Path and query of a watch from a revision. `reports` says that the client answers [`Line::Report`].
     pub fn watch_path(self, revision: u64, reports: bool) -> String {
-        let (path, (compact, version)) = (self.collection().path(), PARAMETER);
+        let (path, compact, version) = (self.collection().path(), PARAMETER.0, self.version());
         format!(
             "{path}?watch=true&resourceVersion={revision}&allowWatchBookmarks=true&{compact}={version}&{REPORTS}={reports}"
         )
