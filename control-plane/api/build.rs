@@ -17,7 +17,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo::rerun-if-changed={input}");
     }
     let facts = facts::Facts::read(Path::new("facts"))?;
-    let definitions = kinds::definitions();
+    let definitions = kinds::definitions()?;
     let written = write::write(&definitions, &facts)?;
     let out = std::env::var("OUT_DIR")?;
     let mut hasher = DefaultHasher::new();

@@ -15,7 +15,7 @@ macro_rules! kinds {
 }
 
 /// All types that these kinds refer to, by name.
-pub(crate) fn definitions() -> Map<String, Value> {
+pub(crate) fn definitions() -> serde_json::Result<Map<String, Value>> {
     let mut generator = SchemaGenerator::default();
     let mut lists = Vec::new();
     kinds! { generator, lists;
@@ -64,11 +64,15 @@ pub(crate) fn definitions() -> Map<String, Value> {
     definitions.extend(resource_metrics());
     lists.push(format!("{NETWORK}.PodPeer"));
     definitions.extend(pod_peers());
+    for (kind, schema) in CHART_KINDS {
+        lists.push(format!("{NETWORK}.{kind}"));
+        definitions.extend(chart_kind(kind, serde_json::from_str(schema)?));
+    }
     for name in lists {
         let kind = name.rsplit('.').next().unwrap_or_default();
         definitions.insert(format!("{name}List"), list(&name, kind));
     }
-    definitions
+    Ok(definitions)
 }
 
 /// Package of the resource metrics, which k8s-openapi does not have.
@@ -158,6 +162,32 @@ fn pod_peers() -> [(String, Value); 4] {
         object("PodPeerStatus", "Phase and addresses of a pod.", status),
         object("PodPeerContainer", "Ports of a container.", fields),
     ]
+}
+
+/// The kinds that the chart defines in other clusters, with the schemas of its CustomResourceDefinitions.
+const CHART_KINDS: [(&str, &str); 2] = [
+    ("AddressPool", include_str!("../../../charts/skep/kinds/AddressPool.json")),
+    ("BGPPeer", include_str!("../../../charts/skep/kinds/BGPPeer.json")),
+];
+
+/// Splits the schema of a CustomResourceDefinition into types.
+fn chart_kind(kind: &str, mut schema: Value) -> Vec<(String, Value)> {
+    const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
+    // Replaces a field's schema by a reference, and returns it.
+    let extract = |field: &mut Value, name: &str| {
+        let reference = json!({"$ref": format!("#/$defs/{name}"), "description": field["description"]});
+        (name.to_owned(), std::mem::replace(field, reference))
+    };
+    let fields = &mut schema["properties"];
+    fields["apiVersion"] = text("Group and version of this object.");
+    fields["kind"] = text("Kind of this object.");
+    fields["metadata"] = text("Metadata of the object.");
+    extract(&mut fields["metadata"], &format!("{META}.ObjectMeta"));
+    extract(&mut fields["spec"]["properties"]["nodeSelector"], &format!("{META}.LabelSelector"));
+    let mut types = vec![extract(&mut fields["spec"], &format!("{NETWORK}.{kind}Spec"))];
+    types.extend(fields.get_mut("status").map(|status| extract(status, &format!("{NETWORK}.{kind}Status"))));
+    types.push((format!("{NETWORK}.{kind}"), schema));
+    types
 }
 
 /// The list type of a kind; k8s-openapi has only a generic one without a schema.

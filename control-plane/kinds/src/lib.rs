@@ -25,6 +25,7 @@ mod placement;
 pub mod pod;
 pub mod podsecurity;
 pub mod policy;
+pub mod pools;
 mod prefix;
 pub mod quota;
 pub mod rbac;

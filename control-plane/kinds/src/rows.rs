@@ -555,6 +555,11 @@ const ROWS: &[Row] = &[
         ..row("metrics.k8s.io/v1beta1.PodMetrics", "pods", Namespaced, of::<super::metrics::PodMetrics>)
     },
     Row {
+        subresources: &[STATUS],
+        ..row("network.skep.dev/v1.AddressPool", "addresspools", Cluster, of::<super::pools::AddressPool>)
+    },
+    row("network.skep.dev/v1.BGPPeer", "bgppeers", Cluster, of::<super::pools::BgpPeer>),
+    Row {
         verbs: READ_AND_WATCH,
         selectable: &["spec.hostNetwork", "status.phase"],
         stored: Some(super::peer::stored),

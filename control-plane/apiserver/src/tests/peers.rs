@@ -85,7 +85,8 @@ async fn peers_cannot_be_written() {
     assert_eq!(server.get(POD).await.code, 200);
     let table = server.server.registry().caches().table();
     let listed = crate::discovery::resource_list(&table, "network.skep.dev", "v1").unwrap();
-    assert_eq!(listed["resources"][0]["verbs"], json!(["get", "list", "watch"]));
+    let listed = listed["resources"].as_array().unwrap().iter().find(|one| one["name"] == "podpeers");
+    assert_eq!(listed.unwrap()["verbs"], json!(["get", "list", "watch"]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -31,7 +31,9 @@ fn every_kind_that_can_be_created_has_a_sample() {
     let kinds: BTreeSet<_> =
         samples::samples().unwrap().into_iter().map(|sample| sample.example.gvk).collect();
     let table = skep_kinds::table();
-    let missing = table.rows().filter(|row| row.verbs.contains(&"create") && !kinds.contains(&row.gvk));
+    // kube-apiserver has no answers for this project's own kinds.
+    let upstream = table.rows().filter(|row| row.gvk.group != "network.skep.dev");
+    let missing = upstream.filter(|row| row.verbs.contains(&"create") && !kinds.contains(&row.gvk));
     assert_eq!(missing.map(|row| &*row.gvk.kind).collect::<Vec<_>>(), [""; 0]);
 }
 

@@ -1,0 +1,21 @@
+//! The kinds AddressPool and BGPPeer, parsed and validated. The API server refuses an object for which `parse` fails; its clients use the
+//! result, and ignore an invalid object, which other servers may store. Pure: no clock or I/O.
+
+mod fields;
+mod peer;
+mod pool;
+mod range;
+
+pub use fields::Community;
+pub use peer::{BgpPeer, PASSWORDS_NAME, PASSWORDS_NAMESPACE};
+pub use pool::Pool;
+pub use range::Range;
+
+/// The API group of both kinds.
+pub const GROUP: &str = "network.skep.dev";
+/// Their version.
+pub const VERSION: &str = "v1";
+/// The resource of AddressPools.
+pub const POOLS: &str = "addresspools";
+/// The resource of BGPPeers.
+pub const PEERS: &str = "bgppeers";
