@@ -3,6 +3,7 @@
 //! [`libfuzzer/`](../libfuzzer) runs the targets with coverage-guided inputs (`cargo xtask fuzz`). The tests of this crate run
 //! them a fixed number of times with deterministic mutations of the seeds.
 
+mod bgp;
 mod mutator;
 mod targets;
 

@@ -24,6 +24,8 @@ use skep_object::{FieldSelector, LabelSelector, Quantity, Status};
 use skep_registry::registry::Token;
 use skep_registry::request::RequestInfo;
 
+use crate::bgp;
+
 /// A parser to test.
 #[derive(Debug)]
 pub struct Target {
@@ -128,6 +130,7 @@ pub static TARGETS: &[Target] = &[
         ],
         run: dns,
     },
+    Target { name: "bgp", seeds: bgp::SEEDS, run: bgp::run },
 ];
 
 fn tree(bytes: &[u8], format: Format) -> Option<Value> {

@@ -45,4 +45,5 @@ targets! {
     continue_tokens: "continue", 50_000;
     paths: "path", 50_000;
     dns_queries: "dns", 50_000;
+    bgp_messages: "bgp", 5_000;
 }
