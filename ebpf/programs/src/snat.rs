@@ -2,15 +2,28 @@
 //! their own.
 
 use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
+use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state};
 use skep_abi::packet::Tuple;
 use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason};
 
 use crate::family::Family;
-use crate::maps::CONNTRACK;
+use crate::maps::{CONNTRACK, NO_SNAT};
 use crate::packet::{End, Packed, Packet};
-use crate::{fragment, icmp_error, ports, rewrite, skb, stack};
+use crate::{balance, fragment, icmp_error, ports, rewrite, skb, stack};
+
+/// Returns 1 if a pod's packet keeps its source because of its destination, else 0. Connections that have SNAT keep it, and so do
+/// those to nodes, whose replies to a pod may take the tunnel.
+#[inline(never)]
+pub(crate) fn is_exempt(packet: &Packet) -> u32 {
+    if NO_SNAT.get(Key::new(Addr::BITS, packet.tuple.dst)).is_none()
+        || balance::is_any_node(&packet.tuple.dst)
+    {
+        return 0;
+    }
+    u32::from(CONNTRACK.get_ptr_mut(packet.tuple.key(CtKind::Snat)).is_none())
+}
 
 /// The conntrack key of replies to `tuple` after SNAT to `node`:`port`.
 #[inline(always)]

@@ -1,4 +1,4 @@
-//! Pod CIDRs that were added to the running cluster.
+//! Pod CIDRs that were added to the running cluster, and networks that pods reach without SNAT.
 
 use std::collections::BTreeSet;
 
@@ -13,24 +13,35 @@ use crate::maps::{Maps, Raw, map_error, open, removed};
 use crate::model::Network;
 use crate::pins::Pins;
 
-const MAP: &str = "POD_RANGES";
-
 /// See [`crate::Dataplane::sync_pod_ranges`].
 pub(crate) fn sync(pins: &Pins, maps: &mut Maps, added: &[Network]) -> Result<()> {
+    replace("POD_RANGES", open!(pins, "POD_RANGES", LpmTrie), added)?;
+    set_flag(maps, flags::ADDED_POD_RANGES, !added.is_empty())
+}
+
+/// See [`crate::Dataplane::sync_no_snat`].
+pub(crate) fn sync_no_snat(pins: &Pins, networks: &[Network]) -> Result<()> {
+    replace("NO_SNAT", open!(pins, "NO_SNAT", LpmTrie), networks)
+}
+
+fn replace(
+    name: &'static str,
+    mut ranges: LpmTrie<MapData, Raw<Addr>, u8>,
+    networks: &[Network],
+) -> Result<()> {
     let entry = |net: &Network| {
         (Addr::from(net.addr), u32::from(net.prefix) + if net.addr.is_ipv4() { 96 } else { 0 })
     };
-    let desired: BTreeSet<(Addr, u32)> = added.iter().map(entry).collect();
-    let mut ranges: LpmTrie<MapData, Raw<Addr>, u8> = open!(pins, "POD_RANGES", LpmTrie);
+    let desired: BTreeSet<(Addr, u32)> = networks.iter().map(entry).collect();
     let keys =
-        ranges.keys().map(|key| key.map(|key| (key.data().0, key.prefix_len())).map_err(map_error(MAP)));
+        ranges.keys().map(|key| key.map(|key| (key.data().0, key.prefix_len())).map_err(map_error(name)));
     let known: BTreeSet<(Addr, u32)> = keys.collect::<Result<_>>()?;
     // New ones first: a CIDR may replace a smaller one that is in use.
     for (addr, prefix) in desired.difference(&known) {
-        ranges.insert(&Key::new(*prefix, Raw(*addr)), 0_u8, 0).map_err(map_error(MAP))?;
+        ranges.insert(&Key::new(*prefix, Raw(*addr)), 0_u8, 0).map_err(map_error(name))?;
     }
     for (addr, prefix) in known.difference(&desired) {
-        removed(MAP, ranges.remove(&Key::new(*prefix, Raw(*addr))))?;
+        removed(name, ranges.remove(&Key::new(*prefix, Raw(*addr))))?;
     }
-    set_flag(maps, flags::ADDED_POD_RANGES, !desired.is_empty())
+    Ok(())
 }

@@ -189,6 +189,25 @@ fn pods_in_an_added_range_get_snat_only_to_the_outside() {
 }
 
 #[test]
+fn new_connections_to_exempt_networks_get_no_snat() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        let source = |to, port| {
+            run(sandbox, "skep_to_net", node.uplink, &Packet::tcp(Ip::new(p.pod_a, to), port, 80, 0x02))
+                .1
+                .src()
+        };
+        assert_eq!(source(p.outside, 40_000), p.node);
+        let prefix = if p.outside.is_ipv4() { 32 } else { 128 };
+        node.dataplane.sync_no_snat(&[skep_dataplane::Network { addr: p.outside, prefix }]).unwrap();
+        assert_eq!((source(p.outside, 40_001), source(p.neighbor, 40_001)), (p.pod_a, p.node));
+        assert_eq!(source(p.outside, 40_000), p.node, "the connection was open");
+        node.dataplane.sync_no_snat(&[]).unwrap();
+        assert_eq!(source(p.outside, 40_002), p.node);
+    });
+}
+
+#[test]
 fn direct_connections_to_pods_get_no_snat() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);
