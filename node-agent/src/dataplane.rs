@@ -30,6 +30,13 @@ impl DataplaneHandle {
         done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
     }
 
+    /// Updates the networks that pods reach without SNAT.
+    pub(crate) async fn sync_no_snat(&self, networks: Vec<Network>) -> Result<(), String> {
+        let dataplane = self.0.clone();
+        let done = tokio::task::spawn_blocking(move || dataplane.sync_no_snat(&networks)).await;
+        done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+    }
+
     /// Sets for which sockets Services are translated; returns whether that changed.
     pub(crate) async fn set_socket_scope(&self, scope: SocketScope) -> Result<bool, String> {
         let dataplane = self.0.clone();

@@ -44,6 +44,11 @@ pub(super) fn starter(is_repeated: bool) -> fn(&[&str]) -> Result<()> {
     }
 }
 
+/// Makes the agent withdraw its BGP routes, which routers would keep for a while after its exit. Without a running agent, nothing happens.
+pub(super) fn withdraw_routes() {
+    let _ = systemctl(&["kill", "--kill-who=main", "--signal=SIGUSR1", AGENT]);
+}
+
 /// Stops and disables units, the last one first: of all, that is the agent, so that it does not start pods again.
 pub(super) fn stop(units: &[&str]) -> Result<()> {
     // Where a package was never installed there is no such unit.

@@ -134,6 +134,7 @@ fn rest_without_record(paths: &Paths) -> Rest {
 fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[PathBuf]) -> Leftovers {
     let mut leftovers = Leftovers::default();
     eprintln!("Stopping programs and pods");
+    units::withdraw_routes();
     leftovers.ok(units::stop(units::ALL));
     processes::end_containers(paths, &mut leftovers);
     let mut mounted = vec![paths.at("/run/skep"), paths.data()];
