@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 
 use crate::run::{captured, command, text, which};
+use crate::ui::Step;
 
 /// Keys that sign Debian's archive, from the package `debian-archive-keyring`.
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
@@ -82,6 +83,29 @@ impl Suite {
         captured(self.apt("apt-get").args(["download", package]))?;
         unpack_all(&self.dir, to)
     }
+}
+
+/// Unpacks a package with its libraries into the folder `root`, unless that exists. Its programs run with the machine's C library.
+///
+/// # Errors
+/// When the packages cannot be downloaded.
+pub fn unpack_with_libraries(package: &str, root: &Path) -> Result<()> {
+    /// Its programs run with the C library of this and all later releases.
+    const SUITE: &str = "bookworm";
+    if root.is_dir() {
+        return Ok(());
+    }
+    let step = Step::begin(format!("downloading {package} from Debian's {SUITE} suite"));
+    let work = root.with_extension(std::process::id().to_string());
+    let suite = Suite::open(&work.join("apt"), SUITE)?;
+    for package in suite.closure(package, &["lib"])?.iter().filter(|package| *package != "libc6") {
+        suite.unpack(package, &work.join("tree")).with_context(|| format!("cannot download {package}"))?;
+    }
+    // Last, so that an interrupted download is repeated. Another process may have been faster.
+    fs::rename(work.join("tree"), root).or_else(|error| if root.is_dir() { Ok(()) } else { Err(error) })?;
+    fs::remove_dir_all(work)?;
+    step.done("");
+    Ok(())
 }
 
 /// Unpacks every package in a folder, then deletes the package.

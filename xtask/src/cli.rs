@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
-use crate::bench::{self, BenchContext, DataplaneOptions};
+use crate::bench::{self, BenchContext, DataplaneOptions, Selection};
 use crate::cluster::{self, Config, containerd, demo, down, node_exec, status, traffic, up};
 use crate::conformance::{self, ConformanceArgs};
 use crate::ebpf;
@@ -103,11 +103,11 @@ enum Task {
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
     /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e, and
-    /// with --long also machines, ecosystem and kernels.
+    /// with --long also machines, encryption, ecosystem and kernels.
     Test {
         /// Run only these groups.
         groups: Vec<String>,
-        /// Use larger samples, and run the long tests and the groups `machines`, `ecosystem` and `kernels`, too.
+        /// Use larger samples, and run the long tests and the groups `machines`, `encryption`, `ecosystem` and `kernels`, too.
         #[arg(long)]
         long: bool,
         /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
@@ -120,7 +120,7 @@ enum Task {
     Tidy,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
-    /// Run Kubernetes' conformance tests, or its tests of network policies, against a new cluster and record the results in `tests/conformance`.
+    /// Run Kubernetes' conformance tests, others of its tests or those of Gateway API against a new cluster and record the results in `tests/conformance`.
     /// Exits with 1 if a test fails.
     Conformance(ConformanceArgs),
     /// Fuzz all parsers with libFuzzer; the targets are in `tests/fuzz`. Exits with 1 if a target fails.
@@ -153,6 +153,8 @@ enum Task {
         #[arg(long, value_parser = factor, default_value = "1")]
         factor: f64,
         #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
         dataplane: DataplaneOptions,
     },
 }
@@ -174,12 +176,18 @@ struct UpArgs {
     /// first run in network namespaces, and so do the nodes (one, unless --agents is given).
     #[arg(long, value_name = "N")]
     servers: Option<u8>,
+    /// Give the servers one address, which moves between them. Each server then runs on a node, so there are at least as many nodes.
+    #[arg(long)]
+    api_address: bool,
     /// Number of networks over which the nodes of --agents are distributed. The router between the networks has no routes to pods.
     #[arg(long, value_name = "N", requires = "agents", default_value_t = 1)]
     networks: u8,
     /// Argument for all agents, such as `--lb-mode=dsr`; can be repeated (see `skep-agent --help`).
     #[arg(long = "agent-arg", value_name = "ARG", allow_hyphen_values = true)]
     agent_args: Vec<String>,
+    /// Run the gateway, which serves Ingresses and routes: with --agents at addresses of a pool, otherwise at this machine's address.
+    #[arg(long)]
+    gateway: bool,
     /// Do not run the demo.
     #[arg(long)]
     no_demo: bool,
@@ -258,7 +266,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Docs => docs::write(&layout)?,
         Task::Conformance(args) => return conformance::run(&layout, &args),
         Task::Fuzz(args) => return fuzz::run(&layout, &args),
-        Task::Bench { target, json, dir, against, etcd, churn, long, factor, dataplane } => {
+        Task::Bench { target, json, dir, against, etcd, churn, long, factor, selection, dataplane } => {
             let dir = cluster_dir(dir);
             let context = BenchContext {
                 layout: &layout,
@@ -268,6 +276,7 @@ fn run(task: Task) -> Result<ExitCode> {
                 churn,
                 long,
                 factor,
+                selection: &selection,
                 dataplane: &dataplane,
             };
             return bench::run(&context, target.as_deref(), json);
@@ -296,11 +305,12 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
         None => {
             cluster::new::ensure_empty(dir)?;
             let servers = args.servers.unwrap_or(1);
-            let agents = args.agents.or((servers > 1).then_some(1));
+            let agents = args.agents.or(args.api_address.then_some(servers)).or((servers > 1).then_some(1));
             let nodes = agents.map(|agents| (agents, args.networks));
             let config = cluster::new::cluster(dir, "skep", nodes, args.port)?;
             let config = cluster::new::with_servers(config, servers)?;
-            Config { agent_args: args.agent_args, ..config }
+            let config = if args.api_address { config.with_api_address()? } else { config };
+            Config { agent_args: args.agent_args, gateway: args.gateway, ..config }
         }
     };
     if !args.no_build {
@@ -326,6 +336,9 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
         for server in config.all_servers() {
             println!("  {}  (server {})", config.server_kubeconfig(&server).display(), server.ip);
         }
+    }
+    if let Some(address) = config.api_address {
+        println!("\nThe API address is {address}:\n  {}", config.api_address_kubeconfig().display());
     }
     println!("\nImages that are on all nodes: {}, {}", containerd::DEMO_IMAGE, containerd::PAUSE_IMAGE);
     println!("To remove the cluster: cargo xtask down{option}");
@@ -357,6 +370,12 @@ fn difference(config: &Config, args: &UpArgs) -> Option<String> {
     }
     if args.servers.is_some_and(|servers| servers != config.servers) {
         return Some(format!("the cluster in {dir} has --servers {}", config.servers));
+    }
+    if args.gateway && !config.gateway {
+        return Some(format!("the cluster in {dir} has no gateway"));
+    }
+    if args.api_address && config.api_address.is_none() {
+        return Some(format!("the cluster in {dir} has no API address"));
     }
     let other_arguments = !args.agent_args.is_empty() && args.agent_args != config.agent_args;
     other_arguments
@@ -412,7 +431,7 @@ mod tests {
         for same in ["", "--agents 3 --networks 2"] {
             assert_eq!(difference(&nodes, same), None, "{same}");
         }
-        for other in ["--port 6444", "--agents 1", "--servers 3", "--agent-arg=--lb-mode=dsr"] {
+        for other in ["--port 6444", "--agents 1", "--servers 3", "--gateway", "--agent-arg=--lb-mode=dsr"] {
             assert!(difference(&machine, other).is_some(), "{other}");
         }
         assert!(difference(&nodes, "--agents 3").unwrap().contains("--agents 3 --networks 2"));

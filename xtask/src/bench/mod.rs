@@ -3,6 +3,8 @@
 mod api;
 mod budget;
 mod dataplane;
+pub mod failover;
+mod gateway;
 mod idle;
 mod interval;
 mod pods;
@@ -10,6 +12,7 @@ mod report;
 mod results;
 mod scale;
 mod scratch;
+mod selection;
 mod start;
 mod store;
 
@@ -25,6 +28,7 @@ use crate::cluster::{Config, new, up};
 use crate::layout::Layout;
 use crate::{builder, prereq};
 pub use dataplane::Options as DataplaneOptions;
+pub use selection::Selection;
 
 /// A result.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -96,6 +100,8 @@ pub struct BenchContext<'a> {
     pub long: bool,
     /// Factor on the numbers of nodes and pods in `scale`.
     pub factor: f64,
+    /// Options of benchmarks with parts.
+    pub selection: &'a Selection,
     /// Options of `dataplane`.
     pub dataplane: &'a DataplaneOptions,
 }
@@ -129,6 +135,16 @@ const BENCHES: &[Bench] = &[
         name: "dataplane",
         about: "with --against DIR nginx, wrk and iperf3 in pods, on five paths, compared with kube-proxy; otherwise rates and an agent among many Services, and the delay of network policies",
         run: dataplane::run,
+    },
+    Bench {
+        name: "failover",
+        about: "gaps at the address of a load balancer when its holder loses power, link or agent, or hands over; compared with keepalived",
+        run: failover::run,
+    },
+    Bench {
+        name: "gateway",
+        about: "requests per CPU second of the gateway with TLS, compared with nginx, HAProxy and Traefik; delay of a new route and memory among thousands",
+        run: gateway::run,
     },
     Bench {
         name: "idle",

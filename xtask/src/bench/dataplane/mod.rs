@@ -13,32 +13,26 @@ use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 
 use super::scratch::Scratch;
-use super::{BenchContext, Figure, Goal};
+use super::{BenchContext, Figure, Goal, Selection};
 use crate::layout::Layout;
 use crate::{builder, kubernetes, prereq};
+
+/// Default number of rounds on the paths.
+const ROUNDS: usize = 20;
 
 /// Options of `cargo xtask bench dataplane`.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Options of `dataplane`")]
 pub struct Options {
-    /// Measure only these parts [default: with --against the five paths, without it the others].
-    #[arg(long, value_name = "PART", value_delimiter = ',')]
-    only: Vec<Part>,
     /// Send only these loads on the paths.
     #[arg(long, value_delimiter = ',')]
     load: Vec<paths::Load>,
-    /// Number of rounds on the paths.
-    #[arg(long, value_name = "N", default_value_t = 20)]
-    rounds: usize,
     /// After the rounds, measure the run time of each eBPF program on the paths.
     #[arg(long)]
     programs: bool,
     /// Leave the clusters of the paths running, in target/bench-dataplane; the next run uses them.
     #[arg(long)]
     keep: bool,
-    /// Use the binaries of the last build.
-    #[arg(long)]
-    no_build: bool,
 }
 
 /// A part of the benchmark.
@@ -68,14 +62,10 @@ impl Part {
     }
 }
 
-impl Options {
-    /// The selected paths, and the other selected parts.
-    fn parts(&self, has_against: bool) -> (Vec<Part>, Vec<Part>) {
-        let is_selected = |part: &Part| {
-            if self.only.is_empty() { part.is_path() == has_against } else { self.only.contains(part) }
-        };
-        Part::value_variants().iter().copied().filter(is_selected).partition(|part| part.is_path())
-    }
+/// The selected paths, and the other selected parts.
+fn parts(selection: &Selection, has_against: bool) -> Result<(Vec<Part>, Vec<Part>)> {
+    let parts = selection.parts(|part: &Part| part.is_path() == has_against)?;
+    Ok(parts.into_iter().partition(|part| part.is_path()))
 }
 
 /// The program that measures in network namespaces.
@@ -84,8 +74,8 @@ fn program(layout: &Layout) -> PathBuf {
 }
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
-    let (layout, options) = (context.layout, context.dataplane);
-    let (paths, others) = options.parts(context.against.is_some());
+    let (layout, selection) = (context.layout, context.selection);
+    let (paths, others) = parts(selection, context.against.is_some())?;
     let needed = [kubernetes::PROGRAMS, &["kube-proxy"]].concat();
     let against = context.against.map(|folder| kubernetes::programs(folder, &needed)).transpose()?;
     let missing = "the paths are compared with Kubernetes: name the folder of its programs with --against";
@@ -95,14 +85,13 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     if against.is_some() {
         prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, kubernetes::PROXY_TOOLS])?;
     }
-    if !options.no_build {
-        builder::build(layout, builder::Profile::Release)?;
-        if !others.is_empty() {
-            builder::build_benchmarks(layout)?;
-        }
+    selection.build(layout)?;
+    if !selection.no_build && !others.is_empty() {
+        builder::build_benchmarks(layout)?;
     }
     if let Some(upstream) = upstream {
-        paths::measure(layout, upstream, &paths, options, figures)?;
+        let rounds = selection.rounds.unwrap_or(ROUNDS);
+        paths::measure(layout, upstream, &paths, rounds, context.dataplane, figures)?;
     }
     let scratch = Scratch::new(layout, "dataplane")?;
     if others.contains(&Part::Services) {
@@ -123,11 +112,13 @@ mod tests {
 
     #[test]
     fn paths_are_the_default_only_with_programs_to_compare_with() {
-        let counts = |only: &[Part], has_against| {
-            let (paths, others) = Options { only: only.to_vec(), ..Options::default() }.parts(has_against);
-            (paths.len(), others.len())
+        let counts = |only: &[&str], has_against| {
+            let only = only.iter().map(|&name| name.to_owned()).collect();
+            let selected = parts(&Selection { only, ..Selection::default() }, has_against);
+            selected.map(|(paths, others)| (paths.len(), others.len()))
         };
-        assert_eq!((counts(&[], true), counts(&[], false)), ((5, 0), (0, 3)));
-        assert_eq!(counts(&[Part::Agent, Part::Tunnel], true), (1, 1));
+        assert_eq!((counts(&[], true).unwrap(), counts(&[], false).unwrap()), ((5, 0), (0, 3)));
+        assert_eq!(counts(&["agent", "tunnel"], true).unwrap(), (1, 1));
+        assert!(counts(&["agents"], true).unwrap_err().to_string().contains("same-node, routed"));
     }
 }

@@ -42,7 +42,8 @@ fn machine_interface(config: &Config) -> String {
 }
 
 /// Mount point of the network namespace of the bridges.
-pub(crate) fn namespace(config: &Config) -> PathBuf {
+#[must_use]
+pub fn namespace(config: &Config) -> PathBuf {
     config.run_dir().join("netns").join(BRIDGES)
 }
 
@@ -67,7 +68,9 @@ fn ip(words: &str) -> Command {
     ip
 }
 
-fn ip_in(namespace: &Path, words: &str) -> Command {
+/// The command `ip` with the words of a line, in a network namespace.
+#[must_use]
+pub fn ip_in(namespace: &Path, words: &str) -> Command {
     let mut ip = command("nsenter");
     ip.arg(format!("--net={}", namespace.display())).arg(which("ip").unwrap_or_else(|| "ip".into()));
     ip.args(words.split(' '));
@@ -130,15 +133,33 @@ fn port_name(server: &Server) -> String {
     format!("server-{}", server.number)
 }
 
-/// Disconnects a server from the network between nodes, as if its cable were pulled, or connects it again. The machine is disconnected
-/// together with the first server.
+/// Disconnects a server from the network between nodes, as if its cable were pulled, or connects it again. The server's node is disconnected
+/// together with it, or else the machine together with the first server.
 ///
 /// # Errors
 /// When there is no such network.
 pub fn connect_server(config: &Config, server: &Server, connected: bool) -> Result<()> {
-    let end = if server.number == 1 { MACHINE.to_owned() } else { end_of(&port_name(server)) };
+    let end = match config.node_of(server) {
+        Some(node) => end_of(&node.name),
+        None if server.number == 1 => MACHINE.to_owned(),
+        None => end_of(&port_name(server)),
+    };
     let state = if connected { "up" } else { "down" };
     captured(&mut ip_in(&namespace(config), &format!("link set {end} {state}"))).map(|_| ())
+}
+
+/// Takes the carrier from the node or host with this name, as if its cable were pulled, or gives it back.
+pub(crate) fn set_carrier(config: &Config, name: &str, has_carrier: bool) -> Result<()> {
+    let state = if has_carrier { "up" } else { "down" };
+    captured(&mut ip_in(&namespace(config), &format!("link set {} {state}", end_of(name)))).map(drop)
+}
+
+/// Lets the bridge drop all frames from and to the node or host with this name, which keeps its carrier, or forward them again.
+pub(crate) fn set_forwarding(config: &Config, name: &str, forwards: bool) -> Result<()> {
+    // The kernel's numbers for the states "forwarding" and "listening". It would leave the state "disabled" at once.
+    let state = if forwards { 3 } else { 1 };
+    let words = format!("link set {} type bridge_slave state {state}", end_of(name));
+    captured(&mut ip_in(&namespace(config), &words)).map(drop)
 }
 
 /// Connects a client outside the cluster to the first network: a network namespace that is not a node. It is removed with the
@@ -155,7 +176,11 @@ pub(crate) fn external_server(config: &Config) -> Result<PathBuf> {
     external_host(config, "server", Lan::EXTERNAL_SERVER)
 }
 
-fn external_host(config: &Config, name: &str, host: u8) -> Result<PathBuf> {
+/// The same for any host with this name and host number.
+///
+/// # Errors
+/// As [`external_client`].
+pub fn external_host(config: &Config, name: &str, host: u8) -> Result<PathBuf> {
     let lan = config.lan.context("a cluster whose only node is the machine has no network for clients")?;
     let own = namespace(config).with_file_name(name);
     connect(config, 0, &own, name, &lan.addresses(config, host))?;

@@ -27,6 +27,7 @@ pub(super) fn measure(
     layout: &Layout,
     upstream: &Path,
     parts: &[Part],
+    rounds: usize,
     options: &Options,
     figures: &mut Vec<Figure>,
 ) -> Result<()> {
@@ -43,7 +44,7 @@ pub(super) fn measure(
         .iter()
         .flat_map(|comparison| loads.iter().map(move |&load| Series { comparison, load, rounds: Vec::new() }))
         .collect();
-    let outcome = run_rounds(&mut series, options.rounds);
+    let outcome = run_rounds(&mut series, rounds);
     for path in series.chunks(loads.len()) {
         let others = path.first().map_or(0, |series| series.comparison.others.len());
         figures

@@ -1,0 +1,159 @@
+//! How long an address of a load balancer is out of reach when something happens to its holder, beside keepalived on the same network.
+//!
+//! The end-to-end tests run the same rounds, without the goals.
+
+pub mod api;
+mod keepalived;
+pub mod neighbours;
+pub mod nodes;
+pub mod round;
+pub mod watch;
+
+use std::sync::LazyLock;
+use std::thread;
+
+use anyhow::{Result, anyhow};
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+
+use super::{BenchContext, Figure, Goal, median};
+use crate::cluster::{down, new, up};
+use crate::layout::Layout;
+use crate::prereq;
+use crate::ui::Step;
+use keepalived::{Keepalived, Tuning};
+use nodes::Nodes;
+use round::{Event, Group, Round};
+use watch::Watcher;
+
+/// Default number of rounds of each event.
+const ROUNDS: usize = 50;
+/// Number of groups that share the rounds of keepalived with its default timers, which last several times as long as the others.
+const SLOW_GROUPS: u8 = 4;
+
+/// What `--only` selects: an event at an address of a pool, or the losses of servers at the API address.
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Pool(Event),
+    Api,
+}
+
+impl ValueEnum for Part {
+    fn value_variants<'a>() -> &'a [Self] {
+        static ALL: LazyLock<Vec<Part>> =
+            LazyLock::new(|| Event::all().iter().copied().map(Part::Pool).chain([Part::Api]).collect());
+        &ALL
+    }
+
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        match self {
+            Part::Pool(event) => event.to_possible_value(),
+            Part::Api => Some(PossibleValue::new("api")),
+        }
+    }
+}
+
+pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
+    let (layout, selection) = (context.layout, context.selection);
+    let (parts, rounds) = (selection.parts(|_: &Part| true)?, selection.rounds.unwrap_or(ROUNDS));
+    prereq::kernel_ready()?;
+    prereq::ensure(&[prereq::RUN])?;
+    selection.build(layout)?;
+    let events: Vec<Event> =
+        Event::all().iter().copied().filter(|event| parts.contains(&Part::Pool(*event))).collect();
+    if !events.is_empty() {
+        measure(layout, &events, rounds, figures)?;
+    }
+    if parts.contains(&Part::Api) {
+        api::measure(layout, rounds, figures)?;
+    }
+    Ok(())
+}
+
+fn measure(layout: &Layout, events: &[Event], rounds: usize, figures: &mut Vec<Figure>) -> Result<()> {
+    let dir = layout.target.join("bench-failover");
+    new::ensure_empty(&dir)?;
+    let config = new::cluster(&dir, "failover", Some((3, 1)), None)?;
+    let _removal = down::at_end(&config)?;
+    let api = up::up(&config, layout)?;
+    let step = Step::begin("starting pods, Services and keepalived");
+    let watcher = Watcher::new(&config)?;
+    let nodes = Nodes::deploy(&config, layout, &api)?;
+    let fast = Keepalived::start(&config, layout, 0, Tuning::Fast)?;
+    let slow = (1..=SLOW_GROUPS).map(|number| Keepalived::start(&config, layout, number, Tuning::Defaults));
+    let slow = slow.collect::<Result<Vec<_>>>()?;
+    step.done("");
+    for &event in events {
+        let mut groups: Vec<Vec<&dyn Group>> = vec![vec![&nodes]];
+        if Keepalived::knows(event) {
+            groups.extend([slow.iter().map(|group| group as _).collect(), vec![&fast as _]]);
+        }
+        let step = Step::begin(format!("{}: {rounds} rounds", name(event)));
+        let of_groups = |groups: &Vec<&dyn Group>| share(groups, &watcher, event, rounds);
+        let results = nodes.amid(event, || at_once(&groups, of_groups))?;
+        step.done("");
+        figures.extend(summary(event, &results));
+    }
+    Ok(())
+}
+
+/// Runs the rounds of an event, divided among groups of the same kind.
+fn share(groups: &[&dyn Group], watcher: &Watcher, event: Event, rounds: usize) -> Result<Vec<Round>> {
+    let numbered: Vec<_> = groups.iter().enumerate().collect();
+    let shares = at_once(&numbered, |&(first, &group)| {
+        let numbers = (first..rounds).step_by(groups.len());
+        numbers.map(|number| round::run(group, watcher, event, number)).collect::<Result<Vec<_>>>()
+    })?;
+    Ok(shares.into_iter().flatten().collect())
+}
+
+/// The results of `work` for all items, with a thread for each.
+fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
+    })
+}
+
+/// The name of an event in `--only`.
+fn name(event: Event) -> String {
+    event.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// The figures of an event. `results` has the rounds of Skep, then those of keepalived with its defaults and tuned.
+fn summary(event: Event, results: &[Vec<Round>]) -> Vec<Figure> {
+    let mut figures = Vec::new();
+    let mut add = |what: &str, unit: &str, goal: Goal, value: &dyn Fn(&[Round]) -> f64| {
+        let who = [("", goal), (", keepalived", Goal::None), (", keepalived at 100 ms", Goal::None)];
+        for (rounds, (who, goal)) in results.iter().zip(who) {
+            figures.push(Figure::new(&format!("{}: {what}{who}", name(event)), value(rounds), unit, goal));
+        }
+    };
+    let each = |rounds: &[Round], value: fn(&Round) -> f64| rounds.iter().map(value).collect::<Vec<_>>();
+    let gaps = |rounds: &[Round]| each(rounds, |round| round.log.longest_gap().as_secs_f64());
+    let most = |values: Vec<f64>| values.into_iter().fold(f64::NAN, f64::max);
+    let limit = match event {
+        Event::Power | Event::Link | Event::Partition | Event::NoServers => Some(1.0),
+        Event::Cordon | Event::Endpoint | Event::Agent | Event::Servers => Some(0.1),
+        // The client waits for a CPU as well.
+        Event::Load => None,
+    };
+    if let Some(limit) = limit {
+        add("longest gap", "s", Goal::AtMost(limit), &|rounds| most(gaps(rounds)));
+    }
+    if event.moves() {
+        add("median gap", "s", Goal::None, &|rounds| median(gaps(rounds)));
+    } else {
+        let moves = |rounds: &[Round]| each(rounds, |round| round.log.moves() as f64).iter().sum();
+        add("moves", "", Goal::AtMost(0.0), &moves);
+    }
+    if matches!(event, Event::Agent | Event::Servers) {
+        let lost = |rounds: &[Round]| each(rounds, |round| round.log.unanswered as f64).iter().sum();
+        add("unanswered", "", Goal::AtMost(0.0), &lost);
+    }
+    if matches!(event, Event::Partition | Event::NoServers) {
+        let healing = |rounds: &[Round]| most(each(rounds, |round| round.healing.as_secs_f64()));
+        add("one holder after", "s", Goal::AtMost(1.0), &healing);
+    }
+    figures
+}
