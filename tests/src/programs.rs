@@ -69,7 +69,10 @@ impl TestCluster {
     }
 
     /// Imports an image on all nodes.
-    pub(crate) fn import_image(&self, image: &Image<'_>) -> Result<()> {
+    ///
+    /// # Errors
+    /// When a file cannot be read, or containerd rejects the image.
+    pub fn import_image(&self, image: &Image<'_>) -> Result<()> {
         let archives = [self.config.dir.join("image.tar")];
         write_archive(image, fs::File::create(&archives[0])?)?;
         containerd::import(&self.config, &archives)?;

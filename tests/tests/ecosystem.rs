@@ -1,6 +1,7 @@
 //! Other people's programs in and against a cluster. They run on a node in a network namespace without a way out, since many look for
 //! updates.
 
+mod charts;
 mod deployments;
 mod map;
 mod monitoring;

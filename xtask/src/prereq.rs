@@ -148,6 +148,14 @@ pub const TEST: &[Prerequisite] = &[
     },
 ];
 
+/// For the tests with other people's programs.
+pub const ECOSYSTEM: &[Prerequisite] = &[Prerequisite {
+    name: "curl",
+    why: "a test asks Traefik over HTTP and HTTPS",
+    package: "curl",
+    is_present: || which("curl").is_some(),
+}];
+
 /// For the emulated machines on which the package is tested.
 pub const MACHINES: &[Prerequisite] = &[
     Prerequisite {

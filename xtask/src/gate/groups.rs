@@ -165,6 +165,7 @@ pub(super) fn known_vulnerabilities(gate: &Gate) -> Result<()> {
 pub(super) fn unit(gate: &Gate) -> Result<()> {
     // Some tests run programs such as `nft` in network namespaces of their own.
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
+    super::routers::install(&gate.layout).map_err(CannotRun::because)?;
     let filter = "not package(skep-tests) and not package(skep-operator) and not (package(skep-dataplane) and kind(test))";
     let fallback = [
         "--workspace",
@@ -218,6 +219,10 @@ pub(super) fn whole_machines(gate: &Gate) -> Result<()> {
     machines::test(&gate.layout, gate.long)
 }
 
+pub(super) fn encryption(gate: &Gate) -> Result<()> {
+    machines::test_encryption(&gate.layout, gate.long)
+}
+
 /// The nextest filter for tests that start nodes, which change the machine. The configuration of nextest has the same one, and says which of
 /// them run at the same time.
 const WITH_NODES: &str = "(package(skep-tests) or package(skep-operator)) and kind(test) and not binary(operator) \
@@ -239,6 +244,7 @@ pub(super) fn e2e(gate: &Gate) -> Result<()> {
 }
 
 pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
+    prereq::ensure(&[prereq::ECOSYSTEM]).map_err(CannotRun::because)?;
     super::ecosystem::Programs::ensure(&gate.layout).map_err(CannotRun::because)?;
     let fallback =
         ["--package", "skep-tests", "--test", "*", "--", "--test-threads=1", "--ignored", "ecosystem::"];
@@ -270,7 +276,7 @@ mod tests {
     /// Beginnings of the names of tests that compare the machine before and after a cluster.
     const ALONE: &str = "containerd|down|dual_stack|networks|nodes|rotation|servers";
     /// Those of tests whose nodes are in network namespaces. The tests of the operator have such nodes, too.
-    const IN_NAMESPACES: &str = "beside_kubelet|csi|helm|isolation|kubectl|matrix|network_policy::policies|pressure\
+    const IN_NAMESPACES: &str = "beside_kubelet|bgp|csi|gateway|helm|isolation|kubectl|matrix|network_policy::policies|pools|pressure\
         |server_kill|services::load|services::rolling|static_pods|trace|tutorial|volumes";
 
     #[test]
