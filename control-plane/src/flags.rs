@@ -58,6 +58,8 @@ pub(crate) struct Serve {
     pub(crate) secure_port: u16,
     #[arg(long)]
     pub(crate) advertise_address: Option<IpAddr>,
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) api_address: Vec<IpAddr>,
     #[arg(long, value_parser = peer_address)]
     pub(crate) peer_address: Option<SocketAddr>,
     #[arg(long, value_parser = election_timeout)]

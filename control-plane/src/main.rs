@@ -1,8 +1,10 @@
 //! skep-server: parses the command line, then starts the control plane or runs an offline command.
 
 mod added_cidrs;
+mod address_pools;
 mod admission;
 mod api;
+mod api_address;
 mod audit;
 mod authority;
 mod capacity;

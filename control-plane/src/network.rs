@@ -2,11 +2,13 @@
 
 use crate::flags::Serve;
 use anyhow::Context;
+use skep_apiserver::administrators::KUBECONFIG;
 use skep_apiserver::alloc::Ranges;
 use skep_controllers::ClusterDns;
-use skep_pki::ServingNames;
+use skep_pki::{AdminKubeconfig, ServingNames};
+use skep_settings::api_address;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 /// The cluster DNS gets the tenth address of the first Service CIDR by default.
 const CLUSTER_DNS_OFFSET: u64 = 9;
@@ -37,6 +39,7 @@ impl Network {
             "--advertise-address {advertise} and the first CIDR of --service-cluster-ip-range, {}, must be of the same IP family",
             network.service_ranges.first
         );
+        check_api_address(flags, advertise)?;
         Ok(network)
     }
 
@@ -69,10 +72,25 @@ impl Network {
                 names.add(host);
             }
         }
+        for address in &flags.api_address {
+            names.add_ip(*address);
+        }
         for name in &flags.tls_sans {
             names.add(name);
         }
         names
+    }
+
+    /// The administrator's kubeconfig, for a server with this port.
+    pub(crate) fn admin_kubeconfig(&self, flags: &Serve, port: u16) -> AdminKubeconfig {
+        let url = |ip| format!("https://{}", SocketAddr::new(ip, port));
+        let (path, own) = (flags.data_dir.join(KUBECONFIG), url(self.advertise));
+        match flags.api_address.first() {
+            Some(shared) => {
+                AdminKubeconfig::new(path, &url(*shared)).with_context(api_address::DIRECT_CONTEXT, &own)
+            }
+            None => AdminKubeconfig::new(path, &own),
+        }
     }
 
     /// The settings that must be the same on all machines of the cluster, or on all of its servers, by flag name. Joining nodes read
@@ -82,10 +100,23 @@ impl Network {
             BTreeMap::from(flags.shared_by_flag().map(|(name, value)| (name.to_owned(), value)));
         let dns = self.cluster_dns.as_ref().map(|dns| dns.address.to_string());
         settings.insert("cluster-dns".to_owned(), dns.unwrap_or_default());
+        // Also if there is none, because the keys of the ConfigMap are only overwritten.
+        let addresses: Vec<String> = flags.api_address.iter().map(IpAddr::to_string).collect();
+        settings.insert(api_address::KEY.to_owned(), addresses.join(","));
         settings.extend(flags.joining_hardening.clone().map(|level| ("hardening".to_owned(), level)));
         settings.insert("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
         settings
     }
+}
+
+fn check_api_address(flags: &Serve, advertise: IpAddr) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !flags.api_address.contains(&advertise),
+        "api-address {advertise} is the address of this server: choose a free one on the servers' network"
+    );
+    let ranges: Vec<&str> =
+        flags.cluster_cidr.split(',').chain(flags.service_cluster_ip_range.split(',')).collect();
+    api_address::check(&flags.api_address, flags.bind_address, &ranges).map_err(anyhow::Error::msg)
 }
 
 fn cluster_dns(flags: &Serve, ranges: &Ranges) -> anyhow::Result<Option<ClusterDns>> {
@@ -146,6 +177,20 @@ mod tests {
         }
         let without_dns = settings(&["--cluster-dns", "", "--cluster-domain", "example.com"]);
         assert_eq!((&*without_dns["cluster-dns"], &*without_dns["cluster-domain"]), ("", "example.com"));
+    }
+
+    #[test]
+    fn the_api_address_is_neither_the_servers_own_nor_that_of_a_service() {
+        let settings = |address: &str| {
+            let line = ["skep-server", "--advertise-address", "192.0.2.1", "--api-address", address];
+            let flags = crate::flags::Cli::parse_from(line).serve;
+            Network::new(&flags)
+                .map(|network| network.shared_settings(&flags))
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!(settings("192.0.2.9").unwrap()["api-address"], "192.0.2.9");
+        assert!(settings("192.0.2.1").unwrap_err().contains("the address of this server"));
+        assert!(settings("10.96.0.7").unwrap_err().contains("in the range 10.96.0.0/16"));
     }
 
     #[test]

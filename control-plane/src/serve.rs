@@ -1,6 +1,7 @@
 //! Starts the components of the control plane in order, and stops them together.
 
 use crate::api::api_server;
+use crate::api_address::ApiAddress;
 use crate::flags::Serve;
 use crate::health::Health;
 use crate::leader::Leader;
@@ -69,10 +70,13 @@ pub(crate) async fn run(mut flags: Serve) -> anyhow::Result<()> {
             }
         }
     }
-    let server = Server::start(setup).await?;
+    let mut server = Server::start(setup).await?;
     let stopped = until_stopped(&server.store, &mut signals).await;
     tracing::info!("stopping");
     server.health.set_stopping();
+    if let Some(api_address) = server.api_address.take() {
+        api_address.hand_over().await;
+    }
     if stopped.is_ok() {
         let Server { servers, caches, .. } = &server;
         tokio::join!(servers.leave_endpoints(caches), shutdown.delay(signals.next()));
@@ -101,6 +105,7 @@ struct Server {
     caches: Arc<Caches>,
     servers: Arc<Servers>,
     health: Health,
+    api_address: Option<ApiAddress>,
     audit: Option<Arc<Audit>>,
     /// Answers requests until it is told to stop.
     serving: JoinHandle<()>,
@@ -116,11 +121,12 @@ impl Server {
         let (address, pki) = (setup.address, setup.keyring.pki.clone());
         let client_cas = format!("{}\n{}", pki.ca_pem(), setup.flags.identity.front_proxy_ca()?);
         let names = setup.network.serving_names(&setup.flags);
-        let admin_kubeconfig = (setup.flags.data_dir.join("admin.kubeconfig"), format!("https://{address}"));
+        let admin_kubeconfig = setup.network.admin_kubeconfig(&setup.flags, address.port());
         let certificates = Arc::new(ServerCertificates::open(pki, names, admin_kubeconfig, now)?);
         let tls = tls::server(certificates.serving(), &client_cas)?;
         let health = Health::default();
         let (background, rotation) = api_server(&setup, &certificates, &health).await?;
+        let api_address = ApiAddress::start(&setup, &health)?;
 
         let Setup { flags, network, listener, audit, scheduler, store, peer, .. } = setup;
         let (stop, stopped) = watch::channel(false);
@@ -147,7 +153,7 @@ impl Server {
         let port = address.port();
         let leader = Leader { background, flags, network, rotation, scheduler, port, health: health.clone() };
         let leader = tokio::spawn(leader.run());
-        Ok(Server { store, caches, servers, health, audit, serving, stop, leader, tasks })
+        Ok(Server { store, caches, servers, health, api_address, audit, serving, stop, leader, tasks })
     }
 
     async fn stop(self) {

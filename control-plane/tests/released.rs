@@ -29,7 +29,7 @@ async fn api_server(dir: &Path) -> Arc<ApiServer> {
     let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
     let now = Timestamp::now();
     let pki = Arc::new(Pki::open_or_create(&dir.join("pki"), now).unwrap());
-    let admin = (dir.join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());
+    let admin = skep_pki::AdminKubeconfig::new(dir.join("admin.kubeconfig"), "https://127.0.0.1:6443");
     let certificates = ServerCertificates::open(pki.clone(), ServingNames::default(), admin, now).unwrap();
     let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
     let rbac = Arc::new(Rbac::new(caches.clone()));

@@ -8,22 +8,74 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// User of the administrator's kubeconfig.
 const ADMIN: &str = "kubernetes-admin";
+/// The current context of all kubeconfigs.
+const CONTEXT: &str = "skep";
 
-/// A kubeconfig with embedded certificates.
-fn render(ca_pem: &str, server: &str, user: &str, identity: &Identity) -> String {
+/// The file of the administrator's kubeconfig, and its servers.
+#[derive(Clone, Debug)]
+pub struct AdminKubeconfig {
+    path: PathBuf,
+    /// Name and URL of each context.
+    contexts: Vec<(&'static str, String)>,
+}
+
+impl AdminKubeconfig {
+    /// A file whose current context has the URL `server`.
+    pub fn new(path: PathBuf, server: &str) -> Self {
+        AdminKubeconfig { path, contexts: vec![(CONTEXT, server.to_owned())] }
+    }
+
+    /// Adds a context with another URL.
+    #[must_use]
+    pub fn with_context(mut self, name: &'static str, server: &str) -> Self {
+        self.contexts.push((name, server.to_owned()));
+        self
+    }
+
+    /// The group of the certificate in the file; none if the file cannot be read.
+    pub(crate) fn group(&self) -> Option<String> {
+        administrator_group(&self.path)
+    }
+
+    /// Writes the file for `group`, unless it is current. Returns whether it was written.
+    pub(crate) fn write(&self, pki: &Pki, group: String, now: Timestamp) -> Result<bool, PkiError> {
+        let groups = [group];
+        let request = Request::client(ADMIN, &groups)?;
+        // A file that cannot be read is replaced.
+        let before = read(&self.path).ok().flatten().unwrap_or_default();
+        let identity = match embedded(&before).filter(|found| is_current(found, &request, &pki.ca.pem, now)) {
+            Some(found) => found,
+            None => pki.client(ADMIN, &groups, now)?,
+        };
+        let text = render(pki.ca_pem(), &self.contexts, ADMIN, &identity);
+        if text != before {
+            write_file(&self.path, text.as_bytes(), 0o600)?;
+        }
+        Ok(text != before)
+    }
+}
+
+/// A kubeconfig with embedded certificates, and with a cluster and a context for each name and URL.
+fn render(ca_pem: &str, servers: &[(&str, String)], user: &str, identity: &Identity) -> String {
     // JSON strings are valid YAML, so names are quoted safely.
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
-    let (server, user) = (quoted(server), quoted(user));
+    let user = quoted(user);
     let [ca, cert, key] = [ca_pem, &identity.cert_pem, &identity.key_pem].map(|pem| STANDARD.encode(pem));
+    let (mut clusters, mut contexts) = (String::new(), String::new());
+    for (name, server) in servers {
+        let server = quoted(server);
+        clusters += &format!(
+            "- name: {name}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n"
+        );
+        contexts += &format!("- name: {name}\n  context:\n    cluster: {name}\n    user: {user}\n");
+    }
     format!(
-        "apiVersion: v1\nkind: Config\nclusters:\n- name: skep\n  cluster:\n    server: {server}\n    \
-         certificate-authority-data: {ca}\nusers:\n- name: {user}\n  user:\n    client-certificate-data: {cert}\n    \
-         client-key-data: {key}\ncontexts:\n- name: skep\n  context:\n    cluster: skep\n    user: {user}\n\
-         current-context: skep\n"
+        "apiVersion: v1\nkind: Config\nclusters:\n{clusters}users:\n- name: {user}\n  user:\n    \
+         client-certificate-data: {cert}\n    client-key-data: {key}\ncontexts:\n{contexts}current-context: {CONTEXT}\n"
     )
 }
 
@@ -44,7 +96,7 @@ pub fn kubeconfig(
     server: &str,
     now: Timestamp,
 ) -> Result<String, PkiError> {
-    Ok(render(pki.ca_pem(), server, user, &pki.client(user, groups, now)?))
+    Ok(render(pki.ca_pem(), &[(CONTEXT, server.to_owned())], user, &pki.client(user, groups, now)?))
 }
 
 /// The group of the certificate in the administrator's kubeconfig; none if the file cannot be read.
@@ -52,29 +104,6 @@ pub fn administrator_group(path: &Path) -> Option<String> {
     let identity = embedded(&read(path).ok()??)?;
     let der = CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).ok()?;
     certificate_user(&der)?.groups.into_iter().next()
-}
-
-/// Writes the administrator's kubeconfig for `group` to `path`, unless that has a current one. Returns whether it was written.
-pub(crate) fn admin_kubeconfig(
-    pki: &Pki,
-    server: &str,
-    path: &Path,
-    group: String,
-    now: Timestamp,
-) -> Result<bool, PkiError> {
-    let groups = [group];
-    let request = Request::client(ADMIN, &groups)?;
-    // A file that cannot be read is replaced.
-    let before = read(path).ok().flatten().unwrap_or_default();
-    let identity = match embedded(&before).filter(|found| is_current(found, &request, &pki.ca.pem, now)) {
-        Some(found) => found,
-        None => pki.client(ADMIN, &groups, now)?,
-    };
-    let text = render(pki.ca_pem(), server, ADMIN, &identity);
-    if text != before {
-        write_file(path, text.as_bytes(), 0o600)?;
-    }
-    Ok(text != before)
 }
 
 /// Writes the credentials of a node to `out`: for the agent `kubeconfig` (user `system:node:NAME`, group `system:nodes`), the

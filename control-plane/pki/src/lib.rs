@@ -34,8 +34,7 @@ mod user;
 
 pub use bundle::PkiBundle;
 pub use issue::{Identity, ServingNames};
-pub use kubeconfig::administrator_group;
-pub use kubeconfig::{kubeconfig, node_credentials};
+pub use kubeconfig::{AdminKubeconfig, administrator_group, kubeconfig, node_credentials};
 pub use renewal::{Authorities, RenewalError, ServerCertificates};
 pub use rotated::{RotatedKeys, Stage, Step, Subject};
 

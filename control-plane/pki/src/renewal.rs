@@ -1,11 +1,9 @@
 //! Certificate rotation on the server: renews its own certificates at runtime.
 
-use super::kubeconfig::{admin_kubeconfig, administrator_group};
-use super::{Identity, Pki, PkiError, RotatedKeys, ServingNames};
+use super::{AdminKubeconfig, Identity, Pki, PkiError, RotatedKeys, ServingNames};
 use crate::tls::{CurrentCertificate, TlsError};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -56,8 +54,7 @@ pub struct ServerCertificates {
 }
 
 struct Admin {
-    path: PathBuf,
-    server: String,
+    file: AdminKubeconfig,
     /// The group that is bound to `cluster-admin`; until it is known, the file keeps its group.
     group: Mutex<Option<String>>,
 }
@@ -65,25 +62,25 @@ struct Admin {
 impl Admin {
     fn renew(&self, pki: &Pki, now: Timestamp) -> Result<bool, RenewalError> {
         let group = self.group.lock();
-        match group.clone().or_else(|| administrator_group(&self.path)) {
-            Some(name) => Ok(admin_kubeconfig(pki, &self.server, &self.path, name, now)?),
+        match group.clone().or_else(|| self.file.group()) {
+            Some(name) => Ok(self.file.write(pki, name, now)?),
             None => Ok(false),
         }
     }
 }
 
 impl ServerCertificates {
-    /// Loads or issues the certificates, and renews the administrator's kubeconfig `admin`, for the URL `server`, if it exists.
+    /// Loads or issues the certificates, and renews the administrator's kubeconfig `admin` if it exists.
     ///
     /// # Errors
     /// If a file cannot be read or written. If only the kubeconfig cannot be replaced, the old one stays.
     pub fn open(
         pki: Arc<Pki>,
         names: ServingNames,
-        (admin, server): (PathBuf, String),
+        admin: AdminKubeconfig,
         now: Timestamp,
     ) -> Result<Self, RenewalError> {
-        let admin = Admin { path: admin, server, group: Mutex::default() };
+        let admin = Admin { file: admin, group: Mutex::default() };
         if let Err(error) = admin.renew(&pki, now) {
             tracing::warn!(
                 %error,
@@ -283,8 +280,8 @@ mod tests {
         let mut names = ServingNames::default();
         names.add("127.0.0.1");
         let admin = dir.path().join("admin.kubeconfig");
-        let server = "https://127.0.0.1:6443".to_owned();
-        let own = ServerCertificates::open(pki, names, (admin.clone(), server), start).unwrap();
+        let file = AdminKubeconfig::new(admin.clone(), "https://127.0.0.1:6443");
+        let own = ServerCertificates::open(pki, names, file, start).unwrap();
         own.set_administrators("admins".to_owned(), start).unwrap();
         let files = || std::fs::read(&admin).unwrap();
         let ends = Ends::new(&own);
@@ -306,7 +303,7 @@ mod tests {
         let pki = Arc::new(Pki::open_or_create(&dir.path().join("pki"), now).unwrap());
         let mut names = ServingNames::default();
         names.add("127.0.0.1");
-        let admin = (dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());
+        let admin = AdminKubeconfig::new(dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443");
         let own = ServerCertificates::open(pki, names, admin, now).unwrap();
         own.set_administrators("admins".to_owned(), now).unwrap();
         let ends = Ends::new(&own);
@@ -322,7 +319,7 @@ mod tests {
         let pki = Arc::new(Pki::open_or_create(&dir.path().join("pki"), now).unwrap());
         let file = dir.path().join("admin.kubeconfig");
         let start = |server: &str, now| {
-            let admin = (file.clone(), server.to_owned());
+            let admin = AdminKubeconfig::new(file.clone(), server);
             ServerCertificates::open(pki.clone(), ServingNames::default(), admin, now).unwrap()
         };
         let text = || std::fs::read_to_string(&file).unwrap();
@@ -360,20 +357,20 @@ mod tests {
         std::fs::write(dir.path().join("apiserver-kubelet-client.crt"), old.cert_pem).unwrap();
         std::fs::write(dir.path().join("apiserver-kubelet-client.key"), old.key_pem).unwrap();
 
-        let admin = (file.clone(), server.to_owned());
+        let admin = AdminKubeconfig::new(file.clone(), server);
         let own = ServerCertificates::open(pki, ServingNames::default(), admin, now).unwrap();
         let user = crate::certificate_user(&own.kubelet_client().current().cert[0]).unwrap();
         assert!(!user.in_group(&masters[0]), "{user:?}");
         assert_eq!(std::fs::read_to_string(&file).unwrap(), kubeconfig, "no other group is bound yet");
         own.set_administrators("admins".to_owned(), now).unwrap();
-        assert_eq!(administrator_group(&file).unwrap(), "admins");
+        assert_eq!(crate::administrator_group(&file).unwrap(), "admins");
     }
 
     #[test]
     fn the_certificate_between_servers_exists_only_for_subscribers_and_is_renewed() {
         let (dir, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
         let pki = Arc::new(Pki::open_or_create(&dir.path().join("pki"), now).unwrap());
-        let admin = (dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());
+        let admin = AdminKubeconfig::new(dir.path().join("admin.kubeconfig"), "https://127.0.0.1:6443");
         let own = ServerCertificates::open(pki, ServingNames::default(), admin, now).unwrap();
         own.set_administrators("admins".to_owned(), now).unwrap();
         assert_eq!(own.renew(now).len(), 4);

@@ -8,6 +8,8 @@ mod snapshot;
 
 use anyhow::Context;
 use clap::Subcommand;
+use skep_apiserver::administrators::KUBECONFIG;
+use skep_client::Config;
 use skep_pki::Pki;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -36,9 +38,9 @@ pub(crate) enum Command {
         /// Group: organization (O) of the certificate (repeatable)
         #[arg(long = "group", value_name = "GROUP")]
         groups: Vec<String>,
-        /// URL of the API server
+        /// URL of the API server; default: the URL in admin.kubeconfig, which is the API address if there is one
         #[arg(long, value_name = "URL")]
-        server: String,
+        server: Option<String>,
     },
     /// Issue the credentials of a node: kubeconfigs of its agent and DNS server, serving certificate and CA
     NodeCredentials {
@@ -67,6 +69,10 @@ impl Command {
         match self {
             Command::Kubeconfig { data_dir, user, groups, server } => {
                 let pki = Pki::open(&data_dir.join("pki"))?;
+                let known = || Config::from_file(&data_dir.join(KUBECONFIG)).map(|config| config.server);
+                let server = server
+                    .map_or_else(known, Ok)
+                    .context("the URL of the server is unknown: set --server")?;
                 print!("{}", skep_pki::kubeconfig(&pki, &user, &groups, &server, now)?);
                 Ok(())
             }

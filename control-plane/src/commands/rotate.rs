@@ -4,10 +4,12 @@ use anyhow::anyhow;
 use clap::{Args, ValueEnum};
 use skep_apiserver::administrators::{KUBECONFIG, LocalServer};
 use skep_apiserver::rotation::command::Command;
+use skep_client::{Config, Overrides};
 use skep_object::Status;
 use skep_object::duration::parse as parse_duration;
 use skep_pki::Subject;
-use std::path::PathBuf;
+use skep_settings::api_address::DIRECT_CONTEXT;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// What the command replaces.
@@ -43,12 +45,18 @@ pub(crate) struct RotateCommand {
     skipped_nodes: Vec<String>,
 }
 
+/// The server's own URL, if its kubeconfig names the API address first.
+fn direct_url(data_dir: &Path) -> Option<String> {
+    let direct = Overrides { context: Some(DIRECT_CONTEXT.to_owned()), ..Overrides::default() };
+    Config::with_overrides(&[data_dir.join(KUBECONFIG)], direct).ok().map(|config| config.server)
+}
+
 impl RotateCommand {
     /// Runs the command.
     pub(crate) fn run(self) -> anyhow::Result<()> {
         let RotateCommand { what, data_dir, server, grace_period: grace, skipped_nodes } = self;
         let failed = |status: Status| anyhow!(status.message);
-        let server = LocalServer::new(&data_dir, server).map_err(failed)?;
+        let server = LocalServer::new(&data_dir, server.or_else(|| direct_url(&data_dir))).map_err(failed)?;
         let command = Command { server, grace, skipped_nodes, say: &|line| eprintln!("{line}") };
         let (runtime, kubeconfig) = (crate::new_runtime()?, data_dir.join(KUBECONFIG));
         let kubeconfig = kubeconfig.display();

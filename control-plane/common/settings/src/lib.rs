@@ -16,6 +16,7 @@
 //! assert_eq!(Flags::parse_from(["skep-agent"]).max_pods, 110);
 //! ```
 
+pub mod api_address;
 mod key;
 mod kind;
 mod table;

@@ -45,6 +45,10 @@ pub const KEYS: &[Key] = &[
         "Address at which pods and nodes reach the server; default: the bind address, or the source \
          address of the default route",
     ),
+    server("api-address", Kind::Addresses).help(
+        "One address for all servers, for kubectl and other clients outside the cluster: a free address \
+         on the servers' network, which the node of a ready server holds. Must be the same on all servers",
+    ),
     server("bind-address", Kind::Address).default("0.0.0.0").help("Address on which the server listens"),
     server("secure-port", PORT)
         .aliases(&["apiserver-bind-port"])
@@ -114,7 +118,7 @@ pub const KEYS: &[Key] = &[
     ),
     server("load-balancer", Kind::Choice(&["off", "nodes"])).value("ADDRESSES").default("off").help(
         "Addresses of Services of type LoadBalancer: \"nodes\" assigns the addresses of the nodes; \
-         \"off\" assigns none, for clusters with their own load balancer controller",
+         with \"off\", addresses come only from AddressPools or from another controller",
     ),
     server("local-volumes", SWITCH).default("true").help(
         "Create the default StorageClass skep-local, whose volumes are directories on the nodes. \
@@ -289,19 +293,24 @@ pub const KEYS: &[Key] = &[
         "The only network interface for traffic that leaves the cluster; default: all interfaces with \
          a routable address or default route",
     ),
-    agent("tunnel", Kind::Choice(&["auto", "always"])).value("MODE").default("auto").help(
+    agent("tunnel", Kind::Choice(&["auto", "always", "never"])).value("MODE").default("auto").help(
         "How to reach pods on other nodes: \"auto\" uses direct routes within a network and a VXLAN \
          tunnel otherwise; \"always\" uses only the tunnel, for networks that drop packets with pod \
-         IPs. Must be the same on all nodes",
+         IPs; \"never\" leaves other networks to routers that know the pod CIDRs, as by BGP. Must be the \
+         same on all nodes",
     ),
     agent("tunnel-port", PORT).value("PORT").default("4789").help(
-        "UDP port of the VXLAN tunnel; must be the same on all nodes. Docker Swarm and some CNI \
-         plugins also use the default port",
+        "UDP port of the VXLAN or WireGuard tunnel; must be the same on all nodes. Docker Swarm and some \
+         CNI plugins also use the default port",
     ),
     agent("tunnel-senders", Kind::Choice(&["any", "nodes"])).value("WHO").default("any").help(
         "Who may send packets into the VXLAN tunnel: \"any\" machine, or only the addresses of \
          \"nodes\"; pods never may. With \"nodes\", pods also cannot send to --tunnel-port outside the \
          cluster",
+    ),
+    agent("pod-encryption", Kind::Choice(&["off", "wireguard"])).value("MODE").default("off").help(
+        "Encryption of pod traffic between nodes: \"wireguard\" replaces direct routes and VXLAN by the \
+         kernel's WireGuard on --tunnel-port. Must be the same on all nodes",
     ),
     agent("mtu", Kind::Number(576, 65535))
         .value("BYTES")

@@ -49,7 +49,7 @@ pub(crate) fn certificates(dir: &Path) -> (Arc<Pki>, ServerCertificates) {
     let pki = Arc::new(Pki::open_or_create(&dir.join("pki"), now).unwrap());
     let mut names = ServingNames::default();
     names.add("127.0.0.1");
-    let admin = (dir.join("admin.kubeconfig"), "https://127.0.0.1:6443".to_owned());
+    let admin = skep_pki::AdminKubeconfig::new(dir.join("admin.kubeconfig"), "https://127.0.0.1:6443");
     (pki.clone(), ServerCertificates::open(pki, names, admin, now).unwrap())
 }
 
