@@ -65,9 +65,15 @@ pub struct Conflict {
 /// by namespace and name, and Services take precedence over host ports; the others are returned as conflicts.
 #[must_use]
 pub fn sets(view: &ServiceView) -> (Vec<Set>, Vec<Conflict>) {
+    sets_beside(&[], view)
+}
+
+/// As [`sets`], with the front ends of the API address, which take precedence over all others.
+pub(crate) fn sets_beside(api: &[HostPort], view: &ServiceView) -> (Vec<Set>, Vec<Conflict>) {
     let mut services: Vec<_> = view.services.iter().collect();
     services.sort_by_key(|s| (&s.namespace, &s.name));
-    let mut claims = Claims::default();
+    let api: Vec<Set> = api.iter().map(of_host_port).collect();
+    let mut claims = Claims { taken: api.iter().flat_map(Set::keys).collect(), conflicts: Vec::new() };
     let mut claimed = Vec::new();
     for service in services {
         for port in &service.ports {
@@ -93,6 +99,7 @@ pub fn sets(view: &ServiceView) -> (Vec<Set>, Vec<Conflict>) {
             sets.push(set);
         }
     }
+    sets.extend(api);
     (sets, claims.conflicts)
 }
 
@@ -123,7 +130,6 @@ impl Rank {
 }
 
 /// The front ends that are taken.
-#[derive(Default)]
 struct Claims {
     taken: BTreeSet<ServiceKey>,
     conflicts: Vec<Conflict>,

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use skep_abi::{Addr, ServiceKey};
 
-use crate::model::{ServiceSpec, ServiceView};
+use crate::model::{HostPort, ServiceSpec, ServiceView};
 use crate::report::Shortage;
 use crate::room::{Entries, reduce};
-use crate::rows::{Conflict, Set, sets};
+use crate::rows::{Conflict, Set, sets, sets_beside};
 use crate::stale_peers::{LiveEndpoints, has_removed};
 use crate::tables::{self, Allocator, Tables, Write, plan_part};
 
@@ -26,6 +26,8 @@ pub(crate) struct Services {
     endpoints: Option<Arc<LiveEndpoints>>,
     /// The Service of each backend set, by the set's number; computed when a name is asked for.
     owners: Option<HashMap<u32, Arc<ServiceSpec>>>,
+    /// The front ends of the API address.
+    api: Vec<HostPort>,
 }
 
 #[derive(Debug)]
@@ -60,7 +62,7 @@ impl Services {
     /// Starts with the entries of the maps. New numbers start after `start`, see [`Allocator::starting_after`].
     pub(crate) fn new(tables: Tables, start: u32) -> Self {
         let ids = Allocator::starting_after(start);
-        Self { tables, ids, room: Entries::ROOM, last: None, endpoints: None, owners: None }
+        Self { tables, ids, room: Entries::ROOM, last: None, endpoints: None, owners: None, api: Vec::new() }
     }
 
     /// The same for maps with this room.
@@ -105,13 +107,26 @@ impl Services {
             .unwrap_or_else(|| self.plan_all(view))
     }
 
+    /// The last view, if there is one. The next plan compares everything.
+    pub(crate) fn take_view(&mut self) -> Option<ServiceView> {
+        self.last.take().map(|last| last.view)
+    }
+
+    /// Replaces the front ends of the API address for later plans. Returns the writes that change these alone, for maps without a view.
+    pub(crate) fn set_api(&mut self, api: &[HostPort]) -> Vec<Write> {
+        let old = std::mem::replace(&mut self.api, api.to_vec());
+        let of = |ports: &[HostPort]| sets_beside(ports, &ServiceView::default()).0;
+        // An earlier agent may have written the new ones.
+        plan_part(&self.tables, &of(&[&old, api].concat()), &of(api), &mut self.ids)
+    }
+
     /// A plan that compares everything, and leaves out what does not fit.
     fn plan_all(&mut self, view: &ServiceView) -> Plan {
-        let (mut all, mut conflicts) = sets(view);
+        let (mut all, mut conflicts) = sets_beside(&self.api, view);
         let mut shortage = Shortage::default();
         if !Entries::of(&all).fit(&self.room) {
             let (reduced, missing) = reduce(view, &self.room);
-            (all, conflicts) = sets(&reduced);
+            (all, conflicts) = sets_beside(&self.api, &reduced);
             shortage = missing;
         }
         let writes = tables::plan(&self.tables, &all, &mut self.ids);

@@ -155,3 +155,35 @@ fn services_without_room_get_it_when_others_are_removed() {
     current.insert(2, service(2, None, &[3]));
     assert_eq!(update(&current), (vec![], vec![2, 1, 2]));
 }
+
+#[test]
+fn the_api_address_needs_no_view_and_no_service_takes_it() {
+    let (address, server) = (IpAddr::from([203, 0, 113, 7]), IpAddr::from([192, 0, 2, 1]));
+    let (namespace, name, protocol) = (String::new(), String::new(), Protocol::Udp);
+    let api = [HostPort {
+        namespace,
+        name,
+        host_ip: Some(address),
+        host_port: 80,
+        protocol,
+        addr: server,
+        port: 80,
+    }];
+    let mut services = Services::new(Tables::default(), 0);
+    services.set_api(&api).iter().for_each(|write| services.apply(write));
+    let alone = reachable(services.tables());
+    assert_eq!(alone.len(), 1);
+    assert_eq!(Services::new(services.tables().clone(), 7).set_api(&api), [], "the next agent adopts it");
+
+    for claimants in [vec![service(1, Some(7), &[1])], vec![service(1, Some(7), &[2])], Vec::new()] {
+        let view = ServiceView { services: claimants, ..ServiceView::default() };
+        let plan = services.plan(&view);
+        assert_eq!(plan.conflicts().count(), view.services.len());
+        plan.writes.iter().for_each(|write| services.apply(write));
+        services.applied(&view, plan);
+        let all = reachable(services.tables());
+        assert!(alone.iter().all(|(key, backends)| all.get(key) == Some(backends)), "{all:?}");
+    }
+    services.set_api(&[]).iter().for_each(|write| services.apply(write));
+    assert_eq!(services.tables(), &Tables::default());
+}
