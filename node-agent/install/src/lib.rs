@@ -20,6 +20,7 @@ mod text;
 pub use cluster::{Cluster, Node};
 pub use paths::{NodeFiles, Paths};
 pub use settings::Settings;
+pub use skep_settings::api_address;
 
 /// Reference of the sandbox image ("pause"). It has a version as its tag, so that it is never pulled.
 pub const PAUSE_IMAGE: &str = concat!("localhost/skep-pause:", env!("CARGO_PKG_VERSION"));

@@ -125,6 +125,7 @@ impl Paths {
             bpf_object: None,
             bpffs: self.at("/sys/fs/bpf"),
             cgroup_root: None,
+            server_socket: Some(self.data().join(skep_settings::api_address::SOCKET)),
             systemd_cgroup: self.at("/run/systemd/system").is_dir()
                 && self.at("/sys/fs/cgroup/cgroup.controllers").exists(),
         }
@@ -164,6 +165,8 @@ pub struct NodeFiles {
     pub bpffs: PathBuf,
     /// The node's part of the cgroup2 mount; the whole mount by default.
     pub cgroup_root: Option<PathBuf>,
+    /// The socket on which the machine's server offers the API address; none on a machine without a server.
+    pub server_socket: Option<PathBuf>,
     /// Whether systemd manages the cgroups of pods: it does where it is the init system and cgroup v2 is the only hierarchy.
     pub systemd_cgroup: bool,
 }

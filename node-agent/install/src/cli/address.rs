@@ -4,6 +4,7 @@ use super::record::Role;
 use crate::paths::Paths;
 use crate::settings::Settings;
 use anyhow::{Context, Result, bail};
+use skep_base::cidr::IpNet;
 use std::net::{IpAddr, Ipv6Addr};
 
 /// An address of an interface.
@@ -11,10 +12,23 @@ use std::net::{IpAddr, Ipv6Addr};
 pub(super) struct Local {
     pub(super) interface: String,
     pub(super) ip: IpAddr,
-    /// Whether its prefix contains no other address, as that of a virtual IP, which may move to another machine.
-    is_alone: bool,
+    /// The address with its prefix length.
+    pub(super) network: IpNet,
     /// Whether it is an IPv6 address that the machine will lose.
     is_temporary: bool,
+}
+
+impl Local {
+    /// Whether its prefix contains no other address, as that of a virtual IP, which may move to another machine.
+    fn is_alone(&self) -> bool {
+        self.network.prefix_len() == self.network.max_prefix_len()
+    }
+
+    #[cfg(test)]
+    pub(super) fn new(interface: &str, network: &str) -> Self {
+        let network: IpNet = network.parse().unwrap();
+        Local { interface: interface.into(), ip: network.addr(), network, is_temporary: false }
+    }
 }
 
 /// All addresses that other machines could reach, in the kernel's order.
@@ -26,17 +40,13 @@ pub(super) fn locals() -> Result<Vec<Local>> {
     };
     let usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
-        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
-    };
-    let is_full = |mask: IpAddr| match mask {
-        IpAddr::V4(mask) => mask.to_bits() == u32::MAX,
-        IpAddr::V6(mask) => mask.to_bits() == u128::MAX,
+        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local() && !ip.is_multicast(),
     };
     let temporary = temporary_addresses(&std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default());
     let local = |one: nix::ifaddrs::InterfaceAddress| {
         let ip = ip_of(one.address.as_ref()?)?;
-        let is_alone = one.netmask.as_ref().and_then(ip_of).is_some_and(is_full);
-        Some(Local { interface: one.interface_name, ip, is_alone, is_temporary: temporary.contains(&ip) })
+        let network = IpNet::with_netmask(ip, one.netmask.as_ref().and_then(ip_of)?).ok()?;
+        Some(Local { interface: one.interface_name, ip, network, is_temporary: temporary.contains(&ip) })
     };
     Ok(all.filter_map(local).filter(|local| usable(&local.ip)).collect())
 }
@@ -125,7 +135,7 @@ fn on_interface(locals: &[Local], interface: &str, preferred: &[IpAddr], both: b
     let of_family = |v4: bool| {
         let all = locals.iter().filter(|local| local.interface == interface && local.ip.is_ipv4() == v4);
         // The kernel prefers temporary addresses for connections.
-        let rank = |local: &&Local| (local.is_temporary, !preferred.contains(&local.ip), local.is_alone);
+        let rank = |local: &&Local| (local.is_temporary, !preferred.contains(&local.ip), local.is_alone());
         all.min_by_key(rank).map(|local| local.ip)
     };
     let v4 = of_family(true).with_context(|| {
@@ -149,7 +159,7 @@ mod tests {
     }
 
     fn local(interface: &str, address: &str) -> Local {
-        Local { interface: interface.into(), ip: ip(address), is_alone: false, is_temporary: false }
+        Local::new(interface, &format!("{address}/24"))
     }
 
     #[test]
@@ -211,7 +221,7 @@ mod tests {
 
     #[test]
     fn addresses_that_a_machine_may_lose_are_the_last_choice() {
-        let virtual_ip = Local { is_alone: true, ..local("eth0", "192.0.2.100") };
+        let virtual_ip = Local::new("eth0", "192.0.2.100/32");
         let temporary = Local { is_temporary: true, ..local("eth0", "2001:db8::aaaa") };
         let locals = [virtual_ip, local("eth0", "192.0.2.5"), temporary, local("eth0", "2001:db8::5")];
         let stable = [ip("192.0.2.5"), ip("2001:db8::5")];

@@ -3,10 +3,14 @@
 use anyhow::{Context, Result, bail};
 use http::Method;
 use serde_json::Value;
-use skep_client::{Config, HttpClient};
+use skep_client::{Config, HttpClient, Overrides};
+use skep_settings::api_address::DIRECT_CONTEXT;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+/// The ConfigMap with the settings that all machines of the cluster share.
+pub(super) const CLUSTER_SETTINGS: &str = "/api/v1/namespaces/kube-system/configmaps/skep-config";
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
@@ -124,6 +128,13 @@ pub(super) fn wait<T>(what: &str, limit: Duration, mut poll: impl FnMut() -> Res
     }
 }
 
+/// The administrator's configuration for this machine's own server, also where the kubeconfig names the API address first.
+pub(super) fn own_server(paths: &crate::Paths) -> Result<Config> {
+    let files = [paths.server_admin()];
+    let direct = Overrides { context: Some(DIRECT_CONTEXT.to_owned()), ..Overrides::default() };
+    Ok(Config::with_overrides(&files, direct).or_else(|_| Config::from_files(&files))?)
+}
+
 /// The administrator's client on the machine of a server.
 pub(super) fn administrator(paths: &crate::Paths) -> Result<Api> {
     let file = paths.server_admin();
@@ -134,5 +145,5 @@ pub(super) fn administrator(paths: &crate::Paths) -> Result<Api> {
         }
         Err(_) => bail!("only root can read {}: run the command with sudo", file.display()),
     }
-    Api::open(&file).context("cannot use the administrator's kubeconfig")
+    own_server(paths).and_then(|own| Api::new(&own)).context("cannot use the administrator's kubeconfig")
 }

@@ -3,8 +3,11 @@
 use super::api::{self, Api};
 use super::bundle::secrets;
 use super::check::Part;
+use super::first_pool::FirstPool;
 use super::record::{Record, Role};
-use super::{address, check, kubeconfigs, programs, run, servers, status, system_files, token, units};
+use super::{
+    address, api_address, check, kubeconfigs, programs, run, servers, status, system_files, token, units,
+};
 use crate::settings::value::is_dns_name;
 use crate::{Cluster, Node, Paths, Settings, files, hardening};
 use anyhow::{Context, Result, bail};
@@ -18,7 +21,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts the server and the node of this machine, or continues where an earlier attempt failed.
-pub(super) fn init(paths: &Paths, flags: Settings) -> Result<()> {
+pub(super) fn init(paths: &Paths, flags: Settings, pool_addresses: &[String]) -> Result<()> {
     let before = Record::read(paths)?;
     if servers::member::was_removed(paths) {
         bail!(servers::REMOVED);
@@ -35,6 +38,9 @@ pub(super) fn init(paths: &Paths, flags: Settings) -> Result<()> {
             bail!(
                 "this machine has begun to join the cluster of {server}: repeat the `skep join` command, or start again with `skep reset`"
             )
+        }
+        Some(record) if record.complete && !pool_addresses.is_empty() => {
+            bail!("there is a cluster already: create or edit an AddressPool with kubectl")
         }
         Some(record) if record.complete => return start_again(paths, record, &flags),
         _ => {}
@@ -63,6 +69,7 @@ pub(super) fn init(paths: &Paths, flags: Settings) -> Result<()> {
         ips: address::of_node(paths, &settings, Role::Server, ips, dual_stack)?,
     };
     let server = server_url(&settings, &node)?;
+    let pool = FirstPool::new(pool_addresses, &cluster, &settings, &node.ips)?;
 
     save_flags(paths, flags)?;
     if let Some(earlier) = &before {
@@ -81,7 +88,9 @@ pub(super) fn init(paths: &Paths, flags: Settings) -> Result<()> {
     start(&[units::DNS, units::AGENT])?;
     wait_for_node(&api, &record.node.name)?;
     mark_control_plane(&api, &record.node.name)?;
+    pool.map(|pool| pool.create(&api)).transpose()?;
     run::link_admin(paths)?;
+    api_address::await_holder(paths);
     let join = token::new_join_command(paths, &api, &record)?;
     record.complete = true;
     record.write(paths)?;
@@ -112,8 +121,7 @@ fn start_again(paths: &Paths, record: &Record, flags: &Settings) -> Result<()> {
 /// Waits until this machine's own server is ready, and returns an administrator's client for it.
 pub(super) fn await_server(paths: &Paths) -> Result<Api> {
     api::wait("the server", TIMEOUT, || {
-        let api = Api::open(&paths.server_admin())
-            .map_err(|_| "it has not written its certificates yet".to_owned());
+        let api = api::administrator(paths).map_err(|_| "it has not written its certificates yet".to_owned());
         match api {
             Ok(api) if api.ready() => Ok(api),
             api => Err(units::trouble(units::SERVER)

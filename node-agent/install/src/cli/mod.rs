@@ -2,9 +2,11 @@
 
 mod address;
 mod api;
+mod api_address;
 mod bundle;
 mod check;
 mod entries;
+mod first_pool;
 mod flags;
 mod forwarding;
 mod init;
@@ -44,7 +46,14 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Create a cluster with this machine as server and first node
-    Init(AllSettings),
+    Init {
+        /// Unused addresses of the nodes' network for Services of type LoadBalancer, as FIRST-LAST, CIDRs or single addresses,
+        /// separated by commas; creates the AddressPool "default"
+        #[arg(long, value_name = "RANGE", value_delimiter = ',')]
+        load_balancer_addresses: Vec<String>,
+        #[command(flatten)]
+        settings: AllSettings,
+    },
     /// Make this machine a node of an existing cluster, or a server and a node
     Join {
         #[command(flatten)]
@@ -99,7 +108,9 @@ pub fn main() -> ExitCode {
     let cli = Cli::parse();
     let paths = Paths::below(&cli.root);
     let result = match cli.command {
-        Command::Init(settings) => init::init(&paths, settings.0),
+        Command::Init { load_balancer_addresses, settings } => {
+            init::init(&paths, settings.0, &load_balancer_addresses)
+        }
         Command::Join { target, settings } => join::join(&paths, &target, settings.0),
         Command::Token(action) => token::run(&paths, &action),
         Command::Run { program } => run::run(&paths, program),

@@ -4,7 +4,7 @@ use super::api::{Api, readiness};
 use super::check::Part;
 use super::record::{Record, Role};
 use super::servers::{self, Server, member};
-use super::{address, check, terminal, units};
+use super::{address, api_address, check, terminal, units};
 use crate::{Node, Paths, Settings};
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
@@ -74,10 +74,13 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     if member::was_removed(paths) {
         report.problems.push(servers::REMOVED.to_owned());
     }
+    let mut answering = None;
     // Only an administrator may list them.
     if record.role == Role::Server {
+        report.facts.extend(api_address::url(paths).map(|url| ("API", url)));
         match servers::list(paths, record) {
-            Ok((_, servers)) => {
+            Ok((api, servers)) => {
+                answering = Some(api);
                 report.problems.extend(servers::problems(&servers));
                 report.servers = servers;
             }
@@ -93,6 +96,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Ok((settings, cluster)) => {
             let found = check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
             report.problems.extend(found.into_iter().map(|problem| problem.message));
+            report.problems.extend(api_address::problems(paths, &settings, answering.as_ref()));
         }
         Err(error) => report.problems.push(format!("{error:#}")),
     }

@@ -3,7 +3,7 @@
 use super::api::{self, Api};
 use super::join::secret::Token;
 use super::record::Record;
-use super::{check, terminal};
+use super::{api_address, check, terminal};
 use crate::settings::value::duration;
 use crate::{Paths, Settings};
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -119,7 +119,8 @@ fn join_command(paths: &Paths, record: &Record, token: &Token) -> Result<String>
     ensure!(!pins.is_empty(), "{} has no certificate", file.display());
     // All of them, because a machine gets the keys of the cluster only from a server whose whole CA it knows.
     let pins: String = pins.iter().map(|pin| format!(" --discovery-token-ca-cert-hash {pin}")).collect();
-    let address = record.server.trim_start_matches("https://");
+    let url = api_address::url(paths).unwrap_or_else(|| record.server.clone());
+    let address = url.trim_start_matches("https://");
     Ok(format!("skep join {address} --token {}{pins}", token.bearer()))
 }
 

@@ -71,6 +71,7 @@ pub fn agent(cluster: &Cluster, node: &Node, files: &NodeFiles, settings: &Setti
     let optional = [
         ("--bpf-object", &files.bpf_object),
         ("--cgroup-root", &files.cgroup_root),
+        ("--api-address-socket", &files.server_socket),
         ("--pod-log-dir", &files.pod_logs),
         ("--container-log-link-dir", &files.container_logs),
     ];

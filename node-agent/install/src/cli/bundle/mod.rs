@@ -103,7 +103,7 @@ fn contents(paths: &Paths) -> Vec<(String, String)> {
         add(&format!("files/{}", name.trim_start_matches('/')), text);
     }
     let own = Api::open(&paths.node().credentials.join("kubeconfig"));
-    let api = Api::open(&paths.server_admin()).or(own);
+    let api = super::api::administrator(paths).or(own);
     match api {
         Ok(api) => objects(&api).into_iter().for_each(|(path, text)| add(path, text)),
         Err(error) => add("cluster/error", format!("{error:#}\n")),

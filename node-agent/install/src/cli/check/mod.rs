@@ -1,6 +1,7 @@
 //! Preflight checks: what a machine needs before it can be a node. All checks run, and each problem is one sentence with its remedy.
 
 mod addresses;
+mod api_address;
 mod benchmark;
 mod files;
 mod firewall;
@@ -17,6 +18,7 @@ use super::servers::member;
 use super::{address, init, terminal};
 use crate::{Cluster, Paths, Settings, hardening};
 use anyhow::{Result, bail};
+use api_address::Stage;
 
 /// What a machine is in its cluster, or is to become.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +112,9 @@ pub(super) fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem
         // An existing node has its own routes to the cluster's ranges, which would be reported as overlaps.
         if part == Part::FirstServer && record.is_none() {
             ranges::check(paths, &cluster, "choose another range with", &mut problems);
+            api_address::check(paths, settings, &cluster, Stage::Founding, &mut problems);
+        } else if was_server {
+            api_address::check(paths, settings, &cluster, Stage::Running, &mut problems);
         }
         firewall::check(paths, settings, &cluster, part, &mut problems);
     }
@@ -128,6 +133,13 @@ pub(super) fn joining(paths: &Paths, settings: &Settings, cluster: &Cluster, par
     {
         firewall::check(paths, settings, cluster, part, &mut problems);
     }
+    problems.0
+}
+
+/// The checks of the API address that a joining server has adopted.
+pub(super) fn adopted_api_address(paths: &Paths, settings: &Settings, cluster: &Cluster) -> Vec<Problem> {
+    let mut problems = Problems::default();
+    api_address::check(paths, settings, cluster, Stage::Joining, &mut problems);
     problems.0
 }
 

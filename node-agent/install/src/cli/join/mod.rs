@@ -9,11 +9,11 @@ mod target;
 
 pub(super) use target::Target;
 
-use super::api::{Api, readiness};
+use super::api::{Api, CLUSTER_SETTINGS, readiness};
 use super::check::Part;
 use super::init::{mark_control_plane, node_name, save_flags, server_url, wait_for_node};
 use super::record::{Record, Role};
-use super::{address, check, kubeconfigs, run, servers, status, system_files, terminal, units};
+use super::{address, api_address, check, kubeconfigs, run, servers, status, system_files, terminal, units};
 use crate::{Cluster, Node, Paths, Settings, files};
 use anyhow::{Context, Result, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use target::Contact;
 
 /// Makes this machine a node of the cluster, and a server if the user wants that.
-pub(super) fn join(paths: &Paths, target: &Target, flags: Settings) -> Result<()> {
+pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     let before = Record::read(paths)?;
     let credentials = paths.node().credentials;
     // A machine that was off could not renew its certificate.
@@ -54,12 +54,16 @@ pub(super) fn join(paths: &Paths, target: &Target, flags: Settings) -> Result<()
         server::check_cluster(paths, &contact.ca)?;
     }
     let api = contact.client(Credentials::Token(target.token.bearer()))?;
-    let cluster = read_cluster(&api, if role == Role::Server { server::same_release } else { compatible })?;
+    let (cluster, shared_address) =
+        read_cluster(&api, if role == Role::Server { server::same_release } else { compatible })?;
     if before.is_none() {
         check::report(&check::joining(paths, &settings, &cluster, part))?;
     }
     let mut record = new_record(&settings, role, &name, &contact, cluster)?;
     if becomes_server {
+        flags.extend(api_address::of_joining_server(&settings, &shared_address)?);
+        settings.extend(flags.clone());
+        check::report(&check::adopted_api_address(paths, &settings, &record.cluster))?;
         server::check(paths, &settings, &record.node, &contact, &api)?;
     }
     record.cluster(&settings)?;
@@ -177,9 +181,10 @@ fn request_identity(paths: &Paths, contact: &Contact, api: &Api, name: &str) -> 
     Ok(identity)
 }
 
-/// Reads the settings that all machines of the cluster share. `check` compares the version of the servers with this machine's.
-fn read_cluster(api: &Api, check: fn(&str, &str) -> Result<()>) -> Result<Cluster> {
-    let map = match api.get("/api/v1/namespaces/kube-system/configmaps/skep-config") {
+/// Reads the settings that all machines of the cluster share, and its API address. `check` compares the version of the servers with
+/// this machine's.
+fn read_cluster(api: &Api, check: fn(&str, &str) -> Result<()>) -> Result<(Cluster, String)> {
+    let map = match api.get(CLUSTER_SETTINGS) {
         Ok(map) => map,
         Err(refusal) if refusal.code == 401 => bail!("the token has just expired: {}", discovery::NEW_TOKEN),
         Err(refusal) if refusal.code == 404 => {
@@ -192,7 +197,9 @@ fn read_cluster(api: &Api, check: fn(&str, &str) -> Result<()>) -> Result<Cluste
     let data: BTreeMap<String, String> = serde_json::from_value(map["data"].clone())
         .context("the ConfigMap kube-system/skep-config is invalid")?;
     check(data.get("version").map_or("", String::as_str), env!("CARGO_PKG_VERSION"))?;
-    Cluster::from_config_map(&data).context("the ConfigMap kube-system/skep-config is invalid")
+    let cluster =
+        Cluster::from_config_map(&data).context("the ConfigMap kube-system/skep-config is invalid")?;
+    Ok((cluster, data.get(skep_settings::api_address::KEY).cloned().unwrap_or_default()))
 }
 
 /// As in Kubernetes, nodes may be up to three minor versions older than the server, and never newer.

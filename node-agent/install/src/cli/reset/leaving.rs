@@ -1,12 +1,11 @@
 //! Removes this machine's server from its cluster, before the reset ends it: until then it counts for the quorum of the others.
 
-use crate::cli::api::Api;
+use crate::cli::api::{self, Api};
 use crate::cli::record::Record;
 use crate::cli::servers::{self, Server, member};
 use crate::cli::{programs, terminal, units};
 use crate::{Paths, files};
 use anyhow::{Result, bail};
-use skep_client::Config;
 
 /// What there is of the cluster without this machine's server.
 pub(super) enum Rest {
@@ -72,7 +71,7 @@ fn remove(paths: &Paths, record: &Record, id: &str, force: bool) -> Result<Rest>
         return Ok(Rest::Nothing);
     }
     // This machine's own server ends as soon as it is removed.
-    let config = Config::from_file(&paths.server_admin())?;
+    let config = api::own_server(paths)?;
     let mut answering = others.iter().filter(|server| server.answering);
     let other = answering.find_map(|server| servers::client(&config, &server.api).ok());
     if paths.joining().exists() && !own.iter().any(|server| server.voter) {

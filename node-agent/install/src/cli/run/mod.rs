@@ -37,7 +37,8 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
     let cluster = record.cluster(&settings)?;
     let dual_stack = cluster.cluster_cidr.contains(',');
     record.node.ips = address::of_node(paths, &settings, record.role, &record.node.ips, dual_stack)?;
-    let (node, node_files) = (&record.node, paths.node());
+    let (node, mut node_files) = (&record.node, paths.node());
+    node_files.server_socket.take_if(|_| record.role == Role::Worker);
     match program {
         Program::Containerd => containerd::run(paths, &settings, &record),
         Program::Server if record.role == Role::Worker => {

@@ -3,7 +3,7 @@
 pub(super) mod member;
 pub(super) mod peer_address;
 
-use super::api::{Api, Refusal};
+use super::api::{self, Api, Refusal};
 use super::join::discovery::reach;
 use super::record::Record;
 use crate::Paths;
@@ -58,7 +58,7 @@ impl Server {
 
 /// Asks the servers one after the other, this machine's own first. Returns the list of the first that answers, and a client for it.
 pub(super) fn list(paths: &Paths, record: &Record) -> Result<(Api, Vec<Server>)> {
-    let own = Config::from_file(&paths.server_admin())?;
+    let own = api::own_server(paths)?;
     let others = known(paths).into_iter().map(|at| format!("https://{at}")).chain(record.joined.clone());
     let mut urls: Vec<String> = others.filter(|url| *url != own.server).collect();
     urls.sort_unstable();
