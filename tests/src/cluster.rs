@@ -130,6 +130,15 @@ impl TestCluster {
         Self::start_planned(new::with_servers(config, servers)?, layout)
     }
 
+    /// Starts a cluster with an API address, whose servers run on as many nodes in network namespaces.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_servers_on_nodes(servers: u8) -> Result<Self> {
+        let (config, layout) = Self::plan_in_namespaces(servers, 1, &[])?;
+        Self::start_planned(new::with_servers(config, servers)?.with_api_address()?, layout)
+    }
+
     /// Starts a cluster with one node in a network namespace, and with this level of the setting `hardening`.
     ///
     /// # Errors
@@ -139,7 +148,20 @@ impl TestCluster {
         Self::start_planned(Config { hardening: Some(level.to_owned()), ..config }, layout)
     }
 
-    fn start_in_namespaces(agents: u8, networks: u8, agent_args: &[&str]) -> Result<Self> {
+    /// Starts a cluster with nodes in network namespaces, an address pool and the gateway, and with this level of `hardening`.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_gateway(agents: u8, level: &str) -> Result<Self> {
+        let (config, layout) = Self::plan_in_namespaces(agents, 1, &[])?;
+        Self::start_planned(Config { gateway: true, hardening: Some(level.to_owned()), ..config }, layout)
+    }
+
+    /// As [`TestCluster::start_nodes_on_networks`], with additional arguments for all agents.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_in_namespaces(agents: u8, networks: u8, agent_args: &[&str]) -> Result<Self> {
         let (config, layout) = Self::plan_in_namespaces(agents, networks, agent_args)?;
         Self::start_planned(config, layout)
     }

@@ -1,6 +1,9 @@
 //! A cluster with three servers loses the leader, a whole disk and the majority, and all are restarted, while clients write, read and watch
 //! through all servers.
 
+#[path = "servers/api_address.rs"]
+mod api_address;
+
 use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};

@@ -47,6 +47,9 @@ pub struct Config {
     /// The setting `hardening` of all daemons.
     #[serde(default)]
     pub hardening: Option<String>,
+    /// Whether it runs the gateway.
+    #[serde(default)]
+    pub gateway: bool,
     /// Additional arguments of all DNS servers.
     #[serde(default)]
     pub dns_args: Vec<String>,
@@ -56,6 +59,9 @@ pub struct Config {
     /// Port at which the servers reach each other, if there are several.
     #[serde(default = "peer_port")]
     pub peer_port: u16,
+    /// One address for all servers. With it, each server runs on the node with its number, as on installed machines.
+    #[serde(default)]
+    pub api_address: Option<Ipv4Addr>,
 }
 
 /// IPv6 ranges of a dual-stack cluster: unique local addresses (RFC 4193).
@@ -163,9 +169,11 @@ impl Config {
             nodes: vec![Node::numbered(1, ip, ip6)],
             agent_args: Vec::new(),
             hardening: None,
+            gateway: false,
             dns_args: Vec::new(),
             servers: one(),
             peer_port: peer_port(),
+            api_address: None,
         })
     }
 
@@ -284,6 +292,12 @@ impl Config {
     #[must_use]
     pub fn kubeconfig(&self) -> PathBuf {
         self.dir.join("admin.kubeconfig")
+    }
+
+    /// Kubeconfig of the administrator that names the API address, if the cluster has one.
+    #[must_use]
+    pub fn api_address_kubeconfig(&self) -> PathBuf {
+        self.dir.join("api-address.kubeconfig")
     }
 
     /// The (first) server's data directory.

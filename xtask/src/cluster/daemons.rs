@@ -1,6 +1,7 @@
 //! Settings and paths for the command lines of a cluster's daemons. Installed machines use the same functions with other values.
 
 use anyhow::Result;
+use skep::api_address::{self, SOCKET};
 use skep::{Cluster, NodeFiles, Settings, hardening};
 
 use super::config::{Config, Node};
@@ -40,10 +41,16 @@ impl Config {
         let mut settings = self.hardening_settings()?;
         settings.set("secure-port", [self.secure_port.to_string()])?;
         settings.set("advertise-address", [self.server_ip.to_string()])?;
+        settings.set(api_address::KEY, self.api_address.map(|address| address.to_string()))?;
         settings.set("tls-san", ["127.0.0.1", "localhost"])?;
         settings.set("service-cluster-ip-range", [self.service_cidrs()])?;
         settings.set("cluster-cidr", [self.cluster_cidrs()])?;
         settings.set("cluster-dns-port", [self.dns_port.to_string()])?;
+        if self.gateway {
+            settings.set("gateway", ["true"])?;
+            // Nodes in network namespaces get a pool.
+            settings.set("load-balancer", [if self.lan.is_some() { "off" } else { "nodes" }])?;
+        }
         Ok(settings)
     }
 }
@@ -101,6 +108,7 @@ pub fn paths(config: &Config, node: &Node) -> NodeFiles {
         bpf_object: Some("skep-ebpf.o".into()),
         bpffs: "/sys/fs/bpf".into(),
         cgroup_root: None,
+        server_socket: config.server_on(node).map(|server| config.server_dir(&server).join(SOCKET)),
         systemd_cgroup: false,
     }
 }
@@ -128,9 +136,11 @@ mod tests {
             nodes: Vec::new(),
             agent_args: Vec::new(),
             hardening: None,
+            gateway: false,
             dns_args: Vec::new(),
             servers: 1,
             peer_port: 6444,
+            api_address: None,
         };
         let cluster = cluster.with_agents(2, "10.245.7.0/24".parse().unwrap(), 1).unwrap();
         let of = |node: &Node| -> Vec<(String, String)> {

@@ -1,9 +1,8 @@
 //! The cluster's servers. The first one runs in the machine's network namespace, each other one in a namespace of its own on the first
-//! network between nodes.
+//! network between nodes. In a cluster with an API address, each one runs on a node instead.
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -11,8 +10,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::config::Config;
-use super::program::await_process;
+use super::config::{Config, Node};
+use super::program::{await_process, on_node};
 use super::up::{SERVER, running};
 use super::{join, new};
 use crate::api::Api;
@@ -74,10 +73,35 @@ impl Config {
         Ok(Config { servers, ..self })
     }
 
+    /// The same cluster with an API address, and each server on a node.
+    ///
+    /// # Errors
+    /// When a server would have no node on the first network.
+    pub fn with_api_address(self) -> Result<Self> {
+        let has_nodes = self.nodes.len() >= self.servers.into() && self.networks == 1;
+        let lan = self.lan.filter(|_| has_nodes).with_context(|| {
+            format!("--api-address: each server needs a node on one network; choose --agents {} and no --networks", self.servers)
+        })?;
+        Ok(Config { api_address: Some(lan.api_address()), server_ip: lan.node(1), ..self })
+    }
+
+    /// The node on which a server runs, if there is one.
+    #[must_use]
+    pub fn node_of(&self, server: &Server) -> Option<&Node> {
+        self.api_address.and(self.nodes.iter().find(|node| node.ip == server.ip))
+    }
+
+    /// The server that runs on a node, if there is one.
+    #[must_use]
+    pub fn server_on(&self, node: &Node) -> Option<Server> {
+        self.all_servers().find(|server| self.node_of(server) == Some(node))
+    }
+
     /// The server with this number, counted from 1.
     #[must_use]
     pub fn server(&self, number: u8) -> Server {
         let ip = match self.lan {
+            Some(lan) if self.api_address.is_some() => lan.node(number),
             Some(lan) if number > 1 => lan.server(number),
             _ => self.server_ip,
         };
@@ -89,10 +113,11 @@ impl Config {
         (1..=self.servers).map(move |number| self.server(number))
     }
 
-    /// Mount point of a server's network namespace; `None` if it is the machine's.
+    /// Mount point of a server's own network namespace; `None` if it is in the machine's, or in that of a node.
     #[must_use]
     pub fn server_netns(&self, server: &Server) -> Option<PathBuf> {
-        (server.number > 1).then(|| self.run_dir().join("netns").join(server.distinct("server")))
+        (server.number > 1 && self.node_of(server).is_none())
+            .then(|| self.run_dir().join("netns").join(server.distinct("server")))
     }
 
     /// A server's data directory.
@@ -130,6 +155,9 @@ pub fn command_line(config: &Config, server: &Server, layout: &Layout) -> Result
     program.args(skep::commands::server(&config.server_dir(server), &settings));
     if config.servers > 1 {
         program.args(["--peer-address", &config.peer_address(server)]);
+    }
+    if let Some(node) = config.node_of(server) {
+        return Ok(on_node(config, node, &program));
     }
     let Some(netns) = config.server_netns(server) else { return Ok(program) };
     let mut enter = command("nsenter");
@@ -172,12 +200,23 @@ pub fn await_ready(config: &Config, server: &Server, process: Process) -> Result
             return false;
         }
         let ready = || -> Result<bool> {
-            fs::copy(&original, &kubeconfig)?;
-            fs::set_permissions(&kubeconfig, fs::Permissions::from_mode(0o600))?;
+            let mut text = fs::read_to_string(&original)?;
+            if config.api_address.is_some() {
+                crate::file::update(&config.api_address_kubeconfig(), text.as_bytes(), 0o600)?;
+                text = without_api_address(&text).context("the kubeconfig has no second context")?;
+            }
+            crate::file::update(&kubeconfig, text.as_bytes(), 0o600)?;
             Ok(Api::open(&kubeconfig)?.get("/readyz")?.status == 200)
         };
         ready().unwrap_or(false)
     })
+}
+
+/// A kubeconfig in which all contexts have the URL of the server itself. That is the one after the API address.
+fn without_api_address(kubeconfig: &str) -> Option<String> {
+    let mut urls = kubeconfig.lines().filter(|line| line.trim_start().starts_with("server:"));
+    let (shared, own) = (urls.next()?, urls.next()?);
+    Some(kubeconfig.replacen(shared, own, 1))
 }
 
 /// Starts the servers that do not run, and joins new ones to the cluster. Returns the pids of all, as a text.

@@ -20,6 +20,7 @@ impl Lan {
     pub const NODES: u8 = 200;
     /// The host numbers of servers are their own numbers after this one.
     const SERVERS: u8 = 240;
+    const API_ADDRESS: u8 = 250;
     pub(super) const EXTERNAL_SERVER: u8 = 251;
     pub(super) const EXTERNAL_CLIENT: u8 = 252;
     pub(super) const GATEWAY: u8 = 253;
@@ -108,6 +109,11 @@ impl Lan {
         self.host(Self::server_host(number))
     }
 
+    /// The API address of a cluster that has one.
+    pub(crate) fn api_address(self) -> Ipv4Addr {
+        self.host(Self::API_ADDRESS)
+    }
+
     /// The address of the bridge, which is the nodes' default gateway.
     pub(super) fn gateway(self) -> Ipv4Addr {
         self.host(Self::GATEWAY)
@@ -117,6 +123,12 @@ impl Lan {
     pub(super) fn addresses(self, config: &Config, last: u8) -> Vec<String> {
         let v6 = config.ipv6.as_ref().map(|_| format!("{}/64", self.host6(last)));
         [format!("{}/24", self.host(last))].into_iter().chain(v6).collect()
+    }
+
+    /// The first and the last IPv4 address for load balancers.
+    #[must_use]
+    pub fn pool(self) -> (Ipv4Addr, Ipv4Addr) {
+        (self.host(Self::NODES + 1), self.host(Self::NODES + 30))
     }
 
     /// The IPv4 address of the client outside the cluster.
