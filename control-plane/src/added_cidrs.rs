@@ -1,11 +1,13 @@
 //! Validates changes of the pod CIDRs that are added to the cluster, which every node applies at once.
 
+use crate::address_pools;
 use crate::flags::Serve;
 use async_trait::async_trait;
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
 use skep_client::pod_cidrs::{ADDED, CONFIG_MAP, MAX_ADDED, NAMESPACE, added, items};
 use skep_object::{GroupResource, Object, Status};
+use skep_pools::Range;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
 use std::sync::Arc;
@@ -146,7 +148,11 @@ impl TxnHook for AddedCidrs {
                 let cidrs = range["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
                 cluster.services.extend(cidrs.flat_map(|cidr| [",", cidr]));
             }
-            cluster.check(old, new, &nodes).map_err(|why| {
+            let [before, after] =
+                [old, new].map(|list| parsed(list).into_iter().map(Range::from).collect::<Vec<_>>());
+            let spares_pools =
+                |()| address_pools::check(&after, &before, || address_pools::of_pools(&self.caches, ""));
+            cluster.check(old, new, &nodes).and_then(spares_pools).map_err(|why| {
                 Status::forbidden(
                     &GroupResource::new("", "configmaps"),
                     CONFIG_MAP,

@@ -1,6 +1,7 @@
 //! Construction of the API server.
 
 use crate::added_cidrs::AddedCidrs;
+use crate::address_pools::Overlaps;
 use crate::health::Health;
 use crate::scheduling::Placements;
 use crate::setup::Setup;
@@ -48,6 +49,9 @@ pub(crate) async fn api_server(
     let services = Services::new(caches.clone(), network.service_ranges);
     handlers.txn_hook("", "services", Arc::new(services));
     handlers.txn_hook("", "configmaps", Arc::new(AddedCidrs::new(caches.clone(), flags)));
+    let overlaps = Arc::new(Overlaps::new(caches.clone(), flags, network.advertise));
+    handlers.txn_hook(skep_pools::GROUP, skep_pools::POOLS, overlaps.clone());
+    handlers.txn_hook("networking.k8s.io", "servicecidrs", overlaps);
     let extends_expiration = identity.service_account_extend_token_expiration;
     let tokens = TokenRequests { keys: keys.clone(), caches: caches.clone(), extends_expiration };
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));

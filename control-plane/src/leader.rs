@@ -141,6 +141,7 @@ impl Leader {
             cluster_dns: network.cluster_dns.clone(),
             autoscaler_period: flags.horizontal_pod_autoscaler_sync_period,
             load_balancer: flags.load_balancer,
+            server_addresses: [&flags.api_address[..], &[network.advertise]].concat(),
             local_volumes: flags.local_volumes,
             root_ca,
             authority: Arc::new(Signer(rotation.clone())),

@@ -114,6 +114,7 @@ async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
         cluster_dns: None,
         autoscaler_period: Duration::from_secs(15),
         load_balancer: LoadBalancer::Nodes,
+        server_addresses: Vec::new(),
         local_volumes: true,
         authority: Arc::new(Signer(pki)),
         resources: watch::channel(Vec::new()).1,
@@ -602,6 +603,34 @@ async fn addresses_of_other_load_balancers_stay() {
     wait_for(&view, "later", |service| ip(service) == "192.0.2.1").await;
     let web = root.get(&services.object("web")).await.unwrap().value();
     assert_eq!(ip(&web), "203.0.113.1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_address_of_a_pool_goes_to_the_next_service_when_the_first_changes_its_type() {
+    let cluster = start_cluster().await;
+    let root = cluster.client("root", &["system:masters"]);
+    let pools = Collection::of("network.skep.dev", "v1", "addresspools");
+    let pool = |address: &str| json!({"metadata": {"name": "p"}, "spec": {"addresses": [address]}});
+    let refused = create(&root, &pools, pool("192.0.2.9-192.0.2.1")).await.unwrap_err();
+    assert!(refused.to_string().contains("must begin with the lower address"), "{refused}");
+    create(&root, &pools, pool("192.0.2.9")).await.unwrap();
+    let services = Collection::core("services").within("default");
+    let service = |name: &str, number: u16| {
+        let ip = format!("10.96.0.{number}");
+        json!({"metadata": {"name": name, "annotations": {"metallb.io/address-pool": "p"}}, "spec": {
+            "type": "LoadBalancer", "clusterIP": ip, "clusterIPs": [ip], "ipFamilyPolicy": "SingleStack",
+            "ipFamilies": ["IPv4"], "ports": [{"port": 443, "nodePort": 30000 + number}]}})
+    };
+    let view = Informer::all(root.clone(), Collection::core("services"));
+    let has_address = |service: &Value| service["status"]["loadBalancer"]["ingress"][0]["ip"] == "192.0.2.9";
+    create(&root, &services, service("first", 1)).await.unwrap();
+    wait_for(&view, "first", has_address).await;
+    let is_full = |pool: &Value| pool["status"] == json!({"assigned": 1, "available": 0});
+    wait_for(&Informer::all(root.clone(), pools), "p", is_full).await;
+    create(&root, &services, service("second", 2)).await.unwrap();
+    let node_port = Patch::Merge(json!({"spec": {"type": "NodePort"}}));
+    root.patch(&services.object("first"), &node_port, &WriteOptions::default()).await.unwrap();
+    wait_for(&view, "second", has_address).await;
 }
 
 /// Takes the lease as another program.

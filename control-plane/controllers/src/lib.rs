@@ -104,6 +104,8 @@ pub struct Config {
     pub autoscaler_period: Duration,
     /// Which addresses Services of type LoadBalancer get.
     pub load_balancer: LoadBalancer,
+    /// Addresses of the API servers, which no pool may assign.
+    pub server_addresses: Vec<std::net::IpAddr>,
     /// Whether to create the StorageClass of local volumes.
     pub local_volumes: bool,
     /// Signs tokens and certificates.

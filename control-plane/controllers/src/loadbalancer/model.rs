@@ -1,10 +1,12 @@
 //! The fields that the plan needs of Services, nodes and EndpointSlices.
 
+use super::request::{Request, family};
 use crate::runtime::Key;
 use serde_json::Value;
 use skep_object::Object;
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
-use skep_views::json::{list, text};
+use skep_pools::Pool;
+use skep_views::json::{list, text, texts};
 use skep_views::{ConditionStatus, EndpointSlice, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -12,6 +14,8 @@ use std::sync::Arc;
 
 /// The field manager of this controller's writes: who wrote the addresses of a Service is known from `managedFields`.
 pub(super) const MANAGER: &str = crate::LOAD_BALANCER;
+/// The field manager for addresses of pools. It differs, so that a leader of an earlier version leaves them alone.
+pub(super) const POOL_MANAGER: &str = "address-pool-controller";
 /// The label of nodes that load balancers leave out; its value does not matter.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
@@ -20,8 +24,10 @@ const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers"
 pub(super) enum Ingress {
     #[default]
     None,
-    /// Written by this controller.
+    /// Addresses of nodes, written by this controller.
     Own(Vec<IpAddr>),
+    /// Addresses of pools, written by this controller.
+    Pool(Vec<IpAddr>),
     /// Written by somebody else.
     Foreign,
 }
@@ -42,6 +48,11 @@ pub(super) struct Service {
     /// Its ports on all nodes, in the same form.
     pub(super) node_ports: Vec<String>,
     pub(super) ingress: Ingress,
+    pub(super) request: Request,
+    /// Its external IPs, and the addresses that somebody else wrote.
+    pub(super) other_addresses: Vec<IpAddr>,
+    /// The addresses of pools in writes for this version, which may have succeeded. The next version shows whether one has.
+    pub(super) promised: Vec<IpAddr>,
 }
 
 impl Service {
@@ -53,6 +64,9 @@ impl Service {
         let health = object.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64);
         let health = health.filter(|number| *number != 0).map(|number| port_name(number, "TCP"));
         let families = list(object, "/spec/ipFamilies").iter().filter_map(Value::as_str).map(str::to_owned);
+        let ingress = ingress(object);
+        let external = texts(object, "/spec/externalIPs").into_iter().filter_map(|ip| ip.parse().ok());
+        let foreign = written_addresses(object).filter(|_| ingress == Ingress::Foreign);
         Service {
             created: text(object, "/metadata/creationTimestamp").to_owned(),
             is_balanced: uses_default(object) && object.pointer("/metadata/deletionTimestamp").is_none(),
@@ -60,35 +74,76 @@ impl Service {
             families: families.collect(),
             ports: ports_of(object),
             node_ports: list(object, "/spec/ports").iter().filter_map(node_port).chain(health).collect(),
-            ingress: ingress(object),
+            request: Request::read(object),
+            other_addresses: external.chain(foreign).collect(),
+            promised: Vec::new(),
+            ingress,
         }
     }
 
-    /// Whether it has addresses from this controller.
+    /// Whether its addresses are for this controller to decide.
+    pub(super) fn is_managed(&self) -> bool {
+        self.is_balanced && self.ingress != Ingress::Foreign
+    }
+
+    /// Whether it may get, or has, an address or a port that others cannot have then.
+    pub(super) fn matters(&self) -> bool {
+        let has_some = !self.node_ports.is_empty() || !self.other_addresses.is_empty();
+        self.is_balanced || has_some || self.ingress != Ingress::None
+    }
+
+    pub(super) fn has_family(&self, ip: IpAddr) -> bool {
+        self.families.iter().any(|wanted| wanted == family(ip))
+    }
+
+    /// Notes addresses of pools before they are written.
+    pub(super) fn promise(&mut self, addresses: &[IpAddr]) {
+        self.promised.retain(|ip| !addresses.contains(ip));
+        self.promised.extend(addresses);
+    }
+
+    /// Its addresses of pools.
+    pub(super) fn pool_addresses(&self) -> &[IpAddr] {
+        match &self.ingress {
+            Ingress::Pool(addresses) => addresses,
+            _ => &[],
+        }
+    }
+
+    /// Whether it has addresses of nodes.
     pub(super) fn has_addresses(&self) -> bool {
         matches!(self.ingress, Ingress::Own(_))
     }
 
-    /// Its addresses from this controller.
+    /// Its addresses of nodes.
     pub(super) fn addresses(&self) -> &[IpAddr] {
         match &self.ingress {
             Ingress::Own(addresses) => addresses,
-            Ingress::None | Ingress::Foreign => &[],
+            _ => &[],
         }
     }
 }
 
 fn ingress(object: &Value) -> Ingress {
-    let mut addresses = list(object, "/status/loadBalancer/ingress").iter().peekable();
-    if addresses.peek().is_none() {
+    if list(object, "/status/loadBalancer/ingress").is_empty() {
         return Ingress::None;
     }
     let owns = |entry: &&Value| entry.pointer("/fieldsV1/f:status/f:loadBalancer/f:ingress").is_some();
-    let mut owners = list(object, "/metadata/managedFields").iter().filter(owns).peekable();
-    if owners.peek().is_none() || !owners.all(|entry| entry["manager"] == MANAGER) {
-        return Ingress::Foreign;
+    let mut owners: Vec<&str> = list(object, "/metadata/managedFields")
+        .iter()
+        .filter(owns)
+        .map(|entry| text(entry, "/manager"))
+        .collect();
+    owners.dedup();
+    match owners[..] {
+        [MANAGER] => Ingress::Own(written_addresses(object).collect()),
+        [POOL_MANAGER] => Ingress::Pool(written_addresses(object).collect()),
+        _ => Ingress::Foreign,
     }
-    Ingress::Own(addresses.filter_map(|entry| entry["ip"].as_str()?.parse().ok()).collect())
+}
+
+fn written_addresses(object: &Value) -> impl Iterator<Item = IpAddr> {
+    list(object, "/status/loadBalancer/ingress").iter().filter_map(|entry| entry["ip"].as_str()?.parse().ok())
 }
 
 /// A node whose addresses Services may have.
@@ -124,6 +179,12 @@ impl Node {
     }
 }
 
+/// All addresses of a node.
+pub(super) fn addresses_of_node(node: &Object) -> Vec<IpAddr> {
+    let view = skep_views::Node::of(node);
+    [view.reachable_addresses("ExternalIP"), view.reachable_addresses("InternalIP")].concat()
+}
+
 /// The ports that a node reports as free or used; `None` if it is not asked for them.
 pub(super) fn reported_ports(node: &Object) -> Option<NodePorts> {
     read_ports(&skep_views::Node::of(node).metadata.annotated_tree())
@@ -143,6 +204,9 @@ pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     /// For Services that only nodes with an endpoint answer, the names of these nodes.
     pub(super) endpoints: BTreeMap<Key, BTreeSet<String>>,
+    pub(super) pools: Vec<Arc<Pool>>,
+    /// The addresses that no pool may assign, and whose they are.
+    pub(super) reserved: BTreeMap<IpAddr, String>,
 }
 
 #[cfg(test)]
@@ -166,6 +230,8 @@ mod tests {
     fn addresses_that_somebody_else_wrote_are_foreign() {
         let ingress = |managers: &[&str]| Service::read(&service(managers)).ingress;
         assert_eq!(ingress(&[MANAGER]), Ingress::Own(vec!["192.0.2.1".parse().unwrap()]));
+        assert_eq!(ingress(&[POOL_MANAGER]), Ingress::Pool(vec!["192.0.2.1".parse().unwrap()]));
+        assert_eq!(Service::read(&service(&["metallb"])).other_addresses.len(), 1);
         let others: [&[&str]; 3] = [&[], &["metallb"], &[MANAGER, "metallb"]];
         for managers in others {
             assert_eq!(ingress(managers), Ingress::Foreign, "{managers:?}");

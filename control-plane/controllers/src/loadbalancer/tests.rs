@@ -7,10 +7,14 @@ async fn controller(api: &Arc<Api>, mode: LoadBalancer) -> Controller {
         services: api.informer("services").await,
         slices: api.informer("endpointslices").await,
         nodes: api.informer("nodes").await,
+        pools: api.informer("addresspools").await,
         events: Recorder::start(api.clone(), "test", ""),
         mode,
+        server_addresses: vec![IpAddr::from([192, 0, 2, 2])],
         known: Services::default(),
         reported: Mutex::default(),
+        reported_overlaps: Mutex::default(),
+        writes: ObservedWrites::default(),
     };
     for service in controller.services.list() {
         assert!(note(&controller.known, None, Some(&service)));
@@ -98,4 +102,57 @@ async fn a_new_service_without_load_balancer_is_checked_again_after_a_minute() {
     let delay = controller.reconcile().await.unwrap().unwrap();
     assert!((50..=60).contains(&delay.as_secs()), "{delay:?}");
     assert!(controller.reported.lock().is_empty());
+}
+
+fn pool() -> Value {
+    json!({"metadata": {"name": "p"}, "spec": {"addresses": ["192.0.2.1-192.0.2.5"]}})
+}
+
+#[tokio::test]
+async fn a_pool_assigns_no_address_of_a_node_or_the_api_server_and_says_so() {
+    let api = Api::start();
+    api.put("nodes", node());
+    api.put("addresspools", pool());
+    api.put("services", service("web", "2026-01-01T00:00:00Z"));
+    let controller = controller(&api, LoadBalancer::Off).await;
+    controller.reconcile().await.unwrap();
+    assert_eq!(ingress(&api, "web").await, json!([{"ip": "192.0.2.3"}]));
+    assert_eq!(api.all("addresspools")[0].value()["status"], json!({"assigned": 1, "available": 2}));
+    let events = Value::from(api.events(2).await).to_string();
+    assert!(
+        events.contains("192.0.2.1 belongs to the node n")
+            && events.contains("192.0.2.2 belongs to the API server")
+    );
+}
+
+#[tokio::test]
+async fn the_address_of_a_failed_write_goes_to_no_other_service() {
+    let api = Api::start();
+    api.put("addresspools", pool());
+    api.put("services", service("first", "2026-01-02T00:00:00Z"));
+    api.refuse("patch", "services", "first");
+    let controller = controller(&api, LoadBalancer::Off).await;
+    controller.reconcile().await.unwrap_err();
+    let older = api.put("services", service("older", "2026-01-01T00:00:00Z"));
+    note(&controller.known, None, Some(&older));
+    controller.reconcile().await.unwrap_err();
+    assert_eq!(ingress(&api, "older").await, json!([{"ip": "192.0.2.3"}]));
+}
+
+#[tokio::test]
+async fn addresses_of_pools_stay_until_the_pools_are_known() {
+    let api = Api::start();
+    let mut web = service("web", "2026-01-01T00:00:00Z");
+    let fields = json!({"f:status": {"f:loadBalancer": {"f:ingress": {}}}});
+    web["metadata"]["managedFields"] = json!([{"manager": POOL_MANAGER, "fieldsV1": fields}]);
+    web["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.3"}]}});
+    api.put("services", web);
+    let mut controller = controller(&api, LoadBalancer::Off).await;
+    // Its task cannot run before this one waits.
+    controller.pools = Informer::all(api.clone(), address_pools());
+    controller.reconcile().await.unwrap();
+    assert_eq!(ingress(&api, "web").await, json!([{"ip": "192.0.2.3"}]));
+    controller.pools.synced().await;
+    controller.reconcile().await.unwrap();
+    assert_eq!(ingress(&api, "web").await, Value::Null, "there is no pool");
 }

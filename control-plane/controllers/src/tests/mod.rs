@@ -46,6 +46,7 @@ async fn start(api: &Arc<Api>, selection: &str) {
         cluster_dns: Some(ClusterDns { address: "10.96.0.10".parse().unwrap(), port: 10053 }),
         autoscaler_period: Duration::from_secs(15),
         load_balancer: LoadBalancer::Off,
+        server_addresses: Vec::new(),
         local_volumes: false,
         authority: Arc::new(NoKeys),
         policy_checker: PolicyChecker::new(|_| Vec::new()),

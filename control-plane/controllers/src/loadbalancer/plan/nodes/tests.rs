@@ -1,5 +1,7 @@
 use super::*;
+use crate::loadbalancer::model::Ingress;
 use crate::simulation::{Scenario, Simulation, simulate};
+use std::time::Duration;
 
 const PORTS: [&str; 4] = ["80/TCP", "443/TCP", "53/UDP", "22/TCP"];
 
@@ -33,7 +35,7 @@ fn address(number: u8) -> IpAddr {
 }
 
 fn nodes(numbers: &[u8]) -> Cluster {
-    Cluster { nodes: numbers.iter().map(|number| node(*number)).collect(), endpoints: BTreeMap::new() }
+    Cluster { nodes: numbers.iter().map(|number| node(*number)).collect(), ..Cluster::default() }
 }
 
 /// The addresses and the problem of the Service `a`, which nobody has written before.
