@@ -39,6 +39,10 @@ rules:
 - apiGroups: [network.skep.dev]
   resources: [podpeers]
   verbs: [list, watch]
+# The addresses that nodes announce, and the routers to which they do.
+- apiGroups: [network.skep.dev]
+  resources: [addresspools, bgppeers]
+  verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -77,6 +81,33 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: {{ include "skep.name" . }}
+subjects:
+- kind: ServiceAccount
+  name: {{ include "skep.name" . }}
+  namespace: {{ .Release.Namespace }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ .Release.Namespace }}:{{ include "skep.name" . }}:bgp-passwords
+  namespace: kube-system
+  labels: {{- include "skep.labels" . | nindent 4 }}
+rules:
+- apiGroups: [""]
+  resources: [secrets]
+  resourceNames: [skep-bgp-passwords]
+  verbs: [get, list, watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ .Release.Namespace }}:{{ include "skep.name" . }}:bgp-passwords
+  namespace: kube-system
+  labels: {{- include "skep.labels" . | nindent 4 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: {{ .Release.Namespace }}:{{ include "skep.name" . }}:bgp-passwords
 subjects:
 - kind: ServiceAccount
   name: {{ include "skep.name" . }}
