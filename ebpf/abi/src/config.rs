@@ -85,6 +85,10 @@ pub mod flags {
     pub const ADDED_POD_RANGES: u32 = 2048;
     /// Redirect packets past the kernel's IP forwarding if it would forward them unchanged: no rule of the host applies to them.
     pub const HOST_ROUTING: u32 = 4096;
+    /// `POOL_ADDRESSES` has entries.
+    pub const POOL_ADDRESSES: u32 = 8192;
+    /// The tunnel is a WireGuard interface, and the only way to pods of other nodes: uplinks drop packets from and to them.
+    pub const ENCRYPTED: u32 = 32_768;
     /// The bits with [`super::Config::tunnel_port`].
     pub const TUNNEL_PORT: u32 = 0xffff << 16;
 }
@@ -102,7 +106,7 @@ pub struct Uplink {
     pub l2_len: u32,
 }
 
-/// The only value of `TUNNEL` (key 0): the VXLAN interface to nodes on other networks. All zero without one.
+/// The only value of `TUNNEL` (key 0): the VXLAN or WireGuard interface to other nodes. All zero without one.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tunnel {

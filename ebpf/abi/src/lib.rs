@@ -19,13 +19,14 @@ pub mod conntrack;
 pub mod dsr;
 pub mod edge;
 pub mod fragment;
-pub mod gateway;
 pub mod http;
 pub mod ipv6;
 pub mod limits;
+pub mod neighbor;
 pub mod packet;
 pub mod pod;
 pub mod policy;
+pub mod pool;
 pub mod quota;
 pub mod reject;
 pub mod reject6;
@@ -43,6 +44,7 @@ pub use fragment::HeldFragment;
 pub use http::HttpMessage;
 pub use pod::{DropCount, DropKey, DropReason, LocalEndpoint, PodRecord, Traffic};
 pub use policy::{Flow, FlowKey, PodPolicies, PolicyState, VerdictKey};
+pub use pool::{PoolAddress, Sighting};
 pub use service::{Affinity, AffinityKey, Backend, NodeAddr, Range, Service, ServiceKey, SlotKey};
 pub use socket::{Frontend, SocketKey, StickyBackend, TcpPeer};
 pub use stream::Stream;
@@ -82,6 +84,15 @@ pub mod proto {
 /// The type must have no padding and no invalid bit pattern.
 #[allow(unsafe_code)]
 pub unsafe trait Plain: Copy + 'static {}
+
+/// The bytes of a value.
+pub fn bytes_of<T: Plain>(value: &T) -> &[u8] {
+    // SAFETY: the type has no padding, so all its bytes are initialized.
+    #[allow(unsafe_code)]
+    unsafe {
+        core::slice::from_raw_parts(core::ptr::from_ref(value).cast(), size_of::<T>())
+    }
+}
 
 macro_rules! plain {
     ($($t:ty = $size:literal),+ $(,)?) => {$(
@@ -133,4 +144,9 @@ plain! {
     Stream = 16,
     HttpMessage = 184,
     HeldFragment = 9272,
+    PoolAddress = 16,
+    Sighting = 28,
+    pool::Mark = 16,
+    neighbor::Arp = 28,
+    neighbor::Discovery = 64,
 }

@@ -56,6 +56,12 @@ pub const POLICY_FLOWS: u32 = 32_768;
 pub const NODES: u32 = 16_384;
 /// `POD_RANGES`: pod CIDRs that were added to the cluster.
 pub const POD_RANGES: u32 = 256;
+/// `NO_SNAT`: networks that pods reach with their own addresses.
+pub const NO_SNAT: u32 = 256;
+/// `POOL_ADDRESSES`: addresses of load balancers and of the API servers.
+pub const POOL_ADDRESSES: u32 = 16_384;
+/// `SIGHTINGS`: bytes of the ring buffer, for about 6,500 records.
+pub const SIGHTINGS: u32 = 1 << 18;
 /// `STREAMS`: TCP connections that are being opened, or are open through a Service; a power of two.
 pub const STREAMS: u32 = 32_768;
 /// `EDGES`: (client, server, port, Service).

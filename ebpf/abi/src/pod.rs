@@ -109,11 +109,13 @@ pub enum DropReason {
     SourceAddress = 10,
     /// It was sent to the UDP port of the tunnel by a pod, or by a machine that may not use the tunnel.
     TunnelSender = 11,
+    /// Pod traffic is encrypted, but the packet arrived on an uplink from a pod's address, or was about to leave by one for such an address.
+    Unencrypted = 12,
 }
 
 impl DropReason {
     /// All reasons, ordered by number.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NoBackend,
         Self::NoPort,
         Self::Malformed,
@@ -125,6 +127,7 @@ impl DropReason {
         Self::Policy,
         Self::SourceAddress,
         Self::TunnelSender,
+        Self::Unencrypted,
     ];
 
     /// The reason with this number in a [`DropKey`].
@@ -142,6 +145,7 @@ impl DropReason {
             9 => Some(Self::Policy),
             10 => Some(Self::SourceAddress),
             11 => Some(Self::TunnelSender),
+            12 => Some(Self::Unencrypted),
             _ => None,
         }
     }
@@ -160,6 +164,7 @@ impl DropReason {
             Self::Policy => "policy",
             Self::SourceAddress => "source_address",
             Self::TunnelSender => "tunnel_sender",
+            Self::Unencrypted => "unencrypted",
         }
     }
 }

@@ -4,6 +4,8 @@
 use crate::packet::{ICMP_UNREACHABLE, Ipv4Header};
 use crate::{conntrack::tcp_flags, proto};
 
+/// The TTL of answers.
+pub const ANSWER_TTL: u8 = 64;
 /// Length of a reset: IPv4 and TCP headers without options.
 pub const RESET_LEN: usize = 40;
 /// Length of a port unreachable: IPv4 and ICMP headers, and the quoted IPv4 header with eight bytes.
@@ -62,7 +64,7 @@ fn header<const N: usize>(bytes: &mut [u8; N], ip: &Ipv4Header, protocol: u8, le
     bytes[0] = 0x45;
     put(bytes, 2, (len as u16).to_be_bytes());
     bytes[6] = 0x40; // do not fragment
-    bytes[8] = 64;
+    bytes[8] = ANSWER_TTL;
     bytes[9] = protocol;
     put(bytes, 12, ip.dst.to_ne_bytes());
     put(bytes, 16, ip.src.to_ne_bytes());

@@ -84,6 +84,9 @@ pub(crate) trait Family {
     /// Decrements the TTL. `None`, without a change, if it has expired.
     fn decrement_ttl(ctx: &TcContext, l3: u32) -> Option<()>;
 
+    /// Sets the TTL of a packet that becomes an answer.
+    fn reset_ttl(ctx: &TcContext, l3: u32) -> Option<()>;
+
     /// Adds an option with the address and port that the client connected to ([`skep_abi::dsr`]). `None`, without a
     /// change, if the header has no room.
     fn push_dsr_option(ctx: &TcContext, l3: u32, addr: &Addr, port: u16) -> Option<()>;

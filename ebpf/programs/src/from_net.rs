@@ -1,5 +1,5 @@
 //! Packets that arrive on an uplink: replies to connections with SNAT get their pod's address back, and connections to
-//! a NodePort, external address or load balancer get DNAT to a backend.
+//! a NodePort, external address or load balancer get DNAT to a backend. What else is for an address of a pool is answered here.
 
 use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::macros::classifier;
@@ -16,7 +16,7 @@ use crate::maps::{CONNTRACK, ENDPOINTS, config};
 use crate::packet::{Packed, Packet};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
-use crate::{direct_return, dnat, drops, forward, record, reorder, snat, stack, tunnel};
+use crate::{direct_return, dnat, drops, forward, pool, record, reorder, snat, stack, tunnel};
 
 /// The `tc_index` of a packet that has got DNAT. If its interface is stacked on another uplink, as a macvlan is, the program sees it again.
 const TRANSLATED: u32 = 0x5300;
@@ -26,6 +26,15 @@ const TRANSLATED: u32 = 0x5300;
 fn skep_from_net(ctx: TcContext) -> i32 {
     record!(&ctx, "from_net: interface {} {} bytes", skb::ifindex(&ctx), skb::len(&ctx));
     let (Some(config), Some(uplink)) = (config(), skb::uplink(&ctx)) else { return NEXT };
+    if tunnel::is_bypassed(&ctx, config, DIR_RX) {
+        return DROP;
+    }
+    if ctx.skb.protocol() != V4::ETHERTYPE && pool::may_announce(config, uplink) {
+        let verdict = pool::from_neighbor(&ctx);
+        if verdict != NEXT {
+            return verdict;
+        }
+    }
     match ctx.skb.protocol() {
         V4::ETHERTYPE => from_net::<V4>(&ctx, config, uplink),
         V6::ETHERTYPE => from_net::<V6>(&ctx, config, uplink),
@@ -56,6 +65,15 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
     } else {
         nat::<F>(ctx, config, uplink, packet)
     };
+    if translated.is_ok()
+        && config.flags & flags::POOL_ADDRESSES != 0
+        && !F::is_pod(config, &packet.tuple.dst)
+    {
+        let verdict = pool::unclaimed::<F>(ctx, packet);
+        if verdict != NEXT {
+            return verdict;
+        }
+    }
     match translated {
         Ok(()) => match forward::from_outside::<F>(ctx, config, packet) {
             NEXT if packet.by_stack != 0 && l3 != 0 => stack::receive_again(ctx),

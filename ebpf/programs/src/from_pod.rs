@@ -4,7 +4,7 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::gateway::ETH_P_ARP_BE;
+use skep_abi::neighbor::ETH_P_ARP_BE;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_TX, endpoint_flags};
 use skep_abi::policy::Opener;

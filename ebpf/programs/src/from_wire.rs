@@ -9,7 +9,7 @@ use aya_ebpf::macros::{map, xdp};
 use aya_ebpf::maps::PerCpuArray;
 use aya_ebpf::programs::XdpContext;
 use skep_abi::checksum::{is_offloaded, translated};
-use skep_abi::gateway::MacAddr;
+use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, Tuple};
 use skep_abi::service::Origin;
 use skep_abi::{Addr, Config, Uplink, config::flags, proto};

@@ -7,7 +7,9 @@ use skep_abi::packet::{
     ETH_LEN, ETH_P_IP_BE, ICMP_ECHO_REPLY, ICMP_PARAMETER, ICMP_TIME_EXCEEDED, ICMP_UNREACHABLE, IP_CHECK,
     IP_DST, IP_SRC, IP_TTL, Ipv4Header, Tuple, is_unicast_host,
 };
-use skep_abi::reject::{LONG_UNREACHABLE_LEN, QUOTED, TcpStart, UNREACHABLE_LEN, reset, unreachable};
+use skep_abi::reject::{
+    ANSWER_TTL, LONG_UNREACHABLE_LEN, QUOTED, TcpStart, UNREACHABLE_LEN, reset, unreachable,
+};
 use skep_abi::{Addr, Config, Uplink, proto};
 
 use crate::family::Family;
@@ -171,6 +173,15 @@ impl Family for V4 {
         let new = ip.forwarded(ip.src, ip.dst);
         // The checksum follows the TTL and the protocol.
         ctx.store((l3 + IP_TTL) as usize, &[u16::from_ne_bytes([new.ttl, new.proto]), new.check], 0).ok()
+    }
+
+    #[inline(always)]
+    fn reset_ttl(ctx: &TcContext, l3: u32) -> Option<()> {
+        let at = (l3 + IP_TTL) as usize;
+        let [ttl, protocol] = ctx.load::<[u8; 2]>(at).ok()?;
+        let [old, new] = [ttl, ANSWER_TTL].map(|ttl| u16::from_ne_bytes([ttl, protocol]));
+        ctx.l3_csum_replace((l3 + IP_CHECK) as usize, old.into(), new.into(), 2).ok()?;
+        ctx.store(at, &new, 0).ok()
     }
 
     #[inline(always)]

@@ -9,6 +9,7 @@ use skep_abi::ipv6::{
     IP6_HOPS, IP6_LEN, IP6_SRC, MAX_EXTENSIONS, PayloadStart, Step, is_unicast_host,
 };
 use skep_abi::packet::Tuple;
+use skep_abi::reject::ANSWER_TTL;
 use skep_abi::reject6::{
     Answer, LONG_UNREACHABLE_LEN, REFUSED, REFUSED_LEN, REFUSED_MIN_LEN, RESET_LEN, UNREACHABLE_LEN, reset,
     unreachable,
@@ -170,6 +171,11 @@ impl Family for V6 {
         let at = (l3 + IP6_HOPS) as usize;
         let hops = ctx.load::<u8>(at).ok().filter(|hops| *hops > 1)?;
         ctx.store(at, &(hops - 1), u64::from(BPF_F_RECOMPUTE_CSUM)).ok()
+    }
+
+    #[inline(always)]
+    fn reset_ttl(ctx: &TcContext, l3: u32) -> Option<()> {
+        ctx.store((l3 + IP6_HOPS) as usize, &ANSWER_TTL, u64::from(BPF_F_RECOMPUTE_CSUM)).ok()
     }
 
     /// Fails if the packet has hop-by-hop options, which must be the first extension header.

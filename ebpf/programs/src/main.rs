@@ -39,6 +39,7 @@ mod maps;
 mod packet;
 mod pod_ranges;
 mod policy;
+mod pool;
 mod ports;
 mod recvmsg;
 mod reject;

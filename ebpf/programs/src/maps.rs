@@ -8,8 +8,8 @@ use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHas
 use skep_abi::{
     Addr, Affinity, AffinityKey, Backend, Config, CtEntry, CtKey, DropCount, DropKey, Edge, EdgeKey, Flow,
     FlowKey, Frontend, HeldFragment, LocalEndpoint, Meta, NodeAddr, PodPolicies, PodRecord, PolicyState,
-    Range, Service, ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer, Traffic, Tunnel, Uplink,
-    VerdictKey, limits,
+    PoolAddress, Range, Service, ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer, Traffic,
+    Tunnel, Uplink, VerdictKey, limits,
 };
 
 use skep_abi::quota::Quotas;
@@ -159,6 +159,18 @@ pub(crate) static NODES: HashMap<Addr, u32> = HashMap::with_max_entries(limits::
 /// Pod CIDRs of the cluster besides those in [`CONFIG`]. The values have no meaning.
 #[map]
 pub(crate) static POD_RANGES: LpmTrie<Addr, u8> = LpmTrie::with_max_entries(limits::POD_RANGES, 0);
+
+/// Networks that have routes to the pods, which reach them without SNAT. The values have no meaning.
+#[map]
+pub(crate) static NO_SNAT: LpmTrie<Addr, u8> = LpmTrie::with_max_entries(limits::NO_SNAT, 0);
+
+#[map]
+pub(crate) static POOL_ADDRESSES: HashMap<Addr, PoolAddress> =
+    HashMap::with_max_entries(limits::POOL_ADDRESSES, BPF_F_NO_PREALLOC);
+
+/// Which other hosts have the addresses in [`POOL_ADDRESSES`].
+#[map]
+pub(crate) static SIGHTINGS: RingBuf = RingBuf::with_byte_size(limits::SIGHTINGS, 0);
 
 #[map]
 pub(crate) static STREAMS: Array<Stream> = Array::with_max_entries(limits::STREAMS, 0);

@@ -1,7 +1,7 @@
 //! Refuses connections like a closed port: with a TCP reset or an ICMP port unreachable.
 
-use aya_ebpf::helpers::bpf_redirect;
 use aya_ebpf::programs::TcContext;
+use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::ETH_LEN;
 
 use crate::family::Family;
@@ -11,16 +11,15 @@ use crate::skb::{self, DROP};
 /// packets that must not be answered.
 #[inline(never)]
 pub(crate) fn reject<F: Family>(ctx: &TcContext, l3: u32) -> i32 {
-    write_refusal::<F>(ctx, l3).unwrap_or(DROP)
+    F::write_refusal(ctx, l3).and_then(|()| send_back(ctx, l3)).unwrap_or(DROP)
 }
 
+/// Sends a packet that has been replaced by its answer to where it came from.
 #[inline(always)]
-fn write_refusal<F: Family>(ctx: &TcContext, l3: u32) -> Option<i32> {
-    F::write_refusal(ctx, l3)?;
-    if l3 == ETH_LEN {
-        let [a, b] = ctx.load::<[[u8; 6]; 2]>(0).ok()?;
-        ctx.store(0, &[b, a], 0).ok()?;
+pub(crate) fn send_back(ctx: &TcContext, l3: u32) -> Option<i32> {
+    if l3 != ETH_LEN {
+        return Some(skb::send_unchanged(ctx));
     }
-    // SAFETY: the helper takes an index and checks it.
-    Some(unsafe { bpf_redirect(skb::ifindex(ctx), 0) } as i32)
+    let [to, from] = ctx.load::<[MacAddr; 2]>(0).ok()?;
+    skb::send(ctx, &[from, to])
 }

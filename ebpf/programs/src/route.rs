@@ -4,7 +4,7 @@ use core::ffi::c_void;
 
 use aya_ebpf::helpers::bpf_fib_lookup;
 use skep_abi::Addr;
-use skep_abi::gateway::MacAddr;
+use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::Tuple;
 
 const AF_INET: u8 = 2;

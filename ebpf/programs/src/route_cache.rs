@@ -94,7 +94,12 @@ fn look_up(ctx: &TcContext, config: &Config, entry: &mut Entry) -> u32 {
         route.ifindex = input;
     }
     route.len = len as u16;
-    match route.lookup(ctx.as_ptr(), tuple, &tuple.dst, tuple.dport) {
+    let found = match route.lookup(ctx.as_ptr(), tuple, &tuple.dst, tuple.dport) {
+        // The routes into a WireGuard interface are ordinary ones.
+        0 | Route::NO_NEIGHBOR if route.ifindex == tunnel.ifindex => Route::ENCAPSULATED,
+        found => found,
+    };
+    match found {
         Route::TOO_LONG => return 0,
         // The kernel resolves an unknown neighbour.
         0 | Route::NO_NEIGHBOR if uplink(route.ifindex).is_some() => {

@@ -1,8 +1,9 @@
 //! Parses packets into the plain structs of `skep-abi`.
 
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET;
-use aya_ebpf::helpers::{bpf_skb_adjust_room, bpf_skb_change_tail};
+use aya_ebpf::helpers::{bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail};
 use aya_ebpf::programs::TcContext;
+use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, L4Start};
 use skep_abi::{Uplink, proto, sctp};
 
@@ -64,6 +65,27 @@ pub(crate) fn resize(ctx: &TcContext, len: u32) -> Option<()> {
 pub(crate) fn adjust_room(ctx: &TcContext, bytes: i32) -> Option<()> {
     // SAFETY: the context is valid for the program's run; no pointer into the packet is held.
     (unsafe { bpf_skb_adjust_room(ctx.skb.skb, bytes, BPF_ADJ_ROOM_NET, 0) } == 0).then_some(())
+}
+
+/// Sends the frame out of the program's interface, with these MAC addresses as destination and source.
+#[inline(always)]
+pub(crate) fn send(ctx: &TcContext, macs: &[MacAddr; 2]) -> Option<i32> {
+    ctx.store(0, macs, 0).ok()?;
+    Some(send_unchanged(ctx))
+}
+
+/// Sends the packet out of the program's interface.
+#[inline(always)]
+pub(crate) fn send_unchanged(ctx: &TcContext) -> i32 {
+    // SAFETY: the helper takes an index and checks it.
+    unsafe { bpf_redirect(ifindex(ctx), 0) as i32 }
+}
+
+/// Returns the frame to its sender, from this MAC address.
+#[inline(always)]
+pub(crate) fn send_back(ctx: &TcContext, from: MacAddr) -> Option<i32> {
+    let [_, sender] = ctx.load::<[MacAddr; 2]>(0).ok()?;
+    send(ctx, &[sender, from])
 }
 
 /// Monotonic clock in seconds.

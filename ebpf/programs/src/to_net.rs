@@ -14,22 +14,27 @@ use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, SERVICES, config};
 use crate::packet::{End, Packet};
-use crate::skb::{self, NEXT};
-use crate::{direct_return, dnat, drops, fragment, record, rewrite, snat, stack, tunnel};
+use crate::skb::{self, DROP, NEXT};
+use crate::{direct_return, dnat, drops, fragment, pool, record, rewrite, snat, stack, tunnel};
 
 /// Egress of an uplink.
 #[classifier]
 fn skep_to_net(ctx: TcContext) -> i32 {
     record!(&ctx, "to_net: interface {} {} bytes", skb::ifindex(&ctx), skb::len(&ctx));
+    let Some(config) = config() else { return NEXT };
+    if tunnel::is_bypassed(&ctx, config, DIR_TX) {
+        return DROP;
+    }
     if stack::is_between_pods(&ctx) || tunnel::take_mark(&ctx) {
         return NEXT;
     }
-    let (Some(config), Some(uplink)) = (config(), skb::uplink(&ctx)) else { return NEXT };
-    match ctx.skb.protocol() {
+    let Some(uplink) = skb::uplink(&ctx) else { return NEXT };
+    let verdict = match ctx.skb.protocol() {
         V4::ETHERTYPE => to_net::<V4>(&ctx, config, uplink),
         V6::ETHERTYPE => to_net::<V6>(&ctx, config, uplink),
         _ => NEXT,
-    }
+    };
+    if verdict == NEXT && pool::may_announce(config, uplink) { pool::to_neighbor(&ctx) } else { verdict }
 }
 
 #[inline(always)]
@@ -68,7 +73,7 @@ fn nat<F: Family>(
         return Ok(());
     }
     if packet.is_later_fragment() {
-        if !from_pod {
+        if !from_pod || snat::is_exempt(packet) != 0 {
             return Ok(());
         }
         // Nothing is stored for the first fragment: it may arrive later or take another route. SNAT applies without it.
@@ -79,7 +84,7 @@ fn nat<F: Family>(
         fragment::keep_source(packet);
     } else if from_pod {
         let echo_reply = packet.tuple.is_echo() && packet.tuple.icmp_type == F::ECHO_REPLY;
-        if is_direct(packet) || echo_reply {
+        if is_direct(packet) || echo_reply || snat::is_exempt(packet) != 0 {
             fragment::keep_source(packet);
             return Ok(());
         }

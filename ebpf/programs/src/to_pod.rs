@@ -5,7 +5,7 @@
 use aya_ebpf::helpers::bpf_redirect_peer;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::gateway::MacAddr;
+use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, endpoint_flags};
 use skep_abi::policy::Opener;

@@ -3,11 +3,13 @@
 //!
 //! Whoever can send to the tunnel's UDP port chooses the source addresses inside, so pods must not. Their packets are dropped
 //! where they arrive with a pod's address, and at the pod's interface if SNAT would make them look like a node's.
+//!
+//! With [`flags::ENCRYPTED`] the tunnel is a WireGuard interface to all nodes. It has no Ethernet header, and checks the senders itself.
 
 use aya_ebpf::helpers::bpf_skb_get_tunnel_key;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::packet::ETH_LEN;
+use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, DIR_TX};
 use skep_abi::{Addr, Config, DropReason, Uplink, config::flags, proto};
 
@@ -22,7 +24,7 @@ use crate::{balance, dnat, drops, forward, record, reorder, snat, stack};
 /// The `tc_index` of a packet in the tunnel, which it keeps when it gets its outer headers.
 const ENCAPSULATED: u32 = 0x5302;
 
-/// Egress of the VXLAN interface.
+/// Egress of the tunnel.
 #[classifier]
 fn skep_to_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "to_tunnel: {} bytes", skb::len(&ctx));
@@ -40,12 +42,13 @@ fn skep_to_tunnel(ctx: TcContext) -> i32 {
     verdict(&ctx, DIR_TX, result.map(|()| NEXT))
 }
 
-/// Ingress of the VXLAN interface.
+/// Ingress of the tunnel.
 #[classifier]
 fn skep_from_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "from_tunnel: {} bytes", skb::len(&ctx));
     let Some(config) = config() else { return NEXT };
-    if config.tunnel_port() != 0 && !has_valid_sender(&ctx, config) && !is_held_fragment(&ctx) {
+    let checks_senders = config.tunnel_port() != 0 && !is_encrypted(config);
+    if checks_senders && !has_valid_sender(&ctx, config) && !is_held_fragment(&ctx) {
         return drops::unread(&ctx, skb::ifindex(&ctx), DIR_RX, DropReason::TunnelSender);
     }
     let result = match ctx.skb.protocol() {
@@ -54,6 +57,44 @@ fn skep_from_tunnel(ctx: TcContext) -> i32 {
         _ => Ok(NEXT),
     };
     verdict(&ctx, DIR_RX, result)
+}
+
+#[inline(always)]
+fn is_encrypted(config: &Config) -> bool {
+    config.flags & flags::ENCRYPTED != 0
+}
+
+/// Bytes before the IP header in the tunnel.
+#[inline(always)]
+fn l2_len(config: &Config) -> u32 {
+    if is_encrypted(config) { 0 } else { ETH_LEN }
+}
+
+/// Whether a packet on an uplink belongs into the encrypted tunnel. It is counted as dropped.
+#[inline(always)]
+pub(crate) fn is_bypassed(ctx: &TcContext, config: &Config, direction: u8) -> bool {
+    is_encrypted(config) && drop_bypassing(ctx, config, direction) == DROP
+}
+
+#[inline(never)]
+fn drop_bypassing(ctx: &TcContext, config: &Config, direction: u8) -> i32 {
+    let Some(uplink) = skb::uplink(ctx).filter(|uplink| uplink.l2_len <= ETH_LEN) else { return NEXT };
+    let bypasses = match ctx.skb.protocol() {
+        V4::ETHERTYPE => has_remote_pod::<V4>(ctx, config, uplink, direction),
+        V6::ETHERTYPE => has_remote_pod::<V6>(ctx, config, uplink, direction),
+        // A tag inside of one for VLAN 0. The kernel may remove it after this program has run.
+        ethertype => direction == DIR_RX && is_vlan(ethertype),
+    };
+    if bypasses { drops::unread(ctx, skb::ifindex(ctx), direction, DropReason::Unencrypted) } else { NEXT }
+}
+
+/// Whether the end of a packet beyond the uplink is a pod. Never if the uplink's own address is in a pod CIDR: the machine must stay
+/// reachable.
+#[inline(always)]
+fn has_remote_pod<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink, direction: u8) -> bool {
+    let Some(packet) = skb::network::<F>(ctx, uplink.l2_len) else { return false };
+    let remote = if direction == DIR_RX { &packet.tuple.src } else { &packet.tuple.dst };
+    F::is_pod(config, remote) && !F::is_pod(config, &F::snat_addr(uplink))
 }
 
 /// Whether a packet at the egress of an uplink comes from the tunnel, and so needs no NAT. Removes its mark.
@@ -133,7 +174,7 @@ fn verdict(ctx: &TcContext, direction: u8, result: Result<i32, DropReason>) -> i
 /// A packet to another node.
 #[inline(always)]
 fn to_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<(), DropReason> {
-    let Some(packet) = skb::network::<F>(ctx, ETH_LEN) else { return Ok(()) };
+    let Some(packet) = skb::network::<F>(ctx, l2_len(config)) else { return Ok(()) };
     let from_pod = F::is_pod(config, &packet.tuple.src);
     if from_pod || !F::has_tunnel(config) || !skb::transport::<F>(ctx, packet) {
         return Ok(());
@@ -147,7 +188,7 @@ fn to_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<(), DropReas
 /// A packet from another node.
 #[inline(always)]
 fn from_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
-    let Some(packet) = skb::network::<F>(ctx, ETH_LEN) else { return Ok(NEXT) };
+    let Some(packet) = skb::network::<F>(ctx, l2_len(config)) else { return Ok(NEXT) };
     if reorder::holds::<F>(ctx, packet, skb::ifindex(ctx)) {
         return Ok(DROP);
     }

@@ -194,7 +194,7 @@ impl FromStr for XdpMode {
     }
 }
 
-/// The VXLAN interface to nodes on other networks.
+/// The VXLAN interface to nodes on other networks, or the WireGuard interface to all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tunnel {
     /// Index of the interface; 0 without one.

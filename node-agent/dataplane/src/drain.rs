@@ -10,6 +10,7 @@ use crate::conntrack::remove_ended;
 use crate::error::Result;
 use crate::maps::Maps;
 use crate::pins::Pins;
+use crate::pool_addresses::PoolAddresses;
 
 /// A dataplane that translates no new connections to Services. Other agents cannot open it while this exists, so keep it until
 /// [`crate::remove_all`] has returned.
@@ -28,6 +29,8 @@ impl Drain {
         let pins = Pins::of(bpffs, cluster, node)?;
         // An agent that still runs has the locks itself.
         let locks = pins.lock().unwrap_or_default();
+        // They would refuse the connections that are no longer translated.
+        PoolAddresses::clear(&pins)?;
         if pins.map("SERVICES").exists() {
             // Netfilter does not know which ports the entries of ended connections use for SNAT. If netfilter chose the same port for one
             // of its own connections, the programs would intercept the replies. So most entries are removed before netfilter has such

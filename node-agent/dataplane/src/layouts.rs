@@ -112,11 +112,7 @@ mod tests {
     use skep_abi::{Addr, CtEntry, CtKey, Frontend, Service, SocketKey, limits, proto};
 
     fn bytes<T: skep_abi::Plain>(value: &T) -> Vec<u8> {
-        let at = std::ptr::from_ref(value).cast::<u8>();
-        // SAFETY: the bytes of a plain type.
-        #[allow(unsafe_code)]
-        let bytes = unsafe { std::slice::from_raw_parts(at, size_of::<T>()) };
-        bytes.to_vec()
+        skep_abi::bytes_of(value).to_vec()
     }
 
     fn def(kind: u32, key_size: u32, value_size: u32, max_entries: u32) -> MapDef {

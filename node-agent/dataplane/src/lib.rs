@@ -37,6 +37,7 @@ mod map_sizes;
 mod maps;
 mod missing_sockets;
 mod model;
+mod multicast;
 mod namespaces;
 pub mod neighbors;
 mod net;
@@ -50,10 +51,12 @@ mod policies;
 mod policy_maps;
 mod policy_plan;
 mod policy_tables;
+mod pool_addresses;
 mod programs;
 mod raw_map;
 mod report;
 mod room;
+mod route_netlink;
 pub mod rows;
 mod service_addresses;
 mod services;
@@ -81,6 +84,7 @@ pub use http::HttpMessages;
 pub use model::{Endpoint, Hint, HostPort, Network, PortSpec, Protocol, ServiceSpec, ServiceView};
 pub use open_connections::OpenConnection;
 pub use policy_tables::PolicyTables;
+pub use pool_addresses::{PoolAddresses, Sightings};
 pub use report::{
     AttachedPod, Counters, Drops, MapStatus, OpenReport, PodAttachment, PodTraffic, PolicyReport,
     ProgramStatus, Shortage, Status, SyncReport,

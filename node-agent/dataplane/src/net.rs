@@ -44,7 +44,7 @@ fn is_reachable(ip: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    !ip.is_loopback() && !ip.is_unspecified() && !link_local
+    !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast() && !link_local
 }
 
 /// The name of an interface of this network namespace.
@@ -75,7 +75,7 @@ mod tests {
         for ip in ["192.0.2.10", "10.0.0.1", "fd00::1"] {
             assert!(is_reachable(ip.parse().unwrap()), "{ip}");
         }
-        for ip in ["127.0.0.1", "169.254.1.1", "fe80::1", "::1", "0.0.0.0"] {
+        for ip in ["127.0.0.1", "169.254.1.1", "fe80::1", "::1", "0.0.0.0", "ff02::1:ff00:1"] {
             assert!(!is_reachable(ip.parse().unwrap()), "{ip}");
         }
     }

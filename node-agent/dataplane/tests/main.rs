@@ -22,6 +22,7 @@ mod packet_clients;
 mod packets;
 mod policies;
 mod pool;
+mod pool_addresses;
 mod released;
 mod sctp;
 mod trace;

@@ -285,6 +285,34 @@ fn bypass_uses_the_tunnel_up_to_its_mtu() {
 }
 
 #[test]
+fn with_encryption_no_packet_of_a_remote_pod_passes_an_uplink() {
+    both(|sandbox, p| {
+        let node = node(sandbox, p, TcMode::Probe);
+        let uplink = wire::index("uplink");
+        let passes = |program, from, to| {
+            run(sandbox, program, uplink, &Packet::udp(Ip::new(from, to), 40_000, 53, true)).0 != DROP
+        };
+        let of_pods = || {
+            [
+                passes("skep_from_net", p.far_pod, p.pods[0]),
+                passes("skep_from_net", p.far_pod, p.node),
+                passes("skep_to_net", p.pods[0], p.far_pod),
+                passes("skep_to_net", p.node, p.far_pod),
+            ]
+        };
+        assert_eq!(of_pods(), [true; 4]);
+        node.dataplane.require_encryption(true).unwrap();
+        drop(node.dataplane);
+        let next = Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
+        assert_eq!(of_pods(), [false; 4], "also with the next agent");
+        assert_eq!(drops(&next, DropReason::Unencrypted), 4);
+        assert!(passes("skep_from_net", p.world, p.node) && passes("skep_to_net", p.pods[0], p.world));
+        next.require_encryption(false).unwrap();
+        assert_eq!(of_pods(), [true; 4]);
+    });
+}
+
+#[test]
 fn only_permitted_senders_reach_pods_through_the_tunnel() {
     preloaded(|sandbox| {
         let (p, node) = (&V4, node(sandbox, &V4, TcMode::Probe));

@@ -1,6 +1,7 @@
 //! [`Dataplane`], the handle that an agent uses.
 
 mod connections;
+mod pools;
 mod traffic;
 
 use std::collections::BTreeSet;
@@ -28,6 +29,7 @@ use crate::open_connections::CountedSockets;
 use crate::pins::{Pins, node_dir};
 use crate::policies::Policies;
 use crate::policy_tables::PolicyTables;
+use crate::pool_addresses::PoolAddresses;
 use crate::report::{AttachedPod, Counters, OpenReport, PodAttachment, PolicyReport, Status, SyncReport};
 use crate::service_addresses::NewAddresses;
 use crate::services::Services;
@@ -129,7 +131,23 @@ impl Dataplane {
     /// # Errors
     /// When a map cannot be written; front ends that were not updated keep their backends.
     pub fn sync_services(&self, view: &ServiceView) -> Result<SyncReport> {
+        self.apply_view(&mut self.inner.lock(), view)
+    }
+
+    /// Replaces the front ends of the API address, which no Service can take. It needs no view of the Services.
+    ///
+    /// # Errors
+    /// When a map cannot be written.
+    pub fn set_api_front_ends(&self, front_ends: &[crate::HostPort]) -> Result<()> {
         let inner = &mut *self.inner.lock();
+        let writes = inner.services.set_api(front_ends);
+        match inner.services.take_view() {
+            Some(view) => self.apply_view(inner, &view).map(drop),
+            None => inner.write_all(&writes, &mut 0),
+        }
+    }
+
+    fn apply_view(&self, inner: &mut Inner, view: &ServiceView) -> Result<SyncReport> {
         let mut writes = 0;
         let mut plan = inner.services.plan(view);
         if let Err(error) = inner.write_all(&plan.writes, &mut writes) {
@@ -188,6 +206,14 @@ impl Dataplane {
         pod_ranges::sync(&self.pins, &mut self.inner.lock().maps, added)
     }
 
+    /// Sets the networks to which new connections of pods get no SNAT. The setting is kept over restarts.
+    ///
+    /// # Errors
+    /// When the map cannot be changed.
+    pub fn sync_no_snat(&self, networks: &[Network]) -> Result<()> {
+        pod_ranges::sync_no_snat(&self.pins, networks)
+    }
+
     /// Attaches the programs to these uplinks, and detaches them from all others. Returns why XDP is not used on the
     /// main uplink, if it is configured.
     ///
@@ -236,6 +262,15 @@ impl Dataplane {
             maps.set_config(found.with_tunnel_port(port))?;
         }
         kernel_config::set_flag(maps, flags::TUNNEL_FOR_NODES, senders == TunnelSenders::Nodes)
+    }
+
+    /// Sets whether the tunnel is a WireGuard interface, and uplinks drop packets from and to pods of other nodes. Remove a tunnel of the
+    /// other kind first. The setting is kept over restarts.
+    ///
+    /// # Errors
+    /// When a map cannot be changed.
+    pub fn require_encryption(&self, is_required: bool) -> Result<()> {
+        kernel_config::set_flag(&mut self.inner.lock().maps, flags::ENCRYPTED, is_required)
     }
 
     /// Whether there is a VXLAN interface to nodes on other networks.
@@ -437,8 +472,9 @@ pub fn remove_all(bpffs: &Path, cluster: &str, node: &str) -> Result<bool> {
     if !dir.exists() {
         return Ok(false);
     }
-    load::remove_filters(&Pins::of(bpffs, cluster, node)?);
-    let mut failures = Vec::new();
+    let pins = Pins::of(bpffs, cluster, node)?;
+    load::remove_filters(&pins);
+    let mut failures = Vec::from_iter(PoolAddresses::clear(&pins).err());
     attach::remove_tree(&dir, &mut failures);
     // The parent directories are shared by all nodes, and removed with the last one.
     for above in dir.ancestors().skip(1).take(2) {

@@ -21,7 +21,7 @@ const SOCK_DESTROY: u16 = 21;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 pub(crate) const NLM_F_REQUEST: u16 = 1;
-const NLM_F_ACK: u16 = 4;
+pub(crate) const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
 
 /// `struct nlmsghdr`.
@@ -118,7 +118,7 @@ pub(crate) fn next_message<'a>(buffer: &mut &'a [u8]) -> Option<(u16, &'a [u8])>
 }
 
 /// The error number at the end of an answer; zero for none.
-fn error_number(body: &[u8]) -> i32 {
+pub(crate) fn error_number(body: &[u8]) -> i32 {
     body.first_chunk().map_or(0, |error| i32::from_ne_bytes(*error)).saturating_neg()
 }
 

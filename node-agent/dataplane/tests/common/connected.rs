@@ -20,7 +20,7 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
 /// The maps that version 0.1.0 and older layouts lack.
-pub const LATER_MAPS: [&str; 21] = [
+pub const LATER_MAPS: [&str; 24] = [
     "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
     "UPLINKS",
@@ -36,6 +36,9 @@ pub const LATER_MAPS: [&str; 21] = [
     "POLICY_FLOWS",
     "NODES",
     "POD_RANGES",
+    "NO_SNAT",
+    "POOL_ADDRESSES",
+    "SIGHTINGS",
     "STREAMS",
     "EDGES",
     "EVENTS",
