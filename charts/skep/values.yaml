@@ -20,6 +20,9 @@ serviceCIDR: ""
 # answers only clients in this range. Further ranges go to the key added-cluster-cidrs of the ConfigMap kube-system/skep-config.
 clusterCIDR: 10.244.0.0/16
 
+# "wireguard" encrypts the traffic of pods between nodes; needs the role network, and WireGuard in the nodes' kernels.
+podEncryption: "off"
+
 # Metrics and the data of `kubectl skep`, over HTTP: they also tell which workloads talk to each other, and which names they look up. With
 # 127.0.0.1:10246 only programs on the node can read them.
 metricsBindAddress: 0.0.0.0:10246

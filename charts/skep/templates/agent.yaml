@@ -53,6 +53,9 @@ spec:
         - --cni-conf-dir={{ .Values.cni.confDir }}
         - --cni-bin-dir={{ .Values.cni.binDir }}
         {{- end }}
+        {{- if eq (toString .Values.podEncryption) "wireguard" }}
+        - --pod-encryption=wireguard
+        {{- end }}
         {{- if .Values.dns.enabled }}
         - --dns-http-address=127.0.0.1:9153
         {{- end }}
