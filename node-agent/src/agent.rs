@@ -2,6 +2,7 @@
 
 use crate::addresses::NodeIps;
 use crate::addresses::subnet;
+use crate::announce::{Addresses, Cluster};
 use crate::capacity::{self, NodeEvents};
 use crate::dataplane::DataplaneHandle;
 use crate::firewall::{Firewall, RequiredTraffic};
@@ -17,7 +18,7 @@ use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
 use crate::traffic::{self, Traffic};
 use crate::uplink::{self, Uplinks};
-use crate::{connections, endpoint_removal, host, pod_cidrs, programs, routes, tasks};
+use crate::{api_address, connections, endpoint_removal, host, pod_cidrs, programs, routes, tasks};
 use anyhow::Context as _;
 use skep_base::cidr::IpNet;
 use skep_client::{Client, Config, HttpClient, Informer, KnownServers, PodCidrs, Recorder, SERVICE_ACCOUNT};
@@ -46,6 +47,8 @@ pub(crate) struct Agent {
     pub(crate) applied: watch::Sender<u64>,
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) uplinks: watch::Receiver<Uplinks>,
+    /// The addresses of load balancers and of the API servers.
+    pub(crate) addresses: Addresses,
     /// Enforced once the pod network is open.
     pub(crate) policies: Policies,
     pub(crate) status: AgentStatus,
@@ -107,6 +110,18 @@ impl Agent {
         ));
         tasks::spawn(uplink::follow(settings, dataplane.clone(), status.clone(), publish_uplinks));
         tasks::spawn(host::keep_forwarding(has_ipv6, uplinks.clone(), status.clone()));
+        let Informers { services, nodes, node, .. } = informers.clone();
+        let cluster =
+            Cluster { client: client.clone(), services, nodes, node, name: flags.node_name.clone() };
+        let addresses = Addresses::start(cluster, &dataplane, uplinks.clone(), status.clone())
+            .context("cannot read the addresses of load balancers")?;
+        let api_address = api_address::Follower {
+            node: node_ip,
+            dataplane: dataplane.clone(),
+            addresses: addresses.clone(),
+            status: status.clone(),
+        };
+        api_address.start(flags.api_address_socket.clone()).await;
         let events = NodeEvents::new(client.clone(), &flags.node_name);
         let policies = Policies::new(flags.allow_any_source);
         let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
@@ -130,6 +145,7 @@ impl Agent {
             applied: watch::Sender::default(),
             dataplane,
             uplinks,
+            addresses,
             policies,
             status,
             events,
@@ -150,8 +166,11 @@ impl Agent {
             self.informers.clone(),
             services::Scope { node: name.clone(), host_ports: self.flags.role() != Role::Services },
             status.clone(),
-            synced.clone(),
-            self.applied.clone(),
+            services::Outputs {
+                synced: synced.clone(),
+                applied: self.applied.clone(),
+                addresses: self.addresses.clone(),
+            },
             self.events.clone(),
         ));
         tasks::spawn(connections::remove_expired(dataplane.clone(), status.clone()));
@@ -175,6 +194,8 @@ impl Agent {
         let flags = &self.flags;
         let restricted = self.dataplane.0.restrict_tunnel(flags.tunnel_port, flags.tunnel_senders);
         restricted.context("cannot keep pods from sending into the VXLAN tunnel")?;
+        let switched = routes::set_encryption(flags.encrypts_pods(), &self.dataplane).await;
+        switched.context("cannot apply --pod-encryption")?;
         let node = Sources { v4: Some(self.node_ip.v4), v6: self.node_ip.v6 };
         let config = network_config(flags, node, self.uplinks.borrow().main_name());
         let policies = self.policies.clone();
@@ -222,11 +243,12 @@ impl Agent {
         let settings = routes::Settings {
             cluster: self.pod_cidrs.all(),
             tunnel: flags.tunnel,
+            is_encrypted: flags.encrypts_pods(),
             tunnel_port: flags.tunnel_port,
             mtu: flags.mtu,
         };
         tasks::spawn(routes::follow(
-            nodes.clone(),
+            (self.client.clone(), nodes.clone()),
             flags.node_name.clone(),
             (settings, self.pod_cidrs.clone()),
             self.uplinks.clone(),

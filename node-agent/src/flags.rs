@@ -5,7 +5,7 @@ use crate::firewall::HostRouting;
 use crate::pod_flags::PodFlags;
 use crate::policies::AnySource;
 use crate::role::{Role, RoleFlags, empty_pod_ranges};
-use crate::routes::TunnelMode;
+use crate::routes::{Encryption, TunnelMode};
 use clap::Parser;
 use jiff::SignedDuration;
 use skep_dataplane::{LbMode, TunnelSenders, XdpMode};
@@ -107,6 +107,9 @@ pub(crate) struct Flags {
     /// CA that verifies client certificates. Required with --role node.
     #[arg(long, required_unless_present = "role", required_if_eq("role", "node"))]
     pub(crate) client_ca_file: Option<PathBuf>,
+    /// Unix socket on which the API server of this machine offers its --api-address: api-address.sock in its data directory.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) api_address_socket: Option<PathBuf>,
     /// Unix socket on which the CNI plugin skep-cni calls the agent.
     #[arg(long, default_value = "/run/skep/cni.sock")]
     pub(crate) cni_socket: PathBuf,
@@ -149,6 +152,8 @@ pub(crate) struct Flags {
     pub(crate) tunnel_port: u16,
     #[arg(long)]
     pub(crate) tunnel_senders: TunnelSenders,
+    #[arg(long, value_enum)]
+    pub(crate) pod_encryption: Encryption,
     #[arg(long, value_enum)]
     pub(crate) allow_any_source: AnySource,
     #[arg(long, value_parser = clap::value_parser!(u32).range(576..=65535))]
@@ -307,6 +312,11 @@ impl AssignmentFlags {
 }
 
 impl Flags {
+    /// Whether pod traffic between nodes is encrypted.
+    pub(crate) fn encrypts_pods(&self) -> bool {
+        self.pod_encryption == Encryption::Wireguard
+    }
+
     /// The flags of this process.
     pub(crate) fn read() -> Self {
         let mut flags = Self::parse();

@@ -1,4 +1,4 @@
-//! Network settings (sysctls) of the host that the agent depends on.
+//! Network settings (sysctls) of the host that the agent depends on, and whether the host shuts down.
 
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
@@ -137,6 +137,13 @@ fn cause(files: &[(PathBuf, String)], lost: &[&str]) -> String {
 /// The unspecified address: `::`, which includes IPv4, if the kernel supports IPv6.
 pub(crate) fn unspecified_address() -> IpAddr {
     if skep_network::veth::has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+}
+
+/// Whether systemd is shutting the machine down.
+pub(crate) async fn is_stopping() -> bool {
+    let ask = || std::process::Command::new("systemctl").arg("is-system-running").output();
+    let answer = tokio::time::timeout(Duration::from_secs(1), tokio::task::spawn_blocking(ask)).await;
+    matches!(answer, Ok(Ok(Ok(output))) if output.stdout == b"stopping\n")
 }
 
 #[cfg(test)]

@@ -4,7 +4,10 @@
 mod addresses;
 mod agent;
 mod allocator;
+mod announce;
+mod api_address;
 mod beside_kubelet;
+mod bgp;
 mod capacity;
 mod certificates;
 mod connections;
@@ -22,6 +25,7 @@ mod images;
 mod load_balancer_ports;
 mod node;
 mod node_report;
+mod optional;
 mod plain_http;
 mod pod_cidrs;
 mod pod_flags;
@@ -42,10 +46,11 @@ mod trace;
 mod traffic;
 mod uplink;
 
+use announce::Addresses;
 use flags::Flags;
 use role::Role;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -99,18 +104,29 @@ fn start_runtime() -> std::io::Result<Runtime> {
 async fn run(flags: Flags, deleted: &Arc<AtomicBool>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let addresses = OnceLock::<Addresses>::new();
+    let exit = bgp::Exit::default();
     let work = async {
         match flags.role() {
-            Role::Node => node::run(flags).await,
-            Role::Network | Role::Services => beside_kubelet::run(flags, deleted.clone()).await,
+            Role::Node => node::run(flags, &addresses, &exit).await,
+            Role::Network | Role::Services => {
+                beside_kubelet::run(flags, &addresses, &exit, deleted.clone()).await
+            }
+        }
+    };
+    let terminated = async {
+        terminate.recv().await;
+        if let Some(addresses) = addresses.get() {
+            addresses.before_exit().await;
         }
     };
     tokio::select! {
         ended = work => return ended,
         () = allocator::return_memory() => {}
-        _ = terminate.recv() => {}
+        () = terminated => {}
         _ = interrupt.recv() => {}
     }
+    exit.end_sessions(deleted.load(Ordering::Relaxed)).await;
     tracing::info!("shutting down; pods and eBPF programs keep running");
     Ok(())
 }

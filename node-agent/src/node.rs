@@ -1,12 +1,13 @@
 //! The role `node`: the agent registers its node and runs the node's pods, as a kubelet does.
 
 use crate::agent::{Agent, api_client};
+use crate::announce::Addresses;
 use crate::certificates::Certificates;
 use crate::endpoint_removal::EndpointRemoval;
 use crate::flags::Flags;
 use crate::node_report::NodeReporter;
 use crate::trace::Tracer;
-use crate::{dns_feed, host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
+use crate::{bgp, dns_feed, host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
 use anyhow::Context as _;
 use skep_base::Backoff;
 use skep_network::Network;
@@ -42,8 +43,12 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 
-/// Runs until the watch of the node's pods ends.
-pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
+/// Runs until the watch of the node's pods ends. Sets `addresses` once the node has them.
+pub(crate) async fn run(
+    flags: Flags,
+    addresses: &OnceLock<Addresses>,
+    exit: &bgp::Exit,
+) -> anyhow::Result<()> {
     let began = Instant::now();
     let eviction = flags.eviction.policy().map_err(anyhow::Error::msg)?;
     let shutdown_policy = flags.shutdown.policy().map_err(anyhow::Error::msg)?;
@@ -58,6 +63,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
     let (shutdown, is_shutting_down) = watch::channel(false);
     let (client, servers) = api_client(&flags)?;
     let agent = Agent::start(flags, client, servers).await?;
+    addresses.get_or_init(|| agent.addresses.clone()).follow_shutdowns(is_shutting_down.clone());
     let network = agent.open_network().await?;
 
     let flags = &agent.flags;
@@ -78,6 +84,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
         .context("cannot listen on --healthz-port")?;
     tasks::spawn(plain_http::serve(health, plain_http::liveness));
     agent.spawn_proxy();
+    bgp::spawn(&agent, exit);
     if let Some(at) = flags.dns_http_address {
         dns_feed::spawn(at, &agent.informers);
     }
@@ -164,6 +171,7 @@ pub(crate) async fn run(flags: Flags) -> anyhow::Result<()> {
         dataplane: agent.dataplane.clone(),
         status: agent.status.clone(),
         applied: agent.applied.clone(),
+        addresses: agent.addresses.clone(),
         traffic: agent.traffic.clone(),
         http: agent.http.clone(),
         node: flags.node_name.clone(),

@@ -1,5 +1,6 @@
 //! State of this node's dataplane for `kubectl skep status` and metrics.
 
+use crate::announce::Addresses;
 use crate::certificates::Certificates;
 use crate::dataplane::DataplaneHandle;
 use crate::http_metrics::HttpMetrics;
@@ -26,6 +27,8 @@ pub(crate) struct NodeReporter {
     pub(crate) status: AgentStatus,
     /// The revision up to which the Service maps contain all EndpointSlices.
     pub(crate) applied: watch::Sender<u64>,
+    /// The addresses of load balancers and of the API servers.
+    pub(crate) addresses: Addresses,
     /// The connections of workloads.
     pub(crate) traffic: Traffic,
     /// The HTTP requests that pods serve.
@@ -55,6 +58,9 @@ impl NodeReporter {
             }),
             policies: self.status.policies(),
             host_routing: self.status.host_routing(),
+            bgp_sessions: self.status.bgp(),
+            encryption: self.status.encryption(),
+            addresses: self.addresses.report(),
             ..NodeReport::default()
         };
         match dataplane {

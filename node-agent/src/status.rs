@@ -4,7 +4,9 @@
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_dataplane::SyncReport;
-use skep_observe::{Histogram, PolicyReport, Problem, ProxyFigures, RoutingReport};
+use skep_observe::{
+    BgpSession, EncryptionReport, Histogram, PolicyReport, Problem, ProxyFigures, RoutingReport,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +24,10 @@ pub(crate) enum Subject {
     Conflicts,
     /// The node's own addresses.
     Addresses,
+    /// The addresses of load balancers and of the API servers.
+    Announcements,
+    /// Sessions with BGP routers.
+    Bgp,
     /// Removal of expired conntrack entries.
     Connections,
     /// Resources for new connections that are exhausted.
@@ -60,6 +66,8 @@ pub(crate) enum Subject {
     Forwarding,
     /// Pod CIDRs that were added to the cluster.
     PodCidrs,
+    /// The front end of the API address.
+    ApiAddress,
     /// The neighbour tables of the host.
     Neighbors,
 }
@@ -70,6 +78,8 @@ impl Subject {
             Self::Services => "services",
             Self::Conflicts => "conflicts",
             Self::Addresses => "addresses",
+            Self::Announcements => "announcements",
+            Self::Bgp => "bgp",
             Self::Connections => "connections",
             Self::Capacity => "capacity",
             Self::Policies => "network policies",
@@ -89,6 +99,7 @@ impl Subject {
             Self::PodNetwork => "pod network",
             Self::Forwarding => "forwarding",
             Self::PodCidrs => "pod cidrs",
+            Self::ApiAddress => "api address",
             Self::Neighbors => "neighbours",
         }
     }
@@ -115,6 +126,8 @@ struct Inner {
     policies: Option<PolicyReport>,
     policy_syncs: Histogram,
     host_routing: Option<RoutingReport>,
+    bgp: Vec<BgpSession>,
+    encryption: Option<EncryptionReport>,
 }
 
 /// Shared status; clones refer to the same one.
@@ -235,6 +248,26 @@ impl AgentStatus {
     /// The path of packets, once the host's rules are checked.
     pub(crate) fn host_routing(&self) -> Option<RoutingReport> {
         self.0.lock().host_routing.clone()
+    }
+
+    /// Replaces what is reported about the WireGuard interface.
+    pub(crate) fn set_encryption(&self, report: Option<EncryptionReport>) {
+        self.0.lock().encryption = report;
+    }
+
+    /// The WireGuard interface, if there is one.
+    pub(crate) fn encryption(&self) -> Option<EncryptionReport> {
+        self.0.lock().encryption.clone()
+    }
+
+    /// Replaces what is reported about BGP sessions.
+    pub(crate) fn set_bgp(&self, sessions: Vec<BgpSession>) {
+        self.0.lock().bgp = sessions;
+    }
+
+    /// The BGP sessions.
+    pub(crate) fn bgp(&self) -> Vec<BgpSession> {
+        self.0.lock().bgp.clone()
     }
 
     /// Counters for metrics.

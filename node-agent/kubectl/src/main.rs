@@ -3,6 +3,7 @@
 mod agents;
 mod connection;
 mod flows;
+mod holders;
 mod map;
 mod output;
 mod pods;

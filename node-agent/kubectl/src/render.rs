@@ -40,6 +40,8 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
     ]);
     let mut policies = table(&["NODE", "POLICIES", "ISOLATED PODS", "LAST CHANGE"]);
     let mut routing = table(&["NODE", "HOST ROUTING", "REASON"]);
+    let mut encryption = table(&["NODE", "ENCRYPTION", "PEERS", "CONNECTED"]);
+    let mut bgp = table(&["NODE", "BGP PEER", "STATE", "ROUTES", "GRACEFUL RESTART"]);
     let mut programs = table(&["NODE", "PROGRAM", "ID", "INSTRUCTIONS", "ATTACHED TO"]);
     let mut maps = table(&["NODE", "MAP", "ENTRIES", "OF", "FILL", "KIB"]);
     let mut problems = table(&["NODE", "SUBJECT", "PROBLEM"]);
@@ -58,6 +60,11 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
         if let Some(chosen) = &report.host_routing {
             routing.push(vec![node.clone(), chosen.path().to_owned(), chosen.reason.clone()]);
         }
+        if let Some(found) = &report.encryption {
+            let [peers, connected] = [found.peers, found.connected].map(|n| n.to_string());
+            encryption.push(vec![node.clone(), "wireguard".to_owned(), peers, connected]);
+        }
+        bgp.extend(report.bgp_sessions.iter().map(|session| bgp_row(node, session)));
         for program in &report.programs {
             let verified = program.verified_instructions.map_or("?".to_owned(), |n| n.to_string());
             let places = match program.attached_to.as_slice() {
@@ -80,12 +87,16 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
             problems.push(vec![node.clone(), problem.subject.clone(), problem.message.clone()]);
         }
     }
+    let reports: Vec<_> =
+        responses.iter().filter_map(|one| Some((&*one.node, one.report.as_ref().ok()?))).collect();
     let has_rows = |rows: &Vec<_>| rows.len() > 1;
     let mut all = match is_terminal {
         true => vec![columns(&nodes, &[0, 1, 2, 3, 8]), columns(&nodes, &[0, 4, 5, 6, 7])],
         false => vec![nodes],
     };
-    all.extend([policies, routing].into_iter().filter(has_rows));
+    all.extend(
+        [policies, routing, crate::holders::rows(&reports), bgp, encryption].into_iter().filter(has_rows),
+    );
     all.extend([programs, maps]);
     let mut texts: Vec<String> = all.iter().map(|rows| lines(rows)).collect();
     if has_rows(&problems) {
@@ -107,6 +118,15 @@ fn policies_row(node: &str, report: &PolicyReport) -> Option<Vec<String>> {
     };
     let last_change = report.last_change.clone().unwrap_or_else(|| "-".to_owned());
     (report.policies > 0).then(|| vec![node.to_owned(), report.policies.to_string(), isolated, last_change])
+}
+
+fn bgp_row(node: &str, session: &skep_observe::BgpSession) -> Vec<String> {
+    let graceful = match (session.is_established(), session.graceful_restart) {
+        (false, _) => "-",
+        (true, true) => "yes",
+        (true, false) => "no",
+    };
+    [node, &session.name, &session.state, &session.routes.to_string(), graceful].map(str::to_owned).into()
 }
 
 fn node_row(node: &str, report: &NodeReport) -> Vec<String> {
@@ -153,7 +173,7 @@ pub(crate) fn lines(rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{MapReport, Problem, ProgramReport, RoutingReport, SyncReport};
+    use skep_observe::{EncryptionReport, MapReport, Problem, ProgramReport, RoutingReport, SyncReport};
 
     fn responses() -> Vec<NodeResponse> {
         let program = |name: &str, places: &[&str]| ProgramReport {
@@ -191,6 +211,7 @@ mod tests {
                 isolated_pods: 3,
                 last_change: Some("2026-01-01T00:00:05Z".into()),
             }),
+            encryption: Some(EncryptionReport { peers: 7, connected: 2, ..EncryptionReport::default() }),
             host_routing: Some(RoutingReport {
                 ebpf: false,
                 reason: "chain POSTROUTING of table nat (iptables-legacy) may apply to packets of pods"
@@ -218,6 +239,7 @@ mod tests {
             "node-2 ? ? ? ? ? ? ? 1",
             "NODE POLICIES ISOLATED PODS LAST CHANGE",
             "node-1 12 3 2026-01-01T00:00:05Z",
+            "node-1 wireguard 7 2",
             "node-1 skep_connect4 7 1442 cgroup connect4",
             "node-1 skep_from_pod 7 1442 a, … d (4)",
             "node-1 skep_to_net 7 1442 nothing",
@@ -263,6 +285,23 @@ mod tests {
             "                        apply to packets of pods\n",
         ];
         assert!(crate::output::wrapped(&text).contains(&routing.join("\n")), "{text}");
+    }
+
+    #[test]
+    fn bgp_sessions_have_a_table() {
+        let mut responses = responses();
+        assert!(!tables(&responses, true).contains("BGP"));
+        let sessions = json!([
+            {"name": "rack-1", "state": "established", "routes": 12, "gracefulRestart": true},
+            {"name": "rack-2", "state": "down"},
+        ]);
+        responses[0].report.as_mut().unwrap().bgp_sessions = serde_json::from_value(sessions).unwrap();
+        let expected = [
+            "NODE     BGP PEER   STATE         ROUTES   GRACEFUL RESTART",
+            "node-1   rack-1     established   12       yes",
+            "node-1   rack-2     down          0        -\n",
+        ];
+        assert!(tables(&responses, true).contains(&expected.join("\n")));
     }
 
     #[test]

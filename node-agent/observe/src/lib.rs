@@ -40,7 +40,10 @@ pub use open_traffic::{EdgeCounts, OpenTraffic};
 pub use pod_owner::{Workload, workload_by_pod_name};
 #[cfg(feature = "kernel")]
 pub use prometheus::prometheus;
-pub use report::{MapReport, NodeReport, PolicyReport, Problem, ProgramReport, RoutingReport, SyncReport};
+pub use report::{
+    AddressReport, BgpSession, EncryptionReport, MapReport, NodeReport, PolicyReport, Problem, ProgramReport,
+    RoutingReport, SyncReport,
+};
 #[cfg(feature = "kernel")]
 pub use rows::{PodRow, rows};
 pub use trace::{TraceOutcome, TraceReport, TraceService, TraceStep};

@@ -76,6 +76,27 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
             family.sample(&[("map", &map.name)], value(map));
         }
     }
+    type OfSession = fn(&crate::BgpSession) -> usize;
+    let sessions: [(&str, &str, OfSession); 2] = [
+        ("skep_bgp_session_up", "1 if the session with a BGPPeer is established.", |it| {
+            it.is_established().into()
+        }),
+        ("skep_bgp_announced_prefixes", "Prefixes that the node announces to a BGPPeer.", |it| it.routes),
+    ];
+    for (name, help, value) in sessions.into_iter().filter(|_| !report.bgp_sessions.is_empty()) {
+        let mut family = out.family(name, Kind::Gauge, help);
+        for session in &report.bgp_sessions {
+            family.sample(&[("peer", &session.name)], value(session));
+        }
+    }
+    if !report.addresses.is_empty() {
+        let help =
+            "1 if the node answers ARP or Neighbor Discovery for an address of a pool or of the API servers.";
+        let mut family = out.family("skep_address_held", Kind::Gauge, help);
+        for address in report.addresses.iter().filter(|address| address.held) {
+            family.sample(&[("address", &address.address)], 1);
+        }
+    }
     let help = "Places where an eBPF program is attached.";
     let mut family = out.family("skep_dataplane_program_attachments", Kind::Gauge, help);
     for program in &report.programs {

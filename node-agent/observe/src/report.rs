@@ -26,6 +26,14 @@ pub struct NodeReport {
     pub policies: Option<PolicyReport>,
     /// Who forwards the packets of pods; absent before the first check of the host's rules, and beside another CNI plugin.
     pub host_routing: Option<RoutingReport>,
+    /// The encryption of pod traffic to other nodes; absent without it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionReport>,
+    /// The sessions with the BGPPeers that select the node.
+    pub bgp_sessions: Vec<BgpSession>,
+    /// The addresses of pools and of the API servers.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<AddressReport>,
     /// Whether the kernel can abort sockets of removed endpoints; absent before the first attempt.
     pub ends_sockets: Option<bool>,
     /// What is not working, and why; empty if the node is healthy.
@@ -108,6 +116,63 @@ impl RoutingReport {
     pub const fn path(&self) -> &'static str {
         if self.ebpf { "ebpf" } else { "kernel" }
     }
+}
+
+/// The WireGuard interface of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EncryptionReport {
+    /// Its public key.
+    pub key: String,
+    /// Number of other nodes whose keys it has.
+    pub peers: usize,
+    /// Number of these with a handshake in the last three minutes; only traffic causes one.
+    pub connected: usize,
+}
+
+/// The session with a BGP router.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BgpSession {
+    /// Name of the BGPPeer.
+    pub name: String,
+    /// The router's address.
+    pub address: String,
+    /// `connecting`, `established`, or `down` with a problem that says why.
+    pub state: String,
+    /// Number of announced prefixes.
+    pub routes: usize,
+    /// Whether the router keeps the routes while the agent restarts.
+    pub graceful_restart: bool,
+}
+
+impl BgpSession {
+    /// The state in which routes are announced.
+    pub const ESTABLISHED: &str = "established";
+
+    /// Whether it has that state.
+    #[must_use]
+    pub fn is_established(&self) -> bool {
+        self.state == Self::ESTABLISHED
+    }
+}
+
+/// What a node knows about an address of a pool or of the API servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AddressReport {
+    /// The address.
+    pub address: String,
+    /// Its Services, as `namespace/name`; none for the API servers.
+    pub services: Vec<String>,
+    /// Whether this node answers ARP or Neighbor Discovery for it.
+    pub held: bool,
+    /// Whether this node offers it to its BGP peers.
+    pub routed: bool,
+    /// The MAC address of another node that answers, if this one has asked.
+    pub holder: Option<String>,
+    /// The MAC address of a host that answers and is no node.
+    pub stranger: Option<String>,
 }
 
 /// A problem of the node.

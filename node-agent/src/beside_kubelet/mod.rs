@@ -8,6 +8,7 @@ mod token;
 
 use crate::addresses::NodeIps;
 use crate::agent::{Agent, api_client, network_config, pod_networks};
+use crate::announce::Addresses;
 use crate::flags::Flags;
 use crate::node_report::NodeReporter;
 use crate::plain_http::{self, Answer};
@@ -15,7 +16,7 @@ use crate::role::{DaemonSet, Role};
 use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
 use crate::trace::Tracer;
-use crate::{policies, qdiscs, routes, tasks};
+use crate::{bgp, policies, qdiscs, routes, tasks};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
 use skep_dataplane::{Forwarding, SocketScope};
@@ -25,21 +26,33 @@ use skep_pods::api::Api;
 use skep_pods::server::AgentEndpoints;
 use skep_pods::workers::limiter;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
 /// Runs until a signal ends the agent, or the node has another address. `deleted` is set when its DaemonSet has been deleted, unless the
-/// node has no kubelet: then there is nothing to remove.
-pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Result<()> {
+/// node has no kubelet: then there is nothing to remove. Sets `addresses` once the node has them.
+pub(crate) async fn run(
+    flags: Flags,
+    addresses: &OnceLock<Addresses>,
+    exit: &bgp::Exit,
+    deleted: Arc<AtomicBool>,
+) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        flags.role() == Role::Network || !flags.encrypts_pods(),
+        "--pod-encryption needs --role=network: with the role services, another CNI plugin carries the traffic of pods"
+    );
     let (client, servers) = api_client(&flags)?;
     skep_node::wait_for_kubelet(&flags, &client).await;
     let agent = Agent::start(flags, client, servers).await?;
+    addresses.get_or_init(|| agent.addresses.clone());
     let flags = &agent.flags;
     if let Some(daemonset) = &flags.role.daemonset {
         tasks::spawn(watch_deletion(agent.client.clone(), daemonset.clone(), deleted));
     }
     agent.spawn_proxy();
+    bgp::spawn(&agent, exit);
     let mut pod_network = None;
     if flags.role() == Role::Network {
         let network = agent.open_network().await?;
@@ -51,6 +64,7 @@ pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Resul
     } else {
         // The rules of the other CNI plugin must apply, also after an agent with another role.
         agent.dataplane.0.set_forwarding(Forwarding::Kernel)?;
+        routes::set_encryption(false, &agent.dataplane).await?;
         let (client, dataplane) = (agent.client.clone(), agent.dataplane.clone());
         tasks::spawn(policies::count(client, dataplane, agent.status.clone()));
     }
@@ -66,6 +80,7 @@ pub(crate) async fn run(flags: Flags, deleted: Arc<AtomicBool>) -> anyhow::Resul
         dataplane: agent.dataplane.clone(),
         status: agent.status.clone(),
         applied: agent.applied.clone(),
+        addresses: agent.addresses.clone(),
         traffic: agent.traffic.clone(),
         http: agent.http.clone(),
         node: flags.node_name.clone(),

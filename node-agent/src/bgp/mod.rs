@@ -6,9 +6,9 @@
 mod plan;
 
 use crate::agent::Agent;
-use crate::announce::optional::{self, Objects};
 use crate::announce::{ApiAddress, Served};
 use crate::dataplane::DataplaneHandle;
+use crate::optional::{self, Objects};
 use crate::role::Role;
 use crate::status::{AgentStatus, Subject};
 use crate::{host, tasks};

@@ -9,7 +9,7 @@ pub(crate) use choice::HostRouting;
 
 use crate::addresses::subnet;
 use crate::dataplane::DataplaneHandle;
-use crate::routes::TUNNEL_NAME;
+use crate::routes::TUNNEL_NAMES;
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
@@ -49,7 +49,7 @@ pub(crate) struct RequiredTraffic {
     pub(crate) pods: Ipv4Cidr,
     /// Port of the agent's HTTPS server.
     pub(crate) port: u16,
-    /// UDP port of the VXLAN tunnel.
+    /// UDP port of the VXLAN or WireGuard tunnel.
     pub(crate) tunnel_port: u16,
 }
 
@@ -115,7 +115,7 @@ impl RequiredTraffic {
         let dns = |protocol| dns.map(|port| Port { name: "DNS of pods", protocol, port });
         let from_pods: Vec<Port> = ["udp", "tcp"].into_iter().filter_map(dns).collect();
         let agent = Port { name: "logs, exec and metrics of this node", protocol: "tcp", port: self.port };
-        let tunnel = Port { name: "VXLAN traffic from other nodes", protocol: "udp", port: self.tunnel_port };
+        let tunnel = Port { name: "the tunnel from other nodes", protocol: "udp", port: self.tunnel_port };
         let from_machines = [agent, tunnel];
         let machine = Machine {
             uplink: own,
@@ -195,7 +195,7 @@ impl Firewall {
 
     async fn survey(&self) -> Option<Finding> {
         let mut interfaces = self.uplinks.borrow().names.clone();
-        interfaces.push(TUNNEL_NAME.to_owned());
+        interfaces.extend(TUNNEL_NAMES.map(str::to_owned));
         let survey = Survey { pods: self.cidrs.all(), interfaces };
         let failed = |error| Some(Finding { kind: Kind::Rules, name: format!("unknown rules ({error})") });
         tokio::task::spawn_blocking(move || survey.find()).await.unwrap_or_else(failed)

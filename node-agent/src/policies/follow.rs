@@ -1,7 +1,8 @@
 //! Follows the policies and what they refer to.
 
 use super::Shared;
-use super::state::{Needs, Source, State, is_refusal};
+use super::state::{Needs, Source, State};
+use crate::optional::is_refusal;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use skep_client::{Client, Collection, Follower, ListOptions};

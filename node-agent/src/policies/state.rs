@@ -4,6 +4,7 @@ use super::collected::Collected;
 use super::domains::DomainAddresses;
 use super::objects::{PeerScope, dns_servers, peer_scopes};
 use super::pods::{AnySource, OwnPod, Peer, SharedPods, by_address};
+use crate::optional::is_refusal;
 use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;
 use skep_object::{Object, Status};
@@ -347,11 +348,6 @@ impl State {
             domains: self.domains.by_name(),
         }
     }
-}
-
-/// Whether the API server understood a request and does not allow it, or does not have the resource.
-pub(super) fn is_refusal(status: &Status) -> bool {
-    matches!(status.code, 403 | 404)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Reads and changes the kernel's routes.
 
 use super::plan::{Change, LocalAddress, NextHop, NodeView, RoutePlan, Settings, changes, plan};
-use super::tunnel;
+use super::{encryption, tunnel};
 use crate::addresses::subnet;
 use crate::uplink::own_address;
 use futures::TryStreamExt as _;
@@ -37,13 +37,17 @@ pub(super) enum Error {
     Socket(std::io::Error),
     /// Reading routes, addresses or interfaces failed.
     Read(rtnetlink::Error),
-    /// Creating the VXLAN interface with this UDP port failed.
+    /// Creating the WireGuard interface failed.
+    Wireguard(rtnetlink::Error),
+    /// Setting the key, port or peers of the WireGuard interface failed.
+    Peers(std::io::Error),
+    /// Creating the VXLAN interface, or configuring either one, with this UDP port failed.
     Tunnel(u16, rtnetlink::Error),
-    /// Adding IPv6 addresses or neighbours to the VXLAN interface failed.
+    /// Adding IPv6 addresses or neighbours to the tunnel failed.
     TunnelIpv6(rtnetlink::Error),
-    /// Removing the VXLAN interface failed.
+    /// Removing the tunnel failed.
     RemoveTunnel(rtnetlink::Error),
-    /// Attaching eBPF programs to the VXLAN interface failed.
+    /// Attaching eBPF programs to the tunnel failed.
     Programs(String),
     /// Changing a route failed.
     Change(Change, rtnetlink::Error),
@@ -62,22 +66,27 @@ impl std::fmt::Display for Error {
             Error::Read(e) => write!(f, "cannot read routes and addresses: {e}"),
             Error::Tunnel(port, e) if is_taken(e) => write!(
                 f,
-                "cannot reach pods on some nodes: UDP port {port} of the VXLAN tunnel is used by another program, such as Docker Swarm or \
+                "cannot reach pods on some nodes: UDP port {port} of the tunnel is used by another program, such as Docker Swarm or \
                  another CNI plugin; start all agents with another --tunnel-port"
             ),
             Error::Tunnel(_, e) => write!(
                 f,
-                "cannot reach pods on some nodes: creating the VXLAN interface failed (is the kernel module vxlan available?): {e}"
+                "cannot reach pods on some nodes: setting the tunnel up failed (without pod-encryption, it needs the kernel module vxlan): {e}"
             ),
+            Error::Wireguard(e) => write!(
+                f,
+                "cannot reach pods on other nodes: pod-encryption needs the kernel's WireGuard; install the kernel module wireguard: {e}"
+            ),
+            Error::Peers(e) => write!(f, "cannot set the key, port or peers of the WireGuard interface: {e}"),
             Error::TunnelIpv6(e) => write!(
                 f,
-                "cannot reach pods on some nodes by IPv6, which needs a path MTU of at least 1330 bytes: {e}"
+                "cannot reach pods on some nodes by IPv6, which needs a path MTU of at least 1330 bytes, or 1340 with pod-encryption: {e}"
             ),
             Error::RemoveTunnel(e) => {
-                write!(f, "cannot remove the VXLAN interface, which is no longer needed: {e}")
+                write!(f, "cannot remove the tunnel's interface, which is no longer needed: {e}")
             }
             Error::Programs(e) => {
-                write!(f, "external clients cannot reach pods through the VXLAN tunnel of this node: {e}")
+                write!(f, "external clients cannot reach pods through the tunnel of this node: {e}")
             }
             Error::Change(Change::Add(net, _), e) => {
                 write!(
@@ -101,12 +110,14 @@ pub(super) struct Reconciliation {
     pub(super) plan: RoutePlan,
     /// Number of changes made.
     pub(super) changed: usize,
+    /// The WireGuard interface, if it is up to date.
+    pub(super) encryption: Option<skep_wireguard::State>,
     /// Changes that failed; all others are in force.
     pub(super) errors: Vec<Error>,
 }
 
-/// Reconciles the routes to the pods of all nodes, and the VXLAN interface if some nodes need it. `programs`
-/// attaches the eBPF programs to the tunnel. `uplink` is the interface of the default route.
+/// Reconciles the routes to the pods of all nodes, and the WireGuard interface or, if some nodes need it, the VXLAN
+/// interface. `programs` attaches the eBPF programs to the tunnel. `uplink` is the interface of the default route.
 ///
 /// # Errors
 /// When reading from the kernel fails.
@@ -124,7 +135,7 @@ pub(super) async fn reconcile(
     let mut done = Reconciliation::default();
 
     // Direct routes first: they do not depend on the tunnel.
-    let is_direct = |hop: &NextHop| !matches!(hop, NextHop::Tunnel { .. });
+    let is_direct = |hop: &NextHop| !matches!(hop, NextHop::Tunnel { .. } | NextHop::Encrypted);
     let direct =
         plan.routes.iter().filter(|(_, hop)| is_direct(hop)).map(|(net, hop)| (*net, *hop)).collect();
     let none = Tunnel::default();
@@ -133,24 +144,24 @@ pub(super) async fn reconcile(
     done.apply_all(&handle, due.into_iter().filter(|change| direct.contains_key(&change.net())), &none).await;
 
     let ends = plan.tunnelled();
+    let is_needed = settings.is_encrypted || !ends.is_empty();
     let mut through = none;
-    if let (Some(ip), false) = (plan.own.ip, ends.is_empty()) {
+    if let (Some(ip), true) = (plan.own.ip, is_needed) {
+        let overhead = if settings.is_encrypted { encryption::OVERHEAD } else { tunnel::OVERHEAD };
         let end = tunnel::Endpoint {
             ip,
             ranges: &plan.own.ranges,
             port: settings.tunnel_port,
-            path_mtu: plan.path_mtu(&locals, uplink_mtu, settings),
+            mtu: plan.path_mtu(&locals, uplink_mtu, settings).saturating_sub(overhead),
             others: &ends,
         };
-        match tunnel::ensure(&handle, &end).await {
-            Ok((made, refused)) => {
-                through = made;
-                done.errors.extend(refused.map(Error::TunnelIpv6));
-            }
-            Err(error) => done.errors.push(Error::Tunnel(settings.tunnel_port, error)),
+        let peers = settings.is_encrypted.then_some(plan.encrypted.as_slice());
+        match done.ensure_tunnel(&handle, &end, peers).await {
+            Ok(made) => through = made,
+            Err(error) => done.errors.push(error),
         }
     }
-    if through.ifindex != 0 || ends.is_empty() {
+    if through.ifindex != 0 || !is_needed {
         // Before any route uses the tunnel.
         done.errors.extend(programs(through.clone()).await.err().map(Error::Programs));
     }
@@ -165,21 +176,31 @@ pub(super) async fn reconcile(
     let is_new = |change: &Change| !direct.contains_key(&change.net());
     let due = changes(&found, &plan.routes);
     done.apply_all(&handle, due.into_iter().filter(is_possible).filter(is_new), &through).await;
-    if ends.is_empty() {
-        done.errors.extend(tunnel::remove(&handle).await.err().map(Error::RemoveTunnel));
+    if !is_needed {
+        done.errors.extend(tunnel::remove(&handle, tunnel::NAME).await.err().map(Error::RemoveTunnel));
     }
     Ok(Reconciliation { plan, ..done })
 }
 
-/// Removes Skep's routes to pods in these ranges, and the VXLAN interface.
+/// Removes Skep's routes to pods in these ranges, and the tunnel.
 ///
 /// # Errors
 /// When reading from the kernel fails, or the first change that fails.
 pub(super) async fn remove(cluster: &[IpNet]) -> Result<(), Error> {
+    for name in super::TUNNEL_NAMES {
+        remove_tunnel(name).await?;
+    }
+    remove_routes(cluster, &[]).await
+}
+
+/// Removes the interface with this name, if it exists.
+///
+/// # Errors
+/// When the kernel refuses.
+pub(super) async fn remove_tunnel(name: &str) -> Result<(), Error> {
     let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
     tokio::spawn(connection);
-    tunnel::remove(&handle).await.map_err(Error::RemoveTunnel)?;
-    remove_routes(cluster, &[]).await
+    tunnel::remove(&handle, name).await.map_err(Error::RemoveTunnel)
 }
 
 /// Removes Skep's routes to pods in these ranges, except those in `kept`.
@@ -201,6 +222,29 @@ pub(super) async fn remove_routes(cluster: &[IpNet], kept: &[IpNet]) -> Result<(
 }
 
 impl Reconciliation {
+    /// Creates or updates the WireGuard interface with these peers; without any list, the VXLAN interface.
+    async fn ensure_tunnel(
+        &mut self,
+        handle: &Handle,
+        end: &tunnel::Endpoint<'_>,
+        peers: Option<&[skep_wireguard::Node]>,
+    ) -> Result<Tunnel, Error> {
+        let failed = |error| Error::Tunnel(end.port, error);
+        let link = if let Some(peers) = peers {
+            let link = encryption::ensure_interface(handle).await.map_err(Error::Wireguard)?;
+            match encryption::sync(end.port, peers.to_vec()).await {
+                Ok(state) => self.encryption = Some(state),
+                Err(error) => self.errors.push(Error::Peers(error)),
+            }
+            link
+        } else {
+            tunnel::ensure_interface(handle, end).await.map_err(failed)?
+        };
+        let (made, refused) = tunnel::configure(handle, &link, end).await.map_err(failed)?;
+        self.errors.extend(refused.map(Error::TunnelIpv6));
+        Ok(made)
+    }
+
     async fn apply_all(&mut self, handle: &Handle, due: impl Iterator<Item = Change>, through: &Tunnel) {
         for change in due {
             let made = apply(handle, change, through).await;
@@ -336,15 +380,14 @@ fn next_hop(route: &RouteMessage, through: &Tunnel) -> Option<NextHop> {
             _ => {}
         }
     }
-    let (gateway, link) = (gateway?, link?);
-    match key {
-        (None, None) => Some(NextHop::Node { gateway, link }),
-        (Some(tunnel::VNI), Some(node)) => {
-            let whole =
-                link == through.ifindex && source.is_some_and(|source| through.addresses.contains(&source));
-            let hop = NextHop::Tunnel { node };
-            (whole && gateway == tunnel::next_hop(node, gateway.is_ipv6())).then_some(hop)
-        }
+    let link = link?;
+    let whole = link == through.ifindex && source.is_some_and(|source| through.addresses.contains(&source));
+    match (gateway, key) {
+        (Some(gateway), (None, None)) => Some(NextHop::Node { gateway, link }),
+        (Some(gateway), (Some(tunnel::VNI), Some(node))) => (whole
+            && gateway == tunnel::next_hop(node, gateway.is_ipv6()))
+        .then_some(NextHop::Tunnel { node }),
+        (None, (None, None)) => whole.then_some(NextHop::Encrypted),
         _ => None,
     }
 }
@@ -365,6 +408,8 @@ fn route(net: IpNet, hop: Option<NextHop>, through: &Tunnel) -> RouteMessage {
     route.get_mut().header.address_family = if v6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     route.get_mut().header.destination_prefix_length = net.prefix_len();
     route.get_mut().attributes.push(RouteAttribute::Destination(net.addr().into()));
+    let source = through.addresses.iter().find(|own| own.is_ipv6() == v6);
+    let source = source.map(|own| RouteAttribute::PrefSource((*own).into()));
     match hop {
         None => {}
         Some(NextHop::Unreachable) => route = route.kind(RouteType::Unreachable),
@@ -376,12 +421,13 @@ fn route(net: IpNet, hop: Option<NextHop>, through: &Tunnel) -> RouteMessage {
         Some(NextHop::Tunnel { node }) => {
             let key =
                 [RouteIpTunnel::Id(tunnel::VNI), RouteIpTunnel::Destination(node), RouteIpTunnel::Ttl(TTL)];
-            let source = through.addresses.iter().find(|own| own.is_ipv6() == v6);
             let hop = RouteAttribute::Gateway(tunnel::next_hop(node, v6).into());
-            let attributes =
-                source.map(|own| RouteAttribute::PrefSource((*own).into())).into_iter().chain([hop]);
-            route.get_mut().attributes.extend(attributes);
+            route.get_mut().attributes.extend(source.into_iter().chain([hop]));
             route = route.output_interface(through.ifindex).onlink().encap_ip(key.to_vec());
+        }
+        Some(NextHop::Encrypted) => {
+            route.get_mut().attributes.extend(source);
+            route = route.output_interface(through.ifindex);
         }
     }
     route.build()
@@ -419,6 +465,7 @@ mod tests {
         Settings {
             cluster: vec![parse_subnet("10.244.0.0/16").unwrap(), parse_subnet("fd00:10:244::/56").unwrap()],
             tunnel: TunnelMode::Auto,
+            is_encrypted: false,
             tunnel_port: 4789,
             mtu: None,
         }

@@ -1,9 +1,12 @@
 //! Routes to pods on other nodes, reconciled from the Node objects.
 //!
 //! A node in the same network is the next hop to its pods; nodes in other networks are reached through a VXLAN
-//! tunnel. All routes have Skep's protocol number, and others are not touched. They stay when the agent exits,
+//! tunnel. With encryption, all nodes are reached through WireGuard.
+//!
+//! All routes have Skep's protocol number, and others are not touched. They stay when the agent exits,
 //! and none is removed before the informer has synced. Routes that another program removes are restored.
 
+mod encryption;
 #[cfg(test)]
 pub(crate) mod isolated;
 mod kernel;
@@ -11,25 +14,31 @@ mod plan;
 mod reach;
 mod tunnel;
 
-pub(crate) use plan::{Settings, TunnelMode};
-pub(crate) use tunnel::{NAME as TUNNEL_NAME, own_address as tunnel_address};
+pub(crate) use plan::{Encryption, Settings, TunnelMode};
+pub(crate) use tunnel::own_address as tunnel_address;
 
 use crate::capacity::NodeEvents;
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
 use crate::tasks;
 use crate::uplink::Uplinks;
+use encryption::Publisher;
 use plan::NodeView;
 use reach::Peers;
 use rtnetlink::MulticastGroup;
 use skep_base::cidr::IpNet;
 use skep_client::PodCidrs;
-use skep_client::{Change, Informer};
+use skep_client::{Change, Client, Informer};
 use skep_network::monitor::{Monitor, RepairBackoff};
+use skep_observe::EncryptionReport;
+use skep_wireguard::State;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+/// Names of the VXLAN and the WireGuard interface. At most one of them exists.
+pub(crate) const TUNNEL_NAMES: [&str; 2] = [tunnel::NAME, encryption::NAME];
 /// Interval of reconciliation if neither a node nor the kernel reports a change.
 const PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a failure.
@@ -61,7 +70,18 @@ impl Nodes {
     }
 }
 
-/// Removes all routes to pods in these ranges, and the VXLAN interface.
+/// Turns encryption on or off, before any pod starts. From here on, an encrypting node exchanges no plain packet with pods of other nodes,
+/// whatever routes it has.
+///
+/// # Errors
+/// When the kernel refuses.
+pub(crate) async fn set_encryption(is_encrypted: bool, dataplane: &DataplaneHandle) -> anyhow::Result<()> {
+    let other = if is_encrypted { tunnel::NAME } else { encryption::NAME };
+    kernel::remove_tunnel(other).await.map_err(|error| anyhow::anyhow!("{error}"))?;
+    Ok(dataplane.0.require_encryption(is_encrypted)?)
+}
+
+/// Removes all routes to pods in these ranges, and the tunnel.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -84,9 +104,23 @@ async fn update_cidrs(settings: &mut Settings, mut cidrs: Vec<IpNet>) {
     settings.cluster = cidrs;
 }
 
+/// Publishes and reports the state of the WireGuard interface, or that there is none. Returns the problems.
+async fn publish(state: Option<&State>, publisher: &mut Publisher, status: &AgentStatus) -> Vec<String> {
+    let report = |state: &State| EncryptionReport {
+        key: state.key.to_string(),
+        peers: state.peers,
+        connected: state.connected,
+    };
+    status.set_encryption(state.map(report));
+    let duplicates = state.iter().flat_map(|state| &state.duplicates).map(|node| {
+        format!("node {node} has the WireGuard key of another node, or the reverse: the agent of the node with the copy must publish its own")
+    });
+    duplicates.chain(publisher.reconcile(state.map(|state| state.key)).await).collect()
+}
+
 /// Reconciles the routes of node `own` until the informer ends, and reports nodes whose pods cannot be reached.
 pub(crate) async fn follow(
-    nodes: Informer,
+    (client, nodes): (Arc<dyn Client>, Informer),
     own: String,
     (mut settings, mut cidrs): (Settings, PodCidrs),
     uplinks: watch::Receiver<Uplinks>,
@@ -102,6 +136,7 @@ pub(crate) async fn follow(
     let (mut reported, mut backoff, mut removed_by) = (Vec::new(), RepairBackoff::default(), None);
     let mut planned = BTreeMap::new();
     let mut known = Nodes::default();
+    let mut publisher = Publisher::new(client, nodes.clone(), own.clone());
     loop {
         // Changes usually come in groups.
         while let Ok(change) = changes.try_recv() {
@@ -125,12 +160,16 @@ pub(crate) async fn follow(
                         "restored routes to pods that were removed or changed"
                     );
                 }
-                let pause = if done.errors.is_empty() { PERIOD } else { RETRY };
+                let mut of_keys = Vec::new();
+                if settings.is_encrypted == done.encryption.is_some() {
+                    of_keys = publish(done.encryption.as_ref(), &mut publisher, &status).await;
+                }
+                let pause = if done.errors.is_empty() && !publisher.is_behind() { PERIOD } else { RETRY };
                 let unreachable = done.plan.unreachable.iter();
                 let unreachable =
                     unreachable.map(|(node, why)| format!("cannot reach pods on node {node}: {why}"));
                 let problems: Vec<String> =
-                    unreachable.chain(done.errors.iter().map(ToString::to_string)).collect();
+                    unreachable.chain(done.errors.iter().map(ToString::to_string)).chain(of_keys).collect();
                 let own = done.plan.own.ranges.into_iter().find(|range| !range.addr().is_ipv6());
                 let current = Peers { own, others: done.plan.peers };
                 peers.send_if_modified(|before| {

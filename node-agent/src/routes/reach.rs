@@ -8,7 +8,7 @@
 //!
 //! The host also reaches its pods from that address while its others are missing, as when its cable is unplugged.
 
-use super::plan::Peer;
+use super::plan::{Path, Peer};
 use crate::capacity::NodeEvents;
 use crate::status::{AgentStatus, Subject};
 use futures::future::join_all;
@@ -136,15 +136,18 @@ impl Checks {
     fn problems(&self, own: &str, others: &[Peer], tunnel_port: u16) -> BTreeSet<String> {
         let fails = |peer: &&Peer| self.0.get(&peer.name).is_some_and(|checked| checked.failures >= ROUNDS);
         let sentence = |peer: &Peer| {
-            let why = if peer.is_tunnelled {
-                format!(
+            let why = match peer.path {
+                Path::Direct => "the network between them, or the firewall of the destination node, drops packets with pod IPs; allow them, \
+                     or start all agents with --tunnel=always"
+                    .to_owned(),
+                Path::Vxlan => format!(
                     "the network between them, or a firewall on one of them, drops VXLAN packets; allow UDP port {tunnel_port} between \
                      all nodes"
-                )
-            } else {
-                "the network between them, or the firewall of the destination node, drops packets with pod IPs; allow them, or start all \
-                 agents with --tunnel=always"
-                    .to_owned()
+                ),
+                Path::Wireguard => format!(
+                    "there is no WireGuard handshake, or no answer through it; allow UDP port {tunnel_port} between all nodes, and check \
+                     that both agents reach the API server"
+                ),
             };
             format!("pods on {own} cannot reach pods on {}: {why}", peer.name)
         };
@@ -228,7 +231,7 @@ mod tests {
             node: "192.0.2.2".parse().unwrap(),
             pods: parse_subnet("10.244.2.0/24").unwrap(),
             port: 10250,
-            is_tunnelled,
+            path: if is_tunnelled { Path::Vxlan } else { Path::Direct },
         }
     }
 

@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Name of the interface.
-pub(crate) const NAME: &str = "skep-vxlan";
+pub(super) const NAME: &str = "skep-vxlan";
 /// VXLAN network identifier.
 pub(super) const VNI: u64 = 83;
 /// Encapsulation overhead: IPv4, UDP and VXLAN headers and the inner Ethernet header (RFC 7348, section 5).
-const OVERHEAD: u32 = 50;
+pub(super) const OVERHEAD: u32 = 50;
 
 /// MAC address of a node's end: locally administered, derived from its IPv4 address.
 fn mac_address(node: Ipv4Addr) -> [u8; 6] {
@@ -44,8 +44,9 @@ pub(crate) fn own_address(range: &IpNet) -> IpAddr {
     }
 }
 
-async fn find(handle: &Handle) -> Result<Option<LinkMessage>, rtnetlink::Error> {
-    match handle.link().get().match_name(NAME.to_owned()).execute().try_next().await {
+/// The interface with this name.
+pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessage>, rtnetlink::Error> {
+    match handle.link().get().match_name(name.to_owned()).execute().try_next().await {
         Ok(link) => Ok(link),
         Err(rtnetlink::Error::NetlinkError(e)) if e.raw_code() == -nix::libc::ENODEV => Ok(None),
         Err(e) => Err(e),
@@ -85,22 +86,28 @@ pub(super) struct Endpoint<'a> {
     pub(super) ranges: &'a [IpNet],
     /// UDP port.
     pub(super) port: u16,
-    /// MTU of the network between nodes.
-    pub(super) path_mtu: u32,
-    /// The remote nodes.
+    /// MTU of the interface.
+    pub(super) mtu: u32,
+    /// The remote nodes that need neighbour entries.
     pub(super) others: &'a BTreeSet<Ipv4Addr>,
 }
 
-/// Creates or updates the interface with its addresses and neighbours. IPv6 errors are returned beside the
+/// Sets a VXLAN or WireGuard interface up, with its MTU, addresses and neighbours. IPv6 errors are returned beside the
 /// tunnel, since IPv4 works without them.
 ///
 /// # Errors
 /// Errors that affect IPv4.
-pub(super) async fn ensure(
+pub(super) async fn configure(
     handle: &Handle,
+    link: &LinkMessage,
     end: &Endpoint<'_>,
 ) -> Result<(Tunnel, Option<rtnetlink::Error>), rtnetlink::Error> {
-    let index = ensure_interface(handle, end).await?;
+    let index = link.header.index;
+    let mut up = LinkUnspec::new_with_index(index).up();
+    if mtu(link) != Some(end.mtu) {
+        up = up.mtu(end.mtu);
+    }
+    handle.link().change(up.build()).execute().await?;
     let mut made = Tunnel { ifindex: index, addresses: Vec::new() };
     let mut refused = None;
     let known = neighbours(handle, index).await?;
@@ -120,32 +127,25 @@ pub(super) async fn ensure(
     Ok((made, refused))
 }
 
-async fn ensure_interface(handle: &Handle, end: &Endpoint<'_>) -> Result<u32, rtnetlink::Error> {
-    let (mac, size) = (mac_address(end.ip), end.path_mtu.saturating_sub(OVERHEAD));
-    let link = match find(handle).await? {
+/// Creates the VXLAN interface if it is missing.
+///
+/// # Errors
+/// When the kernel refuses.
+pub(super) async fn ensure_interface(
+    handle: &Handle,
+    end: &Endpoint<'_>,
+) -> Result<LinkMessage, rtnetlink::Error> {
+    let mac = mac_address(end.ip);
+    match find(handle, NAME).await? {
+        Some(link) if address(&link) == Some(&mac[..]) && port(&link) == Some(end.port) => return Ok(link),
         // The node's address or the port has changed: replace the interface.
-        Some(link) if address(&link) != Some(&mac[..]) || port(&link) != Some(end.port) => {
-            handle.link().del(link.header.index).execute().await?;
-            None
-        }
-        link => link,
-    };
-    let (index, made) = match link {
-        Some(link) => (link.header.index, mtu(&link)),
-        None => {
-            let new = LinkMessageBuilder::<LinkVxlan>::new(NAME).collect_metadata(true).learning(false);
-            let new = new.port(end.port).address(mac.to_vec()).mtu(size);
-            handle.link().add(new.build()).execute().await?;
-            let link = find(handle).await?.ok_or(rtnetlink::Error::RequestFailed)?;
-            (link.header.index, Some(size))
-        }
-    };
-    let mut up = LinkUnspec::new_with_index(index).up();
-    if made != Some(size) {
-        up = up.mtu(size);
+        Some(link) => handle.link().del(link.header.index).execute().await?,
+        None => {}
     }
-    handle.link().change(up.build()).execute().await?;
-    Ok(index)
+    let new = LinkMessageBuilder::<LinkVxlan>::new(NAME).collect_metadata(true).learning(false);
+    let new = new.port(end.port).address(mac.to_vec()).mtu(end.mtu);
+    handle.link().add(new.build()).execute().await?;
+    find(handle, NAME).await?.ok_or(rtnetlink::Error::RequestFailed)
 }
 
 /// Adds the address of a range to the interface, and the missing neighbours of that family. Returns the address.
@@ -181,12 +181,12 @@ async fn configure_family(
     Ok(own)
 }
 
-/// Removes the interface; the kernel removes its routes.
+/// Removes the interface with this name; the kernel removes its routes.
 ///
 /// # Errors
 /// When the kernel refuses.
-pub(super) async fn remove(handle: &Handle) -> Result<(), rtnetlink::Error> {
-    match find(handle).await? {
+pub(super) async fn remove(handle: &Handle, name: &str) -> Result<(), rtnetlink::Error> {
+    match find(handle, name).await? {
         Some(link) => handle.link().del(link.header.index).execute().await,
         None => Ok(()),
     }

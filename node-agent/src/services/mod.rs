@@ -6,6 +6,7 @@ mod lookup;
 mod reserved;
 mod shortage;
 
+use crate::announce::Addresses;
 use crate::capacity::NodeEvents;
 use crate::dataplane::DataplaneHandle;
 use crate::health_checks::HealthChecks;
@@ -162,15 +163,23 @@ pub(crate) struct Scope {
     pub(crate) host_ports: bool,
 }
 
-/// Updates the Service maps and the health check ports at each change, once all informers have synced. Notifies
-/// `synced` after each update, and sets `applied` to the revision up to which the maps contain all EndpointSlices.
+/// Who learns of the updates of [`follow`].
+pub(crate) struct Outputs {
+    /// Notified after each update.
+    pub(crate) synced: Arc<Notify>,
+    /// The revision up to which the maps contain all EndpointSlices.
+    pub(crate) applied: watch::Sender<u64>,
+    /// They follow the Services in the maps.
+    pub(crate) addresses: Addresses,
+}
+
+/// Updates the Service maps and the health check ports at each change, once all informers have synced.
 pub(crate) async fn follow(
     dataplane: DataplaneHandle,
     informers: Informers,
     Scope { node, host_ports: has_host_ports }: Scope,
     status: AgentStatus,
-    synced: Arc<Notify>,
-    applied: watch::Sender<u64>,
+    Outputs { synced, applied, addresses }: Outputs,
     events: NodeEvents,
 ) {
     let (mut services, mut slices) = (informers.services.subscribe(), informers.slices.subscribe());
@@ -213,9 +222,11 @@ pub(crate) async fn follow(
         if done.as_ref() != Some(&view) {
             status.queued(Instant::now(), Timestamp::now());
             status.set_problems(Subject::HealthChecks, checks.sync(&view).await);
+            addresses.prepare_for(&view).await;
             match sync(&dataplane, &view, &status, &events).await {
                 Ok(()) => {
                     done = Some(view.clone());
+                    addresses.set_services(view.clone());
                     synced.notify_one();
                 }
                 Err(error) => {

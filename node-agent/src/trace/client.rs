@@ -240,7 +240,8 @@ impl Tracer {
         let server_node = peer.as_ref().map(|peer| peer.name.clone());
         // A pod of this node would have been found above.
         report.server_node = server_node.filter(|name| !is_pod || name != node);
-        let way = Reachability { node, to, route, tunnel, peer, is_pod };
+        let is_encrypted = self.flags.encrypts_pods();
+        let way = Reachability { node, to, route, tunnel, is_encrypted, peer, is_pod };
         report.steps.push(route::explain(&way, &self.status.problems()));
         Ok(())
     }

@@ -89,8 +89,10 @@ pub(super) struct Reachability<'a> {
     pub(super) node: &'a str,
     pub(super) to: IpAddr,
     pub(super) route: Route,
-    /// Index of the VXLAN interface; zero without one.
+    /// Index of the tunnel's interface; zero without one.
     pub(super) tunnel: u32,
+    /// Whether the tunnel is encrypted.
+    pub(super) is_encrypted: bool,
     /// The node at its end; `None` for addresses outside the cluster.
     pub(super) peer: Option<PeerNode>,
     /// Whether the address is in the cluster's pod CIDR, and this program connects its pods.
@@ -131,7 +133,14 @@ pub(super) fn explain(way: &Reachability<'_>, problems: &[Problem]) -> TraceStep
         return TraceStep::fail(STAGE, finding, if remedy.is_empty() { status() } else { remedy.to_owned() });
     }
     let through = match &way.route {
+        Route::Interface(index) if *index == way.tunnel && way.is_encrypted => "encrypted, through WireGuard",
         Route::Interface(index) if *index == way.tunnel => "through the VXLAN tunnel",
+        Route::Interface(_) if way.is_encrypted && way.is_pod => {
+            let finding =
+                format!("{node} drops packets to {to} on node {name}, since their route is not encrypted");
+            return TraceStep::fail(STAGE, finding, status());
+        }
+        Route::Interface(_) if way.is_encrypted => "directly, not encrypted: the address is no pod's",
         Route::Interface(_) => "directly",
         Route::Missing(why) => {
             return TraceStep::fail(
@@ -187,6 +196,7 @@ mod tests {
             to: IpAddr::from([10, 244, 2, 5]),
             route,
             tunnel: 9,
+            is_encrypted: false,
             peer,
             is_pod: true,
         }
@@ -214,6 +224,13 @@ mod tests {
             (TraceOutcome::Pass, "node-1 sends packets to node node-2 directly")
         );
         assert!(explain(&way(Route::Interface(9), peer(None)), &[]).finding.contains("VXLAN"));
+        let encrypted = |index, is_pod| {
+            let way = Reachability { is_encrypted: true, is_pod, ..way(Route::Interface(index), peer(None)) };
+            explain(&way, &[])
+        };
+        assert!(encrypted(9, true).finding.ends_with("encrypted, through WireGuard"));
+        assert!(encrypted(2, false).finding.contains("not encrypted"));
+        assert_eq!(encrypted(2, true).outcome, TraceOutcome::Fail);
         assert_eq!(
             explain(&way(Route::Interface(2), peer(Some("dead"))), &[]).outcome,
             TraceOutcome::Unknown

@@ -9,6 +9,7 @@ pub(crate) use netlink::{find, follow, own_address};
 
 use crate::addresses::NodeIps;
 use crate::addresses::subnet;
+use skep_base::cidr::IpNet;
 use skep_client::PodCidrs;
 use skep_dataplane::Uplink;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -31,12 +32,16 @@ struct Link {
     /// Whether it is a port of a bridge or bond, which then has the addresses.
     is_port: bool,
     is_loopback: bool,
+    /// Its MAC address, if it has one and carrier.
+    mac: Option<[u8; 6]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Address {
     link: u32,
     ip: IpAddr,
+    /// Length of its network's prefix.
+    prefix: u8,
     /// Whether it should not be used for new connections: a secondary or deprecated address.
     is_secondary: bool,
 }
@@ -70,6 +75,15 @@ pub(crate) struct Settings {
     pub(crate) pods: PodCidrs,
 }
 
+/// An uplink on which the node can answer ARP and Neighbor Discovery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Segment {
+    pub(crate) name: String,
+    pub(crate) link: skep_announce::Link,
+    /// The networks of its addresses.
+    pub(crate) networks: Vec<IpNet>,
+}
+
 /// The uplinks of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Uplinks {
@@ -84,6 +98,8 @@ pub(crate) struct Uplinks {
     pub(crate) v6_defaults: Vec<String>,
     /// Names of interfaces with an unsupported link type.
     pub(crate) unreadable: Vec<String>,
+    /// Those with Ethernet and carrier.
+    pub(crate) segments: Vec<Segment>,
 }
 
 impl Uplinks {
@@ -151,6 +167,14 @@ fn choose(network: &Network, settings: &Settings, former: &Uplinks) -> Uplinks {
             continue;
         }
         uplinks.names.push(link.name.clone());
+        if let Some(mac) = link.mac.filter(|_| link.header == Header::Ethernet) {
+            let own = routable_addresses(network, settings, link.index);
+            uplinks.segments.push(Segment {
+                name: link.name.clone(),
+                link: skep_announce::Link { ifindex: link.index, mac: mac.into() },
+                networks: own.filter_map(|address| subnet(address.ip, address.prefix)).collect(),
+            });
+        }
         uplinks.all.push(match known.filter(|_| !has_address) {
             Some(known) => known.clone(),
             None => Uplink {
@@ -183,7 +207,7 @@ fn is_routable(ip: IpAddr, pods: &PodCidrs) -> bool {
     };
     let alone = subnet(ip, if ip.is_ipv4() { 32 } else { 128 });
     let of_pods = alone.is_some_and(|ip| pods.any(|range| range.contains(&ip)));
-    !(ip.is_loopback() || ip.is_unspecified() || link_local || of_pods)
+    !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || link_local || of_pods)
 }
 
 fn v4(ip: IpAddr) -> Option<Ipv4Addr> {
@@ -218,11 +242,18 @@ mod tests {
     use crate::addresses::parse_subnet;
 
     fn link(index: u32, name: &str) -> Link {
-        Link { index, name: name.into(), header: Header::Ethernet, is_port: false, is_loopback: name == "lo" }
+        Link {
+            index,
+            name: name.into(),
+            header: Header::Ethernet,
+            is_port: false,
+            is_loopback: name == "lo",
+            mac: None,
+        }
     }
 
     fn address(link: u32, ip: &str) -> Address {
-        Address { link, ip: ip.parse().unwrap(), is_secondary: false }
+        Address { link, ip: ip.parse().unwrap(), prefix: 24, is_secondary: false }
     }
 
     fn default(link: u32, metric: u32) -> DefaultRoute {

@@ -174,7 +174,12 @@ fn link(message: &LinkMessage) -> Option<Link> {
         _ => Header::Other,
     };
     let is_port = message.attributes.iter().any(|a| matches!(a, LinkAttribute::Controller(_)));
-    Some(Link { index: message.header.index, name: name?, header, is_port, is_loopback })
+    let mac = message.attributes.iter().find_map(|a| match a {
+        LinkAttribute::Address(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok(),
+        _ => None,
+    });
+    let mac = mac.filter(|_| message.header.flags.contains(LinkFlags::LowerUp));
+    Some(Link { index: message.header.index, name: name?, header, is_port, is_loopback, mac })
 }
 
 /// The local address in a message.
@@ -193,7 +198,7 @@ fn address(message: &AddressMessage) -> Option<Address> {
         return None;
     }
     let is_secondary = flags.intersects(AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated);
-    Some(Address { link: message.header.index, ip, is_secondary })
+    Some(Address { link: message.header.index, ip, prefix: message.header.prefix_len, is_secondary })
 }
 
 /// The default routes in a message, one for each next hop. A default route in the main table covers all addresses; VPNs often

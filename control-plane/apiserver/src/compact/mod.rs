@@ -43,7 +43,8 @@ impl Request {
         // First, since every request comes here.
         let version = param(query, PARAMETER.0)?;
         let is_known = |kind: &Kind| version == PARAMETER.1 || version == kind.version();
-        let kind = Kind::ALL.into_iter().filter(is_known).find(|kind| kind.collection().path() == info.path)?;
+        let kind =
+            Kind::ALL.into_iter().filter(is_known).find(|kind| kind.collection().path() == info.path)?;
         if ["labelSelector", "fieldSelector", "continue", "sendInitialEvents"]
             .iter()
             .any(|name| !text(name).is_empty())

@@ -123,6 +123,12 @@ impl Settings {
         self.text_or_default(name).parse().unwrap_or_default()
     }
 
+    /// Whether pod traffic between nodes is encrypted.
+    #[must_use]
+    pub fn encrypts_pods(&self) -> bool {
+        self.text_or_default("pod-encryption") == "wireguard"
+    }
+
     /// Where a key was set.
     #[must_use]
     pub fn origin(&self, name: &str) -> Option<&Origin> {

@@ -7,6 +7,7 @@
 use crate::addresses::{parse_subnet, subnet};
 use serde_json::Value;
 use skep_base::cidr::IpNet;
+use skep_wireguard::{Key, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -18,6 +19,15 @@ pub(crate) enum TunnelMode {
     Auto,
     /// All nodes.
     Always,
+    /// No node: the host's own routes lead to the pods of nodes in other networks.
+    Never,
+}
+
+/// How pod traffic between nodes is encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Encryption {
+    Off,
+    Wireguard,
 }
 
 /// Flags that concern routes.
@@ -27,6 +37,8 @@ pub(crate) struct Settings {
     pub(crate) cluster: Vec<IpNet>,
     /// Which nodes are reached through the tunnel.
     pub(crate) tunnel: TunnelMode,
+    /// Whether all nodes are reached through WireGuard instead.
+    pub(crate) is_encrypted: bool,
     /// UDP port of the tunnel.
     pub(crate) tunnel_port: u16,
     /// MTU of the network between nodes; default: that of the interfaces.
@@ -43,6 +55,10 @@ pub(crate) struct NodeView {
     pods: Vec<IpNet>,
     /// Port of its agent.
     port: Option<u16>,
+    /// Its WireGuard key, if it encrypts pod traffic.
+    key: Option<Key>,
+    /// Not planned with, but a change makes the node act at once.
+    is_rotation_requested: bool,
 }
 
 impl NodeView {
@@ -67,6 +83,8 @@ impl NodeView {
             ips,
             pods,
             port: port.and_then(|port| port.try_into().ok()),
+            key: Key::of(object),
+            is_rotation_requested: key::is_requested(object),
         }
     }
 
@@ -119,6 +137,8 @@ pub(crate) enum NextHop {
         /// The other node's IPv4 address.
         node: Ipv4Addr,
     },
+    /// The WireGuard interface, which selects the node.
+    Encrypted,
 }
 
 /// The routes of a node.
@@ -132,6 +152,17 @@ pub(crate) struct RoutePlan {
     pub(crate) own: OwnNode,
     /// Other nodes with IPv4 pods and a route to them.
     pub(crate) peers: Vec<Peer>,
+    /// The nodes that are reached through WireGuard.
+    pub(crate) encrypted: Vec<skep_wireguard::Node>,
+}
+
+/// How packets get to the pods of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Path {
+    /// With their own addresses.
+    Direct,
+    Vxlan,
+    Wireguard,
 }
 
 /// Another node for reachability checks.
@@ -145,8 +176,8 @@ pub(crate) struct Peer {
     pub(crate) pods: IpNet,
     /// Port of its agent.
     pub(crate) port: u16,
-    /// Whether its pods are reached through the tunnel.
-    pub(crate) is_tunnelled: bool,
+    /// How its pods are reached.
+    pub(crate) path: Path,
 }
 
 /// Addresses of this node for its end of the tunnel.
@@ -159,7 +190,31 @@ pub(crate) struct OwnNode {
 }
 
 impl RoutePlan {
-    /// The nodes that are reached through the tunnel.
+    /// Adds the way to a pod CIDR of another node. The CIDRs of a node are added one after the other.
+    fn add(&mut self, node: &NodeView, net: IpNet, hop: Option<NextHop>) {
+        self.routes.extend(hop.map(|hop| (net, hop)));
+        let path = match hop {
+            Some(NextHop::Encrypted) => Path::Wireguard,
+            Some(NextHop::Tunnel { .. }) => Path::Vxlan,
+            _ => Path::Direct,
+        };
+        let (name, Some(address)) = (node.name.clone(), node.ipv4()) else { return };
+        match self.encrypted.last_mut() {
+            Some(last) if last.name == name => last.ranges.push(net),
+            _ if path == Path::Wireguard => {
+                let (name, key, ranges) = (name.clone(), node.key, vec![net]);
+                self.encrypted.push(skep_wireguard::Node { name, address, key, ranges });
+            }
+            _ => {}
+        }
+        if node.key.is_some() != (path == Path::Wireguard) {
+            self.unreachable.insert(name, if node.key.is_some() { HAS_KEY } else { NO_KEY });
+        } else if let (false, Some(port)) = (net.addr().is_ipv6(), node.port) {
+            self.peers.push(Peer { name, node: address, pods: net, port, path });
+        }
+    }
+
+    /// The nodes that are reached through the VXLAN tunnel.
     pub(crate) fn tunnelled(&self) -> BTreeSet<Ipv4Addr> {
         let node = |hop: &NextHop| if let NextHop::Tunnel { node } = hop { Some(*node) } else { None };
         self.routes.values().filter_map(node).collect()
@@ -172,7 +227,7 @@ impl RoutePlan {
         // Nodes in no network of this one: on many VPNs each has a route, which may lead to the node's own interface.
         let own_mtu = locals.iter().find(|local| own.contains(&local.ip)).map_or(uplink, |local| local.mtu);
         let routed = uplink.min(own_mtu);
-        let each = self.tunnelled().into_iter();
+        let each = self.tunnelled().into_iter().chain(self.encrypted.iter().map(|node| node.address));
         let each = each.map(|end| nearest(locals, &own, end.into()).map_or(routed, |local| local.mtu));
         let narrowest = each.min().unwrap_or(uplink);
         settings.mtu.map_or(narrowest, |mtu| mtu.min(narrowest))
@@ -189,6 +244,11 @@ fn overlaps(taken: &BTreeSet<IpNet>, net: &IpNet) -> bool {
 /// Why a node's pods get no route when the agent does not know their range.
 const OUTSIDE: &str = "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to a range that contains all pod CIDRs, or list further ones in the key added-cluster-cidrs of the ConfigMap kube-system/skep-config";
 
+/// Why an encrypting node cannot reach the pods of another one.
+const NO_KEY: &str = "it has published no WireGuard key, and nothing is sent unencrypted: set pod-encryption to the same value on all nodes, and look at the problems of that node";
+/// Why another node drops the packets of one that does not encrypt.
+const HAS_KEY: &str = "it has published a WireGuard key, so it accepts only encrypted pod traffic: set pod-encryption to the same value on all nodes";
+
 /// Plans the routes of the node `own`. Pod CIDRs outside the cluster's range get none. If pod CIDRs overlap,
 /// this node's own has precedence, then that of the oldest node, also while it cannot be reached: a node
 /// may choose its name and its range, but not its age.
@@ -201,7 +261,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
     sorted.sort_by_key(|node| {
         (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
     });
-    let mut taken = BTreeSet::new();
+    let (mut taken, mut uses_host_routes) = (BTreeSet::new(), false);
     for node in sorted {
         for &net in &node.pods {
             if !cluster.iter().any(|all| all.contains(&net)) {
@@ -219,27 +279,13 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
             if node.name == own {
                 out.own.ip = node.ipv4();
                 out.own.ranges.push(net);
+                out.routes.insert(net, NextHop::Unreachable);
+                continue;
             }
-            let hop = if node.name == own {
-                Ok(NextHop::Unreachable)
-            } else {
-                next_hop(node, net, locals, own_ips, settings)
-            };
-            match hop {
+            match next_hop(node, net, locals, own_ips, settings) {
                 Ok(hop) => {
-                    out.routes.insert(net, hop);
-                    let is_tunnelled = matches!(hop, NextHop::Tunnel { .. });
-                    if let (false, Some(ip), Some(port), false) =
-                        (net.addr().is_ipv6(), node.ipv4(), node.port, node.name == own)
-                    {
-                        out.peers.push(Peer {
-                            name: node.name.clone(),
-                            node: ip,
-                            pods: net,
-                            port,
-                            is_tunnelled,
-                        });
-                    }
+                    uses_host_routes |= hop.is_none();
+                    out.add(node, net, hop);
                 }
                 Err(why) => drop(out.unreachable.insert(node.name.clone(), why)),
             }
@@ -247,7 +293,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
     }
     for &all in cluster {
         // If nodes have addresses in the range, this route would disconnect them.
-        if !nodes.iter().flat_map(|node| &node.ips).any(|ip| all.contains(ip)) {
+        if !uses_host_routes && !nodes.iter().flat_map(|node| &node.ips).any(|ip| all.contains(ip)) {
             out.routes.entry(all).or_insert(NextHop::Unassigned);
         }
     }
@@ -255,20 +301,24 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
 }
 
 /// The next hop to a node's pods in `net`: the node's first address of that family if it is in a directly
-/// connected network and the tunnel is not forced, else the tunnel, which uses IPv4.
+/// connected network and the tunnel is not forced, else the tunnel, which uses IPv4. `None` leaves it to the host's routes.
 fn next_hop(
     node: &NodeView,
     net: IpNet,
     locals: &[LocalAddress],
     own_ips: &[IpAddr],
     settings: &Settings,
-) -> Result<NextHop, &'static str> {
+) -> Result<Option<NextHop>, &'static str> {
     let gateway = node.ips.iter().copied().find(|ip| ip.is_ipv6() == net.addr().is_ipv6());
     let is_own = |ip: IpAddr| locals.iter().any(|local| local.ip == ip);
-    if let Some(gateway) = gateway.filter(|ip| settings.tunnel == TunnelMode::Auto && !is_own(*ip))
+    let mode = if settings.is_encrypted { TunnelMode::Always } else { settings.tunnel };
+    if let Some(gateway) = gateway.filter(|ip| mode != TunnelMode::Always && !is_own(*ip))
         && let Some(local) = nearest(locals, own_ips, gateway).filter(|local| local.is_shared)
     {
-        return Ok(NextHop::Node { gateway, link: local.link });
+        return Ok(Some(NextHop::Node { gateway, link: local.link }));
+    }
+    if mode == TunnelMode::Never {
+        return Ok(None);
     }
     let end = node.ipv4().ok_or("it has no IPv4 address of type InternalIP")?;
     if is_own(end.into()) {
@@ -277,7 +327,7 @@ fn next_hop(
     if settings.cluster.iter().any(|all| all.contains(&IpAddr::from(end))) {
         return Err("its InternalIP is in the pod CIDR range of the cluster");
     }
-    Ok(NextHop::Tunnel { node: end })
+    Ok(Some(if settings.is_encrypted { NextHop::Encrypted } else { NextHop::Tunnel { node: end } }))
 }
 
 /// A change to the kernel's routes.

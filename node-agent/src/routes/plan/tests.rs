@@ -51,6 +51,7 @@ fn settings(cluster: &[&str]) -> Settings {
     Settings {
         cluster: cluster.iter().map(|range| net(range)).collect(),
         tunnel: TunnelMode::Auto,
+        is_encrypted: false,
         tunnel_port: 4789,
         mtu: None,
     }
@@ -271,7 +272,7 @@ fn peers_are_the_other_nodes_with_a_port() {
         node: node.parse().unwrap(),
         pods: net(pods),
         port: 10250,
-        is_tunnelled,
+        path: if is_tunnelled { Path::Vxlan } else { Path::Direct },
     };
     let expected =
         [peer("b", "10.0.0.2", "10.244.2.0/24", false), peer("c", "192.168.7.7", "10.244.3.0/24", true)];
@@ -293,4 +294,51 @@ fn overlaps_are_found_among_the_neighbours() {
             routes.clear();
         }
     }
+}
+
+/// Node a, b in its network with a key, and c in another network without one.
+fn mixed() -> [NodeView; 3] {
+    let mut b =
+        NodeView { key: Some(Key([2; 32])), port: Some(10250), ..node("b", "10.0.0.2", "10.244.2.0/24") };
+    b.pods[1] = net("fd00:2::/64");
+    let c = NodeView { port: Some(10250), ..node("c", "10.8.0.3", "10.244.3.0/24") };
+    [node("a", "10.0.0.1", "10.244.1.0/24"), b, c]
+}
+
+#[test]
+fn encrypting_node_has_no_plain_route_even_to_a_node_without_key() {
+    for tunnel in [TunnelMode::Auto, TunnelMode::Always, TunnelMode::Never] {
+        let settings = Settings { is_encrypted: true, tunnel, ..settings(&["10.244.0.0/16", "fd00::/16"]) };
+        let found = plan("a", &mixed(), &here(), &settings);
+        for range in ["10.244.2.0/24", "fd00:2::/64", "10.244.3.0/24"] {
+            assert_eq!(found.routes[&net(range)], NextHop::Encrypted, "{range}");
+        }
+        assert_eq!(found.routes[&net("10.244.0.0/16")], NextHop::Unassigned);
+        assert_eq!(found.encrypted[0].ranges, [net("10.244.2.0/24"), net("fd00:2::/64")]);
+        assert_eq!(
+            found.peers.iter().map(|peer| (&*peer.name, peer.path)).collect::<Vec<_>>(),
+            [("b", Path::Wireguard)]
+        );
+        assert_eq!(found.unreachable, BTreeMap::from([("c".to_owned(), NO_KEY)]));
+        assert_eq!(found.path_mtu(&here(), 1500, &settings), 1420);
+    }
+}
+
+#[test]
+fn node_without_encryption_names_those_with_it() {
+    let found = plan("a", &mixed(), &here(), &settings(&["10.244.0.0/16"]));
+    assert_eq!(found.unreachable, BTreeMap::from([("b".to_owned(), HAS_KEY)]));
+    assert_eq!(found.encrypted, []);
+}
+
+#[test]
+fn without_the_tunnel_the_routes_of_the_host_lead_to_other_networks() {
+    let never = Settings { tunnel: TunnelMode::Never, ..settings(&["10.244.0.0/16"]) };
+    let found = plan("a", &mixed(), &here(), &never);
+    let expected =
+        [(net("10.244.1.0/24"), NextHop::Unreachable), (net("10.244.2.0/24"), through("10.0.0.2", 2))];
+    assert_eq!(found.routes, BTreeMap::from(expected));
+    assert_eq!((&*found.peers[0].name, found.peers[0].path), ("c", Path::Direct));
+    let near = plan("a", &mixed()[..2], &here(), &never);
+    assert_eq!(near.routes[&net("10.244.0.0/16")], NextHop::Unassigned);
 }

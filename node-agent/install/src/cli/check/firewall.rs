@@ -34,6 +34,10 @@ pub(super) fn check(
     let mut from_pods =
         vec![Port { name: "DNS of pods", protocol: "udp", port: dns }, tcp("DNS of pods", dns)];
     let mut from_machines = vec![tcp("logs, exec and metrics of this node", settings.port("port"))];
+    if settings.encrypts_pods() {
+        let port = settings.port("tunnel-port");
+        from_machines.push(Port { name: "WireGuard traffic from other nodes", protocol: "udp", port });
+    }
     if part.has_server() {
         from_pods.push(api);
         from_machines.push(api);

@@ -26,7 +26,8 @@ pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: 
     }
     let settings_of_containerd = container_runtime(paths, problems).unwrap_or_default();
     if paths.is_machine() && nix::unistd::geteuid().is_root() {
-        trials::check(paths, !settings_of_containerd.contains("snapshotter"), problems);
+        let needs_overlay = !settings_of_containerd.contains("snapshotter");
+        trials::check(paths, needs_overlay, settings.encrypts_pods(), problems);
     } else if let Some(text) = kernel(read("/proc/sys/kernel/osrelease").unwrap_or_default().trim()) {
         problems.error(text);
     }

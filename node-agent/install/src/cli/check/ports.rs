@@ -6,8 +6,8 @@ use crate::cli::servers::peer_address;
 use crate::{Paths, Settings};
 use std::path::PathBuf;
 
-/// The agent's VXLAN interface.
-const TUNNEL: &str = "/sys/class/net/skep-vxlan";
+/// The agent's VXLAN and WireGuard interfaces.
+const TUNNELS: [&str; 2] = ["/sys/class/net/skep-vxlan", "/sys/class/net/skep-wg"];
 
 /// A TCP port: whether only the server needs it, the setting that changes it, and its program.
 type Port = (bool, &'static str, &'static str);
@@ -66,10 +66,10 @@ impl Listeners {
 pub(super) fn check(paths: &Paths, settings: &Settings, part: Part, problems: &mut Problems) {
     let (tcp, tunnel) = (Listeners::tcp(paths), settings.port("tunnel-port"));
     let is_used = Listeners::udp(paths).sockets.iter().any(|(used, _)| *used == tunnel);
-    if is_used && !paths.at(TUNNEL).exists() {
+    if is_used && !TUNNELS.iter().any(|own| paths.at(own).exists()) {
         problems.warning(format!(
             "another program, such as Docker Swarm or another pod network, uses the UDP port {tunnel} of the tunnel to nodes on other \
-             networks: if there are such nodes, choose another port with tunnel-port on all nodes"
+             networks: if there are such nodes, or with pod-encryption, choose another port with tunnel-port on all nodes"
         ));
     }
     for &(_, setting, user) in PORTS.iter().filter(|port| part.has_server() || !port.0) {

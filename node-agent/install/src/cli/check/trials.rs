@@ -13,7 +13,7 @@ use std::process::Command;
 const NO_CONTAINER: &str = "use a physical or virtual machine, not an unprivileged container";
 
 /// Needs root. Nothing is left behind, and nothing is visible outside of namespaces of its own.
-pub(super) fn check(paths: &Paths, needs_overlay: bool, problems: &mut Problems) {
+pub(super) fn check(paths: &Paths, needs_overlay: bool, is_encrypted: bool, problems: &mut Problems) {
     // The newest function that the programs cannot do without.
     match is_helper_supported(ProgramType::SchedClassifier, BpfHelper::BPF_FUNC_redirect_peer) {
         Ok(true) => {}
@@ -33,7 +33,7 @@ pub(super) fn check(paths: &Paths, needs_overlay: bool, problems: &mut Problems)
             if let Err(error) = isolated {
                 return problems.error(format!("namespaces for pods cannot be created ({error}): {NO_CONTAINER}"));
             }
-            interfaces(paths, problems);
+            interfaces(paths, is_encrypted, problems);
             let mut dirs = [paths.node().containerd_root, paths.data(), paths.at("/var/lib")].into_iter();
             if let Some(dir) = dirs.find(|dir| needs_overlay && dir.is_dir())
                 && let Err(error) = overlay(&dir)
@@ -48,7 +48,7 @@ pub(super) fn check(paths: &Paths, needs_overlay: bool, problems: &mut Problems)
     });
 }
 
-fn interfaces(paths: &Paths, problems: &mut Problems) {
+fn interfaces(paths: &Paths, is_encrypted: bool, problems: &mut Problems) {
     let Some(ip) = programs::find(paths, "ip") else { return };
     let failure = |kind: &[&str]| {
         let output = Command::new(&ip).args(["link", "add", kind[0], "type"]).args(kind).output().ok()?;
@@ -58,7 +58,13 @@ fn interfaces(paths: &Paths, problems: &mut Problems) {
     if let Some(why) = failure(&["veth"]) {
         problems.error(format!("pods need veth interfaces, which cannot be created ({why}): {REMEDY}"));
     }
-    if let Some(why) = failure(&["vxlan", "external", "dstport", "4789"]) {
+    if is_encrypted {
+        if let Some(why) = failure(&["wireguard"]) {
+            problems.error(format!(
+                "pod-encryption needs the kernel's WireGuard, but such an interface cannot be created ({why}): {REMEDY}"
+            ));
+        }
+    } else if let Some(why) = failure(&["vxlan", "external", "dstport", "4789"]) {
         problems.warning(format!(
             "nodes on different networks need a VXLAN interface, which cannot be created ({why}): {REMEDY}"
         ));
@@ -108,7 +114,7 @@ mod tests {
             std::fs::create_dir_all(paths.at("/var/lib")).unwrap();
             prepare(&paths.at("/var/lib"));
             let mut problems = Problems::default();
-            check(&paths, true, &mut problems);
+            check(&paths, true, false, &mut problems);
             assert_eq!(crate::cli::entries::names(&paths.at("/var/lib")).count(), 0);
             umount2(root.path(), MntFlags::MNT_DETACH).unwrap();
             problems.0.into_iter().map(|problem| problem.message).collect()
