@@ -148,15 +148,6 @@ impl TestCluster {
         Self::start_planned(Config { hardening: Some(level.to_owned()), ..config }, layout)
     }
 
-    /// Starts a cluster with nodes in network namespaces, an address pool and the gateway, and with this level of `hardening`.
-    ///
-    /// # Errors
-    /// As [`TestCluster::start`].
-    pub fn start_gateway(agents: u8, level: &str) -> Result<Self> {
-        let (config, layout) = Self::plan_in_namespaces(agents, 1, &[])?;
-        Self::start_planned(Config { gateway: true, hardening: Some(level.to_owned()), ..config }, layout)
-    }
-
     /// As [`TestCluster::start_nodes_on_networks`], with additional arguments for all agents.
     ///
     /// # Errors

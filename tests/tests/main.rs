@@ -17,7 +17,6 @@ mod down;
 mod dual_stack;
 mod ecosystem;
 mod eviction;
-mod gateway;
 mod helm;
 mod isolation;
 mod kubectl;

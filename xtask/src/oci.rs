@@ -12,6 +12,8 @@ use anyhow::{Context, Result, ensure};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
+use crate::run::{command, text};
+
 /// Content and configuration of an image.
 pub struct Image<'a> {
     /// Full reference, e.g. `localhost/skep-demo:0.2.0`.
@@ -132,6 +134,24 @@ pub fn append_tree(layer: &mut tar::Builder<Vec<u8>>, root: &Path, folder: &Path
     Ok(())
 }
 
+/// Copies the shared libraries of a program into `root`, the files of an image.
+///
+/// # Errors
+/// When ldd fails, or a file cannot be copied.
+pub fn add_libraries(program: &Path, root: &Path) -> Result<()> {
+    for library in libraries(&text(command("ldd").arg(program))?) {
+        let to = root.join(library.trim_start_matches('/'));
+        fs::create_dir_all(to.parent().unwrap_or(root))?;
+        fs::copy(library, to).with_context(|| library.to_owned())?;
+    }
+    Ok(())
+}
+
+/// The paths in the output of `ldd`, which are the last or the only word before an address.
+fn libraries(printed: &str) -> impl Iterator<Item = &str> {
+    printed.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')))
+}
+
 fn config(image: &Image<'_>, layer: &str) -> Value {
     let mut config = platform();
     config["config"] = json!({
@@ -226,6 +246,14 @@ mod tests {
         assert_eq!(config["rootfs"]["diff_ids"][0], manifest["layers"][0]["digest"]);
         assert_eq!(config["config"]["Entrypoint"], json!(["/x"]));
         assert_eq!(unpack(&files[&layer]), BTreeMap::from([("x".to_owned(), b"\x7fELF".to_vec())]));
+    }
+
+    #[test]
+    fn images_get_all_libraries_and_the_dynamic_linker() {
+        let printed = "\tlinux-vdso.so.1 (0x00007ffd)\n\tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f60)\n\
+                       \t/lib64/ld-linux-x86-64.so.2 (0x00007f61)\n";
+        let found: Vec<&str> = libraries(printed).collect();
+        assert_eq!(found, ["/lib/x86_64-linux-gnu/libc.so.6", "/lib64/ld-linux-x86-64.so.2"]);
     }
 
     #[test]

@@ -47,9 +47,6 @@ pub struct Config {
     /// The setting `hardening` of all daemons.
     #[serde(default)]
     pub hardening: Option<String>,
-    /// Whether it runs the gateway.
-    #[serde(default)]
-    pub gateway: bool,
     /// Additional arguments of all DNS servers.
     #[serde(default)]
     pub dns_args: Vec<String>,
@@ -169,7 +166,6 @@ impl Config {
             nodes: vec![Node::numbered(1, ip, ip6)],
             agent_args: Vec::new(),
             hardening: None,
-            gateway: false,
             dns_args: Vec::new(),
             servers: one(),
             peer_port: peer_port(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
+use serde_json::json;
 
 use super::config::{CONFIGURATION, Config, Node};
 use super::program::{
@@ -35,6 +36,27 @@ pub fn up(config: &Config, layout: &Layout) -> Result<Api> {
     }
     wait_ready(config, &api)?;
     Ok(api)
+}
+
+/// Creates the AddressPool `default` on the nodes' network, with a range for each family of the cluster, unless it exists.
+///
+/// # Errors
+/// When the server rejects it.
+pub fn create_pool(config: &Config, api: &Api) -> Result<()> {
+    let lan = config.lan.context("the nodes are not in network namespaces")?;
+    let (first, last) = lan.pool();
+    let [first6, last6] = [first, last].map(|ip| lan.node6(ip.octets()[3]));
+    let mut ranges = vec![format!("{first}-{last}")];
+    ranges.extend(config.ipv6.as_ref().map(|_| format!("{first6}-{last6}")));
+    let pool = json!({
+        "apiVersion": "network.skep.dev/v1", "kind": "AddressPool",
+        "metadata": {"name": "default"}, "spec": {"addresses": ranges},
+    });
+    let response = api.create("/apis/network.skep.dev/v1/addresspools", &pool)?;
+    if response.status != 409 {
+        response.success().context("cannot create the AddressPool")?;
+    }
+    Ok(())
 }
 
 /// Prepares the machine: directories, sysctls, network namespaces, the network between nodes, cgroups. The configuration is

@@ -18,10 +18,6 @@ const TESTS: &[(&str, &str)] = &[
     ("node-agent/dataplane/tests/handover.rs", "interrupted_layout_change_is_completed_by_the_next_agent"),
     ("node-agent/dataplane/tests/sockets.rs", "no_connection_fails_during_updates_and_restarts"),
     ("tests/tests/agent_kill.rs", "requests_succeed_while_the_agent_is_killed"),
-    (
-        "tests/tests/gateway/updates.rs",
-        "no_request_fails_while_backends_routes_certificates_and_the_gateway_change",
-    ),
     ("tests/tests/server_kill.rs", "acknowledged_writes_survive_kills_of_the_server"),
     // They run three servers as processes; the store and the API server test several members in one.
     ("control-plane/tests/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),

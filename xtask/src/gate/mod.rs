@@ -6,6 +6,7 @@ pub mod databases;
 pub mod ecosystem;
 mod groups;
 mod long;
+pub mod routers;
 mod scripts;
 
 use std::thread;
@@ -96,6 +97,12 @@ pub const GROUPS: &[Group] = &[
         "the package on Debian machines with systemd, under emulation",
         Schedule::Long,
         groups::whole_machines,
+    ),
+    group(
+        "encryption",
+        "WireGuard between two Debian machines, under emulation",
+        Schedule::Long,
+        groups::encryption,
     ),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(

@@ -29,7 +29,8 @@ const PRESSURE: Check = check("pressure", "memory pressure with cgroup v2 evicts
 
 /// Starts the machines and tests them.
 pub(super) fn test(layout: &Layout, emulator: &Emulator, files: &Path) -> Result<()> {
-    on_one_network(layout, emulator, &Image::ensure(layout, emulator, &CROWDED)?, files, 2, scenario)
+    let image = Image::ensure(layout, emulator, &CROWDED)?;
+    on_one_network(layout, emulator, &image, files, 2, |_, machines| scenario(machines))
 }
 
 fn scenario(machines: &mut [Machine]) -> Result<()> {

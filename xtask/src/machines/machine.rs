@@ -21,6 +21,8 @@ use crate::run::{captured, command, describe};
 const GRACE: Duration = Duration::from_secs(30);
 /// The emulator's socket for commands, in the directory of the run.
 const MONITOR: &str = "monitor";
+/// The frames of the network card, in the same directory.
+const CAPTURE: &str = "capture.pcap";
 
 /// A running machine, which ends when this value is dropped.
 pub struct Machine {
@@ -151,6 +153,24 @@ impl Machine {
         writeln!(self.log, "{:6.1} --- power on", self.start.elapsed().as_secs_f64())?;
         self.command("cont", "running")?;
         self.await_start()
+    }
+
+    /// Begins to record the frames that its network card sends and receives.
+    ///
+    /// # Errors
+    /// When the emulator does not respond.
+    pub fn begin_capture(&self) -> Result<()> {
+        let _ = fs::remove_file(self.dir.join(CAPTURE));
+        self.command(&format!("object_add filter-dump,id=capture,netdev=network,file={CAPTURE}"), "running")
+    }
+
+    /// Ends the recording, and returns it.
+    ///
+    /// # Errors
+    /// When the emulator does not respond, or has recorded nothing.
+    pub fn end_capture(&self) -> Result<Vec<u8>> {
+        self.command("object_del capture", "running")?;
+        fs::read(self.dir.join(CAPTURE)).context("the emulator's capture")
     }
 
     /// Sends commands to the emulator, and waits until the machine is in a state.

@@ -2,6 +2,7 @@
 //! is installed, and a cluster is created, used, upgraded, rebooted and removed.
 
 mod crowded;
+mod encryption;
 pub mod image;
 pub mod machine;
 mod multi_node;
@@ -78,20 +79,11 @@ const REBOOT: Check = check("reboot", "a reboot", 0);
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
 pub fn test(layout: &Layout, long: bool) -> Result<()> {
-    if std::env::consts::ARCH != "x86_64" {
-        let why = "the emulated machines are x86_64 machines, so this test runs only on an x86_64 host";
-        return Err(CannotRun(why.to_owned()).into());
-    }
-    if !nix::unistd::geteuid().is_root() {
-        return Err(CannotRun("creating a machine's disk needs root".to_owned()).into());
-    }
-    let emulator = prereq::ensure(&[prereq::MACHINES]).and_then(|()| Emulator::ensure(layout));
-    let emulator = emulator.map_err(CannotRun::because)?;
+    let emulator = emulator(layout)?;
     let suites = SUITES.iter().filter(|suite| long || !suite.long);
-    let profile = if long { Profile::Release } else { Profile::Tests };
     // Debian's packages are fetched while Skep's is built.
     let (images, files) = thread::scope(|scope| {
-        let files = scope.spawn(|| files_disk(layout, profile));
+        let files = scope.spawn(|| files_disk(layout, long));
         let images = suites.map(|suite| Ok((suite, Image::ensure(layout, &emulator, suite)?)));
         let images = images.collect::<Result<Vec<_>>>();
         (images, files.join().unwrap_or_else(|_| bail!("a thread panicked")))
@@ -119,6 +111,29 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
         failures.push(format!("machines with other software: {error:#}"));
     }
     if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
+}
+
+/// Tests the encryption of pod traffic on two machines; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
+    let emulator = emulator(layout)?;
+    let image = Image::ensure(layout, &emulator, &SUITES[0])?;
+    encryption::test(layout, &emulator, &image, &files_disk(layout, long)?)
+}
+
+/// The emulator, if this host can run machines.
+fn emulator(layout: &Layout) -> Result<Emulator> {
+    if std::env::consts::ARCH != "x86_64" {
+        let why = "the emulated machines are x86_64 machines, so this test runs only on an x86_64 host";
+        return Err(CannotRun(why.to_owned()).into());
+    }
+    if !nix::unistd::geteuid().is_root() {
+        return Err(CannotRun("creating a machine's disk needs root".to_owned()).into());
+    }
+    let emulator = prereq::ensure(&[prereq::MACHINES]).and_then(|()| Emulator::ensure(layout));
+    emulator.map_err(CannotRun::because)
 }
 
 fn single_node(
@@ -158,7 +173,8 @@ fn run(machine: &mut Machine, check: &Check, arguments: &[&str]) -> Result<Strin
 }
 
 /// Builds the package, and makes the disk that carries it into machines with the scripts and what these need.
-fn files_disk(layout: &Layout, profile: Profile) -> Result<PathBuf> {
+fn files_disk(layout: &Layout, long: bool) -> Result<PathBuf> {
+    let profile = if long { Profile::Release } else { Profile::Tests };
     let dir = layout.target.join("machines/files");
     let tree = dir.join("tree");
     let _ = fs::remove_dir_all(&tree);

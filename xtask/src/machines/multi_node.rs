@@ -14,6 +14,8 @@ use crate::layout::Layout;
 use crate::ui::Step;
 
 const MACHINES: usize = 3;
+/// A free address on their network. All calls of kubectl use it.
+const ADDRESS: &str = "192.0.2.10";
 
 pub(super) const NETWORK: Check = check("network", "a name and an address", 60);
 pub(super) const INSTALL: Check = check("install", "installing the package", 240);
@@ -23,6 +25,7 @@ const INIT: Check = check("init", "skep init", 360);
 pub(super) const JOIN_COMMAND: Check = check("join_command", "skep token create", 30);
 const JOIN: Check = check("join", "skep join --server", 480);
 const SERVERS: Check = check("servers", "skep status shows all servers", 60);
+const API_ADDRESS: Check = check("api_address", "kubectl uses the API address", 240);
 pub(super) const NODES: Check = check("nodes", "all nodes are Ready", 300);
 pub(super) const SPREAD: Check = check("spread", "a pod on every node", 360);
 pub(super) const CONNECTIVITY: Check =
@@ -36,7 +39,7 @@ const NODE_REMOVED: Check = check("node_removed", "the other nodes take over", 3
 
 /// Starts the machines and tests them.
 pub(super) fn test(layout: &Layout, emulator: &Emulator, image: &Image, files: &Path) -> Result<()> {
-    on_one_network(layout, emulator, image, files, MACHINES, scenario)
+    on_one_network(layout, emulator, image, files, MACHINES, |_, machines| scenario(machines))
 }
 
 /// Starts some machines, and runs a scenario on them.
@@ -46,7 +49,7 @@ pub(super) fn on_one_network(
     image: &Image,
     files: &Path,
     count: usize,
-    scenario: fn(&mut [Machine]) -> Result<()>,
+    scenario: impl FnOnce(&Network, &mut [Machine]) -> Result<()>,
 ) -> Result<()> {
     let network = Network::create(&layout.target.join("machines"))?;
     let step = Step::begin(format!("starting {count} machines"));
@@ -56,7 +59,7 @@ pub(super) fn on_one_network(
     };
     let mut machines = (1..=count).map(start).collect::<Result<Vec<_>>>()?;
     step.done("");
-    let result = scenario(&mut machines);
+    let result = scenario(&network, &mut machines);
     for mut machine in machines {
         if result.is_ok() {
             machine.discard()?;
@@ -80,7 +83,7 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
     let output = thread::scope(|scope| {
         let others = [scope.spawn(|| prepare(second, "2")), scope.spawn(|| prepare(third, "3"))];
         prepare(first, "1")?;
-        run(first, &INIT, &[])?;
+        run(first, &INIT, &["--api-address", ADDRESS])?;
         let output = run(first, &JOIN_COMMAND, &["--server"])?;
         others.into_iter().try_for_each(joined)?;
         anyhow::Ok(output)
@@ -94,6 +97,7 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
 
     let nodes = ["machine1", "machine2", "machine3"];
     run(third, &SERVERS, &["3"])?;
+    run(third, &API_ADDRESS, &[ADDRESS])?;
     run(first, &NODES, &nodes)?;
     run(first, &SPREAD, &["3"])?;
     run(first, &CONNECTIVITY, &[])?;
@@ -101,6 +105,7 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
     run(second, &ROLLOUT, &[])?;
     first.power_off()?;
     run(second, &OUTAGE, &["machine1"])?;
+    run(second, &API_ADDRESS, &[ADDRESS])?;
     let step = Step::begin("machine1: starting after the power failure");
     first.power_on()?;
     step.done("");

@@ -48,10 +48,25 @@ impl Network {
         Ok(Card { namespace: self.namespace.clone(), tap, mac: format!("52:54:00:00:00:{number:02x}") })
     }
 
+    /// Gives the bridge addresses, from which [`Network::command`] reaches the machines.
+    ///
+    /// # Errors
+    /// When the kernel refuses.
+    pub fn add_addresses(&self, addresses: &[&str]) -> Result<()> {
+        addresses.iter().try_for_each(|address| self.ip(&format!("address add {address} dev {BRIDGE}")))
+    }
+
+    /// A program of the host that runs on the network.
+    #[must_use]
+    pub fn command(&self, program: &Path) -> Command {
+        let mut nsenter = enter(&self.namespace);
+        nsenter.arg(program);
+        nsenter
+    }
+
     fn ip(&self, arguments: &str) -> Result<()> {
-        let mut ip = enter(&self.namespace);
-        ip.arg(which("ip").unwrap_or_else(|| "ip".into())).args(arguments.split(' '));
-        captured(&mut ip).map(drop)
+        let ip = which("ip").unwrap_or_else(|| "ip".into());
+        captured(self.command(&ip).args(arguments.split(' '))).map(drop)
     }
 }
 

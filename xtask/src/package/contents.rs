@@ -1,7 +1,6 @@
 //! The files of a package, in one table for all formats.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -10,7 +9,9 @@ use super::{man, sbom};
 use crate::builder::Profile;
 use crate::cluster::containerd;
 use crate::ebpf::embedded::without_dwarf;
+use crate::file::{set_modes, strip};
 use crate::layout::Layout;
+use crate::oci;
 use crate::prefixes::Prefixes;
 use crate::run::{captured, command, text};
 
@@ -99,22 +100,6 @@ fn no_foreign_paths(folder: &Path, prefixes: &Prefixes) -> Result<()> {
     Ok(())
 }
 
-/// Gives all files the modes that they have on a machine, whatever the umask was.
-fn set_modes(folder: &Path) -> Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let (path, meta) = {
-            let entry = entry?;
-            (entry.path(), entry.metadata()?)
-        };
-        let is_program = meta.is_dir() || meta.permissions().mode() & 0o100 != 0;
-        fs::set_permissions(&path, fs::Permissions::from_mode(if is_program { 0o755 } else { 0o644 }))?;
-        if meta.is_dir() {
-            set_modes(&path)?;
-        }
-    }
-    Ok(())
-}
-
 /// The path of a new file, with its directories.
 fn place(root: &Path, at: &str) -> Result<PathBuf> {
     let path = root.join(at);
@@ -128,27 +113,15 @@ fn write(root: &Path, at: &str, bytes: &[u8]) -> Result<()> {
     fs::write(&path, bytes).with_context(|| format!("{}", path.display()))
 }
 
-/// Copies a program without its symbols.
-fn strip(from: &Path, to: &Path) -> Result<()> {
-    captured(command("strip").arg("--strip-all").arg("-o").arg(to).arg(from)).map(drop)
-}
-
 /// Copies the shared libraries of the programs into `root`, for images, which have no others.
 ///
 /// # Errors
 /// When `ldd` fails or a file cannot be copied.
 pub(super) fn add_libraries(root: &Path) -> Result<()> {
     for program in PROGRAMS {
-        for library in libraries(&text(command("ldd").arg(root.join("usr/bin").join(program)))?) {
-            fs::copy(library, place(root, library.trim_start_matches('/'))?)?;
-        }
+        oci::add_libraries(&root.join("usr/bin").join(program), root)?;
     }
     set_modes(root)
-}
-
-/// The paths in the output of `ldd`, which are the last or the only word before an address.
-fn libraries(printed: &str) -> impl Iterator<Item = &str> {
-    printed.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')))
 }
 
 /// The version of the C library that the programs need, such as `2.34`.
@@ -182,13 +155,5 @@ mod tests {
             "0 DF *UND* 0 (GLIBC_2.2.5) free\n0 DF *UND* 0 (GLIBC_2.34) x\n0 DF *UND* 0 (GLIBC_2.9) y\n";
         assert_eq!(newest_libc(symbols), (2, 34));
         assert_eq!(newest_libc(""), (0, 0));
-    }
-
-    #[test]
-    fn images_get_all_libraries_and_the_dynamic_linker() {
-        let printed = "\tlinux-vdso.so.1 (0x00007ffd)\n\tlibc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x00007f60)\n\
-                       \t/lib64/ld-linux-x86-64.so.2 (0x00007f61)\n";
-        let found: Vec<&str> = libraries(printed).collect();
-        assert_eq!(found, ["/lib/x86_64-linux-gnu/libc.so.6", "/lib64/ld-linux-x86-64.so.2"]);
     }
 }

@@ -87,6 +87,7 @@ mod tests {
                 long: false,
                 factor: 1.0,
                 dataplane: &Default::default(),
+                selection: &Default::default(),
             })
         };
         let missing = find(Some(&dir), None).unwrap_err().to_string();

@@ -99,7 +99,7 @@ step_images() {
 }
 
 step_init() {
-    skep init
+    skep init "$@"
     [ "$(stat -L -c %a /etc/kubernetes/admin.conf)" = 600 ] || fail "others can read the administrator's credentials"
 }
 
@@ -256,6 +256,13 @@ step_servers() {
     await 150 "the answers of $1 servers" servers_answer "$1"
 }
 
+# step_api_address ADDRESS: admin.conf and the join command name it, and it leads to a server.
+step_api_address() {
+    same "the server in admin.conf" "https://$1:6443" kubectl config view --minify --output 'jsonpath={.clusters[0].cluster.server}'
+    await 120 "kubectl through the API address" kubectl get nodes
+    [[ $(skep token create --print-join-command) == "skep join $1:6443 "* ]] || fail "the join command does not name $1"
+}
+
 # step_nodes NAME…: these nodes exist, and are Ready.
 step_nodes() {
     kubectl wait --for=condition=Ready node --all --timeout=600s
@@ -387,6 +394,119 @@ step_pressure() {
     kubectl wait --for=condition=MemoryPressure "node/$HOSTNAME" --timeout=240s
     is_evicted() { [[ $(kubectl get pods --field-selector "spec.nodeName=$HOSTNAME" --output 'jsonpath={.items[*].status.reason}') == *Evicted* ]]; }
     await 240 "an eviction" is_evicted
+}
+
+# step_dual_stack NUMBER: an IPv6 address for the machine, and IPv6 ranges for the cluster that the first one creates.
+step_dual_stack() {
+    echo "Address=2001:db8::1$1/64" >>/etc/systemd/network/20-lan.network
+    networkctl reload
+    has_ipv6() { [[ $(ip -6 address show -tentative) == *"2001:db8::1$1/"* ]]; }
+    await 60 "the IPv6 address" has_ipv6 "$1"
+    {
+        echo "node-ip: [192.0.2.1$1, '2001:db8::1$1']"
+        if [ "$1" = 1 ]; then
+            echo "cluster-cidr: [10.244.0.0/16, 'fd00:10:244::/56']"
+            echo "service-cluster-ip-range: [10.96.0.0/16, 'fd00:10:96::/112']"
+        fi
+    } >/etc/skep/config.yaml.d/address.yaml
+}
+
+# step_two_pods ANSWER: prints the addresses of the pod on the second machine and of its Service.
+step_two_pods() {
+    local number
+    for number in 1 2; do
+        await 120 "a pod" kubectl run "pod$number" --image=localhost/imported:1 --env="POD_NAME=$1" \
+            --overrides="{\"spec\": {\"nodeName\": \"machine$number\"}}" -- serve
+    done
+    kubectl create --filename - <<<'{"apiVersion": "v1", "kind": "Service", "metadata": {"name": "pod2"}, "spec": {"type": "NodePort",
+        "ipFamilyPolicy": "RequireDualStack", "selector": {"run": "pod2"}, "ports": [{"port": 8080, "nodePort": 30080}]}}'
+    kubectl wait --for=condition=Ready pod --all --timeout=600s || pods_failed
+    kubectl get pod/pod2 service/pod2 --output 'jsonpath={.items[0].status.podIPs[*].ip} {.items[1].spec.clusterIPs[*]}'
+}
+
+# The option of nsenter for the network of the machine's only pod.
+pod_network() { echo "--net=/proc/$(pgrep --oldest --full '^/skep-demo serve')/ns/net"; }
+
+step_sink() { systemd-run nsenter "$(pod_network)" busybox nc -ll -p 5001 -e dd of=/dev/null bs=64k; }
+
+# use_tunnel INTERFACE SETTING…: restarts the agent with the settings, and waits for the routes of both families through the interface.
+use_tunnel() {
+    printf '%s\n' "${@:2}" >/etc/skep/config.yaml.d/tunnel.yaml
+    systemctl restart skep-agent
+    has_routes() { [ "$(ip -4 route show dev "$1" proto 83)" ] && [ "$(ip -6 route show dev "$1" proto 83)" ]; }
+    await 300 "routes through $1" has_routes "$1"
+}
+
+step_plain() { use_tunnel skep-vxlan 'tunnel: always'; }
+
+# Without encryption, these settings would send packets past any tunnel.
+step_encrypted() { use_tunnel skep-wg 'pod-encryption: wireguard' 'lb-mode: dsr' 'xdp: always'; }
+
+# step_requests ADDRESS…: the pod and the machine send a request to each address, whose path names both ends.
+step_requests() {
+    local address host pod
+    pod=$(pod_network)
+    for address; do
+        host=$address
+        [[ $address != *:* ]] || host="[$address]"
+        await 120 "the pod's request to $address" nsenter "$pod" skep-demo get "$host:8080" "/?pod-to-$address"
+        await 120 "the machine's request to $address" skep-demo get "$host:8080" "/?node-to-$address"
+    done
+}
+
+# step_throughput ADDRESS: of one TCP connection from the pod to the sink.
+step_throughput() {
+    nsenter "$(pod_network)" bash -c "dd if=/dev/zero bs=64k count=1024 >/dev/tcp/$1/5001" 2>&1 | sed -n 's/.*s, //p'
+}
+
+# step_stream ADDRESS ANSWER: sends requests on one connection until /run/stream.end exists. Prints the longest time for an answer.
+step_stream() {
+    local begun line took longest=0
+    exec 3<>"/dev/tcp/$1/8080"
+    until [ -e /run/stream.end ]; do
+        begun=${EPOCHREALTIME/./} line=
+        printf 'GET / HTTP/1.1\r\nHost: pod\r\n\r\n' >&3
+        while [ "$line" != "$2" ]; do
+            read -r -t 60 line <&3 || fail "the connection is broken"
+        done
+        took=$((${EPOCHREALTIME/./} - begun))
+        longest=$((took > longest ? took : longest))
+        : >/run/stream.open
+        # A pause without a process.
+        read -r -t 0.05 <&3 || true
+    done
+    echo "$((longest / 1000)) ms"
+}
+
+step_stream_begin() {
+    systemd-run --unit=stream --property=StandardOutput=file:/run/stream nsenter "$(pod_network)" bash /test/steps.sh stream "$@"
+    await 60 "the first answer" test -e /run/stream.open
+}
+
+step_stream_end() {
+    # One more answer, after all that has happened.
+    rm /run/stream.open
+    await 90 "another answer" test -e /run/stream.open
+    touch /run/stream.end
+    await 90 "the end of the requests" grep -q ' ms$' /run/stream
+    cat /run/stream
+}
+
+step_kill_agent() {
+    systemctl kill --signal=KILL --kill-whom=main skep-agent
+    await 300 "the next agent" curl --silent --show-error --fail --max-time 5 http://127.0.0.1:10248/healthz
+}
+
+# step_rotate NODE
+step_rotate() {
+    key() { kubectl get node "$1" --output 'jsonpath={.metadata.annotations.network\.skep\.dev/wireguard-key}'; }
+    local former status
+    former=$(key "$1")
+    kubectl annotate node "$1" network.skep.dev/wireguard-rotate=now
+    is_rotated() { local present && present=$(key "$1") && [ "$present" != "$former" ]; }
+    await 240 "a new key" is_rotated "$1"
+    status=$(kubectl skep status 2>&1) || true
+    grep -qE "^$1 +wireguard +1 " <<<"$status" || fail "the status lacks the encryption: $status"
 }
 
 # Writes logs to the third disk.
