@@ -110,11 +110,6 @@ pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 /// Extra field of a user: the node of a token's pod.
 pub const AUTHENTICATED_NODE: &str = "authentication.kubernetes.io/node-name";
 
-// Images
-
-/// Image of `skep-gateway`. The package brings it to every node; no registry has it.
-pub const GATEWAY_IMAGE: &str = concat!("localhost/skep-gateway:", env!("CARGO_PKG_VERSION"));
-
 // Any object
 
 /// Annotation with the manifest of the last `kubectl apply`.
