@@ -6,6 +6,7 @@ mod common;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::os::linux::net::TcpStreamExt as _;
 use std::time::{Duration, Instant};
 
 use aya::maps::{HashMap, Map, MapData};
@@ -309,6 +310,8 @@ fn connections_without_a_record_continue_whichever_side_sends_first() {
         check("through the network stack");
         drop(node.dataplane);
         check("without an agent");
+        // Otherwise a delayed acknowledgment could be sent while neither connections nor namespaces are known.
+        connections.iter().flat_map(|(_, ends)| ends).for_each(|end| end.set_quickack(true).unwrap());
         forget_namespaces(sandbox);
         let dataplane =
             Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
