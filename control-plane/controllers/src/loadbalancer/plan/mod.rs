@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 pub(super) enum Problem {
     /// The cluster assigns none.
     Off,
-    /// The port is one of [`RESERVED`].
+    /// The port is one of [`skep_object::load_balancer::RESERVED`].
     Reserved(String),
     /// The port belongs to another Service.
     Taken(String, Key),
