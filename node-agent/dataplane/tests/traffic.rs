@@ -457,14 +457,10 @@ fn connections_survive_enabling_and_disabling_xdp() {
             }
             clients.push(Clients::begin(&world, p));
             clients.iter_mut().for_each(Clients::exchange);
-            let round = |_| {
-                let before = wire::forwarded();
-                clients.push(Clients::begin(&world, p));
-                clients.iter_mut().for_each(Clients::exchange);
-                wire::forwarded() - before
-            };
-            // One checksum in 65,536 looks like one that is left to the hardware, and XDP passes its packet on.
-            let by_stack = (0..3).map(round).min().unwrap();
+            let before = wire::forwarded();
+            clients.push(Clients::begin(&world, p));
+            clients.iter_mut().for_each(Clients::exchange);
+            let by_stack = wire::forwarded() - before;
             let by_driver = mode == XdpMode::Always && full_checksums;
             assert_eq!(by_stack == 0, by_driver, "{mode:?}: {by_stack} packets passed the network stack");
         }
