@@ -210,7 +210,7 @@ fn packets_of_every_form_fare_as_with_the_kernel() {
         let node = node(sandbox, p, TcMode::Probe);
         make_strict(&node, p);
         let [world, receiver, sender] =
-            [&node.world, &node.pods[0], &node.pods[1]].map(|at| at.run(wire::frames));
+            [&node.world, &node.pods[0], &node.pods[1]].map(|at| at.run(|| wire::frames("eth0")));
         let _listeners = [&node.world, &node.pods[0]].map(|at| Peer::new(at, p.any, 53));
         // An exchange with each pod takes more steps than any packet before it, and resolves all neighbours.
         let far = Peer::new(&node.world, p.far_pod, 0);

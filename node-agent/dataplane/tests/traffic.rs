@@ -16,7 +16,8 @@ use common::packet::{Ip, Packet, association, crc32c};
 use common::world::{NODE_PORT, Node, Plan, V4, WAIT, ask, both, far_pod, node, service, tcp_server};
 use common::{Netns, Sandbox, sandboxed, wire};
 use nix::sys::socket::{
-    AddressFamily, Backlog, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, connect, listen, socket,
+    AddressFamily, Backlog, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, bind, connect,
+    listen, recv, socket,
 };
 use skep_dataplane::{Config, Dataplane, Forwarding, PortSpec, Protocol, TcMode, XdpMode};
 
@@ -422,6 +423,24 @@ fn echo(at: IpAddr, port: u16) {
     });
 }
 
+/// How many of the captured packets for the node have the sum of their pseudo-header as checksum. XDP must leave these to the network
+/// stack: it cannot tell the one complete checksum in 65,536 that has this value from one that is offloaded.
+fn look_offloaded(capture: &OwnedFd, node: IpAddr) -> u64 {
+    let (mut buffer, mut found) = ([0; 2000], 0);
+    while let Ok(len) = recv(capture.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+        let packet = Packet(buffer[..len].to_vec());
+        if matches!(buffer[12..14], [0x08, 0x00] | [0x86, 0xdd]) && packet.dst() == node {
+            let at = match packet.protocol() {
+                6 => 16,
+                17 => 6,
+                _ => continue,
+            };
+            found += u64::from(packet.clone().with_checksum_offload(at) == packet);
+        }
+    }
+    found
+}
+
 #[test]
 fn connections_survive_enabling_and_disabling_xdp() {
     both(|sandbox, p| {
@@ -457,12 +476,17 @@ fn connections_survive_enabling_and_disabling_xdp() {
             }
             clients.push(Clients::begin(&world, p));
             clients.iter_mut().for_each(Clients::exchange);
-            let before = wire::forwarded();
+            let (capture, before) = (wire::frames("uplink"), wire::forwarded());
             clients.push(Clients::begin(&world, p));
             clients.iter_mut().for_each(Clients::exchange);
             let by_stack = wire::forwarded() - before;
-            let by_driver = mode == XdpMode::Always && full_checksums;
-            assert_eq!(by_stack == 0, by_driver, "{mode:?}: {by_stack} packets passed the network stack");
+            // More than three among a few hundred are no coincidence.
+            let by_chance = look_offloaded(&capture, p.node).min(3);
+            assert_eq!(
+                by_stack <= by_chance,
+                mode == XdpMode::Always && full_checksums,
+                "{mode:?}: {by_stack} packets passed the network stack, {by_chance} of them for their checksum"
+            );
         }
         assert!(dataplane.counters().unwrap().node_drops.is_empty());
     });

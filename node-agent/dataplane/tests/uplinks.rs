@@ -109,7 +109,7 @@ fn vlan_packets_are_left_to_the_vlan_interface() {
         node.dataplane.sync_services(&service(p, Protocol::Tcp, &[])).unwrap();
         node.world.run(move || {
             wire::keep_order();
-            let socket = wire::frames();
+            let socket = wire::frames("eth0");
             let mut tagged = Packet::tcp(Ip::new(p.world, p.node), 50_001, NODE_PORT, 0x02);
             tagged.0.splice(12..12, [0x81, 0, 0, 5]);
             let untagged = Packet::tcp(Ip::new(p.world, p.node), 50_002, NODE_PORT, 0x02);

@@ -37,14 +37,14 @@ pub fn raw(family: i32, protocol: u8) -> UdpSocket {
     }
 }
 
-/// A socket for raw frames of `eth0`.
-pub fn frames() -> OwnedFd {
+/// A socket for raw frames of an interface.
+pub fn frames(name: &str) -> OwnedFd {
     let all = Some(SockProtocol::EthAll);
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, all).unwrap();
     // SAFETY: all zero is a valid address.
     #[allow(unsafe_code)]
     let mut to: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
-    (to.sll_family, to.sll_ifindex) = (libc::AF_PACKET as u16, index("eth0") as i32);
+    (to.sll_family, to.sll_ifindex) = (libc::AF_PACKET as u16, index(name) as i32);
     to.sll_protocol = (libc::ETH_P_ALL as u16).to_be();
     // SAFETY: the call reads an address with its length.
     #[allow(unsafe_code)]
