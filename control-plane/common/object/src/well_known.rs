@@ -31,6 +31,10 @@ pub const BETA_REGION: &str = "failure-domain.beta.kubernetes.io/region";
 pub const BETA_ZONE: &str = "failure-domain.beta.kubernetes.io/zone";
 /// Label and taint of the nodes that run a server.
 pub const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// Label of the nodes that load balancers leave out; its value does not matter.
+pub const EXCLUDE_FROM_LOAD_BALANCERS: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// What a node says in its condition `Ready` during a shutdown.
+pub const SHUTTING_DOWN: &str = "node is shutting down";
 
 // Taints
 
@@ -109,6 +113,19 @@ pub const SERVICE_ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 pub const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 /// Extra field of a user: the node of a token's pod.
 pub const AUTHENTICATED_NODE: &str = "authentication.kubernetes.io/node-name";
+
+// The gateway
+
+/// Label and its value on the objects that the gateway's controller has made.
+pub const GATEWAY_MANAGED: (&str, &str) = ("app.kubernetes.io/managed-by", "skep-gateway-controller");
+/// The namespace of its pods.
+pub const GATEWAY_NAMESPACE: &str = "kube-system";
+/// Their label and its value.
+pub const GATEWAY_LABEL: (&str, &str) = ("app.kubernetes.io/name", "skep-gateway");
+/// Their port for probes, metrics and the questions of their node's agent.
+pub const GATEWAY_ADMIN_PORT: u16 = 10260;
+/// Their image. The package brings it to every node; no registry has it.
+pub const GATEWAY_IMAGE: &str = concat!("localhost/skep-gateway:", env!("CARGO_PKG_VERSION"));
 
 // Any object
 

@@ -1,0 +1,279 @@
+//! The parts of objects that the plan depends on, kept as JSON text, which is a fraction of the size of a decoded tree.
+
+use crate::json::Fields;
+use crate::problem::Problem;
+use crate::{Key, Kind, Name, pod};
+use serde_json::{Map, Value, json};
+use skep_object::Object;
+use skep_object::well_known::INGRESS_CLASS;
+use std::collections::{BTreeMap, HashSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+/// The prefix of Skep's own annotations on routes and Ingresses.
+pub(crate) const OWN_PREFIX: &str = "gateway.skep.dev/";
+/// The annotation by which an Ingress, a Gateway or a ListenerSet asks for certificates.
+pub(crate) const ACME: &str = "gateway.skep.dev/acme";
+/// The annotation of the gateway pods' Service that records the owners of hosts: `host=namespace`, separated by spaces.
+pub(crate) const OWNERS: &str = "gateway.skep.dev/host-owners";
+/// The prefix of the annotations of ingress-nginx.
+pub(crate) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
+/// The annotation of the IngressClass for Ingresses that name none.
+pub(crate) const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+
+fn reduce(kind: Kind, object: &Object) -> Box<str> {
+    let tree = if kind == Kind::Namespace { Value::Null } else { object.value() };
+    let (metadata, spec) = (&tree["metadata"], &tree["spec"]);
+    let mut reduced = match kind {
+        Kind::Namespace => json!(object.meta().labels),
+        Kind::Service => {
+            let port = |port: &Value| {
+                let name = port.text("name");
+                json!([name, port["port"], port.text_or("protocol", "TCP"), port.text("appProtocol")])
+            };
+            let ports: Vec<Value> = spec.items("ports").iter().map(port).collect();
+            if spec["type"] == "ExternalName" { Value::Null } else { ports.into() }
+        }
+        _ => json!({"created": metadata["creationTimestamp"], "spec": spec}),
+    };
+    match kind {
+        Kind::Namespace | Kind::Service => return reduced.to_string().into(),
+        Kind::Gateway => reduced["uid"] = metadata["uid"].clone(),
+        Kind::Ingress => {
+            reduced["hasAddress"] = (!tree["status"]["loadBalancer"].items("ingress").is_empty()).into();
+        }
+        _ => {}
+    }
+    let is_read = |key: &str| {
+        [OWN_PREFIX, NGINX_PREFIX, INGRESS_CLASS, DEFAULT_CLASS].iter().any(|read| key.starts_with(read))
+    };
+    let annotations = metadata["annotations"].as_object().into_iter().flatten();
+    let annotations: Map<_, _> = annotations
+        .filter(|(key, _)| is_read(key))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect();
+    if !annotations.is_empty() {
+        reduced["annotations"] = annotations.into();
+    }
+    reduced.to_string().into()
+}
+
+/// The creation time of an input, in seconds.
+pub(crate) fn created(input: &Value) -> i64 {
+    input.text("created").parse().map_or(0, jiff::Timestamp::as_second)
+}
+
+/// Whether an input asks for certificates by ACME.
+pub(crate) fn is_acme(input: &Value) -> bool {
+    input["annotations"][ACME] == "true"
+}
+
+/// Whether the host name of a rule or listener stands for one host.
+pub(crate) fn is_exact(host: &str) -> bool {
+    !host.is_empty() && !host.starts_with('*')
+}
+
+/// The reduced objects.
+#[derive(Default)]
+pub(crate) struct Inputs {
+    objects: BTreeMap<Key, Box<str>>,
+    /// The value of [`OWNERS`].
+    pub(crate) owners: String,
+}
+
+impl Inputs {
+    /// Returns whether the input changed.
+    pub(crate) fn set(&mut self, key: &Key, object: &Object) -> bool {
+        let reduced = reduce(key.kind, object);
+        let mut has_changed = self.objects.get(key) != Some(&reduced);
+        self.objects.insert(key.clone(), reduced);
+        if *key == pod::service() {
+            let owners = object.value()["metadata"]["annotations"].text(OWNERS).to_owned();
+            has_changed |= std::mem::replace(&mut self.owners, owners) != self.owners;
+        }
+        has_changed
+    }
+
+    /// Returns whether the input existed.
+    pub(crate) fn remove(&mut self, key: &Key) -> bool {
+        self.objects.remove(key).is_some()
+    }
+
+    /// Whether this version of the object means the same as the input.
+    pub(crate) fn has(&self, key: &Key, object: &Object) -> bool {
+        self.objects.get(key) == Some(&reduce(key.kind, object))
+    }
+
+    pub(crate) fn get(&self, key: &Key) -> Option<Value> {
+        serde_json::from_str(self.objects.get(key)?).ok()
+    }
+
+    fn texts<'a>(
+        &'a self,
+        kind: Kind,
+        namespace: Option<&'a str>,
+    ) -> impl Iterator<Item = (&'a Key, &'a str)> {
+        let all = self.objects.range(kind.key(namespace.unwrap_or_default(), "")..);
+        let is_own =
+            move |key: &Key| key.kind == kind && namespace.is_none_or(|own| own == &*key.name.namespace);
+        all.take_while(move |(key, _)| is_own(key)).map(|(key, text)| (key, &**text))
+    }
+
+    /// The keys of a kind, in one namespace or in all.
+    pub(crate) fn keys<'a>(
+        &'a self,
+        kind: Kind,
+        namespace: Option<&'a str>,
+    ) -> impl Iterator<Item = &'a Key> {
+        self.texts(kind, namespace).map(|(key, _)| key)
+    }
+
+    /// The inputs of a kind, in one namespace or in all: the oldest first, and then by name.
+    pub(crate) fn all(&self, kind: Kind, namespace: Option<&str>) -> Vec<(Name, Value)> {
+        self.mentioning(kind, namespace, "")
+    }
+
+    /// Those of [`Inputs::all`] that have a text, and so perhaps a name. To search is much quicker than to parse.
+    pub(crate) fn mentioning(&self, kind: Kind, namespace: Option<&str>, text: &str) -> Vec<(Name, Value)> {
+        let read = |(key, input): (&Key, &str)| Some((key.name.clone(), serde_json::from_str(input).ok()?));
+        let found = self.texts(kind, namespace).filter(|(_, input)| input.contains(text));
+        let mut all: Vec<_> = found.filter_map(read).collect();
+        all.sort_by_cached_key(|(_, input)| created(input));
+        all
+    }
+
+    /// The ports of a Service.
+    pub(crate) fn ports(&self, service: &Name) -> Result<Vec<ServicePort>, Problem> {
+        let Some(text) = self.objects.get(&Key { kind: Kind::Service, name: service.clone() }) else {
+            let message = format!("The Service {service} does not exist; create it or correct the name");
+            return Err(Problem::new("BackendNotFound", message));
+        };
+        // The name could lead to any address that the gateway reaches, also in other namespaces (CVE-2021-25740).
+        let ports: Vec<_> = serde_json::from_str(text).map_err(|_| {
+            let message = format!("The Service {service} is an ExternalName; use one with EndpointSlices");
+            Problem::new("InvalidKind", message)
+        })?;
+        let port =
+            |(name, number, protocol, application)| ServicePort { name, number, protocol, application };
+        Ok(ports.into_iter().map(port).collect())
+    }
+}
+
+pub(crate) struct ServicePort {
+    pub(crate) name: String,
+    pub(crate) number: u16,
+    pub(crate) protocol: String,
+    application: String,
+}
+
+impl ServicePort {
+    pub(crate) fn is_http2(&self) -> bool {
+        matches!(&*self.application, "kubernetes.io/h2c" | "h2c" | "grpc")
+    }
+}
+
+/// The hash of something that a result depends on. A collision costs a needless computation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Dependency(u64);
+
+impl Dependency {
+    pub(crate) fn on(key: &Key) -> Self {
+        // These are read by namespace.
+        let is_listed =
+            matches!(key.kind, Kind::ReferenceGrant | Kind::BackendTlsPolicy | Kind::IngressClass);
+        let name = if is_listed { "" } else { &key.name.name };
+        Dependency(BuildHasherDefault::<DefaultHasher>::new().hash_one((key.kind, &key.name.namespace, name)))
+    }
+}
+
+/// What a result was computed from.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Dependencies(Box<[Dependency]>);
+
+impl Dependencies {
+    pub(crate) fn include_any(&self, changed: &HashSet<Dependency>) -> bool {
+        self.0.iter().any(|dependency| changed.contains(dependency))
+    }
+}
+
+/// Reads inputs, and notes which.
+pub(crate) struct Reader<'a> {
+    inputs: &'a Inputs,
+    read: Vec<Dependency>,
+}
+
+impl<'a> Reader<'a> {
+    pub(crate) fn new(inputs: &'a Inputs) -> Self {
+        Reader { inputs, read: Vec::new() }
+    }
+
+    pub(crate) fn note(&mut self, key: &Key) {
+        self.read.push(Dependency::on(key));
+    }
+
+    pub(crate) fn finish(mut self) -> Dependencies {
+        self.read.sort_unstable();
+        self.read.dedup();
+        Dependencies(self.read.into())
+    }
+
+    /// The inputs of a namespace that may have a name as one of their values.
+    pub(crate) fn naming(&mut self, kind: Kind, namespace: &str, name: &str) -> Vec<(Name, Value)> {
+        self.note(&kind.key(namespace, ""));
+        self.inputs.mentioning(kind, Some(namespace), &format!("{name}\""))
+    }
+
+    pub(crate) fn labels(&mut self, namespace: &str) -> BTreeMap<Box<str>, Box<str>> {
+        let key = Kind::Namespace.key("", namespace);
+        self.note(&key);
+        self.inputs.objects.get(&key).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+
+    /// The first port of a Service that fits.
+    pub(crate) fn port(
+        &mut self,
+        service: &Name,
+        wanted: &Value,
+        protocol: &str,
+    ) -> Result<ServicePort, Problem> {
+        self.note(&Key { kind: Kind::Service, name: service.clone() });
+        let fits = |port: &ServicePort| {
+            port.protocol == protocol && (*wanted == port.number || *wanted == port.name)
+        };
+        self.inputs.ports(service)?.into_iter().find(fits).ok_or_else(|| {
+            let message =
+                format!("The Service {service} has no {protocol} port {wanted}; name one of its ports");
+            Problem::new("BackendNotFound", message)
+        })
+    }
+
+    /// The object that a reference of Gateway API names. It must be of the given kind, or else the problem has the given reason.
+    pub(crate) fn resolve(
+        &mut self,
+        from: &Key,
+        reference: &Value,
+        kind: Kind,
+        reason: &'static str,
+    ) -> Result<Name, Problem> {
+        let (group, named) = (reference.text("group"), reference.text_or("kind", kind.name()));
+        if (group, named) != (kind.group(), kind.name()) {
+            let message =
+                format!("The kind {named} in the group {group:?} is not supported; use a {}", kind.name());
+            return Err(Problem::new(reason, message));
+        }
+        let to = Name::new(reference.text_or("namespace", &from.name.namespace), reference.text("name"));
+        let is =
+            |entry: &Value, kind: Kind| entry.text("group") == kind.group() && entry["kind"] == kind.name();
+        let is_from = |entry: &Value| is(entry, from.kind) && entry["namespace"] == *from.name.namespace;
+        let is_to = |entry: &Value| is(entry, kind) && entry.text_or("name", &to.name) == &*to.name;
+        let grants = |(_, grant): &(Name, Value)| {
+            grant["spec"].items("from").iter().any(is_from) && grant["spec"].items("to").iter().any(is_to)
+        };
+        if to.namespace == from.name.namespace
+            || self.naming(Kind::ReferenceGrant, &to.namespace, &from.name.namespace).iter().any(grants)
+        {
+            return Ok(to);
+        }
+        let message = format!("The {named} {to} is in another namespace; create a ReferenceGrant there");
+        Err(Problem::new("RefNotPermitted", message))
+    }
+}

@@ -1,0 +1,137 @@
+//! The kinds that the plan reads, and the names of their objects.
+
+use skep_client::Collection;
+use skep_object::Object;
+use std::fmt;
+use std::sync::Arc;
+
+/// The API group of Gateway API.
+pub const GATEWAY_API: &str = "gateway.networking.k8s.io";
+
+/// Namespace (empty for cluster-scoped objects) and name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    /// The namespace.
+    pub namespace: Arc<str>,
+    /// The name.
+    pub name: Arc<str>,
+}
+
+impl Name {
+    /// From its parts.
+    pub fn new(namespace: &str, name: &str) -> Self {
+        Name { namespace: namespace.into(), name: name.into() }
+    }
+
+    /// Of an object.
+    pub fn of(object: &Object) -> Self {
+        Name::new(&object.meta().namespace, &object.meta().name)
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// An object of a kind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key {
+    /// The kind.
+    pub kind: Kind,
+    /// Namespace and name.
+    pub name: Name,
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.kind.name(), self.name)
+    }
+}
+
+macro_rules! kinds {
+    ($($kind:ident = $name:literal, $group:expr, $resource:literal;)*) => {
+        /// A kind that routes consist of or refer to.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum Kind {
+            $(#[doc = $name] $kind,)*
+        }
+
+        impl Kind {
+            const ALL: &[Kind] = &[$(Kind::$kind),*];
+
+            /// Name, group and resource.
+            const fn row(self) -> (&'static str, &'static str, &'static str) {
+                match self {
+                    $(Kind::$kind => ($name, $group, $resource),)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    Secret = "Secret", "", "secrets";
+    ConfigMap = "ConfigMap", "", "configmaps";
+    Namespace = "Namespace", "", "namespaces";
+    Service = "Service", "", "services";
+    IngressClass = "IngressClass", "networking.k8s.io", "ingressclasses";
+    Ingress = "Ingress", "networking.k8s.io", "ingresses";
+    GatewayClass = "GatewayClass", GATEWAY_API, "gatewayclasses";
+    Gateway = "Gateway", GATEWAY_API, "gateways";
+    ListenerSet = "ListenerSet", GATEWAY_API, "listenersets";
+    ReferenceGrant = "ReferenceGrant", GATEWAY_API, "referencegrants";
+    BackendTlsPolicy = "BackendTLSPolicy", GATEWAY_API, "backendtlspolicies";
+    HttpRoute = "HTTPRoute", GATEWAY_API, "httproutes";
+    GrpcRoute = "GRPCRoute", GATEWAY_API, "grpcroutes";
+    TlsRoute = "TLSRoute", GATEWAY_API, "tlsroutes";
+    TcpRoute = "TCPRoute", GATEWAY_API, "tcproutes";
+    UdpRoute = "UDPRoute", GATEWAY_API, "udproutes";
+}
+
+impl Kind {
+    /// The kinds whose objects the plan needs from all namespaces: all but Secrets and ConfigMaps.
+    pub fn followed() -> impl Iterator<Item = Kind> {
+        Kind::ALL.iter().copied().filter(|kind| !matches!(kind, Kind::Secret | Kind::ConfigMap))
+    }
+
+    /// The kind of a [`Kind::name`].
+    pub fn named(name: &str) -> Option<Kind> {
+        Kind::ALL.iter().copied().find(|kind| kind.name() == name)
+    }
+
+    /// The kind of a [`Kind::collection`].
+    pub fn of(collection: &Collection) -> Option<Kind> {
+        Kind::ALL.iter().copied().find(|kind| kind.collection() == *collection)
+    }
+
+    pub(crate) fn is_route(self) -> bool {
+        matches!(self, Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute | Kind::TcpRoute | Kind::UdpRoute)
+    }
+
+    /// As in objects: `HTTPRoute`.
+    pub const fn name(self) -> &'static str {
+        self.row().0
+    }
+
+    /// The API group.
+    pub const fn group(self) -> &'static str {
+        self.row().1
+    }
+
+    /// Whether the kind exists only once somebody has applied its definition.
+    pub fn is_custom(self) -> bool {
+        self.group() == GATEWAY_API
+    }
+
+    /// The collection in all namespaces.
+    pub fn collection(self) -> Collection {
+        Collection::of(self.group(), "v1", self.row().2)
+    }
+
+    /// An object of this kind.
+    pub fn key(self, namespace: &str, name: &str) -> Key {
+        Key { kind: self, name: Name::new(namespace, name) }
+    }
+}

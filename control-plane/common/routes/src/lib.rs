@@ -1,0 +1,24 @@
+//! What Ingresses and the objects of Gateway API mean. Pure: no clock or I/O.
+//!
+//! The controller and each gateway pod feed the same objects to a [`Plan`] of their own, so no table is stored or sent. A pod serves the
+//! plan's [`table`]; the controller writes the statuses and the objects that the plan asks for.
+
+pub mod control;
+mod gateways;
+mod ingresses;
+mod inputs;
+mod json;
+mod key;
+mod outputs;
+pub mod path;
+mod plan;
+pub mod pod;
+mod problem;
+mod rate_limit;
+pub mod table;
+#[cfg(test)]
+mod tests;
+
+pub use key::{GATEWAY_API, Key, Kind, Name};
+pub use plan::Plan;
+pub use problem::Problem;

@@ -1,0 +1,32 @@
+//! What the controller, the gateway's program and its image agree on.
+
+use crate::{Key, Kind};
+use skep_object::well_known;
+
+/// The controller in Skep's IngressClasses and GatewayClasses.
+pub const CONTROLLER: &str = "skep.dev/gateway";
+/// The namespace of the gateway's pods.
+pub const NAMESPACE: &str = well_known::GATEWAY_NAMESPACE;
+/// The name of the DaemonSet, its service account, its roles and its headless Service.
+pub const NAME: &str = well_known::GATEWAY_LABEL.1;
+/// The label of the pods, whose value is [`NAME`].
+pub const LABEL: &str = well_known::GATEWAY_LABEL.0;
+/// The port for probes and metrics.
+pub const ADMIN_PORT: u16 = well_known::GATEWAY_ADMIN_PORT;
+/// The port behind port 80 of Ingresses.
+pub const HTTP_PORT: u16 = 8080;
+/// The port behind port 443 of Ingresses.
+pub const HTTPS_PORT: u16 = 8443;
+/// The ports behind those of Gateways; below the ephemeral ports of connections to backends.
+pub const GATEWAY_PORTS: std::ops::Range<u16> = 20000..30000;
+/// Where an ACME server asks for HTTP-01 challenges. Paths of Ingresses below it are neither redirected nor restricted.
+pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
+/// The key of a certificate's Secret with the answers to its challenges, one in each line.
+pub const CHALLENGES: &str = "acme-challenges";
+/// The ConfigMap in [`NAMESPACE`] with the CAs that the servers' system trusts. The image has none, which would become outdated.
+pub const SYSTEM_AUTHORITIES: &str = "skep-gateway-authorities";
+
+/// The headless Service of the pods, in which the controller records its decisions.
+pub(crate) fn service() -> Key {
+    Kind::Service.key(NAMESPACE, NAME)
+}

@@ -1,0 +1,388 @@
+//! Which requests an entry matches, and what its rule does with them.
+
+use crate::{Key, Name};
+use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
+use regex::bytes::{Regex, RegexBuilder};
+use skep_base::cidr::IpNet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Limit of a compiled regular expression, and of its cache in each thread, in bytes.
+const PATTERN_BYTES: usize = 64 << 10;
+
+/// Limit of the regular expressions of one object.
+pub(crate) const MAX_PATTERNS: usize = 64;
+
+/// One match of a rule.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Entry {
+    /// For the normalized path, without the query.
+    pub path: PathMatch,
+    /// All must hold.
+    pub conditions: Box<[Condition]>,
+    /// What happens to the request.
+    pub rule: Arc<Rule>,
+}
+
+/// A condition on the path.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PathMatch {
+    /// The path is this text.
+    Exact(Box<str>),
+    /// The path is this text, or continues it with a slash. The text has no final slash, so it is empty for all paths.
+    Prefix(Box<str>),
+    /// The path begins with this text, even within a segment.
+    Start(Box<str>),
+    /// The expression matches.
+    Pattern(Pattern),
+}
+
+/// A regular expression over bytes, with the anchors that it needs.
+#[derive(Clone, Debug)]
+pub struct Pattern(pub Arc<Regex>);
+
+impl Pattern {
+    /// Compiles an expression.
+    ///
+    /// # Errors
+    /// With the cause in one line, if the expression is invalid or too large.
+    pub fn new(expression: &str) -> Result<Self, String> {
+        let mut builder = RegexBuilder::new(expression);
+        builder.unicode(false).size_limit(PATTERN_BYTES).dfa_size_limit(PATTERN_BYTES);
+        builder.build().map(|regex| Pattern(Arc::new(regex))).map_err(|error| {
+            error.to_string().lines().last().unwrap_or_default().trim_start_matches("error: ").to_owned()
+        })
+    }
+}
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_str() == other.0.as_str()
+    }
+}
+
+/// A condition on a request, besides its path.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Condition {
+    /// The method.
+    Method(Method),
+    /// A header.
+    Header(HeaderName, ValueMatch),
+    /// The first query parameter of a name, decoded.
+    Query(Box<str>, ValueMatch),
+    /// A cookie.
+    Cookie(Box<str>, ValueMatch),
+    /// The content type begins with `application/grpc`.
+    Grpc,
+}
+
+/// A condition on a value, which must be present.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ValueMatch {
+    /// The value is this text.
+    Exact(Box<str>),
+    /// The expression matches.
+    Pattern(Pattern),
+}
+
+/// What happens to a request: the filters in their order, then one of the backends.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Rule {
+    /// The route or Ingress, for metrics, logs and rate limits.
+    pub route: Key,
+    /// Each may answer the request, which ends the handling. Those for responses also apply to such an answer if they come before it.
+    pub filters: Box<[Filter]>,
+    /// Chosen by weight; 500 if there is none with a weight.
+    pub backends: Box<[Backend]>,
+    /// Time limits.
+    pub timeouts: Timeouts,
+    /// Retries that the route asks for.
+    pub retry: Option<Box<Retry>>,
+    /// The cookie that keeps a client at one endpoint.
+    pub affinity: Option<Box<Affinity>>,
+}
+
+impl Rule {
+    /// A rule without filters and backends.
+    pub fn of(route: Key) -> Self {
+        let (filters, backends) = Default::default();
+        Rule { route, filters, backends, timeouts: Timeouts::default(), retry: None, affinity: None }
+    }
+
+    /// A rule whose only filter answers all requests.
+    pub(crate) fn answering(route: Key, filter: Filter) -> Self {
+        Rule { filters: Box::new([filter]), ..Rule::of(route) }
+    }
+}
+
+/// Time limits; zero turns one off, and none leaves it to the gateway.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Timeouts {
+    /// For the whole request, with retries.
+    pub request: Option<Duration>,
+    /// For one attempt.
+    pub attempt: Option<Duration>,
+    /// For a connection to an endpoint.
+    pub connect: Option<Duration>,
+    /// Between two reads from the backend, or two writes to it.
+    pub idle: Option<Duration>,
+}
+
+/// Retries after errors of the connection, after the time limit of an attempt, and after some status codes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Retry {
+    /// Attempts after the first one.
+    pub attempts: u32,
+    /// The status codes.
+    pub codes: Vec<StatusCode>,
+    /// Minimum delay before each retry.
+    pub backoff: Duration,
+}
+
+/// A cookie that names an endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Affinity {
+    /// Its name, an HTTP token.
+    pub cookie: String,
+    /// Its path, if that is not `/`.
+    pub path: Option<String>,
+    /// Further attributes in `Set-Cookie`: `; Max-Age=60`.
+    pub attributes: String,
+    /// Whether it is `Secure`; by default it is for a client with TLS.
+    pub is_secure: Option<bool>,
+}
+
+/// A share of the requests of a rule.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Backend {
+    /// Relative to the other backends of the rule; at most 1,000,000.
+    pub weight: u32,
+    /// None for an invalid reference, whose share gets 500.
+    pub upstream: Option<Upstream>,
+    /// Applied after those of the rule.
+    pub filters: Box<[Filter]>,
+}
+
+/// A port of a Service, and how to talk to its endpoints. Without a ready endpoint, the answer is 503.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Upstream {
+    /// The Service.
+    pub service: Name,
+    /// The name of the port in the Service's EndpointSlices; may be empty.
+    pub port: Box<str>,
+    /// Whether the endpoints speak HTTP/2 instead of HTTP/1.1.
+    pub is_http2: bool,
+    /// TLS to the endpoints.
+    pub tls: Option<Arc<BackendTls>>,
+}
+
+/// TLS to a backend.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct BackendTls {
+    /// For SNI; empty for none. The certificate must have this name, unless there are alternative names.
+    pub server_name: String,
+    /// The certificate must have one of these DNS names or URIs, if there is any.
+    pub alternative_names: Vec<AlternativeName>,
+    /// Who may have issued the certificate.
+    pub trust: Trust,
+}
+
+/// A subject alternative name.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum AlternativeName {
+    /// A DNS name.
+    Dns(String),
+    /// A URI.
+    Uri(String),
+}
+
+/// The trusted issuers of a backend's certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Trust {
+    /// The certificate is not checked, as in ingress-nginx.
+    Anybody,
+    /// `ca.crt` of these ConfigMaps. Missing ones are skipped; without any, connections fail.
+    ConfigMaps(Vec<Name>),
+}
+
+/// A step in the handling of a request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Filter {
+    /// Answers with this status.
+    Respond(StatusCode),
+    /// Answers with a redirect.
+    Redirect(Box<Redirect>),
+    /// Answers 403 to some client addresses.
+    Sources(Arc<Sources>),
+    /// Answers with its status to clients above a rate.
+    RateLimit(RateLimit),
+    /// Answers 413 to bodies of more bytes.
+    BodyLimit(u64),
+    /// Answers preflight requests, and adds headers to responses.
+    Cors(Arc<Cors>),
+    /// Answers 401 without a valid password.
+    BasicAuth(Arc<BasicAuth>),
+    /// Asks another server.
+    ExternalAuth(Arc<ExternalAuth>),
+    /// Changes the headers of the request.
+    RequestHeaders(Box<HeaderEdit>),
+    /// Changes the headers of the response.
+    ResponseHeaders(Box<HeaderEdit>),
+    /// Replaces the host of the request.
+    RewriteHost(HeaderValue),
+    /// Replaces the path of the request; the query stays.
+    RewritePath(PathEdit),
+    /// Sends copies of requests to another backend, and ignores its responses.
+    Mirror(Box<Mirror>),
+}
+
+/// A new path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PathEdit {
+    /// This path.
+    Full(Box<str>),
+    /// The text of the entry's [`PathMatch::Prefix`] is replaced by this text, which has no final slash. An empty result is `/`.
+    Prefix(Box<str>),
+    /// A template for [`regex::bytes::Captures::expand`] with the captures of the entry's [`PathMatch::Pattern`].
+    Captures(Box<str>),
+}
+
+/// A redirect.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Redirect {
+    /// 301, 302, 303, 307 or 308.
+    pub status: StatusCode,
+    /// The target.
+    pub location: Location,
+}
+
+/// The target of a redirect.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Location {
+    /// This value of the header.
+    Fixed(HeaderValue),
+    /// The URL of the request, with its query, and with these parts replaced.
+    Edited {
+        /// Whether the scheme is `https` or `http`.
+        is_https: Option<bool>,
+        /// The host name.
+        host: Option<Box<str>>,
+        /// Without it: the default port of a replaced scheme, or else [`super::Port::number`]. A default port is left out of the URL.
+        port: Option<u16>,
+        /// The path.
+        path: Option<PathEdit>,
+    },
+}
+
+/// Client addresses that may use a route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sources {
+    /// Only these; all if empty.
+    pub allowed: Vec<IpNet>,
+    /// But not these.
+    pub denied: Vec<IpNet>,
+}
+
+/// A token bucket in each gateway pod. All rules of a route share the buckets of equal limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RateLimit {
+    /// Tokens in each period; at least 1.
+    pub requests: u32,
+    /// The period in seconds; at least 1.
+    pub seconds: u32,
+    /// Size of the bucket; at least 1.
+    pub burst: u32,
+    /// Whether each client address has a bucket, instead of one for all.
+    pub is_per_client: bool,
+    /// The answer without a token.
+    pub status: StatusCode,
+}
+
+/// Cross-origin resource sharing. In the three lists, `*` stands for what the request asks for; an empty list gives no header.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Cors {
+    /// `*`, or lower-case origins such as `https://example.com:8443`, `https://*.example.com` (one or more labels) and `https://*`.
+    pub origins: Vec<String>,
+    /// `Access-Control-Allow-Methods`.
+    pub methods: Option<HeaderValue>,
+    /// `Access-Control-Allow-Headers`.
+    pub headers: Option<HeaderValue>,
+    /// `Access-Control-Expose-Headers`.
+    pub exposed: Option<HeaderValue>,
+    /// `Access-Control-Allow-Credentials`.
+    pub credentials: bool,
+    /// `Access-Control-Max-Age`, in seconds.
+    pub max_age: u32,
+}
+
+impl Cors {
+    /// An origin as browsers send it: in lower case, and without the default port.
+    pub(crate) fn origin(text: &str) -> String {
+        let text = text.to_ascii_lowercase();
+        let default_port = if text.starts_with("https:") { ":443" } else { ":80" };
+        text.strip_suffix(default_port).unwrap_or(&text).to_owned()
+    }
+}
+
+/// HTTP basic authentication. The answer is 503 while the Secret is missing.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BasicAuth {
+    /// The Secret, whose key `auth` is a file of htpasswd.
+    pub secret: Name,
+    /// Whether the keys of the Secret are users instead, and its values their hashes.
+    pub is_map: bool,
+    /// `WWW-Authenticate`.
+    pub challenge: HeaderValue,
+}
+
+/// A request with the client's headers and no body to another server. 2xx allows the request, 401 and 403 go to the client, all else is 500.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ExternalAuth {
+    /// An absolute URL with `http` or `https`.
+    pub url: Uri,
+    /// Whether the host of the request replaces that of the URL. All hosts of the rule are exact names then.
+    pub is_at_own_host: bool,
+    /// The method.
+    pub method: Method,
+    /// Headers of the server's response that replace those of the request; the client's own are always removed.
+    pub response_headers: Vec<HeaderName>,
+    /// The target of a 302 instead of 401.
+    pub sign_in: Option<Vec<UrlPart>>,
+}
+
+/// A part of a URL that depends on the request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UrlPart {
+    /// This text.
+    Text(String),
+    /// `http` or `https`.
+    Scheme,
+    /// The method.
+    Method,
+    /// The host.
+    Host,
+    /// Path and query.
+    Target,
+    /// Path and query, percent-encoded as a value in a query.
+    EscapedTarget,
+}
+
+/// Changes of headers, none of which is about framing or the connection.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct HeaderEdit {
+    /// Replace all values.
+    pub set: Vec<(HeaderName, HeaderValue)>,
+    /// Follow the existing values.
+    pub add: Vec<(HeaderName, HeaderValue)>,
+    /// Are removed.
+    pub remove: Vec<HeaderName>,
+}
+
+/// Copies of requests.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Mirror {
+    /// Their backend.
+    pub upstream: Upstream,
+    /// Of a million requests, this many are copied.
+    pub per_million: u32,
+}
