@@ -52,8 +52,13 @@ impl Authorities {
     /// # Errors
     /// If all are damaged.
     pub fn system() -> Result<Self, Error> {
+        Self::from_pem(&Self::system_bundle())
+    }
+
+    /// The file with the CAs that this machine trusts; empty if there is none.
+    pub fn system_bundle() -> Vec<u8> {
         let files = std::env::var_os(BUNDLE).map(PathBuf::from).into_iter().chain(BUNDLES.map(PathBuf::from));
-        Self::from_pem(&files.map(std::fs::read).find_map(Result::ok).unwrap_or_default())
+        files.map(std::fs::read).find_map(Result::ok).unwrap_or_default()
     }
 
     fn new(all: impl IntoIterator<Item = Result<CertificateDer<'static>, Error>>) -> Result<Self, Error> {
