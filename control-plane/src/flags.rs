@@ -90,6 +90,10 @@ pub(crate) struct Serve {
     pub(crate) load_balancer: LoadBalancer,
     #[arg(long, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub(crate) local_volumes: bool,
+    #[arg(long, action = clap::ArgAction::Set, value_parser = BoolishValueParser::new())]
+    pub(crate) gateway: bool,
+    #[arg(long, value_parser = https_url)]
+    pub(crate) acme_directory: String,
     #[arg(long = "tls-san", value_delimiter = ',', value_parser = certificate_name)]
     pub(crate) tls_sans: Vec<String>,
     /// Hardening level for machines that join the cluster; it does not harden this server
@@ -129,6 +133,11 @@ impl Serve {
             ("service-cluster-ip-range", self.service_cluster_ip_range.clone()),
         ]
     }
+}
+
+fn https_url(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.parse::<http::Uri>().is_ok_and(|url| url.scheme_str() == Some("https"));
+    is_valid.then(|| text.to_owned()).ok_or("write a URL that begins with https://")
 }
 
 /// Extracts the host name or IP address from a name, an address or a URL.

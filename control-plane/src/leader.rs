@@ -143,6 +143,8 @@ impl Leader {
             load_balancer: flags.load_balancer,
             server_addresses: [&flags.api_address[..], &[network.advertise]].concat(),
             local_volumes: flags.local_volumes,
+            gateway: flags.gateway,
+            acme_directory: flags.acme_directory.clone(),
             root_ca,
             authority: Arc::new(Signer(rotation.clone())),
             resources: managed_resources(caches, aggregator.clone()),

@@ -5,6 +5,7 @@ use anyhow::Context;
 use skep_apiserver::administrators::KUBECONFIG;
 use skep_apiserver::alloc::Ranges;
 use skep_controllers::ClusterDns;
+use skep_controllers::LoadBalancer;
 use skep_pki::{AdminKubeconfig, ServingNames};
 use skep_settings::api_address;
 use std::collections::BTreeMap;
@@ -103,6 +104,9 @@ impl Network {
         // Also if there is none, because the keys of the ConfigMap are only overwritten.
         let addresses: Vec<String> = flags.api_address.iter().map(IpAddr::to_string).collect();
         settings.insert(api_address::KEY.to_owned(), addresses.join(","));
+        let load_balancer = if flags.load_balancer == LoadBalancer::Nodes { "nodes" } else { "off" };
+        let of_leader = [flags.acme_directory.clone(), flags.gateway.to_string(), load_balancer.to_owned()];
+        settings.extend(skep_settings::OF_LEADER.map(str::to_owned).into_iter().zip(of_leader));
         settings.extend(flags.joining_hardening.clone().map(|level| ("hardening".to_owned(), level)));
         settings.insert("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
         settings

@@ -116,6 +116,8 @@ async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
         load_balancer: LoadBalancer::Nodes,
         server_addresses: Vec::new(),
         local_volumes: true,
+        gateway: false,
+        acme_directory: String::new(),
         authority: Arc::new(Signer(pki)),
         resources: watch::channel(Vec::new()).1,
         selection: Selection::default(),

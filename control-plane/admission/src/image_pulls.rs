@@ -2,6 +2,7 @@
 
 use super::{at, forbidden, is, list};
 use serde_json::Value;
+use skep_object::well_known::GATEWAY_IMAGE;
 use skep_object::{Object, Status};
 use skep_registry::hooks::WriteRequest;
 use std::collections::HashSet;
@@ -22,10 +23,20 @@ pub(crate) fn applies_to(request: &WriteRequest<'_>, new: &Value, old: Option<&O
     is(request, "", "pods") && old.is_none_or(|old| !images(new).is_subset(&images(&old.value())))
 }
 
+/// Whether a container runs the gateway of any version. Its image cannot be pulled, and is no secret.
+fn is_gateway(container: &Value) -> bool {
+    let repository = GATEWAY_IMAGE.trim_end_matches(|c| c != ':');
+    let tag = container["image"].as_str().and_then(|image| image.strip_prefix(repository));
+    // A digest may be that of any image on the node.
+    tag.is_some_and(|tag| !tag.contains('@'))
+}
+
 /// The places of a pod's pull policies: the path of the object, and the field in it.
 fn policies(pod: &Value) -> Vec<(String, &'static str)> {
-    let containers =
-        CONTAINERS.iter().flat_map(|path| (0..list(pod, path).len()).map(move |n| format!("{path}/{n}")));
+    let containers = CONTAINERS.iter().flat_map(|path| {
+        let pulled = list(pod, path).iter().enumerate().filter(|(_, container)| !is_gateway(container));
+        pulled.map(move |(n, _)| format!("{path}/{n}"))
+    });
     let volumes =
         list(pod, "/spec/volumes").iter().enumerate().filter(|(_, volume)| at(volume, "/image").is_some());
     let volumes = volumes.map(|(n, _)| (format!("/spec/volumes/{n}/image"), "pullPolicy"));

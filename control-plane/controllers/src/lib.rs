@@ -18,6 +18,7 @@ mod dns;
 mod endpoints;
 mod endpointslice;
 mod garbage;
+mod gateway;
 mod history;
 mod index;
 mod job;
@@ -70,6 +71,9 @@ use std::time::Duration;
 /// Name of the controller of the cluster's DNS Service.
 const CLUSTER_DNS: &str = "cluster-dns-controller";
 
+/// Name of the controller of Ingresses and Gateways.
+const GATEWAY: &str = "gateway-controller";
+
 /// Name of the controller of addresses for Services of type LoadBalancer.
 const LOAD_BALANCER: &str = "load-balancer-controller";
 
@@ -108,6 +112,10 @@ pub struct Config {
     pub server_addresses: Vec<std::net::IpAddr>,
     /// Whether to create the StorageClass of local volumes.
     pub local_volumes: bool,
+    /// Whether the gateway serves Ingresses and Gateways.
+    pub gateway: bool,
+    /// The URL of the ACME server for their certificates.
+    pub acme_directory: String,
     /// Signs tokens and certificates.
     pub authority: Arc<dyn Authority>,
     /// Checks the expressions of ValidatingAdmissionPolicies.

@@ -1,10 +1,10 @@
 //! The controllers by name, and the selection of those that run.
 
 use crate::{
-    CLUSTER_DNS, Context, LOAD_BALANCER, LOCAL_VOLUMES, accounts, autoscaler, bootstrap, certificates,
-    cronjob, daemonset, deployment, disruption, dns, endpoints, endpointslice, job, legacytokens,
-    loadbalancer, namespace, nodes, policies, quota, replicaset, resourceclaim, servicecidr, statefulset,
-    tokens, volume,
+    CLUSTER_DNS, Context, GATEWAY, LOAD_BALANCER, LOCAL_VOLUMES, accounts, autoscaler, bootstrap,
+    certificates, cronjob, daemonset, deployment, disruption, dns, endpoints, endpointslice, gateway, job,
+    legacytokens, loadbalancer, namespace, nodes, policies, quota, replicaset, resourceclaim, servicecidr,
+    statefulset, tokens, volume,
 };
 use std::str::FromStr;
 
@@ -27,6 +27,7 @@ pub(crate) const GARBAGE_COLLECTOR: (&str, &str) = ("garbage-collector-controlle
 /// The controllers that kube-controller-manager does not have.
 pub(crate) const OWN: &[Controller] = &[
     controller(CLUSTER_DNS, "cluster-dns", dns::start),
+    controller(GATEWAY, "gateway", gateway::start),
     controller(LOAD_BALANCER, "load-balancer", loadbalancer::start),
     controller(LOCAL_VOLUMES, "local-volumes", volume::local::start),
 ];

@@ -114,6 +114,19 @@ async fn pods_pull_all_their_images() {
 }
 
 #[tokio::test]
+async fn only_the_image_of_the_gateway_is_not_pulled() {
+    let server = server(plugin(Plugin::AlwaysPullImages)).await;
+    let by_digest = format!("localhost/skep-gateway:1@sha256:{}", "a".repeat(64));
+    let images = ["localhost/skep-gateway:0.1.0", "localhost/skep-gateway-x:1", &by_digest];
+    let container = |(n, image)| json!({"name": format!("c{n}"), "image": image, "imagePullPolicy": "Never"});
+    let mut sent = pod(json!({}));
+    sent["spec"]["containers"] = images.into_iter().enumerate().map(container).collect();
+    let made = server.make(PODS, sent).await;
+    let policies = [0, 1, 2].map(|n| &made["spec"]["containers"][n]["imagePullPolicy"]);
+    assert_eq!(policies, ["Never", "Always", "Always"]);
+}
+
+#[tokio::test]
 async fn pods_from_before_the_plugin_can_be_changed() {
     let open = secure().await;
     let name = open.make(PODS, pod(json!({}))).await["metadata"]["name"].take();

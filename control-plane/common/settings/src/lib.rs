@@ -33,6 +33,9 @@ pub const HARDENING_LEVELS: [&str; 3] = ["off", "basic", "cis"];
 /// The port of a `peer-address` that has none.
 pub const PEER_PORT: u16 = 6444;
 
+/// Settings of controllers, which run on the server that leads. That server publishes its values, so that servers that join adopt them.
+pub const OF_LEADER: [&str; 3] = ["acme-directory", "gateway", "load-balancer"];
+
 /// The setting with this name or alias.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Key> {

@@ -120,6 +120,14 @@ pub const KEYS: &[Key] = &[
         "Addresses of Services of type LoadBalancer: \"nodes\" assigns the addresses of the nodes; \
          with \"off\", addresses come only from AddressPools or from another controller",
     ),
+    server("gateway", SWITCH).default("false").help(
+        "Serve Ingresses and Gateways of the class skep by a pod on each node. Must be the same on all \
+         servers: a leader without it removes the pods and their Services",
+    ),
+    server("acme-directory", Kind::Text)
+        .value("URL")
+        .default("https://acme-v02.api.letsencrypt.org/directory")
+        .help("ACME server for Ingresses and Gateways that ask for certificates. Must be the same on all servers"),
     server("local-volumes", SWITCH).default("true").help(
         "Create the default StorageClass skep-local, whose volumes are directories on the nodes. \
          Once the StorageClass exists, delete it to turn such volumes off",

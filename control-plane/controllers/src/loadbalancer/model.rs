@@ -5,6 +5,7 @@ use crate::runtime::Key;
 use serde_json::Value;
 use skep_object::Object;
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
+use skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
 use skep_pools::Pool;
 use skep_views::json::{list, text, texts};
 use skep_views::{ConditionStatus, EndpointSlice, View};
@@ -16,8 +17,6 @@ use std::sync::Arc;
 pub(super) const MANAGER: &str = crate::LOAD_BALANCER;
 /// The field manager for addresses of pools. It differs, so that a leader of an earlier version leaves them alone.
 pub(super) const POOL_MANAGER: &str = "address-pool-controller";
-/// The label of nodes that load balancers leave out; its value does not matter.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
 /// The addresses in the status of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -161,7 +160,7 @@ impl Node {
     /// Reads a Node object; `None` if load balancers must not use it.
     pub(super) fn read(object: &Object) -> Option<Self> {
         let meta = object.meta();
-        if meta.labels.contains_key(EXCLUDED) || meta.deleting() {
+        if meta.labels.contains_key(EXCLUDE_FROM_LOAD_BALANCERS) || meta.deleting() {
             return None;
         }
         let view = skep_views::Node::of(object);
@@ -263,7 +262,7 @@ mod tests {
         assert_eq!(read.internal, ["10.0.0.1".parse::<IpAddr>().unwrap()]);
         assert_eq!(read.external, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
         assert!(read.is_ready && !node("Unknown", "a").unwrap().is_ready);
-        assert_eq!(node("True", EXCLUDED), None);
+        assert_eq!(node("True", EXCLUDE_FROM_LOAD_BALANCERS), None);
     }
 
     #[test]

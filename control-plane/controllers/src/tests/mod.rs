@@ -48,6 +48,8 @@ async fn start(api: &Arc<Api>, selection: &str) {
         load_balancer: LoadBalancer::Off,
         server_addresses: Vec::new(),
         local_volumes: false,
+        gateway: false,
+        acme_directory: String::new(),
         authority: Arc::new(NoKeys),
         policy_checker: PolicyChecker::new(|_| Vec::new()),
         resources: tokio::sync::watch::channel(resources.into()).1,
