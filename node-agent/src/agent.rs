@@ -7,6 +7,7 @@ use crate::capacity::{self, NodeEvents};
 use crate::dataplane::DataplaneHandle;
 use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
+use crate::gateway;
 use crate::http_metrics::HttpMetrics;
 use crate::pod_interfaces::PodInterfaces;
 use crate::policies::{DOMAIN_FILE, DomainSettings, IsolatingPolicies, Policies};
@@ -133,6 +134,7 @@ impl Agent {
             dns: flags.dns_http_address,
             policies: Box::new(move |ifindex, direction| isolating.names(ifindex, direction)),
             http: Box::new(move |now| requests.by_client(now)),
+            gateways: gateway::among(informers.pods.clone()),
         };
         let traffic = Traffic::start(settings, &dataplane, informers.clone(), status.clone());
         Ok(Self {
@@ -176,11 +178,19 @@ impl Agent {
         tasks::spawn(connections::remove_expired(dataplane.clone(), status.clone()));
         tasks::spawn(connections::abort_orphaned_sockets(dataplane.clone(), status.clone(), synced));
         tasks::spawn(capacity::watch(dataplane.clone(), status.clone(), self.events.clone()));
-        let (asked, applied) = (self.informers.slice_mirror.asked(), self.applied.subscribe());
+        let (asked, applied) = (self.informers.slice_mirror.asked(), self.applied());
         tasks::spawn(endpoint_removal::report(self.connection.clone(), asked, applied));
         let nodes = self.informers.node.clone();
         let health = ProxyHealth { status: status.clone(), nodes, node: name.clone() };
         tasks::spawn(health.serve(self.flags.proxy_healthz_port));
+    }
+
+    /// Up to which revision the node has applied the EndpointSlices.
+    pub(crate) fn applied(&self) -> endpoint_removal::Applied {
+        endpoint_removal::Applied {
+            maps: self.applied.subscribe(),
+            gateways: gateway::among(self.informers.pods.clone()),
+        }
     }
 
     /// How the agent knows the sockets of pods.

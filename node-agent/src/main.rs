@@ -17,6 +17,7 @@ mod dns_http;
 mod endpoint_removal;
 mod firewall;
 mod flags;
+mod gateway;
 mod health_checks;
 mod host;
 mod http_metrics;

@@ -132,7 +132,7 @@ pub(crate) async fn run(
         [csi, Arc::new(assignments.clone()), Arc::new(device_claims.clone())];
     plugins::spawn(flags.data_dir.clone(), Arc::new(handlers));
     let kubeconfig = flags.kubeconfig.clone().context("--kubeconfig is required with --role node")?;
-    let (connection, applied) = (agent.connection.clone(), agent.applied.subscribe());
+    let (connection, applied) = (agent.connection.clone(), agent.applied());
     let removal = EndpointRemoval::new(connection, &agent.informers, applied, &flags.node_name, kubeconfig);
     let pods = Pods::new(Context {
         rt: rt.clone(),
@@ -170,7 +170,7 @@ pub(crate) async fn run(
     let reporter = NodeReporter {
         dataplane: agent.dataplane.clone(),
         status: agent.status.clone(),
-        applied: agent.applied.clone(),
+        applied: agent.applied(),
         addresses: agent.addresses.clone(),
         traffic: agent.traffic.clone(),
         http: agent.http.clone(),

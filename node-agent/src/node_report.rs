@@ -16,7 +16,6 @@ use skep_pods::server::AgentEndpoints;
 use skep_pods::server::traffic::InterfaceTraffic;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tokio::sync::watch;
 
 /// Sources of the report.
 #[derive(Clone)]
@@ -25,8 +24,8 @@ pub(crate) struct NodeReporter {
     pub(crate) dataplane: DataplaneHandle,
     /// Problems and sync state.
     pub(crate) status: AgentStatus,
-    /// The revision up to which the Service maps contain all EndpointSlices.
-    pub(crate) applied: watch::Sender<u64>,
+    /// The revision up to which the node has applied all EndpointSlices.
+    pub(crate) applied: crate::endpoint_removal::Applied,
     /// The addresses of load balancers and of the API servers.
     pub(crate) addresses: Addresses,
     /// The connections of workloads.
@@ -130,7 +129,10 @@ impl AgentEndpoints for NodeReporter {
     }
 
     fn trace(&self, query: &str) -> Result<Value, String> {
-        self.tracer.respond(query)
+        match query.strip_prefix("side=gateway&") {
+            Some(request) => crate::gateway::trace(&self.applied.gateways, request),
+            None => self.tracer.respond(query),
+        }
     }
 
     fn pod_traffic(&self) -> HashMap<String, InterfaceTraffic> {
@@ -140,10 +142,7 @@ impl AgentEndpoints for NodeReporter {
     }
 
     async fn applied_endpoints(&self, revision: u64) -> u64 {
-        let mut applied = self.applied.subscribe();
-        let reached = applied.wait_for(|applied| *applied >= revision).await.map(|applied| *applied);
-        // Cannot fail, because `self` has the sender.
-        reached.unwrap_or_default()
+        self.applied.reached(revision).await
     }
 
     async fn edges(&self) -> Answer {

@@ -61,11 +61,12 @@ enum Command {
     /// 127.0.0.1 until Ctrl-C is pressed. Requires permission to list nodes and to get nodes/traffic. With permission to list pods, more
     /// addresses are shown as pod names.
     Map(map::Options),
-    /// Show why a connection works or fails.
+    /// Show why a connection or a URL works or fails.
     ///
     /// Prints one line for each step of the connection's first packet, with the Service, policy, route or process that decides the step. No
     /// packet is sent to the server. Exits with code 1 if the connection fails. Requires permission to get nodes/traffic, pods and
-    /// services, and to list pods and endpointslices.
+    /// services, and to list pods and endpointslices. For a URL, the steps lead from its address through the gateway to a pod; that
+    /// requires permission to list services, too.
     Trace(trace::Options),
     /// Show why a pod is on its node, or why it waits for one.
     ///

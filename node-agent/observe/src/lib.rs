@@ -49,7 +49,7 @@ pub use rows::{PodRow, rows};
 pub use trace::{TraceOutcome, TraceReport, TraceService, TraceStep};
 pub use traffic::{
     DnsQuery, DnsReport, EdgeReport, FlowEvent, FlowHistory, HttpReport, Peer, RefusalReport, Repetitions,
-    ServiceName, TrafficReport,
+    RouteReport, ServiceName, TrafficReport,
 };
 #[cfg(feature = "kernel")]
 pub use workloads::{WorkloadPair, WorkloadTraffic, workload_metrics};

@@ -98,8 +98,26 @@ pub struct TrafficReport {
     pub refusals: Vec<RefusalReport>,
     /// HTTP requests to those pods of this node that ask for it.
     pub http: Vec<HttpReport>,
+    /// Requests that the gateway's pods on this node have routed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteReport>,
     /// The endpoints of the Service `default/kubernetes`.
     pub api_servers: Vec<SocketAddr>,
+}
+
+/// Requests for one Ingress or route that one gateway pod has sent to one endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RouteReport {
+    /// `Ingress`, `HTTPRoute` and so on.
+    pub kind: String,
+    /// The route's namespace.
+    pub namespace: String,
+    /// The route's name.
+    pub name: String,
+    /// The client is the gateway's pod. The server is empty for requests that the gateway has answered itself.
+    #[serde(flatten)]
+    pub http: HttpReport,
 }
 
 /// Connections of one client to one server whose packets were dropped because of network policies: by the server's node for ingress, by

@@ -79,7 +79,7 @@ pub(crate) async fn run(
     let reporter = NodeReporter {
         dataplane: agent.dataplane.clone(),
         status: agent.status.clone(),
-        applied: agent.applied.clone(),
+        applied: agent.applied(),
         addresses: agent.addresses.clone(),
         traffic: agent.traffic.clone(),
         http: agent.http.clone(),

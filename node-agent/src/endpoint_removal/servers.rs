@@ -1,5 +1,6 @@
 //! Reports the revision of this node's Service maps to its API server, and asks servers for the reports of the other nodes.
 
+use super::Applied;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -19,17 +20,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an answer in bytes.
 const MAX_ANSWER: usize = 16 << 20;
 
-/// Answers each revision that the API server has `asked` for, once the Service maps have `applied` it.
-pub(crate) async fn report(
-    client: HttpClient,
-    mut asked: watch::Receiver<u64>,
-    mut applied: watch::Receiver<u64>,
-) {
+/// Answers each revision that the API server has `asked` for, once the node has `applied` it.
+pub(crate) async fn report(client: HttpClient, mut asked: watch::Receiver<u64>, applied: Applied) {
     loop {
         let revision = *asked.borrow_and_update();
         let send = async {
-            let reached = applied.wait_for(|reached| *reached >= revision).await.map(|reached| *reached);
-            let path = applied_path(reached.map_err(Status::internal)?);
+            let path = applied_path(applied.reached(revision).await);
             client.send(Method::POST, &path, "", Bytes::new()).await
         };
         if revision > 0
@@ -109,7 +105,8 @@ mod tests {
     async fn a_revision_is_reported_when_it_was_asked_for_and_is_applied() {
         let (client, mut requests) = server(Some(String::new())).await;
         let (asked, applied) = (watch::Sender::new(0), watch::Sender::new(3));
-        tokio::spawn(report(client, asked.subscribe(), applied.subscribe()));
+        let node = Applied { maps: applied.subscribe(), gateways: std::sync::Arc::new(Vec::new) };
+        tokio::spawn(report(client, asked.subscribe(), node));
         for (ask, apply) in [(5, 7), (9, 9)] {
             tokio::task::yield_now().await;
             asked.send_replace(ask);

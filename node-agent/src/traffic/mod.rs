@@ -18,6 +18,7 @@ mod sums;
 mod tests;
 
 use crate::dataplane::DataplaneHandle;
+use crate::gateway::Gateways;
 use crate::plain_http::{self, Answer};
 use crate::services::Informers;
 use crate::status::{AgentStatus, Subject};
@@ -77,6 +78,8 @@ pub(crate) struct Settings {
     pub(crate) policies: PolicyNames,
     /// HTTP requests, for `/skep/edges`.
     pub(crate) http: HttpClients,
+    /// The pods whose requests by route are in `/skep/edges`.
+    pub(crate) gateways: Gateways,
 }
 
 /// The connections of this node's workloads; clones refer to the same ones.
@@ -99,6 +102,7 @@ struct Shared {
     dns: DnsServer,
     policies: PolicyNames,
     http: HttpClients,
+    gateways: Gateways,
 }
 
 /// What was read of the connections.
@@ -183,7 +187,7 @@ fn unavailable(why: &str) -> Answer {
 
 impl Shared {
     fn new(settings: Settings, source: Arc<dyn ConnectionSource>) -> Self {
-        let Settings { node, pods, dns, policies, http } = settings;
+        let Settings { node, pods, dns, policies, http, gateways } = settings;
         Shared {
             source,
             names: Mutex::new(Names::new(pods)),
@@ -196,6 +200,7 @@ impl Shared {
             dns: DnsServer { address: dns },
             policies,
             http,
+            gateways,
         }
     }
 
@@ -294,9 +299,14 @@ impl Shared {
             return Ok(report.clone());
         }
         let dns = self.dns.clients().await.unwrap_or_default();
+        let mut routes = Vec::new();
+        for gateway in (self.gateways)() {
+            routes.extend(gateway.routes().await);
+        }
         let shared = self.clone();
         let report = tokio::task::spawn_blocking(move || {
-            let report = shared.report(dns, max_age)?;
+            routes.iter_mut().for_each(|route| name(&mut route.http.server, &shared.names.lock()));
+            let report = TrafficReport { routes, ..shared.report(dns, max_age)? };
             serde_json::to_vec(&report).context("cannot encode the report")
         });
         let report = Bytes::from(report.await??);
@@ -322,6 +332,7 @@ impl Shared {
             omitted: readings.edges.omitted(),
             refusals,
             http,
+            routes: Vec::new(),
             api_servers,
         })
     }

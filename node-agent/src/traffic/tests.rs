@@ -138,7 +138,14 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
     let client = Peer { address: "10.244.1.7".into(), ..Peer::default() };
     let http: HttpClients =
         Box::new(move |_| vec![HttpReport { client: client.clone(), ..HttpReport::default() }]);
-    let settings = Settings { node: "n1".to_owned(), pods: Vec::new().into(), dns, policies, http };
+    let settings = Settings {
+        node: "n1".to_owned(),
+        pods: Vec::new().into(),
+        dns,
+        policies,
+        http,
+        gateways: Arc::new(Vec::new),
+    };
     let shared = Shared::new(settings, maps.clone());
     *shared.names.lock() = cluster();
     (maps, Traffic(Arc::new(shared)))

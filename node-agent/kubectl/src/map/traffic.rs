@@ -3,7 +3,9 @@
 use super::meter::{Coverage, Meter};
 use super::vertex::{End, Known, Side, Vertex};
 use jiff::Timestamp;
-use skep_observe::{DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, ServiceName, TrafficReport};
+use skep_observe::{
+    DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, RouteReport, ServiceName, TrafficReport,
+};
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 
@@ -181,6 +183,15 @@ impl Refusal {
     }
 }
 
+/// The requests that a pod of the gateway has sent to one server for one route.
+#[derive(Clone, Debug)]
+pub(super) struct Routed {
+    /// An edge without figures, with the route in the place of a Service.
+    pub(super) edge: Edge,
+    /// The requests.
+    pub(super) meter: Meter<HTTP_FIGURES>,
+}
+
 /// DNS queries of one client.
 #[derive(Clone, Debug)]
 pub(super) struct DnsClient {
@@ -204,6 +215,8 @@ pub(super) struct NodeTraffic {
     pub(super) refusals: Vec<Refusal>,
     /// HTTP requests to its pods.
     pub(super) http: HashMap<Pair, Meter<HTTP_FIGURES>>,
+    /// Requests that its pods of the gateway have routed.
+    pub(super) routes: HashMap<(Vertex, Pair), Routed>,
     /// DNS queries of its pods, by address.
     pub(super) dns: HashMap<String, DnsClient>,
     /// Connections that are in no edge, because the node's map is full.
@@ -244,6 +257,7 @@ impl NodeTraffic {
             let meter = advance(http.remove(&pair), http_sums_of(requests), seconds);
             self.http.insert(pair, meter);
         }
+        self.add_routes(&report.routes, seconds, namer, now);
         let mut dns = std::mem::take(&mut self.dns);
         for client in &report.dns {
             let address = &client.client.address;
@@ -251,6 +265,23 @@ impl NodeTraffic {
             self.dns.insert(address.clone(), client);
         }
         self.omitted = Some(advance(self.omitted.take(), [report.omitted as f64], seconds));
+    }
+
+    fn add_routes(&mut self, reports: &[RouteReport], seconds: Option<f64>, namer: Namer<'_>, now: f64) {
+        let mut before = std::mem::take(&mut self.routes);
+        for RouteReport { kind, namespace, name, http } in reports.iter().cloned() {
+            let (route, sums) = (Vertex::Route { namespace, kind, name }, http_sums_of(&http));
+            let HttpReport { client, server, port, .. } = http;
+            let key = (route.clone(), Pair::new(&client, &server, port, "TCP"));
+            let (old_edge, meter) = before.remove(&key).map(|old| (old.edge, old.meter)).unzip();
+            // A quiet edge keeps its names.
+            let edge = old_edge.filter(|_| meter.as_ref().is_some_and(|meter| *meter.sums() == sums));
+            let edge = edge.unwrap_or_else(|| {
+                let new = Edge::new(&EdgeReport { client, server, port, ..EdgeReport::default() }, namer);
+                Edge { service: Some(route), changed: now, ..new }
+            });
+            self.routes.insert(key, Routed { edge, meter: advance(meter, sums, seconds) });
+        }
     }
 
     /// Edges that are not reported any more are forgotten: the node has removed them, and would count from zero again.

@@ -15,6 +15,8 @@ pub(super) enum Vertex {
     Workload { namespace: String, name: String },
     /// A Service.
     Service { namespace: String, name: String },
+    /// An Ingress or a route of Gateway API.
+    Route { namespace: String, kind: String, name: String },
     /// The endpoints of the Service `default/kubernetes`. As a client, their machines if these are no nodes.
     ApiServer(Side),
     /// Processes of the cluster's nodes, and pods in their network.
@@ -47,6 +49,7 @@ impl fmt::Display for Vertex {
         match self {
             Vertex::Workload { namespace, name } => write!(f, "workload/{namespace}/{name}"),
             Vertex::Service { namespace, name } => write!(f, "service/{namespace}/{name}"),
+            Vertex::Route { namespace, kind, name } => write!(f, "route/{namespace}/{kind}/{name}"),
             Vertex::ApiServer(side) => write!(f, "apiserver/{}", side.name()),
             Vertex::Nodes(side) => write!(f, "nodes/{}", side.name()),
             Vertex::Pods(side) => write!(f, "pods/{}", side.name()),
@@ -67,6 +70,14 @@ impl FromStr for Vertex {
             }
             ["service", namespace, name] => {
                 Vertex::Service { namespace: namespace.to_owned(), name: name.to_owned() }
+            }
+            ["route", namespace, rest] => {
+                let (kind, name) = rest.split_once('/').ok_or(())?;
+                Vertex::Route {
+                    namespace: namespace.to_owned(),
+                    kind: kind.to_owned(),
+                    name: name.to_owned(),
+                }
             }
             ["apiserver", name] => Vertex::ApiServer(side(name).ok_or(())?),
             ["nodes", name] => Vertex::Nodes(side(name).ok_or(())?),
@@ -145,6 +156,7 @@ mod tests {
         for id in [
             "workload/shop/web",
             "service/shop/web",
+            "route/shop/Ingress/web",
             "apiserver/server",
             "nodes/client",
             "nodes/server",

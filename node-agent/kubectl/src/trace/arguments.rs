@@ -18,6 +18,14 @@ pub(super) enum ClientName {
     Node(String),
 }
 
+/// The first argument.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    Client(ClientName),
+    /// A request from outside.
+    Url(http::Uri),
+}
+
 /// The side that accepts the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ServerName {
@@ -67,6 +75,19 @@ fn object(text: &str) -> Option<ObjectName> {
     };
     let is_valid = is_name(name) && namespace.is_none_or(is_name);
     is_valid.then(|| ObjectName { namespace: namespace.map(str::to_owned), name: name.to_owned() })
+}
+
+impl FromStr for Start {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if !text.contains("://") {
+            return text.parse().map(Self::Client);
+        }
+        let url =
+            text.parse::<http::Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
+        url.map(Self::Url).ok_or("expected a URL such as https://example.com/path")
+    }
 }
 
 impl FromStr for ClientName {

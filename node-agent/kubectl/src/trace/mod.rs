@@ -7,13 +7,14 @@ mod arguments;
 mod objects;
 mod pod;
 mod service;
+mod url;
 
 use crate::{Output, output};
 use agent::{Question, Side};
 use answer::Answer;
 use anyhow::{Context as _, Result, anyhow, bail};
 pub(crate) use arguments::namespace;
-use arguments::{ClientName, ObjectName, Port, ServerName, Target};
+use arguments::{ClientName, ObjectName, Port, ServerName, Start, Target};
 use objects::Objects;
 use pod::PodView;
 use skep_client::HttpClient;
@@ -27,17 +28,21 @@ const DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The client, which opens the connection: NAME or NAMESPACE/NAME of a pod, or node/NAME.
-    client: ClientName,
+    /// The client, which opens the connection: NAME or NAMESPACE/NAME of a pod, or node/NAME. Or, without a server, the URL of a request
+    /// from outside, such as https://example.com/path.
+    #[arg(value_name = "CLIENT|URL")]
+    start: Start,
     /// The server: service/NAME:PORT, pod/NAME:PORT, ADDRESS:PORT or DNS-NAME:PORT. A namespace may precede the name, as in
     /// service/NAMESPACE/NAME:PORT.
-    server: Target,
+    server: Option<Target>,
     /// Protocol of the connection.
     #[arg(long, default_value = "tcp")]
     protocol: Protocol,
     /// Output format.
     #[arg(short, long, default_value = "table")]
     output: Output,
+    #[command(flatten)]
+    request: url::RequestOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -62,7 +67,22 @@ impl Protocol {
 pub(crate) async fn run(api: &HttpClient, namespace: &str, options: &Options) -> Result<()> {
     let (namespace, protocol) = (namespace.to_owned(), options.protocol.name());
     let tracer = Tracer { api, objects: Objects(api), namespace, protocol };
-    let answer = tracer.trace(&options.client, &options.server).await?;
+    let answer = match (&options.start, &options.server) {
+        (Start::Client(client), Some(server)) => {
+            let mut answer = Answer::default();
+            tracer.add_connection(&tracer.client(client).await?, server, &mut answer).await?;
+            answer
+        }
+        (Start::Url(url), None) if options.protocol == Protocol::Tcp => {
+            tracer.trace_url(url, &options.request).await?
+        }
+        (Start::Url(_), _) => {
+            bail!("a URL takes neither a server nor another protocol: remove that argument")
+        }
+        (Start::Client(_), None) => {
+            bail!("name a server as well, such as service/web:80; or only a URL with http:// or https://")
+        }
+    };
     let text = match options.output {
         Output::Table if std::io::stdout().is_terminal() => output::wrapped(&answer.text()),
         Output::Table => answer.text(),
@@ -112,17 +132,15 @@ struct Tracer<'a> {
 }
 
 impl Tracer<'_> {
-    async fn trace(&self, client: &ClientName, server: &Target) -> Result<Answer> {
-        let mut answer = Answer::default();
-        let client = self.client(client).await?;
-        let Some(to) = self.destination(server, &client, &mut answer).await? else { return Ok(answer) };
-        let report = self.ask_client(&client, &to, &mut answer).await?;
+    async fn add_connection(&self, client: &Client, server: &Target, answer: &mut Answer) -> Result<()> {
+        let Some(to) = self.destination(server, client, answer).await? else { return Ok(()) };
+        let report = self.ask_client(client, &to, answer).await?;
         let (ends, node) = (report.source.zip(report.destination), report.server_node.clone());
         answer.add(report);
         if let Some((source, server)) = ends {
-            self.add_server(to.pod, node, source, server, &mut answer).await?;
+            self.add_server(to.pod, node, source, server, answer).await?;
         }
-        Ok(answer)
+        Ok(())
     }
 
     fn split<'n>(&'n self, object: &'n ObjectName) -> (&'n str, &'n str) {

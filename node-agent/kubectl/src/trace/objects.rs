@@ -12,7 +12,7 @@ use std::net::IpAddr;
 pub(super) struct Objects<'a>(pub(super) &'a HttpClient);
 
 impl Objects<'_> {
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<Vec<Value>> {
+    pub(super) async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<Vec<Value>> {
         let list = self.0.list(collection, options).await;
         let list =
             list.map_err(|status| anyhow!("cannot list {}: {}", collection.resource, status.message))?;

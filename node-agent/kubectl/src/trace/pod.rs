@@ -15,6 +15,7 @@ pub(super) struct PodView {
     /// Whether it uses the node's network.
     pub(super) on_host: bool,
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) node_addresses: Vec<IpAddr>,
     /// Whether the pod's containers have exited and will not restart, so that its address may belong to another pod.
     pub(super) has_ended: bool,
     /// Why it is not Ready; `None` if it is.
@@ -25,14 +26,18 @@ impl PodView {
     /// Reads a Pod.
     pub(super) fn read(pod: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let ips = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        let ips = |field: &str| {
+            let entries = pod["status"][field].as_array().into_iter().flatten();
+            entries.filter_map(|entry| entry["ip"].as_str()?.parse().ok()).collect()
+        };
         PodView {
             namespace: text(&pod["metadata"]["namespace"]),
             name: text(&pod["metadata"]["name"]),
             uid: text(&pod["metadata"]["uid"]),
             node: pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned),
             on_host: pod["spec"]["hostNetwork"] == true,
-            addresses: ips.filter_map(|ip| ip["ip"].as_str()?.parse().ok()).collect(),
+            addresses: ips("podIPs"),
+            node_addresses: ips("hostIPs"),
             has_ended: matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")),
             trouble: trouble(pod),
         }

@@ -307,7 +307,7 @@ impl NodeObject {
             ));
         }
         if *self.shutdown.borrow() {
-            h.problems.push("node is shutting down".to_owned());
+            h.problems.push(well_known::SHUTTING_DOWN.to_owned());
         }
         let conditions = self.pressure.conditions();
         h.memory = conditions.contains(&Condition::Memory);

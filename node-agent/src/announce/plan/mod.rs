@@ -8,15 +8,11 @@ use serde_json::Value;
 use skep_announce::{Interest, Link};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
+use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS, SHUTTING_DOWN};
 use skep_pools::Pool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-
-/// The label of nodes that load balancers must not use.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// What a kubelet, and the agent, say in the condition `Ready` during a shutdown.
-const SHUTTING_DOWN: &str = "node is shutting down";
 
 /// An address of a pool that a Service has, in its status or as an external address.
 #[derive(Clone, Debug, PartialEq)]
@@ -98,7 +94,7 @@ fn interest_of_node(node: &Object) -> Interest {
             && condition["message"].as_str().is_some_and(|text| text.contains(SHUTTING_DOWN))
     };
     let is_shutting_down = value["status"]["conditions"].as_array().into_iter().flatten().any(says_shutdown);
-    if node.meta().labels.contains_key(EXCLUDED) {
+    if node.meta().labels.contains_key(EXCLUDE_FROM_LOAD_BALANCERS) {
         Interest::None
     } else if is_shutting_down || value["spec"]["unschedulable"] == true {
         Interest::LastResort

@@ -82,7 +82,7 @@ fn nodes_that_leave_or_are_not_selected_hand_over() {
         (json!({"metadata": edge(), "status": unknown}), Willing),
         (json!({"metadata": edge(), "status": shutdown}), LastResort),
         (json!({"metadata": edge(), "spec": {"unschedulable": true}}), LastResort),
-        (json!({"metadata": {"labels": {"edge": "yes", EXCLUDED: ""}}}), NONE),
+        (json!({"metadata": {"labels": {"edge": "yes", EXCLUDE_FROM_LOAD_BALANCERS: ""}}}), NONE),
         (json!({}), NONE),
     ];
     let pools = pool(json!({"nodeSelector": {"matchLabels": {"edge": "yes"}}}));

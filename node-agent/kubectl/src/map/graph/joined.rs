@@ -1,6 +1,7 @@
-//! Joins the edges of all nodes with the refusals and HTTP requests that the nodes of their servers report. Pure: no clock or I/O.
+//! Joins the edges of all nodes with the refusals and HTTP requests that the nodes of their servers report, and with the
+//! requests by route of the gateway. Pure: no clock or I/O.
 
-use crate::map::traffic::{Edge, FIGURES, HTTP_FIGURES, NodeTraffic, Pair, Traffic};
+use crate::map::traffic::{Edge, FIGURES, HTTP_FIGURES, NodeTraffic, Pair, Routed, Traffic};
 use std::collections::{HashMap, HashSet};
 
 /// An edge that has been quiet for this time is not shown any more, in seconds.
@@ -104,6 +105,7 @@ pub(super) fn edges(traffic: &Traffic, now: f64) -> Vec<Joined<'_>> {
     }
     add_refusals(&mut all, traffic, now);
     add_requests(&mut all, traffic);
+    add_routes(&mut all, traffic, now);
     all
 }
 
@@ -143,4 +145,24 @@ fn add_requests(all: &mut [Joined<'_>], traffic: &Traffic) {
     for joined in served {
         joined.totals.http = requests.remove(joined.pair).unwrap_or_default();
     }
+}
+
+/// The gateway's connections to a pod serve all routes to it. They become those of the busiest route.
+fn add_routes<'a>(all: &mut Vec<Joined<'a>>, traffic: &'a Traffic, now: f64) {
+    let mut routed = Vec::new();
+    for node in traffic.nodes.values().filter(|node| node.problem.is_none()) {
+        for ((_, pair), Routed { edge, meter }) in &node.routes {
+            let http = meter.rates().map(|rate| node.coverage.correct(rate));
+            routed.push(Joined::new(pair, edge, Totals { http, ..Totals::default() }, now));
+        }
+    }
+    routed.sort_by(|a, b| a.totals.http[0].total_cmp(&b.totals.http[0]));
+    let busiest: HashMap<&Pair, usize> = routed.iter().enumerate().map(|(at, one)| (one.pair, at)).collect();
+    all.retain(|direct| {
+        let Some(route) = busiest.get(direct.pair).map(|at| &mut routed[*at]) else { return true };
+        route.totals.add(&Totals { http: Default::default(), ..direct.totals.clone() });
+        (route.policies, route.is_refused) = (direct.policies, direct.is_refused);
+        false
+    });
+    all.append(&mut routed);
 }

@@ -41,7 +41,7 @@ struct Problem {
 #[derive(Debug, Serialize)]
 struct VertexRow {
     id: String,
-    /// Kind of a workload, if it is known.
+    /// Kind of a route, or of a workload if that is known.
     kind: String,
     /// Empty for what is no object.
     namespace: String,
@@ -189,7 +189,9 @@ impl Graph {
                     idle: joined.idle,
                 });
                 link.totals.add(totals_at(index));
-                link.ports.insert((joined.pair.port, joined.pair.protocol.as_str()));
+                // A request that the gateway has answered itself has no port.
+                link.ports
+                    .extend(Some((joined.pair.port, &*joined.pair.protocol)).filter(|(port, _)| *port > 0));
                 link.policies.extend(joined.policies.iter().filter(|_| index == 0));
                 link.dns &= is_dns(&joined);
                 link.idle = link.idle.min(joined.idle);
@@ -238,15 +240,15 @@ fn path_of(edge: &Edge) -> Vec<(&Vertex, Option<&End>)> {
 
 fn vertex_row(vertex: &Vertex, members: &Members<'_>) -> VertexRow {
     let (namespace, name) = match vertex {
-        Vertex::Workload { namespace, name } | Vertex::Service { namespace, name } => {
-            (namespace.clone(), name.clone())
-        }
+        Vertex::Workload { namespace, name }
+        | Vertex::Service { namespace, name }
+        | Vertex::Route { namespace, name, .. } => (namespace.clone(), name.clone()),
         Vertex::ApiServer(_) | Vertex::Nodes(_) | Vertex::Pods(_) | Vertex::Outside(_) => {
             (String::new(), String::new())
         }
     };
-    let (id, kind) = (vertex.to_string(), members.kind.to_owned());
-    VertexRow { id, kind, namespace, name, members: members.names.len() }
+    let kind = if let Vertex::Route { kind, .. } = vertex { kind } else { members.kind };
+    VertexRow { id: vertex.to_string(), kind: kind.to_owned(), namespace, name, members: members.names.len() }
 }
 
 fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {

@@ -341,3 +341,55 @@ fn an_api_server_without_an_agent_is_not_outside() {
     assert_eq!(link(&graph, WEB, "outside/server")["ports"], json!(["22/TCP"]));
     assert!(link(&graph, "apiserver/client", SERVICE).is_object(), "{graph}");
 }
+
+#[test]
+fn routes_lie_between_the_gateway_and_their_pods() {
+    let mut cluster = Cluster::default();
+    for (second, count) in [(0, 0), (2, 1)] {
+        let route = |name: &str, server: Peer, requests: u64, errors: u64| {
+            let (client, port) = (edge(0).client, if server == Peer::default() { 0 } else { 8080 });
+            let (requests, errors) = (requests * count, errors * count);
+            let http = HttpReport {
+                client,
+                server,
+                port,
+                requests,
+                errors,
+                timed: requests,
+                seconds: requests as f64 / 100.0,
+            };
+            skep_observe::RouteReport {
+                kind: "Ingress".into(),
+                namespace: "shop".into(),
+                name: name.into(),
+                http,
+            }
+        };
+        let routes = [
+            route("busy", edge(0).server, 20, 2),
+            route("quiet", edge(0).server, 2, 0),
+            route("busy", Peer::default(), 4, 4),
+        ];
+        let direct = EdgeReport { service: None, ..edge(6 * count) };
+        cluster.add(
+            "n1",
+            Ok(&TrafficReport { routes: routes.into(), ..report(second, &[direct]) }),
+            second.into(),
+        );
+    }
+    let (graph, [gateway, api]) = (cluster.graph(2.0), ["workload/shop/web", "workload/shop/api"]);
+    let (busy, quiet) = ("route/shop/Ingress/busy", "route/shop/Ingress/quiet");
+    for (from, to, [requests, errors, opened]) in
+        [(gateway, busy, [12.0, 3.0, 3.0]), (busy, api, [10.0, 1.0, 3.0]), (quiet, api, [1.0, 0.0, 0.0])]
+    {
+        let link = link(&graph, from, to);
+        assert!(
+            near(&link["requests"], requests)
+                && near(&link["errors"], errors)
+                && near(&link["opened"], opened),
+            "{link}"
+        );
+        assert!(near(&link["requestSeconds"], 0.01) && link["ports"] == json!(["8080/TCP"]), "{link}");
+    }
+    assert!(link(&graph, gateway, api).is_null());
+}

@@ -152,6 +152,8 @@ function wordsFor({ id, kind, name, members }) {
       return { name, detail: kind === "Pod" ? "Pod" : `${kind || "Workload"} · ${pods}` };
     case "service":
       return { name, detail: id === "service/default/kubernetes" ? "Service" : `Service · ${pods}` };
+    case "route":
+      return { name, detail: kind };
     case "nodes":
       return { name: "Nodes", detail: countText(members, "node", "nodes") };
     case "pods":
@@ -167,7 +169,7 @@ function wordsFor({ id, kind, name, members }) {
  */
 function fullName(vertex) {
   const { name, detail } = wordsFor(vertex);
-  const type = vertex.id.startsWith("service/") ? "Service " : "";
+  const type = { service: "Service ", route: `${vertex.kind} ` }[typeOf(vertex.id)] ?? "";
   return vertex.namespace ? `${type}${vertex.namespace}/${name}` : `${name} (${detail})`;
 }
 
