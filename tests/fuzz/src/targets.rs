@@ -24,7 +24,7 @@ use skep_object::{FieldSelector, LabelSelector, Quantity, Status};
 use skep_registry::registry::Token;
 use skep_registry::request::RequestInfo;
 
-use crate::bgp;
+use crate::{bgp, gateway};
 
 /// A parser to test.
 #[derive(Debug)]
@@ -131,6 +131,8 @@ pub static TARGETS: &[Target] = &[
         run: dns,
     },
     Target { name: "bgp", seeds: bgp::SEEDS, run: bgp::run },
+    Target { name: "gateway-target", seeds: gateway::TARGETS, run: gateway::target },
+    Target { name: "gateway-response", seeds: gateway::RESPONSES, run: gateway::response },
 ];
 
 fn tree(bytes: &[u8], format: Format) -> Option<Value> {

@@ -46,4 +46,6 @@ targets! {
     paths: "path", 50_000;
     dns_queries: "dns", 50_000;
     bgp_messages: "bgp", 5_000;
+    gateway_targets: "gateway-target", 10_000;
+    gateway_responses: "gateway-response", 5_000;
 }

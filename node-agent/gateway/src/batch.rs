@@ -1,0 +1,129 @@
+//! Collects the writes of a connection of HTTP/2.
+//!
+//! h2 flushes after each frame of data, which costs a TLS record, a system call and a packet. Here a flush only takes effect when the
+//! connection has nothing more to write, so all responses that are ready leave together.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Maximum size of a batch in bytes: two TLS records.
+const MAX_BATCH: usize = 32 << 10;
+
+/// A stream whose output is sent by [`Batched::run`]. Its references read and write.
+pub(crate) struct Batched<S>(RefCell<State<S>>);
+
+struct State<S> {
+    stream: S,
+    /// Empty when all is flushed.
+    batch: Vec<u8>,
+    /// How much of the batch the stream has taken.
+    written: usize,
+}
+
+impl<S: AsyncWrite + Unpin> State<S> {
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.batch.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        while self.written < self.batch.len() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.batch[self.written..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.written += written,
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        // An idle connection has no buffer.
+        (self.batch, self.written) = (Vec::new(), 0);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Batched<S> {
+    pub(crate) fn new(stream: S) -> Self {
+        Batched(RefCell::new(State { stream, batch: Vec::new(), written: 0 }))
+    }
+
+    /// Runs the user of the stream until it ends or a write fails, and sends its output whenever it waits.
+    pub(crate) async fn run(&self, mut user: Pin<&mut impl Future>) {
+        poll_fn(|context| {
+            let has_ended = user.as_mut().poll(context).is_ready();
+            let has_failed = matches!(self.0.borrow_mut().poll_send(context), Poll::Ready(Err(_)));
+            if has_ended || has_failed { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for &Batched<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0.borrow_mut().stream).poll_read(context, into)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for &Batched<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let mut state = self.0.borrow_mut();
+        if state.batch.len() == MAX_BATCH {
+            ready!(state.poll_send(context))?;
+        }
+        let room = MAX_BATCH - state.batch.len();
+        let taken = data.len().min(room);
+        state.batch.reserve_exact(room);
+        state.batch.extend_from_slice(&data[..taken]);
+        Poll::Ready(Ok(taken))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut state = self.0.borrow_mut();
+        ready!(state.poll_send(context))?;
+        Pin::new(&mut state.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::pin::pin;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    #[tokio::test]
+    async fn output_is_sent_when_its_writer_waits_or_the_batch_is_full() {
+        let (near, mut far) = tokio::io::duplex(1000);
+        let (stream, large) =
+            (Batched::new(near), Vec::from_iter((0..3 * MAX_BATCH).map(|at| (at % 251) as u8)));
+        let user = async {
+            let mut writer = &stream;
+            for part in [b"a", b"b"] {
+                writer.write_all(part).await.unwrap();
+                writer.flush().await.unwrap();
+            }
+            assert_eq!(stream.0.borrow().batch, b"ab");
+            writer.read_u8().await.unwrap();
+            assert_eq!(stream.0.borrow().batch.capacity(), 0);
+            writer.write_all(&large).await.unwrap();
+            assert!(stream.0.borrow().batch.capacity() <= MAX_BATCH);
+            writer.shutdown().await.unwrap();
+        };
+        let peer = async {
+            assert_eq!(far.read_u16().await.unwrap().to_be_bytes(), *b"ab");
+            far.write_u8(0).await.unwrap();
+            let mut rest = Vec::new();
+            far.read_to_end(&mut rest).await.unwrap();
+            assert!(rest == large);
+        };
+        let user = pin!(user);
+        tokio::join!(stream.run(user), peer);
+    }
+}

@@ -1,0 +1,108 @@
+//! What the requests of one connection share.
+
+use crate::limits::Slot;
+use crate::upstream::Stream;
+use crate::worker::Worker;
+use bytes::Bytes;
+use http::HeaderValue;
+use skep_routes::table::{ClientValidation, Port, Table};
+use std::cell::{Cell, OnceCell};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::time::Instant;
+
+/// So many requests may be cancelled in a row. Each response of a backend allows one more, and so does time.
+const MAX_CANCELLED: i32 = 250;
+
+/// The client of a connection.
+pub(crate) struct Client {
+    pub(crate) worker: Rc<Worker>,
+    pub(crate) address: IpAddr,
+    pod_port: u16,
+    /// The port when the connection began, without its listeners.
+    pub(crate) port: Port,
+    /// The name of SNI.
+    pub(crate) server_name: OnceCell<String>,
+    /// The client's address and the public port, as values of headers.
+    pub(crate) texts: [HeaderValue; 2],
+    /// Requests that wait for a backend, or have time limits of their own. Without any, it is the client's turn.
+    pub(crate) busy: Cell<u32>,
+    /// When a request last stopped being busy; `None` before the first one.
+    pub(crate) progress: Cell<Option<Instant>>,
+    /// After an upgrade: the connection to the backend, and what that has sent already.
+    pub(crate) tunnel: Cell<Option<(Stream, Bytes)>>,
+    credit: Cell<i32>,
+    _slot: Slot,
+}
+
+impl Client {
+    /// `None` if the table does not have the port any more.
+    pub(crate) fn new(worker: Rc<Worker>, address: IpAddr, pod_port: u16, slot: Slot) -> Option<Self> {
+        let port = worker.routing().table.ports.get(&pod_port).map(|port| Port {
+            gateway: port.gateway.clone(),
+            number: port.number,
+            is_tls: port.is_tls,
+            clients: port.clients.clone(),
+            ..Port::default()
+        })?;
+        Some(Client {
+            texts: [address.to_string().parse().ok()?, port.number.into()],
+            worker,
+            address,
+            pod_port,
+            port,
+            server_name: OnceCell::new(),
+            busy: Cell::new(0),
+            progress: Cell::new(None),
+            tunnel: Cell::new(None),
+            credit: Cell::new(MAX_CANCELLED),
+            _slot: slot,
+        })
+    }
+
+    /// The port in a table, unless it has become another Gateway's, or may not admit this client any more.
+    pub(crate) fn port_in<'a>(&self, table: &'a Table) -> Option<&'a Arc<Port>> {
+        let own = &self.port;
+        let admits = |now: &ClientValidation| {
+            let is_kept =
+                |then: &ClientValidation| then.authorities.iter().all(|one| now.authorities.contains(one));
+            now.is_optional || own.clients.as_ref().is_some_and(|then| !then.is_optional && is_kept(then))
+        };
+        let is_same = |port: &&Arc<Port>| {
+            (&port.gateway, port.number, port.is_tls) == (&own.gateway, own.number, own.is_tls)
+                && port.clients.as_ref().is_none_or(admits)
+        };
+        table.ports.get(&self.pod_port).filter(is_same)
+    }
+
+    pub(crate) fn is_stale(&self) -> bool {
+        self.port_in(&self.worker.routing().table).is_none()
+    }
+
+    /// Whether the client should connect again for further requests.
+    pub(crate) fn should_leave(&self) -> bool {
+        self.worker.shared.is_draining.load(Relaxed) || self.is_stale()
+    }
+
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.port.is_tls { "https" } else { "http" }
+    }
+
+    /// Changes the number of requests that the client may still cancel.
+    pub(crate) fn add_credit(&self, amount: i32) {
+        self.credit.set(self.credit.get().saturating_add(amount).min(MAX_CANCELLED));
+    }
+
+    /// Whether the client has cancelled too many requests, each of which may have cost a backend more than the client.
+    pub(crate) fn is_flooding(&self) -> bool {
+        self.credit.get() < 0
+    }
+
+    /// Counts the connection as one that the gateway ends.
+    pub(crate) fn drop_for(&self, reason: &'static str) {
+        tracing::debug!(client = %self.address, reason, "closing a connection");
+        self.worker.shared.metrics.dropped.add([reason], 1);
+    }
+}

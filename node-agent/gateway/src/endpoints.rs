@@ -1,0 +1,395 @@
+//! The endpoints of all Services, from their EndpointSlices, and the choice of one for a request.
+
+use parking_lot::{Mutex, RwLock};
+use serde::Deserialize;
+use skep_object::Object;
+use skep_object::well_known::SERVICE_NAME;
+use skep_routes::Name;
+use skep_routes::table::Upstream;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// How long other endpoints are preferred to one that accepted no connection.
+const AVOIDANCE: Duration = Duration::from_secs(5);
+/// How long the requests to a removed endpoint delay the end of its pod. Streams would do so for ever.
+const MAX_DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
+
+/// An address to which requests go.
+#[derive(Debug)]
+pub(crate) struct Endpoint {
+    pub(crate) address: SocketAddr,
+    /// Names the endpoint in cookies; the same in all gateway pods.
+    pub(crate) token: u64,
+    /// Requests in progress.
+    active: AtomicU32,
+    is_removed: AtomicBool,
+    /// When the last connection failed; read only if `has_failed`.
+    failure: Mutex<Option<Instant>>,
+    has_failed: AtomicBool,
+}
+
+impl Endpoint {
+    pub(crate) fn new(address: SocketAddr) -> Arc<Self> {
+        let sum = ring::digest::digest(&ring::digest::SHA256, address.to_string().as_bytes());
+        let token = sum.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
+        let (active, is_removed, failure, has_failed) = Default::default();
+        Arc::new(Endpoint { address, token, active, is_removed, failure, has_failed })
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.is_removed.load(Relaxed)
+    }
+
+    /// Notes whether the endpoint has accepted a connection.
+    pub(crate) fn connected(&self, is_accepted: bool) {
+        *self.failure.lock() = (!is_accepted).then(Instant::now);
+        self.has_failed.store(!is_accepted, Relaxed);
+    }
+
+    fn is_avoided(&self) -> bool {
+        self.has_failed.load(Relaxed) && self.failure.lock().is_some_and(|at| at.elapsed() < AVOIDANCE)
+    }
+}
+
+/// Counts a request to an endpoint while it exists.
+pub(crate) struct Lease(pub(crate) Arc<Endpoint>);
+
+impl Lease {
+    pub(crate) fn new(endpoint: &Arc<Endpoint>) -> Self {
+        endpoint.active.fetch_add(1, SeqCst);
+        Lease(endpoint.clone())
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.0.active.fetch_sub(1, SeqCst);
+    }
+}
+
+/// The endpoints of one port of a Service.
+struct Group {
+    port: Box<str>,
+    endpoints: Box<[Arc<Endpoint>]>,
+    turn: AtomicUsize,
+}
+
+impl Group {
+    /// Takes turns, but passes over an endpoint with more requests than the next one, and over those that failed if there are others.
+    fn choose(&self, tried: &[SocketAddr]) -> Option<&Arc<Endpoint>> {
+        let turn = self.turn.fetch_add(1, Relaxed).checked_rem(self.endpoints.len())?;
+        let in_turn = self.endpoints[turn..].iter().chain(&self.endpoints[..turn]);
+        let mut untried = in_turn.filter(|endpoint| !tried.contains(&endpoint.address));
+        let healthy = untried.clone().filter(|endpoint| !endpoint.is_avoided()).take(2);
+        let best = healthy.min_by_key(|endpoint| endpoint.active.load(Relaxed));
+        best.or_else(|| untried.next()).or(self.endpoints.get(turn))
+    }
+}
+
+/// The endpoints that requests may use.
+#[derive(Default)]
+pub(crate) struct Endpoints {
+    services: RwLock<HashMap<Name, Box<[Group]>>>,
+    /// Endpoints that had requests when they were removed, with the time of their removal.
+    draining: Mutex<Vec<(Arc<Endpoint>, Instant)>>,
+    /// The revision up to which all EndpointSlices are applied.
+    reached: watch::Sender<u64>,
+}
+
+impl Endpoints {
+    fn with<T>(&self, upstream: &Upstream, read: impl FnOnce(&Group) -> Option<T>) -> Option<T> {
+        let services = self.services.read();
+        read(services.get(&upstream.service)?.iter().find(|group| group.port == upstream.port)?)
+    }
+
+    /// An endpoint for a request that has `tried` some without success.
+    pub(crate) fn choose(&self, upstream: &Upstream, tried: &[SocketAddr]) -> Option<Lease> {
+        // Under the lock, so that a removed endpoint gets no further lease.
+        self.with(upstream, |group| group.choose(tried).map(Lease::new))
+    }
+
+    /// The endpoint with this token.
+    pub(crate) fn find(&self, upstream: &Upstream, token: u64) -> Option<Lease> {
+        let is_it = |endpoint: &&Arc<Endpoint>| endpoint.token == token && !endpoint.is_avoided();
+        self.with(upstream, |group| group.endpoints.iter().find(is_it).map(Lease::new))
+    }
+
+    pub(crate) fn addresses(&self, upstream: &Upstream) -> Vec<SocketAddr> {
+        let all = |group: &Group| Some(group.endpoints.iter().map(|endpoint| endpoint.address).collect());
+        self.with(upstream, all).unwrap_or_default()
+    }
+
+    /// Replaces the endpoints of a Service, by the names of its ports.
+    pub(crate) fn set(&self, service: &Name, ports: BTreeMap<&str, Vec<SocketAddr>>) {
+        let mut old: HashMap<SocketAddr, Arc<Endpoint>> = HashMap::new();
+        if let Some(groups) = self.services.read().get(service) {
+            old.extend(
+                groups.iter().flat_map(|group| &group.endpoints).map(|one| (one.address, one.clone())),
+            );
+        }
+        let kept: HashSet<SocketAddr> = ports.values().flatten().copied().collect();
+        let group = |(port, addresses): (&str, Vec<SocketAddr>)| {
+            let endpoint = |address| old.entry(address).or_insert_with(|| Endpoint::new(address)).clone();
+            let endpoints = addresses.into_iter().map(endpoint).collect();
+            Group { port: port.into(), endpoints, turn: AtomicUsize::new(0) }
+        };
+        let groups: Box<[Group]> = ports.into_iter().map(group).collect();
+        match groups.is_empty() {
+            true => self.services.write().remove(service),
+            false => self.services.write().insert(service.clone(), groups),
+        };
+        let mut draining = self.draining.lock();
+        for removed in old.into_values().filter(|endpoint| !kept.contains(&endpoint.address)) {
+            removed.is_removed.store(true, Relaxed);
+            draining.push((removed, Instant::now()));
+        }
+        draining.retain(is_draining);
+    }
+
+    /// Waits until a revision of the EndpointSlices is applied, and the requests to the endpoints that it removed have ended. Returns the
+    /// revision for which that holds.
+    pub(crate) async fn applied(&self, revision: u64) -> u64 {
+        let reached =
+            self.reached.subscribe().wait_for(|reached| *reached >= revision).await.map_or(0, |at| *at);
+        let mut draining = self.draining.lock().clone();
+        while draining.iter().any(is_draining) {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
+            draining.retain(is_draining);
+        }
+        reached
+    }
+
+    /// Declares that all EndpointSlices up to a revision are applied.
+    pub(crate) fn reach(&self, revision: u64) {
+        self.reached.send_replace(revision);
+    }
+}
+
+fn is_draining((endpoint, since): &(Arc<Endpoint>, Instant)) -> bool {
+    endpoint.active.load(SeqCst) > 0 && since.elapsed() < MAX_DRAIN
+}
+
+/// The fields of an EndpointSlice that matter here.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct SliceFields {
+    ports: Option<Vec<PortFields>>,
+    endpoints: Option<Vec<EndpointFields>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PortFields {
+    name: Option<Box<str>>,
+    port: Option<u16>,
+    protocol: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EndpointFields {
+    addresses: Vec<String>,
+    conditions: Option<Conditions>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Conditions {
+    ready: Option<bool>,
+    serving: Option<bool>,
+    terminating: Option<bool>,
+}
+
+/// What is kept of an EndpointSlice.
+struct Slice {
+    ports: Box<[(Box<str>, u16)]>,
+    /// With whether the endpoint is terminating instead of ready.
+    addresses: Box<[(IpAddr, bool)]>,
+    /// Whether the list in progress has had the slice.
+    is_listed: bool,
+}
+
+impl Slice {
+    fn of(object: &Object) -> Self {
+        let fields: SliceFields = object.read().unwrap_or_default();
+        let port = |port: PortFields| {
+            let number = port.port.filter(|_| port.protocol.is_none_or(|protocol| protocol == "TCP"))?;
+            Some((port.name.unwrap_or_default(), number))
+        };
+        let address = |endpoint: EndpointFields| {
+            let Conditions { ready, serving, terminating } = endpoint.conditions.unwrap_or_default();
+            let is_ready = ready.unwrap_or(true);
+            let address = endpoint.addresses.first()?.parse().ok()?;
+            (is_ready || (serving == Some(true) && terminating == Some(true))).then_some((address, !is_ready))
+        };
+        Slice {
+            ports: fields.ports.into_iter().flatten().filter_map(port).collect(),
+            addresses: fields.endpoints.into_iter().flatten().filter_map(address).collect(),
+            is_listed: true,
+        }
+    }
+}
+
+/// All EndpointSlices, by Service.
+#[derive(Default)]
+pub(crate) struct Slices {
+    by_service: HashMap<Name, Vec<(Name, Slice)>>,
+    /// The Service of each slice.
+    services: HashMap<Name, Name>,
+    /// Services whose endpoints are not published yet.
+    changed: HashSet<Name>,
+}
+
+impl Slices {
+    pub(crate) fn set(&mut self, object: &Object) {
+        let name = Name::of(object);
+        self.remove(&name);
+        let Some(service) = object.meta().labels.get(SERVICE_NAME) else { return };
+        let service = Name { namespace: name.namespace.clone(), name: (**service).into() };
+        let slices = self.by_service.entry(service.clone()).or_insert_with(|| Vec::with_capacity(1));
+        slices.push((name.clone(), Slice::of(object)));
+        self.services.insert(name, service.clone());
+        self.changed.insert(service);
+    }
+
+    pub(crate) fn remove(&mut self, name: &Name) {
+        let Some(service) = self.services.remove(name) else { return };
+        if let Some(slices) = self.by_service.get_mut(&service) {
+            slices.retain(|(other, _)| other != name);
+            if slices.is_empty() {
+                self.by_service.remove(&service);
+            }
+        }
+        self.changed.insert(service);
+    }
+
+    pub(crate) fn begin_list(&mut self) {
+        self.by_service.values_mut().flatten().for_each(|(_, slice)| slice.is_listed = false);
+    }
+
+    /// Removes the slices that were not set since the list began.
+    pub(crate) fn end_list(&mut self) {
+        let gone = self.by_service.values().flatten().filter(|(_, slice)| !slice.is_listed);
+        gone.map(|(name, _)| name.clone()).collect::<Vec<_>>().iter().for_each(|name| self.remove(name));
+    }
+
+    pub(crate) fn publish(&mut self, endpoints: &Endpoints) {
+        for service in std::mem::take(&mut self.changed) {
+            endpoints.set(&service, usable(self.by_service.get(&service).map_or(&[], Vec::as_slice)));
+        }
+    }
+}
+
+/// The addresses by port name. Terminating endpoints serve only where none is ready, and those of IPv6 only without any of IPv4, since a
+/// Service with both families lists each pod twice.
+fn usable(slices: &[(Name, Slice)]) -> BTreeMap<&str, Vec<SocketAddr>> {
+    let mut ports: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for (_, slice) in slices {
+        for (name, port) in &slice.ports {
+            let ranked =
+                |&(ip, is_terminating): &(IpAddr, bool)| ((is_terminating, ip.is_ipv6()), (ip, *port));
+            ports.entry(name).or_default().extend(slice.addresses.iter().map(ranked));
+        }
+    }
+    let best = |mut all: Vec<((bool, bool), (IpAddr, u16))>| {
+        all.sort_unstable();
+        all.dedup();
+        all.iter().take_while(|(rank, _)| *rank == all[0].0).map(|(_, address)| (*address).into()).collect()
+    };
+    ports.into_iter().map(|(name, all)| (name, best(all))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+    use serde_json::{Value, json};
+
+    fn slice(name: &str, endpoints: &[(&str, Value)]) -> Object {
+        let endpoints: Vec<Value> = endpoints
+            .iter()
+            .map(|(address, state)| json!({"addresses": [address], "conditions": state}))
+            .collect();
+        let ports = json!([{"name": "web", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}]);
+        let metadata = json!({"namespace": "n", "name": name, "labels": {SERVICE_NAME: "s"}});
+        Object::from_value(json!({"metadata": metadata, "ports": ports, "endpoints": endpoints}), 1, &[])
+            .unwrap()
+    }
+
+    fn port(name: &str) -> Upstream {
+        Upstream { service: Name::new("n", "s"), port: name.into(), is_http2: false, tls: None }
+    }
+
+    #[test]
+    fn ready_endpoints_of_one_family_are_preferred() {
+        let (endpoints, mut slices) = (Endpoints::default(), Slices::default());
+        let leaving = json!({"ready": false, "serving": true, "terminating": true});
+        let mut after = |change: &dyn Fn(&mut Slices)| {
+            change(&mut slices);
+            slices.publish(&endpoints);
+            assert_eq!(endpoints.addresses(&port("dns")), []);
+            format!("{:?}", endpoints.addresses(&port("web")))
+        };
+        let first = slice("a", &[("10.0.0.1", leaving), ("10.0.0.2", json!({"ready": false}))]);
+        assert_eq!(after(&|slices| slices.set(&first)), "[10.0.0.1:80]");
+        assert_eq!(after(&|slices| slices.set(&slice("b", &[("fd00::3", json!({}))]))), "[[fd00::3]:80]");
+        let twice = slice("c", &[("10.0.0.3", json!({})), ("10.0.0.3", json!({"ready": true}))]);
+        assert_eq!(after(&|slices| slices.set(&twice)), "[10.0.0.3:80]");
+        let list = |slices: &mut Slices| {
+            slices.begin_list();
+            slices.set(&first);
+            slices.end_list();
+        };
+        assert_eq!(after(&list), "[10.0.0.1:80]");
+        assert_eq!(after(&|slices| slices.remove(&Name::new("n", "a"))), "[]");
+        assert!(slices.by_service.is_empty() && endpoints.services.read().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_revision_is_applied_when_the_requests_to_removed_endpoints_have_ended() {
+        let endpoints = Endpoints::default();
+        let set = |last: u8| {
+            let address = SocketAddr::from(([10, 0, 0, last], 80));
+            endpoints.set(&Name::new("n", "s"), [("web", vec![address])].into());
+            endpoints.reach(last.into());
+        };
+        set(1);
+        let request = endpoints.choose(&port("web"), &[]).unwrap();
+        assert_eq!(
+            (endpoints.applied(1).now_or_never(), endpoints.applied(2).now_or_never()),
+            (Some(1), None)
+        );
+        set(2);
+        assert_eq!(endpoints.applied(2).now_or_never(), None);
+        drop(request);
+        assert_eq!(endpoints.applied(2).now_or_never(), Some(2));
+        let _stream = endpoints.choose(&port("web"), &[]).unwrap();
+        set(3);
+        assert_eq!(endpoints.applied(3).await, 3, "a stream is not waited for without end");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endpoints_take_turns_unless_they_are_busy_or_have_failed() {
+        let endpoints = Endpoints::default();
+        let all: Vec<SocketAddr> = (1..=3).map(|last| ([10, 0, 0, last], 80).into()).collect();
+        endpoints.set(&Name::new("n", "s"), [("web", all.clone())].into());
+        let choose = |tried: &[SocketAddr]| endpoints.choose(&port("web"), tried).unwrap();
+        let round = |tried: &[SocketAddr]| [(); 3].map(|()| choose(tried).0.address);
+        assert_eq!(round(&[]), all[..]);
+        assert_eq!((round(&all[..2]), round(&all)), ([all[2]; 3], [all[0], all[1], all[2]]));
+        let busy = choose(&[]);
+        assert!(!round(&[]).contains(&all[0]));
+        busy.0.connected(false);
+        drop(busy);
+        assert!(!round(&[]).contains(&all[0]));
+        tokio::time::advance(AVOIDANCE).await;
+        assert!(round(&[]).contains(&all[0]));
+    }
+}

@@ -1,0 +1,250 @@
+//! Chooses a backend and an endpoint, and sends the request there: with time limits, retries and mirrors.
+
+use super::filters::Call;
+use super::reply::{LATE, Record};
+use crate::endpoints::Lease;
+use crate::headers;
+use crate::refusal::Refusal;
+use crate::secrets::Connector;
+use crate::upload::{Bounds, Upload};
+use crate::upstream::{CONNECT_TIMEOUT, Download, Failure, Outgoing, Peer, Reach};
+use crate::worker::Worker;
+use http::header::{SET_COOKIE, UPGRADE};
+use http::{Response, StatusCode};
+use hyper::body::Incoming;
+use skep_routes::Name;
+use skep_routes::table::{Affinity, Backend, Rule, Upstream};
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a backend may be silent before the head of its response, unless the route has a time limit.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// So many times a request is sent again where that is safe, without the route asking for it.
+const SAFE_RETRIES: u32 = 3;
+/// Upper limit of the retries that a route asks for.
+const MAX_RETRIES: u32 = 10;
+/// So many bytes of a body are kept for retries, and so many for mirrors.
+const KEPT: (usize, usize) = (64 << 10, 1 << 20);
+/// Maximum number of copies in progress on one worker, and the time limit of each.
+const MAX_MIRRORS: u32 = 64;
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
+
+const INVALID: Refusal = Refusal::new(
+    StatusCode::INTERNAL_SERVER_ERROR,
+    "the route has no valid backend: its status or events say why",
+);
+const NO_ENDPOINT: Refusal =
+    Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "the route's Service has no ready endpoint");
+const NO_TLS: Refusal =
+    Refusal::bad_gateway("a certificate or CA for the connection to the backend is missing");
+
+/// A backend, by weight.
+pub(crate) fn choose_backend<'a>(worker: &Worker, rule: &'a Rule) -> Option<&'a Backend> {
+    let mut point = worker.random.below(rule.backends.iter().map(|backend| u64::from(backend.weight)).sum());
+    rule.backends
+        .iter()
+        .find(|backend| point.checked_sub(backend.weight.into()).map(|rest| point = rest).is_none())
+}
+
+/// TLS to the endpoints of a Service, with the gateway's certificate from a Secret.
+pub(crate) fn connector(
+    worker: &Worker,
+    upstream: &Upstream,
+    own: Option<&Name>,
+) -> Result<Option<Arc<Connector>>, Refusal> {
+    upstream
+        .tls
+        .as_ref()
+        .map(|tls| worker.shared.secrets.connector(tls, upstream.is_http2, own).ok_or(NO_TLS))
+        .transpose()
+}
+
+/// The backend and the endpoint that the request's cookie names.
+fn sticky<'a>(call: &Call<'a>) -> Option<(&'a Backend, Lease)> {
+    let rule = &call.entry.rule;
+    let cookie = headers::cookie(call.headers, &rule.affinity.as_ref()?.cookie)?;
+    let token = u64::from_str_radix(str::from_utf8(cookie).ok()?, 16).ok()?;
+    let endpoints = &call.client.worker.shared.endpoints;
+    let mut backends = rule.backends.iter().filter(|backend| backend.weight > 0);
+    backends.find_map(|backend| Some((backend, endpoints.find(backend.upstream.as_ref()?, token)?)))
+}
+
+/// The value of `Set-Cookie` for an endpoint.
+fn cookie(Affinity { cookie, path, attributes, is_secure }: &Affinity, token: u64, is_tls: bool) -> String {
+    let secure = if is_secure.unwrap_or(is_tls) { "; Secure" } else { "" };
+    format!("{cookie}={token:016x}; Path={}{attributes}{secure}; HttpOnly", path.as_deref().unwrap_or("/"))
+}
+
+pub(super) async fn forward(
+    call: &mut Call<'_>,
+    record: &mut Record,
+    body: Incoming,
+) -> Result<Response<Download>, Refusal> {
+    let (worker, rule) = (&call.client.worker, &call.entry.rule);
+    call.filter(&rule.filters).await?;
+    let (backend, lease) = sticky(call).unzip();
+    let backend = backend.or_else(|| choose_backend(worker, rule)).ok_or(INVALID)?;
+    let upstream = backend.upstream.as_ref().ok_or(INVALID)?;
+    let token = lease.as_ref().map(|lease| lease.0.token);
+    record.lease = lease;
+    call.filter(&backend.filters).await?;
+
+    // A stream of gRPC may be silent in either direction for any time.
+    let is_stream = call.is_grpc && upstream.is_http2;
+    let bounds = Bounds {
+        size: call.changes.body_limit.unwrap_or(u64::MAX),
+        kept: if call.changes.mirrors.is_empty() { KEPT.0 } else { KEPT.1 },
+        pause: (!is_stream).then_some(worker.shared.options.client_timeout),
+    };
+    let upload = Upload::new(body, bounds)?;
+    // Copies need the whole body, which arrives as fast as the backend takes it.
+    mirror(call, &upload);
+    let outcome = attempts(call, record, upstream, &upload, is_stream).await;
+    mirror(call, &upload);
+    if let (Some(affinity), Some(Lease(endpoint)), Ok(_)) = (&rule.affinity, &record.lease, &outcome)
+        && token != Some(endpoint.token)
+        && let Ok(cookie) = cookie(affinity, endpoint.token, call.client.port.is_tls).try_into()
+    {
+        call.changes.append(SET_COOKIE, cookie);
+    }
+    outcome
+}
+
+/// Sends the request until a response counts. `record` may have the first endpoint already.
+async fn attempts(
+    call: &Call<'_>,
+    record: &mut Record,
+    upstream: &Upstream,
+    upload: &Upload,
+    is_stream: bool,
+) -> Result<Response<Download>, Refusal> {
+    let (worker, rule) = (&call.client.worker, &call.entry.rule);
+    let (request, timeouts) = (call.outgoing(), &rule.timeouts);
+    let tls = connector(worker, upstream, call.certificate.as_ref())?;
+    let on = |limit: Option<Duration>| limit.filter(|limit| !limit.is_zero());
+    let deadline = on(timeouts.request).and_then(|limit| record.began.checked_add(limit));
+    let has_default = !is_stream && timeouts.request.is_none() && timeouts.attempt.is_none();
+    let silence = on(timeouts.idle.or(has_default.then_some(HEAD_TIMEOUT)));
+    let connect_timeout = on(timeouts.connect).unwrap_or(CONNECT_TIMEOUT);
+    record.pause = on(timeouts.idle);
+
+    let mut tried: Vec<SocketAddr> = Vec::new();
+    let (mut safe, mut asked) = (
+        SAFE_RETRIES,
+        rule.retry
+            .as_ref()
+            .filter(|_| call.may_multiply())
+            .map_or(0, |retry| retry.attempts.min(MAX_RETRIES)),
+    );
+    let mut body = upload.reader().unwrap_or_default();
+    loop {
+        let lease = record.lease.take().or_else(|| worker.shared.endpoints.choose(upstream, &tried));
+        let endpoint = &record.lease.insert(lease.ok_or(NO_ENDPOINT)?).0;
+        let peer = Peer {
+            endpoint,
+            is_http2: upstream.is_http2,
+            tls: tls.as_ref(),
+            connect_timeout,
+            is_retry: !tried.is_empty(),
+        };
+        let began = Instant::now();
+        record.deadline =
+            on(timeouts.attempt).and_then(|limit| began.checked_add(limit)).into_iter().chain(deadline).min();
+        let end = || {
+            let silent = silence
+                .and_then(|silence| upload.progress().map_or(began, |at| at.max(began)).checked_add(silence));
+            silent.into_iter().chain(record.deadline).min()
+        };
+        let outcome = until(end, pin!(worker.pools.send(&peer, &request, body))).await;
+        let outcome = outcome.unwrap_or(Err(Failure { refusal: LATE, reach: Reach::Answered }));
+        if let (Err(_), Some(failure)) = (&outcome, upload.failure()) {
+            return Err(failure);
+        }
+        let (is_safe, is_asked) = match &outcome {
+            Ok(response) => {
+                (false, rule.retry.as_ref().is_some_and(|retry| retry.codes.contains(&response.status())))
+            }
+            Err(Failure { reach, .. }) => {
+                (*reach == Reach::Unread || *reach == Reach::Unanswered && call.method.is_idempotent(), true)
+            }
+        };
+        let (left, backoff) = match &rule.retry {
+            Some(retry) if is_asked && !(is_safe && safe > 0) => (Some(&mut asked), retry.backoff),
+            _ => (is_safe.then_some(&mut safe), Duration::ZERO),
+        };
+        let is_in_time =
+            || deadline.is_none_or(|deadline| deadline.saturating_duration_since(Instant::now()) > backoff);
+        let Some((left, again)) =
+            left.filter(|left| **left > 0 && is_in_time()).and_then(|left| Some((left, upload.reader()?)))
+        else {
+            return outcome.map_err(|failure| failure.refusal);
+        };
+        (*left, body) = (*left - 1, again);
+        drop(outcome);
+        tried.push(endpoint.address);
+        record.lease = None;
+        worker.shared.metrics.retries.add([], 1);
+        if !backoff.is_zero() {
+            Box::pin(tokio::time::sleep(backoff)).await;
+        }
+    }
+}
+
+/// Waits for a result until a time that may move forward meanwhile.
+async fn until<T>(end: impl Fn() -> Option<Instant>, mut work: impl Future<Output = T> + Unpin) -> Option<T> {
+    while let Some(at) = end() {
+        match tokio::time::timeout_at(at, &mut work).await {
+            Ok(result) => return Some(result),
+            Err(_) if end() == Some(at) => return None,
+            Err(_) => {}
+        }
+    }
+    Some(work.await)
+}
+
+/// Starts the copies of a request, once its body is complete.
+fn mirror(call: &mut Call<'_>, upload: &Upload) {
+    if call.changes.mirrors.is_empty() || !upload.is_complete() || call.headers.contains_key(UPGRADE) {
+        return;
+    }
+    for upstream in std::mem::take(&mut call.changes.mirrors) {
+        let (worker, request, is_http2) = (call.client.worker.clone(), call.outgoing(), upstream.is_http2);
+        let lease =
+            worker.shared.endpoints.choose(upstream, &[]).filter(|_| worker.mirrors.get() < MAX_MIRRORS);
+        let (Some(lease), Some(body), Ok(tls)) =
+            (lease, upload.reader(), connector(&worker, upstream, call.certificate.as_ref()))
+        else {
+            continue;
+        };
+        let (method, authority, headers) =
+            (request.method.clone(), request.authority.clone(), request.headers.clone());
+        let (target, hops) = (request.target(), request.hops);
+        worker.mirrors.set(worker.mirrors.get() + 1);
+        tokio::task::spawn_local(async move {
+            let peer = Peer {
+                endpoint: &lease.0,
+                is_http2,
+                tls: tls.as_ref(),
+                connect_timeout: CONNECT_TIMEOUT,
+                is_retry: false,
+            };
+            let request = Outgoing {
+                method: &method,
+                authority: &authority,
+                path: &target,
+                query: None,
+                hops,
+                headers: &headers,
+            };
+            if let Ok(Ok(response)) =
+                tokio::time::timeout(MIRROR_TIMEOUT, worker.pools.send(&peer, &request, body)).await
+            {
+                response.into_body().discard();
+            }
+            worker.mirrors.set(worker.mirrors.get() - 1);
+        });
+    }
+}

@@ -1,0 +1,194 @@
+//! One request: it is checked and routed, passes the filters of its rule, and goes to a backend.
+
+mod auth;
+mod cors;
+mod filters;
+mod forward;
+mod reply;
+mod rewrite;
+
+pub(crate) use filters::admits;
+pub(crate) use forward::{choose_backend, connector};
+pub(crate) use reply::Reply;
+
+use crate::client::Client;
+use crate::headers;
+use crate::refusal::Refusal;
+use crate::routing::{self, NO_ROUTE};
+use crate::target;
+use crate::upstream::Download;
+use bytes::Bytes;
+use filters::Call;
+use http::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode, Version};
+use hyper::body::Incoming;
+use reply::{Content, Record};
+use skep_routes::path::Path;
+use skep_routes::table::{Entry, Mode};
+use skep_routes::{Name, pod};
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+const MISDIRECTED: Refusal =
+    Refusal::new(StatusCode::MISDIRECTED_REQUEST, "this connection cannot serve the host");
+
+const CROWDED: Refusal = Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many requests are in progress");
+
+/// Answers a request.
+pub(crate) fn serve(
+    client: Rc<Client>,
+    request: Request<Incoming>,
+) -> impl Future<Output = Result<Response<Reply>, Infallible>> {
+    let (mut head, body) = request.into_parts();
+    // Outside of the future, so that a request counts even if it is cancelled before its task runs.
+    let mut record = Record::begin(client, &head);
+    async move {
+        let is_grpc = head.version == Version::HTTP_2 && routing::is_grpc(&head);
+        let outcome = respond(&mut record, &mut head, body, is_grpc).await;
+        let mut response = outcome.unwrap_or_else(|refusal| refuse(&mut record, refusal, is_grpc));
+        record.status.get_or_insert(response.status());
+        let must_close = record.client.worker.shared.is_draining.load(Relaxed)
+            || record.entry.is_none() && record.cause != NO_ROUTE.cause;
+        if must_close && head.version < Version::HTTP_2 && !response.status().is_informational() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|content| Reply::new(content, record)))
+    }
+}
+
+async fn respond(
+    record: &mut Record,
+    head: &mut Parts,
+    body: Incoming,
+    is_grpc: bool,
+) -> Result<Response<Content>, Refusal> {
+    let client = record.client.clone();
+    target::check_length(&head.uri)?;
+    let hops = headers::hops(&head.headers)?;
+    // Each needs a connection or stream to a backend, as a connection of HTTP/1.1 does.
+    if head.version == Version::HTTP_2 {
+        record.slot = Some(client.worker.shared.streams.admit(client.address).ok_or(CROWDED)?);
+    }
+    headers::clean(head)?;
+    let authority = target::authority(head)?;
+    let host = target::host(authority.to_str().unwrap_or_default())?;
+    let [address, port] = &client.texts;
+    head.headers.reserve(5);
+    head.headers.insert(headers::FORWARDED_FOR, address.clone());
+    head.headers.insert(headers::REAL_IP, address.clone());
+    head.headers.insert(headers::FORWARDED_HOST, authority.clone());
+    head.headers.insert(headers::FORWARDED_PORT, port.clone());
+    head.headers.insert(headers::FORWARDED_PROTO, HeaderValue::from_static(client.scheme()));
+    let path = Path::new(head.uri.path())?;
+    if let Some(answer) = challenge(&client, &host, &path.normal) {
+        record.cause = "ACME challenge";
+        let mut response = Response::new(Content::Own(answer.into()));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        return Ok(named(response));
+    }
+    let (entry, certificate) = route(&client, &host, &path, head)?;
+    record.entry = Some(entry.clone());
+    head.headers.remove(HOST);
+
+    let mut call = Call {
+        client: &client,
+        entry: &entry,
+        certificate,
+        is_grpc,
+        hops,
+        method: &head.method,
+        authority: &authority,
+        host: &host,
+        path: &path.normal,
+        query: head.uri.query(),
+        headers: &mut head.headers,
+        changes: filters::Changes::default(),
+    };
+    let mut response = match forward::forward(&mut call, record, body).await {
+        Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => upgrade(record, response),
+        Ok(response) => named(response.map(Content::Backend)),
+        Err(refusal) => refuse(record, refusal, is_grpc),
+    };
+    call.changes.finish(response.headers_mut());
+    Ok(response)
+}
+
+/// The answer to an ACME challenge. Only the Secret that serves the host at this address can have one, so that nobody else gets a
+/// certificate for the host. Other challenges, such as those of cert-manager, are routed.
+fn challenge(client: &Client, host: &str, path: &str) -> Option<String> {
+    let token = path.strip_prefix(pod::ACME_PATH)?;
+    let routing = client.worker.routing();
+    let mut ports = routing.table.ports.values();
+    let secure = ports.find(|port| port.number == 443 && port.gateway == client.port.gateway)?;
+    client.worker.shared.secrets.challenge(secure.listener(host)?, token)
+}
+
+/// The entry for a request, and the Secret of the certificate for its backend.
+fn route(
+    client: &Client,
+    host: &str,
+    path: &Path<'_>,
+    head: &Parts,
+) -> Result<(Arc<Entry>, Option<Name>), Refusal> {
+    let routing = client.worker.routing();
+    let port = client.port_in(&routing.table).ok_or(MISDIRECTED)?;
+    let listener = port.listener(host).ok_or(NO_ROUTE)?;
+    // A Gateway's listeners are apart. The hosts of Ingresses share a connection, as they do in ingress-nginx.
+    let is_other =
+        |name: &String| name != host && port.listener(name).is_none_or(|own| !Arc::ptr_eq(own, listener));
+    if listener.mode != Mode::Http || port.gateway.is_some() && client.server_name.get().is_some_and(is_other)
+    {
+        return Err(MISDIRECTED);
+    }
+    Ok((routing.entry(listener, host, path, head)?.clone(), port.client_certificate.clone()))
+}
+
+/// Hands the connection to the backend over to the task of the client's connection.
+fn upgrade(record: &mut Record, response: Response<Download>) -> Response<Content> {
+    let (mut head, download) = response.into_parts();
+    if let Download::Http1(exchange) = download {
+        record.client.tunnel.set(exchange.into_tunnel());
+    }
+    head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    head.headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    Response::from_parts(head, Content::Own(Bytes::new()))
+}
+
+fn named(mut response: Response<Content>) -> Response<Content> {
+    response.headers_mut().entry(SERVER).or_insert(HeaderValue::from_static("skep"));
+    response
+}
+
+/// The gateway's own response. Only errors have a body.
+fn refuse(record: &mut Record, Refusal { status, cause }: Refusal, is_grpc: bool) -> Response<Content> {
+    (record.status, record.cause) = (Some(status), cause);
+    let mut response = Response::new(Content::Own(Bytes::new()));
+    let mut set = |name, value| _ = response.headers_mut().insert(name, HeaderValue::from_static(value));
+    if status < StatusCode::BAD_REQUEST {
+        *response.status_mut() = status;
+    } else if is_grpc {
+        set(CONTENT_TYPE, "application/grpc");
+        set(http::HeaderName::from_static("grpc-status"), grpc_status(status));
+        set(http::HeaderName::from_static("grpc-message"), cause);
+    } else {
+        set(CONTENT_TYPE, "text/plain");
+        *response.status_mut() = status;
+        *response.body_mut() = Content::Own(format!("{status}: {cause}\n").into());
+    }
+    named(response)
+}
+
+fn grpc_status(status: StatusCode) -> &'static str {
+    match status.as_u16() {
+        504 => "4",       // DEADLINE_EXCEEDED
+        403 => "7",       // PERMISSION_DENIED
+        413 | 429 => "8", // RESOURCE_EXHAUSTED
+        404 => "12",      // UNIMPLEMENTED
+        400 => "13",      // INTERNAL
+        401 => "16",      // UNAUTHENTICATED
+        _ => "14",        // UNAVAILABLE
+    }
+}
