@@ -6,6 +6,7 @@ use crate::{Paths, Settings};
 use anyhow::{Result, ensure};
 use skep_client::Config;
 use skep_settings::api_address::KEY;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -43,6 +44,11 @@ fn unreachable(url: &str) -> String {
     )
 }
 
+/// The addresses among the settings that the leader has published.
+pub(super) fn published(cluster: &BTreeMap<String, String>) -> &str {
+    cluster.get(KEY).map_or("", String::as_str)
+}
+
 /// Why the settings of this machine's server do not fit a cluster that has the addresses `cluster`, separated by commas.
 fn disagreement(settings: &Settings, cluster: &str) -> Option<String> {
     let theirs: Vec<IpAddr> = cluster.split(',').filter_map(|text| text.parse().ok()).collect();
@@ -71,9 +77,12 @@ pub(super) fn of_joining_server(settings: &Settings, cluster: &str) -> Result<Se
 }
 
 /// The problems of the address on the machine of a server, for `skep status`.
-pub(super) fn problems(paths: &Paths, settings: &Settings, server: Option<&Api>) -> Vec<String> {
-    let map = server.and_then(|api| api.get(api::CLUSTER_SETTINGS).ok());
-    let differs = map.and_then(|map| disagreement(settings, map["data"][KEY].as_str().unwrap_or_default()));
+pub(super) fn problems(
+    paths: &Paths,
+    settings: &Settings,
+    cluster: Option<&BTreeMap<String, String>>,
+) -> Vec<String> {
+    let differs = cluster.and_then(|cluster| disagreement(settings, published(cluster)));
     let silent = url(paths).filter(|url| !is_served(paths, url));
     differs.into_iter().chain(silent.as_deref().map(unreachable)).collect()
 }

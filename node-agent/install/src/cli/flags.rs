@@ -17,7 +17,10 @@ fn augment(command: Command, included: fn(&Key) -> bool, adapt: fn(&Key, Arg) ->
     KEYS.iter().filter(|key| included(key)).fold(command, |command, key| {
         let action = if key.kind.takes_several() { ArgAction::Append } else { ArgAction::Set };
         let arg = Arg::new(key.name).long(key.name).value_name(key.value_name).help(key.help_with_default());
-        let arg = arg.action(action).allow_negative_numbers(true);
+        let mut arg = arg.action(action).allow_negative_numbers(true);
+        if key.kind == Kind::Choice(&["true", "false"]) {
+            arg = arg.num_args(0..=1).default_missing_value("true");
+        }
         command.arg(adapt(key, arg.visible_aliases(key.aliases.iter().copied())))
     })
 }
@@ -99,6 +102,16 @@ mod tests {
         let matches = command.try_get_matches_from(["init", "--container-log-max-size", "-1"]).unwrap();
         let AllSettings(settings) = AllSettings::from_arg_matches(&matches).unwrap();
         assert_eq!(settings.text("container-log-max-size").as_deref(), Some("-1"));
+    }
+
+    #[test]
+    fn switch_without_a_value_is_on() {
+        let gateway = |line: &str| {
+            let matches = AllSettings::augment_args(Command::new("init")).get_matches_from(line.split(' '));
+            AllSettings::from_arg_matches(&matches).unwrap().0.text("gateway")
+        };
+        assert_eq!(gateway("init --gateway --max-pods 9").as_deref(), Some("true"));
+        assert_eq!(gateway("init --gateway false").as_deref(), Some("false"));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts the server and the node of this machine, or continues where an earlier attempt failed.
-pub(super) fn init(paths: &Paths, flags: Settings, pool_addresses: &[String]) -> Result<()> {
+pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Result<()> {
     let before = Record::read(paths)?;
     if servers::member::was_removed(paths) {
         bail!(servers::REMOVED);
@@ -47,6 +47,12 @@ pub(super) fn init(paths: &Paths, flags: Settings, pool_addresses: &[String]) ->
     }
     let mut settings = Settings::read(&paths.config())?;
     settings.extend(flags.clone());
+    let has_gateway = settings.text_or_default("gateway") == "true";
+    if has_gateway && pool_addresses.is_empty() && settings.text("load-balancer").is_none() {
+        eprintln!("The gateway will use the addresses of the nodes (load-balancer: nodes)");
+        flags.set("load-balancer", ["nodes"])?;
+        settings.extend(flags.clone());
+    }
     match &before {
         None => {
             eprintln!("Checking this machine");

@@ -12,6 +12,7 @@ mod forwarding;
 mod init;
 mod join;
 mod kubeconfigs;
+mod leader_settings;
 mod programs;
 mod record;
 mod reset;

@@ -4,7 +4,7 @@ use super::api::{Api, readiness};
 use super::check::Part;
 use super::record::{Record, Role};
 use super::servers::{self, Server, member};
-use super::{address, api_address, check, terminal, units};
+use super::{address, api_address, check, leader_settings, terminal, units};
 use crate::{Node, Paths, Settings};
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
@@ -96,7 +96,12 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Ok((settings, cluster)) => {
             let found = check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
             report.problems.extend(found.into_iter().map(|problem| problem.message));
-            report.problems.extend(api_address::problems(paths, &settings, answering.as_ref()));
+            let map = answering.as_ref().and_then(|api| api.get(super::api::CLUSTER_SETTINGS).ok());
+            let published = map.and_then(|mut map| serde_json::from_value(map["data"].take()).ok());
+            report.problems.extend(api_address::problems(paths, &settings, published.as_ref()));
+            report
+                .problems
+                .extend(published.iter().flat_map(|all| leader_settings::problems(&settings, all)));
         }
         Err(error) => report.problems.push(format!("{error:#}")),
     }

@@ -10,6 +10,9 @@ use std::path::Path;
 /// Names that people and editors give to the file of settings, in place of `config.yaml`.
 const MISNAMED: [&str; 3] = ["config.yml", "config.yaml.txt", "config.json"];
 
+/// Archive of the gateway's image.
+const GATEWAY_ARCHIVE: &str = "skep-gateway.tar";
+
 /// The directories that systemd may hide from a unit (`ProtectHome`).
 const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
@@ -38,6 +41,13 @@ pub(super) fn check(paths: &Paths, settings: &Settings, part: Part, problems: &m
             Err(error) => error,
         };
         problems.error(format!("{origin}: {} is {file}, which cannot be read ({why}): correct it", key.name));
+    }
+    let has_image = paths.node().images.iter().any(|folder| folder.join(GATEWAY_ARCHIVE).exists());
+    if settings.text("gateway").is_some_and(|value| value == "true") && !has_image {
+        problems.warning(format!(
+            "the gateway cannot run on this node, which lacks its image: install the package, or copy {GATEWAY_ARCHIVE} from the \
+             package of this version to /var/lib/skep/images"
+        ));
     }
     for file in MISNAMED.map(|name| paths.config().with_file_name(name)).iter().filter(|file| file.exists()) {
         let read = paths.config();
@@ -93,6 +103,23 @@ mod tests {
         assert!(found[2].contains("config.yml is not read"), "{found:?}");
         assert_eq!(messages(Part::Node).len(), 1, "a node has no server that reads them");
         std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn gateway_without_its_image_is_reported() {
+        let root = tempfile::tempdir().unwrap();
+        let (paths, mut settings) = (Paths::below(root.path()), Settings::default());
+        let problems = |settings: &Settings| {
+            let mut problems = Problems::default();
+            check(&paths, settings, Part::FirstServer, &mut problems);
+            problems.0.len()
+        };
+        assert_eq!(problems(&settings), 0);
+        settings.set("gateway", ["true"]).unwrap();
+        assert_eq!(problems(&settings), 1);
+        std::fs::create_dir_all(paths.at("/var/lib/skep/images")).unwrap();
+        std::fs::write(paths.at("/var/lib/skep/images/skep-gateway.tar"), "").unwrap();
+        assert_eq!(problems(&settings), 0);
     }
 
     #[test]

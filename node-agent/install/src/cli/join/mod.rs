@@ -13,7 +13,10 @@ use super::api::{Api, CLUSTER_SETTINGS, readiness};
 use super::check::Part;
 use super::init::{mark_control_plane, node_name, save_flags, server_url, wait_for_node};
 use super::record::{Record, Role};
-use super::{address, api_address, check, kubeconfigs, run, servers, status, system_files, terminal, units};
+use super::{
+    address, api_address, check, kubeconfigs, leader_settings, run, servers, status, system_files, terminal,
+    units,
+};
 use crate::{Cluster, Node, Paths, Settings, files};
 use anyhow::{Context, Result, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -54,14 +57,15 @@ pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Resul
         server::check_cluster(paths, &contact.ca)?;
     }
     let api = contact.client(Credentials::Token(target.token.bearer()))?;
-    let (cluster, shared_address) =
+    let (cluster, published) =
         read_cluster(&api, if role == Role::Server { server::same_release } else { compatible })?;
     if before.is_none() {
         check::report(&check::joining(paths, &settings, &cluster, part))?;
     }
     let mut record = new_record(&settings, role, &name, &contact, cluster)?;
     if becomes_server {
-        flags.extend(api_address::of_joining_server(&settings, &shared_address)?);
+        flags.extend(api_address::of_joining_server(&settings, api_address::published(&published))?);
+        flags.extend(leader_settings::adopted(&settings, &published)?);
         settings.extend(flags.clone());
         check::report(&check::adopted_api_address(paths, &settings, &record.cluster))?;
         server::check(paths, &settings, &record.node, &contact, &api)?;
@@ -181,9 +185,12 @@ fn request_identity(paths: &Paths, contact: &Contact, api: &Api, name: &str) -> 
     Ok(identity)
 }
 
-/// Reads the settings that all machines of the cluster share, and its API address. `check` compares the version of the servers with
+/// Reads the settings that all machines of the cluster share, and all that the leader has published. `check` compares the version of the servers with
 /// this machine's.
-fn read_cluster(api: &Api, check: fn(&str, &str) -> Result<()>) -> Result<(Cluster, String)> {
+fn read_cluster(
+    api: &Api,
+    check: fn(&str, &str) -> Result<()>,
+) -> Result<(Cluster, BTreeMap<String, String>)> {
     let map = match api.get(CLUSTER_SETTINGS) {
         Ok(map) => map,
         Err(refusal) if refusal.code == 401 => bail!("the token has just expired: {}", discovery::NEW_TOKEN),
@@ -199,7 +206,7 @@ fn read_cluster(api: &Api, check: fn(&str, &str) -> Result<()>) -> Result<(Clust
     check(data.get("version").map_or("", String::as_str), env!("CARGO_PKG_VERSION"))?;
     let cluster =
         Cluster::from_config_map(&data).context("the ConfigMap kube-system/skep-config is invalid")?;
-    Ok((cluster, data.get(skep_settings::api_address::KEY).cloned().unwrap_or_default()))
+    Ok((cluster, data))
 }
 
 /// As in Kubernetes, nodes may be up to three minor versions older than the server, and never newer.
