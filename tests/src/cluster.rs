@@ -148,6 +148,25 @@ impl TestCluster {
         Self::start_planned(Config { hardening: Some(level.to_owned()), ..config }, layout)
     }
 
+    /// Starts a cluster with nodes in network namespaces, an address pool and the gateway, and with this level of `hardening`. Its ACME
+    /// server is [`crate::acme::AcmeServer`].
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_gateway(agents: u8, level: &str) -> Result<Self> {
+        Self::start_gateway_with_servers(1, agents, level)
+    }
+
+    /// As [`TestCluster::start_gateway`], with several servers.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_gateway_with_servers(servers: u8, agents: u8, level: &str) -> Result<Self> {
+        let (config, layout) = Self::plan_in_namespaces(agents, 1, &[])?;
+        let config = Config { gateway: true, pebble: true, hardening: Some(level.to_owned()), ..config };
+        Self::start_planned(new::with_servers(config, servers)?, layout)
+    }
+
     /// As [`TestCluster::start_nodes_on_networks`], with additional arguments for all agents.
     ///
     /// # Errors

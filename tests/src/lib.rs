@@ -3,6 +3,7 @@
 //! The clusters are started by the same code as those of users, and removed when the test ends for any reason. Tests fail on
 //! machines that cannot run them; `cargo xtask test` checks that before.
 
+pub mod acme;
 pub mod browser;
 mod builds;
 mod cluster;

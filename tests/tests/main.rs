@@ -17,6 +17,7 @@ mod down;
 mod dual_stack;
 mod ecosystem;
 mod eviction;
+mod gateway;
 mod helm;
 mod isolation;
 mod kubectl;

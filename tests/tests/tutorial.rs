@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use skep_tests::acme::AcmeServer;
 use skep_tests::transcript::{self, Example};
 use skep_tests::{TestCluster, until};
 use xtask::cluster::containerd::DEMO_IMAGE;
@@ -11,7 +12,9 @@ use xtask::layout::Layout;
 
 /// Whether a command shows a state that the cluster reaches asynchronously, and can be repeated until then.
 fn is_repeatable(example: &Example) -> bool {
-    ["kubectl get ", "kubectl exec ", "kubectl skep "].iter().any(|start| example.command.starts_with(start))
+    ["kubectl get ", "kubectl exec ", "kubectl skep ", "curl "]
+        .iter()
+        .any(|start| example.command.starts_with(start))
 }
 
 #[test]
@@ -20,7 +23,8 @@ fn the_tutorial_shows_the_output_of_its_commands() -> Result<()> {
     ensure!(page.contains(DEMO_IMAGE), "the tutorial must use the image {DEMO_IMAGE}");
     let examples = transcript::examples(&page);
     ensure!(examples.len() > 10, "the tutorial has only {} commands", examples.len());
-    let cluster = TestCluster::start_nodes(1)?;
+    let cluster = TestCluster::start_gateway(1, "off")?;
+    let _acme = AcmeServer::start(&cluster, 86_400, "www.example.com")?;
     for example in examples {
         let mut printed = String::new();
         let _ = until(Duration::from_secs(120), || {

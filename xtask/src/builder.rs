@@ -20,6 +20,7 @@ pub(crate) const BINARIES: &[(&str, &str)] = &[
     ("skep-server", "skep-server"),
     ("skep-agent", "skep-agent"),
     ("skep-dns", "skep-dns"),
+    ("skep-gateway", "skep-gateway"),
     ("skep-kubectl", "kubectl-skep"),
 ];
 /// Statically linked packages and their binaries: they run in images without a C library, and the CNI plugin also on machines that got
@@ -70,7 +71,7 @@ pub fn build(layout: &Layout, profile: Profile) -> Result<()> {
     provide_ebpf(layout)
 }
 
-/// Builds the server, the agent, the DNS server and the plugin of kubectl.
+/// Builds the server, the agent, the DNS server, the gateway and the plugin of kubectl.
 ///
 /// # Errors
 /// When cargo fails.

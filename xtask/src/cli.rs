@@ -120,7 +120,7 @@ enum Task {
     Tidy,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
-    /// Run Kubernetes' conformance tests, or its tests of network policies, against a new cluster and record the results in `tests/conformance`.
+    /// Run Kubernetes' conformance tests, others of its tests or those of Gateway API against a new cluster and record the results in `tests/conformance`.
     /// Exits with 1 if a test fails.
     Conformance(ConformanceArgs),
     /// Fuzz all parsers with libFuzzer; the targets are in `tests/fuzz`. Exits with 1 if a target fails.
@@ -185,6 +185,9 @@ struct UpArgs {
     /// Argument for all agents, such as `--lb-mode=dsr`; can be repeated (see `skep-agent --help`).
     #[arg(long = "agent-arg", value_name = "ARG", allow_hyphen_values = true)]
     agent_args: Vec<String>,
+    /// Run the gateway, which serves Ingresses and routes: with --agents at addresses of a pool, otherwise at this machine's address.
+    #[arg(long)]
+    gateway: bool,
     /// Do not run the demo.
     #[arg(long)]
     no_demo: bool,
@@ -307,7 +310,7 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
             let config = cluster::new::cluster(dir, "skep", nodes, args.port)?;
             let config = cluster::new::with_servers(config, servers)?;
             let config = if args.api_address { config.with_api_address()? } else { config };
-            Config { agent_args: args.agent_args, ..config }
+            Config { agent_args: args.agent_args, gateway: args.gateway, ..config }
         }
     };
     if !args.no_build {
@@ -368,6 +371,9 @@ fn difference(config: &Config, args: &UpArgs) -> Option<String> {
     if args.servers.is_some_and(|servers| servers != config.servers) {
         return Some(format!("the cluster in {dir} has --servers {}", config.servers));
     }
+    if args.gateway && !config.gateway {
+        return Some(format!("the cluster in {dir} has no gateway"));
+    }
     if args.api_address && config.api_address.is_none() {
         return Some(format!("the cluster in {dir} has no API address"));
     }
@@ -425,7 +431,7 @@ mod tests {
         for same in ["", "--agents 3 --networks 2"] {
             assert_eq!(difference(&nodes, same), None, "{same}");
         }
-        for other in ["--port 6444", "--agents 1", "--servers 3", "--agent-arg=--lb-mode=dsr"] {
+        for other in ["--port 6444", "--agents 1", "--servers 3", "--gateway", "--agent-arg=--lb-mode=dsr"] {
             assert!(difference(&machine, other).is_some(), "{other}");
         }
         assert!(difference(&nodes, "--agents 3").unwrap().contains("--agents 3 --networks 2"));

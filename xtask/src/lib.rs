@@ -29,6 +29,7 @@ mod lock_file;
 pub mod machines;
 pub mod oci;
 pub mod package;
+pub mod pebble;
 pub mod prefixes;
 pub mod prereq;
 pub mod proc;

@@ -77,7 +77,7 @@ const OPENSSL: Prerequisite = Prerequisite {
     is_present: || which("openssl").is_some(),
 };
 
-/// For kube-apiserver and webhook servers.
+/// For kube-apiserver, webhook servers and proxies.
 pub const CERTIFICATES: &[Prerequisite] = &[OPENSSL];
 
 /// For clusters in which another CNI plugin gives pods their network.
@@ -141,6 +141,12 @@ pub const TEST: &[Prerequisite] = &[
     },
     PYTHON,
     Prerequisite {
+        name: "curl",
+        why: "tests ask sites over HTTP and HTTPS",
+        package: "curl",
+        is_present: || which("curl").is_some(),
+    },
+    Prerequisite {
         name: "chromium",
         why: "a test opens the page of `kubectl skep map`",
         package: "chromium",
@@ -148,16 +154,9 @@ pub const TEST: &[Prerequisite] = &[
     },
 ];
 
-/// For the tests with other people's programs.
-pub const ECOSYSTEM: &[Prerequisite] = &[Prerequisite {
-    name: "curl",
-    why: "a test asks Traefik over HTTP and HTTPS",
-    package: "curl",
-    is_present: || which("curl").is_some(),
-}];
-
 /// For the emulated machines on which the package is tested.
 pub const MACHINES: &[Prerequisite] = &[
+    OPENSSL,
     Prerequisite {
         name: "mmdebstrap",
         why: "installs Debian into a directory",

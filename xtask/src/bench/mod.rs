@@ -4,6 +4,7 @@ mod api;
 mod budget;
 mod dataplane;
 pub mod failover;
+mod gateway;
 mod idle;
 mod interval;
 mod pods;
@@ -139,6 +140,11 @@ const BENCHES: &[Bench] = &[
         name: "failover",
         about: "gaps at the address of a load balancer when its holder loses power, link or agent, or hands over; compared with keepalived",
         run: failover::run,
+    },
+    Bench {
+        name: "gateway",
+        about: "requests per CPU second of the gateway with TLS, compared with nginx, HAProxy and Traefik; delay of a new route and memory among thousands",
+        run: gateway::run,
     },
     Bench {
         name: "idle",

@@ -47,6 +47,12 @@ pub struct Config {
     /// The setting `hardening` of all daemons.
     #[serde(default)]
     pub hardening: Option<String>,
+    /// Whether it runs the gateway.
+    #[serde(default)]
+    pub gateway: bool,
+    /// Whether its ACME server is Pebble, at the address of the client outside the cluster.
+    #[serde(default)]
+    pub pebble: bool,
     /// Additional arguments of all DNS servers.
     #[serde(default)]
     pub dns_args: Vec<String>,
@@ -166,6 +172,8 @@ impl Config {
             nodes: vec![Node::numbered(1, ip, ip6)],
             agent_args: Vec::new(),
             hardening: None,
+            gateway: false,
+            pebble: false,
             dns_args: Vec::new(),
             servers: one(),
             peer_port: peer_port(),

@@ -9,6 +9,7 @@ use skep::containerd::{Containerd, Version};
 
 use super::config::{Config, Node};
 use super::daemons;
+use crate::file;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
 use crate::proc::in_parallel;
@@ -18,6 +19,8 @@ use crate::run::{captured, command, text, which};
 pub use skep::PAUSE_IMAGE;
 /// Reference of the demo image.
 pub const DEMO_IMAGE: &str = concat!("localhost/skep-demo:", env!("CARGO_PKG_VERSION"));
+/// Reference of the gateway's image, as the server of this version names it.
+const GATEWAY_IMAGE: &str = concat!("localhost/skep-gateway:", env!("CARGO_PKG_VERSION"));
 
 /// Directory with the registry mirrors of a node's containerd, which reads them at each pull.
 #[must_use]
@@ -59,7 +62,7 @@ pub fn prepare(config: &Config, node: &Node) -> Result<Command> {
     }
     let loopback = loopback_plugin()
         .context("the CNI plugin `loopback` is missing: install containernetworking-plugins")?;
-    crate::file::copy(&loopback, &bin.join("loopback"))?;
+    file::copy(&loopback, &bin.join("loopback"))?;
     let file = dir.join("containerd.toml");
     let program = which("containerd").context("containerd is missing: install the package containerd")?;
     let output = text(command(&program).arg("--version"))?;
@@ -120,12 +123,40 @@ pub fn image_archives(layout: &Layout, folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(archives)
 }
 
-/// Imports the pause and demo images on all nodes.
+/// Writes the gateway's image into a folder, with the program in `built`. It has the shared libraries of this machine: a static program
+/// would need a second build of all its crates.
+///
+/// # Errors
+/// When the program is missing.
+pub fn gateway_archive(built: &Path, folder: &Path) -> Result<PathBuf> {
+    let (root, archive) = (folder.join("skep-gateway"), folder.join("skep-gateway.tar"));
+    let program = root.join("skep-gateway");
+    fs::create_dir_all(&root)?;
+    file::strip(&built.join("skep-gateway"), &program)?;
+    oci::add_libraries(&program, &root)?;
+    file::set_modes(&root)?;
+    let image = Image {
+        reference: GATEWAY_IMAGE,
+        files: Files::Tree(&root),
+        entrypoint: &["/skep-gateway"],
+        cmd: &[],
+        user: "65532:65532",
+        path: "/",
+    };
+    oci::write_archive(&image, fs::File::create(&archive)?)?;
+    fs::remove_dir_all(root)?;
+    Ok(archive)
+}
+
+/// Imports the pause and demo images on all nodes, and that of the gateway if the cluster has one.
 ///
 /// # Errors
 /// When a binary is missing or the import fails.
 pub fn import_images(config: &Config, layout: &Layout) -> Result<()> {
-    let archives = image_archives(layout, &config.dir)?;
+    let mut archives = image_archives(layout, &config.dir)?;
+    if config.gateway {
+        archives.push(gateway_archive(&layout.bin(), &config.dir)?);
+    }
     import(config, &archives)?;
     for archive in archives {
         fs::remove_file(&archive)?;

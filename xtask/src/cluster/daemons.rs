@@ -46,6 +46,11 @@ impl Config {
         settings.set("service-cluster-ip-range", [self.service_cidrs()])?;
         settings.set("cluster-cidr", [self.cluster_cidrs()])?;
         settings.set("cluster-dns-port", [self.dns_port.to_string()])?;
+        if self.gateway {
+            settings.set("gateway", ["true"])?;
+            // Nodes in network namespaces get a pool.
+            settings.set("load-balancer", [if self.lan.is_some() { "off" } else { "nodes" }])?;
+        }
         Ok(settings)
     }
 }
@@ -131,6 +136,8 @@ mod tests {
             nodes: Vec::new(),
             agent_args: Vec::new(),
             hardening: None,
+            gateway: false,
+            pebble: false,
             dns_args: Vec::new(),
             servers: 1,
             peer_port: 6444,

@@ -16,6 +16,7 @@ use super::up::{SERVER, running};
 use super::{join, new};
 use crate::api::Api;
 use crate::layout::Layout;
+use crate::pebble;
 use crate::proc::{self, Process};
 use crate::run::{command, wrapped};
 
@@ -152,6 +153,10 @@ pub fn command_line(config: &Config, server: &Server, layout: &Layout) -> Result
     }
     skep::hardening::prepare_server(&settings, &config.server_dir(server))?;
     let mut program = command(layout.bin().join(SERVER));
+    if let Some(lan) = config.lan.filter(|_| config.pebble) {
+        settings.set("acme-directory", [pebble::directory(lan.external_client())])?;
+        program.env("SSL_CERT_FILE", config.dir.join(pebble::CERTIFICATE));
+    }
     program.args(skep::commands::server(&config.server_dir(server), &settings));
     if config.servers > 1 {
         program.args(["--peer-address", &config.peer_address(server)]);

@@ -31,6 +31,9 @@ pub fn up(config: &Config, layout: &Layout) -> Result<Api> {
     prepare(config)?;
     start_runtime_and_servers(config, layout)?;
     let api = Api::open(&config.kubeconfig())?;
+    if config.gateway && config.lan.is_some() {
+        create_pool(config, &api)?;
+    }
     for program in AFTER_SERVER {
         on_every_node(program, config, layout)?;
     }

@@ -18,11 +18,14 @@ pub enum Group {
     Node,
     /// The tests of volumes with the drivers `csi-hostpath` and `local`, on one node.
     Storage,
+    /// The suite of Gateway API, with the features that the GatewayClass lists.
+    Gateway,
 }
 
 impl Group {
     /// All groups.
-    pub const ALL: [Self; 4] = [Self::Conformance, Self::NetworkPolicy, Self::Node, Self::Storage];
+    pub const ALL: [Self; 5] =
+        [Self::Conformance, Self::NetworkPolicy, Self::Node, Self::Storage, Self::Gateway];
 
     /// A regular expression that matches a part of the names of its tests, and of no others.
     #[must_use]
@@ -32,6 +35,7 @@ impl Group {
             Self::NetworkPolicy => r"\[sig-network\] Netpol",
             Self::Node => r"\[NodeConformance\]",
             Self::Storage => r"\[Driver: (?:csi-hostpath|local)\]",
+            Self::Gateway => "TestConformance/",
         }
     }
 

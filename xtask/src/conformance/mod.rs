@@ -1,6 +1,7 @@
-//! `cargo xtask conformance`: runs tests of Kubernetes' own suite against a new cluster and records which of them pass.
+//! `cargo xtask conformance`: runs tests of Kubernetes' own suite, or that of Gateway API, against a new cluster and records which of them pass.
 
 pub mod beside_kubelet;
+mod gateway;
 pub mod group;
 pub mod images;
 pub mod ledger;
@@ -30,7 +31,7 @@ use suite::{Selection, Suite, Target};
 #[derive(Args)]
 pub struct ConformanceArgs {
     /// Test binary of the suite: `e2e.test` of Kubernetes 1.36. `kubectl`, and `ginkgo` for parallel tests, are found in the same
-    /// folder or on PATH.
+    /// folder or on PATH. For --group gateway: `conformance.test` of Gateway API 1.6, with `echo-basic`, `coredns` and `crds/` beside it.
     #[arg(long)]
     suite: PathBuf,
     /// Folder with the programs of the suite's images (`agnhost`, `etcd`, `images/…`) [default: the folder of --suite, if it has `agnhost`].
@@ -103,6 +104,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         Group::NetworkPolicy => {
             "--role services leaves network policies to the other CNI plugin, and `ptp` ignores them: use --role network"
         }
+        Group::Gateway => "the gateway runs only in clusters of Skep: omit --against and --role",
         _ => "with --role, the tests of this group would test the kubelet: omit --against and --role",
     })?;
     args.group.check_nodes(args.agents)?;
@@ -127,22 +129,41 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let reports = std::path::absolute(dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 
+    let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
+    let hardening = args.against.is_none().then(|| args.hardening.clone());
+    let config = Config { hardening, agent_args: args.agent_args.clone(), ..config };
+    let listed = args.tests.as_deref().map(read_names).transpose()?;
+    let sig = args.sig.as_ref().map(|name| format!("sig-{name}"));
+    let selection = Selection {
+        group: args.group,
+        sig: sig.as_deref(),
+        focus: args.focus.as_deref(),
+        skip: args.skip.as_deref(),
+        names: listed.as_ref(),
+    };
+    if args.keep {
+        eprintln!("the cluster will be kept: KUBECONFIG={}", config.kubeconfig().display());
+    }
+    if args.group == Group::Gateway {
+        let config = Config { gateway: true, ..config };
+        let work =
+            |config: &Config, _: &Path| gateway::run(layout, config, &suite, args, &selection, &reports);
+        let gateway::Run { version, known, mut report } = on_cluster(layout, &config, args.keep, work)?;
+        gateway::fail_dropped_tests(&Ledger::read(&layout.root.join(record))?, &known, &mut report);
+        return conclude(layout, args, record, &version, &known, &report, &reports);
+    }
+
     let step = Step::begin("listing the suite's tests");
     let mut known = suite.names(&reports, args.group)?;
-    let sig = args.sig.as_ref().map(|name| format!("sig-{name}"));
     if let Some(sig) = &sig {
         known.retain(|name| report::sig(name) == sig);
         ensure!(!known.is_empty(), "--sig: no test of this group (--group) begins with [{sig}]");
     }
-    let listed = args.tests.as_deref().map(read_names).transpose()?;
     if let Some(unknown) = listed.iter().flatten().find(|name| !known.contains(*name)) {
         bail!("--tests: the suite has no test {unknown:?} in this group (--group, --sig)");
     }
     step.done(&format!("{} tests", known.len()));
 
-    let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
-    let hardening = args.against.is_none().then(|| args.hardening.clone());
-    let config = Config { hardening, agent_args: args.agent_args.clone(), ..config };
     let archives = image_archives(layout, programs.as_deref(), args.images.as_deref())?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;
@@ -153,33 +174,35 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         let kubelet_dir =
             (args.agents == 1 && args.role.is_none()).then(|| config.agent_data(&config.nodes[0]));
         let target = Target { kubeconfig, kubelet_dir: kubelet_dir.as_deref() };
-        let selection = Selection {
-            group: args.group,
-            sig: sig.as_deref(),
-            focus: args.focus.as_deref(),
-            skip: args.skip.as_deref(),
-            names: listed.as_ref(),
-        };
         suite.run(target, &reports, &selection, args.procs, args.timeout)
     };
-    let outcome = match others {
+    let report = match others {
         Some((programs, role)) => {
             beside_kubelet::start(layout, &programs, ipv4_only(config.clone()), role, args.keep)
                 .and_then(|cluster| work(&cluster.config, cluster.kubeconfig()))
         }
         None => on_cluster(layout, &config, args.keep, work),
-    };
-    if args.keep {
-        eprintln!("the cluster was kept: KUBECONFIG={}", config.kubeconfig().display());
-    }
-    let report = outcome?;
-    print!("{}", report.render());
-    println!("\nThe logs of the tests are in {}", reports.display());
+    }?;
     if args.group == Group::Storage {
         // The suite defines each test for each driver and kind of volume, and skips the thousands of combinations that cannot work.
         known = report.names();
     }
-    let regresses = !args.no_ledger && record_results(layout, record, &suite.version()?, &known, &report)?;
+    conclude(layout, args, record, &suite.version()?, &known, &report, &reports)
+}
+
+/// Prints and records the results; returns the exit code.
+fn conclude(
+    layout: &Layout,
+    args: &ConformanceArgs,
+    record: &str,
+    version: &str,
+    known: &BTreeSet<String>,
+    report: &Report,
+    logs: &Path,
+) -> Result<ExitCode> {
+    print!("{}", report.render());
+    println!("\nThe logs of the tests are in {}", logs.display());
+    let regresses = !args.no_ledger && record_results(layout, record, version, known, report)?;
     Ok(if report.failed() == 0 && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -251,12 +274,12 @@ fn image_archives(layout: &Layout, programs: Option<&Path>, images: Option<&Path
 }
 
 /// Calls `work` with a cluster of Skep and its kubeconfig, and removes the cluster unless it is kept.
-fn on_cluster(
+fn on_cluster<T>(
     layout: &Layout,
     config: &Config,
     keep: bool,
-    work: impl FnOnce(&Config, &Path) -> Result<Report>,
-) -> Result<Report> {
+    work: impl FnOnce(&Config, &Path) -> Result<T>,
+) -> Result<T> {
     let _removal = if keep { None } else { Some(down::at_end(config)?) };
     up::up(config, layout)?;
     work(config, &config.kubeconfig())

@@ -169,7 +169,7 @@ fn shortened(message: &str) -> String {
 
 /// `sig-node` of `[sig-node] Pods …`.
 pub(super) fn sig(name: &str) -> &str {
-    name.strip_prefix('[').and_then(|rest| rest.split(']').next()).unwrap_or("?")
+    name.strip_prefix('[').and_then(|rest| rest.split(']').next()).unwrap_or("-")
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::ui::Step;
 
 /// The suite and the programs that it needs.
 pub struct Suite {
-    program: PathBuf,
+    pub(super) program: PathBuf,
     ginkgo: Option<PathBuf>,
     kubectl: PathBuf,
 }
@@ -53,7 +53,7 @@ impl Suite {
     /// When the suite or kubectl is missing.
     pub fn find(program: &Path) -> Result<Self> {
         let program = fs::canonicalize(program)
-            .with_context(|| format!("--suite {}: there is no such `e2e.test`", program.display()))?;
+            .with_context(|| format!("--suite {}: there is no such program", program.display()))?;
         let beside = |name: &str| program.parent().map(|dir| dir.join(name)).filter(|file| file.is_file());
         let Some(kubectl) = beside("kubectl").or_else(|| which("kubectl")) else {
             bail!("the suite needs kubectl: put it into the same folder or on PATH");
@@ -154,12 +154,12 @@ impl Suite {
         run.arg(format!("--kubectl-path={}", self.kubectl.display()));
         run.arg(format!("--report-dir={}", reports.display()));
         run.args(["--provider=skeleton", "--disable-log-dump", "--allowed-not-ready-nodes=0"]);
-        self.watch(run, &log)?;
+        self.watch(run, &log, progress)?;
         Report::read(&file).with_context(|| format!("the suite wrote no report: see {}", log.display()))
     }
 
     /// Runs the command of the suite and shows the progress. The suite itself has a time limit.
-    fn watch(&self, mut run: Command, log: &Path) -> Result<()> {
+    pub(super) fn watch(&self, mut run: Command, log: &Path, progress: fn(&str) -> String) -> Result<()> {
         let out = File::create(log).with_context(|| format!("{}", log.display()))?;
         let step = Step::begin(format!("running the suite; its log is {}", log.display()));
         let mut child = run
@@ -186,7 +186,7 @@ impl Suite {
         Ok(())
     }
 
-    fn environment(&self, mut run: Command) -> Command {
+    pub(super) fn environment(&self, mut run: Command) -> Command {
         run.env("KUBERNETES_CONFORMANCE_TEST", "y").env("NO_PROXY", "*").env("no_proxy", "*");
         for proxy in ["HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"] {
             run.env_remove(proxy);

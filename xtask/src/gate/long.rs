@@ -18,6 +18,11 @@ const TESTS: &[(&str, &str)] = &[
     ("node-agent/dataplane/tests/handover.rs", "interrupted_layout_change_is_completed_by_the_next_agent"),
     ("node-agent/dataplane/tests/sockets.rs", "no_connection_fails_during_updates_and_restarts"),
     ("tests/tests/agent_kill.rs", "requests_succeed_while_the_agent_is_killed"),
+    ("tests/tests/gateway/acme.rs", "certificates_are_issued_despite_a_change_of_leader_and_renewed_in_time"),
+    (
+        "tests/tests/gateway/updates.rs",
+        "no_request_fails_while_backends_routes_certificates_and_the_gateway_change",
+    ),
     ("tests/tests/server_kill.rs", "acknowledged_writes_survive_kills_of_the_server"),
     // They run three servers as processes; the store and the API server test several members in one.
     ("control-plane/tests/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),

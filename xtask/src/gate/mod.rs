@@ -21,7 +21,7 @@ use crate::layout::Layout;
 use crate::machines::image::Image;
 use crate::machines::table::SUITES;
 use crate::ui::Table;
-use crate::{builder, helm, kubectl, prereq, python};
+use crate::{builder, helm, kubectl, pebble, prereq, python};
 use background::Background;
 use groups::Gate;
 
@@ -190,6 +190,9 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
         let _ = python::with_client(layout);
         let _ = helm::both_versions(layout);
         let _ = kubectl::oldest_and_newest(layout);
+    }
+    if needs(&["e2e"]) {
+        let _ = pebble::programs(layout);
     }
     if needs(&["e2e"]) && long {
         let _ = databases::REDIS.files(layout);

@@ -21,6 +21,7 @@ use crate::cannot_run::CannotRun;
 use crate::kernels::fetch::Emulator;
 use crate::layout::Layout;
 use crate::oci::{self, Files};
+use crate::pebble;
 use crate::ui::Step;
 use crate::{kubectl, package, prereq};
 use image::{FILES_DISK, Image, write_disk};
@@ -46,11 +47,12 @@ const fn check(step: &'static str, about: &'static str, seconds: u64) -> Check {
 const INSTALLATION: &[Check] = &[
     check("install", "installing the package, which starts nothing", 120),
     check("images", "adding an image archive and the mirror of a registry", 30),
-    check("init", "skep init", 240),
+    check("init_gateway", "skep init --gateway", 240),
     check("pods", "pods with probes, from the archive and the mirror", 240),
     check("connectivity", "the machine and pods reach pods by address, Service and name", 120),
     check("dns", "the DNS server has a user of its own, without capabilities", 60),
     check("node", "logs, network namespaces and name servers of pods", 60),
+    check("site", "the tutorial's site answers over HTTPS, with a certificate by ACME", 240),
     check("udev", "udev leaves the pods' interfaces alone", 60),
     check("networkd", "a restart of systemd-networkd", 60),
     check("connectivity", "pods are reached as before", 120),
@@ -184,6 +186,7 @@ fn files_disk(layout: &Layout, long: bool) -> Result<PathBuf> {
         ("skep.deb", package),
         ("kubectl", kubectl::recent(layout)?),
         ("skep-demo", layout.bin().join("skep-demo")),
+        ("pebble", pebble::programs(layout)?.join("pebble")),
     ] {
         fs::copy(&file, tree.join(name)).with_context(|| format!("{}", file.display()))?;
     }
@@ -194,6 +197,7 @@ fn files_disk(layout: &Layout, long: bool) -> Result<PathBuf> {
     ] {
         fs::write(tree.join(name), text)?;
     }
+    pebble::configure(&tree, std::net::Ipv4Addr::LOCALHOST, 86_400)?;
     let program = fs::read(layout.bin().join("skep-demo")).context("skep-demo")?;
     let content = oci::Image {
         reference: "localhost/imported:1",

@@ -66,6 +66,7 @@ pub(super) fn stage(layout: &Layout, profile: Profile, root: &Path) -> Result<()
     }
     let images = place(root, "usr/lib/skep/images/x")?.with_file_name("");
     containerd::image_archives(layout, &images)?;
+    containerd::gateway_archive(&built, &images)?;
     write(root, "usr/share/doc/skep/copyright", &fs::read(layout.root.join("LICENSE"))?)?;
     write(root, SBOM, &sbom::document(layout)?)?;
     let skep = root.join("usr/bin/skep");

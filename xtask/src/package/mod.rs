@@ -135,6 +135,8 @@ pub fn all(layout: &Layout, profile: Profile, key: Option<&SigningKey>) -> Resul
 fn write_image(package: &Package, layout: &Layout) -> Result<PathBuf> {
     let tree = folder(layout).join("tree");
     contents::add_libraries(&tree)?;
+    // The chart, for which this image is, has no gateway.
+    fs::remove_file(tree.join("usr/lib/skep/images/skep-gateway.tar"))?;
     let image = folder(layout).join(format!("skep-{}-image.tar", package.version));
     let reference = format!("localhost/skep:{}", package.version);
     let content = Image {

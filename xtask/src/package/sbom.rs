@@ -117,7 +117,9 @@ mod tests {
             );
         }
         assert!(
-            ["skep-cni", "skep-ebpf", "rust-std"].iter().all(|own| named(own).unwrap()["purl"].is_null())
+            ["skep-cni", "skep-ebpf", "skep-gateway", "rust-std"]
+                .iter()
+                .all(|own| named(own).unwrap()["purl"].is_null())
         );
         assert!(["kube", "xtask", "rpm", "hickory-net", "syn"].iter().all(|other| named(other).is_none()));
         for component in components {

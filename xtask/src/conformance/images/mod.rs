@@ -17,7 +17,7 @@ use crate::ui::Step;
 use registry::Registry;
 use rootfs::{Rootfs, Sources};
 pub(crate) use table::Content;
-use table::{IMAGES, ImageSpec, PACKAGES, REGISTRY};
+use table::{GATEWAY_IMAGES, IMAGES, ImageSpec, PACKAGES, REGISTRY};
 
 /// `PATH` in the images.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -94,6 +94,18 @@ pub fn build(layout: &Layout, programs: &Path, out: &Path) -> Result<Vec<PathBuf
         archives.extend(built.with_context(|| format!("image {}", image.repository))?);
     }
     step.done(&format!("{} archives in {}", archives.len(), out.display()));
+    Ok(archives)
+}
+
+/// Builds the images of Gateway API's suite from the programs in `programs`, as archives in `out`. Existing archives are kept.
+pub(super) fn build_for_gateway(programs: &Path, out: &Path) -> Result<Vec<PathBuf>> {
+    let sources = Sources { programs: programs.to_owned(), pause: PathBuf::new(), unpacked: PathBuf::new() };
+    let mut archives = Vec::new();
+    for image in GATEWAY_IMAGES {
+        let built = build_image(image, &sources, out);
+        let remedy = || format!("image {}: put its program into {}", image.repository, programs.display());
+        archives.extend(built.with_context(remedy)?);
+    }
     Ok(archives)
 }
 

@@ -316,3 +316,20 @@ pub(super) const IMAGES: &[ImageSpec] = &[
     sidecar!("livenessprobe", "v2.18.0"),
     sidecar!("snapshot-controller", "v8.5.0"),
 ];
+
+/// The images of the suite of Gateway API 1.6.
+pub(super) const GATEWAY_IMAGES: &[ImageSpec] = &[
+    ImageSpec {
+        userland: false,
+        content: &[Program("echo-basic", "/echo-basic", 0o755)],
+        entrypoint: &["/echo-basic"],
+        user: "65532:65532",
+        ..image("registry.k8s.io/gateway-api/echo-basic", &["v1.5.1", "v1.6.0-dev.2", "v1.6.0-dev.3"])
+    },
+    ImageSpec {
+        userland: false,
+        content: &[Program("coredns", "/coredns", 0o755)],
+        entrypoint: &["/coredns"],
+        ..image("registry.k8s.io/coredns/coredns", &["v1.12.2"])
+    },
+];

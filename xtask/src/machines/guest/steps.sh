@@ -103,6 +103,35 @@ step_init() {
     [ "$(stat -L -c %a /etc/kubernetes/admin.conf)" = 600 ] || fail "others can read the administrator's credentials"
 }
 
+step_init_gateway() { step_init --gateway --acme-directory https://127.0.0.1:14000/dir; }
+
+# The commands of the tutorial, with Pebble on this machine as the ACME server.
+step_site() {
+    local host=www.example.com bundle=/etc/ssl/certs/ca-certificates.crt pebble
+    mkdir -p /test/former
+    cp -a /etc/hosts /etc/ssl /test/former/
+    mkdir -p "${bundle%/*}"
+    cat /test/pebble.crt >>$bundle
+    echo "$(kubectl get nodes --output 'jsonpath={.items[0].status.addresses[?(@.type=="InternalIP")].address}') $host" >>/etc/hosts
+    (cd /test && PEBBLE_VA_NOSLEEP=1 PEBBLE_WFE_NONCEREJECT=0 exec pebble -config pebble.json >pebble.log 2>&1) &
+    pebble=$!
+    await 120 "Pebble" curl --silent --show-error --fail --cacert $bundle --output /test/root.crt https://127.0.0.1:15000/roots/0
+
+    kubectl create deployment site --image="localhost/skep-demo:$(skep --version | cut -d ' ' -f 2)"
+    kubectl expose deployment site --port=80 --target-port=8080
+    kubectl create ingress site --rule="$host/*=site:80" --annotation=gateway.skep.dev/acme=true
+    site_answers() {
+        [[ $(curl --silent --show-error --max-time 10 --cacert /test/root.crt "https://$host") == site-* ]] || { sleep 3 && false; }
+    }
+    (await 400 "the site" site_answers) || pods_failed
+    kubectl skep trace https://$host
+
+    kubectl delete ingress,service,deployment site --cascade=foreground
+    kill $pebble
+    rm -r /etc/ssl
+    cp -a /test/former/. /etc/
+}
+
 step_pods() {
     kubectl apply -f /test/pods.yaml
     await_pods 360
