@@ -37,11 +37,13 @@ const TESTS: &[(&str, &str)] = &[
     // Each starts a cluster for one feature, whose parts have tests of their own.
     ("tests/operator/tests/library.rs", "kind_of_an_aggregated_server_is_used_like_a_built_in_one"),
     ("tests/tests/beside_kubelet.rs", "requests_succeed_while_kube_proxy_is_replaced_and_brought_back"),
+    ("tests/tests/beside_kubelet.rs", "services_work_beside_another_cni_plugin"),
     ("tests/tests/bgp.rs", "bird_spreads_clients_over_nodes_and_carries_pods"),
     ("tests/tests/bgp.rs", "frr_spreads_clients_over_nodes_and_carries_pods"),
     ("tests/tests/databases.rs", "databases_keep_their_entries_when_pods_and_processes_end"),
     ("tests/tests/devices.rs", "devices_and_processors_belong_to_one_pod_at_a_time"),
     ("tests/tests/helm.rs", "chart_with_hooks_is_installed_upgraded_rolled_back_and_uninstalled"),
+    ("tests/tests/helm.rs", "own_chart_changes_nothing_until_a_kubelet_replaces_the_agent_of_the_node"),
     ("tests/tests/matrix.rs", "direct_server_return_preserves_the_client_address"),
     ("tests/tests/metrics.rs", "usage_is_shown_and_scales_a_deployment_up_and_down"),
     ("tests/tests/network_policy.rs", "policies_hold_for_open_connections_restarts_and_new_pods"),
