@@ -18,7 +18,12 @@ pub(crate) struct Client(legacy::Client<HttpsConnector<HttpConnector>, BodyWrapp
 
 impl Client {
     pub(crate) fn new() -> anyhow::Result<Self> {
-        let tls = skep_tls::client(skep_tls::Authorities::system()?)?.with_no_client_auth();
+        let bundle = skep_tls::Authorities::system_bundle();
+        anyhow::ensure!(
+            !bundle.is_empty(),
+            "the server's machine trusts no CA; install ca-certificates there"
+        );
+        let tls = skep_tls::client(skep_tls::Authorities::from_pem(&bundle)?)?.with_no_client_auth();
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
         Ok(Client(legacy::Client::builder(TokioExecutor::new()).build(connector)))
     }

@@ -108,7 +108,7 @@ step_init_gateway() { step_init --gateway --acme-directory https://127.0.0.1:140
 # The commands of the tutorial, with Pebble on this machine as the ACME server.
 step_site() {
     local host=www.example.com bundle=/etc/ssl/certs/ca-certificates.crt pebble
-    mkdir -p /test/former
+    mkdir -p /test/former /etc/ssl
     cp -a /etc/hosts /etc/ssl /test/former/
     mkdir -p "${bundle%/*}"
     cat /test/pebble.crt >>$bundle
