@@ -37,8 +37,9 @@ pub(super) fn make_spare(dir: &Path, bytes: u64) -> io::Result<()> {
     sync_directory(dir)
 }
 
+/// Writes one page at a time. Larger writes get larger units in the page cache, each of which a small frame then makes dirty as a whole.
 fn fill_with_zeros(file: &mut File, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0; 1 << 20];
+    let zeros = [0; 4096];
     let mut left = bytes;
     while left > 0 {
         let n = left.min(zeros.len() as u64);
