@@ -197,7 +197,7 @@ async fn candidate(client: &Arc<dyn Client>, lease: &'static str, enabled: bool)
         return Some(Candidate::start(client.clone(), lease, LEADER));
     }
     if let Err(status) = election::release(client, lease, LEADER).await {
-        tracing::warn!(lease, %status, "cannot release the leader lease; another program can take it over only when it expires, after a minute");
+        tracing::warn!(lease, %status, "cannot release the leader lease; another program can take it over only when it expires, after three minutes");
     }
     None
 }

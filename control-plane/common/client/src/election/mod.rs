@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 /// How long others wait after a renewal. Longer than client-go's 15 s, since each renewal is written to disk; client-go waits for
 /// the duration in the Lease.
-const LEASE_DURATION: Duration = Duration::from_secs(60);
-const RENEW_INTERVAL: Duration = Duration::from_secs(20);
+const LEASE_DURATION: Duration = Duration::from_secs(180);
+const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The fields of a Lease that are read.
