@@ -1,4 +1,4 @@
-//! Memory and CPU time of an idle cluster.
+//! Disk writes, CPU time and memory of an idle cluster.
 
 use std::path::Path;
 use std::thread;
@@ -6,58 +6,86 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
+use super::pause_pods::{Pods, names};
 use super::{BenchContext, Figure, Goal, released_cluster};
-use crate::cluster::program::{AGENT, process_name};
+use crate::api::Api;
+use crate::cluster::program::{AGENT, CONTAINERD, DNS, process_name};
 use crate::cluster::status;
 use crate::cluster::up::SERVER;
 use crate::proc::{Process, Stat};
 use crate::ui::Step;
 
-/// Age of the cluster when it is measured.
-const SETTLED: Duration = Duration::from_secs(300);
-/// Time over which CPU usage is averaged.
-const WINDOW: Duration = Duration::from_secs(60);
+/// Number of pods on the node, including those that are there already.
+const PODS: usize = 10;
+/// Time after the start of the pods until the measurement begins.
+const SETTLING: Duration = Duration::from_secs(120);
+const MINUTES: u32 = 10;
 /// Clock ticks per second in `/proc` (`USER_HZ`, which is always 100).
 pub(super) const TICKS: f64 = 100.0;
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let config = released_cluster(context)?;
     let node = config.nodes.first().context("the cluster has no nodes")?;
-    let processes = [SERVER.to_owned(), process_name(AGENT.name, node)].map(|name| {
+    let programs = [SERVER, AGENT.name, DNS.name, CONTAINERD.name];
+    let find = |program: &str| {
+        let name = if program == SERVER { SERVER.to_owned() } else { process_name(program, node) };
         let process = Process::read(&config.pid_file(&name))?.filter(Process::alive);
         process.with_context(|| format!("{name} has exited: see {}", config.log(&name).display()))
-    });
-    let [server, agent] = processes;
-    let (server, agent) = (server?, agent?);
-    let step = Step::begin("waiting until the cluster is five minutes old");
-    let youngest = server.started.max(agent.started);
-    while age(youngest)? < SETTLED {
-        thread::sleep(Duration::from_secs(1));
+    };
+    let processes = programs.into_iter().map(find).collect::<Result<Vec<_>>>()?;
+    let pods = Pods { api: Api::open(&config.kubeconfig())?, node: node.name.clone() };
+    let _removal = pods.create_namespace()?;
+    let step = Step::begin(format!("waiting {} s with {PODS} pods", SETTLING.as_secs()));
+    pods.start(&names("idle", pods.count()?..PODS))?;
+    thread::sleep(SETTLING);
+    step.done("");
+
+    let step = Step::begin(format!("measuring for {MINUTES} minutes"));
+    let counters =
+        || processes.iter().map(|one| Ok([written(*one)?, ticks(*one)?])).collect::<Result<Vec<_>>>();
+    let (before, begun) = (counters()?, Instant::now());
+    for minute in 1..=MINUTES {
+        step.note(&format!("{minute} of {MINUTES}"));
+        thread::sleep(Duration::from_secs(60));
     }
+    let (after, seconds) = (counters()?, begun.elapsed().as_secs_f64());
     step.done("");
-    let step = Step::begin(format!("measuring CPU time for {} s", WINDOW.as_secs()));
-    let before = (ticks(server)?, ticks(agent)?);
-    let begun = Instant::now();
-    thread::sleep(WINDOW);
-    let window = begun.elapsed().as_secs_f64();
-    let used = (ticks(server)? - before.0, ticks(agent)? - before.1);
-    step.done("");
-    let share = |ticks: u64| ticks as f64 / TICKS / window * 100.0;
-    let resident = |process: Process| status::resident(process.pid).context("a daemon exited").map(mib);
-    let (server_memory, agent_memory) = (resident(server)?, resident(agent)?);
-    let maps =
-        skep_dataplane::status_from_pins(Path::new("/sys/fs/bpf"), &config.name, &node.name)?.map_bytes();
-    let total = server_memory + agent_memory + mib(maps);
+    let rates = |counter: usize, factor: f64| {
+        let differences = before.iter().zip(&after).map(|(old, new)| new[counter] - old[counter]);
+        differences.map(|difference| difference as f64 / seconds * factor).collect::<Vec<_>>()
+    };
+    let (writes, cpu) = (rates(0, 86_400.0 / 1e6), rates(1, 100.0 / TICKS));
+    let resident = |process: &Process| status::resident(process.pid).context("a daemon exited").map(mib);
+    let memory = processes.iter().map(resident).collect::<Result<Vec<_>>>()?;
+    for (what, unit, values) in
+        [("writes", "MB a day", &writes), ("processor", "% of a core", &cpu), ("resident", "MiB", &memory)]
+    {
+        let each = programs.iter().zip(values);
+        figures.extend(
+            each.map(|(name, value)| Figure::new(&format!("{name} {what}"), *value, unit, Goal::None)),
+        );
+    }
+    let maps = skep_dataplane::status_from_pins(Path::new("/sys/fs/bpf"), &config.name, &node.name)?;
+    let maps = mib(maps.map_bytes());
     figures.extend([
-        Figure::new("skep-server resident", server_memory, "MiB", Goal::None),
-        Figure::new("skep-agent resident", agent_memory, "MiB", Goal::None),
-        Figure::new("eBPF maps", mib(maps), "MiB", Goal::None),
-        Figure::new("memory together", total, "MiB", Goal::Below(96.0)),
-        Figure::new("skep-server processor", share(used.0), "% of a core", Goal::None),
-        Figure::new("skep-agent processor", share(used.1), "% of a core", Goal::None),
-        Figure::new("processor together", share(used.0 + used.1), "% of a core", Goal::Below(2.0)),
+        Figure::new("eBPF maps", maps, "MiB", Goal::None),
+        Figure::new(
+            "writes of server, agent and DNS",
+            writes[..3].iter().sum(),
+            "MB a day",
+            Goal::AtMost(100.0),
+        ),
+        Figure::new("processor of server and agent", cpu[0] + cpu[1], "% of a core", Goal::AtMost(1.0)),
+        Figure::new("memory of both, with the maps", memory[0] + memory[1] + maps, "MiB", Goal::AtMost(96.0)),
     ]);
     Ok(())
+}
+
+/// The bytes of the pages of files that a process has changed.
+fn written(process: Process) -> Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{}/io", process.pid)).context("a daemon exited")?;
+    let bytes = text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
+    bytes.context("the kernel does not count the writes of processes")
 }
 
 pub(super) fn mib(bytes: u64) -> f64 {
@@ -69,11 +97,4 @@ pub(super) fn ticks(process: Process) -> Result<u64> {
         .filter(|stat| stat.started == process.started)
         .map(|stat| stat.ticks)
         .context("a daemon exited")
-}
-
-/// Age of a process that started `started` ticks after boot.
-fn age(started: u64) -> Result<Duration> {
-    let uptime = std::fs::read_to_string("/proc/uptime")?;
-    let uptime: f64 = uptime.split(' ').next().unwrap_or_default().parse()?;
-    Ok(Duration::from_secs_f64((uptime - started as f64 / TICKS).max(0.0)))
 }

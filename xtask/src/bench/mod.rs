@@ -7,6 +7,7 @@ pub mod failover;
 mod gateway;
 mod idle;
 mod interval;
+mod pause_pods;
 mod pods;
 mod report;
 mod results;
@@ -148,7 +149,7 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "idle",
-        about: "memory and CPU time of server and agent five minutes after `up`, while the demo runs",
+        about: "disk writes, CPU time and memory of a cluster with ten pods for ten minutes, after `up`",
         run: idle::run,
     },
     Bench {
