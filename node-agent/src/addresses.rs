@@ -35,10 +35,7 @@ pub(crate) struct NodeIps {
 impl NodeIps {
     /// The addresses that a Node object reports for traffic within the cluster; `None` without an IPv4 address.
     pub(crate) fn of_node(node: &Value) -> Option<Self> {
-        let listed = node["status"]["addresses"].as_array().into_iter().flatten();
-        let internal = listed.filter(|address| address["type"] == "InternalIP");
-        let all: Vec<IpAddr> =
-            internal.filter_map(|address| address["address"].as_str()?.parse().ok()).collect();
+        let all = skep_object::node_addresses::of(node);
         let v4 = all.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })?;
         let v6 = all.iter().find_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
         Some(Self { v4, v6 })

@@ -18,7 +18,7 @@ use skep_pods::devices::core::policy_options::{CpuOptions, TopologyOptions};
 use skep_pods::devices::{numa, topology};
 use skep_pods::eviction::core::thresholds::{GracePeriods, Limits, Policy, Reclaims};
 use skep_pods::machine::cpu_set::CpuSet;
-use skep_pods::node::core::registration::{Label, Taint};
+use skep_pods::node::core::registration::{Label, Registration, Taint};
 use skep_pods::pod::cgroups::Driver;
 use skep_pods::pod::sysctl::SysctlPattern;
 use skep_pods::shutdown::plan;
@@ -45,6 +45,10 @@ pub(crate) struct Flags {
     pub(crate) register_with_taints: Vec<Taint>,
     #[arg(long)]
     pub(crate) provider_id: Option<String>,
+    #[arg(long)]
+    cloud_provider: CloudProvider,
+    #[arg(long)]
+    node_external_ip: Option<NodeIps>,
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_pods: u32,
     #[arg(long, value_delimiter = ',')]
@@ -311,7 +315,30 @@ impl AssignmentFlags {
     }
 }
 
+/// Who sets the addresses of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum CloudProvider {
+    Off,
+    External,
+}
+
 impl Flags {
+    /// What the node registers with.
+    pub(crate) fn registration(&self) -> anyhow::Result<Registration> {
+        let has_cloud = self.cloud_provider == CloudProvider::External;
+        anyhow::ensure!(
+            !has_cloud || self.node_external_ip.is_none(),
+            "with --cloud-provider=external, the cloud sets the node's addresses: remove --node-external-ip"
+        );
+        Ok(Registration {
+            labels: self.node_labels.clone(),
+            taints: self.register_with_taints.clone(),
+            provider_id: self.provider_id.clone().filter(|id| !id.is_empty()),
+            has_cloud,
+            external_ips: self.node_external_ip.map(NodeIps::to_strings).unwrap_or_default(),
+        })
+    }
+
     /// Whether pod traffic between nodes is encrypted.
     pub(crate) fn encrypts_pods(&self) -> bool {
         self.pod_encryption == Encryption::Wireguard

@@ -18,7 +18,6 @@ use skep_pods::devices::manager::Assignments;
 use skep_pods::eviction::Evictor;
 use skep_pods::eviction::images::ImageCollector;
 use skep_pods::images::Images;
-use skep_pods::node::core::registration::Registration;
 use skep_pods::node::{Facts, NodeObject};
 use skep_pods::plugins::{self, PluginHandler};
 use skep_pods::pod::admit::{self, Machine, NodeView};
@@ -50,6 +49,7 @@ pub(crate) async fn run(
     exit: &bgp::Exit,
 ) -> anyhow::Result<()> {
     let began = Instant::now();
+    let registration = flags.registration()?;
     let eviction = flags.eviction.policy().map_err(anyhow::Error::msg)?;
     let shutdown_policy = flags.shutdown.policy().map_err(anyhow::Error::msg)?;
     let garbage_collection = image_settings::garbage_collection(&flags)?;
@@ -90,11 +90,6 @@ pub(crate) async fn run(
     }
 
     let facts = Facts::gather(&rt, &flags.data_dir).await;
-    let registration = Registration {
-        labels: flags.node_labels.clone(),
-        taints: flags.register_with_taints.clone(),
-        provider_id: flags.provider_id.clone().filter(|id| !id.is_empty()),
-    };
     let assignments = Assignments::open(&flags.data_dir, inventory);
     if let Err(error) = assignments.serve_plugins(&flags.data_dir.join("device-plugins")) {
         tracing::error!(%error, "cannot listen for device plugins: this node offers no devices");

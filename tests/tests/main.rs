@@ -6,6 +6,7 @@ mod bandwidth;
 mod beside_kubelet;
 mod bgp;
 mod clients;
+mod cloud;
 mod connections;
 mod containerd;
 mod controllers;

@@ -281,6 +281,19 @@ fn machines_join_with_the_command_that_init_prints() {
         call(&kubeconfig, Method::GET, "/api/v1/nodes", None).unwrap();
     }
 
+    // No agent listens there.
+    let (kubeconfig, port) = (second.root.join("var/lib/skep/node/kubeconfig"), free_port());
+    let closed = json!({"status": {
+        "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": port}},
+        "conditions": [{"type": "Ready", "status": "Unknown"}],
+    }});
+    call(&admin, Method::PATCH, "/api/v1/nodes/two/status", Some(&closed)).unwrap();
+    expire_certificate(&kubeconfig);
+    let joined = while_ready(&kubeconfig, "two", || run(&second, join(&[])));
+    let words = joined.err.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.contains(&format!("cannot connect to the agent at 127.0.0.1:{port}")), "{words}");
+    joined.succeeded();
+
     let third = Machine::new("three");
     let taken = run(&third, join(&["--node-name", "two"])).failed();
     assert!(taken.contains("another machine is node two") && taken.contains("--node-name"), "{taken}");

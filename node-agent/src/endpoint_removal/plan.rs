@@ -126,10 +126,10 @@ impl Node {
         if !conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True") {
             return None;
         }
-        let mut addresses = self.status.addresses.iter().flatten();
-        let internal = addresses.find(|address| address.r#type == "InternalIP")?;
+        let all = self.status.addresses.iter().flatten().map(|one| (&*one.r#type, &*one.address));
+        let address = *skep_object::node_addresses::in_cluster(all).first()?;
         let port = self.status.daemon_endpoints.kubelet_endpoint.port;
-        (port > 0).then_some(SocketAddr::new(internal.address.parse().ok()?, port))
+        (port > 0).then_some(SocketAddr::new(address, port))
     }
 }
 

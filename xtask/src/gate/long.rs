@@ -40,6 +40,7 @@ const TESTS: &[(&str, &str)] = &[
     ("tests/tests/beside_kubelet.rs", "services_work_beside_another_cni_plugin"),
     ("tests/tests/bgp.rs", "bird_spreads_clients_over_nodes_and_carries_pods"),
     ("tests/tests/bgp.rs", "frr_spreads_clients_over_nodes_and_carries_pods"),
+    ("tests/tests/cloud.rs", "a_cloud_initializes_nodes_and_routes_their_pods"),
     ("tests/tests/databases.rs", "databases_keep_their_entries_when_pods_and_processes_end"),
     ("tests/tests/devices.rs", "devices_and_processors_belong_to_one_pod_at_a_time"),
     ("tests/tests/helm.rs", "chart_with_hooks_is_installed_upgraded_rolled_back_and_uninstalled"),

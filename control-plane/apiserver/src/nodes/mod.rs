@@ -5,6 +5,7 @@
 
 mod logs;
 mod options;
+mod reach;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +37,7 @@ pub fn register(
     let services = Arc::new(Services::new(caches.clone()));
     crate::proxy::register(handlers, &caches, &services, &dialer);
     let nodes = Arc::new(Nodes { authorizer, caches, dialer });
+    handlers.path(skep_object::well_known::REACH_PATH, Arc::new(reach::Reach(nodes.clone())));
     for kind in [Kind::Log, Kind::Exec, Kind::Attach, Kind::PortForward] {
         handlers.connect("", "pods", kind.subresource(), Arc::new(PodHandler { kind, nodes: nodes.clone() }));
     }

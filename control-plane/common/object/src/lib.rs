@@ -20,6 +20,7 @@ pub mod load_balancer;
 pub mod local_volumes;
 pub mod meta;
 pub mod names;
+pub mod node_addresses;
 pub mod object;
 pub mod pod;
 pub mod projection;

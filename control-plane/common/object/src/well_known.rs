@@ -96,6 +96,12 @@ pub const PVC_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VAC_PROTECTION: &str = "kubernetes.io/vac-protection";
 /// Annotation of a node whose volumes the control plane attaches.
 pub const CONTROLLER_MANAGED_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+/// Annotation of a node: its own addresses, which a cloud controller manager must put first.
+pub const PROVIDED_NODE_IP: &str = "alpha.kubernetes.io/provided-node-ip";
+/// Taint of a new node, until a cloud controller manager has initialized it.
+pub const CLOUD_UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+/// The path at which a node asks a server to connect to its agent. The status 409 means that the server cannot.
+pub const REACH_PATH: &str = "/skep/reach";
 /// Annotation of a node: for how many seconds its agent may cache ConfigMaps and Secrets.
 pub const CACHE_TTL: &str = "node.alpha.kubernetes.io/ttl";
 

@@ -242,6 +242,14 @@ pub const KEYS: &[Key] = &[
     agent("provider-id", Kind::Text)
         .value("ID")
         .help("ID of the machine at its provider, such as aws:///zone/i-1; set when registering the node"),
+    agent("cloud-provider", Kind::Choice(&["off", "external"])).value("MODE").default("off").help(
+        "With \"external\", a new node takes no pods until a cloud controller manager has initialized \
+         it, and that controller sets its addresses",
+    ),
+    agent("node-external-ip", Kind::Addresses).help(
+        "Public address that leads to the node, as by one-to-one NAT; for dual-stack, an IPv4 and then \
+         an IPv6 address. Not with a cloud-provider",
+    ),
     agent("local-volumes-dir", Kind::PathOrNone).value("DIR").default("/var/lib/skep/volumes").help(
         "Directory for the volumes of the StorageClass skep-local; created if missing, and may be on a \
          separate disk. Empty: the node has no local volumes",

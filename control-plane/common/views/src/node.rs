@@ -4,6 +4,7 @@ use crate::decode::{Field, elements};
 use crate::{ConditionStatus, Decoded, Metadata, Text};
 use serde::de::{MapAccess, SeqAccess};
 use serde_json::Value;
+use skep_object::node_addresses;
 use skep_object::scheduling::{Quantities, quantities};
 use skep_object::taint::Taint;
 use std::collections::HashMap;
@@ -102,8 +103,18 @@ impl Node {
     pub fn reachable_addresses(&self, kind: &str) -> Vec<IpAddr> {
         let of_kind = self.status.addresses.iter().filter(|address| address.kind == kind);
         let parsed = of_kind.filter_map(|address| address.address.parse::<IpAddr>().ok());
-        parsed.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()).collect()
+        parsed.filter(is_reachable).collect()
     }
+
+    /// The reachable ones of [`node_addresses::in_cluster`].
+    pub fn addresses_in_cluster(&self) -> Vec<IpAddr> {
+        let all = self.status.addresses.iter().map(|one| (&*one.kind, &*one.address));
+        node_addresses::in_cluster(all).into_iter().filter(is_reachable).collect()
+    }
+}
+
+fn is_reachable(ip: &IpAddr) -> bool {
+    !ip.is_loopback() && !ip.is_unspecified()
 }
 
 /// The hash of an image's name. A node has hundreds of names, which are long.

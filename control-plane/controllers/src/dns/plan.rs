@@ -59,7 +59,7 @@ pub(super) struct DnsPlan {
 impl Node {
     /// Reads a node; `None` if it has no usable address.
     pub(super) fn of(node: &Object) -> Option<Self> {
-        let addresses = skep_views::Node::of(node).reachable_addresses("InternalIP");
+        let addresses = skep_views::Node::of(node).addresses_in_cluster();
         let meta = node.meta();
         let zone = meta.labels.get(ZONE).map(|zone| zone.to_string());
         (!addresses.is_empty()).then(|| Node {

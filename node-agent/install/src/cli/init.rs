@@ -48,7 +48,9 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     let mut settings = Settings::read(&paths.config())?;
     settings.extend(flags.clone());
     let has_gateway = settings.text_or_default("gateway") == "true";
-    if has_gateway && pool_addresses.is_empty() && settings.text("load-balancer").is_none() {
+    let has_addresses =
+        !pool_addresses.is_empty() || settings.text_or_default("cloud-provider") == "external";
+    if has_gateway && !has_addresses && settings.text("load-balancer").is_none() {
         eprintln!("The gateway will use the addresses of the nodes (load-balancer: nodes)");
         flags.set("load-balancer", ["nodes"])?;
         settings.extend(flags.clone());

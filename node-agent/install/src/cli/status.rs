@@ -120,8 +120,9 @@ fn present_node(paths: &Paths, record: &Record) -> Node {
 /// A problem if the machine has other addresses than the Node object.
 fn changed_address(machine: &Node, object: &Value) -> Option<String> {
     let all = object["status"]["addresses"].as_array().into_iter().flatten();
-    let internal = all.filter(|one| one["type"] == "InternalIP").filter_map(|one| one["address"].as_str());
-    let known: Vec<&str> = internal.collect();
+    // A cloud may list the machine's address as an external one.
+    let ips = all.filter(|one| one["type"] == "InternalIP" || one["type"] == "ExternalIP");
+    let known: Vec<&str> = ips.filter_map(|one| one["address"].as_str()).collect();
     let is_known = |ip: &IpAddr| known.iter().any(|text| text.parse() == Ok(*ip));
     (!known.is_empty() && !machine.ips.iter().all(is_known)).then(|| {
         format!(

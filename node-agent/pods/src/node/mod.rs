@@ -220,9 +220,6 @@ impl NodeObject {
     }
 
     fn status(&self, health: &Health, before: &Value, images: &[Value]) -> Value {
-        let mut addresses: Vec<Value> =
-            self.node.ips.iter().map(|ip| json!({"type": "InternalIP", "address": ip})).collect();
-        addresses.push(json!({"type": "Hostname", "address": self.node.name}));
         let old = before["conditions"].as_array().cloned().unwrap_or_default();
         let mut capacity = self.facts.resources(&self.node, None);
         let (cpus, memory) = self.assignments.reserved();
@@ -233,8 +230,7 @@ impl NodeObject {
             capacity[&resource] = json!(devices.to_string());
             allocatable[&resource] = json!(healthy.to_string());
         }
-        json!({
-            "addresses": addresses,
+        let mut status = json!({
             "capacity": capacity,
             "allocatable": allocatable,
             "nodeInfo": self.facts.info,
@@ -242,10 +238,14 @@ impl NodeObject {
             "daemonEndpoints": {"kubeletEndpoint": {"Port": self.port}},
             "conditions": conditions(health, &old, Timestamp::now()),
             "images": images,
-        })
+        });
+        if let Some(addresses) = self.registration.addresses(&self.node.name, &self.node.ips, before) {
+            status["addresses"] = addresses.into();
+        }
+        status
     }
 
-    /// Creates the Node object, or updates the labels of the existing one; returns it.
+    /// Creates the Node object, or updates the labels and annotations of the existing one; returns it.
     pub fn register(&self) -> BoxFuture<'_, Result<Value, Status>> {
         Box::pin(self.create_or_update())
     }
@@ -256,8 +256,10 @@ impl NodeObject {
             let labels = self.registration.lasting(&self.labels());
             let have = o.value();
             let missing = labels.iter().any(|(k, v)| have["metadata"]["labels"][k] != **v);
-            if missing {
-                let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
+            let provided = json!(self.registration.provided_ips(&self.node.ips));
+            if missing || have["metadata"]["annotations"][well_known::PROVIDED_NODE_IP] != provided {
+                let annotations = json!({well_known::PROVIDED_NODE_IP: provided});
+                let patch = Patch::Merge(json!({"metadata": {"labels": labels, "annotations": annotations}}));
                 return Ok(self.api.client().patch(&target, &patch, &WriteOptions::default()).await?.value());
             }
             return Ok(have);
@@ -274,11 +276,15 @@ impl NodeObject {
             problems: vec!["container runtime status check may not have completed yet".into()],
             ..Health::default()
         };
+        let mut annotations = json!({well_known::CONTROLLER_MANAGED_ATTACH: "true"});
+        if let Some(ips) = self.registration.provided_ips(&self.node.ips) {
+            annotations[well_known::PROVIDED_NODE_IP] = ips.into();
+        }
         json!({
             "apiVersion": "v1", "kind": "Node",
             "metadata": {
                 "name": self.node.name, "labels": self.registration.labels(&self.labels()),
-                "annotations": {well_known::CONTROLLER_MANAGED_ATTACH: "true"},
+                "annotations": annotations,
             },
             "spec": self.registration.spec(),
             "status": self.status(&first, &Value::Null, &[]),
@@ -393,7 +399,7 @@ impl NodeObject {
                         != comparable["conditions"];
                 if due {
                     let mut list = status.clone();
-                    if let Some(a) = list["addresses"].as_array_mut() {
+                    if let Some(a) = list.get_mut("addresses").and_then(Value::as_array_mut) {
                         a.insert(0, json!({"$patch": "replace"}));
                     }
                     let patch = Patch::Strategic(json!({"status": list}));

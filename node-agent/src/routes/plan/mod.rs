@@ -1,8 +1,8 @@
 //! Plans the routes of a node from the Node objects and its own addresses, and the changes to the existing
 //! routes. Pure functions.
 //!
-//! Sources: core/v1 `NodeSpec` and `NodeAddress`. Other nodes reach a node at its `InternalIP`; `spec.podCIDRs`
-//! has one pod CIDR per family, and `spec.podCIDR` is the first of them.
+//! Sources: core/v1 `NodeSpec` and `NodeAddress`. Other nodes reach a node at its `InternalIP`, or else its `ExternalIP`;
+//! `spec.podCIDRs` has one pod CIDR per family, and `spec.podCIDR` is the first of them.
 
 use crate::addresses::{parse_subnet, subnet};
 use serde_json::Value;
@@ -73,9 +73,7 @@ impl NodeView {
         if pods.is_empty() {
             pods.extend(spec["podCIDR"].as_str().and_then(parse_subnet));
         }
-        let addresses = object["status"]["addresses"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let internal = addresses.iter().filter(|address| address["type"] == "InternalIP");
-        let ips = internal.filter_map(|address| address["address"].as_str()?.parse().ok()).collect();
+        let ips = skep_object::node_addresses::of(object);
         let port = object["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
         Self {
             name: object["metadata"]["name"].as_str().unwrap_or_default().to_owned(),

@@ -23,6 +23,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use certificate::Identity;
 use serde_json::Value;
 use skep_client::{Config, Credentials, release};
+use skep_object::well_known::REACH_PATH;
 use std::collections::BTreeMap;
 use target::Contact;
 
@@ -117,8 +118,21 @@ pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Resul
     if role == Role::Server {
         let problems = servers::problems(&servers::read(&api).unwrap_or_default());
         problems.iter().for_each(|problem| terminal::report("warning", problem));
+    } else if let Some(problem) = unreachable(&api) {
+        terminal::report("warning", &problem);
     }
     Ok(())
+}
+
+/// A problem if the server cannot connect to this machine's agent. Servers of earlier releases do not tell.
+fn unreachable(as_node: &Api) -> Option<String> {
+    const ATTEMPTS: usize = 2;
+    let attempt = |_| as_node.get(REACH_PATH).err().filter(|refusal| refusal.code == 409);
+    let cause = (0..ATTEMPTS).map(attempt).collect::<Option<Vec<_>>>()?.pop()?.message;
+    Some(format!(
+        "{cause}, so `kubectl logs`, `exec` and metrics will not work for this node: allow that port in the firewalls between \
+         the machines; behind NAT, connect them by a VPN, and set node-ip to this machine's address there"
+    ))
 }
 
 /// Refuses a machine that has to leave its cluster first, or that has begun to join in another way.

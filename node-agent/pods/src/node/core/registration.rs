@@ -1,5 +1,5 @@
-//! Labels, taints and provider ID that a node registers with.
-//! Source: kubelet `options.go` (`ValidateKubeletFlags`), `apis/well_known_labels.go`, `util/taints`.
+//! Labels, taints, addresses and provider ID that a node registers with.
+//! Source: kubelet `options.go` (`ValidateKubeletFlags`), `apis/well_known_labels.go`, `util/taints`, `nodestatus/setters.go`.
 
 use serde_json::{Value, json};
 use skep_object::selector::{is_label_value, is_qualified_name};
@@ -109,6 +109,10 @@ pub struct Registration {
     pub taints: Vec<Taint>,
     /// Identifier of the machine at its provider.
     pub provider_id: Option<String>,
+    /// Whether a cloud controller manager initializes the node, and sets its addresses.
+    pub has_cloud: bool,
+    /// Public addresses that lead to the machine.
+    pub external_ips: Vec<String>,
 }
 
 impl Registration {
@@ -128,12 +132,34 @@ impl Registration {
     /// `spec` of a new Node object.
     pub fn spec(&self) -> Value {
         let row = |t: &Taint| json!({"key": t.key, "value": t.value, "effect": t.effect});
-        let taints: Vec<Value> = self.taints.iter().map(row).collect();
+        let of_cloud =
+            json!({"key": well_known::CLOUD_UNINITIALIZED, "value": "true", "effect": "NoSchedule"});
+        let taints: Vec<Value> =
+            self.taints.iter().map(row).chain(self.has_cloud.then_some(of_cloud)).collect();
         let mut spec = if taints.is_empty() { json!({}) } else { json!({"taints": taints}) };
         if let Some(id) = &self.provider_id {
             spec["providerID"] = json!(id);
         }
         spec
+    }
+
+    /// The value of [`well_known::PROVIDED_NODE_IP`] for a node with these addresses.
+    pub fn provided_ips(&self, ips: &[String]) -> Option<String> {
+        self.has_cloud.then(|| ips.join(","))
+    }
+
+    /// `status.addresses`, given the present status; `None` if they are not the agent's to set.
+    pub fn addresses(&self, name: &str, ips: &[String], before: &Value) -> Option<Vec<Value>> {
+        if self.has_cloud && before["addresses"].get(0).is_some() {
+            return None;
+        }
+        let all = ips.iter().map(|ip| ("InternalIP", ip.as_str()));
+        let all = all.chain(self.external_ips.iter().map(|ip| ("ExternalIP", ip.as_str())));
+        Some(
+            all.chain([("Hostname", name)])
+                .map(|(kind, address)| json!({"type": kind, "address": address}))
+                .collect(),
+        )
     }
 }
 
@@ -180,11 +206,30 @@ mod tests {
     }
 
     #[test]
+    fn a_cloud_gets_a_tainted_node_and_keeps_its_addresses() {
+        let ips = ["10.0.0.1".to_owned(), "fd00::1".to_owned()];
+        let present = json!({"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]});
+        let cloud = Registration { has_cloud: true, ..Registration::default() };
+        assert_eq!(cloud.spec()["taints"][0]["key"], "node.cloudprovider.kubernetes.io/uninitialized");
+        assert_eq!(cloud.provided_ips(&ips).unwrap(), "10.0.0.1,fd00::1");
+        assert_eq!(cloud.addresses("n", &ips, &Value::Null).unwrap().len(), 3);
+        assert_eq!(cloud.addresses("n", &ips, &present), None);
+
+        let own = Registration { external_ips: vec!["192.0.2.2".to_owned()], ..Registration::default() };
+        assert_eq!(own.provided_ips(&ips), None);
+        assert_eq!(
+            own.addresses("n", &ips, &present).unwrap()[2],
+            json!({"type": "ExternalIP", "address": "192.0.2.2"})
+        );
+    }
+
+    #[test]
     fn only_allowed_labels_are_kept_up_to_date() {
         let labels = ["disk=ssd", "topology.kubernetes.io/zone=a", "kubernetes.io/hostname=other"];
         let taints = vec!["dedicated=db:NoSchedule".parse().unwrap()];
         let labels = labels.map(|l| l.parse().unwrap()).into();
-        let registration = Registration { labels, taints, provider_id: Some("cloud://1".into()) };
+        let registration =
+            Registration { labels, taints, provider_id: Some("cloud://1".into()), ..Registration::default() };
         assert_eq!(registration.spec()["taints"][0]["effect"], "NoSchedule");
         assert_eq!(registration.spec()["providerID"], "cloud://1");
         assert_eq!(Registration::default().spec(), json!({}));
