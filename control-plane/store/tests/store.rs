@@ -116,6 +116,22 @@ async fn checkpoints_and_purges_lose_no_data() {
     assert!(!first.exists(), "the first segment is still there");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_logs_of_several_short_runs_add_up_to_a_checkpoint() {
+    let dir = TempDir::new("it-short-runs");
+    let (current, pause) = (dir.0.join("checkpoint").join("current"), std::time::Duration::from_millis(10));
+    for is_due in [false, true] {
+        // With a lasting history, a store writes no checkpoint at its end.
+        let store = Store::open(Config { lasting_history: pause, ..config(&dir.0) }).await.unwrap();
+        commit(&store, vec![put("key", vec![1; 100 << 10])]).await;
+        for _ in (0..6000).take_while(|_| is_due && !current.exists()) {
+            tokio::time::sleep(pause).await;
+        }
+        store.shutdown().await;
+        assert_eq!(current.exists(), is_due);
+    }
+}
+
 /// Increments a counter by compare-and-set.
 async fn increment(store: &Store, key: &'static str) -> u64 {
     loop {

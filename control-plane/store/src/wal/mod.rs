@@ -56,7 +56,7 @@ pub(crate) struct Shared {
     short: Notify,
     /// Set when the log is closed: the writer then does not wait for disk space.
     closing: AtomicBool,
-    /// Bytes written since the log was opened.
+    /// Bytes written since the checkpoint with which the log was opened.
     written_bytes: AtomicU64,
     /// Notified when `written_bytes` reaches `wake_at`.
     grown: Notify,
@@ -153,13 +153,15 @@ impl Log {
             }
         };
         let (vote, last) = (index.vote, index.last());
+        let replayed = index.slots.iter().filter(|slot| Some(slot.id.index) > checkpointed);
+        let replayed = replayed.map(|slot| slot.size() as u64).sum();
         let shared = Arc::new(Shared {
             index: Mutex::new(index),
             failed: watch::Sender::new(None),
             full: Mutex::new(None),
             short: Notify::new(),
             closing: AtomicBool::new(false),
-            written_bytes: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(replayed),
             grown: Notify::new(),
             wake_at: AtomicU64::new(u64::MAX),
             checkpointed: AtomicU64::new(checkpointed.map_or(0, |index| index + 1)),
@@ -261,12 +263,12 @@ impl Log {
         }
     }
 
-    /// Bytes written since the log was opened.
+    /// Bytes written since the checkpoint with which the log was opened.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.shared.written_bytes.load(Ordering::SeqCst)
     }
 
-    /// Waits until this many bytes have been written since the log was opened. Only one caller may wait.
+    /// Waits until [`Log::written_bytes`] has reached this number. Only one caller may wait.
     pub(crate) async fn wait_for_written_bytes(&self, bytes: u64) {
         self.shared.wake_at.store(bytes, Ordering::SeqCst);
         while self.written_bytes() < bytes {
