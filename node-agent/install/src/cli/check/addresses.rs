@@ -8,6 +8,13 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, UdpSocket};
 
 pub(super) fn check(settings: &Settings, part: Part, problems: &mut Problems) {
+    if let Some(origin) = settings.origin("node-external-ip")
+        && settings.text_or_default("cloud-provider") == "external"
+    {
+        problems.error(format!(
+            "{origin}: with cloud-provider, the cloud sets the node's addresses: remove node-external-ip"
+        ));
+    }
     let role = if part.has_server() { Role::Server } else { Role::Worker };
     let key = if settings.origin("node-ip").is_some() { "node-ip" } else { "advertise-address" };
     let (Some(Some(ips)), Some(origin)) =
@@ -49,6 +56,9 @@ mod tests {
         let both = format!("{public}node-ip: 127.0.0.1\n");
         assert_eq!(messages(&both, Part::FirstServer).len(), 0, "the server is behind a router");
         assert!(messages("node-ip: 192.0.2.77\n", Part::Node)[0].contains("node-ip is 192.0.2.77"));
+        let external = "node-external-ip: 192.0.2.77\n";
+        assert_eq!(messages(external, Part::Node).len(), 0);
+        assert!(messages(&format!("{external}cloud-provider: external\n"), Part::Node)[0].contains("remove"));
         assert_eq!(messages("", Part::FirstServer).len(), 0);
     }
 }

@@ -131,7 +131,8 @@ fn unreachable(as_node: &Api) -> Option<String> {
     let cause = (0..ATTEMPTS).map(attempt).collect::<Option<Vec<_>>>()?.pop()?.message;
     Some(format!(
         "{cause}, so `kubectl logs`, `exec` and metrics will not work for this node: allow that port in the firewalls between \
-         the machines; behind NAT, connect them by a VPN, and set node-ip to this machine's address there"
+         the machines; behind NAT, connect them by a VPN, and set node-ip to this machine's address there. If the port is open, \
+         look for a pending certificate with `kubectl get csr`"
     ))
 }
 
