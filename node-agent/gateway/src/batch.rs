@@ -47,14 +47,13 @@ impl<S: AsyncWrite + Unpin> Batched<S> {
         Batched(RefCell::new(State { stream, batch: Vec::new(), written: 0 }))
     }
 
-    /// Runs the user of the stream until it ends or a write fails, and sends its output whenever it waits.
-    pub(crate) async fn run(&self, mut user: Pin<&mut impl Future>) {
-        poll_fn(|context| {
-            let has_ended = user.as_mut().poll(context).is_ready();
-            let has_failed = matches!(self.0.borrow_mut().poll_send(context), Poll::Ready(Err(_)));
-            if has_ended || has_failed { Poll::Ready(()) } else { Poll::Pending }
+    /// Runs the user of the stream, and sends its output whenever it waits. `None` if that fails.
+    pub(crate) async fn run<F: Future>(&self, mut user: Pin<&mut F>) -> Option<F::Output> {
+        poll_fn(|context| match (user.as_mut().poll(context), self.0.borrow_mut().poll_send(context)) {
+            (_, Poll::Ready(Err(_))) => Poll::Ready(None),
+            (outcome, _) => outcome.map(Some),
         })
-        .await;
+        .await
     }
 }
 
@@ -124,6 +123,6 @@ mod tests {
             assert!(rest == large);
         };
         let user = pin!(user);
-        tokio::join!(stream.run(user), peer);
+        assert!(tokio::join!(stream.run(user), peer).0.is_some());
     }
 }

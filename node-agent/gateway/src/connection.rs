@@ -158,14 +158,17 @@ async fn serve_http1(client: &Rc<Client>, mut stream: impl AsyncRead + AsyncWrit
         Some((backend, from_backend)) => {
             Box::pin(tunnel(client, (stream, &from_client), (backend, &from_backend))).await
         }
-        None => {
-            let linger = async {
-                stream.shutdown().await?;
-                tokio::io::copy(&mut stream.take(LINGER.1), &mut tokio::io::sink()).await
-            };
-            let _ = Box::pin(timeout(LINGER.0, linger)).await;
-        }
+        None => Box::pin(linger(stream)).await,
     }
+}
+
+/// Closes a connection after its last response.
+async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let drain = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(LINGER.1), &mut tokio::io::sink()).await
+    };
+    let _ = timeout(LINGER.0, drain).await;
 }
 
 async fn serve_http2(client: &Rc<Client>, stream: impl AsyncRead + AsyncWrite + Unpin) {
@@ -180,7 +183,10 @@ async fn serve_http2(client: &Rc<Client>, stream: impl AsyncRead + AsyncWrite + 
     let service = service_fn(|request| request::serve(client.clone(), request));
     let stream = Batched::new(stream);
     let connection = pin!(builder.serve_connection(TokioIo::new(&stream), service));
-    stream.run(pin!(watch(client, connection, |connection, _| connection.graceful_shutdown()))).await;
+    let watched = pin!(watch(client, connection, |connection, _| connection.graceful_shutdown()));
+    if stream.run(watched).await == Some(true) {
+        Box::pin(linger(&stream)).await;
+    }
 }
 
 /// Drives a connection of HTTP, and returns whether it has ended by itself. One timer for the connection limits all that a client can

@@ -130,6 +130,10 @@ pub(super) fn read(
             }
             ignored.push(format!("{NGINX_PREFIX}{key}"));
         }
+        if switches.is_canary && !settings.guards.is_empty() {
+            let message = "A canary has the authentication, source ranges, rate limits and CORS of its main Ingress; set them there";
+            warnings.push(Problem::new("AnnotationIgnored", message.to_owned()));
+        }
         if !ignored.is_empty() {
             let message = format!(
                 "These annotations are unknown, invalid or without effect; change or remove them: {}",
@@ -249,11 +253,11 @@ impl<'a> Annotations<'a> {
 
     /// As in ingress-nginx, a value that is no boolean of Go counts as missing.
     fn switch(&mut self, key: &str) -> Option<bool> {
-        match self.take(key)? {
+        self.tuning(key, |text| match text {
             "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
             "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
             _ => None,
-        }
+        })
     }
 
     fn parsed<T>(

@@ -124,11 +124,28 @@ fn a_secret_of_another_namespace_is_refused() {
 }
 
 #[test]
+fn a_canary_gets_its_share_under_the_checks_of_the_main_ingress() {
+    let (auth, canary) =
+        ([("auth-type", "basic"), ("auth-secret", "users")], [("canary", "true"), ("canary-weight", "100")]);
+    let mut world = World::new();
+    world.put(Kind::Ingress, "a/site", ingress("example.com", &[("/", "web")], &[]));
+    let key =
+        world.put(Kind::Ingress, "a/new", ingress("example.com", &[("/", "api")], &[auth, canary].concat()));
+    assert_eq!(world.answer(HTTP_PORT, "example.com", "/"), "a/api");
+    assert!(world.plan.warnings(&key, &world)[0].message.contains("of its main Ingress"));
+    world.put(Kind::Ingress, "a/site", ingress("example.com", &[("/", "web")], &auth));
+    world.put(Kind::Ingress, "a/new", ingress("example.com", &[("/", "api")], &canary));
+    assert_eq!(world.answer(HTTP_PORT, "example.com", "/"), "401");
+    assert!(world.plan.warnings(&key, &world).is_empty());
+}
+
+#[test]
 fn annotations_that_restrict_nothing_are_reported_or_have_no_effect() {
     for (annotation, is_reported) in [
         (("configuration-snippet", ""), false),
         (("proxy-body-size", "100Mi"), true),
         (("affinity", "none"), true),
+        (("force-ssl-redirect", "yes"), true),
         (("auth-cache-duration", "200 1m"), true),
         (("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;\n"), true),
         (("auth-tls-verify-depth", "1"), true),
