@@ -108,8 +108,9 @@ step_init_gateway() { step_init --gateway --acme-directory https://127.0.0.1:140
 # The commands of the tutorial, with Pebble on this machine as the ACME server.
 step_site() {
     local host=www.example.com bundle=/etc/ssl/certs/ca-certificates.crt pebble
-    mkdir -p /test/former /etc/ssl
-    cp -a /etc/hosts /etc/ssl /test/former/
+    mkdir -p /test/former
+    cp -a /etc/hosts /test/former/
+    [ ! -d /etc/ssl ] || cp -a /etc/ssl /test/former/
     mkdir -p "${bundle%/*}"
     cat /test/pebble.crt >>$bundle
     echo "$(kubectl get nodes --output 'jsonpath={.items[0].status.addresses[?(@.type=="InternalIP")].address}') $host" >>/etc/hosts
