@@ -180,6 +180,9 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
     if needs(&["unit", "api", "e2e"]) {
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST]);
     }
+    if needs(&["unit"]) {
+        let _ = routers::install(layout);
+    }
     if needs(&["scripts"]) {
         let _ = scripts::Linters::ensure(layout);
     }
