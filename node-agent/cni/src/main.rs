@@ -3,6 +3,10 @@
 //!
 //! If the agent is not running, ADD fails with code 11 ("try again later"); DEL succeeds and is recorded in a
 //! spool directory, from which the agent completes it.
+//!
+//! Called by the name `loopback`, it is that plugin, so that nodes need no package of CNI plugins.
+
+mod loopback;
 
 use serde_json::{Value, json};
 use std::io::{Read, Write};
@@ -80,6 +84,9 @@ fn run(version: &mut String) -> Result<Option<Value>, Failure> {
     }
     if !matches!(command.as_str(), "ADD" | "DEL" | "CHECK" | "STATUS" | "GC") {
         return Err(Failure::new(4, "unsupported CNI_COMMAND", command));
+    }
+    if std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with("loopback")) {
+        return loopback::run(&command, &env("CNI_NETNS"), &config);
     }
     let socket = config["socket"]
         .as_str()
