@@ -1,7 +1,8 @@
 //! Interfaces, addresses and routes in the network namespaces of tests.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::time::Duration;
 
 use aya::programs::{Xdp, XdpMode};
 use nix::sched::{CpuSet, sched_setaffinity};
@@ -113,6 +114,29 @@ pub fn address(ifindex: u32, addr: impl Into<IpAddr>, prefix: u8) {
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         request.execute().await
     });
+    if let IpAddr::V6(addr) = addr {
+        await_local_route(addr, ifindex);
+    }
+}
+
+/// Waits until packets to a new address are accepted. Sockets can send from it at once, but its route in the table `local` is added by
+/// a work queue of the kernel, which may be late on a busy machine.
+fn await_local_route(addr: Ipv6Addr, ifindex: u32) {
+    const RTF_LOCAL: u32 = 0x8000_0000;
+    let name = nix::net::if_::if_indextoname(ifindex).unwrap().into_string().unwrap();
+    let destination = format!("{:032x}", addr.to_bits());
+    let is_it = |route: &str| {
+        let fields: Vec<&str> = route.split_whitespace().collect();
+        let is_local = u32::from_str_radix(fields[8], 16).unwrap() & RTF_LOCAL != 0;
+        fields[0] == destination && is_local && fields[9] == name
+    };
+    for _ in 0..60_000 {
+        if std::fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap().lines().any(is_it) {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    panic!("{addr} on {name} has no local route");
 }
 
 /// Adds a route.
