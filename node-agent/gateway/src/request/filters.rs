@@ -5,7 +5,7 @@ use crate::client::Client;
 use crate::headers;
 use crate::refusal::Refusal;
 use crate::upstream::Outgoing;
-use http::header::{HOST, LOCATION, RETRY_AFTER};
+use http::header::{LOCATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use skep_routes::Name;
 use skep_routes::table::{Entry, Filter, HeaderEdit, Sources, Upstream};
@@ -123,14 +123,7 @@ impl<'a> Call<'a> {
                 Filter::Cors(policy) => cors::apply(self, policy)?,
                 Filter::BasicAuth(policy) => Box::pin(auth::basic(self, policy)).await?,
                 Filter::ExternalAuth(policy) => Box::pin(auth::external(self, policy)).await?,
-                Filter::RequestHeaders(changes) => {
-                    edit(self.headers, changes);
-                    // A request has one host, which is not among its headers.
-                    if self.headers.remove(HOST).is_some() {
-                        let host = changes.set.iter().find(|(name, _)| name == HOST).map(|(_, host)| host);
-                        self.changes.authority = host.or(self.changes.authority);
-                    }
-                }
+                Filter::RequestHeaders(changes) => edit(self.headers, changes),
                 Filter::ResponseHeaders(changes) => self.changes.of_response.push(Later::Edit(changes)),
                 Filter::RewriteHost(host) => self.changes.authority = Some(host),
                 Filter::RewritePath(change) => {

@@ -24,8 +24,6 @@ use tokio::time::Instant;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// So many times a request is sent again where that is safe, without the route asking for it.
 const SAFE_RETRIES: u32 = 3;
-/// Upper limit of the retries that a route asks for.
-const MAX_RETRIES: u32 = 10;
 /// So many bytes of a body are kept for retries, and so many for mirrors.
 const KEPT: (usize, usize) = (64 << 10, 1 << 20);
 /// Maximum number of copies in progress on one worker, and the time limit of each.
@@ -132,13 +130,8 @@ async fn attempts(
     record.pause = on(timeouts.idle);
 
     let mut tried: Vec<SocketAddr> = Vec::new();
-    let (mut safe, mut asked) = (
-        SAFE_RETRIES,
-        rule.retry
-            .as_ref()
-            .filter(|_| call.may_multiply())
-            .map_or(0, |retry| retry.attempts.min(MAX_RETRIES)),
-    );
+    let (mut safe, mut asked) =
+        (SAFE_RETRIES, rule.retry.as_ref().filter(|_| call.may_multiply()).map_or(0, |retry| retry.attempts));
     let mut body = upload.reader().unwrap_or_default();
     loop {
         let lease = record.lease.take().or_else(|| worker.shared.endpoints.choose(upstream, &tried));
