@@ -105,8 +105,9 @@ impl Network {
         let addresses: Vec<String> = flags.api_address.iter().map(IpAddr::to_string).collect();
         settings.insert(api_address::KEY.to_owned(), addresses.join(","));
         let load_balancer = if flags.load_balancer == LoadBalancer::Nodes { "nodes" } else { "off" };
-        let of_leader = [flags.acme_directory.clone(), flags.gateway.to_string(), load_balancer.to_owned()];
-        settings.extend(skep_settings::OF_LEADER.map(str::to_owned).into_iter().zip(of_leader));
+        settings.insert("load-balancer".to_owned(), load_balancer.to_owned());
+        settings.insert("gateway".to_owned(), flags.gateway.to_string());
+        settings.insert("acme-directory".to_owned(), flags.acme_directory.clone());
         settings.extend(flags.joining_hardening.clone().map(|level| ("hardening".to_owned(), level)));
         settings.insert("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
         settings

@@ -37,7 +37,7 @@ pub(super) fn make_spare(dir: &Path, bytes: u64) -> io::Result<()> {
     sync_directory(dir)
 }
 
-/// Writes one page at a time. Larger writes get larger units in the page cache, each of which a small frame then makes dirty as a whole.
+/// Writes one page at a time. After larger writes the page cache has large folios, and each small frame would make a whole folio dirty.
 fn fill_with_zeros(file: &mut File, bytes: u64) -> io::Result<()> {
     let zeros = [0; 4096];
     let mut left = bytes;
