@@ -43,6 +43,8 @@ struct State {
     log: Vec<(String, u64, WatchEvent)>,
     refused: BTreeSet<(&'static str, ObjectKey)>,
     stalled: BTreeSet<(&'static str, ObjectKey)>,
+    /// The errors of lists, by API version.
+    failing: BTreeMap<&'static str, Status>,
 }
 
 pub(crate) struct Api {
@@ -142,6 +144,11 @@ impl Api {
         self.change(|state| state.refused.insert((verb, (resource.into(), "d".into(), name.into()))));
     }
 
+    /// Answers all lists in this version of any group with an error.
+    pub(crate) fn fail_lists(&self, version: &'static str, status: Status) {
+        self.change(|state| state.failing.insert(version, status));
+    }
+
     /// Never answers these requests.
     pub(crate) fn stall(&self, verb: &'static str, resource: &str, name: &str) {
         self.change(|state| state.stalled.insert((verb, (resource.into(), "d".into(), name.into()))));
@@ -205,6 +212,9 @@ impl Client for Api {
 
     async fn list(&self, collection: &Collection, _: &ListOptions) -> Result<ObjectList, Status> {
         let state = self.state.lock();
+        if let Some(status) = state.failing.get(&*collection.group_version.version) {
+            return Err(status.clone());
+        }
         let items = state.objects.iter().filter(|(key, _)| key.0 == collection.resource);
         Ok(ObjectList {
             items: items.map(|(_, object)| object.clone()).collect(),

@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 /// Window of samples that do not specify one.
 const WINDOW: SignedDuration = SignedDuration::from_mins(1);
+/// The group of custom metrics.
+const CUSTOM: &str = "custom.metrics.k8s.io";
 
 /// The metrics APIs, for one reconcile of an autoscaler.
 pub(super) struct Metrics<'a> {
@@ -75,7 +77,7 @@ impl Metrics<'_> {
             Some((plural, _)) if plural == "namespaces" => "metrics".to_owned(),
             Some((plural, object)) => format!("{plural}/{}", text(object, "/name")),
         };
-        let mut metrics = Collection::of("custom.metrics.k8s.io", "v1beta2", "").within(self.namespace);
+        let mut metrics = Collection::of(CUSTOM, "v1beta2", "").within(self.namespace);
         metrics.resource = format!("{about}/{}", source.metric_name()).into();
         let options = ListOptions {
             metric_label_selector: metric_selector(source)?,
@@ -88,9 +90,14 @@ impl Metrics<'_> {
     async fn custom(&self, source: &Source, described: Option<&Value>) -> Result<Reading, String> {
         let (metrics, options) = self.custom_request(source, described)?;
         let failed = |why: String| format!("unable to fetch metrics from custom metrics API: {why}");
-        let items = self.list(metrics, options).await.map_err(|status| {
-            let unserved = status.is_not_found() && status.details.as_ref().is_none_or(|d| d.name.is_empty());
-            failed(match unserved {
+        let mut answer = self.list(metrics.clone(), options.clone()).await;
+        // The chart of Prometheus Adapter registers only the older version.
+        if answer.as_ref().is_err_and(is_unserved) {
+            let group_version = GroupVersion::new(CUSTOM, "v1beta1");
+            answer = self.list(Collection { group_version, ..metrics }, options).await;
+        }
+        let items = answer.map_err(|status| {
+            failed(match is_unserved(&status) {
                 true => "no custom metrics API (custom.metrics.k8s.io) registered".to_owned(),
                 false => status.message,
             })
@@ -139,9 +146,14 @@ impl Metrics<'_> {
     }
 }
 
+/// Whether no server has the API. An adapter that lacks a metric answers with 404, too, but names the metric.
+fn is_unserved(status: &Status) -> bool {
+    status.is_not_found() && status.message == Status::unknown_path().message
+}
+
 /// The message of an error; if the server does not serve the resource at all, it names the resource.
 fn message(status: &Status, resource: &str) -> String {
-    match status.is_not_found() && status.details.as_ref().is_none_or(|d| d.name.is_empty()) {
+    match is_unserved(status) {
         true => format!("the server could not find the requested resource (get {resource})"),
         false => status.message.clone(),
     }
@@ -167,7 +179,9 @@ fn values(items: &[Value]) -> Vec<i64> {
 
 fn described_samples(items: &[Value]) -> Samples {
     let sample = |item: &Value| {
-        let window = item["windowSeconds"].as_i64().map_or(WINDOW, SignedDuration::from_secs);
+        // The names of the field in v1beta2 and v1beta1.
+        let seconds = item["windowSeconds"].as_i64().or(item["window"].as_i64());
+        let window = seconds.map_or(WINDOW, SignedDuration::from_secs);
         let at = text(item, "/timestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
         (
             text(item, "/describedObject/name").to_owned(),

@@ -1,6 +1,7 @@
 use super::*;
 use crate::testing::Api;
 use serde_json::json;
+use skep_object::Reason;
 
 fn item(name: &str, containers: Value) -> Value {
     json!({"metadata": {"name": name}, "timestamp": "2026-05-01T12:00:00Z", "window": "30s", "containers": containers})
@@ -86,4 +87,24 @@ async fn an_object_has_exactly_one_value() {
     assert_eq!(read().await, Ok(Reading::Values(vec![7000])));
     api.put("services/s/hits", json!({"metadata": {"name": "b"}, "value": "8"}));
     assert_eq!(read().await, Err(failed(2)));
+}
+
+#[tokio::test]
+async fn custom_metrics_are_read_in_the_version_that_is_served() {
+    let api = Api::start();
+    let item =
+        json!({"metadata": {"name": "a"}, "describedObject": {"name": "a"}, "value": "7", "window": 10});
+    api.put("pods/*/hits", item);
+    let metric = source(json!({"name": "hits"}));
+    let read = || async { metrics(&*api).custom(&metric, None).await };
+    api.fail_lists("v1beta2", Status::unknown_path());
+    let sample = Sample { value: 7000, at: Timestamp::UNIX_EPOCH, window: SignedDuration::from_secs(10) };
+    assert_eq!(read().await, Ok(Reading::Pods([("a".to_owned(), sample)].into())));
+
+    let failed = |why: &str| Err(format!("unable to fetch metrics from custom metrics API: {why}"));
+    api.fail_lists("v1beta1", Status::unknown_path());
+    assert_eq!(read().await, failed("no custom metrics API (custom.metrics.k8s.io) registered"));
+    let missing = "the server could not find the metric hits for pods";
+    api.fail_lists("v1beta1", Status::new(Reason::NotFound, missing));
+    assert_eq!(read().await, failed(missing));
 }
