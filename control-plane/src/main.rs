@@ -12,6 +12,7 @@ mod commands;
 mod encryption;
 mod flags;
 mod health;
+mod huge_pages;
 mod identity;
 mod leader;
 mod listen;
@@ -41,6 +42,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 static THREADS: OnceLock<usize> = OnceLock::new();
 
 fn main() -> ExitCode {
+    huge_pages::disable();
     let cli = Cli::read(std::env::args_os()).unwrap_or_else(|error| error.exit());
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
@@ -59,7 +61,9 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     private::restrict_data_dir(&cli.serve.data_dir);
     capacity::raise_open_files();
     THREADS.get_or_init(|| cli.serve.capacity.threads());
-    new_runtime()?.block_on(serve::run(cli.serve))
+    let runtime = new_runtime()?;
+    runtime.spawn(huge_pages::enable_when_large());
+    runtime.block_on(serve::run(cli.serve))
 }
 
 /// A runtime for a part of the server, or for a command on its data.
