@@ -62,7 +62,7 @@ use tracing_subscriber::EnvFilter;
 const BLOCKING_THREADS: usize = 512;
 
 fn main() -> anyhow::Result<()> {
-    allocator::share_arenas();
+    allocator::configure();
     let flags = Flags::read();
     let level = match flags.verbose {
         0 => "info",

@@ -135,9 +135,11 @@ fn size(table: &OwnedFd) -> Result<u64> {
 pub(crate) fn look(pins: &Pins) -> Result<Option<Duration>> {
     let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(look_interval(0, limits::CONNTRACK.into())) };
     let limit = size(&fd)?;
-    let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), None, SAMPLE)
+    // Only the last buckets: in a nearly empty table, the kernel would search all others for the entries of a sample.
+    let first = u32::try_from(limit.next_power_of_two().saturating_sub(2 * SAMPLE as u64)).ok();
+    let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), first, SAMPLE)
         .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
-    Ok(look_interval(estimate(found.len(), None, next, limit), limit))
+    Ok(look_interval(estimate(found.len(), first, next, limit), limit))
 }
 
 /// Removes an entry if it is due, together with that of the other direction if that is due, too. Returns the number of

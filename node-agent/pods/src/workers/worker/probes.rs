@@ -124,7 +124,7 @@ impl ProbeRunner {
             let part = (nanos % 1000) as u32;
             tokio::time::sleep(period.min(Duration::from_secs(10)) * part / 1000).await;
         }
-        let mut count = Counter::default();
+        let (mut count, mut reported) = (Counter::default(), None);
         loop {
             let now = Timestamp::now();
             let Stage { started, terminating } = *self.stage.borrow_and_update();
@@ -142,7 +142,10 @@ impl ProbeRunner {
                 }
                 Due::Now => {
                     let began = tokio::time::Instant::now();
-                    if let Some(outcome) = self.execute(&probe, &t, &mut count).await {
+                    // The same result again would only make the worker compute the same plan.
+                    if let Some(outcome) = self.execute(&probe, &t, &mut count).await
+                        && reported.replace(outcome) != Some(outcome)
+                    {
                         let _ = self.tx.send(Message::Probed(self.id.clone(), self.kind, outcome));
                     }
                     tokio::time::sleep_until(began + period).await;
