@@ -34,7 +34,9 @@ impl Tree {
             Err(error) if error.kind() == ErrorKind::NotFound => return,
             Err(error) => return leftovers.add(format!("{} ({error})", path.display())),
         };
-        if include_root && (meta.dev() != self.device || self.mounts.iter().any(|at| at == path)) {
+        // In overlayfs, files have the device of their layer.
+        let is_other_device = meta.is_dir() && meta.dev() != self.device;
+        if include_root && (is_other_device || self.mounts.iter().any(|at| at == path)) {
             return leftovers.add(format!("{}, where something is still mounted", path.display()));
         }
         let before = leftovers.0.len();
