@@ -72,7 +72,6 @@ pub(crate) struct Flags {
     pub(crate) container_log_max_size: LogSize,
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
     pub(crate) container_log_max_files: u16,
-    /// Socket of the container runtime (CRI).
     #[arg(long, default_value = "unix:///run/containerd/containerd.sock")]
     pub(crate) container_runtime_endpoint: String,
     /// Directory with image archives (.tar, .tar.gz, .tgz) to import into the container runtime, at startup and when they are added

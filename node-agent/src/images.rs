@@ -5,6 +5,10 @@ use crate::tasks;
 use skep_client::Severity;
 use skep_import::{Error, Folders, import};
 use skep_pods::api::Api;
+use skep_pods::cri::Runtime;
+use skep_pods::images::podman;
+use skep_pods::pod::runtime_kind::RuntimeKind;
+use std::path::Path;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -29,23 +33,23 @@ impl Archives {
 }
 
 /// Spawns a task that imports the archives, now and whenever one is added or changed.
-pub(crate) fn follow(flags: &Flags, api: Api) -> Archives {
+pub(crate) fn follow(flags: &Flags, rt: Runtime, api: Api) -> Archives {
     let (done, first) = oneshot::channel();
     if !flags.image_dir.is_empty() {
         let (folders, endpoint) =
             (Folders::new(flags.image_dir.clone()), flags.container_runtime_endpoint.clone());
-        tasks::spawn(run(folders, endpoint, api, done));
+        tasks::spawn(run(folders, endpoint, rt, api, done));
     }
     Archives { first }
 }
 
-async fn run(mut folders: Folders, endpoint: String, api: Api, done: oneshot::Sender<()>) {
+async fn run(mut folders: Folders, endpoint: String, rt: Runtime, api: Api, done: oneshot::Sender<()>) {
     let mut done = Some(done);
     loop {
         let mut is_reachable = true;
         for archive in folders.changed() {
             let path = archive.display();
-            match import(&endpoint, &archive).await {
+            match load(&rt, &endpoint, &archive).await {
                 Ok(images) => tracing::info!(archive = %path, images = images.join(" "), "images imported"),
                 Err(error) => {
                     tracing::warn!(archive = %path, %error, "cannot import image archive");
@@ -64,5 +68,14 @@ async fn run(mut folders: Folders, endpoint: String, api: Api, done: oneshot::Se
             let _ = done.send(());
         }
         tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Imports an archive in the way that the runtime allows; returns the names of its images.
+async fn load(rt: &Runtime, endpoint: &str, archive: &Path) -> Result<Vec<String>, Error> {
+    match rt.identify().await {
+        Ok(RuntimeKind::Containerd) => import(endpoint, archive).await,
+        Ok(RuntimeKind::CriO) => podman::load(archive.to_owned()).await.map_err(Error::Content),
+        Err(error) => Err(Error::Unreachable { socket: endpoint.into(), why: error.to_string() }),
     }
 }

@@ -38,6 +38,7 @@ mod proxy_health;
 mod qdiscs;
 mod role;
 mod routes;
+mod runtime_commands;
 mod service_translation;
 mod services;
 mod socket_scope;
@@ -48,6 +49,7 @@ mod traffic;
 mod uplink;
 
 use announce::Addresses;
+use clap::Parser as _;
 use flags::Flags;
 use role::Role;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -63,6 +65,10 @@ const BLOCKING_THREADS: usize = 512;
 
 fn main() -> anyhow::Result<()> {
     allocator::configure();
+    if std::env::args_os().nth(1).is_some_and(|word| word == runtime_commands::NAME) {
+        let command = runtime_commands::Command::parse_from(std::env::args_os().skip(1));
+        return start_runtime()?.block_on(command.run());
+    }
     let flags = Flags::read();
     let level = match flags.verbose {
         0 => "info",

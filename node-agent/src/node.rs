@@ -9,6 +9,7 @@ use crate::node_report::NodeReporter;
 use crate::trace::Tracer;
 use crate::{bgp, dns_feed, host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
 use anyhow::Context as _;
+use futures::TryFutureExt as _;
 use skep_base::Backoff;
 use skep_network::Network;
 use skep_pods::api::Api;
@@ -101,7 +102,7 @@ pub(crate) async fn run(
             .with_eviction(eviction.clone(), pressure.clone())
             .with_shutdown(is_shutting_down.clone());
     certificates.spawn_renewal(Arc::new(agent.client.clone()), &agent.informers.node, &tls);
-    let archives = images::follow(flags, api.clone());
+    let archives = images::follow(flags, rt.clone(), api.clone());
     let local_view = object.local_view();
     let _ = node.allocatable.set(local_view.allocatable.clone());
 
@@ -212,10 +213,10 @@ pub(crate) async fn run(
     tokio::try_join!(registration, work).map(drop)
 }
 
-/// Waits for the container runtime to report its cgroup driver, which determines the cgroups of pods.
+/// Waits for the container runtime to report its name and its cgroup driver, which determine the cgroups of pods.
 async fn learn_cgroup_driver(rt: &Runtime, node: &Node, flag: Option<Driver>) -> anyhow::Result<()> {
     let reported = loop {
-        match rt.cgroup_driver().await {
+        match rt.identify().and_then(|_| rt.cgroup_driver()).await {
             Ok(driver) => break driver,
             Err(error) => tracing::warn!(%error, "container runtime is not responding; retrying"),
         }

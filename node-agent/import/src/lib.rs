@@ -35,8 +35,8 @@ pub enum Error {
     /// The input is not an image archive, or is incomplete.
     #[error("{0}")]
     Content(String),
-    /// containerd is not running.
-    #[error("cannot connect to containerd at {socket}: {why}")]
+    /// The container runtime is not running.
+    #[error("cannot connect to the container runtime at {socket}: {why}")]
     Unreachable {
         /// Path of its socket.
         socket: PathBuf,

@@ -53,6 +53,10 @@ pub struct Containerd {
     /// Whether the network namespaces of pods are below `state`, as several containerds on one machine need. Multus and Istio look for
     /// them only in `/run/netns`.
     pub private_namespaces: bool,
+    /// The program crun, if it is installed. It becomes the runtime handler `crun`.
+    pub crun: Option<PathBuf>,
+    /// Whether runc is installed. If not, crun runs the containers of the default handler, too.
+    pub has_runc: bool,
 }
 
 impl Containerd {
@@ -70,6 +74,8 @@ impl Containerd {
             systemd_cgroup: files.systemd_cgroup,
             restricted: false,
             private_namespaces: false,
+            crun: None,
+            has_runc: true,
         }
     }
 
@@ -118,18 +124,26 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
         )
     }
 
-    /// Settings of runc, in the table of a plugin.
-    fn runc(&self, plugin: &str) -> String {
+    /// The runtime handlers, in the table of a plugin.
+    fn handlers(&self, plugin: &str) -> String {
+        let default = self.handler(plugin, "runc", self.crun.as_deref().filter(|_| !self.has_runc));
+        let crun = self.crun.as_deref().map(|program| self.handler(plugin, "crun", Some(program)));
+        default + &crun.unwrap_or_default()
+    }
+
+    /// A handler that runs runc, or another program with its command line.
+    fn handler(&self, plugin: &str, name: &str, program: Option<&Path>) -> String {
         format!(
-            r#"  [plugins."{plugin}".containerd.runtimes.runc]
+            r#"  [plugins."{plugin}".containerd.runtimes.{name}]
     runtime_type = "io.containerd.runc.v2"
-    [plugins."{plugin}".containerd.runtimes.runc.options]
+    [plugins."{plugin}".containerd.runtimes.{name}.options]
       SystemdCgroup = {}
       Root = {}
-"#,
+{}"#,
             self.systemd_cgroup,
             // A directory of its own, because containers of other containerds are in the default one.
-            quoted(&self.state.with_file_name("runc")),
+            quoted(&self.state.with_file_name(name)),
+            program.map(|program| format!("      BinaryName = {}\n", quoted(program))).unwrap_or_default(),
         )
     }
 
@@ -161,7 +175,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
             quoted(&self.cni_bin),
             quoted(&self.cni_conf),
             self.registry(PLUGIN),
-            self.runc(PLUGIN),
+            self.handlers(PLUGIN),
         )
     }
 
@@ -187,7 +201,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
             self.registry(IMAGES),
             self.runtime(),
             quoted(&self.cni_conf),
-            self.runc(RUNTIME),
+            self.handlers(RUNTIME),
         )
     }
 }
@@ -250,6 +264,19 @@ mod tests {
                 "{version:?}"
             );
         }
+    }
+
+    #[test]
+    fn crun_is_a_handler_where_it_is_installed_and_the_default_without_runc() {
+        let programs = |crun: Option<&str>, has_runc| {
+            let own = Containerd::of(&Paths::below(Path::new("/")).node());
+            let config = Containerd { crun: crun.map(PathBuf::from), has_runc, ..own }.config(Version(1, 7));
+            let handlers = config.split("runtime_type").skip(1);
+            handlers.map(|handler| handler.contains("BinaryName = \"/bin/crun\"")).collect::<Vec<_>>()
+        };
+        assert_eq!(programs(None, true), [false]);
+        assert_eq!(programs(Some("/bin/crun"), true), [false, true]);
+        assert_eq!(programs(Some("/bin/crun"), false), [true, true]);
     }
 
     #[test]

@@ -76,6 +76,12 @@ impl Paths {
         self.at("/var/lib/skep/node.json")
     }
 
+    /// The record of a container runtime that the machine runs. If it exists, the unit of Skep's own containerd does not start.
+    #[must_use]
+    pub fn machine_runtime(&self) -> PathBuf {
+        self.at("/var/lib/skep/runtime.json")
+    }
+
     /// The administrator's kubeconfig, which the server writes and renews.
     #[must_use]
     pub fn server_admin(&self) -> PathBuf {
@@ -157,7 +163,7 @@ pub struct NodeFiles {
     pub containerd_root: PathBuf,
     /// containerd's directory for data that does not survive a reboot.
     pub containerd_state: PathBuf,
-    /// containerd's socket.
+    /// The socket of containerd, or of a container runtime that the machine runs.
     pub containerd_socket: PathBuf,
     /// The eBPF object; the agent's own by default.
     pub bpf_object: Option<PathBuf>,

@@ -84,7 +84,6 @@ impl Machine {
             ("sys/fs/cgroup/cgroup.controllers", "cpu memory pids\n"),
             ("run/systemd/system/x", ""),
             ("var/lib/x", ""),
-            ("usr/lib/cni/loopback", ""),
             ("etc/machine-id", name),
         ] {
             machine.write(path, text);
@@ -559,13 +558,13 @@ fn check_reports_all_problems_at_once() {
     machine.write("sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
     machine.write("etc/cni/net.d/10-calico.conflist", "{}");
     machine.write("etc/skep/config.yaml", "advertise-address: 127.0.0.1\nnode-name: problems\n");
-    fs::remove_file(machine.root.join("usr/lib/cni/loopback")).unwrap();
+    fs::remove_file(machine.root.join("bin/runc")).unwrap();
     let output = machine.skep(&["init"]).failed();
     for part in [
         "too old",
         "cgroup_enable=memory",
         "10-calico.conflist",
-        "containernetworking-plugins",
+        "the package runc, or crun",
         "the 4 problems above",
     ] {
         assert!(output.contains(part), "{part}: {output}");

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Turns programs without a package into a node and resets it: `bash without-package.sh DIRECTORY-OF-PROGRAMS`, as root. The node has a
+# Turns programs without a package into a node and resets it: `bash without-package.sh DIRECTORY-OF-PROGRAMS SCENARIO`, as root. The node has a
 # network, processes, cgroups and a root directory of its own. Instead of systemd, a `systemctl` starts what the units say.
 set -eu
 
@@ -27,7 +27,7 @@ in_namespaces() {
 
 # A root directory that shows the machine's and keeps all changes in memory.
 new_root() {
-    local programs=$1 dir name
+    local programs=$1 scenario=$2 dir name
     mount -t tmpfs tmpfs /mnt
     mkdir /mnt/upper /mnt/work /mnt/root
     mount -t overlay overlay -o lowerdir=/,upperdir=/mnt/upper,workdir=/mnt/work /mnt/root
@@ -54,7 +54,7 @@ new_root() {
     mkdir -p run/systemd/system run/bin
     declare -f systemctl | sed '1i #!/bin/bash' | sed '$a systemctl "$@"' >run/bin/systemctl
     chmod +x run/bin/systemctl
-    exec chroot . bash -eu -c "$(declare -f); node"
+    exec chroot . bash -eu -c "$(declare -f); machine; $scenario"
 }
 
 systemctl() {
@@ -65,6 +65,7 @@ systemctl() {
         case " $* " in
         *" enable "*)
             [ -z "$pid" ] || continue
+            [ ! -e "$(sed -n 's/^ConditionPathExists=!//p' "/etc/systemd/system/$unit.service")" ] || continue
             capabilities=$(sed -n '/^CapabilityBoundingSet=/ { s/.*=//; s/ *CAP_/,+/g; p }' "/etc/systemd/system/$unit.service")
             eval "exec setsid ${capabilities:+setpriv --no-new-privs --bounding-set=-all${capabilities,,}} \
                 $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$unit.service")" >"/run/$unit.log" 2>&1 </dev/null &
@@ -96,7 +97,7 @@ dns_is_confined() {
         ! find /var/lib/skep/node -type f -perm /044 ! -name '*.crt' ! -name dns.kubeconfig | grep .
 }
 
-node() {
+machine() {
     export PATH=/run/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
     ip link set lo up
     ip link add uplink0 type veth peer name far
@@ -104,11 +105,106 @@ node() {
     ip address add 192.0.2.10/24 dev uplink0
     ip link set uplink0 up
     ip route add default via 192.0.2.1
+}
+
+nothing_is_left() {
+    ! find /etc/skep /etc/systemd/system /var/lib/skep /var/lib/kubelet "$@" -mindepth 1 | grep .
+}
+
+own_containerd() {
     skep init --node-name node || { tail -n 30 /run/*.log && exit 1; }
     skep status
     dns_is_confined || { tail -n 30 /run/skep-dns.log && exit 1; }
     skep reset --force
-    ! find /etc/skep /etc/systemd/system /var/lib/skep /var/lib/kubelet -mindepth 1 | grep .
+    nothing_is_left /opt/cni
 }
 
-in_namespaces new_root "$1"
+eventually() {
+    for _ in {1..600}; do
+        ! "$@" || return 0
+        sleep 0.1
+    done
+    tail -n 30 /run/*.log
+    return 1
+}
+
+# Runs a command that must fail with a text in its message.
+refused() {
+    local text=$1 output
+    shift
+    ! output=$("$@" 2>&1) || { echo "$* succeeded" && return 1; }
+    grep -q -- "$text" <<<"${output//$'\n'/ }" || { echo "$* says: $output" && return 1; }
+}
+
+# Starts containerd with Debian's directory of CNI plugins, and without the plugin that is given.
+start_containerd() {
+    cat >/run/config.toml <<END
+version = 2
+disabled_plugins = ["$1"]
+[plugins."io.containerd.grpc.v1.cri"]
+  sandbox_image = "localhost/sleep:1"
+  disable_apparmor = true
+  restrict_oom_score_adj = true
+  cni.bin_dir = "/usr/lib/cni"
+END
+    containerd --config /run/config.toml >>/run/containerd.log 2>&1 &
+    containerd=$!
+    eventually ctr version >/dev/null
+}
+
+stop_containerd() {
+    kill "$containerd"
+    wait "$containerd" || true
+}
+
+running() {
+    [ "$(ctr --namespace k8s.io tasks list | grep -c RUNNING)" = "$1" ]
+}
+
+# Writes the image localhost/sleep:1 as `docker save` does.
+image_archive() (
+    mkdir /run/image
+    cd /run/image
+    { echo /usr/bin/sleep && ldd /usr/bin/sleep | grep -o '/[^ ]*'; } | tar --create --dereference --files-from - --file layer.tar 2>/dev/null
+    printf '{"os": "linux", "architecture": "%s", "config": {"Cmd": ["/usr/bin/sleep", "600"]}, "rootfs": {"type": "layers", "diff_ids": ["%s"]}}' \
+        "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')" "sha256:$(sha256sum layer.tar | cut -d' ' -f1)" >config.json
+    echo '[{"Config": "config.json", "RepoTags": ["localhost/sleep:1"], "Layers": ["layer.tar"]}]' >manifest.json
+    tar --create ./*
+)
+
+# A static pod runs in a containerd that has another container, too.
+containerd_of_the_machine() {
+    local init=(skep init --node-name node --container-runtime-endpoint unix:///run/containerd/containerd.sock) image=localhost/sleep:1
+    mkdir -p /var/lib/containerd /var/lib/skep/images /etc/kubernetes/manifests
+    mount -t tmpfs tmpfs /var/lib/containerd
+    mount -t tmpfs tmpfs /usr/lib/cni
+    image_archive >/var/lib/skep/images/sleep.tar
+    refused 'start that *container *runtime' "${init[@]}"
+    start_containerd io.containerd.grpc.v1.cri
+    refused disabled_plugins "${init[@]}"
+    stop_containerd
+    start_containerd io.containerd.internal.v1.opt
+    "${init[@]}" || { tail -n 30 /run/*.log && exit 1; }
+    [ ! -e /run/skep-containerd.pid ]
+    skep status | grep 'containerd at /run/containerd/containerd.sock'
+
+    eventually grep -q 'images imported' /run/skep-agent.log
+    ctr --namespace k8s.io run --detach "$image" other
+    printf '{"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "%s"}]}}' \
+        "$image" >/etc/kubernetes/manifests/a.json
+    eventually running 3
+
+    sed -i.off /container-runtime-endpoint/d /etc/skep/config.yaml.d/50-flags.yaml
+    refused 'change it *back' skep run agent
+    rm /etc/skep/config.yaml.d/50-flags.yaml.off
+    stop_containerd
+    refused 'start *containerd' skep reset --force
+    start_containerd io.containerd.internal.v1.opt
+    skep reset --force
+    [ "$(ctr --namespace k8s.io containers list --quiet)" = other ]
+    running 1
+    rm -r /var/lib/skep/images
+    nothing_is_left /usr/lib/cni /etc/cni
+}
+
+in_namespaces new_root "$@"

@@ -7,6 +7,16 @@ use std::process::Command;
 
 #[test]
 fn programs_without_a_package_become_a_node() {
+    run("own_containerd");
+}
+
+#[test]
+fn node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone() {
+    run("containerd_of_the_machine");
+}
+
+/// Runs a function of the script.
+fn run(scenario: &str) {
     let has_containerd = Command::new("containerd").arg("--version").output().is_ok();
     if !nix::unistd::geteuid().is_root() || !has_containerd || !Path::new("/sys/fs/cgroup/unified").exists() {
         assert!(
@@ -20,7 +30,7 @@ fn programs_without_a_package_become_a_node() {
         assert!(programs.join(program).exists(), "{program} is missing: run `cargo build -p {program}`");
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without-package.sh");
-    let output = Command::new("bash").arg(script).arg(programs).output().unwrap();
+    let output = Command::new("bash").arg(script).arg(programs).arg(scenario).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }

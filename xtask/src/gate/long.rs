@@ -35,6 +35,10 @@ const TESTS: &[(&str, &str)] = &[
     ("node-agent/bgp/tests/routers.rs", "frr_keeps_routes_over_a_restart"),
     ("node-agent/bgp/tests/routers.rs", "routes_of_a_silent_node_end_with_the_hold_time"),
     // Each starts a cluster for one feature, whose parts have tests of their own.
+    (
+        "node-agent/install/tests/without_package.rs",
+        "node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone",
+    ),
     ("tests/operator/tests/library.rs", "kind_of_an_aggregated_server_is_used_like_a_built_in_one"),
     ("tests/tests/beside_kubelet.rs", "requests_succeed_while_kube_proxy_is_replaced_and_brought_back"),
     ("tests/tests/beside_kubelet.rs", "services_work_beside_another_cni_plugin"),

@@ -13,6 +13,8 @@ pub enum Kind {
     Path,
     /// A path, or an empty string for none.
     PathOrNone,
+    /// The path of a Unix socket, with or without `unix://`.
+    Socket,
     /// A duration with its unit.
     Duration,
     /// A size in bytes.
@@ -79,6 +81,7 @@ impl Kind {
             Kind::Domain => "NAME",
             Kind::File => "FILE",
             Kind::Path | Kind::PathOrNone => "PATH",
+            Kind::Socket => "SOCKET",
             Kind::Duration => "DURATION",
             Kind::Size => "SIZE",
             Kind::Number(..) | Kind::Count => "NUMBER",

@@ -521,6 +521,10 @@ pub const KEYS: &[Key] = &[
         .value("MIB")
         .default("8")
         .help("Size of the cache for upstream DNS responses, in MiB"),
+    machine("container-runtime-endpoint", Kind::Socket).also_flag_of(&[Agent]).help(
+        "Socket of a container runtime (CRI) that the machine runs, such as unix:///run/crio/crio.sock. \
+         Without this setting, `skep` runs a containerd of its own",
+    ),
     machine("registry-mirrors", Kind::Mirrors).help("Mirrors to try before the registry itself"),
     machine("http-proxy", Kind::Text).value("URL").help("Proxy for registries without TLS"),
     machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS"),

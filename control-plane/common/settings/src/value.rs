@@ -72,6 +72,10 @@ fn one(kind: Kind, value: &str) -> Option<String> {
         // Audit events may also go to the standard output.
         Kind::Path => value == "-" || Path::new(value).is_absolute(),
         Kind::PathOrNone | Kind::File => Path::new(value).is_absolute(),
+        Kind::Socket => {
+            let path = value.strip_prefix("unix://").unwrap_or(value);
+            return Path::new(path).is_absolute().then(|| path.to_owned());
+        }
         Kind::Arguments => is_argument(value),
         Kind::Text | Kind::List | Kind::Joined | Kind::JoinedOrNone => !value.is_empty(),
     };
@@ -101,6 +105,7 @@ pub fn form(kind: Kind) -> String {
         Kind::Pairs => "a name with its value, such as memory=512Mi",
         Kind::Taints => "a taint such as dedicated=db:NoSchedule",
         Kind::PathOrNone | Kind::Path => "an absolute path such as /srv/volumes",
+        Kind::Socket => "a socket such as unix:///run/crio/crio.sock",
         Kind::File => "an absolute path such as /etc/skep/audit.yaml",
         Kind::Arguments => {
             "one flag, such as --oidc-issuer-url=https://login.example.com; write several as a list"

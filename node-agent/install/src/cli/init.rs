@@ -6,7 +6,8 @@ use super::check::Part;
 use super::first_pool::FirstPool;
 use super::record::{Record, Role};
 use super::{
-    address, api_address, check, kubeconfigs, programs, run, servers, status, system_files, token, units,
+    address, api_address, check, kubeconfigs, machine_runtime, programs, run, servers, status, system_files,
+    token, units,
 };
 use crate::settings::value::is_dns_name;
 use crate::{Cluster, Node, Paths, Settings, files, hardening};
@@ -79,6 +80,7 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     let server = server_url(&settings, &node)?;
     let pool = FirstPool::new(pool_addresses, &cluster, &settings, &node.ips)?;
 
+    machine_runtime::adopt(paths, &settings)?;
     save_flags(paths, flags)?;
     if let Some(earlier) = &before {
         kubeconfigs::set_server(paths, &earlier.server, &server)?;
@@ -88,7 +90,7 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
 
     system_files::write(paths, &system_files::own_program()?)?;
     let start = units::starter(before.is_some());
-    eprintln!("Starting containerd and the server");
+    eprintln!("{}", machine_runtime::starting_server(paths));
     start(&[units::CONTAINERD, units::SERVER])?;
     let api = await_server(paths)?;
     credentials(paths, &record)?;
@@ -120,6 +122,7 @@ fn start_again(paths: &Paths, record: &Record, flags: &Settings) -> Result<()> {
         );
     }
     credentials(paths, record)?;
+    machine_runtime::adopt(paths, &record.settings(paths)?)?;
     system_files::write(paths, &system_files::own_program()?)?;
     units::start(units::ALL)?;
     println!("There is a cluster already, with this machine as {}: see `skep status`.", record.node.name);

@@ -13,6 +13,7 @@ mod init;
 mod join;
 mod kubeconfigs;
 mod leader_settings;
+mod machine_runtime;
 mod programs;
 mod record;
 mod reset;

@@ -2,6 +2,7 @@
 
 use super::api::{Api, readiness};
 use super::check::Part;
+use super::machine_runtime::MachineRuntime;
 use super::record::{Record, Role};
 use super::servers::{self, Server, member};
 use super::{address, api_address, check, leader_settings, terminal, units};
@@ -53,6 +54,13 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     report.facts.push(("Machine", format!("{} ({}), {role}", node.name, node.ip_list())));
     let units: &[&str] = if record.role == Role::Server { units::ALL } else { units::OF_WORKER };
     report.units = units::states(units);
+    if let Ok(Some(runtime)) = MachineRuntime::recorded(paths) {
+        report.facts.push(("Runtime", format!("{} at {}", runtime.name, runtime.socket.display())));
+        report.units.retain(|unit| unit.name != units::CONTAINERD);
+        report
+            .problems
+            .extend(MachineRuntime::ask(paths, &runtime.socket).err().map(|error| error.to_string()));
+    }
     if report.units.is_empty() {
         report.problems.push(
             "systemd does not report the state of the programs: see `systemctl status 'skep-*'`".to_owned(),

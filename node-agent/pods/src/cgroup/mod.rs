@@ -34,7 +34,7 @@ impl Cgroups {
         let systemd = self.systemd.as_ref().ok_or_else(|| {
             io::Error::other(
                 "the container runtime uses the systemd cgroup driver, but systemd does not run here; set SystemdCgroup = false in \
-                 containerd's configuration",
+                 containerd's configuration, or cgroup_manager = \"cgroupfs\" in that of CRI-O",
             )
         })?;
         Ok(Some((systemd, name)))

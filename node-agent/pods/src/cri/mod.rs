@@ -10,8 +10,9 @@ use crate::pod::observed::{Container, ObservedPod, Sandbox, State};
 use crate::pod::resources::CgroupSettings;
 use crate::pod::restart_all;
 use crate::pod::runtime_features::RuntimeFeatures;
+use crate::pod::runtime_kind::RuntimeKind;
 use crate::pod::spec::{IMAGE_ANNOTATION, MESSAGE_POLICY, NAME_LABEL};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use k8s_cri::v1 as cri;
 use k8s_cri::v1::image_service_client::ImageServiceClient;
 use k8s_cri::v1::runtime_service_client::RuntimeServiceClient;
@@ -20,8 +21,8 @@ use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::io::SeekFrom;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
@@ -65,6 +66,8 @@ pub struct Runtime {
     im: ImageServiceClient<Channel>,
     /// containerd's own services, which are on the same socket.
     containerd: Client,
+    /// Which runtime it is, once it has answered.
+    kind: Arc<OnceLock<RuntimeKind>>,
     /// Id of the runtime's process; 0 before the first connection.
     process: Arc<AtomicI32>,
     /// Ids of containers that have got the stop signals of their pods, and still run.
@@ -110,6 +113,7 @@ impl Runtime {
         Ok(Self {
             rt: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_MAX),
             containerd: channel.clone().into(),
+            kind: Arc::default(),
             process,
             signalled: Arc::default(),
             operations: Arc::default(),
@@ -130,6 +134,21 @@ impl Runtime {
     /// Name and version of the runtime.
     pub async fn version(&self) -> Result<cri::VersionResponse> {
         call!(self.rt, version, "Version", SHORT, cri::VersionRequest { version: "v1".into() })
+    }
+
+    /// Asks which runtime it is, unless that is known. The agent does so before it handles the first pod.
+    pub fn identify(&self) -> BoxFuture<'_, Result<RuntimeKind>> {
+        Box::pin(async move {
+            if self.kind.get().is_none() {
+                let _ = self.kind.set(RuntimeKind::named(&self.version().await?.runtime_name));
+            }
+            Ok(self.kind())
+        })
+    }
+
+    /// The result of [`Self::identify`].
+    pub fn kind(&self) -> RuntimeKind {
+        self.kind.get().copied().unwrap_or_default()
     }
 
     /// Runtime conditions (`RuntimeReady`, `NetworkReady`).
@@ -235,7 +254,7 @@ impl Runtime {
             }
             match self.container_status(&c.id).await {
                 Ok(st) => {
-                    let mut container = convert(c, st);
+                    let mut container = convert(c, st, self.kind());
                     if container.state == State::Exited {
                         message.fill(&mut container, c).await;
                     }
@@ -267,7 +286,11 @@ impl Runtime {
     }
 
     /// Creates and starts a sandbox; returns its id.
-    pub async fn run_sandbox(&self, config: cri::PodSandboxConfig, handler: &str) -> Result<String> {
+    pub async fn run_sandbox(&self, mut config: cri::PodSandboxConfig, handler: &str) -> Result<String> {
+        if self.kind() == RuntimeKind::CriO {
+            // It would write netfilter rules for host ports, which the eBPF programs serve.
+            config.port_mappings.clear();
+        }
         let r = cri::RunPodSandboxRequest { config: Some(config), runtime_handler: handler.into() };
         Ok(call!(self.rt, run_pod_sandbox, "RunPodSandbox", SANDBOX, r)?.pod_sandbox_id)
     }
@@ -282,6 +305,26 @@ impl Runtime {
     pub async fn remove_sandbox(&self, id: &str) -> Result<()> {
         let r = cri::RemovePodSandboxRequest { pod_sandbox_id: id.into() };
         ignore_missing(call!(self.rt, remove_pod_sandbox, "RemovePodSandbox", SANDBOX, r).map(|_| ()))
+    }
+
+    /// Stops and removes all that a pod has in the runtime. Its containers are killed after the grace period in seconds.
+    pub fn remove_pod<'a>(
+        &'a self,
+        (sandboxes, containers): &'a PodListing,
+        grace: i64,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            // Stopping the sandbox kills those that are left.
+            join_all(containers.iter().map(|c| self.stop_container(&c.id, grace))).await;
+            for sandbox in sandboxes {
+                self.stop_sandbox(&sandbox.id).await?;
+                self.remove_sandbox(&sandbox.id).await?;
+            }
+            for container in containers {
+                self.remove_container(&container.id).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Creates a container in a sandbox; returns its id.
@@ -427,7 +470,7 @@ impl Runtime {
     }
 
     /// Configuration of the runtime, if it reports one.
-    async fn configuration(&self) -> Result<Option<serde_json::Value>> {
+    pub async fn configuration(&self) -> Result<Option<serde_json::Value>> {
         let r = cri::StatusRequest { verbose: true };
         let s: cri::StatusResponse = call!(self.rt, status, "Status", SHORT, r)?;
         Ok(s.info.get("config").and_then(|text| serde_json::from_str(text).ok()))
@@ -497,9 +540,10 @@ fn state(s: i32) -> State {
     }
 }
 
-fn convert(c: &cri::Container, st: cri::ContainerStatus) -> Container {
+fn convert(c: &cri::Container, st: cri::ContainerStatus, runtime: RuntimeKind) -> Container {
     Container {
         id: c.id.clone(),
+        runtime,
         name: c.labels.get(NAME_LABEL).cloned().unwrap_or_default(),
         attempt: c.metadata.as_ref().map_or(0, |m| m.attempt),
         sandbox_id: c.pod_sandbox_id.clone(),

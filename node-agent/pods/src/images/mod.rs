@@ -3,6 +3,7 @@
 
 pub mod core;
 mod durability;
+pub mod podman;
 mod program;
 mod providers;
 mod records;

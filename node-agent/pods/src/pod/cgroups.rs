@@ -97,14 +97,6 @@ pub fn of_pod(driver: Driver, root: &str, class: Qos, uid: &str) -> String {
     }
 }
 
-/// Cgroup of a sandbox's own process in its pod's cgroup, as containerd names it.
-pub fn of_sandbox(driver: Driver, pod: &str, sandbox: &str) -> String {
-    match driver {
-        Driver::Cgroupfs => format!("{pod}/{sandbox}"),
-        Driver::Systemd => format!("{pod}/cri-containerd-{sandbox}.scope"),
-    }
-}
-
 /// Cgroup settings of all pods together: what the system has for itself is theirs neither in CPU time, when CPUs are busy, nor in
 /// memory. `processors`: how many are reserved.
 pub fn of_all_pods(node: &Node, processors: usize) -> CgroupSettings {

@@ -25,7 +25,7 @@ pub fn instance<'a>(
     let (status, pod_name) = (status_of(pod, name), id(pod).name);
     if previous {
         let last = status.and_then(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_deref());
-        let found = observed.containers.iter().find(|c| last == Some(container_id(&c.id).as_str()));
+        let found = observed.containers.iter().find(|c| last == Some(container_id(c).as_str()));
         return found
             .ok_or_else(|| format!("previous terminated container {name:?} in pod {pod_name:?} not found"));
     }

@@ -28,6 +28,7 @@ pub mod restart_all;
 mod restart_reason;
 pub mod rules;
 pub mod runtime_features;
+pub mod runtime_kind;
 pub mod sandbox;
 pub mod settings;
 pub mod spec;

@@ -4,6 +4,7 @@ use super::allocation::Actuated;
 use super::backoff::Backoff;
 use super::resize::ResizeConditions;
 use super::resources::CgroupSettings;
+use super::runtime_kind::RuntimeKind;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ResourceStatus;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,8 @@ pub enum State {
 pub struct Container {
     /// Runtime identifier.
     pub id: String,
+    /// The runtime that has it.
+    pub runtime: RuntimeKind,
     /// Name in the pod spec.
     pub name: String,
     /// Attempt number it was created with, which is the restart count.

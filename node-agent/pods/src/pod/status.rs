@@ -67,8 +67,8 @@ pub fn time(ns: i64) -> Option<Time> {
 }
 
 /// Container id in the API's format.
-pub fn container_id(id: &str) -> String {
-    format!("containerd://{id}")
+pub fn container_id(c: &ObservedContainer) -> String {
+    format!("{}://{}", c.runtime.name(), c.id)
 }
 
 /// Why a container has exited, as in its status.
@@ -79,7 +79,7 @@ pub fn exit_reason(c: &ObservedContainer) -> String {
 
 fn terminated(c: &ObservedContainer) -> ContainerStateTerminated {
     ContainerStateTerminated {
-        container_id: Some(container_id(&c.id)),
+        container_id: Some(container_id(c)),
         exit_code: c.exit_code,
         finished_at: time(c.finished_at),
         message: (!c.message.is_empty()).then(|| c.message.clone()),
@@ -139,7 +139,7 @@ pub fn started(
             None => {
                 state.adopted.contains(&s.id)
                     && old.is_some_and(|o| {
-                        o.started == Some(true) && o.container_id.as_deref() == Some(&container_id(&s.id))
+                        o.started == Some(true) && o.container_id.as_deref() == Some(&container_id(s))
                     })
             }
         };
@@ -164,7 +164,7 @@ fn ready(
         Some(o) => o == Outcome::Success,
         None => {
             state.adopted.contains(&s.id)
-                && old.is_some_and(|o| o.ready && o.container_id.as_deref() == Some(&container_id(&s.id)))
+                && old.is_some_and(|o| o.ready && o.container_id.as_deref() == Some(&container_id(s)))
         }
     }
 }
@@ -216,7 +216,7 @@ fn container_status(
                 out.image.clone_from(&s.image);
             }
             out.image_id.clone_from(&s.image_ref);
-            out.container_id = Some(container_id(&s.id));
+            out.container_id = Some(container_id(s));
             out.user = s.user.as_ref().map(|(uid, gid, groups)| ContainerUser {
                 linux: Some(LinuxContainerUser {
                     uid: *uid,
@@ -238,9 +238,7 @@ fn container_status(
                 }
             } else if let Some(o) = old {
                 last = match (&o.state, &o.container_id) {
-                    (Some(st), Some(id)) if st.terminated.is_some() && *id != container_id(&s.id) => {
-                        st.clone()
-                    }
+                    (Some(st), Some(id)) if st.terminated.is_some() && *id != container_id(s) => st.clone(),
                     _ => o.last_state.clone().unwrap_or_default(),
                 };
             }
@@ -334,7 +332,7 @@ fn current_resources(
         return allocated;
     }
     let before = old
-        .filter(|o| was_running(Some(o)) && o.container_id.as_deref() == Some(&container_id(&s.id)))
+        .filter(|o| was_running(Some(o)) && o.container_id.as_deref() == Some(&container_id(s)))
         .and_then(|o| o.resources.clone())
         .unwrap_or_default();
     allocation::correct(allocated, s.resources.unwrap_or_default(), actuated, &before)

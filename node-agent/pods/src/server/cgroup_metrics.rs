@@ -5,7 +5,6 @@ use super::stats::Stats;
 use super::summary_details::field;
 use crate::cgroup::Cgroups;
 use crate::cgroup::usage::number;
-use crate::pod::cgroups::{Driver, of_sandbox};
 use crate::pod::resize::CurrentLimits;
 use crate::pod::resources::PERIOD_US;
 use skep_metrics::{Exposition, Kind};
@@ -119,11 +118,11 @@ fn read(cgroups: &Cgroups, path: &str) -> Option<Counters> {
 }
 
 /// The metrics of all containers. Blocks for some milliseconds.
-pub(super) fn metrics(stats: &Stats, cgroups: &Cgroups, driver: Driver) -> String {
+pub(super) fn metrics(stats: &Stats, cgroups: &Cgroups) -> String {
     let mut all = Vec::new();
     for pod in &stats.pods {
         for one in &pod.containers {
-            if let Some(counters) = read(cgroups, &of_sandbox(driver, &pod.cgroup, &one.id)) {
+            if let Some(counters) = read(cgroups, &one.cgroup) {
                 all.push((cadvisor_labels(pod, one), counters));
             }
         }
@@ -229,7 +228,9 @@ mod tests {
             std::fs::write(root.path().join("a").join(name), text).unwrap();
         }
         let cgroups = Cgroups::parse(&format!("cgroup2 {} cgroup2 rw 0 0\n", root.path().display()));
-        metrics(&sample(), &cgroups, Driver::Cgroupfs)
+        let mut stats = sample();
+        stats.pods[0].containers[0].cgroup = "/a".into();
+        metrics(&stats, &cgroups)
     }
 
     #[test]
@@ -248,7 +249,7 @@ mod tests {
             ("pids.current", "5\n"),
             ("io.stat", "4000:2 4000:1 rbytes=512 wbytes=1024 rios=1 wios=2 dbytes=0 dios=0\n4000:3\n"),
         ]);
-        let labels = r#"id="",image="",name="a",namespace="d",pod="p""#;
+        let labels = r#"id="/a",image="",name="a",namespace="d",pod="p""#;
         for (name, value) in [
             ("cpu_user_seconds_total", "2.5"),
             ("cpu_cfs_periods_total", "10"),

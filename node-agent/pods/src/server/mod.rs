@@ -225,7 +225,7 @@ impl Server {
                 let image = cx.rt.sandbox_image().await.unwrap_or_default();
                 let stats = self.gather_with_traffic().await;
                 let mut out = metrics::cadvisor(&stats, &image);
-                let read = move || cgroup_metrics::metrics(&stats, &cx.cgroups, cx.node.driver());
+                let read = move || cgroup_metrics::metrics(&stats, &cx.cgroups);
                 out.push_str(&tokio::task::spawn_blocking(read).await.unwrap_or_default());
                 prometheus(&out)
             }

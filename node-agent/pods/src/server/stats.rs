@@ -5,7 +5,6 @@ use super::traffic::{self, InterfaceTraffic, NodeInterface};
 use super::{system_containers, volume_stats};
 use crate::cgroup::usage::{self, Usage};
 use crate::eviction::core::DiskUsage;
-use crate::pod::cgroups;
 use crate::pod::observed::State;
 use crate::pod::sandbox::{self, PodId, id};
 use crate::volumes::VolumeUsage;
@@ -229,7 +228,7 @@ fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> 
         for c in snapshot.observed.containers.iter().filter(|c| c.state == State::Running) {
             match parts.remove(&c.id) {
                 Some(part) => {
-                    let cgroup = cgroups::of_sandbox(cx.node.driver(), &cgroup, &c.id);
+                    let cgroup = cx.rt.kind().cgroup(cx.node.driver(), &cgroup, &c.id);
                     containers.push(ContainerStats {
                         cgroup,
                         began: c.started_at,
@@ -251,7 +250,7 @@ fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> 
             began,
             containers,
             unmeasured,
-            sandbox_cgroup: cgroups::of_sandbox(cx.node.driver(), &cgroup, &ready),
+            sandbox_cgroup: cx.rt.kind().cgroup(cx.node.driver(), &cgroup, &ready),
             sandbox: ready,
             cgroup,
             traffic: None,

@@ -5,7 +5,6 @@ use crate::cgroup::Cgroups;
 use crate::cgroup::usage::number;
 use crate::eviction::core::DiskUsage;
 use crate::machine::pids;
-use crate::pod::cgroups::of_sandbox;
 use crate::workers::context::Context;
 use k8s_cri::v1 as cri;
 use nix::sys::statvfs::statvfs;
@@ -179,14 +178,14 @@ pub(super) fn add(
         let DiskUsage { mut bytes, mut inodes } = add_volumes(part, &folder, &pod.ephemeral, &disk, now);
         let mut processes = 0;
         for (own, c) in part["containers"].as_array_mut().into_iter().flatten().zip(&pod.containers) {
-            let cgroup = of_sandbox(node.driver(), &pod.cgroup, &c.id);
-            add_cgroup(own, read(cgroups, &cgroup), now);
+            add_cgroup(own, read(cgroups, &c.cgroup), now);
             let (size, count) = log_files(&logs.join(&c.name));
             own["rootfs"] = used(&image_disk, c.written, c.inodes);
             own["logs"] = used(&disk, size, count);
             bytes += c.written + size;
             inodes += c.inodes + count;
-            processes += cgroups.read("pids", &cgroup, "cgroup.procs").map_or(0, |text| text.lines().count());
+            processes +=
+                cgroups.read("pids", &c.cgroup, "cgroup.procs").map_or(0, |text| text.lines().count());
         }
         part["ephemeral-storage"] =
             used(&disk, bytes + pod.other_files.bytes, inodes + pod.other_files.inodes);

@@ -524,18 +524,8 @@ impl Pods {
 
     async fn remove_orphan(&self, uid: &str, l: &PodListing) {
         tracing::info!(%uid, "removing orphaned pod");
-        for c in &l.1 {
-            let _ = self.cx.rt.stop_container(&c.id, 2).await;
-        }
-        for s in &l.0 {
-            if let Err(error) = self.cx.rt.stop_sandbox(&s.id).await {
-                tracing::warn!(%uid, %error, "cannot stop orphaned sandbox");
-                return;
-            }
-            let _ = self.cx.rt.remove_sandbox(&s.id).await;
-        }
-        for c in &l.1 {
-            let _ = self.cx.rt.remove_container(&c.id).await;
+        if let Err(error) = self.cx.rt.remove_pod(l, 2).await {
+            return tracing::warn!(%uid, %error, "cannot remove orphaned pod");
         }
         if let Some(m) = l.0.first().and_then(|s| s.metadata.as_ref()) {
             removal::remove(vec![self.cx.node.pod_logs(&m.namespace, &m.name, uid)]);
@@ -605,9 +595,10 @@ impl Pods {
         loop {
             match self.cx.rt.events().await {
                 Ok(mut stream) => {
-                    self.events.store(true, Ordering::Relaxed);
-                    pause = BACKOFF.first;
+                    // Only an event shows that there are any: CRI-O ends the stream at once unless they are enabled.
                     while let Some(Ok(_)) = stream.next().await {
+                        self.events.store(true, Ordering::Relaxed);
+                        pause = BACKOFF.first;
                         self.relist_now.notify_one();
                     }
                     self.events.store(false, Ordering::Relaxed);

@@ -89,6 +89,7 @@ fn contents(paths: &Paths) -> Vec<(String, String)> {
         paths.config(),
         paths.record(),
         paths.containerd_config(),
+        paths.machine_runtime(),
         paths.at("/etc/os-release"),
         paths.at("/proc/mounts"),
         paths.at("/etc/resolv.conf"),

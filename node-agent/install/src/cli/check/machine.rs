@@ -1,10 +1,12 @@
 //! Checks of the machine itself: root, programs, kernel, cgroups, container runtime, disk and clock.
 
 use super::{Problems, trials};
+use crate::cli::machine_runtime::{self, MachineRuntime};
 use crate::cli::programs::{self, output};
-use crate::cli::run::containerd::{LOOPBACK, configuration};
+use crate::cli::run::containerd::configuration;
 use crate::containerd::Version;
 use crate::{Paths, Settings};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 /// The oldest kernel that the eBPF programs run on.
@@ -24,9 +26,14 @@ pub(super) fn check(paths: &Paths, settings: &Settings, server: bool, problems: 
     if !paths.at("/run/systemd/system").is_dir() {
         problems.error("systemd does not run here, but is needed to start the node's programs: use a machine with systemd, physical or virtual");
     }
-    let settings_of_containerd = container_runtime(paths, problems).unwrap_or_default();
+    let needs_overlay = match machine_runtime::wanted(settings) {
+        Some(socket) => {
+            runtime_of_machine(paths, settings, &socket, problems);
+            false
+        }
+        None => !own_containerd(paths, problems).unwrap_or_default().contains("snapshotter"),
+    };
     if paths.is_machine() && nix::unistd::geteuid().is_root() {
-        let needs_overlay = !settings_of_containerd.contains("snapshotter");
         trials::check(paths, needs_overlay, settings.encrypts_pods(), problems);
     } else if let Some(text) = kernel(read("/proc/sys/kernel/osrelease").unwrap_or_default().trim()) {
         problems.error(text);
@@ -119,11 +126,28 @@ fn programs(paths: &Paths, server: bool, problems: &mut Problems) {
     }
 }
 
+fn runtime_of_machine(paths: &Paths, settings: &Settings, socket: &Path, problems: &mut Problems) {
+    let Some(runtime) = problems.ok(MachineRuntime::ask(paths, socket)) else { return };
+    let name = runtime.name;
+    for key in ["registry-mirrors", "http-proxy", "https-proxy", "no-proxy"] {
+        if settings.origin(key).is_some() {
+            problems.warning(format!("{key} applies only to Skep's own containerd: configure it in {name}"));
+        }
+    }
+    if name == "cri-o" && programs::find(paths, "podman").is_none() {
+        problems.warning(
+            "CRI-O gets image archives, such as that of the gateway, only through Podman: install the package podman",
+        );
+    }
+}
+
 /// Returns the configuration that containerd would get.
-fn container_runtime(paths: &Paths, problems: &mut Problems) -> Option<String> {
+fn own_containerd(paths: &Paths, problems: &mut Problems) -> Option<String> {
     let mut merged = None;
     match output(paths, "containerd", &["--version"]) {
-        None => problems.error("containerd is missing: install the package containerd"),
+        None => problems.error(
+            "containerd is missing: install the package containerd, or set container-runtime-endpoint to the socket of CRI-O",
+        ),
         Some(printed) => match Version::parse(&printed) {
             Some(version) if version < Version::OLDEST => {
                 problems.error(format!(
@@ -141,11 +165,8 @@ fn container_runtime(paths: &Paths, problems: &mut Problems) -> Option<String> {
             )),
         },
     }
-    if programs::find(paths, "runc").is_none() {
-        problems.error("runc is missing: install the package runc");
-    }
-    if !["/opt/cni/bin/loopback"].iter().chain(&LOOPBACK).any(|at| paths.at(at).exists()) {
-        problems.error("the CNI plugin loopback is missing: install the package containernetworking-plugins");
+    if ["runc", "crun"].iter().all(|program| programs::find(paths, program).is_none()) {
+        problems.error("runc is missing: install the package runc, or crun");
     }
     let merged = merged?;
     merged.warnings.into_iter().for_each(|warning| problems.warning(warning));

@@ -1,7 +1,7 @@
 //! Conflicts with other software on the machine: another Kubernetes and what it has left, another pod network.
 
 use super::Problems;
-use crate::cli::entries;
+use crate::cli::{entries, machine_runtime};
 use crate::{Paths, Settings};
 
 /// Programs of other distributions, and the command that removes each.
@@ -39,7 +39,7 @@ pub(super) fn check(paths: &Paths, settings: &Settings, problems: &mut Problems)
     {
         problems.warning(text);
     }
-    let dir = paths.node().cni_conf;
+    let dir = machine_runtime::node_files(paths).cni_conf;
     for name in preferred(entries::names(&dir).collect()) {
         let file = dir.join(name);
         // Multus, for example, calls Skep's plugin and others.
@@ -47,7 +47,7 @@ pub(super) fn check(paths: &Paths, settings: &Settings, problems: &mut Problems)
             continue;
         }
         problems.error(format!(
-            "{} configures another pod network, which containerd would use: remove it, or rename it with `mv {0} {0}.off`",
+            "{} configures another pod network, which the container runtime would use: remove it, or rename it with `mv {0} {0}.off`",
             file.display()
         ));
     }

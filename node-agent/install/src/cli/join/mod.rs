@@ -14,8 +14,8 @@ use super::check::Part;
 use super::init::{mark_control_plane, node_name, save_flags, server_url, wait_for_node};
 use super::record::{Record, Role};
 use super::{
-    address, api_address, check, kubeconfigs, leader_settings, run, servers, status, system_files, terminal,
-    units,
+    address, api_address, check, kubeconfigs, leader_settings, machine_runtime, run, servers, status,
+    system_files, terminal, units,
 };
 use crate::{Cluster, Node, Paths, Settings, files};
 use anyhow::{Context, Result, bail};
@@ -85,6 +85,7 @@ pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Resul
     } else {
         None
     };
+    machine_runtime::adopt(paths, &settings)?;
     save_flags(paths, flags)?;
     record.write(paths)?;
 
@@ -160,6 +161,7 @@ fn has_lost_servers(paths: &Paths, record: &Record, target: &Target) -> bool {
 
 /// Starts the programs of a machine that has joined already.
 fn start_again(paths: &Paths, record: &Record) -> Result<()> {
+    machine_runtime::adopt(paths, &record.settings(paths)?)?;
     system_files::write(paths, &system_files::own_program()?)?;
     units::start(if record.role == Role::Server { units::ALL } else { units::OF_WORKER })?;
     println!(
@@ -208,7 +210,10 @@ fn read_cluster(
 ) -> Result<(Cluster, BTreeMap<String, String>)> {
     let map = match api.get(CLUSTER_SETTINGS) {
         Ok(map) => map,
-        Err(refusal) if refusal.code == 401 => bail!("the token has just expired: {}", discovery::NEW_TOKEN),
+        // Its signature in `cluster-info` is removed a moment later.
+        Err(refusal) if refusal.code == 401 => {
+            bail!("the token has expired, was deleted or is not accepted: {}", discovery::NEW_TOKEN)
+        }
         Err(refusal) if refusal.code == 404 => {
             bail!(
                 "the server has no ConfigMap kube-system/skep-config: it is older than this machine's skep, or not a Skep server"

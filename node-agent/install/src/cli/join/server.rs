@@ -5,7 +5,7 @@ use super::{clock, discovery};
 use crate::cli::api::Api;
 use crate::cli::init::await_server;
 use crate::cli::servers::{self, peer_address};
-use crate::cli::{programs, terminal, units};
+use crate::cli::{machine_runtime, programs, terminal, units};
 use crate::{Node, Paths, Settings};
 use anyhow::{Context, Result, bail};
 use serde_json::json;
@@ -86,7 +86,7 @@ pub(super) fn start(
         eprintln!("Fetching the keys of the cluster");
         fetch_keys(paths, target, contact)?;
     }
-    eprintln!("Starting containerd and the server, which copies the cluster's data");
+    eprintln!("{}, which copies the cluster's data", machine_runtime::starting_server(paths));
     start_units(&[units::CONTAINERD, units::SERVER])?;
     await_server(paths)
 }

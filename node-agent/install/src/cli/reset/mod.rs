@@ -9,8 +9,9 @@ mod processes;
 mod trees;
 mod volumes;
 
+use super::machine_runtime::{self, MachineRuntime};
 use super::record::{Record, Role};
-use super::run::containerd::LOOPBACK;
+use super::run::loopback;
 use super::servers::member;
 use super::{entries, forwarding, system_files, units};
 use crate::{Paths, registries};
@@ -136,6 +137,12 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
     eprintln!("Stopping programs and pods");
     units::withdraw_routes();
     leftovers.ok(units::stop(units::ALL));
+    if let Some(Some(runtime)) = leftovers.ok(MachineRuntime::recorded(paths))
+        && leftovers.ok(runtime.remove_pods(paths)).is_none()
+    {
+        // They would go on running, and only their directories tell them from the runtime's other pods.
+        return leftovers;
+    }
     processes::end_containers(paths, &mut leftovers);
     let mut mounted = vec![paths.at("/run/skep"), paths.data()];
     if was_node {
@@ -187,20 +194,17 @@ fn confirmed() -> Result<bool> {
 /// The files that Skep created. Image archives in `/var/lib/skep/images` and the data of local volumes are the user's. Directories that
 /// all kubelets share are Skep's only if this machine was its node.
 fn files(paths: &Paths, keep_data: bool, was_node: bool) -> Vec<PathBuf> {
-    let node_files = paths.node();
+    let node_files = machine_runtime::node_files(paths);
     let mut files = vec![
         paths.at("/run/skep"),
+        paths.machine_runtime(),
         node_files.cni_conf.join("10-skep.conflist"),
         node_files.cni_bin.join("skep-cni"),
         paths.at("/etc/systemd/logind.conf.d/99-skep.conf"),
     ];
     if was_node {
         files.push(paths.admin());
-    }
-    let loopback = node_files.cni_bin.join("loopback");
-    if was_node && std::fs::read_link(&loopback).is_ok_and(|to| LOOPBACK.iter().any(|at| to == paths.at(at)))
-    {
-        files.push(loopback);
+        files.extend(loopback::files(paths, &node_files.cni_bin));
     }
     files.extend(cached_results(paths));
     files.extend(system_files::written(paths));

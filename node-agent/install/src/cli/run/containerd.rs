@@ -15,9 +15,6 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Paths of the `loopback` plugin, on Debian and on RPM distributions.
-pub(in crate::cli) const LOOPBACK: [&str; 2] = ["/usr/lib/cni/loopback", "/usr/libexec/cni/loopback"];
-
 /// Archive of the package's sandbox image.
 const PAUSE_ARCHIVE: &str = "skep-pause.tar";
 
@@ -34,7 +31,6 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
     {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    loopback(paths, &node_files.cni_bin)?;
     for registry in registries::write(&paths.registries(), settings.values("registry-mirrors"))? {
         let file = paths.registries().join(&registry).join("hosts.toml");
         eprintln!(
@@ -67,6 +63,8 @@ pub(in crate::cli) fn configuration(paths: &Paths, program: &Path) -> Result<Mer
         restricted: is_restricted(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()),
         // containerd allows no change while pods of an earlier version have theirs there, at most until the next boot.
         private_namespaces: entries::paths(&private).next().is_some(),
+        crun: programs::find(paths, "crun"),
+        has_runc: programs::find(paths, "runc").is_some(),
         ..Containerd::of(&node_files)
     };
     let merged = additions::merged(paths, &own.config(version), version.format())?;
@@ -110,23 +108,6 @@ fn search_path(program: &Path) -> Result<OsString> {
     let own = program.parent().map(Path::to_path_buf);
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
     Ok(std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)).chain(system))?)
-}
-
-/// Links the `loopback` plugin, which containerd 1 calls for every pod, into its directory of plugins.
-fn loopback(paths: &Paths, cni_bin: &Path) -> Result<()> {
-    let link = cni_bin.join("loopback");
-    if link.exists() {
-        return Ok(());
-    }
-    let Some(from) = LOOPBACK.iter().map(|at| paths.at(at)).find(|file| file.exists()) else {
-        bail!(
-            "the CNI plugin loopback is neither in {} nor in /usr/lib/cni or /usr/libexec/cni: install the package containernetworking-plugins",
-            cni_bin.display()
-        );
-    };
-    // The link may exist and be dangling.
-    let _ = std::fs::remove_file(&link);
-    std::os::unix::fs::symlink(&from, &link).with_context(|| format!("cannot create {}", link.display()))
 }
 
 /// Whether this process lacks CAP_SYS_RESOURCE, as in a container, and so cannot protect others from the OOM killer.

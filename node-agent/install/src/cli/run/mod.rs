@@ -3,11 +3,12 @@
 mod additions;
 pub(super) mod containerd;
 mod dns_user;
+pub(super) mod loopback;
 
 use super::init::server_url;
 use super::record::{Record, Role};
 use super::servers::{member, peer_address};
-use super::{address, check, forwarding, kubeconfigs, programs};
+use super::{address, check, forwarding, kubeconfigs, machine_runtime, programs};
 use crate::cluster::Node;
 use crate::{Paths, Settings, commands, files, hardening};
 use anyhow::{Context, Result, bail};
@@ -37,9 +38,15 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
     let cluster = record.cluster(&settings)?;
     let dual_stack = cluster.cluster_cidr.contains(',');
     record.node.ips = address::of_node(paths, &settings, record.role, &record.node.ips, dual_stack)?;
-    let (node, mut node_files) = (&record.node, paths.node());
+    let (node, mut node_files) = (&record.node, machine_runtime::node_files(paths));
     node_files.server_socket.take_if(|_| record.role == Role::Worker);
     match program {
+        Program::Containerd if paths.machine_runtime().exists() => {
+            bail!(
+                "this node uses the container runtime at {}: start that one",
+                node_files.containerd_socket.display()
+            )
+        }
         Program::Containerd => containerd::run(paths, &settings, &record),
         Program::Server if record.role == Role::Worker => {
             bail!(
@@ -84,6 +91,9 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
             exec_daemon(paths, "skep-dns", &arguments)
         }
         Program::Agent => {
+            machine_runtime::check_unchanged(paths, &settings)?;
+            let plugin = programs::find(paths, "skep-cni").with_context(|| programs::missing("skep-cni"))?;
+            loopback::provide(paths, &plugin, &node_files.cni_bin)?;
             std::fs::create_dir_all(&node_files.agent_data)
                 .with_context(|| format!("cannot create {}", node_files.agent_data.display()))?;
             forwarding::save(paths)?;

@@ -1,0 +1,75 @@
+//! `skep-agent runtime …`: what `skep check`, `init`, `join` and `reset` need of a container runtime that the machine runs.
+
+use anyhow::{Context as _, bail};
+use clap::Parser;
+use futures::future::join_all;
+use serde_json::{Value, json};
+use skep_pods::cri::Runtime;
+use std::path::PathBuf;
+
+/// The first argument of these commands.
+pub(crate) const NAME: &str = "runtime";
+/// Grace period of containers in seconds.
+const GRACE: i64 = 10;
+
+/// Commands for the container runtime.
+#[derive(Debug, Parser)]
+pub(crate) enum Command {
+    /// Print its name, its version and the CNI directories that it reports, as JSON
+    Describe {
+        /// Its socket
+        endpoint: String,
+    },
+    /// Stop and remove the pods of an agent, and no others
+    RemovePods {
+        /// Its socket
+        endpoint: String,
+        /// The agent's data directory
+        data_dir: PathBuf,
+    },
+}
+
+impl Command {
+    /// Prints its result.
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
+        match self {
+            Self::Describe { endpoint } => {
+                let rt = Runtime::new(&endpoint)?;
+                let version = rt.version().await?;
+                let configuration = rt.configuration().await?.unwrap_or_default();
+                println!("{}", description(&version.runtime_name, &version.runtime_version, &configuration));
+            }
+            Self::RemovePods { endpoint, data_dir } => {
+                let rt = Runtime::new(&endpoint)?;
+                let all = rt.list().await.context("cannot list the pods")?;
+                let own = all.iter().filter(|(uid, _)| data_dir.join("pods").join(uid).exists());
+                let results = join_all(own.map(|(_, pod)| rt.remove_pod(pod, GRACE))).await;
+                if let Some(error) = results.into_iter().find_map(Result::err) {
+                    bail!(error);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Of the runtimes, only containerd reports its CNI directories. From 2.1 on it may have several for plugins.
+fn description(name: &str, version: &str, configuration: &Value) -> Value {
+    let cni = &configuration["cni"];
+    let dir = |value: &Value| value.as_str().filter(|dir| !dir.is_empty()).map(str::to_owned);
+    let bin = dir(&cni["binDir"]).or_else(|| dir(&cni["binDirs"][0]));
+    json!({"name": name, "version": version, "cni-bin-dir": bin, "cni-conf-dir": dir(&cni["confDir"])})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_of_plugins_is_found_for_all_versions_of_containerd() {
+        let bin = |cni: Value| description("containerd", "", &json!({"cni": cni}))["cni-bin-dir"].clone();
+        assert_eq!(bin(json!({"binDir": "/usr/lib/cni"})), "/usr/lib/cni");
+        assert_eq!(bin(json!({"binDir": "", "binDirs": ["/a", "/b"]})), "/a");
+        assert_eq!(bin(Value::Null), Value::Null);
+    }
+}
