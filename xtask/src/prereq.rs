@@ -88,6 +88,22 @@ pub const OTHER_PLUGIN: &[Prerequisite] = &[Prerequisite {
     is_present: || which("iptables").is_some(),
 }];
 
+/// For clusters with CRI-O.
+pub const CRIO: &[Prerequisite] = &[
+    Prerequisite {
+        name: "conmon",
+        why: "monitors the containers of CRI-O",
+        package: "conmon",
+        is_present: || which("conmon").is_some(),
+    },
+    Prerequisite {
+        name: "podman",
+        why: "loads images into the storage of CRI-O",
+        package: "podman",
+        is_present: || which("podman").is_some(),
+    },
+];
+
 /// For signatures of packages.
 pub const GPG: Prerequisite = Prerequisite {
     name: "gpg",

@@ -53,6 +53,9 @@ pub struct Config {
     /// Whether its ACME server is Pebble, at the address of the client outside the cluster.
     #[serde(default)]
     pub pebble: bool,
+    /// The folder with `crio` and `pinns`, if the nodes run CRI-O instead of containerd.
+    #[serde(default)]
+    pub crio: Option<PathBuf>,
     /// Additional arguments of all DNS servers.
     #[serde(default)]
     pub dns_args: Vec<String>,
@@ -174,6 +177,7 @@ impl Config {
             hardening: None,
             gateway: false,
             pebble: false,
+            crio: None,
             dns_args: Vec::new(),
             servers: one(),
             peer_port: peer_port(),

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use skep::containerd::{Containerd, Version};
 
 use super::config::{Config, Node};
-use super::daemons;
+use super::{crio, daemons};
 use crate::file;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
@@ -171,7 +171,10 @@ pub fn import_images(config: &Config, layout: &Layout) -> Result<()> {
 pub fn import(config: &Config, archives: &[PathBuf]) -> Result<()> {
     in_parallel(&config.nodes, |node| {
         for archive in archives {
-            captured(ctr(config, node).args(["images", "import"]).arg(archive))?;
+            match config.crio {
+                Some(_) => captured(crio::podman(config, node).args(["load", "--input"]).arg(archive))?,
+                None => captured(ctr(config, node).args(["images", "import"]).arg(archive))?,
+            };
         }
         Ok(())
     })

@@ -138,6 +138,7 @@ mod tests {
             hardening: None,
             gateway: false,
             pebble: false,
+            crio: None,
             dns_args: Vec::new(),
             servers: 1,
             peer_port: 6444,

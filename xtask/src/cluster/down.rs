@@ -12,7 +12,7 @@ use anyhow::Result;
 use nix::sys::signal::Signal;
 
 use super::config::{CONFIGURATION, Config, Node};
-use super::program::{CONTAINERD, programs};
+use super::program::{AFTER_SERVER, CONTAINERD, runtime};
 use super::undo::Undo;
 use super::{ClusterProcess, lan, lock, map, up};
 use crate::at_end::AtEnd;
@@ -154,7 +154,7 @@ fn roots(config: &Config) -> BTreeSet<i32> {
 fn is_ours(words: &[String], paths: &BTreeSet<String>) -> bool {
     let program = words.first().map(|word| word.rsplit('/').next().unwrap_or(word)).unwrap_or_default();
     let known = program == up::SERVER
-        || programs().any(|ours| ours.name == program)
+        || AFTER_SERVER.iter().chain([&&CONTAINERD]).any(|ours| ours.name == program)
         || program.starts_with("containerd-shim")
         || program == map::PROGRAM
         || program == "skep-cni";
@@ -165,7 +165,7 @@ fn is_ours(words: &[String], paths: &BTreeSet<String>) -> bool {
 fn end_processes(config: &Config, left: &mut Vec<String>) -> PodCgroups {
     // Skep's own daemons get SIGTERM first, so that no container is restarted meanwhile and logs are complete.
     let mut daemons = super::processes(config);
-    daemons.retain(|process| process.program != CONTAINERD.name);
+    daemons.retain(|process| process.program != runtime(config).name);
     let recorded = |process: &ClusterProcess| Process::read(&config.pid_file(&process.name)).ok().flatten();
     let (servers, others): (Vec<_>, Vec<_>) = daemons.into_iter().partition(|process| process.node.is_none());
     // In reverse order, so that the servers end last.

@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod agent;
 pub mod config;
 pub mod containerd;
+pub mod crio;
 pub mod daemons;
 pub mod demo;
 pub mod dns;
@@ -41,7 +42,7 @@ pub fn processes(config: &Config) -> Vec<ClusterProcess> {
     let server = |server: Server| ClusterProcess { program: up::SERVER, node: None, name: server.name };
     let on = |node: &Node| {
         let node = node.clone();
-        program::programs().map(move |program| ClusterProcess {
+        program::programs(config).map(move |program| ClusterProcess {
             program: program.name,
             node: Some(node.name.clone()),
             name: program::process_name(program.name, &node),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use super::config::{Config, Node};
-use super::{agent, containerd, dns};
+use super::{agent, containerd, crio, dns};
 use crate::kernel;
 use crate::layout::Layout;
 use crate::proc::{self, Process};
@@ -36,6 +36,20 @@ pub const CONTAINERD: Program = Program {
     ready: containerd::is_ready,
 };
 
+/// The other container runtime.
+pub const CRIO: Program = Program {
+    name: "crio",
+    built: false,
+    command: |config, node, _| crio::prepare(config, node),
+    ready: crio::is_ready,
+};
+
+/// The container runtime of a cluster.
+#[must_use]
+pub fn runtime(config: &Config) -> &'static Program {
+    if config.crio.is_some() { &CRIO } else { &CONTAINERD }
+}
+
 /// The node agent.
 pub const AGENT: Program =
     Program { name: "skep-agent", built: true, command: agent::command_line, ready: |_, _| true };
@@ -48,8 +62,8 @@ pub const DNS: Program =
 pub const AFTER_SERVER: &[&Program] = &[&DNS, &AGENT];
 
 /// All programs of a node, in the order of their start.
-pub fn programs() -> impl Iterator<Item = &'static Program> {
-    [&CONTAINERD].into_iter().chain(AFTER_SERVER.iter().copied())
+pub fn programs(config: &Config) -> impl Iterator<Item = &'static Program> + use<> {
+    [runtime(config)].into_iter().chain(AFTER_SERVER.iter().copied())
 }
 
 /// Name of the pid file and log of a node's process.

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::config::{CONFIGURATION, Config, Node};
 use super::program::{
-    AFTER_SERVER, AGENT, CONTAINERD, Program, await_process, make_cgroup, process_name, runs_from, start,
+    AFTER_SERVER, AGENT, Program, await_process, make_cgroup, process_name, runs_from, runtime, start,
 };
 use super::undo::Undo;
 use super::{containerd, lan, lock, servers};
@@ -85,9 +85,9 @@ pub fn prepare(config: &Config) -> Result<()> {
 
 /// Starts the container runtime with the pause and demo images, and at the same time the servers, since neither needs the other.
 fn start_runtime_and_servers(config: &Config, layout: &Layout) -> Result<()> {
-    let step = Step::begin(format!("starting {} with images, and {SERVER}", CONTAINERD.name));
+    let step = Step::begin(format!("starting {} with images, and {SERVER}", runtime(config).name));
     let start_runtime = || {
-        start_missing(&CONTAINERD, config, layout)?;
+        start_missing(runtime(config), config, layout)?;
         containerd::import_images(config, layout)
     };
     let (runtime, servers) = thread::scope(|scope| {

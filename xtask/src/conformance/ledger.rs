@@ -31,10 +31,15 @@ pub const fn file_of(group: Group, role: Option<Role>) -> Option<&'static str> {
     }
 }
 
+/// The record of the conformance tests with CRI-O.
+pub const OF_CRIO: &str = "tests/conformance/conformance-crio.json";
+
 /// All records. Some may not exist yet.
 fn files() -> impl Iterator<Item = &'static str> {
     let roles = [None].into_iter().chain(Role::ALL.map(Some));
-    roles.flat_map(|role| Group::ALL.into_iter().filter_map(move |group| file_of(group, role)))
+    roles
+        .flat_map(|role| Group::ALL.into_iter().filter_map(move |group| file_of(group, role)))
+        .chain([OF_CRIO])
 }
 
 /// The state of a test.

@@ -48,6 +48,9 @@ pub struct ConformanceArgs {
     /// Role of the agent in the `--against` cluster.
     #[arg(long, value_enum, requires = "against")]
     role: Option<Role>,
+    /// Run the nodes with CRI-O instead of containerd: a folder with `crio` and `pinns`. The results have a record of their own.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["against", "group"])]
+    crio: Option<PathBuf>,
     /// Which tests to run and record.
     #[arg(long, value_enum, default_value_t)]
     group: Group,
@@ -100,7 +103,9 @@ pub struct ConformanceArgs {
 /// # Errors
 /// When the suite or the cluster cannot be started.
 pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
-    let record = ledger::file_of(args.group, args.role).context(match args.group {
+    let crio = args.crio.as_deref().map(cluster::crio::folder).transpose()?;
+    let record = crio.as_ref().map(|_| ledger::OF_CRIO).or(ledger::file_of(args.group, args.role));
+    let record = record.context(match args.group {
         Group::NetworkPolicy => {
             "--role services leaves network policies to the other CNI plugin, and `ptp` ignores them: use --role network"
         }
@@ -131,7 +136,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
 
     let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
     let hardening = args.against.is_none().then(|| args.hardening.clone());
-    let config = Config { hardening, agent_args: args.agent_args.clone(), ..config };
+    let config = Config { hardening, crio, agent_args: args.agent_args.clone(), ..config };
     let listed = args.tests.as_deref().map(read_names).transpose()?;
     let sig = args.sig.as_ref().map(|name| format!("sig-{name}"));
     let selection = Selection {
@@ -231,6 +236,9 @@ fn prerequisites(args: &ConformanceArgs, builds_images: bool) -> Vec<&'static [P
     // kube-apiserver needs certificates, and so does an image of the suite.
     if args.against.is_some() || builds_images {
         groups.push(prereq::CERTIFICATES);
+    }
+    if args.crio.is_some() {
+        groups.push(prereq::CRIO);
     }
     if args.role == Some(Role::Services) {
         groups.push(prereq::OTHER_PLUGIN);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use crate::cluster::{Config, containerd};
+use crate::cluster::{Config, containerd, crio};
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
 use crate::run::{captured, command, which};
@@ -63,7 +63,10 @@ pub fn serve(config: &Config, archives: &[PathBuf]) -> Result<()> {
     let url = registry.serve(config.server_ip.into())?;
     let mirrors: Vec<String> = names.iter().map(|name| format!("{name}={url}")).collect();
     for node in &config.nodes {
-        skep::registries::write(&containerd::registries(config, node), &mirrors)?;
+        match config.crio {
+            Some(_) => crio::set_mirror(config, node, names.iter(), &url)?,
+            None => drop(skep::registries::write(&containerd::registries(config, node), &mirrors)?),
+        }
     }
     Ok(())
 }
