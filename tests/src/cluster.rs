@@ -176,6 +176,16 @@ impl TestCluster {
         Self::start_planned(config, layout)
     }
 
+    /// As [`TestCluster::start_in_namespaces`], with IPv4 alone.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_without_ipv6(agents: u8, networks: u8, agent_args: &[&str]) -> Result<Self> {
+        let (mut config, layout) = Self::plan_in_namespaces(agents, networks, agent_args)?;
+        config.nodes.iter_mut().for_each(|node| node.ip6 = None);
+        Self::start_planned(Config { ipv6: None, ..config }, layout)
+    }
+
     fn plan_in_namespaces(agents: u8, networks: u8, agent_args: &[&str]) -> Result<(Config, Layout)> {
         let (mut config, layout) = Self::plan()?;
         config.agent_args = agent_args.iter().copied().map(String::from).collect();

@@ -18,6 +18,7 @@ pub mod kubelet;
 mod load;
 mod machine;
 pub mod matrix;
+mod nodes;
 mod number;
 pub mod objects;
 mod programs;

@@ -1,10 +1,15 @@
 //! Other people's programs in and against a cluster. They run on a node in a network namespace without a way out, since many look for
 //! updates.
 
+mod against;
+mod autoscalers;
 mod charts;
+mod cloud_controller;
 mod deployments;
+mod hcloud;
 mod map;
 mod monitoring;
+mod node_group;
 mod python;
 
 use std::ops::Deref;
@@ -19,7 +24,7 @@ use xtask::gate::ecosystem::Programs;
 use xtask::proc::{Process, daemon};
 use xtask::run::command;
 
-/// A cluster with one node, and the programs for it.
+/// A cluster, and the programs for it.
 struct Lab {
     cluster: TestCluster,
     programs: Programs,
@@ -41,8 +46,12 @@ impl Drop for Lab {
 }
 
 impl Lab {
+    /// With one node.
     fn start() -> Result<Self> {
-        let cluster = TestCluster::start_nodes(1)?;
+        Self::on(TestCluster::start_nodes(1)?)
+    }
+
+    fn on(cluster: TestCluster) -> Result<Self> {
         Ok(Lab { programs: Programs::ensure(&cluster.layout)?, cluster, daemons: Vec::new() })
     }
 

@@ -114,6 +114,9 @@ enum Task {
         /// ebpf/verifier.tsv.
         #[arg(long)]
         record: bool,
+        /// With the group `ecosystem`: the folder with autoscalers, a cloud controller manager and their manifests.
+        #[arg(long, value_name = "DIR")]
+        against: Option<PathBuf>,
     },
     /// Check the repository's rules: dependencies between crates, I/O in pure code, names of kinds in generic code, names of
     /// types, file sizes, links in documents.
@@ -252,7 +255,9 @@ fn run(task: Task) -> Result<ExitCode> {
             }
         }
         Task::Load(args) => load::load(args)?,
-        Task::Test { groups, long, record } => gate::test(&layout, &groups, long, record)?,
+        Task::Test { groups, long, record, against } => {
+            gate::test(&layout, &groups, long, record, against.as_deref())?;
+        }
         Task::Tidy => {
             let faults = tidy::check(&layout)?;
             for fault in &faults {

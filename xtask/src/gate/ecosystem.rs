@@ -11,6 +11,8 @@ use crate::python;
 use crate::run::{captured, command, which};
 use crate::ui::Step;
 
+/// The variable by which the tests get the folder of `--against`.
+pub const AGAINST: &str = "SKEP_AGAINST";
 /// Packages of conda-forge.
 const CONDA: &[&str] =
     &["argocd-cli=3.4.3", "coredns=1.8.4", "prometheus=2.34.0", "redis-server=8.8.0", "traefik=3.7.1"];

@@ -23,6 +23,8 @@ pub(super) struct Gate {
     pub(super) long: bool,
     /// Whether the group `kernels` records the verifier's statistics.
     pub(super) record: bool,
+    /// The folder with further programs for the group `ecosystem`.
+    pub(super) against: Option<PathBuf>,
 }
 
 impl Gate {
@@ -59,6 +61,7 @@ impl Gate {
         tests.env("SKEP_BPF_OBJECT", self.layout.bin().join("skep-ebpf.o"));
         tests.env("SKEP_BIN", self.layout.bin());
         tests.env("SKEP_BPF_POOL", bpf_pool(&self.layout));
+        tests.envs(self.against.iter().map(|dir| (super::ecosystem::AGAINST, dir)));
         if self.long {
             tests.env("SKEP_TEST_LONG", "1");
         }

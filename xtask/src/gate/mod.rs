@@ -9,10 +9,11 @@ mod long;
 pub mod routers;
 mod scripts;
 
+use std::path::Path;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
 use crate::cannot_run::{CannotRun, NotChecked};
 use crate::kernels::fetch::Emulator;
@@ -114,11 +115,17 @@ pub const GROUPS: &[Group] = &[
 ];
 
 /// Runs the named groups, or all. `long` enables long groups, long tests and larger samples. With `record`, the group `kernels` records the
-/// verifier's statistics.
+/// verifier's statistics. `against` is the folder with further programs for the group `ecosystem`.
 ///
 /// # Errors
 /// When a group does not exist or fails, and with `CI=true` also when one cannot run on this machine.
-pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Result<()> {
+pub fn test(
+    layout: &Layout,
+    names: &[String],
+    long: bool,
+    record: bool,
+    against: Option<&Path>,
+) -> Result<()> {
     if let Some(unknown) = names.iter().find(|name| !GROUPS.iter().any(|group| group.name == **name)) {
         let known: Vec<&str> = GROUPS.iter().map(|group| group.name).collect();
         bail!("there is no test group {unknown}: choose from {}", known.join(", "));
@@ -126,10 +133,13 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
     if record && !names.iter().any(|name| name == "kernels") {
         bail!("only the group kernels can record: run `{}`", verifier::COMMAND);
     }
+    let against = against
+        .map(|dir| dir.canonicalize().with_context(|| format!("--against {}", dir.display())))
+        .transpose()?;
     // Build scripts that generate code need these tools.
     prereq::ensure(&[prereq::BUILD])?;
-    let gate = Gate { layout: layout.clone(), long, record };
-    let ci = std::env::var("CI").is_ok_and(|value| value == "true" || value == "1");
+    let gate = Gate { layout: layout.clone(), long, record, against };
+    let ci = is_ci();
     let table = Table::new(&["GROUP", "RESULT", "SECONDS", ""]);
     let mut report = Report { table, failed: Vec::new(), reasons: Vec::new(), ci };
     let is_selected = |group: &&Group| match names {
@@ -171,6 +181,12 @@ pub fn test(layout: &Layout, names: &[String], long: bool, record: bool) -> Resu
     }
     println!("no group failed");
     Ok(())
+}
+
+/// Whether `CI=true` is set, with which a check that cannot run fails.
+#[must_use]
+pub fn is_ci() -> bool {
+    std::env::var("CI").is_ok_and(|value| value == "true" || value == "1")
 }
 
 /// Installs and builds what these groups need, while the workspace is compiled: the compiler leaves a CPU idle when only one large
@@ -264,7 +280,7 @@ mod tests {
 
     #[test]
     fn an_unknown_group_is_refused_before_anything_runs() {
-        let error = test(&Layout::find(), &["units".to_owned()], false, false).unwrap_err().to_string();
+        let error = test(&Layout::find(), &["units".to_owned()], false, false, None).unwrap_err().to_string();
         assert!(error.contains("units") && error.contains("e2e"), "{error}");
     }
 
