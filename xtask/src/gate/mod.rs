@@ -16,7 +16,6 @@ use std::time::Instant;
 use anyhow::{Context, Result, bail};
 
 use crate::cannot_run::{CannotRun, NotChecked};
-use crate::kernels::fetch::Emulator;
 use crate::kernels::verifier;
 use crate::layout::Layout;
 use crate::machines::image::Image;
@@ -228,9 +227,8 @@ fn prepare_machines(layout: &Layout, long: bool) -> Result<()> {
         return Ok(());
     }
     prereq::ensure(&[prereq::MACHINES])?;
-    let emulator = Emulator::ensure(layout)?;
     for suite in SUITES.iter().filter(|suite| long || !suite.long) {
-        Image::ensure(layout, &emulator, suite)?;
+        Image::ensure(layout, suite)?;
     }
     Ok(())
 }

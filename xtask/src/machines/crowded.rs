@@ -13,7 +13,6 @@ use super::multi_node::{
 };
 use super::table::CROWDED;
 use super::{Check, check, run};
-use crate::kernels::fetch::Emulator;
 use crate::layout::Layout;
 
 const WIREGUARD: Check = check("wireguard", "a WireGuard link with the node's address", 60);
@@ -28,9 +27,9 @@ const NFS: Check = check("nfs", "a pod writes to an NFS volume", 240);
 const PRESSURE: Check = check("pressure", "memory pressure with cgroup v2 evicts pods", 240);
 
 /// Starts the machines and tests them.
-pub(super) fn test(layout: &Layout, emulator: &Emulator, files: &Path) -> Result<()> {
-    let image = Image::ensure(layout, emulator, &CROWDED)?;
-    on_one_network(layout, emulator, &image, files, 2, |_, machines| scenario(machines))
+pub(super) fn test(layout: &Layout, files: &Path) -> Result<()> {
+    let image = Image::ensure(layout, &CROWDED)?;
+    on_one_network(layout, &[&image; 2], files, |_, machines| scenario(machines))
 }
 
 fn scenario(machines: &mut [Machine]) -> Result<()> {

@@ -11,7 +11,6 @@ use super::machine::Machine;
 use super::multi_node::{IMAGES, INSTALL, JOIN_COMMAND, NETWORK, join_arguments, joined, on_one_network};
 use super::network::Network;
 use super::{Check, check, run};
-use crate::kernels::fetch::Emulator;
 use crate::layout::Layout;
 use crate::run::captured;
 
@@ -35,9 +34,9 @@ const ROTATE: Check = check("rotate", "a new key on request", 120);
 const STREAM_END: Check = check("stream_end", "the connection has survived", 120);
 
 /// Starts the machines and tests them.
-pub(super) fn test(layout: &Layout, emulator: &Emulator, image: &Image, files: &Path) -> Result<()> {
+pub(super) fn test(layout: &Layout, image: &Image, files: &Path) -> Result<()> {
     let demo = layout.bin().join("skep-demo");
-    on_one_network(layout, emulator, image, files, 2, |network, machines| {
+    on_one_network(layout, &[image; 2], files, |network, machines| {
         let [first, second] = machines else { bail!("expected two machines") };
         network.add_addresses(&["192.0.2.2/24", "2001:db8::2/64"])?;
         let targets = install(first, second)?;

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, bail};
 
 use super::table::{ENABLED, FILES, HARDWARE, LINKS, MASKED, PACKAGES, Suite};
 use crate::apt;
+use crate::cannot_run::CannotRun;
 use crate::kernels::fetch::Emulator;
 use crate::kernels::initramfs::Archive;
 use crate::layout::Layout;
@@ -36,6 +37,7 @@ const MIRROR_OPTIONS: &[&str] =
 /// A machine that can be resumed.
 pub struct Image {
     dir: PathBuf,
+    emulator: Emulator,
 }
 
 impl Image {
@@ -43,10 +45,10 @@ impl Image {
     ///
     /// # Errors
     /// When packages cannot be fetched, or the machine does not boot.
-    pub fn ensure(layout: &Layout, emulator: &Emulator, suite: &Suite) -> Result<Self> {
+    pub fn ensure(layout: &Layout, suite: &Suite) -> Result<Self> {
         let dir = layout.target.join("machines").join(suite.name);
-        let image = Self { dir };
-        let inputs = inputs(emulator, suite)?;
+        let image = Self { dir, emulator: Emulator::ensure(layout).map_err(CannotRun::because)? };
+        let inputs = inputs(&image.emulator, suite)?;
         if fs::read_to_string(image.dir.join("inputs")).is_ok_and(|old| old == inputs) {
             return Ok(image);
         }
@@ -57,7 +59,7 @@ impl Image {
         image.disk(&packages, suite.disabled)?;
         step.done("");
         let step = Step::begin(format!("booting {} for the first time, to save its state", suite.title));
-        image.save(emulator)?;
+        image.save()?;
         step.done("");
         // Written last: it marks a complete image.
         fs::write(image.dir.join("inputs"), inputs)?;
@@ -169,12 +171,12 @@ impl Image {
     }
 
     /// Boots the machine, and saves its state when everything has started.
-    fn save(&self, emulator: &Emulator) -> Result<()> {
+    fn save(&self) -> Result<()> {
         let name = self.dir.file_name().unwrap_or_default().to_string_lossy();
         let run = run_dir(self.dir.parent().unwrap_or(&self.dir), &format!("{name}-first-boot"))?;
         let empty = run.join("empty");
         fs::File::create(&empty)?.set_len(FILES_DISK)?;
-        let mut qemu = self.hardware(emulator, &run);
+        let mut qemu = self.hardware(&run);
         qemu.args(["-drive", &format!("file={},format=raw,if=virtio", self.from_run("disk"))]);
         // Placeholders for the two disks that carry files.
         for _ in 0..2 {
@@ -213,8 +215,8 @@ impl Image {
 
     /// The emulator with the options that all machines share. It runs in `run`, the directory of a run.
     #[must_use]
-    pub fn hardware(&self, emulator: &Emulator, run: &Path) -> Command {
-        let mut qemu = emulator.command();
+    pub fn hardware(&self, run: &Path) -> Command {
+        let mut qemu = self.emulator.command();
         qemu.args(HARDWARE).current_dir(run).env("TMPDIR", run);
         for part in ["vmlinuz", "initrd"] {
             qemu.args([if part == "vmlinuz" { "-kernel" } else { "-initrd" }, &self.from_run(part)]);

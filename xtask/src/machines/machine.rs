@@ -12,7 +12,6 @@ use anyhow::{Context, Result, bail};
 
 use super::image::{FILES_DISK, Image, START, run_dir};
 use super::network::Card;
-use crate::kernels::fetch::Emulator;
 use crate::layout::Layout;
 use crate::proc::tail;
 use crate::run::{captured, command, describe};
@@ -44,7 +43,6 @@ impl Machine {
     /// When the emulator does not start, or the machine does not respond.
     pub fn start(
         layout: &Layout,
-        emulator: &Emulator,
         image: &Image,
         name: &str,
         card: Option<&Card>,
@@ -54,7 +52,7 @@ impl Machine {
         // The emulator's options do not support all characters in paths.
         std::os::unix::fs::symlink(files, dir.join("files"))?;
         fs::File::create(dir.join("kept"))?.set_len(FILES_DISK)?;
-        let mut qemu = image.hardware(emulator, &dir);
+        let mut qemu = image.hardware(&dir);
         for disk in [&image.from_run("disk"), "files"] {
             qemu.args(["-drive", &format!("file={disk},format=raw,if=virtio,snapshot=on")]);
         }

@@ -18,7 +18,6 @@ use anyhow::{Context, Result, bail};
 
 use crate::builder::Profile;
 use crate::cannot_run::CannotRun;
-use crate::kernels::fetch::Emulator;
 use crate::layout::Layout;
 use crate::oci::{self, Files};
 use crate::pebble;
@@ -81,12 +80,12 @@ const REBOOT: Check = check("reboot", "a reboot", 0);
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
 pub fn test(layout: &Layout, long: bool) -> Result<()> {
-    let emulator = emulator(layout)?;
+    ensure_host()?;
     let suites = SUITES.iter().filter(|suite| long || !suite.long);
     // Debian's packages are fetched while Skep's is built.
     let (images, files) = thread::scope(|scope| {
         let files = scope.spawn(|| files_disk(layout, long));
-        let images = suites.map(|suite| Ok((suite, Image::ensure(layout, &emulator, suite)?)));
+        let images = suites.map(|suite| Ok((suite, Image::ensure(layout, suite)?)));
         let images = images.collect::<Result<Vec<_>>>();
         (images, files.join().unwrap_or_else(|_| bail!("a thread panicked")))
     });
@@ -94,7 +93,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     // The machines wait much of the time, so the tests take less time in parallel.
     let mut failures: Vec<String> = thread::scope(|scope| {
         let test = |(suite, image): &(&Suite, Image)| {
-            single_node(layout, &emulator, image, suite, &files, long)
+            single_node(layout, image, suite, &files, long)
                 .map_err(|error| format!("{}: {error:#}", suite.title))
         };
         let threads: Vec<_> = images.iter().map(|image| scope.spawn(move || test(image))).collect();
@@ -105,11 +104,11 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     });
     if long
         && let Some((_, image)) = images.first()
-        && let Err(error) = multi_node::test(layout, &emulator, image, &files)
+        && let Err(error) = multi_node::test(layout, image, &files)
     {
         failures.push(format!("three machines: {error:#}"));
     }
-    if long && let Err(error) = crowded::test(layout, &emulator, &files) {
+    if long && let Err(error) = crowded::test(layout, &files) {
         failures.push(format!("machines with other software: {error:#}"));
     }
     if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
@@ -120,13 +119,13 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
 /// # Errors
 /// As [`test()`].
 pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
-    let emulator = emulator(layout)?;
-    let image = Image::ensure(layout, &emulator, &SUITES[0])?;
-    encryption::test(layout, &emulator, &image, &files_disk(layout, long)?)
+    ensure_host()?;
+    let image = Image::ensure(layout, &SUITES[0])?;
+    encryption::test(layout, &image, &files_disk(layout, long)?)
 }
 
-/// The emulator, if this host can run machines.
-fn emulator(layout: &Layout) -> Result<Emulator> {
+/// Fails if this host cannot run machines.
+fn ensure_host() -> Result<()> {
     if std::env::consts::ARCH != "x86_64" {
         let why = "the emulated machines are x86_64 machines, so this test runs only on an x86_64 host";
         return Err(CannotRun(why.to_owned()).into());
@@ -134,19 +133,11 @@ fn emulator(layout: &Layout) -> Result<Emulator> {
     if !nix::unistd::geteuid().is_root() {
         return Err(CannotRun("creating a machine's disk needs root".to_owned()).into());
     }
-    let emulator = prereq::ensure(&[prereq::MACHINES]).and_then(|()| Emulator::ensure(layout));
-    emulator.map_err(CannotRun::because)
+    prereq::ensure(&[prereq::MACHINES]).map_err(CannotRun::because)
 }
 
-fn single_node(
-    layout: &Layout,
-    emulator: &Emulator,
-    image: &Image,
-    suite: &Suite,
-    files: &Path,
-    long: bool,
-) -> Result<()> {
-    let mut machine = Machine::start(layout, emulator, image, suite.name, None, files)?;
+fn single_node(layout: &Layout, image: &Image, suite: &Suite, files: &Path, long: bool) -> Result<()> {
+    let mut machine = Machine::start(layout, image, suite.name, None, files)?;
     for check in [INSTALLATION, if long { MAINTENANCE } else { &[] }, REMOVAL].into_iter().flatten() {
         run(&mut machine, check, &[])?;
     }

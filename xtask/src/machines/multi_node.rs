@@ -9,7 +9,6 @@ use super::image::Image;
 use super::machine::Machine;
 use super::network::Network;
 use super::{Check, check, run};
-use crate::kernels::fetch::Emulator;
 use crate::layout::Layout;
 use crate::ui::Step;
 
@@ -38,26 +37,24 @@ const RESET: Check = check("reset", "skep reset of a server leaves nothing behin
 const NODE_REMOVED: Check = check("node_removed", "the other nodes take over", 360);
 
 /// Starts the machines and tests them.
-pub(super) fn test(layout: &Layout, emulator: &Emulator, image: &Image, files: &Path) -> Result<()> {
-    on_one_network(layout, emulator, image, files, MACHINES, |_, machines| scenario(machines))
+pub(super) fn test(layout: &Layout, image: &Image, files: &Path) -> Result<()> {
+    on_one_network(layout, &[image; MACHINES], files, |_, machines| scenario(machines))
 }
 
-/// Starts some machines, and runs a scenario on them.
+/// Starts a machine of each image, and runs a scenario on them.
 pub(super) fn on_one_network(
     layout: &Layout,
-    emulator: &Emulator,
-    image: &Image,
+    images: &[&Image],
     files: &Path,
-    count: usize,
     scenario: impl FnOnce(&Network, &mut [Machine]) -> Result<()>,
 ) -> Result<()> {
     let network = Network::create(&layout.target.join("machines"))?;
-    let step = Step::begin(format!("starting {count} machines"));
-    let start = |number| {
+    let step = Step::begin(format!("starting {} machines", images.len()));
+    let start = |(number, image): (usize, &&Image)| {
         let card = network.card(number)?;
-        Machine::start(layout, emulator, image, &format!("machine{number}"), Some(&card), files)
+        Machine::start(layout, image, &format!("machine{number}"), Some(&card), files)
     };
-    let mut machines = (1..=count).map(start).collect::<Result<Vec<_>>>()?;
+    let mut machines = (1..).zip(images).map(start).collect::<Result<Vec<_>>>()?;
     step.done("");
     let result = scenario(&network, &mut machines);
     for mut machine in machines {
