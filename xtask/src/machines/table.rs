@@ -57,7 +57,6 @@ pub const PACKAGES: &[&str] = &[
     "linux-image-cloud-amd64",
     "containerd",
     "runc",
-    "containernetworking-plugins",
     // The only program in the initramfs.
     "busybox-static",
 ];

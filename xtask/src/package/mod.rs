@@ -170,7 +170,8 @@ fn write_rpm(package: &Package, layout: &Layout, tree: &Path, to: &Path) -> Resu
         "url": HOMEPAGE,
         "time": package.time,
         "compression": package.compression.level(),
-        "requires": ["containerd", "runc", "containernetworking-plugins", "iproute", libc],
+        // Docker's containerd.io contains runc, and cri-o contains or needs such a program.
+        "requires": ["(containerd or containerd.io or cri-o)", "(runc or crun or containerd.io or cri-o)", "iproute", libc],
         "settings": contents::SETTINGS,
         "before_install": script("../deb/preinst")?.replace("@STORE_FORMAT@", STORE_FORMAT),
         "after_install": script("post")?,
