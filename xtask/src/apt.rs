@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
+use crate::architecture::Architecture;
 use crate::run::{captured, command, text, which};
 use crate::ui::Step;
 
@@ -25,17 +26,33 @@ impl Suite {
     /// # Errors
     /// Without apt-get or a mirror, and when apt-get fails.
     pub fn open(dir: &Path, suite: &str) -> Result<Self> {
+        let list = dir.join("sources.list");
+        let options =
+            vec![format!("Dir::Etc::SourceList={}", list.display()), "Dir::Etc::SourceParts=-".to_owned()];
+        let empty = Self::new(dir, options)?;
+        fs::write(list, source(suite)? + "\n")?;
+        empty.updated()
+    }
+
+    /// The same for the suites of this machine's sources, with packages of another architecture.
+    ///
+    /// # Errors
+    /// As [`Suite::open`].
+    pub fn of_machine(dir: &Path, architecture: Architecture) -> Result<Self> {
+        let options =
+            ["Architecture", "Architectures"].map(|key| format!("APT::{key}={}", architecture.debian));
+        Self::new(dir, options.to_vec())?.updated()
+    }
+
+    fn new(dir: &Path, mut options: Vec<String>) -> Result<Self> {
         if which("apt-get").is_none() {
             bail!("this is not Debian or Ubuntu (no apt-get)");
         }
-        for part in ["lists/partial", "cache/archives/partial", "etc"] {
+        for part in ["lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(dir.join(part))?;
         }
-        fs::write(dir.join("etc/sources.list"), source(suite)? + "\n")?;
         fs::write(dir.join("status"), "")?;
-        let options = vec![
-            format!("Dir::Etc::SourceList={}", dir.join("etc/sources.list").display()),
-            "Dir::Etc::SourceParts=-".to_owned(),
+        options.extend([
             // A vendor's package of the same name must not be preferred.
             "Dir::Etc::PreferencesParts=-".to_owned(),
             format!("Dir::State::Lists={}", dir.join("lists").display()),
@@ -43,10 +60,13 @@ impl Suite {
             format!("Dir::State::Status={}", dir.join("status").display()),
             format!("Dir::Cache={}", dir.join("cache").display()),
             "APT::Sandbox::User=root".to_owned(),
-        ];
-        let suite = Self { dir: dir.to_owned(), options };
-        captured(suite.apt("apt-get").arg("update"))?;
-        Ok(suite)
+        ]);
+        Ok(Self { dir: dir.to_owned(), options })
+    }
+
+    fn updated(self) -> Result<Self> {
+        captured(self.apt("apt-get").arg("update"))?;
+        Ok(self)
     }
 
     fn apt(&self, program: &str) -> Command {

@@ -1,18 +1,20 @@
 //! Builds the binaries, the static programs for images, and the eBPF object, and gathers them in one folder.
 
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::architecture::Architecture;
 use crate::ebpf::{self, EbpfOptions, embedded};
 use crate::file;
 use crate::layout::Layout;
 use crate::lints;
 use crate::prefixes::Prefixes;
 use crate::prereq;
-use crate::run::{cargo, passthrough};
+use crate::run::{cargo, passthrough, rustc};
 
 /// Packages and their binaries.
 pub(crate) const BINARIES: &[(&str, &str)] = &[
@@ -27,6 +29,8 @@ pub(crate) const BINARIES: &[(&str, &str)] = &[
 /// it from the agent's image.
 pub(crate) const STATIC: &[(&str, &str)] =
     &[("skep-images", "skep-pause"), ("skep-images", "skep-demo"), ("skep-cni", "skep-cni")];
+/// The compiler's flag for those.
+pub(crate) const STATIC_FLAG: &str = "-Ctarget-feature=+crt-static";
 
 /// How cargo compiles the binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +61,29 @@ impl Profile {
             Profile::Dev | Profile::Tests => "debug",
             Profile::Release => "release",
         }
+    }
+}
+
+/// The result of a build for one architecture.
+pub struct Programs {
+    /// The architecture.
+    pub architecture: Architecture,
+    /// How they were compiled.
+    pub profile: Profile,
+    /// The folder of the binaries that are linked dynamically.
+    pub built: PathBuf,
+    /// Its folder of finished binaries has the static ones.
+    pub layout: Layout,
+    /// The compiler.
+    pub rustc: OsString,
+}
+
+impl Programs {
+    /// What [`build`] makes.
+    #[must_use]
+    pub fn of_host(layout: &Layout, profile: Profile) -> Self {
+        let built = layout.target.join(profile.dir());
+        Self { architecture: Architecture::HOST, profile, built, layout: layout.clone(), rustc: rustc() }
     }
 }
 
@@ -91,7 +118,7 @@ pub fn build_binaries(layout: &Layout, profile: Profile) -> Result<()> {
         if profile == Profile::Release {
             build.env("CARGO_ENCODED_RUSTFLAGS", release_flags(layout)?.join("\x1f"));
         }
-        build.args(if profile == Profile::Dev { dev_selection() } else { selection() });
+        build.args(if profile == Profile::Dev { dev_selection() } else { selection(BINARIES) });
     }
     passthrough(&mut build)?;
     for (_, binary) in BINARIES {
@@ -116,19 +143,19 @@ pub fn build_benchmarks(layout: &Layout) -> Result<()> {
     passthrough(build.args(["--package", "skep-bench", "--bin", "skep-bench-*"]))
 }
 
-/// Cargo's arguments that select the binaries.
-fn selection() -> Vec<&'static str> {
-    BINARIES.iter().flat_map(|(package, binary)| ["--package", *package, "--bin", *binary]).collect()
+/// Cargo's arguments that select binaries.
+pub(crate) fn selection(binaries: &[(&'static str, &'static str)]) -> Vec<&'static str> {
+    binaries.iter().flat_map(|(package, binary)| ["--package", *package, "--bin", *binary]).collect()
 }
 
-/// The same, with features of libraries that suit all commands, so that none of them compiles a library again.
+/// Those for the dynamic binaries, with features of libraries that suit all commands, so that none of them compiles a library again.
 #[must_use]
 pub fn dev_selection() -> Vec<&'static str> {
-    [selection(), vec!["--package", "skep-features"]].concat()
+    [selection(BINARIES), vec!["--package", "skep-features"]].concat()
 }
 
 /// Flags that keep this machine's paths out of programs.
-fn release_flags(layout: &Layout) -> Result<Vec<String>> {
+pub(crate) fn release_flags(layout: &Layout) -> Result<Vec<String>> {
     Ok(Prefixes::of_checkout(&layout.root, &layout.target)?.flags().collect())
 }
 
@@ -139,30 +166,30 @@ fn release_flags(layout: &Layout) -> Result<Vec<String>> {
 pub fn build_static(layout: &Layout) -> Result<()> {
     eprintln!("... building the CNI plugin and the programs of the pause and demo images (static)");
     let mut build = static_cargo(layout, "build")?;
-    passthrough(
-        build.args(STATIC.iter().flat_map(|(package, binary)| ["--package", *package, "--bin", *binary])),
-    )?;
+    passthrough(build.args(selection(STATIC)))?;
     for (_, binary) in STATIC {
         collect(layout, &static_dir(layout).join(binary))?;
     }
     Ok(())
 }
 
-fn static_target() -> String {
-    format!("{}-unknown-linux-gnu", std::env::consts::ARCH)
-}
-
 pub(crate) fn static_dir(layout: &Layout) -> PathBuf {
-    layout.target.join(static_target()).join("release")
+    layout.target.join(Architecture::HOST.triple()).join("release")
 }
 
 /// Cargo with flags for static linking.
 pub(crate) fn static_cargo(layout: &Layout, subcommand: &str) -> Result<Command> {
     let mut build = cargo();
     // With an explicit target the flags do not reach build scripts, which must stay dynamic.
-    build.current_dir(&layout.root).args([subcommand, "--release", "--locked", "--target", &static_target()]);
+    build.current_dir(&layout.root).args([
+        subcommand,
+        "--release",
+        "--locked",
+        "--target",
+        &Architecture::HOST.triple(),
+    ]);
     build.arg("--target-dir").arg(&layout.target);
-    let flags = [vec!["-Ctarget-feature=+crt-static".to_owned()], release_flags(layout)?].concat();
+    let flags = [vec![STATIC_FLAG.to_owned()], release_flags(layout)?].concat();
     build.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
     Ok(build)
 }
@@ -190,7 +217,7 @@ pub fn build_ebpf(layout: &Layout) -> Result<()> {
 }
 
 /// Copies a file into the folder of finished binaries.
-fn collect(layout: &Layout, from: &Path) -> Result<()> {
+pub(crate) fn collect(layout: &Layout, from: &Path) -> Result<()> {
     let bin = layout.bin();
     fs::create_dir_all(&bin)?;
     file::copy(from, &bin.join(from.file_name().context("the path of a binary has no file name")?))

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
+use crate::architecture::Architecture;
 use crate::bench::{self, BenchContext, DataplaneOptions, Selection};
 use crate::cluster::{self, Config, containerd, demo, down, node_exec, status, traffic, up};
 use crate::conformance::{self, ConformanceArgs};
@@ -96,6 +97,9 @@ enum Task {
         /// Build packages for tests: with the dev profile, and without compression.
         #[arg(long)]
         dev: bool,
+        /// Also build for this architecture: aarch64 (or arm64) on x86-64. The image then has both.
+        #[arg(long, value_name = "ARCHITECTURE", default_value = Architecture::HOST.name, hide_default_value = true)]
+        target: Architecture,
         /// Sign SHA256SUMS, the digests of all packages, with this key of GnuPG: a fingerprint or a user ID.
         #[arg(long, value_name = "KEY")]
         sign: Option<String>,
@@ -247,10 +251,10 @@ fn run(task: Task) -> Result<ExitCode> {
             ebpf::embedded::refresh(&layout.root, &layout.bin().join("skep-ebpf.o"))?;
             eprintln!("ok  everything is in {}", layout.bin().display());
         }
-        Task::Package { dev, sign } => {
+        Task::Package { dev, target, sign } => {
             let key = sign.map(package::SigningKey::named).transpose()?;
             let profile = if dev { builder::Profile::Dev } else { builder::Profile::Release };
-            for file in package::all(&layout, profile, key.as_ref())? {
+            for file in package::all(&layout, profile, target, key.as_ref())? {
                 println!("{}", file.display());
             }
         }

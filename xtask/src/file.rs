@@ -7,6 +7,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use skep_base::file::{Durability, replace, unfinished};
 
+use crate::architecture::Architecture;
 use crate::run::{captured, command};
 
 /// Replaces a file atomically, unless it has this content already: `up` restarts the processes whose program was replaced.
@@ -44,5 +45,6 @@ pub(crate) fn set_modes(folder: &Path) -> Result<()> {
 
 /// Copies a program without its symbols.
 pub(crate) fn strip(from: &Path, to: &Path) -> Result<()> {
-    captured(command("strip").arg("--strip-all").arg("-o").arg(to).arg(from)).map(drop)
+    let mut strip = command(Architecture::of_file(from).tool("strip"));
+    captured(strip.arg("--strip-all").arg("-o").arg(to).arg(from)).map(drop)
 }

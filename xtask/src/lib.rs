@@ -4,6 +4,7 @@
 
 pub mod api;
 pub mod apt;
+pub mod architecture;
 pub mod at_end;
 pub mod bench;
 pub mod builder;
@@ -11,6 +12,7 @@ pub mod cannot_run;
 pub mod cli;
 pub mod cluster;
 pub mod conformance;
+pub mod cross;
 pub mod docs;
 pub mod ebpf;
 mod file;

@@ -12,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
+use crate::architecture::Architecture;
 use crate::run::{command, text};
 
 /// Content and configuration of an image.
@@ -28,6 +29,20 @@ pub struct Image<'a> {
     pub user: &'a str,
     /// Value of `PATH`.
     pub path: &'a str,
+}
+
+impl Image<'_> {
+    /// That of its entry point, with Go's names as in the specification.
+    fn platform(&self) -> Value {
+        let architecture = match self.files {
+            Files::Program(_, program) => Architecture::of_program(program),
+            Files::Tree(root) => self
+                .entrypoint
+                .first()
+                .map(|path| Architecture::of_file(&root.join(path.trim_start_matches('/')))),
+        };
+        json!({ "architecture": architecture.unwrap_or(Architecture::HOST).debian, "os": "linux" })
+    }
 }
 
 /// The files of an image.
@@ -71,16 +86,42 @@ impl Blobs {
 /// # Errors
 /// As [`Blobs::of`], and I/O errors.
 pub fn write_archive(image: &Image<'_>, to: impl Write) -> Result<()> {
-    let Blobs { layer, config, manifest } = Blobs::of(image)?;
-    let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
-    entry["annotations"] = json!({ "io.containerd.image.name": image.reference });
-    entry["platform"] = platform();
+    write_variants(std::slice::from_ref(image), to)
+}
+
+/// Writes images that differ in their architecture as one, with the reference of the first.
+///
+/// # Errors
+/// As [`write_archive`].
+pub fn write_variants(images: &[Image<'_>], to: impl Write) -> Result<()> {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+    let reference = images.first().context("an image needs an architecture")?.reference;
+    let (mut blobs, mut manifests) = (Vec::new(), Vec::new());
+    for image in images {
+        let Blobs { layer, config, manifest } = Blobs::of(image)?;
+        let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
+        entry["platform"] = image.platform();
+        manifests.push(entry);
+        blobs.extend([layer, config, manifest]);
+    }
+    let mut entry = match manifests.as_slice() {
+        [only] => only.clone(),
+        _ => {
+            let index = serde_json::to_vec(
+                &json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": manifests }),
+            )?;
+            let entry = descriptor(INDEX, &index);
+            blobs.push(index);
+            entry
+        }
+    };
+    entry["annotations"] = json!({ "io.containerd.image.name": reference });
     let index = serde_json::to_vec(&json!({ "schemaVersion": 2, "manifests": [entry] }))?;
 
     let mut archive = tar::Builder::new(to);
     append(&mut archive, "oci-layout", 0o644, br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     append(&mut archive, "index.json", 0o644, &index)?;
-    for blob in [&layer, &config, &manifest] {
+    for blob in &blobs {
         append(&mut archive, &format!("blobs/sha256/{}", hex(blob)), 0o644, blob)?;
     }
     archive.into_inner()?.flush()?;
@@ -139,10 +180,29 @@ pub fn append_tree(layer: &mut tar::Builder<Vec<u8>>, root: &Path, folder: &Path
 /// # Errors
 /// When ldd fails, or a file cannot be copied.
 pub fn add_libraries(program: &Path, root: &Path) -> Result<()> {
+    let architecture = Architecture::of_file(program);
+    if architecture != Architecture::HOST {
+        return add_compiler_libraries(architecture, program, root);
+    }
     for library in libraries(&text(command("ldd").arg(program))?) {
         let to = root.join(library.trim_start_matches('/'));
         fs::create_dir_all(to.parent().unwrap_or(root))?;
         fs::copy(library, to).with_context(|| library.to_owned())?;
+    }
+    Ok(())
+}
+
+/// The same with the libraries of a cross compiler, because `ldd` would have to run the program.
+fn add_compiler_libraries(architecture: Architecture, program: &Path, root: &Path) -> Result<()> {
+    fs::create_dir_all(root.join("lib"))?;
+    let headers = text(command(architecture.tool("objdump")).arg("--private-headers").arg(program))?;
+    for name in headers.lines().filter_map(|line| line.trim().strip_prefix("NEEDED")).map(str::trim) {
+        let to = root.join("lib").join(name);
+        if !to.exists() {
+            let from = text(command(architecture.tool("gcc")).arg(format!("-print-file-name={name}")))?;
+            fs::copy(from.trim(), &to).with_context(|| format!("the cross compiler has no {name}"))?;
+            add_compiler_libraries(architecture, &to, root)?;
+        }
     }
     Ok(())
 }
@@ -153,7 +213,7 @@ fn libraries(printed: &str) -> impl Iterator<Item = &str> {
 }
 
 fn config(image: &Image<'_>, layer: &str) -> Value {
-    let mut config = platform();
+    let mut config = image.platform();
     config["config"] = json!({
         "Entrypoint": image.entrypoint,
         "Cmd": image.cmd,
@@ -164,16 +224,6 @@ fn config(image: &Image<'_>, layer: &str) -> Value {
     config["rootfs"] = json!({ "type": "layers", "diff_ids": [format!("sha256:{layer}")] });
     config["history"] = json!([{ "created_by": "cargo xtask build" }]);
     config
-}
-
-/// This machine's platform, with Go's names as in the specification.
-fn platform() -> Value {
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-    json!({ "architecture": architecture, "os": "linux" })
 }
 
 fn descriptor(media_type: &str, blob: &[u8]) -> Value {
@@ -246,6 +296,31 @@ mod tests {
         assert_eq!(config["rootfs"]["diff_ids"][0], manifest["layers"][0]["digest"]);
         assert_eq!(config["config"]["Entrypoint"], json!(["/x"]));
         assert_eq!(unpack(&files[&layer]), BTreeMap::from([("x".to_owned(), b"\x7fELF".to_vec())]));
+    }
+
+    #[test]
+    fn programs_of_two_architectures_are_variants_of_one_image() {
+        let programs = [62, 183].map(|machine| [&b"\x7fELF"[..], &[0; 14], &[machine, 0]].concat());
+        let variants =
+            programs.each_ref().map(|program| Image { files: Files::Program("/x", program), ..image() });
+        let mut bytes = Vec::new();
+        write_variants(&variants, &mut bytes).unwrap();
+        let files = unpack(&bytes);
+        let blob = |descriptor: &Value| {
+            &files[&format!("blobs/{}", descriptor["digest"].as_str().unwrap().replace(':', "/"))]
+        };
+        let json = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap();
+        let [named] =
+            <[Value; 1]>::try_from(json(&files["index.json"])["manifests"].as_array().unwrap().clone())
+                .unwrap();
+        assert_eq!(named["annotations"]["io.containerd.image.name"], "localhost/x:1");
+        for (number, architecture) in ["amd64", "arm64"].into_iter().enumerate() {
+            let entry = &json(blob(&named))["manifests"][number];
+            let manifest = json(blob(entry));
+            assert_eq!(entry["platform"]["architecture"], architecture);
+            assert_eq!(json(blob(&manifest["config"]))["architecture"], architecture);
+            assert_eq!(unpack(blob(&manifest["layers"][0]))["x"], programs[number]);
+        }
     }
 
     #[test]

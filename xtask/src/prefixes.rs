@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::run::{command, text};
+use crate::run::{command, rustc, text};
 
 /// Directories of this machine that compilers would write into programs, and the names that replace them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,8 +31,7 @@ impl Prefixes {
     /// # Errors
     /// When there is no compiler.
     pub fn of_checkout(root: &Path, target: &Path) -> Result<Self> {
-        let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-        let sysroot = text(command(rustc).args(["--print", "sysroot"])).context("cannot run rustc")?;
+        let sysroot = text(command(rustc()).args(["--print", "sysroot"])).context("cannot run rustc")?;
         Ok(Self::new(root, target, Path::new(sysroot.trim())))
     }
 

@@ -34,13 +34,30 @@ pub const BUILD: &[Prerequisite] = &[
         name: "a C compiler and the C library's static archive",
         why: "the programs of the pause and demo images are linked statically",
         package: "libc6-dev",
-        is_present: || {
-            let archive = command("cc").arg("-print-file-name=libc.a").output();
-            archive
-                .is_ok_and(|output| Path::new(String::from_utf8_lossy(&output.stdout).trim()).is_absolute())
-        },
+        is_present: || has_c_library("cc"),
     },
 ];
+
+/// For builds for ARM64 on x86-64.
+pub const CROSS: &[Prerequisite] = &[
+    Prerequisite {
+        name: "a C compiler for ARM64",
+        why: "compiles the C code of libraries, and links the programs",
+        package: "gcc-aarch64-linux-gnu",
+        is_present: || which("aarch64-linux-gnu-gcc").is_some(),
+    },
+    Prerequisite {
+        name: "the C library for ARM64",
+        why: "the programs are linked with it",
+        package: "libc6-dev-arm64-cross",
+        is_present: || has_c_library("aarch64-linux-gnu-gcc"),
+    },
+];
+
+fn has_c_library(compiler: &str) -> bool {
+    let archive = text(command(compiler).arg("-print-file-name=libc.a"));
+    archive.is_ok_and(|archive| Path::new(archive.trim()).is_absolute())
+}
 
 /// For clusters.
 pub const RUN: &[Prerequisite] = &[

@@ -1,6 +1,6 @@
 //! Runs other programs, without the variables that cargo sets for this one.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
@@ -32,6 +32,12 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 #[must_use]
 pub fn cargo() -> Command {
     command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// The compiler that cargo uses.
+#[must_use]
+pub fn rustc() -> OsString {
+    std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())
 }
 
 /// `outer` with more arguments, and with the environment and working directory of `inner`.

@@ -42,14 +42,13 @@ pub fn refresh(root: &Path, object: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes the embedded copy to `object` if it was built from the current sources and for this architecture; returns
-/// whether it did. An identical file is kept.
+/// Writes the embedded copy to `object` if it was built from the current sources; returns whether it did. An identical file is kept.
 ///
 /// # Errors
 /// When the embedded copy is damaged, and I/O errors.
 pub fn unpack(root: &Path, object: &Path) -> Result<bool> {
     let file = root.join(FILE);
-    if !cfg!(target_arch = "x86_64") || recorded(&file) != Some(sources(root, &read_tree(root)?)?) {
+    if recorded(&file) != Some(sources(root, &read_tree(root)?)?) {
         return Ok(false);
     }
     let mut bytes = Vec::new();

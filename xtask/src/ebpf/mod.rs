@@ -79,7 +79,8 @@ fn target_dir(options: &EbpfOptions) -> PathBuf {
 /// The build command, without variables of another toolchain.
 fn build_command(root: &Path, toolchain: &Toolchain, linker: &Path, options: &EbpfOptions) -> Command {
     let flags = [
-        format!("--cfg=bpf_target_arch=\"{}\"", std::env::consts::ARCH),
+        // It selects the kernel's registers, which the programs do not read: one object runs on all architectures.
+        "--cfg=bpf_target_arch=\"x86_64\"".to_owned(),
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
         // With that option of LLVM, every struct and address would be cleared by a call of a loop over its bytes.

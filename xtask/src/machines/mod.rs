@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use crate::builder::Profile;
+use crate::builder::{self, Profile, Programs};
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::oci::{self, Files};
@@ -172,7 +172,8 @@ fn files_disk(layout: &Layout, long: bool) -> Result<PathBuf> {
     let tree = dir.join("tree");
     let _ = fs::remove_dir_all(&tree);
     fs::create_dir_all(&tree)?;
-    let package = package::deb(layout, profile, None)?;
+    builder::build(layout, profile)?;
+    let package = package::deb(layout, &Programs::of_host(layout, profile))?;
     for (name, file) in [
         ("skep.deb", package),
         ("kubectl", kubectl::recent(layout)?),

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 
 use super::{man, sbom};
-use crate::builder::Profile;
+use crate::architecture::Architecture;
+use crate::builder::{Profile, Programs};
 use crate::cluster::containerd;
 use crate::ebpf::embedded::without_dwarf;
 use crate::file::{set_modes, strip};
@@ -45,10 +46,10 @@ const COMPLETIONS: &[(&str, &str)] = &[
 ///
 /// # Errors
 /// When a program was not built, does not run, or a file cannot be written.
-pub(super) fn stage(layout: &Layout, profile: Profile, root: &Path) -> Result<()> {
+pub(super) fn stage(layout: &Layout, programs: &Programs, root: &Path) -> Result<()> {
     let _ = fs::remove_dir_all(root);
     let prefixes = Prefixes::of_checkout(&layout.root, &layout.target)?;
-    let built = layout.target.join(profile.dir());
+    let Programs { built, profile, .. } = programs;
     for program in PROGRAMS {
         strip(&built.join(program), &place(root, &format!("usr/bin/{program}"))?)?;
     }
@@ -56,7 +57,7 @@ pub(super) fn stage(layout: &Layout, profile: Profile, root: &Path) -> Result<()
         let to = place(root, &format!("usr/lib/skep/{file}"))?;
         match *file {
             "skep-ebpf.o" => fs::write(&to, without_dwarf(&fs::read(layout.bin().join(file))?)?)?,
-            program => strip(&layout.bin().join(program), &to)?,
+            program => strip(&programs.layout.bin().join(program), &to)?,
         }
     }
     for (from, to) in FILES {
@@ -65,19 +66,21 @@ pub(super) fn stage(layout: &Layout, profile: Profile, root: &Path) -> Result<()
         write(root, to, &text)?;
     }
     let images = place(root, "usr/lib/skep/images/x")?.with_file_name("");
-    containerd::image_archives(layout, &images)?;
-    containerd::gateway_archive(&built, &images)?;
+    containerd::image_archives(&programs.layout, &images)?;
+    containerd::gateway_archive(built, &images)?;
     write(root, "usr/share/doc/skep/copyright", &fs::read(layout.root.join("LICENSE"))?)?;
-    write(root, SBOM, &sbom::document(layout)?)?;
-    let skep = root.join("usr/bin/skep");
+    write(root, SBOM, &sbom::document(programs)?)?;
+    // Those of another architecture do not run here.
+    let runnable = Programs::of_host(layout, *profile).built;
+    let skep = runnable.join("skep");
     for (shell, to) in COMPLETIONS {
         write(root, to, &captured(command(&skep).args(["completion", shell]))?.stdout)?;
     }
     for program in PROGRAMS {
-        let page = man::page(program, &text(command(root.join("usr/bin").join(program)).arg("--help"))?);
+        let page = man::page(program, &text(command(runnable.join(program)).arg("--help"))?);
         write(root, &format!("usr/share/man/man1/{program}.1.gz"), &man::compressed(&page)?)?;
     }
-    if profile == Profile::Release {
+    if *profile == Profile::Release {
         for folder in ["usr/bin", "usr/lib/skep", "usr/lib/skep/images"] {
             no_foreign_paths(&root.join(folder), &prefixes)?;
         }
@@ -132,7 +135,8 @@ pub(super) fn add_libraries(root: &Path) -> Result<()> {
 pub(super) fn libc_version(root: &Path) -> Result<String> {
     let mut newest = (0, 0);
     for program in PROGRAMS {
-        let symbols = text(command("objdump").arg("-T").arg(root.join("usr/bin").join(program)))?;
+        let file = root.join("usr/bin").join(program);
+        let symbols = text(command(Architecture::of_file(&file).tool("objdump")).arg("-T").arg(file))?;
         newest = newest.max(newest_libc(&symbols));
     }
     Ok(format!("{}.{}", newest.0, newest.1))

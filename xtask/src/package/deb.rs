@@ -13,11 +13,12 @@ use crate::layout::Layout;
 /// Maintainer scripts, in `node-agent/install/packaging/deb`.
 const SCRIPTS: &[&str] = &["preinst", "postinst", "prerm", "postrm"];
 
-/// Writes the package. `data` is the compressed tarball of the files in `root`.
+/// Writes the package. `data` is the compressed tarball of its files.
 ///
 /// # Errors
 /// I/O errors, and programs that cannot be read.
-pub(super) fn write(package: &Package, layout: &Layout, root: &Path, data: &[u8], to: &Path) -> Result<()> {
+pub(super) fn write(package: &Package, layout: &Layout, data: &[u8], to: &Path) -> Result<()> {
+    let root = &package.tree;
     let control = gzipped(package.compression, |archive| {
         let mut add = |name: &str, mode: u32, bytes: &[u8]| -> Result<()> {
             let mut header = tar::Header::new_gnu();
@@ -71,8 +72,8 @@ fn control(package: &Package, libc: &str, kibibytes: u64) -> String {
          Depends: libc6 (>= {libc}), containerd (>= 1.6) | containerd.io | cri-o, runc | crun | containerd.io | cri-o, \
          iproute2\nRecommends: ca-certificates, nftables\nSection: admin\nPriority: optional\n{homepage}\
          Description: {}\n {}\n",
-        package.version,
-        package.debian_architecture(),
+        super::VERSION,
+        package.architecture.debian,
         super::MAINTAINER,
         super::SUMMARY,
         super::DESCRIPTION,

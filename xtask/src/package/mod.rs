@@ -15,13 +15,16 @@ use anyhow::{Context, Result};
 use flate2::Compression;
 use serde_json::json;
 
-use crate::builder::{self, Profile};
+use crate::architecture::Architecture;
+use crate::builder::{Profile, Programs};
+use crate::cross;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
 use crate::run::{captured, cargo, command, text};
 use crate::ui::Step;
 pub use signature::SigningKey;
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// From `authors` in the workspace's Cargo.toml.
 const MAINTAINER: &str = env!("CARGO_PKG_AUTHORS");
 /// From `homepage` there; if that is not set, packages have no homepage.
@@ -31,32 +34,34 @@ const DESCRIPTION: &str = "Control plane and node agent. `skep init` creates a c
 /// The newest format of the store's data that this version reads.
 const STORE_FORMAT: &str = "3";
 
-/// Properties that all formats share.
+/// Properties that all formats of one architecture share.
 struct Package {
-    version: String,
+    architecture: Architecture,
+    /// The folder with its files.
+    tree: PathBuf,
     /// Seconds since 1970: the time of every file.
     time: u64,
     compression: Compression,
 }
 
 impl Package {
-    fn new(layout: &Layout, profile: Profile, version: Option<&str>) -> Self {
+    /// Puts all files into its folder.
+    fn stage(layout: &Layout, programs: &Programs) -> Result<Self> {
         let set = std::env::var("SOURCE_DATE_EPOCH").ok();
         let commit =
             || text(command("git").current_dir(&layout.root).args(["log", "-1", "--format=%ct"])).ok();
         let time = set.or_else(commit).and_then(|time| time.trim().parse().ok()).unwrap_or_default();
         // Tests unpack the package under emulation, where decompression is slow.
         let compression =
-            if profile == Profile::Release { Compression::default() } else { Compression::none() };
-        Package { version: version.unwrap_or(env!("CARGO_PKG_VERSION")).to_owned(), time, compression }
+            if programs.profile == Profile::Release { Compression::default() } else { Compression::none() };
+        let tree = folder(layout).join(format!("tree-{}", programs.architecture.debian));
+        contents::stage(layout, programs, &tree)?;
+        Ok(Package { architecture: programs.architecture, tree, time, compression })
     }
 
-    fn debian_architecture(&self) -> &'static str {
-        match std::env::consts::ARCH {
-            "x86_64" => "amd64",
-            "aarch64" => "arm64",
-            other => other,
-        }
+    /// The files as a compressed tarball.
+    fn tarball(&self) -> Result<Vec<u8>> {
+        deb::gzipped(self.compression, |archive| oci::append_tree(archive, &self.tree, &self.tree, self.time))
     }
 }
 
@@ -66,28 +71,18 @@ pub fn folder(layout: &Layout) -> PathBuf {
     layout.target.join("package")
 }
 
-/// Builds the programs and the Debian package. `version` replaces that of the project.
+/// Writes the Debian package of these programs.
 ///
 /// # Errors
-/// When a build fails, and I/O errors.
-pub fn deb(layout: &Layout, profile: Profile, version: Option<&str>) -> Result<PathBuf> {
-    builder::build(layout, profile)?;
-    let package = Package::new(layout, profile, version);
-    let files = staged(&package, layout, profile)?;
-    write_deb(&package, layout, &files)
-}
-
-/// Puts all files into the folder `tree`; returns them as a compressed tarball.
-fn staged(package: &Package, layout: &Layout, profile: Profile) -> Result<Vec<u8>> {
-    let tree = folder(layout).join("tree");
-    contents::stage(layout, profile, &tree)?;
-    deb::gzipped(package.compression, |archive| oci::append_tree(archive, &tree, &tree, package.time))
+/// I/O errors.
+pub fn deb(layout: &Layout, programs: &Programs) -> Result<PathBuf> {
+    let package = Package::stage(layout, programs)?;
+    write_deb(&package, layout, &package.tarball()?)
 }
 
 fn write_deb(package: &Package, layout: &Layout, files: &[u8]) -> Result<PathBuf> {
-    let name = format!("skep_{}_{}.deb", package.version, package.debian_architecture());
-    let file = folder(layout).join(name);
-    deb::write(package, layout, &folder(layout).join("tree"), files, &file)?;
+    let file = folder(layout).join(format!("skep_{VERSION}_{}.deb", package.architecture.debian));
+    deb::write(package, layout, files, &file)?;
     Ok(file)
 }
 
@@ -97,73 +92,80 @@ fn write_deb(package: &Package, layout: &Layout, files: &[u8]) -> Result<PathBuf
 /// When they were not built with this profile, and I/O errors.
 pub fn image(layout: &Layout, profile: Profile) -> Result<PathBuf> {
     let step = Step::begin("writing the container image");
-    let package = Package::new(layout, profile, None);
-    contents::stage(layout, profile, &folder(layout).join("tree"))?;
-    let image = write_image(&package, layout)?;
+    let image = write_image(&[Package::stage(layout, &Programs::of_host(layout, profile))?], layout)?;
     step.done("");
     Ok(image)
 }
 
-/// Builds all formats, and signs them with `key`. Returns their files, with the SBOM, the digests and the signature.
+/// Builds all formats for this machine and for `target`, and signs them with `key`. Returns their files, with the SBOMs, the digests and
+/// the signature.
 ///
 /// # Errors
 /// When a build fails, and I/O errors.
-pub fn all(layout: &Layout, profile: Profile, key: Option<&SigningKey>) -> Result<Vec<PathBuf>> {
-    builder::build(layout, profile)?;
+pub fn all(
+    layout: &Layout,
+    profile: Profile,
+    target: Architecture,
+    key: Option<&SigningKey>,
+) -> Result<Vec<PathBuf>> {
+    let built = cross::build_all(layout, profile, target)?;
     let step = Step::begin("writing all formats");
-    let package = Package::new(layout, profile, None);
-    let (folder, arch) = (folder(layout), std::env::consts::ARCH);
-    let name = |end: &str| folder.join(format!("skep-{}{end}", package.version));
-
-    let files = staged(&package, layout, profile)?;
-    let deb = write_deb(&package, layout, &files)?;
-    let tarball = name(&format!("-linux-{}.tar.gz", package.debian_architecture()));
-    fs::write(&tarball, files).with_context(|| format!("{}", tarball.display()))?;
-    let rpm = name(&format!("-1.{arch}.rpm"));
-    write_rpm(&package, layout, &folder.join("tree"), &rpm)?;
-    let image = write_image(&package, layout)?;
-    let sbom = name(".cdx.json");
-    fs::copy(folder.join("tree").join(contents::SBOM), &sbom)
-        .with_context(|| format!("{}", sbom.display()))?;
+    let name = |end: &str| folder(layout).join(format!("skep-{VERSION}{end}"));
+    let (mut packages, mut files) = (Vec::new(), Vec::new());
+    for programs in &built {
+        let package = Package::stage(layout, programs)?;
+        let Architecture { name: arch, debian, .. } = package.architecture;
+        let (tarball, content) = (name(&format!("-linux-{debian}.tar.gz")), package.tarball()?);
+        let deb = write_deb(&package, layout, &content)?;
+        fs::write(&tarball, content).with_context(|| format!("{}", tarball.display()))?;
+        let rpm = name(&format!("-1.{arch}.rpm"));
+        write_rpm(&package, layout, &rpm)?;
+        let sbom = if packages.is_empty() { name(".cdx.json") } else { name(&format!("-{debian}.cdx.json")) };
+        fs::copy(package.tree.join(contents::SBOM), &sbom).with_context(|| format!("{}", sbom.display()))?;
+        files.extend([deb, rpm, tarball, sbom]);
+        packages.push(package);
+    }
+    files.push(write_image(&packages, layout)?);
     step.done("");
-    let mut files = vec![deb, rpm, tarball, image, sbom];
-    files.extend(signature::write(&folder, &files, key)?);
+    files.extend(signature::write(&folder(layout), &files, key)?);
     Ok(files)
 }
 
-/// Adds the libraries to the staged files, and writes them as an image.
-fn write_image(package: &Package, layout: &Layout) -> Result<PathBuf> {
-    let tree = folder(layout).join("tree");
-    contents::add_libraries(&tree)?;
-    // The chart, for which this image is, has no gateway.
-    fs::remove_file(tree.join("usr/lib/skep/images/skep-gateway.tar"))?;
-    let image = folder(layout).join(format!("skep-{}-image.tar", package.version));
-    let reference = format!("localhost/skep:{}", package.version);
-    let content = Image {
-        reference: &reference,
-        files: Files::Tree(&tree),
-        entrypoint: &["/usr/bin/skep"],
-        cmd: &["--help"],
-        user: "",
-        path: "/usr/sbin:/usr/bin:/sbin:/bin",
-    };
+/// Adds the libraries to the staged files, and writes them as one image for all architectures.
+fn write_image(packages: &[Package], layout: &Layout) -> Result<PathBuf> {
+    let reference = format!("localhost/skep:{VERSION}");
+    let mut variants = Vec::new();
+    for Package { tree, .. } in packages {
+        contents::add_libraries(tree)?;
+        // The chart, for which this image is, has no gateway.
+        fs::remove_file(tree.join("usr/lib/skep/images/skep-gateway.tar"))?;
+        variants.push(Image {
+            reference: &reference,
+            files: Files::Tree(tree),
+            entrypoint: &["/usr/bin/skep"],
+            cmd: &["--help"],
+            user: "",
+            path: "/usr/sbin:/usr/bin:/sbin:/bin",
+        });
+    }
+    let image = folder(layout).join(format!("skep-{VERSION}-image.tar"));
     let to = fs::File::create(&image).with_context(|| format!("{}", image.display()))?;
-    oci::write_archive(&content, to)?;
+    oci::write_variants(&variants, to)?;
     Ok(image)
 }
 
 /// Writes the RPM, with the program `skep-rpm`.
-fn write_rpm(package: &Package, layout: &Layout, tree: &Path, to: &Path) -> Result<()> {
+fn write_rpm(package: &Package, layout: &Layout, to: &Path) -> Result<()> {
     let script =
         |name: &str| fs::read_to_string(layout.root.join("node-agent/install/packaging/rpm").join(name));
-    let libc = format!("libc.so.6(GLIBC_{})(64bit)", contents::libc_version(tree)?);
+    let libc = format!("libc.so.6(GLIBC_{})(64bit)", contents::libc_version(&package.tree)?);
     let description = json!({
-        "root": tree,
+        "root": package.tree,
         "to": to,
         "name": "skep",
-        "version": package.version,
+        "version": VERSION,
         "license": env!("CARGO_PKG_LICENSE"),
-        "arch": std::env::consts::ARCH,
+        "arch": package.architecture.name,
         "summary": SUMMARY,
         "description": DESCRIPTION,
         "packager": MAINTAINER,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
-use crate::builder;
+use crate::builder::{self, Programs};
 use crate::layout::Layout;
 use crate::lock_file;
 use crate::run::{cargo, command, text};
@@ -62,16 +62,21 @@ fn add_build(layout: &Layout, selection: &[&str], components: &mut Components) -
 ///
 /// # Errors
 /// When cargo fails.
-pub(super) fn document(layout: &Layout) -> Result<Vec<u8>> {
+pub(super) fn document(programs: &Programs) -> Result<Vec<u8>> {
+    let (layout, target) = (&programs.layout, programs.architecture.triple());
     let selection = |packages: &[(&'static str, &str)]| -> Vec<&str> {
-        packages.iter().flat_map(|(package, _)| ["--package", *package]).collect()
+        packages
+            .iter()
+            .flat_map(|(package, _)| ["--package", *package])
+            .chain(["--target", &target])
+            .collect()
     };
     let ebpf = vec!["--manifest-path=ebpf/programs/Cargo.toml", "--target=bpfel-unknown-none"];
     let (mut crates, mut roots) = (Components::new(), BTreeSet::from(["rust-std".to_owned()]));
     for build in [selection(builder::BINARIES), selection(builder::STATIC), ebpf] {
         roots.extend(add_build(layout, &build, &mut crates)?);
     }
-    let rustc = text(command(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("--version"))?;
+    let rustc = text(command(&programs.rustc).arg("--version"))?;
     let mut components = vec![json!({
         "type": "library", "bom-ref": "rust-std", "name": "rust-std", "version": rustc.split(' ').nth(1),
         "licenses": [{"expression": "MIT OR Apache-2.0"}],
@@ -104,7 +109,8 @@ mod tests {
     #[test]
     fn it_lists_what_is_shipped_and_nothing_of_tests_or_this_machine() {
         let layout = Layout::find();
-        let text = String::from_utf8(document(&layout).unwrap()).unwrap();
+        let programs = Programs::of_host(&layout, builder::Profile::Dev);
+        let text = String::from_utf8(document(&programs).unwrap()).unwrap();
         assert!(!text.contains(&format!("{}/", layout.root.display())));
         let bom: Value = serde_json::from_str(&text).unwrap();
         let components = bom["components"].as_array().unwrap();
