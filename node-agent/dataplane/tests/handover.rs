@@ -104,13 +104,17 @@ fn changes(number: u64, first: u64) -> bool {
         BPF_LINK_DETACH,
     ];
     let files = [
+        #[cfg(target_arch = "x86_64")]
         libc::SYS_rename,
         libc::SYS_renameat,
         libc::SYS_renameat2,
+        #[cfg(target_arch = "x86_64")]
         libc::SYS_unlink,
         libc::SYS_unlinkat,
+        #[cfg(target_arch = "x86_64")]
         libc::SYS_mkdir,
         libc::SYS_mkdirat,
+        #[cfg(target_arch = "x86_64")]
         libc::SYS_rmdir,
     ];
     if number == libc::SYS_bpf as u64 {
