@@ -216,6 +216,14 @@ pub const MACHINES: &[Prerequisite] = &[
     },
 ];
 
+/// For such machines with ARM64.
+pub const ARM_MACHINES: &[Prerequisite] = &[Prerequisite {
+    name: "qemu for single programs",
+    why: "runs the scripts of Debian's packages for ARM64",
+    package: "qemu-user-static",
+    is_present: || Path::new("/usr/lib/binfmt.d/qemu-aarch64.conf").exists(),
+}];
+
 /// Missing prerequisites.
 #[must_use]
 pub fn missing<'a>(groups: &[&'a [Prerequisite]]) -> Vec<&'a Prerequisite> {

@@ -226,6 +226,10 @@ pub(super) fn encryption(gate: &Gate) -> Result<()> {
     machines::test_encryption(&gate.layout, gate.long)
 }
 
+pub(super) fn arm(gate: &Gate) -> Result<()> {
+    machines::test_arm(&gate.layout, gate.long)
+}
+
 /// The nextest filter for tests that start nodes, which change the machine. The configuration of nextest has the same one, and says which of
 /// them run at the same time.
 const WITH_NODES: &str = "(package(skep-tests) or package(skep-operator)) and kind(test) and not binary(operator) \

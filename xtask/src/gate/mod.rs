@@ -47,6 +47,8 @@ enum Schedule {
     Idle,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
+    /// As `Long`, but only if it is named: with `--long`, another group includes it.
+    Named,
 }
 
 const fn group(
@@ -104,6 +106,7 @@ pub const GROUPS: &[Group] = &[
         Schedule::Long,
         groups::encryption,
     ),
+    group("arm", "two ARM64 machines join a server, under emulation", Schedule::Named, groups::arm),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
         "kernels",
@@ -142,7 +145,7 @@ pub fn test(
     let table = Table::new(&["GROUP", "RESULT", "SECONDS", ""]);
     let mut report = Report { table, failed: Vec::new(), reasons: Vec::new(), ci };
     let is_selected = |group: &&Group| match names {
-        [] => long || group.schedule != Schedule::Long,
+        [] => group.schedule != Schedule::Named && (long || group.schedule != Schedule::Long),
         names => names.iter().any(|name| name == group.name),
     };
     let groups: Vec<&Group> = GROUPS.iter().filter(is_selected).collect();
@@ -159,7 +162,7 @@ pub fn test(
             // This group may install or build the same things as the thread.
             let _ = thread.join();
         }
-        if group.schedule == Schedule::Long {
+        if matches!(group.schedule, Schedule::Long | Schedule::Named) {
             background.drain(..).for_each(|process| process.finish(&mut report));
         }
         eprintln!("\n=== {}: {}", group.name, group.about);

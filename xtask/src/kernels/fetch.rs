@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail};
 
 use super::table::{Kernel, LIBCRC32C, MODULES, PACKAGE, PARTS};
 use crate::apt::{self, Suite};
+use crate::architecture::Architecture;
 use crate::layout::Layout;
 use crate::run::{captured, command, which};
 use crate::ui::Step;
@@ -104,22 +105,25 @@ pub struct Emulator {
     root: Option<PathBuf>,
 }
 
-const PROGRAM: &str = "qemu-system-x86_64";
-
 impl Emulator {
-    /// Finds qemu, or downloads the distribution's package.
+    /// Finds qemu for an architecture, or downloads the distribution's package.
     ///
     /// # Errors
     /// When there is none and the download fails.
-    pub fn ensure(layout: &Layout) -> Result<Self> {
-        if let Some(program) = which(PROGRAM) {
+    pub fn ensure(layout: &Layout, architecture: Architecture) -> Result<Self> {
+        let name = format!("qemu-system-{}", architecture.name);
+        let (package, folder) = match architecture {
+            Architecture::ARM64 => ("qemu-system-arm", "qemu-arm"),
+            _ => ("qemu-system-x86", "qemu"),
+        };
+        if let Some(program) = which(&name) {
             return Ok(Self { program, root: None });
         }
-        let root = layout.tools().join("qemu");
-        let program = root.join("usr/bin").join(PROGRAM);
+        let root = layout.tools().join(folder);
+        let program = root.join("usr/bin").join(name);
         if !program.is_file() {
-            let step = Step::begin("downloading qemu");
-            let cache = layout.tools().join("qemu-packages");
+            let step = Step::begin(format!("downloading {package}"));
+            let cache = layout.tools().join(format!("{folder}-packages"));
             fs::create_dir_all(cache.join("archives/partial"))?;
             let option = format!("Dir::Cache={}", cache.display());
             let get = |words: &[&str]| {
@@ -127,8 +131,7 @@ impl Emulator {
                 captured(get.args(["-qq", "-o", &option, "-o", "Debug::NoLocking=1"]).args(words))
             };
             // Includes libraries that this machine lacks.
-            let install =
-                ["install", "--download-only", "--yes", "--no-install-recommends", "qemu-system-x86"];
+            let install = ["install", "--download-only", "--yes", "--no-install-recommends", package];
             if get(&install).is_err() {
                 captured(command("apt-get").args(["update", "-qq"]))?;
                 get(&install)?;

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
+use crate::architecture::Architecture;
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
@@ -41,7 +42,7 @@ pub fn test(layout: &Layout, record: bool) -> Result<()> {
     if std::env::consts::ARCH != "x86_64" {
         return Err(CannotRun("the kernels are for x86_64".to_owned()).into());
     }
-    let emulator = Emulator::ensure(layout).map_err(CannotRun::because)?;
+    let emulator = Emulator::ensure(layout, Architecture::AMD64).map_err(CannotRun::because)?;
     let mut missing = Vec::new();
     let mut ready = Vec::new();
     for kernel in KERNELS {

@@ -1,17 +1,20 @@
 //! A disk with a Debian installation, and the saved state of a machine that has booted from it. Booting takes a minute of processor time
 //! under emulation: it is done once, and tests resume the saved machine.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use super::table::{ENABLED, FILES, HARDWARE, LINKS, MASKED, PACKAGES, Suite};
+use super::table::{Computer, ENABLED, FILES, HARDWARE, LINKS, MASKED, PACKAGES, Suite};
 use crate::apt;
+use crate::architecture::Architecture;
 use crate::cannot_run::CannotRun;
 use crate::kernels::fetch::Emulator;
 use crate::kernels::initramfs::Archive;
@@ -33,11 +36,17 @@ const MODULES: &[&str] = &["virtio_pci", "virtio_blk", "ext4"];
 /// Options of apt that the host's mirror may need: a proxy, or, for a snapshot, no checks of its age.
 const MIRROR_OPTIONS: &[&str] =
     &["Acquire::Check-Date", "Acquire::Check-Valid-Until", "Acquire::http::Proxy", "Acquire::https::Proxy"];
+/// Tells the kernel of the interpreter `$0` for programs of another architecture, unless systemd has done so, and runs its arguments.
+const REGISTER: &str = r#"at=/proc/sys/fs/binfmt_misc
+[ -e $at/register ] || mount -t binfmt_misc binfmt_misc $at
+[ -e "$at/$0" ] || cat "/usr/lib/binfmt.d/$0.conf" >$at/register
+exec "$@""#;
 
 /// A machine that can be resumed.
 pub struct Image {
     dir: PathBuf,
     emulator: Emulator,
+    suite: &'static Suite,
 }
 
 impl Image {
@@ -45,18 +54,23 @@ impl Image {
     ///
     /// # Errors
     /// When packages cannot be fetched, or the machine does not boot.
-    pub fn ensure(layout: &Layout, suite: &Suite) -> Result<Self> {
+    pub fn ensure(layout: &Layout, suite: &'static Suite) -> Result<Self> {
         let dir = layout.target.join("machines").join(suite.name);
-        let image = Self { dir, emulator: Emulator::ensure(layout).map_err(CannotRun::because)? };
+        // Images share emulators and packages, and may be made at the same time.
+        static SHARED: Mutex<()> = Mutex::new(());
+        let shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let emulator = Emulator::ensure(layout, suite.computer.architecture).map_err(CannotRun::because)?;
+        let image = Self { dir, emulator, suite };
         let inputs = inputs(&image.emulator, suite)?;
         if fs::read_to_string(image.dir.join("inputs")).is_ok_and(|old| old == inputs) {
             return Ok(image);
         }
         fs::create_dir_all(&image.dir)?;
         let _ = fs::remove_file(image.dir.join("inputs"));
-        let packages = image.packages(suite)?;
+        let packages = image.packages()?;
+        drop(shared);
         let step = Step::begin(format!("making the disk of {}", suite.title));
-        image.disk(&packages, suite.disabled)?;
+        image.disk(&packages)?;
         step.done("");
         let step = Step::begin(format!("booting {} for the first time, to save its state", suite.title));
         image.save()?;
@@ -75,9 +89,14 @@ impl Image {
     }
 
     /// The root file system with Debian's packages, as an archive.
-    fn packages(&self, suite: &Suite) -> Result<PathBuf> {
-        let (archive, list) = (self.dir.join("packages.tar"), self.dir.join("packages"));
-        let packages = [PACKAGES, suite.more].concat().join(",");
+    fn packages(&self) -> Result<PathBuf> {
+        let suite = self.suite;
+        let dir = self.dir.with_file_name(suite.system);
+        fs::create_dir_all(&dir)?;
+        let (archive, list) = (dir.join("packages.tar"), dir.join("packages"));
+        let kernel = format!("linux-image-{}", suite.computer.kernel);
+        let packages = BTreeSet::from_iter([PACKAGES, suite.more, &[&kernel]].concat());
+        let packages = Vec::from_iter(packages).join(",");
         if archive.is_file() && fs::read_to_string(&list).is_ok_and(|old| old == packages) {
             return Ok(archive);
         }
@@ -85,8 +104,13 @@ impl Image {
         let _ = fs::remove_file(&list);
         // It mounts `/proc`, `/sys` and `/dev` below the directory. In a mount namespace of its own, these mounts end with it even when
         // it is killed, so that deleting the directory does not descend into them.
-        let mut bootstrap = command("unshare");
-        bootstrap.args(["--mount", "mmdebstrap"]);
+        let mut bootstrap = self.unshare();
+        bootstrap.args([
+            "mmdebstrap",
+            "--skip=check/qemu",
+            "--architectures",
+            suite.computer.architecture.debian,
+        ]);
         // Debian's own initial file system takes long to build, and longer to boot under emulation.
         bootstrap.env("INITRD", "No").env("TMPDIR", &self.dir);
         bootstrap.args(["--variant=minbase", "--mode=root", &format!("--include={packages}")]);
@@ -109,7 +133,7 @@ impl Image {
     }
 
     /// Writes the disk, the kernel and the initial file system.
-    fn disk(&self, packages: &Path, disabled: &[&str]) -> Result<()> {
+    fn disk(&self, packages: &Path) -> Result<()> {
         let tree = self.dir.join("tree");
         let _ = fs::remove_dir_all(&tree);
         fs::create_dir_all(&tree)?;
@@ -125,10 +149,10 @@ impl Image {
             let _ = fs::remove_file(tree.join(path));
             symlink(to, tree.join(path))?;
         }
-        captured(inside(&tree, "systemctl").arg("enable").args(ENABLED))?;
-        captured(inside(&tree, "systemctl").arg("mask").args(MASKED))?;
-        if !disabled.is_empty() {
-            captured(inside(&tree, "systemctl").arg("disable").args(disabled))?;
+        captured(self.inside(&tree, "systemctl").arg("enable").args(ENABLED))?;
+        captured(self.inside(&tree, "systemctl").arg("mask").args(MASKED))?;
+        if !self.suite.disabled.is_empty() {
+            captured(self.inside(&tree, "systemctl").arg("disable").args(self.suite.disabled))?;
         }
         write_disk(&tree, &self.dir.join("disk"), DISK, DISK_FEATURES)?;
         fs::remove_dir_all(&tree)?;
@@ -136,9 +160,11 @@ impl Image {
     }
 
     fn kernel(&self, tree: &Path) -> Result<()> {
-        let mut releases = fs::read_dir(tree.join("usr/lib/modules"))?.flatten();
-        let release = releases.next().context("the packages contain no kernel")?.file_name();
-        let release = release.to_string_lossy().into_owned();
+        let releases = fs::read_dir(tree.join("usr/lib/modules"))?.flatten();
+        let release = releases
+            .map(|release| release.file_name().to_string_lossy().into_owned())
+            .find(|release| release.ends_with(self.suite.computer.kernel))
+            .context("the packages contain no kernel")?;
         let images = [format!("boot/vmlinuz-{release}"), format!("usr/lib/modules/{release}/vmlinuz")];
         let image = images.iter().map(|image| tree.join(image)).find(|image| image.is_file());
         fs::copy(image.context("the packages contain no kernel")?, self.dir.join("vmlinuz"))?;
@@ -151,7 +177,7 @@ impl Image {
         initial.file("bin/busybox", &fs::read(tree.join("bin/busybox")).context("busybox")?);
         let mut files = Vec::new();
         for module in MODULES {
-            let mut modprobe = inside(tree, "modprobe");
+            let mut modprobe = self.inside(tree, "modprobe");
             let listed = text(modprobe.args(["--set-version", &release, "--show-depends", module]))?;
             // A module that is built in has no file.
             files.extend(
@@ -170,6 +196,30 @@ impl Image {
         Ok(())
     }
 
+    /// Runs its arguments in a mount namespace of their own, where the machine's programs can be started.
+    fn unshare(&self) -> Command {
+        let Computer { architecture, cpu, .. } = self.suite.computer;
+        let mut unshare = command("unshare");
+        unshare.arg("--mount");
+        if architecture != Architecture::HOST {
+            // The default processor signs pointers, which is slow.
+            unshare.env("QEMU_CPU", cpu).args([
+                "sh",
+                "-ec",
+                REGISTER,
+                &format!("qemu-{}", architecture.name),
+            ]);
+        }
+        unshare
+    }
+
+    /// A program of the machine, run on the host.
+    fn inside(&self, tree: &Path, program: &str) -> Command {
+        let mut chroot = self.unshare();
+        chroot.arg("chroot").arg(tree).arg(program).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        chroot
+    }
+
     /// Boots the machine, and saves its state when everything has started.
     fn save(&self) -> Result<()> {
         let name = self.dir.file_name().unwrap_or_default().to_string_lossy();
@@ -182,7 +232,7 @@ impl Image {
         for _ in 0..2 {
             qemu.args(["-drive", "file=empty,format=raw,if=virtio,file.locking=off"]);
         }
-        qemu.args(["-serial", "file:console", "-serial", "file:steps", "-monitor", "stdio"]);
+        qemu.args(["-chardev", "file,id=steps,path=steps", "-monitor", "stdio"]);
         let log = fs::File::create(run.join("emulator"))?;
         qemu.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
         let mut child = qemu.spawn().with_context(|| format!("cannot start {}", describe(&qemu)))?;
@@ -213,11 +263,13 @@ impl Image {
         bail!("{what}; its console, which is in {}, ends with:\n{console}", run.display())
     }
 
-    /// The emulator with the options that all machines share. It runs in `run`, the directory of a run.
+    /// The emulator with the options that all machines share. It runs in `run`, the directory of a run, and needs the character device `steps`.
     #[must_use]
     pub fn hardware(&self, run: &Path) -> Command {
         let mut qemu = self.emulator.command();
-        qemu.args(HARDWARE).current_dir(run).env("TMPDIR", run);
+        let computer = &self.suite.computer;
+        qemu.args(HARDWARE).args(["-cpu", computer.cpu]).args(computer.options);
+        qemu.current_dir(run).env("TMPDIR", run);
         for part in ["vmlinuz", "initrd"] {
             qemu.args([if part == "vmlinuz" { "-kernel" } else { "-initrd" }, &self.from_run(part)]);
         }
@@ -253,19 +305,13 @@ pub fn write_disk(tree: &Path, disk: &Path, size: u64, features: &str) -> Result
 fn inputs(emulator: &Emulator, suite: &Suite) -> Result<String> {
     let version = text(emulator.command().arg("--version"))?;
     let mut inputs = vec![suite.name, version.trim(), DISK_FEATURES, include_str!("guest/init")];
-    for words in [PACKAGES, suite.more, suite.disabled, ENABLED, MASKED, HARDWARE] {
+    inputs.extend([suite.computer.kernel, suite.computer.cpu]);
+    for words in [PACKAGES, suite.more, suite.disabled, ENABLED, MASKED, HARDWARE, suite.computer.options] {
         inputs.extend(words);
     }
     inputs.extend(FILES.iter().flat_map(|(path, _, content)| [*path, *content]));
     inputs.extend(LINKS.iter().flat_map(|(path, to)| [*path, *to]));
     Ok(inputs.join("\n"))
-}
-
-/// A program of the machine, run on the host.
-fn inside(tree: &Path, program: &str) -> Command {
-    let mut chroot = command("chroot");
-    chroot.arg(tree).arg(program).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-    chroot
 }
 
 /// The content of a kernel module, decompressed.

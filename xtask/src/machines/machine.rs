@@ -57,7 +57,7 @@ impl Machine {
             qemu.args(["-drive", &format!("file={disk},format=raw,if=virtio,snapshot=on")]);
         }
         qemu.args(["-drive", "file=kept,format=raw,if=virtio,cache=unsafe"]);
-        qemu.args(["-serial", "file:console", "-serial", "stdio"]);
+        qemu.args(["-chardev", "stdio,id=steps"]);
         qemu.args(["-monitor", &format!("unix:{MONITOR},server=on,wait=off")]);
         qemu.args(["-incoming", &format!("exec:cat <{}", image.from_run("state"))]);
         if let Some(card) = card {

@@ -1,6 +1,7 @@
 //! `cargo xtask test machines`: the package on whole machines, as users install it. Debian with systemd runs under emulation; the package
 //! is installed, and a cluster is created, used, upgraded, rebooted and removed.
 
+mod arm;
 mod crowded;
 mod encryption;
 pub mod image;
@@ -16,13 +17,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use crate::builder::{self, Profile, Programs};
+use crate::architecture::Architecture;
+use crate::builder::Profile;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::oci::{self, Files};
 use crate::pebble;
 use crate::ui::Step;
-use crate::{kubectl, package, prereq};
+use crate::{cross, kubectl, package, prereq};
 use image::{FILES_DISK, Image, write_disk};
 use machine::Machine;
 use table::{SUITES, Suite};
@@ -75,7 +77,7 @@ const REMOVAL: &[Check] = &[
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// also through an upgrade and a reboot, on three machines that form one cluster, and on two with other software.
+/// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, and on ARM64.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
@@ -84,7 +86,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     let suites = SUITES.iter().filter(|suite| long || !suite.long);
     // Debian's packages are fetched while Skep's is built.
     let (images, files) = thread::scope(|scope| {
-        let files = scope.spawn(|| files_disk(layout, long));
+        let files = scope.spawn(|| files_disk(layout, long, Architecture::HOST));
         let images = suites.map(|suite| Ok((suite, Image::ensure(layout, suite)?)));
         let images = images.collect::<Result<Vec<_>>>();
         (images, files.join().unwrap_or_else(|_| bail!("a thread panicked")))
@@ -111,6 +113,9 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     if long && let Err(error) = crowded::test(layout, &files) {
         failures.push(format!("machines with other software: {error:#}"));
     }
+    if long && let Err(error) = arm::test(layout, long) {
+        failures.push(format!("ARM64: {error:#}"));
+    }
     if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
 }
 
@@ -121,13 +126,22 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
 pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     let image = Image::ensure(layout, &SUITES[0])?;
-    encryption::test(layout, &image, &files_disk(layout, long)?)
+    encryption::test(layout, &image, &files_disk(layout, long, Architecture::HOST)?)
+}
+
+/// Tests the package for ARM64 alone; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_arm(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    arm::test(layout, long)
 }
 
 /// Fails if this host cannot run machines.
 fn ensure_host() -> Result<()> {
     if std::env::consts::ARCH != "x86_64" {
-        let why = "the emulated machines are x86_64 machines, so this test runs only on an x86_64 host";
+        let why = "the machines get programs of this host, so this test runs only on x86-64";
         return Err(CannotRun(why.to_owned()).into());
     }
     if !nix::unistd::geteuid().is_root() {
@@ -165,17 +179,22 @@ fn run(machine: &mut Machine, check: &Check, arguments: &[&str]) -> Result<Strin
     }
 }
 
-/// Builds the package, and makes the disk that carries it into machines with the scripts and what these need.
-fn files_disk(layout: &Layout, long: bool) -> Result<PathBuf> {
+/// Builds the packages for this host and for `target`, and makes the disk that carries them into machines with the scripts and what these need.
+fn files_disk(layout: &Layout, long: bool, target: Architecture) -> Result<PathBuf> {
     let profile = if long { Profile::Release } else { Profile::Tests };
     let dir = layout.target.join("machines/files");
     let tree = dir.join("tree");
     let _ = fs::remove_dir_all(&tree);
     fs::create_dir_all(&tree)?;
-    builder::build(layout, profile)?;
-    let package = package::deb(layout, &Programs::of_host(layout, profile))?;
+    let mut demos = Vec::new();
+    for programs in cross::build_all(layout, profile, target)? {
+        fs::copy(
+            package::deb(layout, &programs)?,
+            tree.join(format!("skep-{}.deb", programs.architecture.name)),
+        )?;
+        demos.push(fs::read(programs.layout.bin().join("skep-demo")).context("skep-demo")?);
+    }
     for (name, file) in [
-        ("skep.deb", package),
         ("kubectl", kubectl::recent(layout)?),
         ("skep-demo", layout.bin().join("skep-demo")),
         ("pebble", pebble::programs(layout)?.join("pebble")),
@@ -190,17 +209,16 @@ fn files_disk(layout: &Layout, long: bool) -> Result<PathBuf> {
         fs::write(tree.join(name), text)?;
     }
     pebble::configure(&tree, std::net::Ipv4Addr::LOCALHOST, 86_400)?;
-    let program = fs::read(layout.bin().join("skep-demo")).context("skep-demo")?;
-    let content = oci::Image {
+    let variants = demos.iter().map(|program| oci::Image {
         reference: "localhost/imported:1",
-        files: Files::Program("/skep-demo", &program),
+        files: Files::Program("/skep-demo", program),
         entrypoint: &["/skep-demo"],
         cmd: &["serve"],
         user: "",
         path: "/",
-    };
+    });
     let image = tree.join("image.tar");
-    oci::write_archive(&content, fs::File::create(&image)?)?;
+    oci::write_variants(&variants.collect::<Vec<_>>(), fs::File::create(&image)?)?;
     tar::Archive::new(fs::File::open(&image)?).unpack(tree.join("registry"))?;
     let disk = dir.join("disk");
     write_disk(&tree, &disk, FILES_DISK, "^has_journal")?;

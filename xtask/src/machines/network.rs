@@ -84,7 +84,7 @@ impl Card {
         let Self { tap, mac, .. } = self;
         qemu.args(["-netdev", &format!("tap,id=network,ifname={tap},script=no,downscript=no")]);
         // A free PCI slot: the other devices of a saved machine must keep theirs.
-        qemu.args(["-device", &format!("virtio-net-pci,netdev=network,mac={mac},addr=0x10")]);
+        qemu.args(["-device", &format!("virtio-net-pci,netdev=network,mac={mac},addr=0x10,romfile=")]);
         let mut nsenter = enter(&self.namespace);
         nsenter.arg(qemu.get_program());
         wrapped(nsenter, qemu.get_args(), &qemu)

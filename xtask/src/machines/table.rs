@@ -1,11 +1,17 @@
 //! The Debian releases of the test machines, and the configuration that all machines share.
 
+use crate::architecture::Architecture;
+
 /// A release of Debian.
 pub struct Suite {
     /// The name of its image.
     pub name: &'static str,
+    /// The name of its installed packages, which images with different kernels share.
+    pub system: &'static str,
     /// Its name in the archive.
     pub release: &'static str,
+    /// What it runs on.
+    pub computer: Computer,
     /// Packages besides [`PACKAGES`].
     pub more: &'static [&'static str],
     /// Their units, which the tests start where they need them.
@@ -16,8 +22,50 @@ pub struct Suite {
     pub long: bool,
 }
 
+/// An emulated computer.
+pub struct Computer {
+    /// That of its processor.
+    pub architecture: Architecture,
+    /// The variant of Debian's kernel: the end of its release, and of the name of its package.
+    pub kernel: &'static str,
+    /// The emulator's model of the processor.
+    pub cpu: &'static str,
+    /// Options of the emulator besides [`HARDWARE`]. The second serial port is for steps.
+    pub options: &'static [&'static str],
+}
+
+/// On a busy host, a guest may wait for CPU time. It would then consider its timer broken without `no_timer_check`, and its clock without
+/// `tsc=reliable`.
+const PC: Computer = Computer {
+    architecture: Architecture::AMD64,
+    kernel: "cloud-amd64",
+    // An old CPU: programs use the newest vector instructions of a CPU, which are slow under emulation.
+    cpu: "Nehalem,+aes,+pclmulqdq",
+    options: &[
+        "-machine",
+        "pc",
+        "-serial",
+        "chardev:steps",
+        "-append",
+        "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0",
+    ],
+};
+
+const fn arm(kernel: &'static str, cpu: &'static str) -> Computer {
+    let options = &[
+        "-machine",
+        "virt",
+        // The board has only the port of the console.
+        "-device",
+        "pci-serial-2x,chardev2=steps",
+        "-append",
+        "console=ttyAMA0 quiet mitigations=off audit=0 systemd.show_status=0",
+    ];
+    Computer { architecture: Architecture::ARM64, kernel, cpu, options }
+}
+
 const fn plain(name: &'static str, title: &'static str, long: bool) -> Suite {
-    Suite { name, release: name, more: &[], disabled: &[], title, long }
+    Suite { name, system: name, release: name, computer: PC, more: &[], disabled: &[], title, long }
 }
 
 /// Every release that is tested.
@@ -30,6 +78,7 @@ pub const SUITES: &[Suite] = &[
 /// A machine with other software that nodes often have.
 pub const CROWDED: Suite = Suite {
     name: "crowded",
+    system: "crowded",
     more: &["docker.io", "firewalld", "nfs-kernel-server", "nftables", "wireguard-tools"],
     disabled: &[
         "docker.service",
@@ -43,7 +92,25 @@ pub const CROWDED: Suite = Suite {
     ..plain("bookworm", "Debian 12 with firewalld, Docker, WireGuard and NFS", true)
 };
 
-/// Installed packages: those of a small cloud server, and the dependencies of Skep's package, because machines have no access
+/// ARM64 with the processor and the pages of a Raspberry Pi 5.
+pub const ARM_16K: Suite = Suite {
+    name: "arm-16k",
+    system: "arm",
+    computer: arm("arm64-16k", "cortex-a76"),
+    more: &["cloud-init", "linux-image-arm64-16k", "linux-image-cloud-arm64"],
+    disabled: &["containerd"],
+    ..plain("trixie", "Debian 13 on ARM64 with pages of 16 KiB", true)
+};
+
+/// ARM64 with the processor of a Raspberry Pi 4, which has only the instructions of ARMv8.0.
+pub const ARM_4K: Suite = Suite {
+    name: "arm-4k",
+    computer: arm("cloud-arm64", "cortex-a72"),
+    title: "Debian 13 on ARM64 with pages of 4 KiB",
+    ..ARM_16K
+};
+
+/// Installed packages besides the kernel: those of a small cloud server, and the dependencies of Skep's package, because machines have no access
 /// to a mirror.
 pub const PACKAGES: &[&str] = &[
     "systemd-sysv",
@@ -54,7 +121,6 @@ pub const PACKAGES: &[&str] = &[
     "procps",
     "iproute2",
     "curl",
-    "linux-image-cloud-amd64",
     "containerd",
     "runc",
     // The only program in the initramfs.
@@ -99,6 +165,7 @@ pub const MASKED: &[&str] = &[
     "modprobe@drm",
     "modprobe@efi_pstore",
     "modprobe@loop",
+    "serial-getty@ttyAMA0",
     "serial-getty@ttyS0",
     "systemd-hwdb-update",
     "systemd-journal-catalog-update",
@@ -107,18 +174,12 @@ pub const MASKED: &[&str] = &[
     "systemd-update-utmp",
 ];
 
-/// Options of the emulator for every machine. A machine can be resumed only with the options with which it was saved. On a busy
-/// host, a guest may wait for CPU time. It would then consider its timer broken without `no_timer_check`, and its clock without
-/// `tsc=reliable`. With a second processor, the kernel can panic: it replaces instructions that the emulator has already translated for
-/// the other one, such as a breakpoint.
+/// Options of the emulator for every machine. A machine can be resumed only with the options with which it was saved. With a second
+/// processor, the kernel can panic: it replaces instructions that the emulator has already translated for the other one, such as a
+/// breakpoint.
 pub const HARDWARE: &[&str] = &[
-    "-machine",
-    "pc",
     "-accel",
     "tcg,thread=multi",
-    // An old CPU: programs use the newest vector instructions of a CPU, which are slow under emulation.
-    "-cpu",
-    "Nehalem,+aes,+pclmulqdq",
     "-smp",
     "1",
     "-m",
@@ -129,6 +190,6 @@ pub const HARDWARE: &[&str] = &[
     "none",
     "-nic",
     "none",
-    "-append",
-    "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0",
+    "-serial",
+    "file:console",
 ];

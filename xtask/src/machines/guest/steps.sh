@@ -5,6 +5,7 @@
 set -eu -o pipefail
 export KUBECONFIG=/etc/kubernetes/admin.conf LC_ALL=C DEBIAN_FRONTEND=noninteractive
 PATH=$PATH:/test
+PACKAGE=/test/skep-$HOSTTYPE.deb
 UNITS=(skep-containerd skep-server skep-dns skep-agent)
 
 fail() {
@@ -84,7 +85,7 @@ step_install() {
     /usr/lib/systemd/systemd-networkd-wait-online --timeout=60 || fail "the network is not configured: $(networkctl)"
     list_state >/test/now
     sort -u /test/now >/test/before
-    apt-get -qq install --yes /test/skep.deb
+    apt-get -qq install --yes "$PACKAGE"
     [ "$(systemctl is-active "${UNITS[@]}" | sort -u)" = inactive ] || fail "something runs before skep init: $(systemctl status "${UNITS[@]}")"
     [ "$(systemctl is-enabled "${UNITS[@]}" | sort -u)" = disabled ] || fail "a unit is enabled before skep init"
     ! pgrep --list-full skep || fail "something of Skep runs before skep init"
@@ -212,7 +213,7 @@ step_upgrade() {
     local before
     before=$(containers)
     [ "$before" ] || fail "no container runs before the upgrade"
-    dpkg --install /test/skep.deb
+    dpkg --install "$PACKAGE"
     [ "$(containers)" = "$before" ] || fail "an upgrade touched containers: processes $before became $(containers)"
     await_server 180
     kubectl wait --for=condition=Ready node --all --timeout=180s
@@ -537,6 +538,92 @@ step_rotate() {
     await 240 "a new key" is_rotated "$1"
     status=$(kubectl skep status 2>&1) || true
     grep -qE "^$1 +wireguard +1 " <<<"$status" || fail "the status lacks the encryption: $status"
+}
+
+# step_pages BYTES
+step_pages() { same "the size of pages" "$1" getconf PAGESIZE; }
+
+step_downloads() { systemd-run busybox httpd -f -p 8000 -h /test; }
+
+# step_seed ARGUMENT…: at its next start, cloud-init finds user data with these arguments of `skep join`.
+step_seed() {
+    local seed=/var/lib/cloud/seed/nocloud
+    mkdir -p $seed
+    printf '%s\n' "instance-id: $HOSTNAME" "local-hostname: $HOSTNAME" >$seed/meta-data
+    echo 'config: disabled' >$seed/network-config
+    cat >$seed/user-data <<END
+#cloud-config
+runcmd:
+- curl -fsSLo /var/tmp/skep.deb http://192.0.2.11:8000/${PACKAGE##*/}
+- apt-get install -y /var/tmp/skep.deb
+- skep join $*
+END
+}
+
+step_unattended() {
+    # With 2, it has only warned, as of a machine without SSH.
+    cloud-init status --wait --long || [ $? = 2 ] || fail "$(tail -n 20 /var/log/cloud-init-output.log)"
+    systemctl is-active skep-agent || fail "the machine has not joined: $(tail -n 20 /var/log/cloud-init-output.log)"
+}
+
+# A pod with a Service on each of three machines. On the two with ARM64, the package's images run once.
+step_mixed_pods() {
+    local number version
+    version=$(skep --version | cut -d ' ' -f 2)
+    same "the architectures" 'amd64 arm64 arm64' kubectl get nodes --output 'jsonpath={.items[*].metadata.labels.kubernetes\.io/arch}'
+    {
+        for number in 1 2 3; do
+            echo "---
+            {apiVersion: v1, kind: Pod, metadata: {name: pod$number, labels: {pod: pod$number}}, spec: {nodeName: machine$number,
+                containers: [{name: web, image: 'localhost/imported:1', env: [{name: POD_NAME, value: pod$number}]}]}}"
+            echo "---
+            {apiVersion: v1, kind: Service, metadata: {name: pod$number}, spec: {selector: {pod: pod$number}, ports: [{port: 80, targetPort: 8080}]}}"
+        done
+        for number in 2 3; do
+            echo "---
+            {apiVersion: v1, kind: Pod, metadata: {name: once$number, labels: {once: 'yes'}}, spec: {nodeName: machine$number, restartPolicy: Never,
+                containers: [{name: gateway, image: 'localhost/skep-gateway:$version', args: [--help]},
+                    {name: demo, image: 'localhost/skep-demo:$version', args: [resolve, localhost]}]}}"
+        done
+    } | kubectl create --filename -
+    kubectl wait --for=condition=Ready pod --selector pod --timeout=900s || pods_failed
+    kubectl wait --for=jsonpath='{.status.phase}'=Succeeded pod --selector once --timeout=600s || pods_failed
+    [[ $(kubectl logs once2 --container gateway) == *Usage:* ]] || fail "the logs of the gateway's image lack its help"
+}
+
+# answers_are SECOND: each of those pods asks the two that follow it, by address and by the name of the Service. The first one answers,
+# and the second one does if SECOND is `answers`.
+answers_are() {
+    local addresses from first second expected
+    read -ra addresses <<<"- $(kubectl get pods --selector pod --output 'jsonpath={.items[*].status.podIP}')"
+    answers() { pod_shell "$@" | sed 's/^get: .*timed out.*/silence/'; }
+    for from in 1 2 3; do
+        first=$((from % 3 + 1)) second=$(((from + 1) % 3 + 1)) expected=silence
+        [ "$1" != answers ] || expected=pod$second
+        await 240 "the requests of pod$from" same "the answers" "$(printf '%s\n' "pod$first" "pod$first" "$expected" "$expected")" \
+            answers "pod$from" "get ${addresses[first]}:8080 pod$first:80 ${addresses[second]}:8080 pod$second:80"
+    done
+}
+
+step_mixed_requests() { answers_are answers; }
+
+# Each pod accepts only the one before it.
+step_mixed_policies() {
+    local from to
+    for from in 1 2 3; do
+        to=pod$((from % 3 + 1))
+        echo "---
+        {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: $to}, spec: {podSelector: {matchLabels: {pod: $to}},
+            ingress: [{from: [{podSelector: {matchLabels: {pod: pod$from}}}]}]}}"
+    done | kubectl create --filename -
+    answers_are silence
+}
+
+step_second_server() {
+    local server=--server=https://192.0.2.12:6443
+    await 240 "a write" kubectl $server annotate --overwrite pod pod1 writer=machine2
+    same "what the second server wrote" machine2 kubectl get pod pod1 --output 'jsonpath={.metadata.annotations.writer}'
+    [[ $(kubectl $server get --raw /version) == *linux/arm64* ]] || fail "the second server is not the one on ARM64"
 }
 
 # Writes logs to the third disk.
