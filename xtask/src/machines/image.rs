@@ -246,7 +246,11 @@ impl Image {
             let mut monitor = child.stdin.take().context("the emulator has no monitor")?;
             let state = self.from_run("state");
             write!(monitor, "migrate_set_parameter max-bandwidth 4G\nmigrate \"exec:cat >{state}\"\nquit\n")?;
-            let saved = until(START, || child.try_wait().is_ok_and(|ended| ended.is_some()));
+            let is_over = until(START, || {
+                ended = child.try_wait().ok().flatten();
+                ended.is_some()
+            });
+            let saved = is_over && ended.is_some_and(|status| status.success());
             if saved && fs::metadata(self.dir.join("state")).is_ok_and(|state| state.len() > 0) {
                 fs::remove_dir_all(run)?;
                 return Ok(());

@@ -55,9 +55,11 @@ const fn arm(kernel: &'static str, cpu: &'static str) -> Computer {
     let options = &[
         "-machine",
         "virt",
-        // The board has only the port of the console.
+        // The board has only the port of the console. qemu 7.2 crashes when it saves a card with two ports.
         "-device",
-        "pci-serial-2x,chardev2=steps",
+        "pci-serial",
+        "-device",
+        "pci-serial,chardev=steps",
         "-append",
         "console=ttyAMA0 quiet mitigations=off audit=0 systemd.show_status=0",
     ];
