@@ -8,9 +8,9 @@ use skep_object::Quantity;
 use skep_tests::{TestCluster, objects};
 use xtask::api::condition;
 
-use super::Lab;
 use super::against::{Project, with_logs};
 use super::node_group::{NodeGroup, provider_id};
+use super::{Lab, monitoring};
 
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const MIB: i64 = 1 << 20;
@@ -170,5 +170,57 @@ fn descheduler_moves_pods_to_an_empty_node() -> Result<()> {
         project.apply(lab, "deployment", &["/bin/descheduler"])?;
         lab.wait_placed("web", &["node-1", "node-1", "node-2", "node-2"])?;
         lab.shows("get events --output=jsonpath={..reason}", "RemoveDuplicates")
+    })
+}
+
+#[test]
+#[ignore = "run by `cargo xtask test ecosystem`"]
+fn prometheus_adapter_scales_deployments_by_custom_and_external_metrics() -> Result<()> {
+    let Some(project) = Project::find("prometheus-adapter")? else { return Ok(()) };
+    with_logs(&mut Lab::start()?, |lab| {
+        lab.scale_every_second()?;
+        let service = lab.serve("web", 1)?;
+        lab.serve("worker", 1)?;
+        monitoring::start_prometheus(lab, json!({}))?;
+        let overrides = json!({"namespace": {"resource": "namespace"}, "pod": {"resource": "pod"}});
+        let rule = |name: &str, query: &str| {
+            json!([{
+                "seriesQuery": "container_network_receive_packets_total{pod!=''}", "resources": {"overrides": overrides},
+                "name": {"as": name}, "metricsQuery": query,
+            }])
+        };
+        let rules = json!({
+            "custom": rule("packets", "sum(rate(<<.Series>>{<<.LabelMatchers>>}[30s])) by (<<.GroupBy>>)"),
+            "external": rule("web_packets", "sum(rate(<<.Series>>{<<.LabelMatchers>>,pod=~'web-.*'}[30s]))"),
+        });
+        let values = json!({"prometheus": {"port": 80}, "metricsRelistInterval": "10s", "rules": rules});
+        project.install_chart(lab, "/adapter", &values)?;
+        lab.run("--namespace=kube-system wait --for=condition=Available deployments --all --timeout=3m")?;
+
+        // Readiness probes alone are about 6 packets a second.
+        let source = |name: &str| json!({"metric": {"name": name}, "target": {"type": "AverageValue", "averageValue": "50"}});
+        let metrics = [
+            ("web", json!({"type": "Pods", "pods": source("packets")})),
+            ("worker", json!({"type": "External", "external": source("web_packets")})),
+        ];
+        for (name, metric) in &metrics {
+            let spec = json!({
+                "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": name}, "maxReplicas": 2,
+                "metrics": [metric], "behavior": {"scaleDown": {"stabilizationWindowSeconds": 1}},
+            });
+            lab.create(
+                "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers",
+                &json!({"metadata": {"name": name}, "spec": spec}),
+            )?;
+            lab.shows(&format!("describe hpa {name}"), "ValidMetricFound")?;
+        }
+        let scaled = |replicas: &str| {
+            lab.shows("get deployments --output=jsonpath={.items[*].spec.replicas}", replicas)
+        };
+        scaled("1 1")?;
+        lab.start_load("load", &[&service, "--requests", "1000000000", "--rate", "100"])?;
+        scaled("2 2")?;
+        lab.end_pod("load")?;
+        scaled("1 1")
     })
 }

@@ -40,6 +40,19 @@ fn jobs() -> Value {
     ])
 }
 
+/// Runs Prometheus with these files of rules, behind port 80 of the Service `prometheus`.
+pub(super) fn start_prometheus(lab: &Lab, mut files: Value) -> Result<()> {
+    let read = reading(&["endpoints", "nodes", "nodes/metrics", "pods", "services"]);
+    lab.account("prometheus", &json!([read, {"nonResourceURLs": ["/metrics"], "verbs": ["get"]}]))?;
+    let config = json!({
+        "global": {"scrape_interval": "3s", "evaluation_interval": "3s"}, "rule_files": ["*.rules"], "scrape_configs": jobs(),
+    });
+    files["prometheus.yaml"] = config.to_string().into();
+    let arguments =
+        ["--config.file=/config/prometheus.yaml", "--storage.tsdb.path=/tmp", "--web.listen-address=:8080"];
+    lab.pod("prometheus", &arguments, &files, "/-/ready")
+}
+
 impl Lab {
     fn prometheus(&self, path: &str) -> Result<Value> {
         Ok(self
@@ -79,12 +92,7 @@ fn prometheus_finds_what_the_usual_rules_ask_for_and_no_false_alarm() -> Result<
     let lab = Lab::start()?;
     let shipped = |name: &str| fs::read_to_string(lab.layout.root.join("charts/monitoring").join(name));
     let values: Value = serde_saphyr::from_str(&shipped("values.yaml")?)?;
-    let read = reading(&["endpoints", "nodes", "nodes/metrics", "pods", "services"]);
-    lab.account("prometheus", &json!([read, {"nonResourceURLs": ["/metrics"], "verbs": ["get"]}]))?;
-    let config = json!({
-        "global": {"scrape_interval": "3s", "evaluation_interval": "3s"}, "rule_files": ["*.rules"], "scrape_configs": jobs(),
-    });
-    let mut files = json!({"prometheus.yaml": config.to_string(), "skep.rules": values["additionalPrometheusRulesMap"]["skep"].to_string()});
+    let mut files = json!({"skep.rules": values["additionalPrometheusRulesMap"]["skep"].to_string()});
     if let Some(file) = std::env::var_os(MORE_RULES) {
         let mut rules: Value = serde_saphyr::from_str(&fs::read_to_string(file)?)?;
         // Otherwise a group is first evaluated at some time within its interval, which may be minutes.
@@ -93,9 +101,7 @@ fn prometheus_finds_what_the_usual_rules_ask_for_and_no_false_alarm() -> Result<
         }
         files["more.rules"] = rules.to_string().into();
     }
-    let arguments =
-        ["--config.file=/config/prometheus.yaml", "--storage.tsdb.path=/tmp", "--web.listen-address=:8080"];
-    lab.pod("prometheus", &arguments, &files, "/-/ready")?;
+    start_prometheus(&lab, files.clone())?;
     lab.serve("web", 1)?;
     let dashboard: Value = serde_json::from_str(&shipped("dashboard.json")?)?;
     lab.has_data(
