@@ -36,10 +36,11 @@ const MODULES: &[&str] = &["virtio_pci", "virtio_blk", "ext4"];
 /// Options of apt that the host's mirror may need: a proxy, or, for a snapshot, no checks of its age.
 const MIRROR_OPTIONS: &[&str] =
     &["Acquire::Check-Date", "Acquire::Check-Valid-Until", "Acquire::http::Proxy", "Acquire::https::Proxy"];
-/// Tells the kernel of the interpreter `$0` for programs of another architecture, unless systemd has done so, and runs its arguments.
+/// Tells the kernel of the interpreter `$0` for programs of another architecture, unless systemd or the making of another image has
+/// done so, and runs its arguments.
 const REGISTER: &str = r#"at=/proc/sys/fs/binfmt_misc
 [ -e $at/register ] || mount -t binfmt_misc binfmt_misc $at
-[ -e "$at/$0" ] || cat "/usr/lib/binfmt.d/$0.conf" >$at/register
+[ -e "$at/$0" ] || cat "/usr/lib/binfmt.d/$0.conf" >$at/register || [ -e "$at/$0" ]
 exec "$@""#;
 
 /// A machine that can be resumed.
