@@ -252,6 +252,8 @@ step_purge() {
 # Makes this the machine with a number, on a network: a cloud sets the same things when a machine starts for the first time.
 step_network() {
     local name=machine$1 address=192.0.2.1$1/24
+    # The machine may have been saved before udev had handled its devices. The new card would wait for them.
+    udevadm settle --timeout=240
     hostname "$name"
     echo "$name" >/etc/hostname
     sed -i "s/ machine$/ $name/" /etc/hosts
