@@ -203,8 +203,13 @@ containerd_of_the_machine() {
     skep reset --force
     [ "$(ctr --namespace k8s.io containers list --quiet)" = other ]
     running 1
+
+    # containerd notices the network of the next node, too.
+    "${init[@]}" || { tail -n 30 /run/*.log && exit 1; }
+    eventually running 3
+    skep reset --force
     rm -r /var/lib/skep/images
-    nothing_is_left /usr/lib/cni /etc/cni
+    nothing_is_left /usr/lib/cni /etc/cni/net.d
 }
 
 in_namespaces new_root "$@"

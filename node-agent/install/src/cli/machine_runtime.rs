@@ -109,6 +109,12 @@ pub(super) fn check_unchanged(paths: &Paths, settings: &Settings) -> Result<()> 
     )
 }
 
+/// Whether the machine runs a container runtime, for this node or for others.
+pub(super) fn runs_any(paths: &Paths) -> bool {
+    let usual = ["/run/containerd/containerd.sock", "/run/crio/crio.sock"];
+    paths.machine_runtime().exists() || usual.iter().any(|socket| paths.at(socket).exists())
+}
+
 /// The paths of the machine's node, with those of its runtime.
 pub(super) fn node_files(paths: &Paths) -> NodeFiles {
     let own = paths.node();

@@ -102,11 +102,13 @@ pub(super) fn reset(paths: &Paths, options: Options) -> Result<()> {
         let _ = std::fs::write(&unfinished, "left the cluster\n");
     }
     let local_volumes = volumes::directories(paths);
+    // A container runtime watches this directory, and would not notice a new one in its place.
+    let watched = machine_runtime::runs_any(paths).then_some("/etc/cni/net.d");
     let leftovers = remove(paths, options, was_node, &local_volumes);
     if leftovers.0.is_empty() {
         let _ = std::fs::remove_file(&unfinished);
     }
-    for dir in DIRECTORIES.iter().filter(|dir| was_node || dir.contains("skep")) {
+    for dir in DIRECTORIES.iter().filter(|dir| (was_node || dir.contains("skep")) && Some(**dir) != watched) {
         let _ = std::fs::remove_dir(paths.at(dir));
     }
     if !leftovers.0.is_empty() {
