@@ -226,6 +226,10 @@ pub(super) fn encryption(gate: &Gate) -> Result<()> {
     machines::test_encryption(&gate.layout, gate.long)
 }
 
+pub(super) fn runtimes(gate: &Gate) -> Result<()> {
+    machines::test_runtimes(&gate.layout, gate.long)
+}
+
 pub(super) fn arm(gate: &Gate) -> Result<()> {
     machines::test_arm(&gate.layout, gate.long)
 }

@@ -106,6 +106,12 @@ pub const GROUPS: &[Group] = &[
         Schedule::Long,
         groups::encryption,
     ),
+    group(
+        "runtimes",
+        "crun and a machine's own containerd, under emulation",
+        Schedule::Named,
+        groups::runtimes,
+    ),
     group("arm", "two ARM64 machines join a server, under emulation", Schedule::Named, groups::arm),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(

@@ -8,6 +8,7 @@ pub mod image;
 pub mod machine;
 mod multi_node;
 pub mod network;
+mod runtimes;
 pub mod table;
 
 use std::fs;
@@ -77,7 +78,8 @@ const REMOVAL: &[Check] = &[
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, and on ARM64.
+/// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, with other container
+/// runtimes, and on ARM64.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
@@ -113,6 +115,9 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     if long && let Err(error) = crowded::test(layout, &files) {
         failures.push(format!("machines with other software: {error:#}"));
     }
+    if long && let Err(error) = runtimes::test(layout, &files) {
+        failures.push(format!("other runtimes: {error:#}"));
+    }
     if long && let Err(error) = arm::test(layout, long) {
         failures.push(format!("ARM64: {error:#}"));
     }
@@ -136,6 +141,15 @@ pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
 pub fn test_arm(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     arm::test(layout, long)
+}
+
+/// Tests other container runtimes alone; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_runtimes(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    runtimes::test(layout, &files_disk(layout, long, Architecture::HOST)?)
 }
 
 /// Fails if this host cannot run machines.

@@ -94,6 +94,10 @@ pub const CROWDED: Suite = Suite {
     ..plain("bookworm", "Debian 12 with firewalld, Docker, WireGuard and NFS", true)
 };
 
+/// A machine with a second OCI runtime.
+pub const WITH_CRUN: Suite =
+    Suite { name: "crun", system: "crun", more: &["crun"], ..plain("bookworm", "Debian 12 with crun", true) };
+
 /// ARM64 with the processor and the pages of a Raspberry Pi 5.
 pub const ARM_16K: Suite = Suite {
     name: "arm-16k",

@@ -628,6 +628,52 @@ step_second_server() {
     [[ $(kubectl $server get --raw /version) == *linux/arm64* ]] || fail "the second server is not the one on ARM64"
 }
 
+# runs_pod NAME [SPEC]: replaces all pods by one, which answers.
+runs_pod() {
+    kubectl delete pods --all --force
+    await 120 "a pod" kubectl run "$1" --image=localhost/imported:1 --env="POD_NAME=$1" --overrides="{\"spec\": {${2-}}}" -- serve
+    kubectl wait --for=condition=Ready "pod/$1" --timeout=360s || pods_failed
+    same "the answer" "$1" curl --silent --show-error --max-time 30 "http://$(kubectl get pod "$1" --output 'jsonpath={.status.podIP}'):8080/"
+}
+
+# runs_in_crun ROOT: crun has a running container in this directory of its state.
+runs_in_crun() { [[ $(crun --root "$1/k8s.io" list) == *running* ]] || fail "crun runs no container: $(ls -R "$1")"; }
+
+step_crun() {
+    kubectl create --filename - <<<'{"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "crun"}, "handler": "crun"}'
+    runs_pod first '"runtimeClassName": "crun"'
+    runs_in_crun /run/skep/crun
+}
+
+# The configuration is Debian's, but for the sandbox image, which cannot be pulled.
+step_machine_runtime() {
+    local output
+    sed -i "/^ *\[plugins.\"io.containerd.grpc.v1.cri\"\]/a sandbox_image = 'localhost/skep-pause:$(skep --version | cut -d ' ' -f 2)'" \
+        /etc/containerd/config.toml
+    systemctl restart containerd
+    echo 'container-runtime-endpoint: unix:///run/containerd/containerd.sock' >/etc/skep/config.yaml.d/runtime.yaml
+    ! output=$(skep init 2>&1) || fail "the runtime of a running node has changed"
+    [[ $output == *--keep-data* ]] || fail "$output"
+    skep reset --keep-data
+    skep init
+    await_server 180
+    runs_pod second
+    [ "$(ctr --namespace k8s.io tasks list --quiet)" ] || fail "the pod is not in the containerd of the machine"
+    ! systemctl is-active skep-containerd || fail "Skep's own containerd runs, too"
+    skep status
+}
+
+step_own_runtime() {
+    skep reset --keep-data
+    same "the containers of the machine's containerd" '' ctr --namespace k8s.io containers list --quiet
+    same "the CNI plugins" '' find /usr/lib /opt -path '*/cni/*' ! -type d
+    rm /etc/skep/config.yaml.d/runtime.yaml "$(command -v runc)"
+    skep init
+    await_server 180
+    runs_pod third
+    runs_in_crun /run/skep/runc
+}
+
 # Writes logs to the third disk.
 step_logs() {
     mkdir -p /kept
