@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn tests_of_a_group_have_a_record_for_each_role() {
         let all: Vec<&str> = files().collect();
-        assert_eq!(all.len(), 8, "{all:?}");
+        assert_eq!(all.len(), 9, "{all:?}");
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len(), "{all:?}");
         assert_eq!(file_of(Group::NetworkPolicy, Some(Role::Services)), None);
     }
