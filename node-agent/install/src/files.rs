@@ -17,6 +17,22 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     replaced.with_context(|| format!("cannot write {}", path.display()))
 }
 
+/// Replaces a file atomically by a symbolic link to `target`. Creates its directory if necessary.
+///
+/// # Errors
+/// I/O errors.
+pub fn link(path: &Path, target: &Path) -> Result<()> {
+    let new = path.with_added_extension("new");
+    let make = || -> std::io::Result<()> {
+        fs::create_dir_all(path.parent().unwrap_or(Path::new("/")))?;
+        // A crash may have left this file.
+        let _ = fs::remove_file(&new);
+        std::os::unix::fs::symlink(target, &new)?;
+        fs::rename(&new, path)
+    };
+    make().with_context(|| format!("cannot link {} to {}", path.display(), target.display()))
+}
+
 /// Creates a directory with mode 0700, or changes an existing one to it.
 ///
 /// # Errors

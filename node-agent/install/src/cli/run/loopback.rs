@@ -17,16 +17,13 @@ fn is_own(paths: &Paths, link: &Path) -> bool {
 
 /// Puts `skep_cni` into a directory of plugins as `loopback`, unless another program has put one there.
 pub(super) fn provide(paths: &Paths, skep_cni: &Path, dir: &Path) -> Result<()> {
-    let (link, new) = (dir.join("loopback"), dir.join(".loopback.new"));
+    let link = dir.join("loopback");
     if link.exists() && !is_own(paths, &link) {
         return Ok(());
     }
     let program = std::fs::read(skep_cni).with_context(|| format!("cannot read {}", skep_cni.display()))?;
     files::replace(&dir.join(COPY), &program, 0o755)?;
-    // A crash may have left this file.
-    let _ = std::fs::remove_file(&new);
-    let linked = std::os::unix::fs::symlink(COPY, &new).and_then(|()| std::fs::rename(&new, &link));
-    linked.with_context(|| format!("cannot create {}", link.display()))
+    files::link(&link, Path::new(COPY))
 }
 
 /// What Skep has put into a directory of plugins for it.

@@ -136,15 +136,7 @@ pub(super) fn link_admin(paths: &Paths) -> Result<()> {
     if std::fs::read_link(&link).is_ok_and(|to| to == file) {
         return Ok(());
     }
-    let new = link.with_extension("conf.new");
-    let make = || -> std::io::Result<()> {
-        std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")))?;
-        // A crash may have left this file.
-        let _ = std::fs::remove_file(&new);
-        std::os::unix::fs::symlink(&file, &new)?;
-        std::fs::rename(&new, &link)
-    };
-    make().with_context(|| format!("cannot link {} to {}", link.display(), file.display()))
+    files::link(&link, &file)
 }
 
 fn exec_daemon(paths: &Paths, name: &str, arguments: &[OsString]) -> Result<()> {
