@@ -1,4 +1,4 @@
-//! A container runtime that the machine runs, instead of Skep's own containerd. The agent's program speaks the CRI to it.
+//! A container runtime that the machine runs, instead of Skep's own containerd. `skep-agent runtime` makes the CRI calls.
 
 use super::programs;
 use crate::paths::NodeFiles;
@@ -25,9 +25,9 @@ pub(super) struct MachineRuntime {
     #[serde(default)]
     pub(super) socket: PathBuf,
     pub(super) name: String,
-    /// Where it looks for CNI plugins, if it tells.
+    /// Where it looks for CNI plugins, if it reports that.
     cni_bin_dir: Option<PathBuf>,
-    /// Where it looks for CNI configurations, if it tells.
+    /// Where it looks for CNI configurations, if it reports that.
     cni_conf_dir: Option<PathBuf>,
 }
 
@@ -129,7 +129,7 @@ pub(super) fn node_files(paths: &Paths) -> NodeFiles {
     }
 }
 
-/// The beginning of the message that the server is started.
+/// The progress message for the start of the server.
 pub(super) fn starting_server(paths: &Paths) -> &'static str {
     if paths.machine_runtime().exists() {
         "Starting the server"

@@ -142,7 +142,7 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
     if let Some(Some(runtime)) = leftovers.ok(MachineRuntime::recorded(paths))
         && leftovers.ok(runtime.remove_pods(paths)).is_none()
     {
-        // They would go on running, and only their directories tell them from the runtime's other pods.
+        // The pods may still run. The next reset needs their directories to tell them from the runtime's other pods.
         return leftovers;
     }
     processes::end_containers(paths, &mut leftovers);

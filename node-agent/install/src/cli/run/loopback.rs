@@ -4,7 +4,7 @@ use crate::{Paths, files};
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
 
-/// The target of the link. It is a copy, because the `skep-cni` of an earlier version, which a downgrade brings back, cannot do this.
+/// The target of the link. It is a copy, so that it keeps working after a downgrade: earlier versions of `skep-cni` cannot act as `loopback`.
 const COPY: &str = "skep-loopback";
 /// The plugins of Debian and of RPM distributions. Earlier versions linked them, but no package of Skep keeps them installed.
 const OF_DISTRIBUTIONS: [&str; 2] = ["/usr/lib/cni/loopback", "/usr/libexec/cni/loopback"];
@@ -26,7 +26,7 @@ pub(super) fn provide(paths: &Paths, skep_cni: &Path, dir: &Path) -> Result<()> 
     files::link(&link, Path::new(COPY))
 }
 
-/// What Skep has put into a directory of plugins for it.
+/// The files that [`provide`] has created in a directory of plugins.
 pub(in crate::cli) fn files(paths: &Paths, dir: &Path) -> impl Iterator<Item = PathBuf> {
     [dir.join(COPY)].into_iter().chain(Some(dir.join("loopback")).filter(|link| is_own(paths, link)))
 }
