@@ -1,16 +1,20 @@
 //! `skep-agent runtime …`: what `skep check`, `init`, `join` and `reset` need of a container runtime that the machine runs.
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Parser;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use skep_pods::cri::Runtime;
 use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The first argument of these commands.
 pub(crate) const NAME: &str = "runtime";
 /// Grace period of containers in seconds.
 const GRACE: i64 = 10;
+/// Time limit for the first answer, for which a person waits.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Commands for the container runtime.
 #[derive(Debug, Parser)]
@@ -35,7 +39,8 @@ impl Command {
         match self {
             Self::Describe { endpoint } => {
                 let rt = Runtime::new(&endpoint)?;
-                let version = rt.version().await?;
+                let version = timeout(PATIENCE, rt.version()).await;
+                let version = version.map_err(|_| anyhow!("no answer within {} s", PATIENCE.as_secs()))??;
                 let configuration = rt.configuration().await?.unwrap_or_default();
                 println!("{}", description(&version.runtime_name, &version.runtime_version, &configuration));
             }
@@ -64,6 +69,15 @@ fn description(name: &str, version: &str, configuration: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_runtime_that_hangs_is_not_waited_for() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("cri.sock");
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        let error = Command::Describe { endpoint: socket.display().to_string() }.run().await.unwrap_err();
+        assert_eq!(error.to_string(), "no answer within 10 s");
+    }
 
     #[test]
     fn directory_of_plugins_is_found_for_all_versions_of_containerd() {

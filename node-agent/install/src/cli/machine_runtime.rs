@@ -1,15 +1,13 @@
 //! A container runtime that the machine runs, instead of Skep's own containerd. `skep-agent runtime` makes the CRI calls.
 
-use super::programs;
+use super::{programs, record};
 use crate::paths::NodeFiles;
 use crate::{Paths, Settings, files};
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
-use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 /// The setting that selects it.
 const KEY: &str = "container-runtime-endpoint";
@@ -45,8 +43,8 @@ impl MachineRuntime {
         })?;
         let answer = agent(paths, "describe", &[socket.as_os_str()]).map_err(|error| {
             anyhow!(
-                "the container runtime at {at} does not serve Kubernetes ({error}): with Docker's containerd, remove \"cri\" from \
-                 disabled_plugins in /etc/containerd/config.toml, and run `systemctl restart containerd`"
+                "the container runtime at {at} does not serve Kubernetes ({error}): restart it; with Docker's containerd, first remove \
+                 \"cri\" from disabled_plugins in /etc/containerd/config.toml"
             )
         })?;
         Ok(Self { format: FORMAT, socket: socket.to_owned(), ..serde_json::from_slice(&answer)? })
@@ -54,18 +52,8 @@ impl MachineRuntime {
 
     /// The runtime that has this node's pods; none for Skep's own containerd.
     pub(super) fn recorded(paths: &Paths) -> Result<Option<Self>> {
-        let file = paths.machine_runtime();
-        let bytes = match std::fs::read(&file) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.with_context(|| format!("cannot read {}", file.display()))?,
-        };
-        let runtime: Self = serde_json::from_slice(&bytes).with_context(|| {
-            format!("{} is damaged: remove it, and run `skep init` or `skep join` again", file.display())
-        })?;
-        if runtime.format > FORMAT {
-            bail!("{} was written by a newer version of skep: install that version", file.display());
-        }
-        Ok(Some(runtime))
+        let remedy = "remove it, and run `skep init` or `skep join` again";
+        record::read_versioned(&paths.machine_runtime(), FORMAT, remedy)
     }
 
     /// Stops and removes the pods of this node. Other containers of the runtime stay.
@@ -140,15 +128,8 @@ pub(super) fn starting_server(paths: &Paths) -> &'static str {
 
 /// Runs a command of `skep-agent runtime`, and returns what it prints.
 fn agent(paths: &Paths, command: &str, arguments: &[&OsStr]) -> Result<Vec<u8>> {
-    let program = programs::find(paths, "skep-agent").with_context(|| programs::missing("skep-agent"))?;
-    let mut agent = Command::new(program);
-    agent.args(["runtime", command]).args(arguments).env_remove("RUST_BACKTRACE").stdin(Stdio::null());
-    let output = agent.output().context("cannot run skep-agent")?;
-    if !output.status.success() {
-        let message = String::from_utf8_lossy(&output.stderr);
-        bail!("{}", message.trim_start_matches("Error: ").split_whitespace().collect::<Vec<_>>().join(" "));
-    }
-    Ok(output.stdout)
+    let arguments = [&["runtime".as_ref(), command.as_ref()], arguments].concat();
+    programs::run(paths, "skep-agent", &arguments)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Finds and runs programs of this machine.
 
 use crate::Paths;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail};
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -33,14 +34,22 @@ pub(super) fn output(paths: &Paths, program: &str, arguments: &[&str]) -> Option
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs an offline command of `skep-server` with the data of this machine, and returns what it prints. An error begins with `failure`.
-pub(super) fn server(paths: &Paths, command: &str, arguments: &[&str], failure: &str) -> Result<Vec<u8>> {
-    let program = find(paths, "skep-server").with_context(|| missing("skep-server"))?;
-    let mut server = Command::new(program);
-    server.arg(command).arg("--data-dir").arg(paths.data()).args(arguments);
-    let output = server.output().with_context(|| format!("skep-server {command}"))?;
+/// Runs another program of Skep, and returns what it prints. If it fails, the error is its message.
+pub(super) fn run(paths: &Paths, name: &str, arguments: &[&OsStr]) -> Result<Vec<u8>> {
+    let mut program = Command::new(find(paths, name).with_context(|| missing(name))?);
+    program.args(arguments).env_remove("RUST_BACKTRACE").stdin(Stdio::null());
+    let output = program.output().with_context(|| format!("cannot run {name}"))?;
     if !output.status.success() {
-        bail!("{failure}: {}", String::from_utf8_lossy(&output.stderr).trim());
+        let message = String::from_utf8_lossy(&output.stderr);
+        bail!("{}", message.trim_start_matches("Error: ").split_whitespace().collect::<Vec<_>>().join(" "));
     }
     Ok(output.stdout)
+}
+
+/// Runs an offline command of `skep-server` with the data of this machine, and returns what it prints. An error begins with `failure`.
+pub(super) fn server(paths: &Paths, command: &str, arguments: &[&str], failure: &str) -> Result<Vec<u8>> {
+    let data = paths.data();
+    let mut all = vec![command.as_ref(), "--data-dir".as_ref(), data.as_os_str()];
+    all.extend(arguments.iter().map(OsStr::new));
+    run(paths, "skep-server", &all).map_err(|error| anyhow!("{failure}: {error:#}"))
 }

@@ -5,8 +5,10 @@ use crate::hardening;
 use crate::paths::Paths;
 use crate::settings::Settings;
 use anyhow::{Context, Result, bail};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
+use std::path::Path;
 
 /// Version of the file's format.
 const FORMAT: u32 = 1;
@@ -38,6 +40,33 @@ pub(super) struct Record {
     pub(super) complete: bool,
 }
 
+/// Reads a file of JSON whose field `format` is at most `newest`; none if it does not exist. `remedy` is for a damaged file.
+pub(super) fn read_versioned<T: DeserializeOwned>(
+    file: &Path,
+    newest: u32,
+    remedy: &str,
+) -> Result<Option<T>> {
+    #[derive(Deserialize)]
+    struct Version {
+        format: u32,
+    }
+    let name = file.display();
+    let bytes = match std::fs::read(file) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            bail!("only root can read {name}: run the command with sudo")
+        }
+        Err(error) => return Err(error).with_context(|| format!("cannot read {name}")),
+    };
+    let damaged = || format!("{name} is damaged: {remedy}");
+    // First, because a newer format may lack fields.
+    if serde_json::from_slice::<Version>(&bytes).with_context(damaged)?.format > newest {
+        bail!("{name} was written by a newer version of skep: install that version");
+    }
+    serde_json::from_slice(&bytes).with_context(damaged).map(Some)
+}
+
 impl Record {
     pub(super) fn new(role: Role, node: Node, server: String, cluster: Cluster) -> Self {
         Record { format: FORMAT, role, node, server, joined: None, cluster, complete: false }
@@ -45,21 +74,7 @@ impl Record {
 
     /// Reads the record; there is none before the machine is in a cluster.
     pub(super) fn read(paths: &Paths) -> Result<Option<Self>> {
-        let file = paths.record();
-        let bytes = match std::fs::read(&file) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                bail!("only root can read {}: run the command with sudo", file.display())
-            }
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", file.display())),
-        };
-        let record: Record = serde_json::from_slice(&bytes)
-            .with_context(|| format!("{} is damaged: start again with `skep reset`", file.display()))?;
-        if record.format > FORMAT {
-            bail!("{} was written by a newer version of skep: install that version", file.display());
-        }
-        Ok(Some(record))
+        read_versioned(&paths.record(), FORMAT, "start again with `skep reset`")
     }
 
     /// Reads the record of a machine that must be in a cluster.
