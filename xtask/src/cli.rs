@@ -107,7 +107,7 @@ enum Task {
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
     /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e, and
-    /// with --long also machines, encryption, ecosystem and kernels. The groups arm and runtimes are parts of machines with --long.
+    /// with --long also machines, encryption, ecosystem and kernels. The groups runtimes, upgrade and arm are parts of machines with --long.
     Test {
         /// Run only these groups.
         groups: Vec<String>,

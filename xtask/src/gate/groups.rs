@@ -230,6 +230,10 @@ pub(super) fn runtimes(gate: &Gate) -> Result<()> {
     machines::test_runtimes(&gate.layout, gate.long)
 }
 
+pub(super) fn upgrade(gate: &Gate) -> Result<()> {
+    machines::test_upgrade(&gate.layout, gate.long)
+}
+
 pub(super) fn arm(gate: &Gate) -> Result<()> {
     machines::test_arm(&gate.layout, gate.long)
 }

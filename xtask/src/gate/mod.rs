@@ -112,6 +112,12 @@ pub const GROUPS: &[Group] = &[
         Schedule::Named,
         groups::runtimes,
     ),
+    group(
+        "upgrade",
+        "two machines with the last release are upgraded, under emulation",
+        Schedule::Named,
+        groups::upgrade,
+    ),
     group("arm", "two ARM64 machines join a server, under emulation", Schedule::Named, groups::arm),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(

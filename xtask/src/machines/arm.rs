@@ -39,7 +39,7 @@ pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
     let (images, files) = thread::scope(|scope| {
         let threads =
             [&SUITES[0], &ARM_16K, &ARM_4K].map(|suite| scope.spawn(|| Image::ensure(layout, suite)));
-        let files = files_disk(layout, long, Architecture::ARM64);
+        let files = files_disk(layout, long, Architecture::ARM64, &[]);
         (threads.map(|thread| thread.join().unwrap_or_else(|_| bail!("a thread panicked"))), files)
     });
     let [server, large, small] = images;

@@ -10,6 +10,7 @@ mod multi_node;
 pub mod network;
 mod runtimes;
 pub mod table;
+mod upgrade;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +63,7 @@ const INSTALLATION: &[Check] = &[
 
 /// It survives an upgrade and a reboot. That takes four minutes under emulation, so it is among the long tests.
 const MAINTENANCE: &[Check] = &[
-    check("upgrade", "an upgrade touches no container", 240),
+    UPGRADE,
     REBOOT,
     check("rebooted", "pods run again", 360),
     check("connectivity", "pods are reached as before", 120),
@@ -74,12 +75,13 @@ const REMOVAL: &[Check] = &[
     check("purge", "removing the package leaves nothing behind", 90),
 ];
 
+const UPGRADE: Check = check("upgrade", "an upgrade touches no container", 240);
 /// Ends when the machine has started again. Its time limit is that of a start, so `seconds` is not used.
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
 /// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, with other container
-/// runtimes, and on ARM64.
+/// runtimes, after the last release, and on ARM64.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
@@ -88,7 +90,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     let suites = SUITES.iter().filter(|suite| long || !suite.long);
     // Debian's packages are fetched while Skep's is built.
     let (images, files) = thread::scope(|scope| {
-        let files = scope.spawn(|| files_disk(layout, long, Architecture::HOST));
+        let files = scope.spawn(|| files_disk(layout, long, Architecture::HOST, &[]));
         let images = suites.map(|suite| Ok((suite, Image::ensure(layout, suite)?)));
         let images = images.collect::<Result<Vec<_>>>();
         (images, files.join().unwrap_or_else(|_| bail!("a thread panicked")))
@@ -118,6 +120,9 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     if long && let Err(error) = runtimes::test(layout, &files) {
         failures.push(format!("other runtimes: {error:#}"));
     }
+    if long && let Err(error) = upgrade::test(layout, long) {
+        failures.push(format!("upgrade from the last release: {error:#}"));
+    }
     if long && let Err(error) = arm::test(layout, long) {
         failures.push(format!("ARM64: {error:#}"));
     }
@@ -131,7 +136,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
 pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     let image = Image::ensure(layout, &SUITES[0])?;
-    encryption::test(layout, &image, &files_disk(layout, long, Architecture::HOST)?)
+    encryption::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
 /// Tests the package for ARM64 alone; with `long`, with optimized programs.
@@ -149,7 +154,16 @@ pub fn test_arm(layout: &Layout, long: bool) -> Result<()> {
 /// As [`test()`].
 pub fn test_runtimes(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
-    runtimes::test(layout, &files_disk(layout, long, Architecture::HOST)?)
+    runtimes::test(layout, &files_disk(layout, long, Architecture::HOST, &[])?)
+}
+
+/// Tests the upgrade from the last release alone; with `long`, to optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_upgrade(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    upgrade::test(layout, long)
 }
 
 /// Fails if this host cannot run machines.
@@ -193,8 +207,9 @@ fn run(machine: &mut Machine, check: &Check, arguments: &[&str]) -> Result<Strin
     }
 }
 
-/// Builds the packages for this host and for `target`, and makes the disk that carries them into machines with the scripts and what these need.
-fn files_disk(layout: &Layout, long: bool, target: Architecture) -> Result<PathBuf> {
+/// Builds the packages for this host and for `target`, and makes the disk that carries them into machines with the scripts, what these
+/// need, and `more` files.
+fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path]) -> Result<PathBuf> {
     let profile = if long { Profile::Release } else { Profile::Tests };
     let dir = layout.target.join("machines/files");
     let tree = dir.join("tree");
@@ -208,11 +223,13 @@ fn files_disk(layout: &Layout, long: bool, target: Architecture) -> Result<PathB
         )?;
         demos.push(fs::read(programs.layout.bin().join("skep-demo")).context("skep-demo")?);
     }
-    for (name, file) in [
-        ("kubectl", kubectl::recent(layout)?),
-        ("skep-demo", layout.bin().join("skep-demo")),
-        ("pebble", pebble::programs(layout)?.join("pebble")),
-    ] {
+    let needed = [
+        ("kubectl".as_ref(), kubectl::recent(layout)?),
+        ("skep-demo".as_ref(), layout.bin().join("skep-demo")),
+        ("pebble".as_ref(), pebble::programs(layout)?.join("pebble")),
+    ];
+    let more = more.iter().filter_map(|file| Some((file.file_name()?, file.to_path_buf())));
+    for (name, file) in more.chain(needed) {
         fs::copy(&file, tree.join(name)).with_context(|| format!("{}", file.display()))?;
     }
     for (name, text) in [

@@ -29,7 +29,7 @@ pub(super) const NODES: Check = check("nodes", "all nodes are Ready", 300);
 pub(super) const SPREAD: Check = check("spread", "a pod on every node", 360);
 pub(super) const CONNECTIVITY: Check =
     check("connectivity", "pods on different nodes reach each other by address, Service and name", 180);
-const ROLLOUT: Check = check("rollout", "beginning to replace the pods of a Deployment", 60);
+pub(super) const ROLLOUT: Check = check("rollout", "beginning to replace the pods of a Deployment", 60);
 const OUTAGE: Check =
     check("outage", "without the first machine: kubectl, Services and new Deployments work", 480);
 const RETURNED: Check = check("returned", "the rollout is complete, and all pods run again", 480);

@@ -98,6 +98,14 @@ pub const CROWDED: Suite = Suite {
 pub const WITH_CRUN: Suite =
     Suite { name: "crun", system: "crun", more: &["crun"], ..plain("bookworm", "Debian 12 with crun", true) };
 
+/// A machine for the package of version 0.1.0.
+pub const WITH_CNI_PLUGINS: Suite = Suite {
+    name: "cni-plugins",
+    system: "cni-plugins",
+    more: &["containernetworking-plugins"],
+    ..plain("bookworm", "Debian 12 with CNI plugins", true)
+};
+
 /// ARM64 with the processor and the pages of a Raspberry Pi 5.
 pub const ARM_16K: Suite = Suite {
     name: "arm-16k",

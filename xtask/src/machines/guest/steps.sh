@@ -55,6 +55,8 @@ await_pods() {
     kubectl wait --for=condition=Ready pod --all --timeout="$1s" || pods_failed
 }
 
+none_ends() { [ -z "$(kubectl get pods --output 'jsonpath={.items[*].metadata.deletionTimestamp}')" ]; }
+
 # All that a program may leave on a machine, one item a line.
 list_state() {
     awk '{ print "mount " $5 }' /proc/self/mountinfo
@@ -80,12 +82,13 @@ leftovers() {
         -e '^(cgroup|process) .*(binfmt_misc|registry|steps|systemd|udev)' || true
 }
 
+# step_install [FILE]: the package of this version, or another one.
 step_install() {
     # Otherwise, its routes would count as left behind by Skep.
     /usr/lib/systemd/systemd-networkd-wait-online --timeout=60 || fail "the network is not configured: $(networkctl)"
     list_state >/test/now
     sort -u /test/now >/test/before
-    apt-get -qq install --yes "$PACKAGE"
+    apt-get -qq install --yes "/test/${1:-${PACKAGE##*/}}"
     [ "$(systemctl is-active "${UNITS[@]}" | sort -u)" = inactive ] || fail "something runs before skep init: $(systemctl status "${UNITS[@]}")"
     [ "$(systemctl is-enabled "${UNITS[@]}" | sort -u)" = disabled ] || fail "a unit is enabled before skep init"
     ! pgrep --list-full skep || fail "something of Skep runs before skep init"
@@ -215,8 +218,35 @@ step_upgrade() {
     [ "$before" ] || fail "no container runs before the upgrade"
     dpkg --install "$PACKAGE"
     [ "$(containers)" = "$before" ] || fail "an upgrade touched containers: processes $before became $(containers)"
+    await 300 "the new agent" curl --silent --show-error --fail --max-time 5 http://127.0.0.1:10248/healthz
+    [ -e $KUBECONFIG ] || return 0
     await_server 180
     kubectl wait --for=condition=Ready node --all --timeout=180s
+}
+
+step_secret() { kubectl create secret generic kept --from-literal=note=before; }
+
+# Prints the address and the name of the Deployment's pod on the second machine.
+step_remote_pod() {
+    kubectl get pods --selector app=web --field-selector spec.nodeName=machine2 --output 'jsonpath={.items[0].status.podIP} {.items[0].metadata.name}'
+}
+
+step_no_plugins() { apt-get -qq purge --yes containernetworking-plugins; }
+
+step_new_keys() {
+    skep-server rotate token-key --grace-period 1s
+    skep-server rotate ca --grace-period 1s
+}
+
+# After an upgrade of both machines and a rollout.
+step_upgraded() {
+    local version
+    version=$(skep --version | cut -d ' ' -f 2)
+    kubectl rollout status deployment/web --timeout=450s || pods_failed
+    await 300 "the end of all pods that were replaced" none_ends
+    same "the Secret" before kubectl get secret kept --output 'go-template={{.data.note | base64decode}}'
+    same "the version of the servers" "$version" kubectl --namespace kube-system get configmap skep-config --output 'jsonpath={.data.version}'
+    await 120 "skep status" skep status
 }
 
 step_reboot() {
@@ -332,7 +362,6 @@ step_returned() {
     await_server 270
     kubectl delete deployment another
     kubectl rollout status deployment/web --timeout=450s || pods_failed
-    none_ends() { [ -z "$(kubectl get pods --output 'jsonpath={.items[*].metadata.deletionTimestamp}')" ]; }
     await 300 "the end of all pods that were replaced" none_ends
     # After five minutes, pods without a controller were deleted.
     kubectl apply -f /test/pods.yaml

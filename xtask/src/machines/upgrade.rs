@@ -1,0 +1,110 @@
+//! A server and a node that run the last release are upgraded, by the steps of docs/upgrades.md.
+
+use std::fs;
+use std::path::PathBuf;
+use std::thread;
+
+use anyhow::{Result, bail};
+
+use super::image::Image;
+use super::machine::Machine;
+use super::multi_node::{
+    CONNECTIVITY, IMAGES, JOIN_COMMAND, NETWORK, NODES, ROLLOUT, SPREAD, join_arguments, joined,
+    on_one_network,
+};
+use super::table::WITH_CNI_PLUGINS;
+use super::{Check, REMOVAL, UPGRADE, check, files_disk, run};
+use crate::architecture::Architecture;
+use crate::cannot_run::CannotRun;
+use crate::layout::Layout;
+use crate::run::{captured, cargo, command, passthrough};
+
+/// The commit of the last release.
+const RELEASE: &str = "2f58f2da";
+/// The name of its Debian package.
+const PACKAGE: &str = "skep_0.1.0_amd64.deb";
+
+const INSTALL: Check = check("install", "installing the package of the last release", 240);
+const INIT: Check = check("init", "skep init", 360);
+const JOIN: Check = check("join", "skep join", 360);
+const SECRET: Check = check("secret", "a Secret", 60);
+const REMOTE_POD: Check = check("remote_pod", "the address of a pod on the other machine", 30);
+const STREAM_BEGIN: Check = check("stream_begin", "a connection to it", 60);
+const STREAM_END: Check = check("stream_end", "the connection has survived", 120);
+const NO_PLUGINS: Check = check("no_plugins", "removing the CNI plugins that the last release needed", 60);
+const NEW_KEYS: Check = check("new_keys", "replacing the cluster's keys", 480);
+const UPGRADED: Check =
+    check("upgraded", "new pods run, the Secret is intact, and no problem is reported", 360);
+
+/// Starts the machines and tests them; with `long`, the new programs are optimized.
+pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
+    let released = released_package(layout)?;
+    let image = Image::ensure(layout, &WITH_CNI_PLUGINS)?;
+    let files = files_disk(layout, long, Architecture::HOST, &[&released])?;
+    on_one_network(layout, &[&image; 2], &files, |_, machines| scenario(machines))
+}
+
+/// Builds the package of the last release from the repository's history, once. It has the scripts, units and formats of the released one,
+/// with programs that are not optimized.
+fn released_package(layout: &Layout) -> Result<PathBuf> {
+    let dir = layout.target.join("released");
+    let package = dir.join(PACKAGE);
+    if package.is_file() {
+        return Ok(package);
+    }
+    let (archive, tree, target) = (dir.join("source.tar"), dir.join("source"), dir.join("target"));
+    fs::create_dir_all(&tree)?;
+    let mut git = command("git");
+    captured(git.current_dir(&layout.root).args(["archive", RELEASE, "--output"]).arg(&archive)).map_err(
+        |_| {
+            CannotRun(format!(
+                "this checkout lacks the commit {RELEASE}: run `git fetch --unshallow` in a clone"
+            ))
+        },
+    )?;
+    tar::Archive::new(fs::File::open(&archive)?).unpack(&tree)?;
+    eprintln!("... building the package of the last release, {RELEASE} (once)");
+    let mut build = cargo();
+    build.current_dir(&tree).env("CARGO_TARGET_DIR", &target).env("CARGO_PROFILE_DEV_DEBUG", "0");
+    passthrough(build.env("CARGO_INCREMENTAL", "0").args(["xtask", "package", "--dev"]))?;
+    fs::rename(target.join("package").join(PACKAGE), &package)?;
+    fs::remove_file(archive)?;
+    [tree, target].iter().try_for_each(fs::remove_dir_all)?;
+    Ok(package)
+}
+
+fn scenario(machines: &mut [Machine]) -> Result<()> {
+    let [server, node] = machines else { bail!("expected two machines") };
+    let prepare = |machine: &mut Machine, number: &str| {
+        run(machine, &NETWORK, &[number])?;
+        run(machine, &INSTALL, &[PACKAGE])?;
+        run(machine, &IMAGES, &[])
+    };
+    thread::scope(|scope| {
+        let other = scope.spawn(|| prepare(node, "2"));
+        prepare(server, "1")?;
+        run(server, &INIT, &[])?;
+        joined(other)
+    })?;
+    let output = run(server, &JOIN_COMMAND, &[])?;
+    run(node, &JOIN, &join_arguments(&output)?)?;
+    run(server, &NODES, &["machine1", "machine2"])?;
+    run(server, &SPREAD, &["2"])?;
+    run(server, &SECRET, &[])?;
+    let pod = run(server, &REMOTE_POD, &[])?;
+    run(server, &STREAM_BEGIN, &Vec::from_iter(pod.split_whitespace()))?;
+
+    run(server, &UPGRADE, &[])?;
+    run(server, &CONNECTIVITY, &[])?;
+    run(node, &UPGRADE, &[])?;
+    run(server, &STREAM_END, &[])?;
+
+    run(node, &NO_PLUGINS, &[])?;
+    for check in [NO_PLUGINS, NEW_KEYS, ROLLOUT, UPGRADED, CONNECTIVITY] {
+        run(server, &check, &[])?;
+    }
+    for machine in [node, server] {
+        REMOVAL.iter().try_for_each(|check| run(machine, check, &[]).map(drop))?;
+    }
+    Ok(())
+}
