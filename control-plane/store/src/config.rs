@@ -73,7 +73,7 @@ pub struct Config {
     pub dir: PathBuf,
     /// A checkpoint is written when the log has grown by this many bytes since the last one. Default 16 MiB.
     pub checkpoint_bytes: u64,
-    /// A checkpoint is written at least this often if there are changes. Default an hour: in an idle cluster, a checkpoint writes
+    /// A checkpoint is written at least this often if there are changes. Default six hours: in an idle cluster, a checkpoint writes
     /// much more than the log that it replaces.
     pub checkpoint_interval: Duration,
     /// Size of a log segment, in bytes. Default 4 MiB.
@@ -100,7 +100,7 @@ impl Config {
         Config {
             dir: dir.into(),
             checkpoint_bytes: 16 << 20,
-            checkpoint_interval: Duration::from_secs(3600),
+            checkpoint_interval: Duration::from_secs(6 * 3600),
             segment_bytes: 4 << 20,
             history_bytes: 256 << 20,
             lasting_history: Duration::ZERO,
