@@ -129,7 +129,8 @@ step_site() {
         [[ $(curl --silent --show-error --max-time 10 --cacert /test/root.crt "https://$host") == site-* ]] || { sleep 3 && false; }
     }
     (await 400 "the site" site_answers) || pods_failed
-    kubectl skep trace https://$host
+    # For the first trace, the agent loads eBPF programs. Under emulation, that can take longer than the plugin waits.
+    await 180 "the trace" kubectl skep trace https://$host
 
     kubectl delete ingress,service,deployment site --cascade=foreground
     kill $pebble
