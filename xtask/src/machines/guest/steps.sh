@@ -583,6 +583,8 @@ step_seed() {
     mkdir -p $seed
     printf '%s\n' "instance-id: $HOSTNAME" "local-hostname: $HOSTNAME" >$seed/meta-data
     echo 'config: disabled' >$seed/network-config
+    # Its other modules need programs that this machine lacks, such as resize2fs.
+    echo '{cloud_init_modules: [], cloud_config_modules: [runcmd], cloud_final_modules: [scripts_user]}' >/etc/cloud/cloud.cfg.d/90-test.cfg
     cat >$seed/user-data <<END
 #cloud-config
 runcmd:
@@ -593,7 +595,7 @@ END
 }
 
 step_unattended() {
-    # With 2, it has only warned, as of a machine without SSH.
+    # With 2, it has only warned.
     cloud-init status --wait --long || [ $? = 2 ] || fail "$(tail -n 20 /var/log/cloud-init-output.log)"
     systemctl is-active skep-agent || fail "the machine has not joined: $(tail -n 20 /var/log/cloud-init-output.log)"
 }
