@@ -553,6 +553,7 @@ step_stream_end() {
     touch /run/stream.end
     await 90 "the end of the requests" grep -q ' ms$' /run/stream
     cat /run/stream
+    rm /run/stream /run/stream.open /run/stream.end
 }
 
 step_kill_agent() {
