@@ -16,7 +16,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_tests::{TestCluster, objects};
 use xtask::cluster::program::on_node;
@@ -148,4 +148,14 @@ fn definition(group: &str, version: &str, kind: &str) -> Value {
         "spec": {"group": group, "scope": "Namespaced", "names": {"plural": plural, "kind": kind},
             "versions": [{"name": version, "served": true, "storage": true, "schema": schema}]},
     })
+}
+
+/// The folder that a variable names. Without one, what needs it is skipped with `advice`; with `CI=true` that is an error.
+fn given_folder(variable: &str, advice: &str) -> Result<Option<PathBuf>> {
+    let folder = std::env::var_os(variable).map(PathBuf::from);
+    if folder.is_none() {
+        ensure!(!xtask::gate::is_ci(), "{advice}");
+        eprintln!("skipped: {advice}");
+    }
+    Ok(folder)
 }

@@ -9,7 +9,7 @@ use xtask::gate::ecosystem::AGAINST;
 use xtask::oci::{Files, Image};
 use xtask::run::text;
 
-use super::Lab;
+use super::{Lab, given_folder};
 
 /// The manifests of one project, and the folder with the programs.
 pub(super) struct Project {
@@ -21,12 +21,8 @@ pub(super) struct Project {
 impl Project {
     /// `None` if no folder is given, so that the test is skipped. With `CI=true` that is an error.
     pub(super) fn find(name: &'static str) -> Result<Option<Self>> {
-        let Some(folder) = std::env::var_os(AGAINST).map(PathBuf::from) else {
-            let advice = format!("the test needs {name}: run `cargo xtask test ecosystem --against DIR`");
-            ensure!(!xtask::gate::is_ci(), advice);
-            eprintln!("skipped: {advice}");
-            return Ok(None);
-        };
+        let advice = format!("the test needs {name}: run `cargo xtask test ecosystem --against DIR`");
+        let Some(folder) = given_folder(AGAINST, &advice)? else { return Ok(None) };
         let manifests = folder.join(name);
         ensure!(manifests.is_dir(), "the folder {} is missing", manifests.display());
         Ok(Some(Project { name, manifests, bin: folder.join("bin") }))

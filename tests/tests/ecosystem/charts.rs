@@ -9,7 +9,7 @@ use xtask::cluster::{lan, up};
 use xtask::oci::{self, Files, Image};
 use xtask::run::{captured, command, text};
 
-use super::Lab;
+use super::{Lab, given_folder};
 
 /// Names the folder `traefik` in a checkout of traefik/traefik-helm-chart.
 const TRAEFIK_CHART: &str = "SKEP_TRAEFIK_CHART";
@@ -17,13 +17,12 @@ const TRAEFIK_CHART: &str = "SKEP_TRAEFIK_CHART";
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn chart_of_traefik_gets_an_address_and_serves_ports_80_and_443() -> Result<()> {
-    let Ok(chart) = std::env::var(TRAEFIK_CHART) else {
-        eprintln!("skipped: set {TRAEFIK_CHART} to the folder of Traefik's chart");
-        return Ok(());
-    };
+    let advice = format!("set {TRAEFIK_CHART} to the folder of Traefik's chart");
+    let Some(chart) = given_folder(TRAEFIK_CHART, &advice)? else { return Ok(()) };
     let lab = Lab::start()?;
     up::create_pool(&lab.config, &lab.api)?;
-    import_traefik(&lab, Path::new(&chart))?;
+    import_traefik(&lab, &chart)?;
+    let chart = chart.display().to_string();
     let helm = xtask::helm::program(&lab.layout)?;
     captured(&mut lab.on_node(&helm, &["install", "traefik", &chart, "--wait", "--timeout=2m"])?)
         .with_context(|| lab.run("describe pods,services").unwrap_or_default())?;

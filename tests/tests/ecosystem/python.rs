@@ -8,7 +8,7 @@ use xtask::conformance::images;
 use xtask::oci::{Files, Image, write_archive};
 use xtask::run::passthrough;
 
-use super::{Lab, definition, reading};
+use super::{Lab, definition, given_folder, reading};
 
 /// Names a checkout of the Python client.
 const CLIENT_SOURCE: &str = "SKEP_PYTHON_CLIENT";
@@ -48,19 +48,17 @@ impl Lab {
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn the_python_client_passes_its_own_tests() -> Result<()> {
+    let advice = format!("PyPI lacks `kubernetes/e2e_test`: set {CLIENT_SOURCE} to a checkout of the client");
+    let source = given_folder(CLIENT_SOURCE, &advice)?;
     let lab = Lab::start()?;
     lab.serve_images()?;
     let others = FAIL_UPSTREAM.iter().map(|test| format!("not {test}")).collect::<Vec<_>>().join(" and ");
     let options =
         ["-m", "pytest", "-p", "no:cacheprovider", "--tb=short", "--disable-warnings", "-k", &others];
     let dynamic = ["kubernetes.dynamic.test_client", "kubernetes.dynamic.test_discovery"];
-    let (tests, modules) = if let Some(source) = std::env::var_os(CLIENT_SOURCE) {
-        (&["kubernetes.e2e_test"][..], source.into())
-    } else {
-        eprintln!(
-            "skipped: `kubernetes/e2e_test` is not on PyPI; set {CLIENT_SOURCE} to a checkout of the client"
-        );
-        (&["-p", "published"][..], lab.file(""))
+    let (tests, modules) = match source {
+        Some(source) => (&["kubernetes.e2e_test"][..], source),
+        None => (&["-p", "published"][..], lab.file("")),
     };
     let mut pytest =
         lab.on_node(&lab.programs.python, &[&options[..], &["--pyargs"], &dynamic, tests].concat())?;
