@@ -150,7 +150,7 @@ fn definition(group: &str, version: &str, kind: &str) -> Value {
     })
 }
 
-/// The folder that a variable names. Without one, what needs it is skipped with `advice`; with `CI=true` that is an error.
+/// The folder that an environment variable names. If it is unset, prints `advice` and returns `None`, or fails with `CI=true`.
 fn given_folder(variable: &str, advice: &str) -> Result<Option<PathBuf>> {
     let folder = std::env::var_os(variable).map(PathBuf::from);
     if folder.is_none() {
