@@ -118,7 +118,7 @@ enum Task {
         /// ebpf/verifier.tsv.
         #[arg(long)]
         record: bool,
-        /// With the group `ecosystem`: the folder with autoscalers, a cloud controller manager and their manifests.
+        /// With the groups `ecosystem` and `crio`: the folder with autoscalers, a cloud controller manager, their manifests, and CRI-O.
         #[arg(long, value_name = "DIR")]
         against: Option<PathBuf>,
     },

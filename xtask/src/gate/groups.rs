@@ -23,7 +23,7 @@ pub(super) struct Gate {
     pub(super) long: bool,
     /// Whether the group `kernels` records the verifier's statistics.
     pub(super) record: bool,
-    /// The folder with further programs for the group `ecosystem`.
+    /// The folder with further programs for the groups `ecosystem` and `crio`.
     pub(super) against: Option<PathBuf>,
 }
 
@@ -228,6 +228,12 @@ pub(super) fn encryption(gate: &Gate) -> Result<()> {
 
 pub(super) fn runtimes(gate: &Gate) -> Result<()> {
     machines::test_runtimes(&gate.layout, gate.long)
+}
+
+pub(super) fn crio(gate: &Gate) -> Result<()> {
+    let advice = "give --against DIR, with CRI-O's programs crio and pinns in DIR/bin";
+    let against = gate.against.as_ref().ok_or_else(|| CannotRun(advice.to_owned()))?;
+    machines::test_crio(&gate.layout, gate.long, &against.join("bin"))
 }
 
 pub(super) fn upgrade(gate: &Gate) -> Result<()> {

@@ -47,7 +47,7 @@ enum Schedule {
     Idle,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
-    /// As `Long`, but only if it is named: with `--long`, another group includes it.
+    /// As `Long`, but only if it is named: with `--long`, another group includes it, or it needs `--against`.
     Named,
 }
 
@@ -112,6 +112,7 @@ pub const GROUPS: &[Group] = &[
         Schedule::Named,
         groups::runtimes,
     ),
+    group("crio", "the package on a machine with CRI-O, under emulation", Schedule::Named, groups::crio),
     group(
         "upgrade",
         "two machines with the last release are upgraded, under emulation",
@@ -129,7 +130,7 @@ pub const GROUPS: &[Group] = &[
 ];
 
 /// Runs the named groups, or all. `long` enables long groups, long tests and larger samples. With `record`, the group `kernels` records the
-/// verifier's statistics. `against` is the folder with further programs for the group `ecosystem`.
+/// verifier's statistics. `against` is the folder with further programs for the groups `ecosystem` and `crio`.
 ///
 /// # Errors
 /// When a group does not exist or fails, and with `CI=true` also when one cannot run on this machine.

@@ -2,6 +2,7 @@
 //! is installed, and a cluster is created, used, upgraded, rebooted and removed.
 
 mod arm;
+mod crio;
 mod crowded;
 mod encryption;
 pub mod image;
@@ -155,6 +156,15 @@ pub fn test_arm(layout: &Layout, long: bool) -> Result<()> {
 pub fn test_runtimes(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     runtimes::test(layout, &files_disk(layout, long, Architecture::HOST, &[])?)
+}
+
+/// Tests the package with CRI-O, whose programs are in the folder `programs`; with `long`, with optimized programs of Skep.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_crio(layout: &Layout, long: bool, programs: &Path) -> Result<()> {
+    ensure_host()?;
+    crio::test(layout, long, programs)
 }
 
 /// Tests the upgrade from the last release alone; with `long`, to optimized programs.

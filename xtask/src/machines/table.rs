@@ -98,6 +98,15 @@ pub const CROWDED: Suite = Suite {
 pub const WITH_CRUN: Suite =
     Suite { name: "crun", system: "crun", more: &["crun"], ..plain("bookworm", "Debian 12 with crun", true) };
 
+/// A machine for CRI-O, whose default runtime is crun. Podman loads images, and depends on the rest of what CRI-O needs.
+pub const WITH_PODMAN: Suite = Suite {
+    name: "podman",
+    system: "podman",
+    more: &["crun", "podman"],
+    disabled: &["containerd"],
+    ..plain("trixie", "Debian 13 with Podman", true)
+};
+
 /// A machine for the package of version 0.1.0.
 pub const WITH_CNI_PLUGINS: Suite = Suite {
     name: "cni-plugins",

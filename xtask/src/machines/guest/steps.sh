@@ -264,12 +264,14 @@ step_rebooted() {
     kubectl wait --for=condition=Ready pod --all --timeout=180s || pods_failed
 }
 
+# step_reset [PATHS]: a regular expression for further files that may stay.
 step_reset() {
     skep reset
     leftovers >/test/leftovers
     # The package stays, and what people have written.
     dpkg --listfiles skep | sed 's/^/file /' >/test/package
-    ! grep -vxFf /test/package /test/leftovers | grep -vE '^file (/etc/skep/config.yaml.d(/mirror.yaml)?|/var/lib/skep(/images(/image.tar)?)?)$' ||
+    ! grep -vxFf /test/package /test/leftovers |
+        grep -vE "^file (/etc/skep/config.yaml.d(/mirror.yaml)?|/var/lib/skep(/images(/image.tar)?)?${1:+|$1})\$" ||
         fail "is left behind by skep reset"
 }
 
@@ -705,6 +707,41 @@ step_own_runtime() {
     await_server 180
     runs_pod third
     runs_in_crun /run/skep/runc
+}
+
+# The configuration is CRI-O's default, but for the images, which cannot be pulled.
+step_crio() {
+    local version
+    version=$(dpkg-deb --field "$PACKAGE" Version)
+    install /test/crio /test/pinns /usr/local/bin/
+    mkdir -p /etc/crio/crio.conf.d
+    printf '%s\n' '[crio.image]' "pause_image = 'localhost/skep-pause:$version'" "pause_command = ''" >/etc/crio/crio.conf.d/test.conf
+    printf '%s\n' '[[registry]]' "prefix = 'docker.io'" "location = '127.0.0.1:5000'" 'insecure = true' \
+        >/etc/containers/registries.conf.d/test.conf
+    printf '%s\n' '[Service]' 'Type=notify' 'ExecStart=/usr/local/bin/crio' 'TimeoutStartSec=infinity' \
+        '[Install]' 'WantedBy=multi-user.target' >/etc/systemd/system/crio.service
+    systemctl enable --now crio || fail "$(journalctl --unit=crio --lines=20)"
+}
+
+step_init_crio() { step_init --container-runtime-endpoint unix:///run/crio/crio.sock; }
+
+step_in_crio() {
+    local version runtimes
+    version=$(skep --version | cut -d ' ' -f 2)
+    runtimes=$(kubectl get pods --output 'jsonpath={range .items[*]}{.status.containerStatuses[0].containerID}{"\n"}{end}')
+    same "the runtimes of the pods" cri-o sort -u <(cut -d : -f 1 <<<"$runtimes")
+    ! systemctl is-active skep-containerd || fail "Skep's own containerd runs, too"
+    kubectl run once --restart=Never --image="localhost/skep-gateway:$version" -- --help
+    kubectl wait --for=jsonpath='{.status.phase}'=Succeeded pod/once --timeout=360s || pods_failed
+    [[ $(kubectl logs once) == *Usage:* ]] || fail "the logs of the gateway's image lack its help"
+    kubectl delete pod once
+    skep status
+}
+
+# The images stay, and what Podman has written to load them.
+step_reset_crio() {
+    step_reset '/(var/lib/containers|run/containers|run/libpod)(/.*)?'
+    same "the containers of CRI-O" '' podman ps --all --external --quiet
 }
 
 # Writes logs to the third disk.
