@@ -204,8 +204,6 @@ mod tests {
         let owners = || Arc::strong_count(&in_use);
         let during = owners();
         drop(client);
-        while owners() == during {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        skep_testing::wait::until("the stream is dropped", async || owners() != during).await;
     }
 }

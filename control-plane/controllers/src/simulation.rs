@@ -4,6 +4,7 @@ use crate::testing::set_meta;
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::Value;
+use skep_testing::{Random, run};
 use skep_views::pod::{ContainerState, ContainerStatus, Terminated};
 use skep_views::{Condition, PodObject, PodPhase};
 
@@ -30,14 +31,13 @@ pub(crate) trait Simulation {
     fn check_end(&self);
 }
 
-/// `gate` scenarios by default, `long` with `SKEP_TEST_LONG`, or the one with the seed in `SKEP_TEST_SEED`.
+/// `gate` scenarios by default, `long` with `SKEP_TEST_LONG`, or the one with the seed in `SKEP_SEED`.
 pub(crate) fn scenarios(gate: u64, long: u64) -> impl Iterator<Item = Scenario> {
-    let many = if std::env::var_os("SKEP_TEST_LONG").is_some() { long } else { gate };
-    let one: Option<u64> = std::env::var("SKEP_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
+    let many = if run::is_long() { long } else { gate };
     let now = Timestamp::from_second(1_767_225_600).unwrap();
-    one.map_or(0..many, |seed| seed..seed + 1).map(move |seed| Scenario {
+    run::seed().map_or(0..many, |seed| seed..seed + 1).map(move |seed| Scenario {
         seed,
-        state: seed,
+        random: Random::new(seed),
         now,
         changes: Vec::new(),
     })
@@ -78,10 +78,10 @@ fn run(simulation: &mut impl Simulation, scenario: &mut Scenario) {
     panic!("there is no final state after {ROUNDS} rounds");
 }
 
-/// The time and the random numbers (splitmix64) of a scenario. If its test fails, it prints its seed and the changes so far.
+/// The time and the random numbers of a scenario. If its test fails, it prints its seed and the changes so far.
 pub(crate) struct Scenario {
     pub(crate) seed: u64,
-    state: u64,
+    random: Random,
     pub(crate) now: Timestamp,
     changes: Vec<String>,
 }
@@ -89,7 +89,7 @@ pub(crate) struct Scenario {
 impl Drop for Scenario {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("SKEP_TEST_SEED={}, changes:\n{}", self.seed, self.changes.join("\n"));
+            eprintln!("SKEP_SEED={}, changes:\n{}", self.seed, self.changes.join("\n"));
         }
     }
 }
@@ -97,21 +97,17 @@ impl Drop for Scenario {
 impl Scenario {
     /// A number below `bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % bound as u64) as usize
+        self.random.below(bound)
     }
 
     /// True with this probability.
     pub(crate) fn percent(&mut self, percent: usize) -> bool {
-        self.below(100) < percent
+        self.random.percent(percent as u64)
     }
 
     /// One of the elements.
     pub(crate) fn pick<T: Clone>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len())].clone()
+        self.random.pick(from)
     }
 
     /// Records a change for the output of a failed test.

@@ -366,11 +366,8 @@ mod tests {
 
     #[test]
     fn the_pods_of_the_needed_namespaces_give_the_tables_of_all_pods() {
-        let mut seed = 1_u64;
-        let mut random = |below: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) % below
-        };
+        let mut numbers = skep_testing::Random::new(1);
+        let mut random = |bound: u64| numbers.below(bound);
         let mut kinds_of_needs = BTreeSet::new();
         for _ in 0..100 {
             let (mut namespaces, mut pods, mut policies) = (Vec::new(), Vec::new(), Vec::new());

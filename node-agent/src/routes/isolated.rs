@@ -9,11 +9,8 @@ use std::os::fd::AsRawFd as _;
 
 /// Runs a test in a new namespace. Skipped without root, unless `CI=true` is set: then it fails.
 pub(crate) fn isolated(test: impl AsyncFnOnce() + Send + 'static) {
-    if nix::unistd::geteuid().is_root() {
+    if !skep_testing::skip::unless_root() {
         Namespace::new().run(test);
-    } else {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-        eprintln!("NOT RUN: this test needs root");
     }
 }
 

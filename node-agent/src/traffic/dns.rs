@@ -126,9 +126,8 @@ mod tests {
 
     #[tokio::test]
     async fn another_user_at_the_port_is_not_asked() {
-        if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-            return eprintln!("NOT RUN: this test needs root");
+        if skep_testing::skip::unless_root() {
+            return;
         }
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         std::os::unix::fs::fchown(&listener, Some(1234), None).unwrap();

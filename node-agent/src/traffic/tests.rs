@@ -109,9 +109,10 @@ impl Maps {
     }
 
     async fn until_watched(&self, watched: bool) {
-        while self.is_watched.load(Ordering::SeqCst) != watched {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        skep_testing::wait::until("the watch has begun or ended", async || {
+            self.is_watched.load(Ordering::SeqCst) == watched
+        })
+        .await;
     }
 }
 
@@ -238,10 +239,8 @@ async fn failures_are_kept_without_a_listener_and_with_the_names_of_their_time()
     maps.records.omitted.store(5, Ordering::SeqCst);
     tokio::spawn(traffic.0.clone().publish());
     let kept = || traffic.0.history.lock().report(SignedDuration::MAX, Timestamp::now()).events.len();
-    let until_kept = async |events| {
-        while kept() < events {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+    let until_kept = async |events: usize| {
+        skep_testing::wait::until("the events are kept", async || kept() >= events).await;
     };
     // The first batch has the omissions; the next one needs a wake-up.
     until_kept(1).await;

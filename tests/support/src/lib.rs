@@ -2,6 +2,8 @@
 
 #![allow(clippy::panic, reason = "a panic is how a test fails")]
 
+#[cfg(feature = "api")]
+pub mod api;
 mod random;
 pub mod run;
 pub mod skip;

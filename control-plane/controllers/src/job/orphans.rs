@@ -98,9 +98,10 @@ mod tests {
         let key = Key::new("d", "a");
         assert_eq!(controller.release_orphan(&key).await.unwrap(), Some(CACHE_RETRY));
         let released = api.put("pods", pod(json!([])));
-        while controller.pods.reached() < released.revision() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        skep_testing::wait::until("the informer has the pod", async || {
+            controller.pods.reached() >= released.revision()
+        })
+        .await;
         assert_eq!(controller.release_orphan(&key).await.unwrap(), None);
     }
 

@@ -65,9 +65,10 @@ mod tests {
         remove(vec![logs.clone()]);
         assert!(!logs.exists());
         fs::create_dir(&logs).unwrap();
-        while fs::read_dir(dir.path()).unwrap().count() > 1 {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
+        skep_testing::wait::until("the logs are removed", async || {
+            fs::read_dir(dir.path()).unwrap().count() <= 1
+        })
+        .await;
         assert!(logs.exists(), "those of the next pod stay");
     }
 }

@@ -225,11 +225,7 @@ mod tests {
         first.run("sh", ["-c", "exec 3<&0; sleep 1 &"], "dash").unwrap();
         drop(first);
         assert!(begin().is_err(), "the program goes on");
-        let is_free = |_| {
-            std::thread::sleep(Duration::from_millis(100));
-            begin().is_ok()
-        };
-        assert!((0..100).any(is_free));
+        skep_testing::wait::blocking("the disk is free", || begin().is_ok());
     }
 
     #[test]

@@ -6,9 +6,7 @@ use std::path::Path;
 
 /// Runs a test in a new mount namespace. Skipped without root, unless `CI=true` is set: then it fails.
 pub(crate) fn isolated(test: impl FnOnce(&Path) + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-        eprintln!("NOT RUN: this test needs root");
+    if skep_testing::skip::unless_root() {
         return;
     }
     let run = std::thread::spawn(move || {

@@ -147,9 +147,7 @@ mod tests {
         assert_eq!(runtime.block_on(measurements.read_by("/".into(), silent)), None);
         assert_eq!(runtime.block_on(measurements.read("/".into())), None, "it would have answered");
         answer.send(usage).unwrap();
-        while !measurements.0.lock().is_empty() {
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        skep_testing::wait::blocking("the measurement has ended", || measurements.0.lock().is_empty());
         assert!(runtime.block_on(measurements.read("/".into())).is_some());
     }
 }

@@ -82,9 +82,7 @@ async fn pods_reach_addresses_of_names_before_they_know_them_and_after_a_restart
     node.maps.until(|contents| contents.active == Some(true)).await;
     assert!(has_class(&node.maps.0.borrow(), address), "the next agent does not know the address");
     // It has no DNS server.
-    while node.status.problems().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until("a problem is reported", async || !node.status.problems().is_empty()).await;
     let problem = node.status.problems().remove(0);
     assert!(problem.subject == "domain names" && problem.message.contains("dns.enabled"), "{problem:?}");
 }
@@ -96,7 +94,7 @@ async fn the_dns_server_is_told_when_no_policy_has_names_any_more() {
     node.attach(7, "web", "u1");
     let (request, _respond) = questions.recv().await.unwrap();
     assert!(!request.watch.patterns.is_empty());
-    node.api.delete("networkpolicies", "d/names");
+    node.delete("networkpolicies", "names");
     let (request, respond) = questions.recv().await.unwrap();
     assert!(request.watch.patterns.is_empty());
     respond.send(ResolvedDomains::default()).unwrap();

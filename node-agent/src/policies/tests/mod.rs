@@ -1,12 +1,12 @@
-mod api;
 mod domains;
 
 use super::*;
-use api::Api;
 use serde_json::{Value, json};
 use skep_client::Collection;
 use skep_dataplane::{AttachedPod, Error, PodAttachment, Result};
 use skep_object::{Object, Reason};
+use skep_testing::api::Api;
+use skep_testing::wait;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use tempfile::TempDir;
@@ -76,7 +76,7 @@ impl Maps {
 
 /// A node with its API server.
 struct Node {
-    api: Api,
+    api: Arc<Api>,
     maps: Maps,
     policies: Policies,
     status: AgentStatus,
@@ -92,6 +92,9 @@ impl Node {
     /// The same with the address of a DNS server.
     fn start_with(dns: Option<SocketAddr>, prepare: impl FnOnce(&Api)) -> Self {
         let api = Api::start();
+        // Most clusters have no ClusterNetworkPolicies. Nodes may read their own pods, and the PodPeers of all.
+        api.refuse_reads("clusternetworkpolicies", Some(Reason::NotFound));
+        api.refuse_reads("pods", Some(Reason::Forbidden));
         api.put(
             "namespaces",
             json!({"metadata": {"name": "d", "labels": {"kubernetes.io/metadata.name": "d"}}}),
@@ -102,8 +105,8 @@ impl Node {
     }
 
     /// Starts an agent with maps and a directory that an earlier one may have left.
-    fn start_agent(api: Api, maps: Maps, dns: Option<SocketAddr>, dir: TempDir) -> Self {
-        let client: Arc<dyn Client> = Arc::new(api.clone());
+    fn start_agent(api: Arc<Api>, maps: Maps, dns: Option<SocketAddr>, dir: TempDir) -> Self {
+        let client: Arc<dyn Client> = api.clone();
         let pods = Informer::start(client.clone(), Collection::core("pods"), "", "spec.nodeName=n1");
         let slices =
             Informer::all(client.clone(), Collection::of("discovery.k8s.io", "v1", "endpointslices"));
@@ -113,6 +116,10 @@ impl Node {
         let writer = Arc::new(maps.clone());
         policies.0.clone().spawn(&client, [pods, slices], node, domains, writer, status.clone());
         Node { api, maps, policies, status, dir }
+    }
+
+    fn delete(&self, resource: &str, name: &str) {
+        self.api.remove(resource, &self.api.named(resource, name));
     }
 
     /// Attaches the interface of a pod in the namespace `d`.
@@ -149,7 +156,7 @@ fn policy(name: &str, from: &[Value]) -> Value {
 
 #[tokio::test]
 async fn pods_are_isolated_from_the_first_policy_to_the_last() {
-    let node = Node::start(|api| api.put("pods", pod("web", "u1", "n1", None)));
+    let node = Node::start(|api| _ = api.put("pods", pod("web", "u1", "n1", None)));
     node.maps.until(|contents| contents.active == Some(false)).await;
     node.attach(7, "web", "u1");
     for name in ["a", "b"] {
@@ -157,8 +164,8 @@ async fn pods_are_isolated_from_the_first_policy_to_the_last() {
     }
     node.maps.until_isolated(7).await;
     assert_eq!(node.api.lists("podpeers"), 0, "no policy refers to other pods");
-    node.api.delete("networkpolicies", "d/a");
-    node.api.delete("networkpolicies", "d/b");
+    node.delete("networkpolicies", "a");
+    node.delete("networkpolicies", "b");
     node.maps.until(|contents| contents.active == Some(false)).await;
 }
 
@@ -193,7 +200,7 @@ async fn a_replaced_policy_does_not_wait_for_new_lists() {
     });
     node.attach(7, "web", "u1");
     node.maps.until_isolated(7).await;
-    node.api.delete("networkpolicies", "d/deny");
+    node.delete("networkpolicies", "deny");
     node.maps.until(|contents| contents.active == Some(false)).await;
     node.api.put("networkpolicies", policy("deny", &[]));
     node.maps.until_isolated(7).await;
@@ -246,7 +253,7 @@ async fn a_new_pod_waits_until_its_own_rules_are_in_force() {
     node.maps.until_isolated(7).await;
 
     // Deleted by force: its containers still run.
-    node.api.delete("pods", "d/web");
+    node.delete("pods", "web");
     node.api.put("pods", pod("next", "u2", "n1", None));
     node.attach(8, "next", "u2");
     node.maps.until_isolated(8).await;
@@ -258,8 +265,8 @@ async fn peers_are_read_from_pods_where_the_api_server_has_no_podpeers() {
     for (resource, refused) in [("podpeers", None), ("pods", Some("podpeers"))] {
         let node = Node::start(|api| {
             if let Some(refused) = refused {
-                api.refuse(refused, Some(Reason::NotFound));
-                api.refuse(resource, None);
+                api.refuse_reads(refused, Some(Reason::NotFound));
+                api.refuse_reads(resource, None);
             }
             api.put(resource, pod("client", "u9", "n2", Some("10.244.2.9")));
             api.put("pods", pod("web", "u1", "n1", None));
@@ -306,15 +313,13 @@ async fn peers_are_followed_once_the_node_has_a_pod_and_their_namespace_is_selec
 #[tokio::test]
 async fn nothing_changes_while_the_api_server_refuses_what_policies_need() {
     let node = Node::start(|api| {
-        api.refuse("namespaces", Some(Reason::Forbidden));
+        api.refuse_reads("namespaces", Some(Reason::Forbidden));
         api.put("pods", pod("web", "u1", "n1", None));
         api.put("networkpolicies", policy("deny", &[]));
     });
     node.attach(7, "web", "u1");
     // The problem is reported after an attempt to update.
-    while node.status.problems().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until("a problem is reported", async || !node.status.problems().is_empty()).await;
     let problem = node.status.problems().remove(0).message;
     assert!(
         problem.starts_with("cannot read namespaces") && problem.contains("namespaces is refused"),
@@ -323,12 +328,10 @@ async fn nothing_changes_while_the_api_server_refuses_what_policies_need() {
     assert_eq!(node.maps.0.borrow().active, None);
     let error = node.policies.0.wait_for(7, Duration::ZERO).await.unwrap_err();
     assert!(error.ends_with("the API server has not sent namespaces: namespaces is refused"), "{error}");
-    node.api.refuse("namespaces", None);
+    node.api.refuse_reads("namespaces", None);
     node.policies.0.wait_for(7, PATIENCE).await.unwrap();
     node.maps.until_isolated(7).await;
-    while !node.status.problems().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until("the problem has ended", async || node.status.problems().is_empty()).await;
 }
 
 #[tokio::test]
@@ -341,9 +344,7 @@ async fn a_full_map_is_reported_and_stops_no_pod() {
     node.maps.0.send_modify(|contents| contents.error = Some(error));
     node.attach(7, "web", "u1");
     node.policies.0.wait_for(7, PATIENCE).await.unwrap();
-    while node.status.problems().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until("a problem is reported", async || !node.status.problems().is_empty()).await;
     let problem = node.status.problems().remove(0);
     assert!(problem.subject == "network policies" && problem.message.contains("VERDICTS"), "{problem:?}");
 }
@@ -357,9 +358,7 @@ async fn a_pod_waits_while_its_rules_cannot_be_written() {
     let error: fn() -> Error = || Error::Invalid("the map is gone".into());
     node.maps.0.send_modify(|contents| contents.error = Some(error));
     node.attach(7, "web", "u1");
-    while node.status.problems().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait::until("a problem is reported", async || !node.status.problems().is_empty()).await;
     let why = node.policies.0.wait_for(7, Duration::ZERO).await.unwrap_err();
     assert!(why.ends_with("cannot apply changes of network policies: the map is gone"), "{why}");
     node.maps.0.send_modify(|contents| contents.error = None);
@@ -369,7 +368,7 @@ async fn a_pod_waits_while_its_rules_cannot_be_written() {
 #[tokio::test]
 async fn cluster_network_policies_apply_where_the_kind_is_installed() {
     let node = Node::start(|api| {
-        api.refuse("clusternetworkpolicies", None);
+        api.refuse_reads("clusternetworkpolicies", None);
         api.put("pods", pod("web", "u1", "n1", None));
         let rule = json!({"action": "Deny", "from": [{"namespaces": {}}]});
         let spec = json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [rule]});

@@ -281,16 +281,16 @@ fn peers_are_the_other_nodes_with_a_port() {
 
 #[test]
 fn overlaps_are_found_among_the_neighbours() {
-    let (mut routes, mut state) = (BTreeSet::new(), 7u32);
+    let (mut routes, mut random) = (BTreeSet::new(), skep_testing::Random::new(7));
     for _ in 0..20_000 {
-        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-        let ip = IpAddr::from([10, 0, 0, (state >> 16) as u8]);
-        let range = subnet(ip, 24 + (state >> 28) as u8 % 9).unwrap();
+        let ip = IpAddr::from([10, 0, 0, random.number() as u8]);
+        let range = subnet(ip, 24 + random.below(9_u8)).unwrap();
         let expected = routes.iter().any(|taken: &IpNet| taken.contains(&range) || range.contains(taken));
         assert_eq!(overlaps(&routes, &range), expected, "{range:?} {routes:?}");
         if !expected {
             routes.insert(range);
-        } else if routes.len() > 20 {
+        } else if routes.len() > 20 || random.one_in(100) {
+            // Also by chance, since a few large ranges can leave no room for others.
             routes.clear();
         }
     }

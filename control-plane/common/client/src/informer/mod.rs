@@ -304,6 +304,3 @@ async fn dropped(shared: &Weak<Shared>) {
         while receiver.changed().await.is_ok() {}
     }
 }
-
-#[cfg(test)]
-pub(crate) mod tests;

@@ -13,23 +13,13 @@ use hyper_util::server::conn::auto::Builder;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::Value;
+use skep_testing::wait::until;
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
-
-/// Interval between checks of a condition.
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Waits until a condition is met.
-pub(crate) async fn until(condition: impl Fn() -> bool) {
-    while !condition() {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
 
 /// The CA of a cluster.
 pub(crate) struct Authority {
@@ -140,7 +130,7 @@ impl Server {
     /// Closes all connections, as the end of a process does.
     pub(crate) async fn stop(&self) {
         self.task.abort();
-        until(|| self.task.is_finished()).await;
+        until("the server has stopped", async || self.task.is_finished()).await;
     }
 }
 

@@ -1,8 +1,9 @@
 use super::*;
-use crate::net::fake::{Answer, Authority, Server, until};
+use crate::net::fake::{Answer, Authority, Server};
 use crate::{Client, Collection};
 use http::Method;
 use serde_json::json;
+use skep_testing::wait::until;
 
 /// An EndpointSlice of a Service.
 fn slice(service: &str, port: u16, endpoints: Value) -> Value {
@@ -105,7 +106,7 @@ async fn a_client_starts_while_the_server_of_its_kubeconfig_is_down() {
     let client: Arc<dyn Client> = Arc::new(client);
     let slices = Informer::all(client, Collection::of("discovery.k8s.io", "v1", "endpointslices"));
     tokio::spawn(servers.follow(slices));
-    until(|| dir.path().join(FILE).exists()).await;
+    until("the servers are stored", async || dir.path().join(FILE).exists()).await;
     a.stop().await;
     let (client, _) = start();
     assert_eq!(client.json(Method::GET, "/version", "", None).await.unwrap()["server"], "b");

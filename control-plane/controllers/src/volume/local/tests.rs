@@ -1,28 +1,21 @@
 use super::*;
 use crate::testing::Api;
 use skep_object::local_volumes::{Request, Requests, read_requests};
+use skep_testing::wait;
 
 const VOLUME: &str = "pvc-0a1";
 
 /// Waits for a request to the node, and answers as an agent that has done the work.
 async fn do_work(api: &Arc<Api>, wanted: Request) {
     let target = NODES.object("n1");
-    loop {
-        let mut node = api.get(&target).await.unwrap().value();
-        if read_requests(&node).get(VOLUME) == Some(&wanted) {
-            node["metadata"]["annotations"][local_volumes::REQUESTS] =
-                render_requests(&Requests::new()).into();
-            api.put("nodes", node);
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
-async fn wait_until(is_so: impl Fn() -> bool) {
-    while !is_so() {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    let mut node = wait::value("the node has the request", async || {
+        let node = api.get(&target).await.unwrap().value();
+        let is_requested = read_requests(&node).get(VOLUME) == Some(&wanted);
+        is_requested.then_some(node)
+    })
+    .await;
+    node["metadata"]["annotations"][local_volumes::REQUESTS] = render_requests(&Requests::new()).into();
+    api.put("nodes", node);
 }
 
 async fn life_of_a_volume(api: Arc<Api>) {
@@ -45,15 +38,16 @@ async fn life_of_a_volume(api: Arc<Api>) {
     tokio::spawn(run(Arc::new(controller), false));
 
     do_work(&api, Request::Create).await;
-    wait_until(|| api.names("persistentvolumes") == [VOLUME]).await;
-    wait_until(|| api.names("csistoragecapacities") == ["skep-local.n1"]).await;
+    wait::until("the volume exists", async || api.names("persistentvolumes") == [VOLUME]).await;
+    wait::until("the capacity is published", async || api.names("csistoragecapacities") == ["skep-local.n1"])
+        .await;
 
     api.delete(&PERSISTENT_VOLUME_CLAIMS.item("d", "c"), &DeleteOptions::default()).await.unwrap();
     let mut released = api.get(&PERSISTENT_VOLUMES.object(VOLUME)).await.unwrap().value();
     released["status"] = json!({"phase": "Released"});
     api.put("persistentvolumes", released);
     do_work(&api, Request::Remove).await;
-    wait_until(|| api.names("persistentvolumes").is_empty()).await;
+    wait::until("the volume is deleted", async || api.names("persistentvolumes").is_empty()).await;
 }
 
 #[tokio::test]

@@ -26,13 +26,9 @@ use std::collections::BTreeMap;
 const T0: i64 = 1_800_000_000;
 
 /// A function that returns random numbers below its argument.
-pub(crate) fn random_numbers(mut seed: u64) -> impl FnMut(u32) -> u32 {
-    move |limit| {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
-        (seed % u64::from(limit)) as u32
-    }
+pub(crate) fn random_numbers(seed: u64) -> impl FnMut(u32) -> u32 {
+    let mut random = skep_testing::Random::new(seed);
+    move |limit| random.below(limit)
 }
 
 fn at(s: i64) -> Timestamp {

@@ -6,14 +6,8 @@ use super::*;
 /// final phase.
 #[test]
 fn random_events_cause_no_duplicate_actions() {
-    let mut seed = 0x9e37_79b9_7f4a_7c15u64;
-    let mut next = |n: u64| {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
-        seed % n
-    };
-    let rounds = if std::env::var_os("SKEP_TEST_LONG").is_some() { 20_000 } else { 150 };
+    let mut next = random_numbers(1);
+    let rounds = if skep_testing::run::is_long() { 20_000 } else { 150 };
     for round in 0..rounds {
         let policy = ["Always", "OnFailure", "Never"][next(3) as usize];
         let mut world = World::new(json!({"restartPolicy": policy, "containers": [
@@ -116,7 +110,7 @@ fn random_events_cause_no_duplicate_actions() {
                         .filter(|i| world.observed.containers[*i].state == State::Running)
                         .collect();
                     if !running.is_empty() {
-                        let c = &mut world.observed.containers[running[next(running.len() as u64) as usize]];
+                        let c = &mut world.observed.containers[running[next(running.len() as u32) as usize]];
                         c.state = State::Exited;
                         c.exit_code = code;
                         c.finished_at = ns(world.now);

@@ -11,115 +11,15 @@ use crate::volumes::core::csi::Capabilities;
 use crate::volumes::core::csi::messages::{
     NodeExpandVolumeRequest, NodeExpandVolumeResponse, NodePublishVolumeRequest, NodeUnpublishVolumeRequest,
 };
-use async_trait::async_trait;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_client::{
-    Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
-    WriteOptions,
-};
-use skep_object::{GroupResource, Object, Status};
-use std::collections::BTreeMap;
+use skep_testing::api::{Api as Server, Script};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 use tempfile::TempDir;
-
-/// Objects by resource and name. Patches and events are only collected.
-#[derive(Default)]
-struct Objects {
-    all: Mutex<BTreeMap<&'static str, Value>>,
-    patches: Mutex<Vec<Value>>,
-    events: Mutex<Vec<Value>>,
-    /// How often an object was read.
-    reads: AtomicUsize,
-}
-
-impl Objects {
-    fn put(&self, key: &'static str, mut tree: Value) {
-        let (kind, name) = key.split_once('/').unwrap();
-        tree["apiVersion"] = "v1".into();
-        tree["kind"] = kind.into();
-        tree["metadata"]["name"] = name.into();
-        self.all.lock().insert(key, tree);
-    }
-
-    /// Waits for the first event.
-    async fn event(&self) -> Value {
-        for _ in 0..1000 {
-            if let Some(event) = self.events.lock().first() {
-                return event.clone();
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        panic!("no event was recorded")
-    }
-}
-
-fn unexpected<T>() -> Result<T, Status> {
-    Err(Status::method_not_allowed())
-}
-
-#[async_trait]
-impl Client for Objects {
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        // Others send their requests meanwhile.
-        tokio::task::yield_now().await;
-        let resource = target.collection.resource.to_string();
-        let found = self.all.lock().get(format!("{resource}/{}", target.name).as_str()).cloned();
-        let tree = found.ok_or_else(|| Status::not_found(&GroupResource::new("", resource), &target.name))?;
-        Object::from_value(tree, 1, &[]).map(Arc::new).map_err(Status::internal)
-    }
-
-    async fn patch(&self, target: &Target, patch: &Patch, _: &WriteOptions) -> Result<Arc<Object>, Status> {
-        self.patches.lock().push(patch.body().clone());
-        self.get(target).await
-    }
-
-    async fn list(&self, _: &Collection, _: &ListOptions) -> Result<ObjectList, Status> {
-        unexpected()
-    }
-
-    async fn watch(&self, _: &Collection, _: &WatchOptions) -> Result<WatchStream, Status> {
-        unexpected()
-    }
-
-    async fn create(&self, _: &Collection, event: Value, _: &WriteOptions) -> Result<Arc<Object>, Status> {
-        self.events.lock().push(event);
-        unexpected()
-    }
-
-    async fn create_subresource(
-        &self,
-        _: &Target,
-        _: Value,
-        _: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-
-    async fn update(&self, _: &Target, _: Value, _: &WriteOptions) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-
-    async fn delete(&self, _: &Target, _: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        unexpected()
-    }
-
-    async fn delete_collection(
-        &self,
-        _: &Collection,
-        _: &ListOptions,
-        _: &DeleteOptions,
-    ) -> Result<(), Status> {
-        unexpected()
-    }
-}
 
 /// The sizes to which the driver was asked to enlarge a volume.
 type Expansions = Arc<Mutex<Vec<i64>>>;
@@ -160,7 +60,7 @@ fn publish(target: &Path) -> Result<Empty, tonic::Status> {
 
 /// A node with the driver `d`, and a pod that has the volume `data`.
 struct World {
-    api: Arc<Objects>,
+    api: Arc<Server>,
     volumes: Volumes,
     expansions: Expansions,
     pod: Pod,
@@ -170,9 +70,10 @@ struct World {
 impl World {
     /// `driver` is the spec of the CSIDriver, and `volume` the source of the pod's volume, from `claim` if that is not empty.
     fn start(driver: Value, mut volume: Value, claim: &str) -> Self {
-        let (api, dir) = (Arc::new(Objects::default()), tempfile::tempdir().unwrap());
-        api.put("csidrivers/d", json!({"spec": driver}));
-        api.put("nodes/n", json!({}));
+        let api = Server::scripted(Script { reads_overlap: true, ..Script::default() });
+        let dir = tempfile::tempdir().unwrap();
+        api.put("csidrivers", json!({"metadata": {"name": "d"}, "spec": driver}));
+        api.put("nodes", json!({"metadata": {"name": "n"}}));
         let node = Node { name: "n".into(), data_dir: dir.path().into(), ..Node::default() };
         let volumes = Volumes::new(Api::new(api.clone(), "n"), Arc::new(node));
         let (expansions, socket) = (Expansions::default(), dir.path().join("csi.sock"));
@@ -208,21 +109,28 @@ impl World {
         Self::start(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]}), volume, "c")
     }
 
+    /// Sets a field in the spec of the PersistentVolume.
+    fn set_in_volume(&self, field: &str, value: Value) {
+        let mut volume = self.api.named("persistentvolumes", "pv").value();
+        volume["spec"][field] = value;
+        self.api.put("persistentvolumes", volume);
+    }
+
     /// Writes claim and volume: the size of the volume, the size that the claim requests, and the claim's status.
     fn resize(&self, size: &str, requested: &str, mut status: Value) {
         status["phase"] = "Bound".into();
         let modes = ["ReadWriteMany"];
         self.api.put(
-            "persistentvolumes/pv",
-            json!({"spec": {
+            "persistentvolumes",
+            json!({"metadata": {"name": "pv"}, "spec": {
                 "capacity": {"storage": size}, "accessModes": modes, "claimRef": {"uid": "1"},
                 "csi": {"driver": "d", "volumeHandle": "h"},
             }}),
         );
         self.api.put(
-            "persistentvolumeclaims/c",
+            "persistentvolumeclaims",
             json!({
-                "metadata": {"namespace": "default", "uid": "1"}, "status": status,
+                "metadata": {"namespace": "default", "name": "c", "uid": "1"}, "status": status,
                 "spec": {"volumeName": "pv", "accessModes": modes, "resources": {"requests": {"storage": requested}}},
             }),
         );
@@ -248,7 +156,7 @@ async fn a_volume_that_cannot_be_refreshed_is_reported() {
     // The driver cannot create its directory.
     fs::write(volume.join("mount"), "").unwrap();
     world.volumes.refresh_csi(&world.pod).await;
-    let event = world.api.event().await;
+    let event = world.api.events(1).await.remove(0);
     let message = event["message"].as_str().unwrap();
     assert!(
         message.starts_with("MountVolume.SetUp failed for volume \"data\" : the CSI driver d: "),
@@ -261,7 +169,7 @@ async fn a_volume_that_cannot_be_refreshed_is_reported() {
 async fn the_block_device_of_a_pod_has_a_link_until_the_pod_ends() {
     let world = World::with_claim();
     world.resize("1Gi", "1Gi", json!({"capacity": {"storage": "1Gi"}}));
-    world.api.all.lock().get_mut("persistentvolumes/pv").unwrap()["spec"]["volumeMode"] = "Block".into();
+    world.set_in_volume("volumeMode", "Block".into());
     let mut pod = world.pod.clone();
     pod.metadata.uid = Some("v".into());
     let devices = json!([{"name": "data", "devicePath": "/dev/data"}]);
@@ -297,8 +205,8 @@ async fn a_missing_driver_does_not_keep_the_volumes_of_other_drivers() {
 #[tokio::test]
 async fn a_pod_that_waits_for_its_claim_names_the_missing_volumes() {
     let world = World::with_claim();
-    let claim = json!({"metadata": {"namespace": "default"}, "status": {"phase": "Pending"}});
-    world.api.put("persistentvolumeclaims/c", claim);
+    let claim = json!({"metadata": {"namespace": "default", "name": "c"}, "status": {"phase": "Pending"}});
+    world.api.put("persistentvolumeclaims", claim);
     let mut pod = world.pod.clone();
     let scratch =
         Volume { name: "a".into(), empty_dir: Some(EmptyDirVolumeSource::default()), ..Volume::default() };
@@ -318,7 +226,7 @@ async fn a_volume_for_one_pod_cannot_be_mounted_for_another() {
     let world = World::with_claim();
     world.resize("1Gi", "1Gi", json!({"capacity": {"storage": "1Gi"}}));
     let modes = json!(["ReadWriteOncePod"]);
-    world.api.all.lock().get_mut("persistentvolumes/pv").unwrap()["spec"]["accessModes"] = modes;
+    world.set_in_volume("accessModes", modes);
     world.volumes.claims.change("u", "data", |claimed| claimed.volume = "pv".into()).unwrap();
     let mut pod = world.pod.clone();
     pod.metadata.uid = Some("v".into());
@@ -339,7 +247,7 @@ async fn a_running_pod_gives_up_an_attachment_that_its_driver_no_longer_needs() 
     world.volumes.try_report_in_use().await;
     world.volumes.refresh_csi(&world.pod).await;
     let in_use = |names: &[&str]| json!({"status": {"volumesInUse": names}});
-    assert_eq!(*world.api.patches.lock(), [in_use(&["kubernetes.io/csi/d^h"]), in_use(&[])]);
+    assert_eq!(world.api.requests().patches, [in_use(&["kubernetes.io/csi/d^h"]), in_use(&[])]);
 }
 
 #[tokio::test]
@@ -350,7 +258,7 @@ async fn a_volume_grows_here_after_another_node_has_enlarged_it() {
         world.volumes.refresh_csi(&world.pod).await;
     }
     assert_eq!(*world.expansions.lock(), [2_i64 << 30]);
-    assert!(world.api.patches.lock().is_empty(), "the claim has its size");
+    assert!(world.api.requests().patches.is_empty(), "the claim has its size");
 }
 
 #[tokio::test]
@@ -364,13 +272,16 @@ async fn a_claim_can_go_back_to_a_smaller_size_after_failures() {
     world.volumes.refresh_csi(&world.pod).await;
     assert_eq!(*world.expansions.lock(), [4_i64 << 30]);
     let infeasible = json!({"status": {"allocatedResourceStatuses": {"storage": "NodeResizeInfeasible"}}});
-    assert_eq!(*world.api.patches.lock(), [infeasible]);
+    assert_eq!(world.api.requests().patches, [infeasible]);
 }
 
 #[tokio::test]
 async fn many_pods_refresh_a_config_map_with_few_requests() {
     let world = World::with_claim();
-    world.api.put("configmaps/c", json!({"data": {"key": "value"}}));
+    world.api.put(
+        "configmaps",
+        json!({"metadata": {"namespace": "default", "name": "c"}, "data": {"key": "value"}}),
+    );
     let pods = world.dir.path().join("pods");
     let volume = |uid: &str| pods.join(uid).join("volumes/kubernetes.io~configmap/v");
     let pod = |number: usize| -> Pod {
@@ -383,6 +294,6 @@ async fn many_pods_refresh_a_config_map_with_few_requests() {
     let all: Vec<Pod> = (0..100).map(pod).collect();
     join_all(all.iter().map(|pod| world.volumes.refresh(pod, &[]))).await;
     assert_eq!(fs::read_to_string(volume("u99").join("key")).unwrap(), "value");
-    let reads = world.api.reads.load(Ordering::Relaxed);
+    let reads = world.api.requests().reads;
     assert!(reads <= REFRESHES, "{reads}");
 }

@@ -1,6 +1,6 @@
 //! Several servers, of which some fail.
 
-use crate::net::fake::{Answer, Authority, Server, until};
+use crate::net::fake::{Answer, Authority, Server};
 use crate::net::session::Timing;
 use crate::{Client, Collection, HttpClient, Informer, WatchOptions};
 use futures::StreamExt;
@@ -8,6 +8,7 @@ use http::Method;
 use rustls::ServerConfig;
 use serde_json::{Value, json};
 use skep_object::Status;
+use skep_testing::wait::until;
 use socket2::{SockFilter, SockRef};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ async fn a_creation_is_sent_again_only_if_no_server_has_received_it() {
     let b = Server::start(&authority, named("b")).await;
     let first = client(&authority, [a.address, b.address], PATIENT);
     let stop = async {
-        until(|| !a.requests().is_empty()).await;
+        until("server a has a request", async || !a.requests().is_empty()).await;
         a.stop().await;
     };
     let (created, ()) = tokio::join!(ask(&first, Method::POST), stop);
@@ -103,9 +104,9 @@ async fn an_informer_continues_at_its_resource_version() {
     let b = Server::start(&authority, move |_| Answer::Events(vec![ninth.clone()])).await;
     let client: Arc<dyn Client> = Arc::new(client(&authority, [a.address, b.address], PATIENT));
     let informer = Informer::all(client, Collection::core("xs"));
-    until(|| informer.reached() == 7).await;
+    until("the informer is at revision 7", async || informer.reached() == 7).await;
     a.stop().await;
-    until(|| informer.reached() == 9).await;
+    until("the informer is at revision 9", async || informer.reached() == 9).await;
     assert_eq!(informer.count(), 2);
     assert_eq!(
         b.requests(),
@@ -144,7 +145,7 @@ async fn an_informer_leaves_a_server_that_loses_the_others() {
     let b = Server::start(&authority, |_| Answer::Events(Vec::new())).await;
     let client: Arc<dyn Client> = Arc::new(client(&authority, [a.address, b.address], PATIENT));
     let _informer = Informer::all(client, Collection::core("xs"));
-    until(|| !b.requests().is_empty()).await;
+    until("server b has a request", async || !b.requests().is_empty()).await;
     let watch = "GET /api/v1/xs?watch=true&resourceVersion=5&allowWatchBookmarks=true";
     assert_eq!(a.requests().last(), Some(&format!("{watch} (quorum)")));
     // It is better than none, even without a quorum.
@@ -159,7 +160,7 @@ async fn a_server_that_leaves_requests_waiting_is_left() {
     let client = client(&authority, [a.address, b.address], Timing { answer: Duration::ZERO, ..PATIENT });
     tokio::select! {
         _ = ask(&client, Method::POST) => panic!("there is no answer"),
-        () = until(|| !a.requests().is_empty()) => {}
+        () = until("server a has a request", async || !a.requests().is_empty()) => {}
     }
     assert_eq!(ask(&client, Method::POST).await.unwrap(), "b");
 }

@@ -4,6 +4,7 @@ use super::*;
 use crate::autoscaler::model::{Sample, Samples};
 use crate::testing::set_meta;
 use jiff::SignedDuration;
+use skep_testing::Random;
 
 /// Seconds between reconciles.
 const PERIOD: i64 = 15;
@@ -25,26 +26,20 @@ struct Scenario {
     missing: i64,
 }
 
-/// A xorshift generator.
-struct Random(u64);
+fn between(random: &mut Random, low: i64, high: i64) -> i64 {
+    low + random.below(high - low + 1)
+}
 
-impl Random {
-    fn between(&mut self, low: i64, high: i64) -> i64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        low + i64::try_from(self.0 % u64::try_from(high - low + 1).unwrap()).unwrap()
-    }
-
-    fn scenario(&mut self) -> Scenario {
-        let most = self.between(1, 20);
+impl Scenario {
+    fn random(random: &mut Random) -> Self {
+        let most = between(random, 1, 20);
         Scenario {
-            target: self.between(30, 90),
-            load: self.between(100, 12_000),
-            replicas: (self.between(1, most), most),
-            startup: self.between(0, 60),
-            window: self.between(15, 60),
-            missing: if self.between(0, 1) == 0 { 0 } else { self.between(1, 60) },
+            target: between(random, 30, 90),
+            load: between(random, 100, 12_000),
+            replicas: (between(random, 1, most), most),
+            startup: between(random, 0, 60),
+            window: between(random, 15, 60),
+            missing: if between(random, 0, 1) == 0 { 0 } else { between(random, 1, 60) },
         }
     }
 }
@@ -93,7 +88,7 @@ impl Workload {
                 value = scenario.load / ready + i64::from(rest > 0);
                 rest -= 1;
             }
-            let is_missing = time < HOUR / 2 && random.between(1, 100) <= scenario.missing;
+            let is_missing = time < HOUR / 2 && between(random, 1, 100) <= scenario.missing;
             if !is_missing {
                 let window = SignedDuration::from_secs(scenario.window);
                 samples.insert(pod.meta().name.to_string(), Sample { value, at: at(time), window });
@@ -138,9 +133,9 @@ fn simulate(scenario: Scenario, random: &mut Random) -> Vec<i64> {
 
 #[test]
 fn replica_count_settles_under_constant_load() {
-    let mut random = Random(0x9e37_79b9_7f4a_7c15);
+    let mut random = Random::new(1);
     for _ in 0..50 {
-        let scenario = random.scenario();
+        let scenario = Scenario::random(&mut random);
         let counts = simulate(scenario, &mut random);
         let settled = &counts[usize::try_from(5 * HOUR / 4 / PERIOD).unwrap()..];
         let last = settled[0];

@@ -1,88 +1,28 @@
-use super::*;
-use crate::follow::BACKOFF;
-use crate::{DeleteOptions, ObjectList, Patch, Target, WatchOptions, WatchStream, WriteOptions};
-use async_trait::async_trait;
-use futures::StreamExt;
-use serde_json::{Value, json};
-use skep_object::Status;
-use std::collections::VecDeque;
-use std::time::Duration;
-use tokio::time::Instant;
+//! Informers and followers, with prepared responses to their lists and watches.
 
-/// A client that returns prepared responses to list and watch requests, in order.
-#[derive(Default)]
-pub(crate) struct Script {
-    pub(crate) lists: Mutex<VecDeque<Result<ObjectList, Status>>>,
-    /// The continue token of each list request.
-    pub(crate) listed_from: Mutex<Vec<Option<String>>>,
-    pub(crate) watches: Mutex<VecDeque<Vec<Result<WatchEvent, Status>>>>,
-    pub(crate) watched_from: Mutex<Vec<Option<u64>>>,
-    /// Time from the start of each watch to its first event.
-    pub(crate) silence: Duration,
-    /// When each watch has started.
-    pub(crate) watched_at: Mutex<Vec<Instant>>,
-}
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+
+use parking_lot::Mutex;
+use serde_json::json;
+use skep_client::follow::BACKOFF;
+use skep_client::{
+    Change, Collection, CollectionUpdate, Follower, Informer, ListOptions, ObjectList, WatchEvent,
+};
+use skep_object::{Object, Status};
+use skep_testing::api::{Api, Script};
+use std::sync::Arc;
+use std::time::Duration;
 
 fn object(name: &str, revision: u64) -> Arc<Object> {
     let value = json!({"apiVersion": "v1", "kind": "X", "metadata": {"namespace": "d", "name": name}});
     Arc::new(Object::from_value(value, revision, &[]).unwrap())
 }
 
-pub(crate) fn unexpected<T>() -> Result<T, Status> {
-    Err(Status::internal("unexpected request"))
+fn failure() -> Result<ObjectList, Status> {
+    Err(Status::internal("the list has failed"))
 }
 
-#[async_trait]
-impl Client for Script {
-    async fn list(&self, _: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
-        self.listed_from.lock().push(options.continue_token.clone());
-        self.lists.lock().pop_front().unwrap_or_else(unexpected)
-    }
-    async fn watch(&self, _: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        self.watched_from.lock().push(options.revision);
-        self.watched_at.lock().push(Instant::now());
-        let Some(events) = self.watches.lock().pop_front() else {
-            return Ok(futures::stream::pending().boxed());
-        };
-        if !self.silence.is_zero() {
-            tokio::time::sleep(self.silence).await;
-        }
-        Ok(futures::stream::iter(events).boxed())
-    }
-    async fn get(&self, _: &Target) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-    async fn create(&self, _: &Collection, _: Value, _: &WriteOptions) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-    async fn create_subresource(
-        &self,
-        _: &Target,
-        _: Value,
-        _: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-    async fn update(&self, _: &Target, _: Value, _: &WriteOptions) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-    async fn patch(&self, _: &Target, _: &Patch, _: &WriteOptions) -> Result<Arc<Object>, Status> {
-        unexpected()
-    }
-    async fn delete(&self, _: &Target, _: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        unexpected()
-    }
-    async fn delete_collection(
-        &self,
-        _: &Collection,
-        _: &ListOptions,
-        _: &DeleteOptions,
-    ) -> Result<(), Status> {
-        unexpected()
-    }
-}
-
-pub(crate) fn list(items: &[(&str, u64)], revision: u64) -> Result<ObjectList, Status> {
+fn list(items: &[(&str, u64)], revision: u64) -> Result<ObjectList, Status> {
     Ok(ObjectList {
         items: items.iter().map(|(n, r)| object(n, *r)).collect(),
         revision,
@@ -92,23 +32,19 @@ pub(crate) fn list(items: &[(&str, u64)], revision: u64) -> Result<ObjectList, S
 
 #[tokio::test(start_paused = true)]
 async fn informers_recover_from_errors_and_expired_watches() {
-    let script = Arc::new(Script {
-        lists: Mutex::new(
-            [unexpected(), list(&[("a", 1), ("b", 2)], 2), list(&[("b", 9), ("c", 8)], 9)].into(),
-        ),
-        watches: Mutex::new(
-            [
-                vec![Ok(WatchEvent::Modified(object("a", 3))), Ok(WatchEvent::Deleted(object("b", 4)))],
-                vec![
-                    Ok(WatchEvent::Bookmark { revision: 6, initial_events_end: false }),
-                    Err(Status::expired("too old")),
-                ],
-            ]
-            .into(),
-        ),
+    let api = Api::scripted(Script {
+        lists: [failure(), list(&[("a", 1), ("b", 2)], 2), list(&[("b", 9), ("c", 8)], 9)].into(),
+        watches: [
+            vec![Ok(WatchEvent::Modified(object("a", 3))), Ok(WatchEvent::Deleted(object("b", 4)))],
+            vec![
+                Ok(WatchEvent::Bookmark { revision: 6, initial_events_end: false }),
+                Err(Status::expired("too old")),
+            ],
+        ]
+        .into(),
         ..Script::default()
     });
-    let informer = Informer::all(script.clone(), Collection::core("xs"));
+    let informer = Informer::all(api.clone(), Collection::core("xs"));
     let mut changes = informer.subscribe();
     let summary = |change: &Change| {
         let side =
@@ -143,32 +79,32 @@ async fn informers_recover_from_errors_and_expired_watches() {
     assert_eq!(informer.namespace("d").len(), 2);
     assert!(informer.get("d", "a").is_none());
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_eq!(*script.watched_from.lock(), [Some(2), Some(4), Some(9)]);
+    assert_eq!(api.requests().watched_from, [Some(2), Some(4), Some(9)]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_that_has_lasted_is_continued_without_delay() {
     let lost = || vec![Err(Status::unavailable("connection lost"))];
     let silence = Duration::from_secs(60);
-    let script = Arc::new(Script {
-        lists: Mutex::new([list(&[], 7)].into()),
+    let api = Api::scripted(Script {
+        lists: [list(&[], 7)].into(),
         // The third one ends without an error.
-        watches: Mutex::new([lost(), lost(), Vec::new()].into()),
+        watches: [lost(), lost(), Vec::new()].into(),
         silence,
         ..Script::default()
     });
-    let _informer = Informer::all(script.clone(), Collection::core("xs"));
+    let _informer = Informer::all(api.clone(), Collection::core("xs"));
     tokio::time::sleep(silence * 4).await;
-    assert_eq!(*script.watched_from.lock(), [Some(7); 4], "the collection is listed once");
-    let started = script.watched_at.lock();
+    assert_eq!(api.requests().watched_from, [Some(7); 4], "the collection is listed once");
+    let started = api.requests().watched_at;
     // The clock of this test stands still while anything runs.
     assert!(started.windows(2).all(|pair| pair[1] - pair[0] < silence + BACKOFF.first), "{started:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn late_subscribers_get_existing_objects() {
-    let script = Arc::new(Script { lists: Mutex::new([list(&[("a", 1)], 1)].into()), ..Script::default() });
-    let informer = Informer::all(script, Collection::core("xs"));
+    let api = Api::scripted(Script { lists: [list(&[("a", 1)], 1)].into(), ..Script::default() });
+    let informer = Informer::all(api, Collection::core("xs"));
     informer.synced().await;
     let first = informer.subscribe().recv().await.unwrap();
     assert!(first.old.is_none() && first.new.is_some());
@@ -192,9 +128,9 @@ async fn the_label_index_follows_changes() {
         Ok(WatchEvent::Deleted(of("d", "b", 7, "web"))),
     ];
     let informer = Informer::all(
-        Arc::new(Script {
-            lists: Mutex::new([Ok(ObjectList { items, revision: 4, continue_token: None })].into()),
-            watches: Mutex::new([events].into()),
+        Api::scripted(Script {
+            lists: [Ok(ObjectList { items, revision: 4, continue_token: None })].into(),
+            watches: [events].into(),
             ..Script::default()
         }),
         Collection::core("xs"),
@@ -209,4 +145,39 @@ async fn the_label_index_follows_changes() {
     for label in ["early", "late"] {
         assert_eq!((found(label, "web"), found(label, "db")), (vec!["x".to_owned()], vec!["a".to_owned()]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_interrupted_list_begins_again_with_its_first_page() {
+    let page = |name: &str, revision, token: Option<&str>| {
+        let page = list(&[(name, 1)], revision).unwrap();
+        Ok(ObjectList { continue_token: token.map(str::to_owned), ..page })
+    };
+    let pages = [
+        page("a", 5, Some("more")),
+        failure(),
+        page("a", 7, Some("rest")),
+        // Written since the first page, from which the watch therefore continues.
+        page("b", 8, None),
+    ];
+    let api = Api::scripted(Script { lists: pages.into(), ..Script::default() });
+    let options = ListOptions { limit: 1, ..ListOptions::default() };
+    let mut follower = Follower::new(api.clone(), Collection::core("xs"), options);
+    let mut received = Vec::new();
+    for _ in 0..4 {
+        received.push(match follower.next_update().await {
+            Ok(CollectionUpdate::Page { items, is_first, is_last }) => {
+                Some((items[0].meta().name.to_string(), is_first, is_last))
+            }
+            Ok(CollectionUpdate::Event(event)) => panic!("{event:?}"),
+            Err(_) => None,
+        });
+    }
+    let page = |name: &str, is_first, is_last| Some((name.to_owned(), is_first, is_last));
+    assert_eq!(received, [page("a", true, false), None, page("a", true, false), page("b", false, true)]);
+    let tokens = [None, Some("more".to_owned()), None, Some("rest".to_owned())];
+    assert_eq!(api.requests().listed_from, tokens);
+    let watch = tokio::time::timeout(Duration::from_secs(60), follower.next_update()).await;
+    assert!(watch.is_err() && follower.reached() == 7);
+    assert_eq!(api.requests().watched_from, [Some(7)]);
 }
