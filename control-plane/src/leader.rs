@@ -262,6 +262,7 @@ fn managed_resources(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_testing::wait;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     /// Notes that it was dropped.
@@ -327,8 +328,6 @@ mod tests {
             running.recv().await.unwrap();
         }
         drop(term);
-        while !ended.iter().all(|ended| ended.load(Ordering::SeqCst)) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        wait::until("all tasks end", async || ended.iter().all(|ended| ended.load(Ordering::SeqCst))).await;
     }
 }

@@ -73,6 +73,7 @@ mod tests {
     use super::*;
     use skep_registry::cache::store_key;
     use skep_store::{Config, Op, Store, Txn};
+    use skep_testing::wait;
 
     #[tokio::test]
     async fn existing_objects_and_later_versions_are_decoded() {
@@ -90,9 +91,7 @@ mod tests {
         let record = |pod: &Object| DECODED.lock().unwrap().push(pod.revision());
         tokio::spawn(follow(caches.cache(&pods).unwrap(), record));
         for (revision, next) in [(1, "b"), (2, "a"), (3, "c")] {
-            while !DECODED.lock().unwrap().contains(&revision) {
-                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-            }
+            wait::until("the pod is decoded", async || DECODED.lock().unwrap().contains(&revision)).await;
             put(next).await;
         }
         decode_all(&caches).await;

@@ -28,6 +28,7 @@ use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
 use skep_registry::request::UserInfo;
 use skep_store::{Compare, Store};
+use skep_testing::wait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -474,12 +475,7 @@ async fn a_claim_gets_a_local_volume_on_a_node_with_enough_space() {
     let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     root.delete(&pods.object("p"), &at_once).await.unwrap();
     root.delete(&claims.object("data"), &DeleteOptions::default()).await.unwrap();
-    let gone = async {
-        while view.get("", &name).is_some() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, gone).await.expect("the volume is deleted with its claim");
+    wait::until("the volume is deleted with its claim", async || view.get("", &name).is_none()).await;
 }
 
 /// A pod with a claim from the template `gpu`.
@@ -672,12 +668,8 @@ async fn two_programs_never_hold_the_leader_lease_at_once() {
 
     // The lease is lost, for instance after this machine was suspended.
     hold(&root, "kube-scheduler", 3600).await;
-    let stopped = async {
-        while create(&guarded, &maps, body()).await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, stopped).await.expect("writes fail without the lease");
+    wait::until("writes fail without the lease", async || create(&guarded, &maps, body()).await.is_err())
+        .await;
 
     hold(&root, "kube-scheduler", 1).await;
     tokio::time::timeout(TIMEOUT, candidate.elected()).await.expect("elected after the lease expired");

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use skep_client::{Client, Collection, Config, Credentials, DeleteOptions, HttpClient, WriteOptions};
 use skep_object::Status;
 use skep_pki::Pki;
+use skep_testing::wait::until;
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -15,19 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Limit for everything that a test waits for: a slow machine is not a fault.
-const TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(50);
 const SERVER_TOKEN: &str = "abcdef.0123456789abcdef";
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !holds().await {
-            tokio::time::sleep(PAUSE).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("it never happened that {what}"));
-}
 
 /// A process of skep-server, which is killed on drop.
 struct Process {

@@ -9,15 +9,11 @@ use skep_apiserver::snapshots;
 use skep_client::{Client, Collection, HttpClient, Informer, ListOptions, WriteOptions};
 use skep_pki::Pki;
 use skep_store::Store;
+use skep_testing::wait;
 use std::path::Path;
 use std::process::{Child, Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
-/// Limit for everything that a test waits for: a slow machine is not a fault.
-const TIMEOUT: Duration = Duration::from_secs(120);
-const PAUSE: Duration = Duration::from_millis(20);
 
 fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_skep-server"))
@@ -50,18 +46,13 @@ impl Server {
         let process = command.spawn().unwrap();
         let kubeconfig = data_dir.join("admin.kubeconfig");
         let default = Collection::core("namespaces").object("default");
-        let ready = async {
-            loop {
-                if let Ok(config) = skep_client::Config::from_file(&kubeconfig)
-                    && let Ok(client) = HttpClient::new(&config, "test")
-                    && client.get(&default).await.is_ok()
-                {
-                    return (client, config.server);
-                }
-                tokio::time::sleep(PAUSE).await;
-            }
-        };
-        let (client, url) = tokio::time::timeout(TIMEOUT, ready).await.expect("the server starts");
+        let (client, url) = wait::value("the server starts", async || {
+            let config = skep_client::Config::from_file(&kubeconfig).ok()?;
+            let client = HttpClient::new(&config, "test").ok()?;
+            client.get(&default).await.ok()?;
+            Some((client, config.server))
+        })
+        .await;
         let port = url.rsplit(':').next().unwrap().to_owned();
         Server { process, client: Arc::new(client), port }
     }
@@ -76,15 +67,6 @@ async fn create(client: &Arc<dyn Client>, name: &str) -> Value {
     let created = client.create(&maps(), body, &WriteOptions::default()).await.unwrap().value();
     assert_eq!(created["metadata"]["name"], name);
     client.get(&maps().object(name)).await.unwrap().value()
-}
-
-async fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let wait = async {
-        while !holds() {
-            tokio::time::sleep(PAUSE).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("it never happened that {what}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -126,7 +108,7 @@ async fn clients_of_a_restored_server_see_its_objects_and_no_later_ones() {
     let later = create(&client, "later").await;
     let revision: u64 = later["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
     let view = Informer::all(client.clone(), maps());
-    wait_until("the client sees the last object", || view.get("default", "later").is_some()).await;
+    wait::until("the client sees the last object", async || view.get("default", "later").is_some()).await;
     let one = ListOptions { limit: 1, ..ListOptions::default() };
     let token = client.list(&maps(), &one).await.unwrap().continue_token;
     assert!(token.is_some());
@@ -141,9 +123,9 @@ async fn clients_of_a_restored_server_see_its_objects_and_no_later_ones() {
         let name = expected["metadata"]["name"].as_str().unwrap();
         assert_eq!(server.client.get(&maps().object(name)).await.unwrap().value(), expected);
     }
-    wait_until("the client forgets the last object", || view.get("default", "later").is_none()).await;
+    wait::until("the client forgets the last object", async || view.get("default", "later").is_none()).await;
     let new = create(&server.client, "new").await;
-    wait_until("the client sees a new object", || view.get("default", "new").is_some()).await;
+    wait::until("the client sees a new object", async || view.get("default", "new").is_some()).await;
     assert!(new["metadata"]["resourceVersion"].as_str().unwrap().parse::<u64>().unwrap() > revision);
     let refused =
         server.client.list(&maps(), &ListOptions { continue_token: token, ..one }).await.unwrap_err();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::json;
 use skep_api::custom::Structural;
 use skep_cel::{Decl, Env, Failure, Program, Type, Value};
+use skep_testing::Random;
 
 fn declaration(schema: serde_json::Value) -> Arc<Decl> {
     let schema = Structural::parse(&schema).expect("a schema");
@@ -131,18 +132,6 @@ fn string_growth_is_limited() {
     }
 }
 
-/// A seeded random number generator (xorshift).
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % sides as u64) as usize
-    }
-}
-
 const PIECES: &[&str] = &[
     "self",
     ".",
@@ -241,11 +230,11 @@ fn random_expressions_never_panic() {
             .with_optional("oldSelf", decl.clone())
             .with("any", Decl::any());
         let data = json!({"a": ["x", "é", ""], "b": 3});
-        let mut dice = Dice(0x5eed_cafe);
+        let mut random = Random::new(0x5eed_cafe);
         let (mut compiled, mut ran) = (0, 0);
         for round in 0..30_000 {
-            let length = 1 + dice.roll(if round % 10 == 0 { 40 } else { 7 });
-            let text: String = (0..length).map(|_| PIECES[dice.roll(PIECES.len())]).collect();
+            let length = 1 + random.below(if round % 10 == 0 { 40 } else { 7 });
+            let text: String = (0..length).map(|_| random.pick(PIECES)).collect();
             let Ok(program) = Program::compile(&text, &env, None) else { continue };
             compiled += 1;
             let value = |data| Value::of_json(data, &decl).expect("an object");

@@ -9,6 +9,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use skep_store::{ChunkStream, Transport, TransportError};
+use skep_testing::wait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -355,10 +356,6 @@ async fn an_open_connection_ends_when_its_ca_is_replaced() {
     let transport = GrpcTransport::new(old.peer()).unwrap();
     call(&transport, &server.address, "a").await.unwrap();
     rotation.send_replace(Arc::new(new.issue(SERVER_NAME)));
-    let refused = async {
-        while call(&transport, &server.address, "b").await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), refused).await.unwrap();
+    wait::until("the old CA is refused", async || call(&transport, &server.address, "b").await.is_err())
+        .await;
 }

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use skep_testing::Random;
 
 use crate::{
     command::Command,
@@ -19,25 +20,9 @@ use crate::{
     types::{Compare, Op, Revision, Txn},
 };
 
-/// A deterministic random number generator, xorshift64*.
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
-    }
-
-    pub(crate) fn below(&mut self, n: u64) -> u64 {
-        (self.next() >> 16) % n
-    }
-}
-
-fn random_key(rng: &mut Rng) -> Bytes {
+fn random_key(rng: &mut Random) -> Bytes {
     // Some keys are prefixes of others, and some end in bytes that look like a revision.
-    let n = rng.below(12);
+    let n = rng.below(12_u64);
     let mut key = format!("k{}", n % 6).into_bytes();
     if n >= 6 {
         key.extend_from_slice(&n.to_be_bytes());
@@ -46,7 +31,7 @@ fn random_key(rng: &mut Rng) -> Bytes {
 }
 
 /// A random command on one of few keys, so that commands conflict.
-pub(crate) fn random_command(rng: &mut Rng, revision: Revision) -> Command {
+pub(crate) fn random_command(rng: &mut Random, revision: Revision) -> Command {
     if rng.below(30) == 0 {
         return Command::Compact { before: rng.below(revision + 2) };
     }
@@ -67,8 +52,8 @@ pub(crate) fn random_command(rng: &mut Rng, revision: Revision) -> Command {
         txn.ops.push(if rng.below(3) == 0 {
             Op::Delete { key }
         } else {
-            let len = if rng.below(20) == 0 { 5000 } else { rng.below(20) } as usize;
-            Op::Put { key, value: vec![rng.next() as u8; len].into() }
+            let len = if rng.below(20) == 0 { 5000 } else { rng.below(20) };
+            Op::Put { key, value: vec![rng.number() as u8; len].into() }
         });
     }
     Command::Txn(txn)
@@ -148,5 +133,5 @@ impl Transport for Links {
 
 /// The number of test cases: `gate` by default, `long` with `cargo xtask test --long`.
 pub(crate) fn sample(gate: u64, long: u64) -> u64 {
-    if std::env::var_os("SKEP_TEST_LONG").is_some() { long } else { gate }
+    if skep_testing::run::is_long() { long } else { gate }
 }

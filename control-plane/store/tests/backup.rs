@@ -12,11 +12,12 @@ use futures::StreamExt;
 use skep_store::{
     ChunkStream, Cipher, Config, DataDir, KeyValue, RestoreDir, Store, StoreError, inspect_snapshot,
 };
+use skep_testing::wait;
 
 use crate::common::{
     TempDir,
     cipher::{TestCipher, files_with},
-    network::{Network, eventually, read, write},
+    network::{Network, read, write},
 };
 
 const SECRET: &str = "the password is swordfish";
@@ -62,7 +63,7 @@ async fn a_snapshot_has_every_write_before_it_and_a_restored_store_refuses_old_r
             count
         }
     });
-    eventually("others write", || store.get(b"busy/1").is_some()).await;
+    wait::until("others write", async || store.get(b"busy/1").is_some()).await;
     let acknowledged = write(&store, "last", "value").await;
     let snapshot = collect(store.snapshot().await.unwrap()).await;
     let written = store.revision();
@@ -75,7 +76,7 @@ async fn a_snapshot_has_every_write_before_it_and_a_restored_store_refuses_old_r
     let expected = store.range(b"", b"", 0, Some(summary.revision)).unwrap().kvs;
     let last = store.revision();
     let left = || std::fs::read_dir(dir.0.join("snapshot")).map_or(0, Iterator::count);
-    eventually("the temporary file is removed", || left() == 0).await;
+    wait::until("the temporary file is removed", async || left() == 0).await;
     store.shutdown().await;
 
     restore(&copy.0, &snapshot, None).await.unwrap();
@@ -117,7 +118,7 @@ async fn members_that_join_a_restored_store_get_its_data() {
     one.add_member(two.member_id(), "two:2").await.unwrap();
     two.joined().await.unwrap();
     assert_eq!(read(&two, "old").await.as_deref(), Some("value"));
-    eventually("both have the same state", || one.state_hash() == two.state_hash()).await;
+    wait::until("both have the same state", async || one.state_hash() == two.state_hash()).await;
     network.stop(two, "two:2").await;
     network.stop(one, "one:1").await;
 }

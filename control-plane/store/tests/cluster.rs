@@ -3,10 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use skep_store::{Compare, Store, StoreError, Term, Txn, TxnOutcome, WatchItem};
+use skep_testing::wait;
 
 use crate::common::{
     TempDir,
-    network::{ADDRESSES, Network, eventually, put, read, write},
+    network::{ADDRESSES, Network, put, read, write},
 };
 
 /// Three members. Dropping it removes their directories.
@@ -30,7 +31,7 @@ impl Cluster {
     /// The position of the member that leads, once there is one.
     async fn leader(&self) -> usize {
         let leads = |store: &Store| store.leadership().borrow().term.is_some();
-        eventually("a member leads", || self.stores.iter().any(leads)).await;
+        wait::until("a member leads", async || self.stores.iter().any(leads)).await;
         self.stores.iter().position(leads).unwrap_or_default()
     }
 
@@ -54,11 +55,11 @@ impl Cluster {
     }
 
     async fn expect_equal_states(&self) {
-        let equal = || {
+        let equal = async || {
             let hashes: Vec<String> = self.stores.iter().map(Store::state_hash).collect();
             hashes.iter().all(|hash| *hash == hashes[0])
         };
-        eventually("all members have the same state", equal).await;
+        wait::until("all members have the same state", equal).await;
     }
 
     async fn stop(self) {
@@ -165,11 +166,11 @@ async fn counters_are_right_although_leaders_fail() {
     for _ in 0..3 {
         let leader = cluster.leader().await;
         cluster.network.isolate(ADDRESSES[leader]);
-        let others = || {
+        let others = async || {
             let led = |(n, store): (usize, &Store)| n != leader && store.leadership().borrow().term.is_some();
             cluster.stores.iter().enumerate().any(led)
         };
-        eventually("another member leads", others).await;
+        wait::until("another member leads", others).await;
         cluster.network.heal();
     }
     for count in counts {
@@ -184,10 +185,11 @@ async fn an_old_term_conflicts() {
     let cluster = Cluster::start("cluster-term").await;
     let (leader, old) = cluster.write_as_leader().await;
     cluster.network.isolate(ADDRESSES[leader]);
-    let withdrawn = || cluster.stores[leader].leadership().borrow().term.is_none();
-    eventually("the isolated leader knows that it does not lead", withdrawn).await;
-    let others = || (0..3).any(|n| n != leader && cluster.stores[n].leadership().borrow().term.is_some());
-    eventually("another member leads", others).await;
+    let withdrawn = async || cluster.stores[leader].leadership().borrow().term.is_none();
+    wait::until("the isolated leader knows that it does not lead", withdrawn).await;
+    let others =
+        async || (0..3).any(|n| n != leader && cluster.stores[n].leadership().borrow().term.is_some());
+    wait::until("another member leads", others).await;
     cluster.network.heal();
     for store in &cluster.stores {
         let late = store.txn(bound_to(old)).await.unwrap();
@@ -224,7 +226,7 @@ async fn without_a_quorum_writes_fail_and_name_the_missing_members() {
     assert!(matches!(watcher.next().await.unwrap(), WatchItem::Events { .. }));
 
     let returned = cluster.network.open(&cluster.dirs[1].0, ADDRESSES[1], true).await;
-    eventually("there is a quorum again", || {
+    wait::until("there is a quorum again", async || {
         [store, &returned].iter().any(|store| store.leadership().borrow().term.is_some())
     })
     .await;
@@ -247,7 +249,7 @@ async fn a_leader_that_hears_no_answers_makes_room_for_another() {
         cluster.network.lose_answers(ADDRESSES[leader], ADDRESSES[member], u32::MAX);
     }
     let leads = |n: &usize| cluster.stores[*n].leadership().borrow().term.is_some();
-    eventually("another member leads", || [follower, other].iter().any(leads)).await;
+    wait::until("another member leads", async || [follower, other].iter().any(leads)).await;
     cluster.stop().await;
 }
 
@@ -257,7 +259,7 @@ async fn a_leader_whose_process_ends_is_replaced_before_anybody_misses_it() {
     let (leader, follower, other) = cluster.roles().await;
     cluster.network.kill(ADDRESSES[leader]);
     let leads = |n: &usize| cluster.stores[*n].leadership().borrow().term.is_some();
-    eventually("another member leads", || [follower, other].iter().any(leads)).await;
+    wait::until("another member leads", async || [follower, other].iter().any(leads)).await;
     write(&cluster.stores[follower], "after", "1").await;
     assert_eq!(read(&cluster.stores[other], "after").await.as_deref(), Some("1"));
     cluster.stop().await;
@@ -269,7 +271,7 @@ async fn a_leader_hands_over_before_it_stops() {
     let (leader, follower, other) = cluster.roles().await;
     cluster.stores[leader].hand_over().await;
     let leads = |n: &usize| cluster.stores[*n].leadership().borrow().term.is_some();
-    eventually("another member leads", || [follower, other].iter().any(leads)).await;
+    wait::until("another member leads", async || [follower, other].iter().any(leads)).await;
     // It still serves clients.
     write(&cluster.stores[leader], "after", "1").await;
     assert_eq!(read(&cluster.stores[follower], "after").await.as_deref(), Some("1"));

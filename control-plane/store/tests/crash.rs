@@ -15,6 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use skep_store::{Config, DataDir, Op, Store, StoreError, Txn, TxnOutcome};
+use skep_testing::Random;
 
 use crate::common::{
     TempDir,
@@ -121,8 +122,8 @@ fn spawn(mut command: Command, dir: &Path, role: &str) -> Child {
 fn acknowledged_writes_survive_a_kill() {
     let dir = TempDir::new("crash-kill");
     let mut acknowledged: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-    let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-    let kills = if std::env::var_os("SKEP_TEST_LONG").is_some() { KILLS.1 } else { KILLS.0 };
+    let mut random = Random::new(1);
+    let kills = if skep_testing::run::is_long() { KILLS.1 } else { KILLS.0 };
     for round in 0..kills {
         let mut child = spawn(Command::new(std::env::current_exe().unwrap()), &dir.0, "writer");
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -135,11 +136,10 @@ fn acknowledged_writes_survive_a_kill() {
             }
         };
         // Killed at random times: during the first writes, checkpoints or rotation.
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        for _ in 0..1 + (seed >> 33) % 1500 {
+        for _ in 0..1 + random.below(1500) {
             note(lines.next().unwrap().unwrap());
         }
-        std::thread::sleep(Duration::from_micros((seed >> 20) % 3000));
+        std::thread::sleep(Duration::from_micros(random.below(3000)));
         child.kill().unwrap();
         // Includes the output before the kill, except an incomplete last line.
         let mut rest: Vec<String> = lines.map_while(Result::ok).collect();
@@ -189,14 +189,13 @@ fn a_killed_rewrite_loses_no_value() {
         }
         store.shutdown().await;
     });
-    let mut seed = 0x2545_f491_4f6c_dd1d_u64;
+    let mut random = Random::new(2);
     for round in 1..=20_u8 {
         std::fs::write(dir.0.join("round"), [round]).unwrap();
         let mut child = spawn(Command::new(std::env::current_exe().unwrap()), &dir.0, "rewriter");
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         assert_eq!(lines.next().unwrap().unwrap(), "begin");
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        std::thread::sleep(Duration::from_micros((seed >> 33) % 150_000));
+        std::thread::sleep(Duration::from_micros(random.below(150_000)));
         child.kill().unwrap();
         child.wait().unwrap();
         runtime().block_on(async {

@@ -15,11 +15,12 @@ use std::{
 };
 
 use skep_store::{Config, Op, Store, Txn, TxnOutcome};
+use skep_testing::Random;
 
 use crate::{
     common::TempDir,
     disk::{
-        images::{FileSystem, Rng, Syncs},
+        images::{FileSystem, Syncs},
         recorder::{self, Change},
     },
 };
@@ -126,7 +127,7 @@ fn recover_images(
     seed: u64,
     syncs: Syncs,
 ) -> Result<(), String> {
-    let mut rng = Rng(seed);
+    let mut rng = Random::new(seed);
     let mut moments: Vec<usize> = (0..count).map(|_| rng.below(changes.len() + 1)).collect();
     moments.sort_unstable();
     let (mut disk, mut acknowledged) = (FileSystem::new(root, syncs), Acknowledged::new());
@@ -181,7 +182,7 @@ fn crash_images_have_all_acknowledged_writes() {
     assert!(renamed("current") > 2, "checkpoints were written");
 
     let (gate, long) = IMAGES;
-    let images = if std::env::var_os("SKEP_TEST_LONG").is_some() { long } else { gate };
+    let images = if skep_testing::run::is_long() { long } else { gate };
     let threads = thread::available_parallelism().map_or(1, usize::from);
     let recover_all = |syncs: Syncs| -> Vec<String> {
         let next_seed = AtomicU64::new(1);

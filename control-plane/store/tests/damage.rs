@@ -7,11 +7,9 @@ use std::{
 };
 
 use skep_store::{Compare, Config, Op, Store, StoreError, Txn, TxnOutcome};
+use skep_testing::wait;
 
-use crate::common::{
-    TempDir,
-    network::{eventually, write},
-};
+use crate::common::{TempDir, network::write};
 
 /// Small segments and frequent checkpoints, so that the log is purged several times.
 fn config(dir: &Path) -> Config {
@@ -30,8 +28,8 @@ async fn prepare(dir: &Path) -> String {
         fill(&store, n).await;
     }
     let first = dir.join("log").join(format!("{:016x}.log", 1));
-    eventually("there is an earlier state", || dir.join("checkpoint/earlier").exists()).await;
-    eventually("the log is purged", || !first.exists()).await;
+    wait::until("there is an earlier state", async || dir.join("checkpoint/earlier").exists()).await;
+    wait::until("the log is purged", async || !first.exists()).await;
     let hash = store.state_hash();
     store.shutdown().await;
     hash
@@ -176,7 +174,7 @@ async fn writes_that_change_nothing_do_not_fill_the_disk() {
         assert!(matches!(outcome, TxnOutcome::Conflict { .. }), "{outcome:?}");
     }
     let log = dir.0.join("log");
-    eventually("the log is short", || size(&log) < 600_000).await;
+    wait::until("the log is short", async || size(&log) < 600_000).await;
     store.shutdown().await;
 }
 
@@ -189,13 +187,13 @@ async fn on_a_full_disk_the_earlier_state_makes_room_for_writes() {
         fill(&store, n).await;
     }
     let (spare, partial) = (log.join("spare"), log.join("spare.partial"));
-    eventually("the files are there", || earlier.exists() && spare.exists()).await;
+    wait::until("the files are there", async || earlier.exists() && spare.exists()).await;
     // It refuses all data.
     std::os::unix::fs::symlink("/dev/full", &partial).unwrap();
     fs::remove_file(spare).unwrap();
     let writer = store.clone();
     let waiting = tokio::spawn(async move { write(&writer, "large", &"x".repeat(100_000)).await });
-    eventually("the earlier state is gone", || !earlier.exists()).await;
+    wait::until("the earlier state is gone", async || !earlier.exists()).await;
     assert!(!waiting.is_finished());
     fs::remove_file(partial).unwrap();
     waiting.await.unwrap();
@@ -238,6 +236,6 @@ async fn a_busy_store_takes_at_most_twice_its_data_and_64_mib() {
     for writer in (0..16).map(writer).collect::<Vec<_>>() {
         writer.await.unwrap();
     }
-    eventually("it is small", || occupied(&dir.0) <= (2 * KEYS * VALUE + (64 << 20)) as u64).await;
+    wait::until("it is small", async || occupied(&dir.0) <= (2 * KEYS * VALUE + (64 << 20)) as u64).await;
     store.shutdown().await;
 }

@@ -10,12 +10,13 @@ use std::{
 };
 
 use skep_store::{Config, DataDir, DataFormat, Store, StoreError};
+use skep_testing::wait;
 use tokio::task::JoinHandle;
 
 use crate::common::{
     TempDir,
     cipher::{TestCipher, UNENCRYPTABLE},
-    network::{Network, eventually, put, read, write},
+    network::{Network, put, read, write},
 };
 
 /// Writes until it is told to stop; returns the number of writes.
@@ -61,7 +62,7 @@ async fn a_new_member_gets_the_state_while_writes_go_on() {
     let writer = Writer::start(&one, "busy");
     // The first entries must have left the log.
     let first_segment = dirs[0].0.join("log").join(format!("{:016x}.log", 1));
-    eventually("the log is purged", || !first_segment.exists()).await;
+    wait::until("the log is purged", async || !first_segment.exists()).await;
 
     let two = network.open(&dirs[1].0, "two:2", true).await;
     assert_ne!(two.member_id(), 1);
@@ -72,9 +73,9 @@ async fn a_new_member_gets_the_state_while_writes_go_on() {
     let count = writer.stop().await;
     let last = read(&two, &format!("busy/{}", count % 50)).await.unwrap();
     assert!(last.starts_with(&format!("{count} ")));
-    eventually("both have the same state", || one.state_hash() == two.state_hash()).await;
+    wait::until("both have the same state", async || one.state_hash() == two.state_hash()).await;
     let left = || std::fs::read_dir(dirs[0].0.join("snapshot")).map_or(0, Iterator::count);
-    eventually("the snapshot's file is removed", || left() == 0).await;
+    wait::until("the snapshot's file is removed", async || left() == 0).await;
     // Repeating it changes nothing, on any member.
     two.add_member(two.member_id(), "two:2").await.unwrap();
     assert_eq!(addresses(&two), ["one:1", "two:2"]);
@@ -97,7 +98,7 @@ async fn a_member_is_replaced_while_writes_go_on() {
     network.stop(three, "three:3").await;
     let again = network.open(&dirs[2].0, "three:3", true).await;
     assert_eq!(again.member_id(), gone);
-    eventually("it was recorded", || !again.members().iter().any(|member| member.id == gone)).await;
+    wait::until("it was recorded", async || !again.members().iter().any(|member| member.id == gone)).await;
     network.stop(again, "three:3").await;
 
     let four = network.open(&dirs[3].0, "three:3", true).await;
@@ -105,7 +106,7 @@ async fn a_member_is_replaced_while_writes_go_on() {
     four.joined().await.unwrap();
     assert_eq!(addresses(&four), ["one:1", "three:3", "two:2"]);
     assert!(writer.stop().await > 0);
-    eventually("all have the same state", || {
+    wait::until("all have the same state", async || {
         one.state_hash() == two.state_hash() && two.state_hash() == four.state_hash()
     })
     .await;
@@ -133,7 +134,7 @@ async fn a_member_that_is_added_again_does_not_take_its_removal_for_the_last_wor
         while leader.add_member(id, "three:3").await.is_err() {}
     });
     let known = |store: &Store| store.members().iter().any(|member| member.id == id);
-    eventually("the others know it again", || known(&one) && known(&two)).await;
+    wait::until("the others know it again", async || known(&one) && known(&two)).await;
     network.heal();
     added.await.unwrap();
     three.joined().await.unwrap();
@@ -184,7 +185,7 @@ async fn a_member_with_another_address_is_found() {
     write(&one, "key", "value").await;
     let three = network.open(&dirs[2].0, "moved:4", true).await;
     assert_eq!(read(&three, "key").await.as_deref(), Some("value"));
-    eventually("all know it", || addresses(&two) == ["moved:4", "one:1", "two:2"]).await;
+    wait::until("all know it", async || addresses(&two) == ["moved:4", "one:1", "two:2"]).await;
     for (store, address) in [(three, "moved:4"), (two, "two:2"), (one, "one:1")] {
         network.stop(store, address).await;
     }
@@ -216,7 +217,7 @@ async fn a_member_that_lacks_less_than_the_data_needs_no_snapshot() {
     for n in 0..100 {
         write(&one, &format!("key/{n}"), &value).await;
     }
-    eventually("all have the data", || {
+    wait::until("all have the data", async || {
         [&two, &three].iter().all(|store| store.state_hash() == one.state_hash())
     })
     .await;
@@ -229,10 +230,10 @@ async fn a_member_that_lacks_less_than_the_data_needs_no_snapshot() {
         for n in 0..14 {
             write(&one, &format!("key/{n}"), &value).await;
         }
-        eventually("there is another checkpoint", || checkpoint() != last).await;
+        wait::until("there is another checkpoint", async || checkpoint() != last).await;
     }
     network.heal();
-    eventually("it has the data again", || three.state_hash() == one.state_hash()).await;
+    wait::until("it has the data again", async || three.state_hash() == one.state_hash()).await;
     assert_eq!(network.snapshots(), snapshots);
     network.stop_all([one, two, three]).await;
 }
@@ -281,7 +282,7 @@ async fn a_directory_of_the_first_release_becomes_one_of_three() {
     two.add_member(three.member_id(), "three:3").await.unwrap();
     three.joined().await.unwrap();
     write(&three, "new", "value").await;
-    eventually("all have the same state", || {
+    wait::until("all have the same state", async || {
         one.state_hash() == two.state_hash() && two.state_hash() == three.state_hash()
     })
     .await;

@@ -3,10 +3,11 @@
 use std::{fs, io::ErrorKind, path::Path};
 
 use skep_store::Config;
+use skep_testing::wait;
 
 use crate::common::{
     TempDir,
-    network::{ADDRESSES, Network, eventually, read, write},
+    network::{ADDRESSES, Network, read, write},
 };
 
 /// Settings of a member that writes no checkpoint, so that it must recover its state from the log.
@@ -60,7 +61,7 @@ async fn a_former_leader_does_not_take_the_resignation_of_the_next_one_for_its_o
     let stores = network.open_all_with(&dirs, without_checkpoints).await;
     let leads = |n: usize| stores[n].leadership().borrow().term.is_some();
     network.isolate(ADDRESSES[0]);
-    eventually("another member leads", || leads(1) || leads(2)).await;
+    wait::until("another member leads", async || leads(1) || leads(2)).await;
     let (next, other) = if leads(1) { (1, 2) } else { (2, 1) };
     write(&stores[next], "key", "value").await;
     // Nobody can take over, so the vote with which this one gives up the lead is its last one when the former leader returns.

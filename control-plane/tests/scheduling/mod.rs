@@ -1,16 +1,16 @@
 //! The scheduler's configuration file and its explanations, with nodes that have no agent.
 
-use super::{TIMEOUT, add_account, add_node, create, start_cluster};
+use super::{add_account, add_node, create, start_cluster};
 use http::Method;
 use serde_json::{Value, json};
 use skep_client::placement::{self, Placement, Stage};
 use skep_client::{Client, Collection, HttpClient};
 use skep_object::Status;
 use skep_scheduler::Explainer;
+use skep_testing::wait;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::Arc;
-use std::time::Duration;
 
 const CONFIGURATION: &str = "
 apiVersion: kubescheduler.config.k8s.io/v1
@@ -44,18 +44,6 @@ impl Drop for Running {
     }
 }
 
-async fn eventually<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
-    let repeat = async {
-        loop {
-            match attempt().await {
-                Some(result) => return result,
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    };
-    tokio::time::timeout(TIMEOUT, repeat).await.unwrap_or_else(|_| panic!("timeout waiting for {what}"))
-}
-
 async fn add_pod(root: &Arc<dyn Client>, name: &str, cpu: &str, mut spec: Value) -> Arc<skep_object::Object> {
     spec["containers"] = json!([{"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}}]);
     let pod = json!({"metadata": {"name": name, "labels": {"app": name}}, "spec": spec});
@@ -83,7 +71,7 @@ fn a_server_does_not_start_with_an_extender() {
 async fn pods_are_explained_to_those_who_may_get_them() {
     let dir = tempfile::tempdir().unwrap();
     let _server = Running(server(dir.path(), CONFIGURATION).spawn().unwrap());
-    let config = eventually("the server", async || {
+    let config = wait::value("the server", async || {
         let config = skep_client::Config::from_file(&dir.path().join("data/admin.kubeconfig")).ok()?;
         let account = Collection::core("serviceaccounts").item("default", "default");
         HttpClient::new(&config, "test").ok()?.get(&account).await.ok().map(|_| config)
@@ -98,7 +86,7 @@ async fn pods_are_explained_to_those_who_may_get_them() {
 
     add_pod(&root, "bound", "6500m", json!({"schedulerName": "racks"})).await;
     let is_bound = |found: &Placement| found.stage != Stage::Waiting && found.stage != Stage::Preparing;
-    let bound = eventually("the binding", async || why(&admin, "bound").await.ok().filter(is_bound)).await;
+    let bound = wait::value("the binding", async || why(&admin, "bound").await.ok().filter(is_bound)).await;
     let evaluation = bound.evaluation.unwrap();
     assert_eq!(
         (bound.stage, &*bound.node, evaluation.feasible),
@@ -138,7 +126,7 @@ async fn pods_are_explained_to_those_who_may_get_them() {
         "roleRef": {"kind": "ClusterRole", "name": "r"}});
     create(&root, &rbac("clusterrolebindings"), binding).await.unwrap();
     let developer = connect().with_header("impersonate-user".parse().unwrap(), "dev".parse().unwrap());
-    eventually("the role", async || why(&developer, "large").await.ok()).await;
+    wait::value("the role", async || why(&developer, "large").await.ok()).await;
     assert_eq!(changes(&developer, "large").await, ["request less CPU"]);
     for pod in ["bound", "absent"] {
         assert_eq!(why(&developer, pod).await.unwrap_err().code, 403, "{pod}");

@@ -141,6 +141,7 @@ mod tests {
     use super::*;
     use crate::schema::Schemas;
     use serde_json::json;
+    use skep_testing::Random;
 
     /// The same result by way of field sets, as for existing objects.
     fn by_sets(schema: Schema<'_>, new: &Value, reset: &[&str]) -> Option<Value> {
@@ -154,62 +155,52 @@ mod tests {
         (!touched.is_empty()).then(|| touched.encode())
     }
 
-    /// A seeded generator of random numbers.
-    struct Numbers(u64);
-
-    impl Numbers {
-        fn below(&mut self, bound: usize) -> usize {
-            self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            ((self.0 >> 33) as usize) % bound
+    /// A random value of a kind, sometimes of a wrong one.
+    fn any_value(random: &mut Random, kind: Kind<'_>, depth: usize) -> Value {
+        let odd = random.below(24_usize);
+        if odd < 4 || depth == 0 {
+            return [Value::Null, json!({}), json!([]), json!("x")][odd % 4].clone();
         }
-
-        /// A random value of a kind, sometimes of a wrong one.
-        fn value(&mut self, kind: Kind<'_>, depth: usize) -> Value {
-            let odd = self.below(24);
-            if odd < 4 || depth == 0 {
-                return [Value::Null, json!({}), json!([]), json!("x")][odd % 4].clone();
-            }
-            if let Some(structure) = kind.and_then(|kind| kind.structure()) {
-                let fields =
-                    structure.fields.iter().filter(|field| self.keeps(&field.name)).collect::<Vec<_>>();
-                let named = fields.iter().map(|field| {
-                    let name = field.name.to_string();
-                    let value = self.value(child(kind, &name), depth - 1);
-                    (name, value)
+        if let Some(structure) = kind.and_then(|kind| kind.structure()) {
+            let fields =
+                structure.fields.iter().filter(|field| keeps(random, &field.name)).collect::<Vec<_>>();
+            let named = fields.iter().map(|field| {
+                let name = field.name.to_string();
+                let value = any_value(random, child(kind, &name), depth - 1);
+                (name, value)
+            });
+            return Value::Object(named.collect());
+        }
+        match parts(kind) {
+            Parts::Fields => {
+                let keys = (0..random.below(3)).map(|at| format!("k{at}")).collect::<Vec<_>>();
+                let named = keys.into_iter().map(|key| {
+                    let value = any_value(random, child(kind, &key), depth - 1);
+                    (key, value)
                 });
-                return Value::Object(named.collect());
+                Value::Object(named.collect())
             }
-            match parts(kind) {
-                Parts::Fields => {
-                    let keys = (0..self.below(3)).map(|at| format!("k{at}")).collect::<Vec<_>>();
-                    let named = keys.into_iter().map(|key| {
-                        let value = self.value(child(kind, &key), depth - 1);
-                        (key, value)
-                    });
-                    Value::Object(named.collect())
-                }
-                Parts::Items(_) => {
-                    let items = 0..self.below(4);
-                    Value::Array(items.map(|_| self.value(element(kind), depth - 1)).collect())
-                }
-                Parts::None => {
-                    [json!("a"), json!("b"), json!(1), json!([1]), json!({"z": 1})][self.below(5)].clone()
-                }
+            Parts::Items(_) => {
+                let items = 0..random.below(4);
+                Value::Array(items.map(|_| any_value(random, element(kind), depth - 1)).collect())
+            }
+            Parts::None => {
+                [json!("a"), json!("b"), json!(1), json!([1]), json!({"z": 1})][random.below(5)].clone()
             }
         }
+    }
 
-        /// Keeps a third of the fields, and most identifying ones.
-        fn keeps(&mut self, name: &str) -> bool {
-            let most = ["name", "metadata", "spec", "containers", "ports", "containerPort", "template"];
-            let third = self.below(3) == 0;
-            third || (most.contains(&name) && self.below(8) > 0)
-        }
+    /// Keeps a third of the fields, and most identifying ones.
+    fn keeps(random: &mut Random, name: &str) -> bool {
+        let most = ["name", "metadata", "spec", "containers", "ports", "containerPort", "template"];
+        let third = random.below(3) == 0;
+        third || (most.contains(&name) && random.below(8) > 0)
     }
 
     #[test]
     fn updates_that_decode_some_entries_equal_those_that_decode_all() {
         let schema = Schemas::builtin().get("io.k8s.api.core.v1.Service").unwrap();
-        let (mut numbers, mut live, mut shared) = (Numbers(3), None::<Value>, 0);
+        let (mut random, mut live, mut shared) = (Random::new(3), None::<Value>, 0);
         for round in 0..1_500 {
             let mut new = live.clone().unwrap_or(json!({"metadata": {}, "spec": {}, "status": {}}));
             let (part, name) = [
@@ -219,9 +210,9 @@ mod tests {
                 ("spec", "selector"),
                 ("spec", "type"),
                 ("status", "loadBalancer"),
-            ][numbers.below(6)];
-            new[part][name] = numbers.value(child(child(Some(schema), part), name), 3);
-            let (manager, now) = (["a", "b", "c", ""][numbers.below(4)], format!("{:04}", round / 3));
+            ][random.below(6)];
+            new[part][name] = any_value(&mut random, child(child(Some(schema), part), name), 3);
+            let (manager, now) = (["a", "b", "c", ""][random.below(4)], format!("{:04}", round / 3));
             let subresource = if part == "status" { "status" } else { "" };
             let writer = Writer { manager, api_version: "v1", subresource, reset: &[], now: &now };
             let mut all = Managed::decode(new["metadata"].get("managedFields")).unwrap();
@@ -241,14 +232,14 @@ mod tests {
 
     #[test]
     fn direct_encoding_equals_that_of_field_sets() {
-        let mut numbers = Numbers(7);
+        let mut random = Random::new(7);
         let mut owned = 0;
         for name in
             ["core.v1.Pod", "apps.v1.Deployment", "core.v1.Service", "core.v1.ConfigMap", "core.v1.Node"]
         {
             let schema = Schemas::builtin().get(&format!("io.k8s.api.{name}")).unwrap();
             for _ in 0..700 {
-                let new = numbers.value(Some(schema), 7);
+                let new = any_value(&mut random, Some(schema), 7);
                 for reset in [
                     &["status"][..],
                     &["spec", "metadata.labels"],

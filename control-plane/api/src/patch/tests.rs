@@ -3,6 +3,7 @@
 use super::*;
 use crate::schema::Schemas;
 use serde_json::json;
+use skep_testing::Random;
 
 fn schema(name: &str) -> Schema<'static> {
     Schemas::builtin().get(&format!("io.k8s.api.{name}")).unwrap()
@@ -382,39 +383,29 @@ fn patch_types_follow_from_media_types() {
     assert_eq!(PatchType::parse("application/json"), None);
 }
 
-/// A generator of random trees.
-struct Seeded(u64);
-
-impl Seeded {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (self.0 >> 33) % n
-    }
-
-    /// A tree with few distinct keys, so that two of them overlap; with nulls in maps if `nulls` is set.
-    fn tree(&mut self, depth: u32, nulls: bool) -> Value {
-        let keys = [
-            "containers",
-            "name",
-            "volumes",
-            "metadata",
-            "$patch",
-            "$retainKeys",
-            "$setElementOrder/containers",
-            "finalizers",
-        ];
-        let known = if nulls { 8 } else { 4 };
-        match self.below(if depth == 0 { 3 } else { 6 }) {
-            0 if nulls => Value::Null,
-            0 | 1 => self.below(4).into(),
-            2 => ["a", "b", "delete", "replace"][self.below(4) as usize].into(),
-            3 => (0..self.below(4)).map(|_| self.tree(depth - 1, nulls)).collect(),
-            _ => Value::Object(
-                (0..self.below(5))
-                    .map(|_| (keys[self.below(known) as usize].into(), self.tree(depth - 1, nulls)))
-                    .collect(),
-            ),
-        }
+/// A tree with few distinct keys, so that two of them overlap; with nulls in maps if `nulls` is set.
+fn any_tree(random: &mut Random, depth: u32, nulls: bool) -> Value {
+    let keys = [
+        "containers",
+        "name",
+        "volumes",
+        "metadata",
+        "$patch",
+        "$retainKeys",
+        "$setElementOrder/containers",
+        "finalizers",
+    ];
+    let known = if nulls { 8 } else { 4 };
+    match random.below(if depth == 0 { 3 } else { 6 }) {
+        0 if nulls => Value::Null,
+        0 | 1 => random.below(4_u64).into(),
+        2 => ["a", "b", "delete", "replace"][random.below(4)].into(),
+        3 => (0..random.below(4)).map(|_| any_tree(random, depth - 1, nulls)).collect(),
+        _ => Value::Object(
+            (0..random.below(5))
+                .map(|_| (keys[random.below(known)].into(), any_tree(random, depth - 1, nulls)))
+                .collect(),
+        ),
     }
 }
 
@@ -441,10 +432,10 @@ fn diff(from: &Value, to: &Value) -> Value {
 
 #[test]
 fn applying_a_diff_results_in_the_target() {
-    let mut random = Seeded(3);
+    let mut random = Random::new(3);
     let mut objects = 0;
     for _ in 0..3000 {
-        let (a, b) = (random.tree(4, false), random.tree(4, false));
+        let (a, b) = (any_tree(&mut random, 4, false), any_tree(&mut random, 4, false));
         if a.is_object() && b.is_object() {
             objects += 1;
             let patch = diff(&a, &b);
@@ -456,9 +447,9 @@ fn applying_a_diff_results_in_the_target() {
 
 #[test]
 fn random_patches_never_panic_and_merge_patches_are_idempotent() {
-    let mut random = Seeded(5);
+    let mut random = Random::new(5);
     for _ in 0..20_000 {
-        let (object, patch) = (random.tree(4, true), random.tree(4, true));
+        let (object, patch) = (any_tree(&mut random, 4, true), any_tree(&mut random, 4, true));
         for kind in [PatchType::Json, PatchType::Merge, PatchType::Strategic] {
             let once = apply(kind, schema("core.v1.PodSpec"), &object, &patch);
             if kind == PatchType::Merge

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 use serde_json::{Map, Value, json};
 use skep_object::{GroupVersionKind, Object};
+use skep_testing::Random;
 use std::collections::BTreeSet;
 
 /// Bodies sent by kubectl: API version, kind and bytes.
@@ -454,83 +455,64 @@ fn trees_with_wrong_types_are_rejected() {
     assert!(encode(&json!({}), "nothing/v1", "Pod").is_err());
 }
 
-/// A seeded generator (xorshift).
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
-    }
-
-    /// A random tree of a message with about half of its fields.
-    fn tree(&mut self, message: u16, depth: usize) -> Map<String, Value> {
-        let mut map = Map::new();
-        for field in Table::get().fields(message) {
-            if let (Presence::Inline, Kind::Message(inner)) = (field.presence, field.kind) {
-                map.append(&mut self.tree(inner, depth));
-            } else if self.below(2) == 0 {
-                let count = 1 + self.below(2);
-                let value = match field.card {
-                    Card::One => self.value(field.kind, depth),
-                    Card::List => (0..count).map(|_| self.value(field.kind, depth)).collect(),
-                    Card::Map => {
-                        let entry = |at| (format!("k{at}"), self.value(field.kind, depth));
-                        Value::Object((0..count).map(entry).collect())
-                    }
-                };
-                map.insert(field.name.into(), value);
-            }
+/// A random tree of a message with about half of its fields.
+fn any_tree(random: &mut Random, message: u16, depth: usize) -> Map<String, Value> {
+    let mut map = Map::new();
+    for field in Table::get().fields(message) {
+        if let (Presence::Inline, Kind::Message(inner)) = (field.presence, field.kind) {
+            map.append(&mut any_tree(random, inner, depth));
+        } else if random.below(2) == 0 {
+            let count = 1 + random.below(2);
+            let value = match field.card {
+                Card::One => any_value(random, field.kind, depth),
+                Card::List => (0..count).map(|_| any_value(random, field.kind, depth)).collect(),
+                Card::Map => {
+                    let entry = |at| (format!("k{at}"), any_value(random, field.kind, depth));
+                    Value::Object((0..count).map(entry).collect())
+                }
+            };
+            map.insert(field.name.into(), value);
         }
-        map
     }
+    map
+}
 
-    fn value(&mut self, kind: Kind, depth: usize) -> Value {
-        let schema = |random: &mut Self| match Table::get().json_schema {
-            Some(message) => random.value(Kind::Message(message), depth.saturating_sub(2)),
-            None => Value::Null,
-        };
-        match (kind, self.below(3)) {
-            (Kind::String, n) => ["", "text", "snø"][n].into(),
-            (Kind::Bool, n) => (n == 0).into(),
-            (Kind::Int, n) => [0, -1, i64::MAX][n].into(),
-            (Kind::Double, n) => [0.0, -1.5, 1e300][n].into(),
-            (Kind::Bytes, n) => ["/w==", "AA==", "aGVsbG8="][n].into(),
-            (Kind::Quantity, n) => ["0", "100m", "1Gi"][n].into(),
-            (Kind::IntOrString, n) => [json!(0), json!("50%"), json!(-3)][n].clone(),
-            (Kind::Time, n) => {
-                ["1969-07-20T20:17:40Z", "2024-01-01T00:00:00Z", "9999-12-30T00:00:00Z"][n].into()
-            }
-            (Kind::MicroTime, n) => {
-                ["1969-07-20T20:17:40.000001Z", "2024-01-01T00:00:00.500000Z", "2024-01-01T00:00:00.000000Z"]
-                    [n]
-                    .into()
-            }
-            (Kind::Raw, n) => [json!({}), json!([1, "a"]), json!({"a": {"b": null}})][n].clone(),
-            (Kind::Strings, n) => [json!(["a"]), json!(["a", "b"]), json!([""])][n].clone(),
-            (Kind::SchemaOrBool, n) if n < 2 => (n == 0).into(),
-            (Kind::SchemaOrStrings, n) if n < 2 => json!(["a", "b"]),
-            (Kind::SchemaOrArray, n) if n < 2 => (0..=n).map(|_| schema(self)).collect(),
-            (Kind::SchemaOrArray | Kind::SchemaOrBool | Kind::SchemaOrStrings, _) => schema(self),
-            (Kind::Message(message), _) if depth > 0 => Value::Object(self.tree(message, depth - 1)),
-            (Kind::Message(_), _) => json!({}),
+fn any_value(random: &mut Random, kind: Kind, depth: usize) -> Value {
+    let schema = |random: &mut Random| match Table::get().json_schema {
+        Some(message) => any_value(random, Kind::Message(message), depth.saturating_sub(2)),
+        None => Value::Null,
+    };
+    match (kind, random.below(3_usize)) {
+        (Kind::String, n) => ["", "text", "snø"][n].into(),
+        (Kind::Bool, n) => (n == 0).into(),
+        (Kind::Int, n) => [0, -1, i64::MAX][n].into(),
+        (Kind::Double, n) => [0.0, -1.5, 1e300][n].into(),
+        (Kind::Bytes, n) => ["/w==", "AA==", "aGVsbG8="][n].into(),
+        (Kind::Quantity, n) => ["0", "100m", "1Gi"][n].into(),
+        (Kind::IntOrString, n) => [json!(0), json!("50%"), json!(-3)][n].clone(),
+        (Kind::Time, n) => ["1969-07-20T20:17:40Z", "2024-01-01T00:00:00Z", "9999-12-30T00:00:00Z"][n].into(),
+        (Kind::MicroTime, n) => {
+            ["1969-07-20T20:17:40.000001Z", "2024-01-01T00:00:00.500000Z", "2024-01-01T00:00:00.000000Z"][n]
+                .into()
         }
+        (Kind::Raw, n) => [json!({}), json!([1, "a"]), json!({"a": {"b": null}})][n].clone(),
+        (Kind::Strings, n) => [json!(["a"]), json!(["a", "b"]), json!([""])][n].clone(),
+        (Kind::SchemaOrBool, n) if n < 2 => (n == 0).into(),
+        (Kind::SchemaOrStrings, n) if n < 2 => json!(["a", "b"]),
+        (Kind::SchemaOrArray, n) if n < 2 => (0..=n).map(|_| schema(random)).collect(),
+        (Kind::SchemaOrArray | Kind::SchemaOrBool | Kind::SchemaOrStrings, _) => schema(random),
+        (Kind::Message(message), _) if depth > 0 => Value::Object(any_tree(random, message, depth - 1)),
+        (Kind::Message(_), _) => json!({}),
     }
 }
 
 #[test]
 fn every_message_survives_the_round_trip() {
     let table = Table::get();
-    let mut random = Random(0x5eed);
+    let mut random = Random::new(0x5eed);
     for message in table.all() {
         for _ in 0..5 {
-            let value = Value::Object(random.tree(message, 3));
+            let value = Value::Object(any_tree(&mut random, message, 3));
             let text = value.to_string();
             let written = super::encode::message(table, message, text.as_bytes()).unwrap();
             let read = super::decode::bare(table, message, &written).unwrap();
@@ -572,21 +554,21 @@ fn pods_survive_a_round_trip() {
 
 #[test]
 fn random_bytes_never_panic() {
-    let mut random = Random(42);
+    let mut random = Random::new(42);
     let bodies = captured();
     let mut read = 0;
     for round in 0..20_000 {
         let mut bytes = if round % 4 == 0 {
             let (api_version, kind, _) = &bodies[random.below(bodies.len())];
             let length = random.below(64);
-            let raw: Vec<u8> = (0..length).map(|_| random.next() as u8).collect();
+            let raw = random.bytes(length);
             body(api_version, kind, &raw)
         } else {
             bodies[random.below(bodies.len())].2.clone()
         };
         for _ in 0..random.below(4) {
             let at = random.below(bytes.len());
-            bytes[at] = random.next() as u8;
+            bytes[at] = random.number() as u8;
         }
         if random.below(8) == 0 {
             bytes.truncate(random.below(bytes.len()));

@@ -2,6 +2,7 @@
 
 use super::*;
 use serde_json::json;
+use skep_testing::Random;
 
 fn schema(name: &str) -> Schema<'static> {
     Schemas::builtin().get(&format!("io.k8s.api.{name}")).unwrap()
@@ -387,28 +388,18 @@ fn zero_values_are_written_like_gos() {
     assert_eq!(binding["roleRef"]["apiGroup"], "rbac.authorization.k8s.io");
 }
 
-/// A seeded random number generator.
-struct Seeded(u64);
-
-impl Seeded {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        self.0 >> 33
-    }
-}
-
 #[test]
 fn random_bytes_never_panic() {
-    let mut random = Seeded(7);
+    let mut random = Random::new(7);
     let good = serde_json::to_vec(&deployment(|_| {})).unwrap();
     for round in 0..1500 {
         let mut body = good.clone();
-        for _ in 0..=random.next() % 6 {
-            let at = (random.next() as usize) % body.len();
-            match random.next() % 3 {
-                0 => body[at] = random.next() as u8,
+        for _ in 0..=random.below(6) {
+            let at = random.below(body.len());
+            match random.below(3) {
+                0 => body[at] = random.number() as u8,
                 1 => drop(body.remove(at)),
-                _ => body.insert(at, b"{}[]\":,&*!-0\n"[(random.next() % 13) as usize]),
+                _ => body.insert(at, random.pick(b"{}[]\":,&*!-0\n")),
             }
         }
         for format in [Format::Json, Format::Yaml] {

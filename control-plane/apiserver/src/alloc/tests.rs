@@ -3,6 +3,7 @@ use super::{Claim, Plan, Pools, PortRange, Ranges, ServiceRange};
 use serde_json::{Value, json};
 use skep_api::{Context, Strategy};
 use skep_kinds::service::Service;
+use skep_testing::Random;
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -299,13 +300,8 @@ fn load_balancers_get_node_and_health_check_ports() {
 /// Services match the allocations.
 #[test]
 fn random_writes_never_allocate_twice() {
-    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut draw = move |n: u64| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        random % n
-    };
+    let mut random = Random::new(1);
+    let mut draw = |bound: u64| random.below(bound);
     let mut services: HashMap<u64, Value> = HashMap::new();
     let mut claims: HashMap<Claim, u64> = HashMap::new();
     let (mut full, mut done) = (0, 0);

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use skep_client::compact::{CONTENT_TYPE, Kind, Line, Mirror, applied_path};
 use skep_client::{Config, Credentials, HttpClient};
 use skep_registry::hooks::{Body, full};
+use skep_testing::Random;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -121,12 +122,11 @@ async fn compact_and_ordinary_watches_give_the_same_objects_and_continue_each_ot
     let fronts = [front(&site, false).await, front(&site, true).await, front(&site, true).await];
     let mirrors: Vec<(Mirror, &Front)> =
         fronts.iter().flat_map(|front| Kind::ALL.map(|kind| (Mirror::new(kind), front))).collect();
-    let mut seed = 7_u64;
+    let mut random = Random::new(7);
     let mut change = async || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let (name, bits) = (format!("x{}", (seed >> 60) % 4), seed >> 20);
+        let (name, bits) = (format!("x{}", random.below(4)), random.below(1_u64 << 44));
         let paths = ["/api/v1/nodes", "/api/v1/namespaces/d/services", SLICES];
-        match (seed >> 50) % 8 {
+        match random.below(8) {
             0 => {
                 _ = site
                     .write(ROOT, "DELETE", &format!("{}/{name}", paths[bits as usize % 3]), Value::Null)

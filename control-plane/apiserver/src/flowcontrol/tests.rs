@@ -11,8 +11,8 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
+use skep_testing::wait;
 use std::sync::Arc;
-use std::time::Duration;
 
 const API: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/d/configmaps";
@@ -101,12 +101,7 @@ async fn client_that_has_gone_leaves_its_queue() {
         text.lines().find_map(|line| line.strip_prefix(&sample)).map(str::to_owned)
     };
     // The configuration follows the watch cache.
-    for _ in 0..1_000 {
-        if gauge("current_executing_requests").is_some() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    wait::until("the level has metrics", async || gauge("current_executing_requests").is_some()).await;
     let send = || {
         let request = Request::builder().uri("/waits").header("user", "jane").body(full("")).unwrap();
         let mut answer = Box::pin(server.raw(request));
@@ -142,16 +137,9 @@ async fn headers_name_the_objects_that_classified_a_request() {
     let level = server.make(&format!("{API}/prioritylevelconfigurations"), level).await;
     let schema = server.make(&format!("{API}/flowschemas"), schema("noxu")).await;
     let expected = [uid(&level), uid(&schema)];
-    let mut found = classification(&server, "noxu").await;
     // The configuration follows the watch cache.
-    for _ in 0..1_000 {
-        if found == expected {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-        found = classification(&server, "noxu").await;
-    }
-    assert_eq!(found, expected);
+    wait::until("the schema and its level apply", async || classification(&server, "noxu").await == expected)
+        .await;
     let other = classification(&server, "foo").await;
     assert!(other.iter().all(|uid| !uid.is_empty()) && other != expected, "{other:?}");
 }

@@ -11,6 +11,7 @@ use skep_api::Resource;
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
 use skep_registry::request::RequestInfo;
+use skep_testing::wait;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -185,12 +186,8 @@ async fn the_right_to_create_one_name_creates_no_other() {
     let rule =
         json!({"apiGroups": ["a.b"], "resources": ["things"], "verbs": ["create"], "resourceNames": ["own"]});
     server.grant("named", json!([rule])).await;
-    for _ in 0..3000 {
-        if server.code(ROOT, "GET", "/apis/a.b/v1/things").await == 200 {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+    wait::until("things are served", async || server.code(ROOT, "GET", "/apis/a.b/v1/things").await == 200)
+        .await;
     let thing = json!({"apiVersion": "a.b/v1", "kind": "Thing", "metadata": {"name": "other"}});
     assert_eq!(server.send("named", "POST", "/apis/a.b/v1/things/own", &thing).await.code, 403);
     let created = server.send(ROOT, "POST", "/apis/a.b/v1/things/own", &thing).await;

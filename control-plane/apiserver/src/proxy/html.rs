@@ -264,6 +264,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_testing::Random;
 
     fn page(text: &str, step: usize) -> String {
         let mut html = Html::new(|link: &str| link.starts_with('/').then(|| format!("/P{link}")));
@@ -322,18 +323,12 @@ mod tests {
     #[test]
     fn arbitrary_bytes_are_passed_on_unchanged() {
         let alphabet = b"<a href='\"/x>=! -script&;\x00\xff";
-        let mut state = 88_172_645_463_325_252_u64;
-        let mut next = move || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state as usize
-        };
+        let mut random = Random::new(1);
         for _ in 0..3000 {
-            let text: Vec<u8> = (0..next() % 200).map(|_| alphabet[next() % alphabet.len()]).collect();
+            let text: Vec<u8> = (0..random.below(200_usize)).map(|_| random.pick(alphabet)).collect();
             let mut html = Html::new(|_: &str| None);
             let mut out = Vec::new();
-            for piece in text.chunks(1 + next() % 9) {
+            for piece in text.chunks(1 + random.below(9_usize)) {
                 html.push(piece, &mut out);
             }
             html.finish(&mut out);

@@ -6,9 +6,9 @@ use skep_auth::authz::rbac::Rule;
 use skep_auth::authz::{self, defaults};
 use skep_client::Client;
 use skep_registry::request::UserInfo;
+use skep_testing::wait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 const RECORDED: &str = include_str!("../../../../tests/fixtures/authorization/kube-apiserver.json");
 
@@ -46,17 +46,12 @@ async fn authorization_matches_a_kube_apiserver() {
         test_server.make(object["path"].as_str().unwrap(), object["body"].clone()).await;
     }
     // The rules of aggregated roles are computed in the background.
-    let complete = async {
-        loop {
-            let path = "/apis/rbac.authorization.k8s.io/v1/clusterroles/admin";
-            let admin = test_server.send(ROOT, "GET", path, &Value::Null).await;
-            if admin.body["rules"].as_array().is_some_and(|rules| rules.len() > 20) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), complete).await.unwrap();
+    wait::until("the role admin has its rules", async || {
+        let path = "/apis/rbac.authorization.k8s.io/v1/clusterroles/admin";
+        let admin = test_server.send(ROOT, "GET", path, &Value::Null).await;
+        admin.body["rules"].as_array().is_some_and(|rules| rules.len() > 20)
+    })
+    .await;
 
     let reviews = recorded["reviews"].as_array().unwrap();
     assert!(reviews.len() >= 300, "{} answers", reviews.len());

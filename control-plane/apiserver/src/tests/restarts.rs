@@ -7,6 +7,7 @@ use skep_registry::cache::{Caches, store_key};
 use skep_registry::registry::{Registry, WatchEvent, WatchQuery, WatchStart};
 use skep_registry::selection::Selection;
 use skep_store::{Config, Op, Store, Txn, TxnOutcome};
+use skep_testing::Random;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,22 +23,17 @@ type Record = (u64, &'static str, String, String);
 
 /// A store, and all changes that were ever made in it.
 struct History {
-    seed: u64,
+    random: Random,
     changes: BTreeMap<&'static str, Vec<Record>>,
 }
 
 impl History {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (self.seed >> 33) % limit
-    }
-
     async fn change(&mut self, store: &Store) {
-        let resource = RESOURCES[[0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2][self.below(12) as usize]];
-        let (namespace, name) = (format!("n{}", self.below(2)), format!("o{}", self.below(3)));
+        let resource = RESOURCES[[0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 2][self.random.below(12)]];
+        let (namespace, name) = (format!("n{}", self.random.below(2)), format!("o{}", self.random.below(3)));
         let key = store_key(&GroupResource::new("", resource), &namespace, &name);
         let value = Object::canonical(json!({"metadata": {"namespace": namespace, "name": name}})).unwrap();
-        let (kind, op) = match (store.get(key.as_bytes()), self.below(2)) {
+        let (kind, op) = match (store.get(key.as_bytes()), self.random.below(2)) {
             (None, _) => ("ADDED", Op::Put { key: key.into(), value }),
             (Some(_), 0) => ("MODIFIED", Op::Put { key: key.into(), value }),
             (Some(_), _) => ("DELETED", Op::Delete { key: key.into() }),
@@ -110,13 +106,13 @@ async fn a_watch_continues_over_restarts_without_a_gap_or_not_at_all() {
         let mut config = config(dir.path());
         // With it, a store stops as if it were killed: without a last checkpoint.
         config.lasting_history = Duration::from_secs(3600 * (seed % 2));
-        let mut history = History { seed, changes: BTreeMap::new() };
+        let mut history = History { random: Random::new(seed), changes: BTreeMap::new() };
         for round in 0..4 {
             let (store, registry) = start(&config).await;
             let (oldest, now) = (store.oldest_revision(), store.revision());
             for (resource, after) in RESOURCES.into_iter().flat_map(|one| (0..=now).map(move |at| (one, at)))
             {
-                let scope = SCOPES[history.below(4) as usize];
+                let scope = SCOPES[history.random.below(4)];
                 let context = format!("seed {seed}, round {round}: {resource} {scope:?} after {after}");
                 let Some(seen) = watch(&registry, resource, scope, after).await else {
                     let is_changed = !history.after(resource, SCOPES[0], after).is_empty();
@@ -127,11 +123,11 @@ async fn a_watch_continues_over_restarts_without_a_gap_or_not_at_all() {
                 assert_eq!(seen, history.after(resource, scope, after), "{context}");
                 beyond_history += u32::from(after < oldest);
             }
-            for _ in 0..history.below(50) {
+            for _ in 0..history.random.below(50) {
                 history.change(&store).await;
             }
-            if history.below(4) == 0 {
-                store.compact(history.below(store.revision() + 1)).await.unwrap();
+            if history.random.below(4) == 0 {
+                store.compact(history.random.below(store.revision() + 1)).await.unwrap();
             }
             store.shutdown().await;
         }
@@ -143,7 +139,7 @@ async fn a_watch_continues_over_restarts_without_a_gap_or_not_at_all() {
 async fn the_latest_changes_survive_a_restart_whenever_the_last_checkpoint_was_written() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { lasting_history: Duration::from_secs(3600), ..config(dir.path()) };
-    let mut history = History { seed: 7, changes: BTreeMap::new() };
+    let mut history = History { random: Random::new(7), changes: BTreeMap::new() };
     let (mut store, _) = start(&config).await;
     while !dir.path().join("checkpoint/current").exists() {
         history.change(&store).await;

@@ -285,6 +285,7 @@ impl Ord for Quantity {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_testing::Random;
 
     #[test]
     fn quantities_are_formatted_canonically() {
@@ -351,13 +352,9 @@ mod tests {
 
     #[test]
     fn random_text_never_panics() {
-        let mut random = 11u64;
+        let mut random = Random::new(11);
         for _ in 0..20_000 {
-            let mut text = String::new();
-            for _ in 0..12 {
-                random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-                text.push(char::from(b"0123456789.+-eEKMGimn"[(random >> 33) as usize % 21]));
-            }
+            let text: String = (0..12).map(|_| char::from(random.pick(b"0123456789.+-eEKMGimn"))).collect();
             if let Ok(quantity) = Quantity::parse(&text) {
                 let again = Quantity::parse(&quantity.to_string()).unwrap();
                 assert_eq!(again, quantity, "{text}");

@@ -294,6 +294,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_testing::Random;
     use std::io::Read;
 
     fn decode(bytes: &[u8], step: usize) -> Result<Vec<Event>, SpdyError> {
@@ -365,22 +366,17 @@ mod tests {
 
     #[test]
     fn random_bytes_do_not_panic() {
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = move || {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            state
-        };
+        let mut random = Random::new(1);
         let mut decoded = 0;
         for round in 0..2000 {
-            let mut bytes: Vec<u8> = (0..next() % 300).map(|_| next() as u8).collect();
+            let length = random.below(300);
+            let mut bytes = random.bytes(length);
             if round % 2 == 0 && bytes.len() > 8 {
                 // A valid frame header, so that the body is decoded too.
-                bytes[..6].copy_from_slice(&[0x80, 3, 0, (next() % 12) as u8, (next() % 2) as u8, 0]);
+                bytes[..6].copy_from_slice(&[0x80, 3, 0, random.below(12), random.below(2), 0]);
                 bytes[6] = 0;
             }
-            decoded += decode(&bytes, 1 + (next() % 64) as usize).map_or(0, |events| events.len());
+            decoded += decode(&bytes, 1 + random.below(64)).map_or(0, |events| events.len());
         }
         assert!(decoded > 1000, "{decoded}");
     }

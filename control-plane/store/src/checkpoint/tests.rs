@@ -1,9 +1,11 @@
+use skep_testing::Random;
+
 use super::*;
 use crate::{
     command::{Batch, Command, Request, RequestId},
     machine::apply_entry,
     raft::Entry,
-    testing::{Rng, TempDir, random_command},
+    testing::{TempDir, random_command},
     types::{LogId, Op, Txn},
 };
 
@@ -21,7 +23,7 @@ fn fingerprint(shared: &Shared) -> Fingerprint {
     shared.state.read().machine.fingerprint()
 }
 
-fn random_entries(rng: &mut Rng, shared: &Shared, log: &mut Vec<Entry>, count: u64) {
+fn random_entries(rng: &mut Random, shared: &Shared, log: &mut Vec<Entry>, count: u64) {
     for _ in 0..count {
         let mut state = shared.state.write();
         let command = random_command(rng, state.machine.revision());
@@ -46,7 +48,7 @@ fn reopen_and_compare(dir: &Path, log: &[Entry], expected: Fingerprint) -> (Chec
 fn checkpoint_and_log_restore_the_state() {
     for seed in 1..=crate::testing::sample(12, 100) {
         let dir = TempDir::new(&format!("checkpoint-{seed}"));
-        let mut rng = Rng(seed);
+        let mut rng = Random::new(seed);
         let mut log = Vec::new();
         let (mut checkpoints, mut shared) = open(dir.path());
         for round in 0..12 {
@@ -79,7 +81,7 @@ fn checkpoint_and_log_restore_the_state() {
 #[test]
 fn data_of_an_interrupted_checkpoint_is_ignored() {
     let dir = TempDir::new("checkpoint-interrupted");
-    let mut rng = Rng(77);
+    let mut rng = Random::new(77);
     let mut log = Vec::new();
     let (mut checkpoints, shared) = open(dir.path());
     random_entries(&mut rng, &shared, &mut log, 50);
@@ -110,7 +112,7 @@ fn data_of_an_interrupted_checkpoint_is_ignored() {
 #[test]
 fn superseded_versions_are_removed_from_the_database() {
     let dir = TempDir::new("checkpoint-garbage");
-    let mut rng = Rng(5);
+    let mut rng = Random::new(5);
     let mut log = Vec::new();
     let (mut checkpoints, shared) = open(dir.path());
     for _ in 0..20 {
@@ -126,7 +128,7 @@ fn superseded_versions_are_removed_from_the_database() {
 #[test]
 fn nothing_of_a_checkpoint_is_left_in_memory() {
     let (dir, copy) = (TempDir::new("checkpoint-memory"), TempDir::new("checkpoint-memory-copy"));
-    let (mut rng, mut log) = (Rng(6), Vec::new());
+    let (mut rng, mut log) = (Random::new(6), Vec::new());
     let (mut checkpoints, shared) = open(dir.path());
     for _ in 0..2 {
         random_entries(&mut rng, &shared, &mut log, 50);
@@ -147,7 +149,7 @@ fn nothing_of_a_checkpoint_is_left_in_memory() {
 #[test]
 fn a_failed_checkpoint_loses_no_data() {
     let dir = TempDir::new("checkpoint-failed");
-    let mut rng = Rng(9);
+    let mut rng = Random::new(9);
     let mut log = Vec::new();
     let (mut checkpoints, shared) = open(dir.path());
     random_entries(&mut rng, &shared, &mut log, 50);
@@ -199,7 +201,7 @@ fn a_new_database_is_closed_once_it_is_complete() {
 #[test]
 fn the_only_valid_state_is_not_removed() {
     let dir = TempDir::new("checkpoint-only");
-    let (mut rng, mut log) = (Rng(11), Vec::new());
+    let (mut rng, mut log) = (Random::new(11), Vec::new());
     let (mut checkpoints, shared) = open(dir.path());
     random_entries(&mut rng, &shared, &mut log, 50);
     checkpoints.write(&shared).unwrap();
@@ -227,7 +229,7 @@ fn the_only_valid_state_is_not_removed() {
 #[test]
 fn the_earlier_state_stays_until_the_next_one_is_complete() {
     let dir = TempDir::new("checkpoint-earlier");
-    let (mut rng, mut log) = (Rng(12), Vec::new());
+    let (mut rng, mut log) = (Random::new(12), Vec::new());
     let (mut checkpoints, shared) = open(dir.path());
     let mut next = |checkpoints: &mut Checkpoints| {
         random_entries(&mut rng, &shared, &mut log, 20);
@@ -248,7 +250,7 @@ fn the_earlier_state_stays_until_the_next_one_is_complete() {
 #[test]
 fn an_installed_snapshot_replaces_all_keys() {
     let dir = TempDir::new("checkpoint-replace");
-    let mut rng = Rng(3);
+    let mut rng = Random::new(3);
     let mut log = Vec::new();
     let (mut checkpoints, shared) = open(dir.path());
     random_entries(&mut rng, &shared, &mut log, 80);
@@ -273,7 +275,7 @@ fn corrupt_and_newer_checkpoints_are_errors() {
     let dir = TempDir::new("checkpoint-damage");
     let mut log = Vec::new();
     let (mut checkpoints, shared) = open(dir.path());
-    random_entries(&mut Rng(1), &shared, &mut log, 50);
+    random_entries(&mut Random::new(1), &shared, &mut log, 50);
     checkpoints.write(&shared).unwrap();
     drop((checkpoints, shared));
     let path = dir.path().join("current");
@@ -312,7 +314,7 @@ fn remembered_requests_survive_a_restart() {
     let dir = TempDir::new("checkpoint-requests");
     let (mut checkpoints, shared) = open(dir.path());
     let mut log = Vec::new();
-    random_entries(&mut Rng(2), &shared, &mut log, 20);
+    random_entries(&mut Random::new(2), &shared, &mut log, 20);
     checkpoints.write(&shared).unwrap();
     let version = || fs::read(dir.path().join("current")).unwrap()[8];
     assert_eq!(version(), 1, "earlier releases can read it");
@@ -324,7 +326,7 @@ fn remembered_requests_survive_a_restart() {
     assert_eq!(version(), 2);
     drop((checkpoints, shared));
     let (_, shared) = open(dir.path());
-    random_entries(&mut Rng(3), &shared, &mut log, 20);
+    random_entries(&mut Random::new(3), &shared, &mut log, 20);
     assert_eq!(apply_entry(&mut shared.state.write(), &entry), first, "the repetition gets the same reply");
 }
 
@@ -356,7 +358,7 @@ fn the_last_changes_are_unknown_in_the_checkpoint_of_an_earlier_release() {
 fn a_chosen_state_is_not_written_after_the_state_was_replaced() {
     let dir = TempDir::new("checkpoint-chosen");
     let (mut checkpoints, shared) = open(dir.path());
-    random_entries(&mut Rng(1), &shared, &mut Vec::new(), 20);
+    random_entries(&mut Random::new(1), &shared, &mut Vec::new(), 20);
     checkpoints.choose(&shared);
     shared.state.write().machine = Machine::restore(1 << 20, 1000, 950, []);
     checkpoints.replace(&shared).unwrap();

@@ -1,14 +1,16 @@
+use skep_testing::Random;
+
 use super::*;
 use crate::{
     command::{Command, Request, RequestId},
     requests::{Decision, Status},
     shared::State,
-    testing::{Rng, random_command},
+    testing::random_command,
     types::{Op, Txn},
 };
 
 fn filled(seed: u64, commands: u64) -> Arc<Shared> {
-    let mut rng = Rng(seed);
+    let mut rng = Random::new(seed);
     let mut machine = Machine::new(1 << 20);
     for _ in 0..commands {
         let command = random_command(&mut rng, machine.revision());

@@ -5,12 +5,13 @@ use openraft::{
     storage::{RaftLogStorage, RaftLogStorageExt},
     testing::{StoreBuilder, Suite},
 };
+use skep_testing::Random;
 
 use super::*;
 use crate::{
     codec::Values,
     command::Batch,
-    testing::{Rng, TempDir, random_command},
+    testing::{TempDir, random_command},
 };
 
 static DIRS: AtomicU64 = AtomicU64::new(0);
@@ -130,7 +131,7 @@ fn crash(dir: &TempDir) -> TempDir {
 }
 
 fn entries(range: std::ops::Range<u64>) -> Vec<Entry> {
-    let mut rng = Rng(range.end);
+    let mut rng = Random::new(range.end);
     let entry = |index| {
         let batch = Batch(vec![random_command(&mut rng, index)].into());
         let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);

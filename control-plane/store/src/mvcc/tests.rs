@@ -1,9 +1,10 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
+use skep_testing::Random;
 
 use super::*;
-use crate::testing::{Rng, random_command};
+use crate::testing::random_command;
 
 fn key(name: &str) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
@@ -253,7 +254,7 @@ impl Model {
 #[test]
 fn random_commands_match_a_reference_implementation() {
     for seed in 1..=crate::testing::sample(60, 3000) {
-        let mut rng = Rng(seed);
+        let mut rng = Random::new(seed);
         let mut machine = Machine::new(usize::MAX);
         let mut model = Model { states: vec![BTreeMap::new()] };
         for _ in 0..300 {

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use skep_testing::Random;
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -11,11 +12,9 @@ use tokio::{
 use super::{
     history::{Change, WORK, number},
     machines::{Cluster, PATIENCE, Server},
+    world::Ranges,
 };
-use crate::{
-    testing::Rng,
-    types::{Compare, KeyValue, Op, Txn, TxnOutcome, prefix_end},
-};
+use crate::types::{Compare, KeyValue, Op, Txn, TxnOutcome, prefix_end};
 
 /// Few keys, so that clients disturb each other.
 const KEYS: [&str; 6] = ["a/0", "a/1", "a/2", "b/0", "b/1", "b/2"];
@@ -23,7 +22,7 @@ const KEYS: [&str; 6] = ["a/0", "a/1", "a/2", "b/0", "b/1", "b/2"];
 /// A client, or the part of a client that does one thing after the other.
 struct Client {
     cluster: Arc<Cluster>,
-    rng: Rng,
+    rng: Random,
 }
 
 fn put(key: &str, value: String) -> Op {
@@ -43,8 +42,8 @@ pub(super) async fn run(cluster: Arc<Cluster>, number: u64, stop: watch::Receive
     let mut machine = number as usize % machines;
     while !*stop.borrow() {
         sleep(client.rng.millis(plan.pause)).await;
-        if client.rng.chance(10) {
-            machine = client.rng.below(machines as u64) as usize;
+        if client.rng.percent(10) {
+            machine = client.rng.below(machines);
         }
         let answered = match client.cluster.server(machine) {
             Some(server) => client.act(&server).await,
@@ -58,7 +57,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, number: u64, stop: watch::Receive
 
 impl Client {
     fn key(&mut self) -> &'static str {
-        KEYS[self.rng.below(KEYS.len() as u64) as usize]
+        KEYS[self.rng.below(KEYS.len())]
     }
 
     /// A value that nobody has written before.
@@ -91,7 +90,7 @@ impl Client {
             }
             2 => {
                 // Two keys of different prefixes, in one transaction.
-                let (a, b) = (KEYS[self.rng.below(3) as usize], KEYS[3 + self.rng.below(3) as usize]);
+                let (a, b) = (KEYS[self.rng.below(3)], KEYS[3 + self.rng.below(3)]);
                 let changes = vec![(a, Some(self.value())), (b, Some(self.value()))];
                 self.write(server, changes, None).await
             }
@@ -152,7 +151,7 @@ impl Client {
 
     /// Reads keys as they are now.
     async fn read(&mut self, server: &Server) -> bool {
-        let prefix = ["", "a/", "b/1"][self.rng.below(3) as usize];
+        let prefix = ["", "a/", "b/1"][self.rng.below(3)];
         let history = self.cluster.history.clone();
         let (begin, limit) = (history.begin(), self.limit());
         let Some(Ok(confirmed)) = server.call(limit, server.store.barrier()).await else { return false };

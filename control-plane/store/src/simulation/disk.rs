@@ -9,9 +9,11 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use skep_testing::Random;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::{testing::Rng, wal::inline::UnsyncedWrite};
+use super::world::Ranges;
+use crate::wal::inline::UnsyncedWrite;
 
 /// A disk writes this many bytes completely or not at all.
 const SECTOR: u64 = 512;
@@ -27,7 +29,7 @@ pub(crate) struct Disk {
 }
 
 struct Speed {
-    rng: Rng,
+    rng: Random,
     /// Milliseconds that a write takes.
     write: (u64, u64),
     /// No write ends before.
@@ -36,12 +38,12 @@ struct Speed {
 
 impl Default for Speed {
     fn default() -> Speed {
-        Speed { rng: Rng(1), write: (0, 1), stalled: None }
+        Speed { rng: Random::new(1), write: (0, 1), stalled: None }
     }
 }
 
 impl Disk {
-    pub(super) fn new(rng: Rng, write: (u64, u64)) -> Disk {
+    pub(super) fn new(rng: Random, write: (u64, u64)) -> Disk {
         Disk { state: Mutex::new(Speed { rng, write, stalled: None }) }
     }
 
@@ -91,13 +93,13 @@ pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Takes some sectors of an interrupted write back, in the copy `log` of its directory.
-pub(super) fn tear(log: &Path, interrupted: &UnsyncedWrite, rng: &mut Rng) -> io::Result<()> {
+pub(super) fn tear(log: &Path, interrupted: &UnsyncedWrite, rng: &mut Random) -> io::Result<()> {
     let Some(name) = interrupted.segment.file_name() else { return Ok(()) };
     let file = OpenOptions::new().write(true).open(log.join(name))?;
     let mut at = interrupted.range.start;
     while at < interrupted.range.end {
         let end = (at + 1).next_multiple_of(SECTOR).min(interrupted.range.end);
-        if rng.chance(50) {
+        if rng.percent(50) {
             file.write_all_at(&vec![0; (end - at) as usize], at)?;
         }
         at = end;

@@ -2,15 +2,16 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use skep_testing::Random;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     machines::{Cluster, PATIENCE},
     plan::Conditions,
+    world::Ranges,
 };
 use crate::{
     error::StoreError,
-    testing::Rng,
     types::{Op, Txn, TxnOutcome},
 };
 
@@ -88,8 +89,8 @@ pub(super) async fn inject(cluster: &Arc<Cluster>) {
         if faults.is_empty() {
             continue;
         }
-        let fault = faults[rng.below(faults.len() as u64) as usize];
-        let incident = Incident { cluster: cluster.clone(), rng: Rng(rng.next().max(1)) };
+        let fault = faults[rng.below(faults.len())];
+        let incident = Incident { cluster: cluster.clone(), rng: Random::new(rng.number()) };
         repairs.push((fault, tokio::spawn(incident.happen(fault, replacing.clone()))));
     }
     for (fault, repair) in repairs {
@@ -105,7 +106,7 @@ pub(super) async fn inject(cluster: &Arc<Cluster>) {
 /// One fault.
 struct Incident {
     cluster: Arc<Cluster>,
-    rng: Rng,
+    rng: Random,
 }
 
 type Pairs = BTreeSet<(usize, usize)>;
@@ -119,7 +120,7 @@ fn between(machines: usize, is_in_first: impl Fn(usize) -> bool) -> Pairs {
 impl Incident {
     async fn happen(mut self, fault: Fault, replacing: Arc<tokio::sync::Mutex<()>>) {
         let machines = self.cluster.plan.members;
-        let any = self.rng.below(machines as u64) as usize;
+        let any = self.rng.below(machines);
         let leader = self.cluster.leader().unwrap_or(any);
         self.cluster.world.note(&format!("{fault:?}, machine {any}, leader {leader}"));
         match fault {
@@ -144,13 +145,13 @@ impl Incident {
                 self.cut(between(machines, |machine| machine == any), (4000, 6000)).await;
             }
             Fault::OneWay => {
-                let is_sender = self.rng.chance(50);
+                let is_sender = self.rng.percent(50);
                 let is_cut = |(from, to): &(usize, usize)| if is_sender { *from == any } else { *to == any };
                 let pairs = between(machines, |machine| machine == any).into_iter().filter(is_cut).collect();
                 self.cut(pairs, (300, 3000)).await;
             }
             Fault::Division => {
-                let first = self.rng.below(1 << machines);
+                let first = self.rng.below(1_u64 << machines);
                 self.cut(between(machines, |machine| (first >> machine) & 1 == 1), (500, 3000)).await;
             }
             Fault::ClosedConnections => self.close_connections(leader).await,
@@ -213,7 +214,7 @@ impl Incident {
     async fn close_connections(&mut self, leader: usize) {
         let term = |incident: &Incident| incident.cluster.server(leader)?.store.leadership().borrow().term;
         let before = term(self);
-        let others = if self.rng.chance(50) { u64::MAX } else { self.rng.next() };
+        let others = if self.rng.percent(50) { u64::MAX } else { self.rng.number() };
         self.cluster.network.disconnect(leader, |machine| (others >> machine) & 1 == 1);
         self.pause((200, 900)).await;
         let is_only_fault = self.cluster.plan.faults == [Fault::ClosedConnections];

@@ -191,7 +191,7 @@ pub(super) fn check(calls: &[Call]) -> Result<(), Vec<Call>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Rng;
+    use skep_testing::Random;
 
     fn call(begin: u64, end: u64, step: Step) -> Call {
         Call { begin, end: (end > 0).then_some(end), step }
@@ -222,7 +222,7 @@ mod tests {
     }
 
     /// Calls that overlap at random, about a register that takes each at one moment.
-    fn random_calls(rng: &mut Rng) -> Vec<Call> {
+    fn random_calls(rng: &mut Random) -> Vec<Call> {
         let mut value = None;
         let mut calls: Vec<Call> = (1..60)
             .map(|number| {
@@ -245,12 +245,12 @@ mod tests {
 
     #[test]
     fn histories_of_a_register_pass_until_a_read_is_changed() {
-        let mut rng = Rng(7);
+        let mut rng = Random::new(7);
         let mut damaged = 0;
         for _ in 0..50 {
             let mut calls = random_calls(&mut rng);
             assert!(check(&calls).is_ok(), "{calls:?}");
-            let at = rng.below(calls.len() as u64) as usize;
+            let at = rng.below(calls.len());
             if let Step::Read(_) = calls[at].step {
                 calls[at].step = Step::Read(Some(1000));
                 assert!(check(&calls).is_err(), "nobody wrote this value");
@@ -272,11 +272,11 @@ mod tests {
 
     #[test]
     fn short_histories_are_judged_as_if_all_orders_were_tried() {
-        let mut rng = Rng(11);
+        let mut rng = Random::new(11);
         let mut right = 0;
         for _ in 0..5000 {
             let mut random_call = |_| {
-                let mut value = || rng.below(4).checked_sub(1);
+                let mut value = || rng.below(4_u64).checked_sub(1);
                 let (a, b) = (value(), value());
                 let step = match rng.below(6) {
                     0 => Step::Differed(a),

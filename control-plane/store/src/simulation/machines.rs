@@ -4,6 +4,7 @@
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use skep_testing::Random;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -21,7 +22,6 @@ use crate::{
     config::{Config, Replication},
     error::StoreError,
     store::Store,
-    testing::Rng,
 };
 
 /// Limit for changes of the members, and for everything that must happen once nothing fails any more.
@@ -35,7 +35,7 @@ pub(super) struct Cluster {
     pub(super) plan: Plan,
     root: PathBuf,
     machines: Mutex<Vec<Machine>>,
-    rng: Mutex<Rng>,
+    rng: Mutex<Random>,
 }
 
 struct Machine {
@@ -255,7 +255,7 @@ impl Cluster {
         };
         self.network.stop(number);
         let rng = &mut *self.rng.lock();
-        let (is_written, is_torn) = (rng.chance(60), rng.chance(70));
+        let (is_written, is_torn) = (rng.percent(60), rng.percent(70));
         let last = if !is_written {
             "lost"
         } else if is_torn {
@@ -350,7 +350,7 @@ impl Cluster {
         if others.is_empty() {
             return false;
         }
-        let any = self.rng.lock().below(others.len() as u64) as usize;
+        let any = self.rng.lock().below(others.len());
         let other = &others[any];
         // So that the list of members is the current one.
         if !matches!(other.call(PATIENCE, other.store.barrier()).await, Some(Ok(_))) {

@@ -11,14 +11,14 @@ use std::{
 use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
+use skep_testing::Random;
 use tokio::time::{sleep, timeout};
 
-use super::{World, plan::Conditions};
+use super::{World, plan::Conditions, world::Ranges};
 use crate::{
     peer::{Answer, Message},
     raft::Vote,
     replica::PeerService,
-    testing::Rng,
     transport::{BoxFuture, ChunkStream, Transport, TransportError},
 };
 
@@ -40,7 +40,7 @@ pub(super) struct Network {
 }
 
 struct State {
-    rng: Rng,
+    rng: Random,
     conditions: Conditions,
     /// How many faults keep messages from passing from one machine to another.
     cuts: BTreeMap<(usize, usize), u32>,
@@ -167,7 +167,7 @@ impl Network {
     async fn carry(&self, from: usize, to: usize) -> bool {
         let delay = {
             let state = &mut *self.state.lock();
-            let is_lost = state.rng.chance(state.conditions.lost);
+            let is_lost = state.rng.percent(state.conditions.lost);
             let delay = state.rng.millis(state.conditions.delay);
             (!is_lost).then_some(delay)
         };
@@ -203,7 +203,7 @@ impl Network {
     ) {
         let delay = {
             let state = &mut *self.state.lock();
-            state.rng.chance(state.conditions.repeated).then(|| state.rng.millis((1, 3000)))
+            state.rng.percent(state.conditions.repeated).then(|| state.rng.millis((1, 3000)))
         };
         let Some(delay) = delay else { return };
         self.world.note(&format!("repeated: a message to {to}"));

@@ -10,6 +10,7 @@ use tokio::{
 use super::{
     history::{self, Journal},
     machines::{Cluster, Server},
+    world::Ranges,
 };
 use crate::{
     types::{Event, Revision},
@@ -117,10 +118,10 @@ pub(super) async fn watch(cluster: Arc<Cluster>, number: u64, stop: watch::Recei
     // From the first revision on, while it is there.
     while !*stop.borrow() {
         sleep(rng.millis((1, 200))).await;
-        let machine = rng.below(cluster.plan.members as u64) as usize;
+        let machine = rng.below(cluster.plan.members);
         let Some(server) = cluster.server(machine) else { continue };
         let oldest = server.store.oldest_revision();
-        if record.journal.to < oldest || rng.chance(30) {
+        if record.journal.to < oldest || rng.percent(30) {
             record.restart(oldest);
         }
         let Ok(mut watcher) = server.store.watch(record.journal.prefix.as_bytes(), record.journal.to) else {
@@ -129,7 +130,7 @@ pub(super) async fn watch(cluster: Arc<Cluster>, number: u64, stop: watch::Recei
         let delay = if number.is_multiple_of(2) { (0, 300) } else { (0, 10) };
         for _ in 0..rng.below(60) {
             sleep(rng.millis(delay)).await;
-            if rng.chance(20) {
+            if rng.percent(20) {
                 watcher.progress_handle().request();
             }
             let patience = rng.millis((10, 1000));

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Bug, faults::Fault};
-use crate::{config::Timing, testing::Rng};
+use skep_testing::Random;
+
+use super::{Bug, faults::Fault, world::Ranges};
+use crate::config::Timing;
 
 /// What the network does to messages.
 #[derive(Clone, Copy, Debug)]
@@ -67,20 +69,20 @@ impl Plan {
     }
 
     /// Anything that can happen.
-    fn random(rng: &mut Rng) -> Plan {
-        let members = [3, 3, 3, 5, 1][rng.below(5) as usize];
+    fn random(rng: &mut Random) -> Plan {
+        let members = [3, 3, 3, 5, 1][rng.below(5)];
         let alone = [Fault::Outage, Fault::Crash, Fault::Restart, Fault::SlowDisk, Fault::StalledDisk];
         Plan {
             members,
-            is_replicated: members > 1 || rng.chance(50),
-            is_patient: rng.chance(50),
+            is_replicated: members > 1 || rng.percent(50),
+            is_patient: rng.percent(50),
             seconds: rng.between((10, 20)),
             clients: rng.between((2, 5)),
             pause: (5, rng.between((40, 150))),
-            value_bytes: [30, 300, 2000][rng.below(3) as usize],
+            value_bytes: [30, 300, 2000][rng.below(3)],
             deletions: rng.between((5, 25)),
             checkpoint_bytes: rng.between((8, 128)) << 10,
-            history_bytes: [64 << 10, 1 << 20][rng.below(2) as usize],
+            history_bytes: [64 << 10, 1 << 20][rng.below(2)],
             network: Conditions {
                 delay: (1, rng.between((2, 15))),
                 lost: rng.below(3),
@@ -94,13 +96,13 @@ impl Plan {
     }
 
     /// The run of a seed. With a planted bug, it is one in which the bug can show itself.
-    pub(super) fn new(rng: &mut Rng, bug: Option<Bug>) -> Plan {
+    pub(super) fn new(rng: &mut Random, bug: Option<Bug>) -> Plan {
         let calm = Plan::calm();
         // Where nothing else happens, nothing else can depose a leader.
         let connections = Plan { faults: vec![Fault::ClosedConnections], ..calm.clone() };
         let Some(bug) = bug else {
             let plan = Plan::random(rng);
-            return if rng.chance(20) { connections } else { plan };
+            return if rng.percent(20) { connections } else { plan };
         };
         // Members that return after a while need a snapshot.
         let snapshots = Plan {

@@ -5,16 +5,16 @@
 
 use std::cell::Cell;
 
-use crate::testing::Rng;
+use skep_testing::Random;
 
 thread_local! {
-    /// State of this thread's numbers; 0 if they are real.
-    static STATE: Cell<u64> = const { Cell::new(0) };
+    /// This thread's generator; `None` if its numbers are real.
+    static STATE: Cell<Option<Random>> = const { Cell::new(None) };
 }
 
 /// Gives this thread the numbers of a seed. It must not have used any before.
 pub(super) fn seed(seed: u64) {
-    STATE.set(seed.wrapping_mul(2) + 1);
+    STATE.set(Some(Random::new(seed)));
 }
 
 /// Takes the place of the C library's function in this test program.
@@ -29,17 +29,15 @@ unsafe extern "C" fn getrandom(
     length: libc::size_t,
     flags: libc::c_uint,
 ) -> libc::ssize_t {
-    let state = STATE.get();
-    if state == 0 {
+    let Some(mut rng) = STATE.take() else {
         // SAFETY: these are the caller's arguments, for the system call that the replaced function makes.
         return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) as libc::ssize_t };
-    }
-    let mut rng = Rng(state);
+    };
     for at in 0..length {
-        let byte = (rng.next() >> 32) as u8;
+        let byte = rng.number() as u8;
         // SAFETY: the caller's buffer has `length` bytes.
         unsafe { buffer.cast::<u8>().add(at).write(byte) };
     }
-    STATE.set(rng.0);
+    STATE.set(Some(rng));
     length as libc::ssize_t
 }

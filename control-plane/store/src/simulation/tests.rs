@@ -49,8 +49,7 @@ fn run_child(seed: u64, bug: Option<Bug>) -> Child {
 
 /// Runs the seed that the environment names, in this process. Returns false if there is none.
 fn run_here() -> bool {
-    let Ok(seed) = std::env::var(SEED) else { return false };
-    let seed: u64 = seed.parse().expect("SKEP_SEED must be a number");
+    let Some(seed) = skep_testing::run::seed() else { return false };
     let name = std::env::var(BUG).ok();
     let bug =
         name.as_deref().map(|name| Bug::named(name).expect("SKEP_BUG must be the name of a planted bug"));
@@ -92,7 +91,7 @@ fn simulation_of_failing_machines() {
     if run_here() {
         return;
     }
-    let is_long = std::env::var_os("SKEP_TEST_LONG").is_some();
+    let is_long = skep_testing::run::is_long();
     let begun = Instant::now();
     // Other seeds each time, if there is time.
     let first = if is_long { crate::identity::random() >> 32 } else { 1 };
@@ -110,7 +109,7 @@ fn simulation_of_failing_machines() {
 
 #[test]
 fn simulation_of_a_seed_is_the_same_each_time() {
-    if std::env::var_os(SEED).is_some() {
+    if skep_testing::run::seed().is_some() {
         return;
     }
     for children in in_parallel([3, 4], |seed| [run_child(seed, None), run_child(seed, None)]) {
@@ -130,7 +129,7 @@ fn find(bug: Bug) -> (Bug, Option<String>) {
 }
 
 fn find_all(bugs: &[Bug]) {
-    if std::env::var_os(SEED).is_some() {
+    if skep_testing::run::seed().is_some() {
         return;
     }
     let (mut table, mut missed) = (String::new(), Vec::new());

@@ -8,31 +8,32 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use skep_testing::Random;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 
 use super::{Bug, disk::Disk};
-use crate::{mvcc::checksum, testing::Rng, wal::inline::InlineWriter};
+use crate::wal::inline::InlineWriter;
 
 /// Events that are printed after a failure.
 const TRACE: usize = 200;
 
-impl Rng {
-    /// Whether one of a hundred cases happens that has `percent` of them.
-    pub(crate) fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
+/// Random values in ranges that include both ends.
+pub(super) trait Ranges {
+    /// A number in a range.
+    fn between(&mut self, range: (u64, u64)) -> u64;
 
-    /// A number between two others, which are possible, too.
-    pub(crate) fn between(&mut self, (from, to): (u64, u64)) -> u64 {
-        from + self.below(to - from + 1)
-    }
-
-    /// A duration between two numbers of milliseconds.
-    pub(crate) fn millis(&mut self, range: (u64, u64)) -> Duration {
+    /// A duration in a range of milliseconds.
+    fn millis(&mut self, range: (u64, u64)) -> Duration {
         Duration::from_millis(self.between(range))
+    }
+}
+
+impl Ranges for Random {
+    fn between(&mut self, (from, to): (u64, u64)) -> u64 {
+        from + self.below(to - from + 1)
     }
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct World {
 
 struct State {
     /// Decides how long blocking work takes.
-    rng: Rng,
+    rng: Random,
     trace: VecDeque<String>,
     digest: crc32fast::Hasher,
     /// By the directory of the log.
@@ -70,7 +71,7 @@ impl World {
             violation: watch::Sender::new(None),
             work: watch::Sender::new(0),
             state: Mutex::new(State {
-                rng: rng(seed, "blocking work"),
+                rng: Random::named(seed, "blocking work"),
                 trace: VecDeque::new(),
                 digest: crc32fast::Hasher::new(),
                 disks: BTreeMap::new(),
@@ -84,8 +85,8 @@ impl World {
     }
 
     /// Random numbers of their own for one part of the simulation, so that it does not depend on the others.
-    pub(super) fn rng(&self, part: &str) -> Rng {
-        rng(self.seed, part)
+    pub(super) fn rng(&self, part: &str) -> Random {
+        Random::named(self.seed, part)
     }
 
     /// Records an event.
@@ -168,8 +169,4 @@ impl World {
         let mut work = self.work.subscribe();
         let _ = tokio::time::timeout(Duration::from_secs(2), work.wait_for(|count| *count > 0)).await;
     }
-}
-
-fn rng(seed: u64, part: &str) -> Rng {
-    Rng(checksum(part.as_bytes(), &[], seed, 0).max(1))
 }

@@ -420,8 +420,8 @@ mod tests {
             let mut write = Box::pin(store.txn(Txn { compare: vec![], ops: vec![op] }));
             assert!(futures::poll!(&mut write).is_pending());
             writes.push(write);
-            while n == 0 && waiting() > 0 {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+            if n == 0 {
+                skep_testing::wait::until("the first write is taken", async || waiting() == 0).await;
             }
             if n == 1 {
                 // Enough to take it, if it were not to wait.

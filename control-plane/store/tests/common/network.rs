@@ -302,16 +302,6 @@ impl Network {
     }
 }
 
-/// Waits until a condition holds.
-pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let wait = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    assert!(tokio::time::timeout(PATIENCE, wait).await.is_ok(), "it never happened that {what}");
-}
-
 pub(crate) fn put(key: &str, value: &str) -> Txn {
     let op = Op::Put { key: key.to_owned().into(), value: value.to_owned().into() };
     Txn { compare: vec![], ops: vec![op] }

@@ -10,22 +10,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use skep_testing::Random;
+
 use super::recorder::Change;
 
 /// A disk writes this many bytes completely or not at all.
 const SECTOR: usize = 512;
-
-/// A random number generator, xorshift64*.
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn below(&mut self, n: usize) -> usize {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 16) as usize % n
-    }
-}
 
 /// A change of a file's content.
 #[derive(Clone)]
@@ -182,11 +172,11 @@ impl FileSystem {
     }
 
     /// Writes a state that a loss of power can leave now.
-    pub(crate) fn write_image(&self, to: &Path, rng: &mut Rng) {
+    pub(crate) fn write_image(&self, to: &Path, rng: &mut Random) {
         self.write_dir(&self.root, to, rng);
     }
 
-    fn write_dir(&self, from: &Path, to: &Path, rng: &mut Rng) {
+    fn write_dir(&self, from: &Path, to: &Path, rng: &mut Random) {
         fs::create_dir_all(to).unwrap();
         let Some(dir) = self.dirs.get(from) else { return };
         let mut entries = dir.synced.clone();
@@ -202,7 +192,7 @@ impl FileSystem {
 }
 
 /// A content that a file can have after a loss of power.
-fn content(file: &File, rng: &mut Rng) -> Vec<u8> {
+fn content(file: &File, rng: &mut Random) -> Vec<u8> {
     let count = file.later.len();
     // Often everything or nothing is there.
     let all = match rng.below(4) {
@@ -210,7 +200,7 @@ fn content(file: &File, rng: &mut Rng) -> Vec<u8> {
         1 => Some(count),
         _ => None,
     };
-    let choose = |rng: &mut Rng| all.unwrap_or_else(|| rng.below(count + 1));
+    let choose = |rng: &mut Random| all.unwrap_or_else(|| rng.below(count + 1));
     // How many of the changes the length has, and each sector.
     let of_length = choose(rng);
     let mut of_sectors: HashMap<usize, usize> = HashMap::new();
@@ -260,7 +250,7 @@ fn synced_data_is_in_every_image_and_other_data_in_some() {
         [write("old", "synced"), sync("old"), sync(""), write("old", "change"), write("new", "lost?")];
     changes.iter().for_each(|change| disk.apply(change));
     let target = std::env::temp_dir().join(format!("skep-store-images-{}", std::process::id()));
-    let (mut rng, mut found) = (Rng(5), std::collections::BTreeSet::new());
+    let (mut rng, mut found) = (Random::new(5), std::collections::BTreeSet::new());
     for _ in 0..200 {
         disk.write_image(&target, &mut rng);
         let read = |name: &str| fs::read_to_string(target.join(name)).ok();

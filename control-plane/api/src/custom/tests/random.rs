@@ -2,104 +2,86 @@
 //! stable, and valid objects stay valid after an unchanged update.
 
 use super::*;
-
-/// A seeded random number generator (xorshift).
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % sides
-    }
-
-    fn is(&mut self, one_in: u64) -> bool {
-        self.roll(one_in) == 0
-    }
-
-    fn pick<'a>(&mut self, from: &[&'a str]) -> &'a str {
-        from[self.roll(from.len() as u64) as usize]
-    }
-}
+use skep_testing::Random;
 
 const NAMES: &[&str] = &["a", "b", "c", "spec", "status", "kind", "apiVersion", "metadata", "x.y"];
 
-fn any_schema(dice: &mut Dice, depth: u64, root: bool) -> Value {
+fn any_schema(random: &mut Random, depth: u64, root: bool) -> Value {
     let mut tree = json!({});
     let kinds = ["object", "object", "array", "string", "integer", "number", "boolean", ""];
-    let kind = if root { "object" } else { dice.pick(if depth == 0 { &kinds[3..] } else { &kinds }) };
+    let kind = if root { "object" } else { random.pick(if depth == 0 { &kinds[3..] } else { &kinds }) };
     if !kind.is_empty() {
         tree["type"] = kind.into();
     }
-    if kind.is_empty() || dice.is(6) {
-        let flag = if kind.is_empty() && dice.is(2) {
+    if kind.is_empty() || random.one_in(6) {
+        let flag = if kind.is_empty() && random.one_in(2) {
             "x-kubernetes-int-or-string"
         } else {
             "x-kubernetes-preserve-unknown-fields"
         };
         tree[flag] = true.into();
     }
-    if !root && dice.is(4) {
+    if !root && random.one_in(4) {
         tree["nullable"] = true.into();
     }
     match kind {
         "object" => {
-            if !root && dice.is(6) {
+            if !root && random.one_in(6) {
                 tree["x-kubernetes-embedded-resource"] = true.into();
                 tree["x-kubernetes-preserve-unknown-fields"] = true.into();
             }
-            if !root && dice.is(3) && tree.get("x-kubernetes-embedded-resource").is_none() {
-                tree["additionalProperties"] = any_schema(dice, depth.saturating_sub(1), false);
+            if !root && random.one_in(3) && tree.get("x-kubernetes-embedded-resource").is_none() {
+                tree["additionalProperties"] = any_schema(random, depth.saturating_sub(1), false);
             } else {
-                for _ in 0..dice.roll(4) {
-                    let name = dice.pick(if root { &NAMES[..5] } else { NAMES });
-                    tree["properties"][name] = any_schema(dice, depth.saturating_sub(1), false);
+                for _ in 0..random.below(4) {
+                    let name = random.pick(if root { &NAMES[..5] } else { NAMES });
+                    tree["properties"][name] = any_schema(random, depth.saturating_sub(1), false);
                 }
             }
         }
-        "array" => tree["items"] = any_schema(dice, depth.saturating_sub(1), false),
+        "array" => tree["items"] = any_schema(random, depth.saturating_sub(1), false),
         _ => {}
     }
-    if !root && dice.is(3) {
-        tree["default"] = any_value(dice, 2);
+    if !root && random.one_in(3) {
+        tree["default"] = any_value(random, 2);
     }
     tree
 }
 
-fn any_value(dice: &mut Dice, depth: u64) -> Value {
-    match dice.roll(if depth == 0 { 6 } else { 10 }) {
+fn any_value(random: &mut Random, depth: u64) -> Value {
+    match random.below(if depth == 0 { 6 } else { 10 }) {
         0 => Value::Null,
-        1 => dice.is(2).into(),
-        2 => json!(dice.roll(100) as i64 - 50),
-        3 => json!(dice.roll(8) as f64 / 4.0),
-        4 | 5 => dice.pick(&["", "x", "v1", "Pod"]).into(),
-        6 => Value::Array((0..dice.roll(3)).map(|_| any_value(dice, depth - 1)).collect()),
+        1 => random.one_in(2).into(),
+        2 => json!(random.below(100_i64) - 50),
+        3 => json!(random.below(8) as f64 / 4.0),
+        4 | 5 => random.pick(&["", "x", "v1", "Pod"]).into(),
+        6 => Value::Array((0..random.below(3)).map(|_| any_value(random, depth - 1)).collect()),
         _ => {
-            let fields = (0..dice.roll(5)).map(|_| (dice.pick(NAMES).to_owned(), any_value(dice, depth - 1)));
+            let fields =
+                (0..random.below(5)).map(|_| (random.pick(NAMES).to_owned(), any_value(random, depth - 1)));
             Value::Object(fields.collect())
         }
     }
 }
 
-fn any_object(dice: &mut Dice) -> Value {
+fn any_object(random: &mut Random) -> Value {
     let mut object =
         json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a", "odd": 1}});
-    for _ in 0..dice.roll(5) {
-        object[dice.pick(&NAMES[..5])] = any_value(dice, 4);
+    for _ in 0..random.below(5) {
+        object[random.pick(&NAMES[..5])] = any_value(random, 4);
     }
     object
 }
 
 #[test]
 fn pruning_and_defaulting_are_idempotent() {
-    let mut dice = Dice(0x5eed_0001);
+    let mut random = Random::new(0x5eed_0001);
     let (mut read, mut dropped_something, mut applied) = (0, 0, 0);
     for round in 0..3000 {
-        let tree = any_schema(&mut dice, 4, true);
+        let tree = any_schema(&mut random, 4, true);
         let custom = custom(tree.clone(), json!({}));
         let normalizer = custom.schemas.normalizer().unwrap();
-        let mut once = any_object(&mut dice);
+        let mut once = any_object(&mut random);
         let before = once.clone();
         let Ok(dropped) = normalizer.clean(&mut once) else { continue };
         dropped_something += usize::from(dropped.len() > 1);
@@ -135,12 +117,12 @@ fn pruning_and_defaulting_are_idempotent() {
 
 #[test]
 fn unchanged_objects_stay_valid() {
-    let mut dice = Dice(0x5eed_0002);
+    let mut random = Random::new(0x5eed_0002);
     let (mut wrong, mut compared) = (0, 0);
     for round in 0..2000 {
-        let tree = any_schema(&mut dice, 4, true);
+        let tree = any_schema(&mut random, 4, true);
         let schema = schema(tree.clone());
-        let object = any_object(&mut dice);
+        let object = any_object(&mut random);
         let errors = validate_value(&schema, &object, None, None);
         wrong += usize::from(!errors.is_empty());
         let kept = messages(&validate_value(&schema, &object, None, Some(&object)));

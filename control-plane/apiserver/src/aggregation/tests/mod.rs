@@ -23,25 +23,13 @@ use skep_pki::{Pki, ServingNames};
 use skep_registry::cache::store_key;
 use skep_registry::hooks::{BodyError, full};
 use skep_store::{Op, Txn};
+use skep_testing::wait;
 use std::convert::Infallible;
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
-
-/// Repeats an attempt until it gives a result.
-async fn eventually<T>(attempt: impl AsyncFn() -> Option<T>) -> T {
-    let repeated = async {
-        loop {
-            if let Some(found) = attempt().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), repeated).await.expect("no result within a minute")
-}
 
 /// Certificates of a new cluster.
 pub(crate) fn certificates(dir: &Path) -> (Arc<Pki>, ServerCertificates) {
@@ -87,7 +75,7 @@ impl Cluster {
     async fn with_flunders() -> Self {
         let this = Cluster::new().await;
         let config = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
-        let client_ca = eventually(async || {
+        let client_ca = wait::value("the client CA is published", async || {
             let found = this.server.get(config).await.body;
             found["data"]["requestheader-client-ca-file"].as_str().map(str::to_owned)
         })
@@ -134,7 +122,7 @@ impl Cluster {
     /// The condition `Available` of a group's version, once it has this status.
     async fn condition(&self, group: &str, status: &str) -> Value {
         let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/v1alpha1.{group}");
-        eventually(async || {
+        wait::value("the APIService has the expected availability", async || {
             let found = self.server.get(&path).await.body;
             let condition = skep_object::conditions::find(&found, "Available")?.clone();
             (condition["status"] == status).then_some(condition)
@@ -263,14 +251,17 @@ async fn upgraded_connections_are_copied_and_recorded_until_their_end() {
         assert_eq!(cluster.recorded().pop().unwrap(), "admin get ResponseStarted");
         drop(stream);
         let is_complete = |event: String| (event == "admin get ResponseComplete").then_some(());
-        eventually(async || cluster.recorded().pop().and_then(is_complete)).await;
+        wait::value("the end of the request is recorded", async || {
+            cluster.recorded().pop().and_then(is_complete)
+        })
+        .await;
     }
 }
 
 #[tokio::test]
 async fn documents_of_this_server_include_the_aggregated_version() {
     let cluster = Cluster::with_flunders().await;
-    let entry = eventually(async || {
+    let entry = wait::value("discovery is current", async || {
         let entry = cluster.discovered(GROUP).await;
         (entry["freshness"] == "Current").then_some(entry)
     })
@@ -280,7 +271,7 @@ async fn documents_of_this_server_include_the_aggregated_version() {
     assert_eq!(group["preferredVersion"]["groupVersion"], "wardle.example.com/v1alpha1");
 
     let json = [("accept", "application/json")];
-    let url = eventually(async || {
+    let url = wait::value("the OpenAPI index has the group", async || {
         let index = cluster.send("GET", "/openapi/v3", &json, "").await.body;
         let entry = &index["paths"]["apis/wardle.example.com/v1alpha1"];
         entry["serverRelativeURL"].as_str().map(str::to_owned)
@@ -293,7 +284,7 @@ async fn documents_of_this_server_include_the_aggregated_version() {
 
     let deleted = "/apis/apiregistration.k8s.io/v1/apiservices/v1alpha1.wardle.example.com";
     assert_eq!(cluster.server.json("DELETE", deleted, json!({})).await.code, 200);
-    eventually(async || cluster.discovered(GROUP).await.is_null().then_some(())).await;
+    wait::until("discovery drops the group", async || cluster.discovered(GROUP).await.is_null()).await;
     assert_eq!(cluster.server.get("/apis/wardle.example.com").await.code, 404);
     assert_eq!(cluster.server.get(FLUNDERS).await.code, 404);
 }
@@ -368,7 +359,7 @@ async fn dead_servers_affect_only_their_own_group() {
         let path = format!("/apis/{name}.example.com/v1alpha1/things");
         let answer = cluster.server.get(&path).await;
         assert_eq!((answer.code, answer.body), (503, json!("service unavailable\n")), "{name}");
-        let entry = eventually(async || {
+        let entry = wait::value("discovery has the group", async || {
             let entry = cluster.discovered(&format!("{name}.example.com")).await;
             (!entry.is_null()).then_some(entry)
         });

@@ -32,12 +32,10 @@ async fn definition_is_established_served_and_deleted() {
     assert_eq!(condition(&definition, "NamesAccepted"), "True");
 
     // Discovery documents are updated after the condition.
-    let discovered = async {
-        while discovery::resource_list(&table(&server), group, "v1").is_none() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), discovered).await.unwrap();
+    wait::until("discovery has the group", async || {
+        discovery::resource_list(&table(&server), group, "v1").is_some()
+    })
+    .await;
     let list = discovery::resource_list(&table(&server), group, "v1").unwrap();
     let main = &list["resources"][0];
     assert_eq!((&main["name"], &main["kind"]), (&json!("crontabs"), &json!("CronTab")));
@@ -110,15 +108,14 @@ async fn only_definitions_that_changed_or_wait_for_names_are_checked() {
     };
     // The server learns of changes in the background.
     let until = async |expected: &[&str], settle: bool| {
-        let wait = async {
-            while outdated() != expected {
-                if settle {
-                    controller.settle().await;
-                }
-                tokio::time::sleep(Duration::from_millis(5)).await;
+        wait::until(&format!("{expected:?} are outdated"), async || {
+            let is_reached = outdated() == expected;
+            if !is_reached && settle {
+                controller.settle().await;
             }
-        };
-        tokio::time::timeout(Duration::from_secs(30), wait).await.unwrap();
+            is_reached
+        })
+        .await;
     };
     let versions = || json!([version("v1", true, json!({}))]);
     for group in ["one.example.com", "two.example.com"] {
@@ -186,12 +183,7 @@ async fn openapi_documents_contain_custom_schemas() {
     let definition = define(&server, crontabs(group, versions)).await;
     let gv = GroupVersion::new(group, "v1");
     let v3 = |server: &TestServer| openapi::v3(&announced(server), Schemas::builtin(), &gv);
-    let published = async {
-        while v3(&server).is_none() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), published).await.unwrap();
+    wait::until("the document is published", async || v3(&server).is_some()).await;
     let document: Value = serde_json::from_slice(&v3(&server).unwrap()).unwrap();
     let schema = &document["components"]["schemas"]["com.example.docs.v1.CronTab"];
     assert_eq!(schema["properties"]["spec"]["properties"]["cron"]["pattern"], "^a");
@@ -211,12 +203,7 @@ async fn openapi_documents_contain_custom_schemas() {
     let place = format!("{DEFINITIONS}/crontabs.{group}");
     let patch = patch.to_string().replace("replace", "add");
     assert_eq!(server.send("PATCH", &place, "application/json-patch+json", patch).await.code, 200);
-    let renewed = async {
-        while hash(&server) == before {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), renewed).await.unwrap();
+    wait::until("the document changes", async || hash(&server) != before).await;
     server.json("DELETE", &place, json!({})).await;
     until(&server, &place, |a| a.code == 404).await;
     until(&server, &path(group, "v1", ""), |a| a.code == 404).await;

@@ -10,6 +10,7 @@ use crate::tests::{Answer, TestServer, test_server};
 use serde_json::{Value, json};
 use skep_api::custom::rules::{Compiler, NoRules};
 use skep_registry::request::UserInfo;
+use skep_testing::wait;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,21 +73,22 @@ fn condition(definition: &Value, kind: &str) -> String {
     found.map_or_else(String::new, |c| c["status"].as_str().unwrap().to_owned())
 }
 
-/// Polls until the response meets a condition. The timeout only keeps a failing test from hanging.
+/// Polls until the response meets a condition. Prints the other responses, to explain a timeout.
 async fn until(server: &TestServer, path: &str, good: impl Fn(&Answer) -> bool) -> Answer {
-    let polling = async {
-        loop {
-            let answer = server.get(path).await;
-            if good(&answer) {
-                return answer;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
+    let mut printed = String::new();
+    wait::value(&format!("{path} meets the condition"), async || {
+        let answer = server.get(path).await;
+        if good(&answer) {
+            return Some(answer);
         }
-    };
-    match tokio::time::timeout(Duration::from_secs(30), polling).await {
-        Ok(answer) => answer,
-        Err(_) => panic!("{path} stays {:?}", server.get(path).await),
-    }
+        let text = format!("{} {}", answer.code, answer.body);
+        if text != printed {
+            eprintln!("{path} is {text}");
+            printed = text;
+        }
+        None
+    })
+    .await
 }
 
 /// Creates a definition and waits until it is established.

@@ -4,24 +4,7 @@ use super::config::Queuing;
 use super::queues::Queue;
 use super::tests::{level, schema};
 use super::*;
-
-/// Random numbers (splitmix64).
-pub(super) struct Random(pub(super) u64);
-
-impl Random {
-    /// A number below `bound`.
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % bound
-    }
-
-    fn pick(&mut self, from: &[u64]) -> u64 {
-        if from.is_empty() { 0 } else { from[self.below(from.len() as u64) as usize] }
-    }
-}
+use skep_testing::Random;
 
 const LEVELS: [&str; 3] = ["a", "b", "c"];
 const USERS: [&str; 5] = ["jane", "joe", "kim", "lee", "max"];
@@ -30,19 +13,19 @@ const USERS: [&str; 5] = ["jane", "joe", "kim", "lee", "max"];
 fn configuration(random: &mut Random) -> (Vec<PriorityLevel>, Vec<FlowSchema>) {
     let mut levels = Vec::new();
     for name in LEVELS {
-        let queues = 1 + random.below(8) as u32;
-        let hand_size = 1 + random.below(u64::from(queues.min(3))) as u32;
-        let queuing = Queuing { queues, hand_size, queue_length_limit: 1 + random.below(4) as u32 };
+        let queues: u32 = 1 + random.below(8);
+        let hand_size = 1 + random.below(queues.min(3));
+        let queuing = Queuing { queues, hand_size, queue_length_limit: 1 + random.below(4) };
         let response =
             if random.below(4) == 0 { LimitResponse::Reject } else { LimitResponse::Queue(queuing) };
-        let mut config = level(name, random.below(20) as u32, response);
-        config.lendable = random.below(101) as u32;
-        config.borrowing = (random.below(2) == 0).then(|| random.below(300) as u32);
+        let mut config = level(name, random.below(20), response);
+        config.lendable = random.below(101);
+        config.borrowing = (random.below(2) == 0).then(|| random.below(300));
         if random.below(4) > 0 {
             levels.push(config);
         }
     }
-    let schemas = USERS.map(|user| schema(user, LEVELS[random.below(3) as usize], &[user]));
+    let schemas = USERS.map(|user| schema(user, LEVELS[random.below(3)], &[user]));
     (levels, schemas.into())
 }
 
@@ -72,7 +55,7 @@ fn check(limiter: &mut Limiter) {
 #[test]
 fn no_seat_is_lost_or_counted_twice() {
     for seed in 0..20 {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let mut limiter = Limiter::new(30, Duration::ZERO);
         let watch = RequestInfo::parse("GET", "/api/v1/pods", "watch=1");
         // Writes keep seats after their end.
@@ -82,7 +65,7 @@ fn no_seat_is_lost_or_counted_twice() {
         let (mut now, mut ids) = (Duration::ZERO, Vec::<u64>::new());
         for _ in 0..1_000 {
             now += Duration::from_millis(random.below(20));
-            let id = random.pick(&ids);
+            let id = if ids.is_empty() { 0 } else { random.pick(&ids) };
             match random.below(40) {
                 0 => {
                     let (levels, schemas) = configuration(&mut random);
@@ -91,8 +74,8 @@ fn no_seat_is_lost_or_counted_twice() {
                 1 => limiter.adjust(now),
                 2 => limiter.expire(Duration::from_secs(5), now),
                 3..=20 => {
-                    let user = UserInfo::new(USERS[random.below(5) as usize], &[]);
-                    let info = &infos[random.below(2) as usize];
+                    let user = UserInfo::new(USERS[random.below(5)], &[]);
+                    let info = &infos[random.below(2)];
                     let list = (random.below(3) == 0).then(|| random.below(12));
                     match limiter.arrive(&user, info, list, now).1 {
                         Outcome::Started(id) | Outcome::Waiting(id) => ids.push(id),

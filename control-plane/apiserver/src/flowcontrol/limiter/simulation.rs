@@ -1,9 +1,9 @@
 //! Simulations of clients that compete for the seats of a server with the default configuration.
 
-use super::histories::Random;
 use super::*;
 use skep_kinds::flow;
 use skep_object::Object;
+use skep_testing::Random;
 
 /// Clients that send one request after the other, on several connections.
 struct Client {
@@ -134,7 +134,7 @@ fn simulate(clients: &[Client], seconds: u64) -> Vec<Experience> {
         events: BTreeMap::new(),
         count: 0,
         requests: HashMap::new(),
-        random: Random(1),
+        random: Random::new(1),
     };
     simulation.plan(Duration::from_secs(10), Event::Adjust);
     for (index, client) in clients.iter().enumerate() {

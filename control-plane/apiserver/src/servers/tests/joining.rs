@@ -1,6 +1,6 @@
 //! Machines that join a cluster as servers.
 
-use super::{ClusterServer, Machine, PATIENCE, end, until};
+use super::{ClusterServer, Machine, PATIENCE, end};
 use crate::background::administrator;
 use crate::bootstrap;
 use crate::servers::PATH;
@@ -11,6 +11,7 @@ use serde_json::json;
 use skep_client::{Client, Collection, Config, Credentials, HttpClient, WriteOptions};
 use skep_pki::Pki;
 use skep_streams::pin;
+use skep_testing::wait::until;
 use std::sync::Arc;
 
 const SERVERS: &str = "system:bootstrappers:skep:servers";

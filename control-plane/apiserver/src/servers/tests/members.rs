@@ -1,6 +1,6 @@
 //! Lists and removes servers, and follows them in the endpoints of the Service `kubernetes`.
 
-use super::{Cluster, ClusterServer, Machine, PATIENCE, until};
+use super::{Cluster, ClusterServer, Machine, PATIENCE};
 use crate::background::administrator;
 use crate::server::ApiServer;
 use crate::servers::{PATH, Record, Server, Servers, id_text};
@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 use skep_client::{Client, Collection, Config, Credentials, HttpClient, WatchOptions};
 use skep_object::Status;
+use skep_testing::wait::until;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -22,6 +22,7 @@ use skep_peers::GrpcTransport;
 use skep_pki::{Pki, ServingNames, tls};
 use skep_registry::cache::Caches;
 use skep_store::{Replication, Store, Term, Timing};
+use skep_testing::wait::until;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,16 +35,6 @@ use tokio::task::JoinHandle;
 
 /// Limit for everything that a test waits for: a slow machine is not a fault.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Waits until a condition holds.
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    assert!(tokio::time::timeout(PATIENCE, wait).await.is_ok(), "it never happened that {what}");
-}
 
 /// The data directory and the ports of a server. Both outlive the server, so that it can be started again.
 struct Machine {

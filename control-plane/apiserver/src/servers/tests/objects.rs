@@ -1,11 +1,12 @@
 //! Objects that several servers read and write at the same time.
 
-use super::{Cluster, ClusterServer, HttpClient, until};
+use super::{Cluster, ClusterServer, HttpClient};
 use crate::background::administrator;
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, Target, WriteOptions};
 use skep_object::Status;
 use skep_store::Term;
+use skep_testing::wait::until;
 
 fn config_maps() -> Collection {
     Collection::core("configmaps").within("default")

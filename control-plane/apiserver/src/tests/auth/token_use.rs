@@ -7,7 +7,7 @@ use skep_auth::authn::token_use::{TokenUses, keep_begin, write_labels};
 use skep_client::{Collection, WriteOptions};
 use skep_object::token_secret::{LAST_USED, TRACKING};
 use skep_registry::request::UserInfo;
-use std::time::Duration;
+use skep_testing::wait;
 
 #[tokio::test]
 async fn uses_and_the_first_day_are_recorded() {
@@ -21,13 +21,11 @@ async fn uses_and_the_first_day_are_recorded() {
     let running =
         [tokio::spawn(write_labels(client.clone(), uses)), tokio::spawn(keep_begin(client.clone()))];
     let begin = Collection::core("configmaps").item("kube-system", TRACKING);
-    loop {
+    wait::until("the use is recorded", async || {
         let secret = client.get(&secrets.object("s")).await.unwrap();
         let day = secret.meta().labels.get(LAST_USED).and_then(|day| day.parse::<Date>().ok());
-        if day.is_some() && client.get(&begin).await.is_ok() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+        day.is_some() && client.get(&begin).await.is_ok()
+    })
+    .await;
     running.iter().for_each(tokio::task::JoinHandle::abort);
 }

@@ -115,7 +115,7 @@ async fn an_apply_of_small_objects_fits_at_the_limits() {
 
 async fn fields_grow_in_proportion(write: Write) {
     let server = server().await;
-    let seed = std::env::var("SKEP_SEED").unwrap_or_default();
+    let seed = skep_testing::run::seed().map(|seed| seed.to_string()).unwrap_or_default();
     let mut all = sites(&server.server.registry().caches().table());
     assert!(all.len() > 1000, "{} fields", all.len());
     all.sort_by_cached_key(|site| {

@@ -15,6 +15,7 @@ use skep_object::Object;
 use skep_registry::cache::store_key;
 use skep_registry::hooks::full;
 use skep_store::{Op, Txn, TxnOutcome};
+use skep_testing::run::is_long;
 use std::sync::Arc;
 
 /// The most memory that a request may need.
@@ -33,10 +34,6 @@ const MAPS: &str = "/api/v1/namespaces/d/configmaps";
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/d/resourceclaims";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/d/widgets";
-
-fn is_long() -> bool {
-    std::env::var_os("SKEP_TEST_LONG").is_some()
-}
 
 /// A definition whose objects have a `spec` with this schema.
 fn definition(kind: &str, spec: Value) -> Value {

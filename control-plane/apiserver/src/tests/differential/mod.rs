@@ -21,10 +21,10 @@ use skep_admission::{AdmissionWebhooks, BuiltIn};
 use skep_cel::Rules;
 use skep_registry::hooks::full;
 use skep_registry::request::UserInfo;
+use skep_testing::wait;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use webhooks::Webhooks;
 
 /// The user of the recorded requests.
@@ -108,19 +108,12 @@ async fn start_server(head: &Value, name: &str) -> Replica {
         assert!([200, 201, 409].contains(&answer.code), "{}", answer.body);
     }
     let ready = json!({"method": "GET", "path": head["ready"], "type": "application/json", "body": ""});
-    let served = async {
-        while send(&replica, &ready).await.0.code != 200 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        // Webhooks and policies are in force when the responses to these requests have their texts.
-        for marker in head["markers"].as_array().into_iter().flatten() {
-            let text = marker["text"].as_str().unwrap();
-            while !send(&replica, marker).await.0.body.to_string().contains(text) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), served).await.unwrap();
+    wait::until("the server is ready", async || send(&replica, &ready).await.0.code == 200).await;
+    // Webhooks and policies are in force when the responses to these requests have their texts.
+    for marker in head["markers"].as_array().into_iter().flatten() {
+        let text = marker["text"].as_str().unwrap();
+        wait::until(text, async || send(&replica, marker).await.0.body.to_string().contains(text)).await;
+    }
     replica
 }
 
@@ -151,19 +144,14 @@ async fn wait_for_condition(
     let path = step["path"].as_str().unwrap().split('?').next().unwrap();
     let path = format!("{path}/{}", answer.body["metadata"]["name"].as_str().unwrap());
     let read = json!({"method": "GET", "path": path, "type": "application/json", "body": ""});
-    let condition_set = async {
-        loop {
-            let conditions = send(replica, &read).await.0.body["status"]["conditions"].clone();
-            let all = conditions.as_array().map(Vec::as_slice).unwrap_or_default();
-            if all.iter().any(|condition| {
-                condition["type"] == *last && values.iter().any(|value| condition["status"] == *value)
-            }) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), condition_set).await.unwrap();
+    wait::until(&format!("{path} has the condition {last}"), async || {
+        let conditions = send(replica, &read).await.0.body["status"]["conditions"].clone();
+        let all = conditions.as_array().map(Vec::as_slice).unwrap_or_default();
+        all.iter().any(|condition| {
+            condition["type"] == *last && values.iter().any(|value| condition["status"] == *value)
+        })
+    })
+    .await;
 }
 
 /// The differences between two trees: path, our value, upstream's value.

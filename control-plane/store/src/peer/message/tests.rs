@@ -1,10 +1,10 @@
 use openraft::{CommittedLeaderId, EntryPayload};
+use skep_testing::Random;
 
 use super::*;
 use crate::{
     command::{Batch, Request, RequestId},
     raft::Entry,
-    testing::Rng,
     types::{Compare, KeyValue, Op, Txn},
 };
 
@@ -98,7 +98,7 @@ fn messages_and_answers_arrive_as_they_were_sent() {
 
 /// Decodes each text cut anywhere, and with random damage.
 fn damage(texts: &[Bytes], decodes: impl Fn(&[u8]) -> bool) {
-    let mut rng = Rng(11);
+    let mut rng = Random::new(11);
     for bytes in texts {
         for cut in 0..bytes.len() {
             assert!(!decodes(&bytes[..cut]), "cut at {cut}");
@@ -106,8 +106,8 @@ fn damage(texts: &[Bytes], decodes: impl Fn(&[u8]) -> bool) {
         for _ in 0..500 {
             let mut damaged = bytes.to_vec();
             for _ in 0..1 + rng.below(4) {
-                let at = rng.below(damaged.len() as u64) as usize;
-                damaged[at] = rng.next() as u8;
+                let at = rng.below(damaged.len());
+                damaged[at] = rng.number() as u8;
             }
             decodes(&damaged);
         }

@@ -7,11 +7,12 @@ use openraft::{
     CommittedLeaderId, EntryPayload, RaftLogReader,
     storage::{RaftLogStorage, RaftLogStorageExt},
 };
+use skep_testing::{Random, wait};
 
 use super::{format::*, *};
 use crate::{
     command::{Batch, Command},
-    testing::{Rng, TempDir},
+    testing::TempDir,
     types::{Op, Txn},
 };
 
@@ -175,19 +176,19 @@ fn frames_of_an_earlier_use_of_the_file_are_ignored() {
 #[test]
 fn random_corruption_does_not_panic() {
     let (header, data, _) = segment();
-    let mut rng = Rng(42);
+    let mut rng = Random::new(42);
     for _ in 0..3000 {
         let mut bad = data.clone();
         for _ in 0..1 + rng.below(8) {
-            let at = rng.below(700) as usize;
-            bad[at] = rng.next() as u8;
+            let at = rng.below(700_usize);
+            bad[at] = rng.number() as u8;
         }
         if let (Ok(found), Ok(_)) = (scan(&bad, &header), Header::decode(&bad)) {
             for body in found.bodies {
                 assert!(record(&bad[body], &Values::plain()).is_ok());
             }
         }
-        let start = rng.below(700) as usize;
+        let start = rng.below(700_usize);
         let _ = record(&bad[start..], &Values::plain());
     }
 }
@@ -506,11 +507,7 @@ async fn fill(mut log: Log) -> bool {
 
 /// Waits until `writes` cannot go on because the disk is full.
 async fn until_full(log: &Log, mut writes: Pin<&mut impl Future>) {
-    let full = async {
-        while log.full().is_none() {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
+    let full = wait::until("the disk is full", async || log.full().is_some());
     tokio::select! {
         _ = &mut writes => panic!("the disk is not full"),
         () = full => {}

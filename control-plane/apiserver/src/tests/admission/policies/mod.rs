@@ -8,6 +8,7 @@ use crate::tests::admission::webhooks::{self as webhooks, CONFIG_MAPS, PODS, con
 use crate::tests::secure::{ROOT, SecureServer, warnings};
 use serde_json::{Value, json};
 use skep_registry::annotations::AuditAnnotations;
+use skep_testing::wait;
 use std::sync::Arc;
 
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
@@ -68,13 +69,10 @@ async fn serve_widgets(server: &SecureServer) -> &'static str {
     });
     server.make("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
     let widgets = "/apis/example.com/v1/namespaces/d/widgets";
-    let served = async {
-        while server.send(ROOT, "GET", widgets, &Value::Null).await.code != 200 {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
-    // The timeout only keeps a failing test from hanging.
-    tokio::time::timeout(std::time::Duration::from_secs(30), served).await.unwrap();
+    wait::until("widgets are served", async || {
+        server.send(ROOT, "GET", widgets, &Value::Null).await.code == 200
+    })
+    .await;
     widgets
 }
 

@@ -1,6 +1,7 @@
 //! Devices that have counters in common or belong to several claims, and searches among many devices.
 
 use super::*;
+use skep_testing::Random;
 
 /// The slices of a pool whose devices, named by their numbers, consume these amounts of a counter.
 fn partitions(total: i64, amounts: &[i64]) -> [Value; 2] {
@@ -116,11 +117,8 @@ impl Count {
 
 #[test]
 fn random_claims_get_what_is_left_and_never_more() {
-    let mut random = 7u64;
-    let mut draw = move |below: usize| {
-        random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        (random >> 33) as usize % below
-    };
+    let mut random = Random::new(7);
+    let mut draw = |bound: usize| random.below(bound);
     let mut refusals = 0;
     for _ in 0..200 {
         let amounts: Vec<i64> = (0..5).map(|_| draw(5) as i64).collect();
