@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use xtask::{kernel, proc};
 
+/// Where systemd mounts file systems on demand.
+const SYSTEMD_MOUNTS: [&str; 3] = ["/run/credentials", "/run/user", "/proc/sys/fs/binfmt_misc"];
+
 /// Mounts, processes, interfaces and other resources of the machine, by kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
@@ -14,12 +17,19 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Takes a snapshot.
+    /// Takes a snapshot, without what systemd creates at any time for its services and for logins.
     #[must_use]
     pub fn take() -> Self {
-        let mounts: BTreeSet<String> =
-            kernel::mounts().iter().map(|mount| format!("{} {}", mount.kind, mount.at.display())).collect();
-        let cgroups = kernel::cgroup_roots().iter().flat_map(|root| tree(root)).collect();
+        let mounts: BTreeSet<String> = kernel::mounts()
+            .iter()
+            .filter(|mount| !SYSTEMD_MOUNTS.iter().any(|at| mount.at.starts_with(at)))
+            .map(|mount| format!("{} {}", mount.kind, mount.at.display()))
+            .collect();
+        let cgroups = kernel::cgroup_roots()
+            .iter()
+            .flat_map(|root| tree(root))
+            .filter(|cgroup| !is_unit(cgroup))
+            .collect();
         let pins = tree(Path::new("/sys/fs/bpf"));
         let run = tree(Path::new("/run/skep"));
         let shims = names(Path::new("/run/containerd/s"));
@@ -63,6 +73,13 @@ impl Snapshot {
     }
 }
 
+/// Whether a cgroup is that of a unit of systemd for the system or a user.
+fn is_unit(cgroup: &str) -> bool {
+    let kind = cgroup.rsplit('.').next().unwrap_or_default();
+    let is_in_slice = cgroup.split('/').any(|name| matches!(name, "system.slice" | "user.slice"));
+    kind == "mount" || (is_in_slice && matches!(kind, "scope" | "service" | "slice" | "socket"))
+}
+
 fn tree(root: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut folders = vec![root.to_path_buf()];
@@ -87,10 +104,16 @@ fn lines(file: &str) -> BTreeSet<String> {
     fs::read_to_string(file).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-/// Network namespaces of all processes.
+/// Network namespaces of all processes, except those in other units of systemd than this process.
 fn namespaces() -> BTreeSet<String> {
+    let own = lines("/proc/self/cgroup");
+    let counts = |pid: &&i32| {
+        !lines(&format!("/proc/{pid}/cgroup"))
+            .difference(&own)
+            .any(|line| line.starts_with("0::") && is_unit(line))
+    };
     let link = |pid: &i32| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
-    proc::all().keys().filter_map(link).map(|target| target.display().to_string()).collect()
+    proc::all().keys().filter(counts).filter_map(link).map(|target| target.display().to_string()).collect()
 }
 
 /// Processes of programs that clusters start.
@@ -104,10 +127,11 @@ fn processes() -> BTreeSet<String> {
         .collect()
 }
 
-/// All loaded eBPF programs.
+/// All loaded eBPF programs but systemd's.
 fn programs() -> BTreeSet<String> {
     aya::programs::loaded_programs()
         .flatten()
+        .filter(|program| !program.name().starts_with(b"sd_"))
         .map(|program| format!("{} {}", program.id(), program.name_as_str().unwrap_or_default()))
         .collect()
 }
@@ -128,6 +152,14 @@ mod tests {
         };
         assert_eq!(before.added(&after), ["mount: c", "pin: p"]);
         assert_eq!(after.added(&after), Vec::<String>::new());
+    }
+
+    #[test]
+    fn cgroups_of_clusters_are_not_taken_for_units_of_the_machine() {
+        assert!(is_unit("/sys/fs/cgroup/system.slice/apt-daily.service"));
+        for cgroup in ["skep/a", "kubepods.slice/cri-containerd-1.scope", "user.slice/a.scope/kubepods"] {
+            assert!(!is_unit(&format!("/sys/fs/cgroup/{cgroup}")), "{cgroup}");
+        }
     }
 
     #[test]

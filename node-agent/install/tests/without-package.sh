@@ -3,26 +3,52 @@
 # network, processes, cgroups and a root directory of its own. Instead of systemd, a `systemctl` starts what the units say.
 set -eu
 
-# Runs a function in new namespaces, and in new cgroups below the present ones.
+has_only_cgroup2() {
+    [ -e /sys/fs/cgroup/cgroup.controllers ]
+}
+
+# Runs a function in new namespaces and new cgroups. In cgroup v2, only the root can have both processes and controllers for its children,
+# so there the new cgroup is below the root. Otherwise the new ones are below the present ones.
 in_namespaces() {
     local line name mount at=()
-    while IFS=: read -r _ name line; do
-        name=${name#name=}
-        mount=/sys/fs/cgroup/${name:-unified}
-        [ ! -d "$mount$line" ] || at+=("$mount${line%/}/skep-test-$$")
-    done </proc/self/cgroup
+    if has_only_cgroup2; then
+        enable_controllers /sys/fs/cgroup
+        at=("/sys/fs/cgroup/skep-test-$$")
+    else
+        while IFS=: read -r _ name line; do
+            name=${name#name=}
+            mount=/sys/fs/cgroup/${name:-unified}
+            [ ! -d "$mount$line" ] || at+=("$mount${line%/}/skep-test-$$")
+        done </proc/self/cgroup
+    fi
     mkdir "${at[@]}"
     (
         for cgroup in "${at[@]}"; do
             for file in cpuset.cpus cpuset.mems; do
-                [ ! -e "$cgroup/$file" ] || cat "${cgroup%/*}/$file" >"$cgroup/$file"
+                has_only_cgroup2 || [ ! -e "$cgroup/$file" ] || cat "${cgroup%/*}/$file" >"$cgroup/$file"
             done
             echo "$BASHPID" >"$cgroup/cgroup.procs"
         done
-        exec unshare --net --mount --cgroup --pid --fork --uts --ipc --kill-child bash -eu -c "$(declare -f); $*"
+        exec unshare --cgroup bash -eu -c "$(declare -f); in_cgroup_namespace ${at[0]@Q} $*"
     ) && status=0 || status=$?
     for cgroup in "${at[@]}"; do find "$cgroup" -depth -type d -exec rmdir {} + || true; done
     return "$status"
+}
+
+enable_controllers() {
+    echo +cpu +memory +pids >"$1/cgroup.subtree_control"
+}
+
+# Leaves the root of the cgroup namespace before `unshare` forks, so that no process stays there, and creates the other namespaces.
+in_cgroup_namespace() {
+    local root=$1
+    shift
+    if has_only_cgroup2; then
+        mkdir "$root/host"
+        echo $$ >"$root/host/cgroup.procs"
+        enable_controllers "$root"
+    fi
+    exec unshare --net --mount --pid --fork --uts --ipc --kill-child bash -eu -c "$(declare -f); $*"
 }
 
 # A root directory that shows the machine's and keeps all changes in memory.
@@ -38,21 +64,30 @@ new_root() {
     mount -t proc proc proc
     mount -t sysfs sysfs sys
     mount -t bpf bpf sys/fs/bpf
-    mount -t tmpfs tmpfs sys/fs/cgroup
-    while IFS=: read -r _ name _; do
-        dir=sys/fs/cgroup/${name#name=}
-        case $name in
-        '') mkdir "${dir}unified" && mount -t cgroup2 cgroup2 "${dir}unified" ;;
-        name=*) mkdir "$dir" && mount -t cgroup -o "none,$name" cgroup "$dir" ;;
-        *) mkdir "$dir" && mount -t cgroup -o "$name" cgroup "$dir" ;;
-        esac
-    done </proc/self/cgroup
+    if has_only_cgroup2; then
+        mount -t cgroup2 cgroup2 sys/fs/cgroup
+    else
+        mount -t tmpfs tmpfs sys/fs/cgroup
+        while IFS=: read -r _ name _; do
+            dir=sys/fs/cgroup/${name#name=}
+            case $name in
+            '') mkdir "${dir}unified" && mount -t cgroup2 cgroup2 "${dir}unified" ;;
+            name=*) mkdir "$dir" && mount -t cgroup -o "none,$name" cgroup "$dir" ;;
+            *) mkdir "$dir" && mount -t cgroup -o "$name" cgroup "$dir" ;;
+            esac
+        done </proc/self/cgroup
+    fi
+    # The link of systemd-resolved leads into /run, which is empty here.
+    if [ -L etc/resolv.conf ]; then
+        rm etc/resolv.conf
+        echo 'nameserver 192.0.2.1' >etc/resolv.conf
+    fi
     for dir in run tmp etc/cni etc/kubernetes etc/skep etc/systemd/system opt/cni usr/lib/skep var/lib/cni var/lib/kubelet var/lib/skep; do
         mkdir -p $dir
         mount -t tmpfs tmpfs $dir
     done
     mkdir -p run/systemd/system run/bin
-    declare -f systemctl | sed '1i #!/bin/bash' | sed '$a systemctl "$@"' >run/bin/systemctl
+    declare -f has_only_cgroup2 systemctl | sed '1i #!/bin/bash' | sed '$a systemctl "$@"' >run/bin/systemctl
     chmod +x run/bin/systemctl
     exec chroot . bash -eu -c "$(declare -f); machine; $scenario"
 }
@@ -66,6 +101,8 @@ systemctl() {
         *" enable "*)
             [ -z "$pid" ] || continue
             [ ! -e "$(sed -n 's/^ConditionPathExists=!//p' "/etc/systemd/system/$unit.service")" ] || continue
+            # With this directory and only cgroup v2, containerd would get the cgroup driver that needs a real systemd.
+            if [ "$unit" = skep-containerd ] && has_only_cgroup2; then rmdir /run/systemd/system; fi
             capabilities=$(sed -n '/^CapabilityBoundingSet=/ { s/.*=//; s/ *CAP_/,+/g; p }' "/etc/systemd/system/$unit.service")
             eval "exec setsid ${capabilities:+setpriv --no-new-privs --bounding-set=-all${capabilities,,}} \
                 $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$unit.service")" >"/run/$unit.log" 2>&1 </dev/null &
@@ -113,6 +150,7 @@ nothing_is_left() {
 
 own_containerd() {
     skep init --node-name node || { tail -n 30 /run/*.log && exit 1; }
+    mkdir -p /run/systemd/system
     skep status
     dns_is_confined || { tail -n 30 /run/skep-dns.log && exit 1; }
     skep reset --force
@@ -175,7 +213,7 @@ image_archive() (
 # A static pod runs in a containerd that has another container, too.
 containerd_of_the_machine() {
     local init=(skep init --node-name node --container-runtime-endpoint unix:///run/containerd/containerd.sock) image=localhost/sleep:1
-    mkdir -p /var/lib/containerd /var/lib/skep/images /etc/kubernetes/manifests
+    mkdir -p /usr/lib/cni /var/lib/containerd /var/lib/skep/images /etc/kubernetes/manifests
     mount -t tmpfs tmpfs /var/lib/containerd
     mount -t tmpfs tmpfs /usr/lib/cni
     image_archive >/var/lib/skep/images/sleep.tar
