@@ -18,7 +18,7 @@ pub fn another_build(cluster: &TestCluster) -> Result<Layout> {
     let own = &cluster.layout;
     let other = Layout { root: own.root.clone(), target: cluster.config.dir.join("another-build") };
     fs::create_dir_all(other.bin()).with_context(|| format!("{}", other.bin().display()))?;
-    if crate::is_long() {
+    if skep_testing::run::is_long() {
         let options = EbpfOptions { target: own.target.clone(), log: true, install: true };
         fs::copy(build_ebpf(&own.root, &options)?, other.bin().join("skep-ebpf.o"))?;
     } else {

@@ -38,16 +38,10 @@ pub use xtask::proc::until;
 
 /// Size of a sample: the first number in the gate, the second with `cargo xtask test --long`.
 pub fn sample((gate, long): (usize, usize)) -> usize {
-    if is_long() { long } else { gate }
+    if skep_testing::run::is_long() { long } else { gate }
 }
 
 /// Versions of a client, the oldest first: the newest in the gate, all with `cargo xtask test --long`.
 pub fn versions<T, const N: usize>(all: [T; N]) -> impl Iterator<Item = T> {
     all.into_iter().skip(sample((N - 1, 0)))
-}
-
-/// Whether this runs by `cargo xtask test --long`.
-#[must_use]
-pub fn is_long() -> bool {
-    std::env::var_os("SKEP_TEST_LONG").is_some()
 }

@@ -3,7 +3,8 @@
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use skep_tests::{TestCluster, is_long, objects};
+use skep_testing::run::is_long;
+use skep_tests::{TestCluster, objects};
 use xtask::proc::{Process, all, command_line};
 
 /// Entries that are added before each fault.
@@ -86,8 +87,6 @@ fn databases_keep_their_entries_when_pods_and_processes_end() -> Result<()> {
     let mut databases = vec![Database::redis(&cluster)?];
     if is_long() {
         databases.push(Database::postgresql(&cluster)?);
-    } else {
-        eprintln!("NOT RUN: PostgreSQL, which is a download of 50 MiB; `cargo xtask test --long` runs it");
     }
     for database in &databases {
         cluster.create("/apis/apps/v1/namespaces/default/statefulsets", &database.stateful_set())?;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use skep_pods::devices::core::pod_resources::{ListPodResourcesRequest, PodResources};
 use skep_pods::grpc;
+use skep_testing::skip;
 use skep_tests::drivers::DriverProcess;
 use skep_tests::{TestCluster, objects};
 use xtask::api::elements;
@@ -135,7 +136,7 @@ fn processors(cluster: &TestCluster, pod: &str) -> Result<String> {
 #[test]
 fn devices_and_processors_belong_to_one_pod_at_a_time() -> Result<()> {
     // Pods share the first processor, so a machine with a single one has none for a container alone.
-    let has_spare = std::thread::available_parallelism()?.get() > 1;
+    let has_spare = !skip::unless(std::thread::available_parallelism()?.get() > 1, "two processors");
     let policies = [
         "--cpu-manager-policy=static",
         "--reserved-cpus=0",

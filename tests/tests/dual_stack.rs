@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use skep_testing::skip;
 use skep_tests::connectivity::{Server, agents_repair_routes, demo_on, node_reaches, strings};
 use skep_tests::{Snapshot, TestCluster, objects};
 
@@ -60,8 +61,7 @@ fn service(cluster: &TestCluster, name: &str, policy: Option<&str>) -> Result<Va
 fn pods_and_services_are_reached_over_ipv4_and_ipv6() -> Result<()> {
     let before = Snapshot::take();
     let cluster = TestCluster::start_nodes(2)?;
-    if cluster.config.ipv6.is_none() {
-        // Without IPv6 in the kernel, clusters have IPv4 only, which other tests cover.
+    if skip::unless(cluster.config.ipv6.is_some(), "IPv6 in the kernel") {
         return Ok(());
     }
     nodes_have_both(&cluster)?;

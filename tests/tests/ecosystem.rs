@@ -16,8 +16,9 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::{Value, json};
+use skep_testing::skip;
 use skep_tests::{TestCluster, objects};
 use xtask::cluster::program::on_node;
 use xtask::gate::ecosystem::Programs;
@@ -150,12 +151,8 @@ fn definition(group: &str, version: &str, kind: &str) -> Value {
     })
 }
 
-/// The folder that an environment variable names. If it is unset, prints `advice` and returns `None`, or fails with `CI=true`.
-fn given_folder(variable: &str, advice: &str) -> Result<Option<PathBuf>> {
+/// The folder that an environment variable names. If it is unset, the test is skipped because of what it `needs`.
+fn given_folder(variable: &str, needs: &str) -> Option<PathBuf> {
     let folder = std::env::var_os(variable).map(PathBuf::from);
-    if folder.is_none() {
-        ensure!(!xtask::gate::is_ci(), "{advice}");
-        eprintln!("skipped: {advice}");
-    }
-    Ok(folder)
+    if skip::unless(folder.is_some(), needs) { None } else { folder }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_images::load::Outcome;
+use skep_testing::skip;
 use skep_tests::matrix::{
     self, Case, FAR, Family, From, HOLDER, Kind, NEAR, Policy, Protocol, SourceAddress,
 };
@@ -308,14 +309,19 @@ impl Matrix {
 #[test]
 fn services_of_all_kinds_reach_the_eligible_backends() -> Result<()> {
     // Without IPv6 in the kernel, clusters have IPv4 only.
-    let all = matrix::all(TestCluster::plan()?.0.ipv6.is_some());
+    let all = possible_cases()?;
     let cases = if skep_tests::sample((0, 1)) == 1 { all } else { matrix::pairwise(&all) };
     Matrix::start(&cases, false)?.check_all(&cases)
 }
 
 #[test]
 fn direct_server_return_preserves_the_client_address() -> Result<()> {
-    let mut cases = matrix::all(TestCluster::plan()?.0.ipv6.is_some());
+    let mut cases = possible_cases()?;
     cases.retain(|case| case.by_uplink() && case.policy == Policy::Cluster);
     Matrix::start(&cases, true)?.check_all(&cases)
+}
+
+/// The cases that this machine can run.
+fn possible_cases() -> Result<Vec<Case>> {
+    Ok(matrix::all(!skip::unless(TestCluster::plan()?.0.ipv6.is_some(), "IPv6 in the kernel")))
 }

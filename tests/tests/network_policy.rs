@@ -11,6 +11,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
+use skep_testing::skip;
 use skep_tests::connectivity::{Server, demo_on};
 use skep_tests::reach::{Client, never_reached};
 use skep_tests::traffic::plugin;
@@ -261,6 +262,7 @@ fn ports_and_addresses_are_selected(scene: &Scene<'_>) -> Result<()> {
     scene.expect("a range of ports to be open to everyone", &[&["admin"], &["admin"], &["admin"]])?;
 
     let config = &scene.cluster.config;
+    let _ = skip::unless(config.ipv6.is_some(), "IPv6 in the kernel");
     let ranges = [Some(&config.cluster_cidr), config.ipv6.as_ref().map(|ipv6| &ipv6.cluster_cidr)];
     let far = scene.clients.get(1).context("a client")?.ips(scene.cluster)?;
     let blocks = ranges.into_iter().flatten().zip(far).map(|(range, ip)| {

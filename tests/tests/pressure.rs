@@ -5,7 +5,8 @@ use std::fs;
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use serde_json::{Value, json};
-use skep_tests::{TestCluster, is_long, objects};
+use skep_testing::run::is_long;
+use skep_tests::{TestCluster, objects};
 use xtask::api::{condition, elements};
 use xtask::kernel;
 
@@ -115,10 +116,6 @@ fn node_recovers_by_evicting_only_the_pod_that_caused_a_shortage() -> Result<()>
         let pods = cluster.config.cgroup(cluster.node(1)?).context("no cgroup")?.join("kubepods/pids.max");
         let limit = kernel::cgroup_roots().iter().find_map(|root| fs::read_to_string(root.join(&pods)).ok());
         assert_eq!(limit, Some(format!("{}\n", pid_capacity()? - RESERVED_PIDS)));
-    } else {
-        eprintln!(
-            "NOT RUN: disk, inodes and process ids, which take two minutes; `cargo xtask test --long` runs them"
-        );
     }
     assert_eq!(cluster.stop(), Vec::<String>::new());
     Ok(())

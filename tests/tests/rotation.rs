@@ -117,12 +117,6 @@ fn rotate(cluster: &mut TestCluster) -> Result<()> {
 
 #[test]
 fn no_request_fails_while_all_keys_are_rotated() -> Result<()> {
-    if !skep_tests::is_long() {
-        eprintln!(
-            "NOT RUN: the rotation with a node, which takes two minutes; `cargo xtask test --long` runs it"
-        );
-        return Ok(());
-    }
     let mut cluster = TestCluster::start_servers(3)?;
     rotate(&mut cluster).with_context(|| cluster.logs())?;
     assert_eq!(cluster.stop(), Vec::<String>::new());

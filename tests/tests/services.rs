@@ -11,7 +11,9 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use skep_images::load::Outcome;
 use skep_object::load_balancer;
-use skep_tests::{TestCluster, is_long, objects, sample};
+use skep_testing::run::is_long;
+use skep_testing::skip;
+use skep_tests::{TestCluster, objects, sample};
 use xtask::cluster::{lan, traffic};
 use xtask::run::{command, text, which};
 
@@ -26,7 +28,10 @@ const BATCH: (usize, usize) = (100, 5000);
 fn netfilter() -> Result<String> {
     let mut rules = String::new();
     for program in ["iptables-save", "ip6tables-save", "iptables-legacy-save", "ip6tables-legacy-save"] {
-        if let Some(program) = which(program) {
+        let found = which(program);
+        if !skip::unless(found.is_some(), program)
+            && let Some(program) = found
+        {
             let saved = text(&mut command(program))?;
             // Without comments, which contain the time, and without the counters of chains.
             let lines = saved.lines().filter(|line| !line.starts_with('#'));

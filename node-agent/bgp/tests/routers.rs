@@ -28,11 +28,9 @@ struct Network {
 }
 
 impl Network {
-    /// `None` without root, unless `CI=true` is set: then it fails.
+    /// `None` if the test is skipped.
     fn new(software: Software, neighbors: &[Neighbor]) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-            eprintln!("NOT RUN: this test needs root");
+        if skep_testing::skip::unless_root() {
             return None;
         }
         unshare(CloneFlags::CLONE_NEWNET).unwrap();

@@ -19,6 +19,7 @@ use rtnetlink::{LinkBridge, LinkUnspec};
 use skep_dataplane::Forwarding;
 use skep_dataplane::firewall::interface_of;
 use skep_dataplane::{Protocol, TcMode};
+use skep_testing::skip;
 
 const BULK: usize = 300_000;
 
@@ -100,8 +101,8 @@ fn pods_reach_ports_that_netfilter_publishes() {
 fn pods_reach_published_ports_behind_a_bridge() {
     both(|sandbox, p| {
         let Some(node) = bypassing(sandbox, p) else { return };
-        if !Path::new("/proc/sys/net/bridge").exists() {
-            return eprintln!("NOT RUN: the kernel module br_netfilter is not loaded");
+        if skip::unless(Path::new("/proc/sys/net/bridge").exists(), "the kernel module br_netfilter") {
+            return;
         }
         let (container, [own, peer]) = (Netns::new(), second(p));
         wire::netlink(async |h| h.link().add(LinkBridge::new("second").build()).execute().await);

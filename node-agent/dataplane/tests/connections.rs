@@ -17,6 +17,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, socket};
 use skep_abi::{Addr, Edge, EdgeKey, limits, proto};
 use skep_dataplane::{Dataplane, OpenConnection, Protocol, TcMode};
+use skep_testing::wait;
 
 /// The edge of TCP connections without a Service.
 fn key(client: IpAddr, server: (IpAddr, u16)) -> EdgeKey {
@@ -27,15 +28,14 @@ fn key(client: IpAddr, server: (IpAddr, u16)) -> EdgeKey {
 /// The only edge, with the name of its Service instead of the number, when this many connections have ended or failed.
 /// (Applications may see the end of a connection before it is counted.)
 fn only_edge(dataplane: &Dataplane, ended: u64) -> (EdgeKey, Option<String>, Edge) {
-    for _ in 0..1000 {
-        if let [(key, edge)] = dataplane.edges().unwrap().as_slice()
-            && edge.closed + edge.failed >= ended
-        {
-            return (EdgeKey { service: 0, ..*key }, dataplane.service_name(key.service), *edge);
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    panic!("{:?}", dataplane.edges().unwrap());
+    let mut edges = Vec::new();
+    let is_counted = wait::within(wait::LIMIT, || {
+        edges = dataplane.edges().unwrap();
+        matches!(edges.as_slice(), [(_, edge)] if edge.closed + edge.failed >= ended)
+    });
+    assert!(is_counted, "{edges:?}");
+    let (key, edge) = edges[0];
+    (EdgeKey { service: 0, ..key }, dataplane.service_name(key.service), edge)
 }
 
 #[test]

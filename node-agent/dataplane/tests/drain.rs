@@ -6,11 +6,11 @@ use crate::common;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
-use std::time::Duration;
 
 use common::world::{NODE_PORT, Plan, WAIT, both, far_pod, node, service};
 use common::{Netns, Sandbox};
 use skep_dataplane::{Dataplane, Drain, Error, Protocol, TcMode, remove_all, status_from_pins};
+use skep_testing::wait;
 
 const NODE: (&str, &str) = ("test", "n1.example.org");
 
@@ -87,11 +87,7 @@ fn open_connections_can_end_while_new_ones_reach_the_network_stack() {
             close(stream);
         }
         // The last packet of a connection may arrive while its entry is removed.
-        let have_ended = (0..1000).any(|_| {
-            std::thread::sleep(Duration::from_millis(10));
-            drain.open_connections().unwrap() == 0
-        });
-        assert!(have_ended);
+        wait::blocking("all connections have ended", || drain.open_connections().unwrap() == 0);
         assert!(remove_all(&sandbox.dir, NODE.0, NODE.1).unwrap());
         assert_eq!(server(&mut connect(&node.world, p)), 'n');
     });

@@ -185,7 +185,7 @@ fn interrupted_layout_change_is_completed_by_the_next_agent() {
         assert!(ended && all > 100, "{all} changes");
         connected.assert_works();
         // All of them with SKEP_TEST_LONG, else a sample.
-        let step = if std::env::var_os("SKEP_TEST_LONG").is_some() { 1 } else { all / 8 };
+        let step = if skep_testing::run::is_long() { 1 } else { all / 8 };
         for at in (1..=all).step_by(step) {
             downgrade_pins(sandbox);
             let (_, ended) = agent_killed_at(sandbox, at);

@@ -8,19 +8,18 @@ use crate::common;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::os::fd::AsRawFd as _;
-use std::time::{Duration, Instant};
 
 use common::packet::extension::{fragment, options, routing};
 use common::packet::{Ip, Packet, segment};
 use common::policies::{Policies, enforce, ports};
-use common::random::Random;
 use common::wire::raw;
-use common::world::{self, Plan, V4, V6, WAIT};
+use common::world::{self, Plan, V4, V6};
 use common::{Netns, Sandbox, preloaded, wire};
 use nix::sys::socket::{LinkAddr, MsgFlags, sendto};
 use skep_abi::policy::ANY_CLASS;
 use skep_dataplane::Forwarding;
 use skep_dataplane::TcMode;
+use skep_testing::{Random, wait};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -197,7 +196,7 @@ fn datagram(r: &mut Random, mut ip: Ip, protocol: u8, from: u16) -> (Vec<Packet>
     let mut frames = vec![frame(0, start.is_some(), &first[..end])];
     match r.below(10) {
         0..5 => frames[0].0.extend(&decoy[end..]),
-        5..7 => frames[0].0.extend((0..r.below(40)).map(|_| r.word() as u8)),
+        5..7 => frames[0].0.extend((0..r.below(40)).map(|_| r.number() as u8)),
         7 => {
             is_regular = false;
             let length = 14 + r.below(frames[0].0.len() - 14);
@@ -226,15 +225,11 @@ fn send(r: &mut Random, sender: &Sender, judge: &mut Judge, numbers: &mut impl I
         for frame in &frames {
             sendto(sender.frames.as_raw_fd(), &frame.0, &sender.link, MsgFlags::empty()).unwrap();
         }
-        let began = Instant::now();
-        loop {
+        let is_done = wait::within(wait::LIMIT, || {
             assert_eq!(judge.read(sender), [""; 0], "after {frames:x?}");
-            if !must_arrive || judge.arrived.contains(&(protocol, from)) {
-                break;
-            }
-            assert!(began.elapsed() < WAIT.unwrap(), "this is allowed: {frames:x?}");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+            !must_arrive || judge.arrived.contains(&(protocol, from))
+        });
+        assert!(is_done, "this is allowed: {frames:x?}");
         controls.extend(must_arrive.then_some((protocol, frames.len())));
     }
     assert_eq!(controls.len(), 6, "each protocol has arrived whole and in fragments: {controls:?}");
@@ -250,7 +245,7 @@ fn run(sandbox: &Sandbox, p: &'static Plan, seed: u64) {
     let rules = PROTOCOLS.map(|protocol| ports(ANY_CLASS, protocol, ALLOWED..=ALLOWED));
     let ingress = Policies::of(dataplane).pod(to, Some(&rules), None);
     let egress = Policies::of(dataplane).pod(from, None, Some(&rules));
-    let (mut r, mut numbers) = (Random(seed), 1..20_000);
+    let (mut r, mut numbers) = (Random::new(seed), 1..20_000);
     for (what, sender, policies, queued, forwarding) in [
         ("ingress rules, redirected", &pod, &ingress, false, Forwarding::Kernel),
         ("ingress rules, through the stack", &pod, &ingress, true, Forwarding::Kernel),
@@ -271,8 +266,8 @@ fn run(sandbox: &Sandbox, p: &'static Plan, seed: u64) {
 
 #[test]
 fn random_packets_reach_only_sockets_that_policies_allow() {
-    let long = std::env::var_os("SKEP_TEST_LONG").is_some();
-    let one = std::env::var("SKEP_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
+    let long = skep_testing::run::is_long();
+    let one = skep_testing::run::seed();
     for seed in one.map_or(0..SEEDS[usize::from(long)], |seed: u64| seed..seed + 1) {
         for p in [&V4, &V6] {
             preloaded(move |sandbox| run(sandbox, p, seed));

@@ -10,10 +10,11 @@ use common::world::{Node, ask, both, node, service, tcp_server};
 use nix::net::if_::if_indextoname;
 use skep_dataplane::firewall::ingress_programs;
 use skep_dataplane::{Dataplane, Protocol, TcMode};
+use skep_testing::skip;
 
 #[test]
 fn programs_that_accept_everything_do_not_keep_packets_from_the_dataplane() {
-    if KernelVersion::current().unwrap() < KernelVersion::new(6, 6, 0) {
+    if skip::unless(KernelVersion::current().unwrap() >= KernelVersion::new(6, 6, 0), "Linux 6.6 or later") {
         return; // filters have priorities instead of an order
     }
     both(|sandbox, p| {

@@ -8,13 +8,13 @@ use crate::common;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
-use std::time::Duration;
 
 use common::policies::entries;
 use common::world::{NODE_PORT, Node, Plan, WAIT, ask, both, node, service, tcp_server};
 use common::{Sandbox, wire};
 use skep_abi::{Addr, Edge, EdgeKey, proto};
 use skep_dataplane::{Protocol, TcMode};
+use skep_testing::wait;
 
 /// A node with a Service for its second pod. Packets of the first one are translated.
 fn node_with_service(sandbox: &Sandbox, p: &'static Plan, protocol: Protocol) -> Node {
@@ -92,16 +92,13 @@ fn service_without_endpoints_refuses_packets() {
 
 /// The only edge, when this many connections were opened; with `has_end`, when they have ended, too.
 fn only_edge(node: &Node, opened: u64, has_end: bool) -> (EdgeKey, Edge) {
-    for _ in 0..1000 {
-        if let [(key, edge)] = node.dataplane.edges().unwrap().as_slice()
-            && edge.opened >= opened
-            && (!has_end || edge.closed >= opened)
-        {
-            return (*key, *edge);
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    panic!("{:?}", node.dataplane.edges().unwrap());
+    let mut edges = Vec::new();
+    let is_counted = wait::within(wait::LIMIT, || {
+        edges = node.dataplane.edges().unwrap();
+        matches!(edges.as_slice(), [(_, edge)] if edge.opened >= opened && (!has_end || edge.closed >= opened))
+    });
+    assert!(is_counted, "{edges:?}");
+    edges[0]
 }
 
 fn assert_names(node: &Node, p: &Plan, key: &EdgeKey, protocol: u8) {
@@ -166,11 +163,9 @@ fn connection_to_a_removed_endpoint_that_is_silent_is_aborted() {
         node.dataplane.sync_services(&service(p, Protocol::Tcp, &[])).unwrap();
         node.pods[1].run(|| wire::down(wire::index("eth0")));
         client.write_all(b"?").unwrap();
-        let is_aborted = (0..200).any(|_| {
-            std::thread::sleep(Duration::from_millis(100));
+        wait::blocking("the socket without an answer is aborted", || {
             node.dataplane.abort_stale_sockets().unwrap().aborted == 1
         });
-        assert!(is_aborted, "20 s without an answer");
         assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
         process.kill().unwrap();
         process.wait().unwrap();

@@ -7,7 +7,6 @@ mod common;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::linux::net::TcpStreamExt as _;
-use std::time::{Duration, Instant};
 
 use aya::maps::{HashMap, Map, MapData};
 use common::node::{NEXT, Node, REDIRECT, V4, V6, both, pod, run, v4, v6};
@@ -20,6 +19,7 @@ use common::{Netns, Sandbox, sandboxed, wire};
 use skep_abi::policy::ANY_CLASS;
 use skep_abi::{Addr, limits};
 use skep_dataplane::{Config, Dataplane, DropReason, PolicyTables, Protocol, TcMode};
+use skep_testing::wait;
 
 const TCP: u8 = 6;
 const SYN: u8 = 0x02;
@@ -246,11 +246,7 @@ fn sockets_of_isolated_pods_reach_what_rules_allow() {
         let before = dropped();
         allow(&[ports(FRIEND, TCP, 8080..=8080)]);
         stream.write_all(b"more").unwrap();
-        let began = Instant::now();
-        while dropped() == before {
-            assert!(began.elapsed() < WAIT.unwrap(), "the connection continues");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait::blocking("a packet of the connection is dropped", || dropped() != before);
         allow(&[ports(FRIEND, TCP, 8080..=9090)]);
         stream.read_exact(&mut received).unwrap();
         assert_eq!(&received, b"more", "it was sent again when it was allowed again");
@@ -342,10 +338,6 @@ fn peers_of_pods_are_known_while_connections_are_open() {
         enforce(dataplane, &Policies::of(dataplane).class(p.world, WORLD).pod(a, None, Some(&[all(WORLD)])));
         let send = move || UdpSocket::bind((p.pods[0], 0)).unwrap().send_to(b"?", (p.world, 443)).unwrap();
         pods[0].run(send);
-        let began = Instant::now();
-        while !is_connected() {
-            assert!(began.elapsed() < WAIT.unwrap(), "the datagram is not known");
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait::blocking("the datagram is known", is_connected);
     });
 }

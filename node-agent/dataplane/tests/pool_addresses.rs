@@ -10,11 +10,11 @@ use skep_abi::neighbor::{Arp, MacAddr, mac};
 use skep_abi::pool::{Mark, role};
 use skep_abi::{Addr, PoolAddress, Sighting, bytes_of};
 use skep_dataplane::{Dataplane, Protocol, ServiceSpec, ServiceView, TcMode};
+use skep_testing::Random;
 
 use crate::common;
 use common::node::{DROP, NEXT, Node, Plan, REDIRECT, run, v4, v6};
 use common::packet::{IcmpError, Ip, Packet};
-use common::random::Random;
 use common::world::{self, FORWARDINGS, WAIT};
 use common::{Sandbox, wire};
 
@@ -136,7 +136,7 @@ fn only_the_holder_answers_and_it_yields_to_a_better_one() {
 #[test]
 fn damaged_questions_get_no_other_answer_and_move_nothing() {
     common::node::both(|sandbox, p| {
-        let (node, mut random) = (Node::new(sandbox), Random(1));
+        let (node, mut random) = (Node::new(sandbox), Random::new(1));
         set(&node.dataplane, p.balancer, node.uplink, role::HOLDER);
         let (_, expected) = inbound(sandbox, &node, &question(p, role::STRANGER, 0));
         for _ in 0..500 {
@@ -146,7 +146,7 @@ fn damaged_questions_get_no_other_answer_and_move_nothing() {
             packet.0.truncate(shortest + random.below(packet.0.len()));
             for _ in 0..random.below(3) {
                 let at = 14 + random.below(packet.0.len());
-                packet.0.iter_mut().skip(at).take(1).for_each(|byte| *byte = random.word() as u8);
+                packet.0.iter_mut().skip(at).take(1).for_each(|byte| *byte = random.number() as u8);
             }
             let (verdict, out) = inbound(sandbox, &node, &packet);
             assert!(verdict != REDIRECT || out.0.len() <= expected.0.len(), "{packet:x?}");

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use common::{Netns, preloaded, sandboxed, wire};
 use skep_dataplane::{Config, Dataplane, Endpoint, HostPort, PortSpec, Protocol, ServiceSpec, ServiceView};
+use skep_testing::wait;
 
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
@@ -331,11 +332,7 @@ fn tcp_connections_are_aborted_when_the_removed_endpoint_is_unresponsive() {
         );
         pod.run(|| wire::down(wire::index("eth0")));
         client.write_all(b"?").unwrap();
-        let silent = (0..200).any(|_| {
-            std::thread::sleep(Duration::from_millis(100));
-            abort_stale().aborted == 1
-        });
-        assert!(silent, "20 s without an answer");
+        wait::blocking("the socket without an answer is aborted", || abort_stale().aborted == 1);
         assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
     });
 }

@@ -20,6 +20,7 @@ use nix::sys::socket::{
     listen, recv, socket,
 };
 use skep_dataplane::{Config, Dataplane, Forwarding, PortSpec, Protocol, TcMode, XdpMode};
+use skep_testing::skip;
 
 /// Checks traffic between pods, host and external machine in all directions, and its counters.
 fn check_traffic(sandbox: &Sandbox, p: &'static Plan, tc: TcMode) -> Node {
@@ -335,10 +336,11 @@ fn ask_by_association(from: IpAddr, to: SocketAddr, bytes: usize) -> String {
 }
 
 #[test]
+#[ignore = "needs SCTP: the group `systemd` runs it on Debian's kernel"]
 fn sctp_sockets_reach_services_and_external_servers() {
     both(|sandbox, p| {
-        if association_socket((p.any, 0).into()).is_none() {
-            return eprintln!("NOT RUN: this kernel has no SCTP");
+        if skip::unless(association_socket((p.any, 0).into()).is_some(), "SCTP in the kernel") {
+            return;
         }
         let node = node(sandbox, p, TcMode::Probe);
         far_pod(&node, p);

@@ -9,7 +9,6 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use common::node::{DROP, NEXT, REDIRECT, run};
 use common::packet::{Ip, Packet};
@@ -24,6 +23,7 @@ use skep_dataplane::firewall::{Machine, Rules};
 use skep_dataplane::{
     Config, Dataplane, DropReason, Protocol, TcMode, Tunnel, TunnelSenders, Uplinks, uplinks_from_pins,
 };
+use skep_testing::{skip, wait};
 
 /// The node's address on a second network, and that of another machine there.
 pub(crate) fn second(p: &Plan) -> [IpAddr; 2] {
@@ -130,15 +130,12 @@ fn vlan_packets_are_left_to_the_vlan_interface() {
     });
 }
 
-/// Makes the host reject forwarded packets; false if no tool can add rules.
+/// Makes the host reject forwarded packets; false if the test is skipped because no tool can add rules.
 pub(crate) fn refuse_forwarded() -> bool {
     let refuse = |program: &str| Command::new(program).args(["-A", "FORWARD", "-j", "REJECT"]).status();
     let done =
         ["iptables", "ip6tables"].iter().all(|program| refuse(program).is_ok_and(|status| status.success()));
-    if !done {
-        eprintln!("NOT RUN: no iptables on this machine can add filter rules");
-    }
-    done
+    !skip::unless(done, "iptables and ip6tables that can add filter rules")
 }
 
 #[test]
@@ -334,17 +331,14 @@ fn only_permitted_senders_reach_pods_through_the_tunnel() {
         let dropped = || drops(&node.dataplane, DropReason::TunnelSender);
         // Whether the datagram arrives at the socket, instead of being dropped.
         let arrives = |from: &UdpSocket, to: IpAddr, at: &UdpSocket| {
-            let (before, began) = (dropped(), Instant::now());
+            let (before, mut has_arrived) = (dropped(), false);
             at.set_nonblocking(true).unwrap();
             from.send_to(&forged, (to, 4789)).unwrap();
-            while at.recv(&mut [0; 100]).is_err() {
-                if dropped() > before {
-                    return false;
-                }
-                assert!(began.elapsed() < WAIT.unwrap(), "the datagram to {to} is lost");
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            true
+            wait::blocking(&format!("the datagram to {to} arrives or is dropped"), || {
+                has_arrived = at.recv(&mut [0; 100]).is_ok();
+                has_arrived || dropped() > before
+            });
+            has_arrived
         };
         let of_node = [p.node, own, IpAddr::from([192, 0, 2, 255]), IpAddr::from([255; 4])];
         assert!(of_node.iter().all(|to| arrives(&pod, *to, &receiver)), "without a restriction");

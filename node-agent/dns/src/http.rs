@@ -245,9 +245,7 @@ mod tests {
         assert_eq!(query.name, "nothing.default.svc.cluster.local");
         assert_eq!((query.record.as_str(), query.code.as_str()), ("AAAA", "NXDOMAIN"));
         drop(stream);
-        while handler.metrics.clients.are_followed() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        skep_testing::wait::until("nobody follows", async || !handler.metrics.clients.are_followed()).await;
     }
 
     #[tokio::test]
@@ -280,9 +278,8 @@ mod tests {
         stream.write_all((head + &body).as_bytes()).await.unwrap();
         // Before the request has arrived, nothing has to wait.
         let name = "10-244-0-9.default.pod.cluster.local";
-        while !matches!(query(&handler, &format!("{name}."), RecordType::A), Action::Hold(_)) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        let is_held = async || matches!(query(&handler, &format!("{name}."), RecordType::A), Action::Hold(_));
+        skep_testing::wait::until("the answer is held", is_held).await;
         let mut text = String::new();
         stream.read_to_string(&mut text).await.unwrap();
         let (_, body) = text.split_once("\r\n\r\n").unwrap();

@@ -9,11 +9,11 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use skep_dns::view::View;
 use skep_observe::{DomainRequest, DomainWatch};
+use skep_testing::wait;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -80,11 +80,7 @@ async fn get_as(user: Option<u32>, at: SocketAddr, path: &str) -> std::io::Resul
 }
 
 async fn wait_until_started(at: SocketAddr) {
-    let begun = Instant::now();
-    while get(at, "/healthz").await.is_err() {
-        assert!(begun.elapsed() < common::TIMEOUT, "the program does not start");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::until("the program has started", async || get(at, "/healthz").await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -137,9 +133,8 @@ async fn stub_domains_need_no_other_server() {
 
 #[tokio::test]
 async fn with_a_user_it_has_no_capabilities_and_tells_only_root_about_pods() {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-        return eprintln!("NOT RUN: this test needs root");
+    if skep_testing::skip::unless_root() {
+        return;
     }
     // As on an installed machine, the user cannot enter the directory above its own.
     let closed = tempfile::tempdir().unwrap();
@@ -186,9 +181,7 @@ async fn with_a_user_it_has_no_capabilities_and_tells_only_root_about_pods() {
         format!("POST /domains HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     let mut stream = TcpStream::connect(http).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
-    let begun = Instant::now();
-    while !std::fs::metadata(data.join("domains.json")).is_ok_and(|file| file.uid() == 4321) {
-        assert!(begun.elapsed() < common::TIMEOUT, "the user writes nothing");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let is_written =
+        async || std::fs::metadata(data.join("domains.json")).is_ok_and(|file| file.uid() == 4321);
+    wait::until("the user has written the names", is_written).await;
 }

@@ -9,6 +9,7 @@ use k8s_cri::v1::{Image, ListImagesRequest};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use skep_import::import;
+use skep_testing::wait;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -62,12 +63,8 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
         start.arg("--config").arg(at("config.toml")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let process = start.spawn().expect("cannot run containerd; install the package containerd");
         let out = Self { dir, process };
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !out.ctr(&["version"]).status.success() {
-            let log = || std::fs::read_to_string(out.path("log")).unwrap();
-            assert!(Instant::now() < deadline, "containerd does not answer: {}", log());
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let answers = wait::within(wait::LIMIT, || out.ctr(&["version"]).status.success());
+        assert!(answers, "containerd does not answer: {}", std::fs::read_to_string(out.path("log")).unwrap());
         out
     }
 
@@ -89,15 +86,11 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
     async fn find_image(&self, name: &str) -> Image {
         let channel = containerd_client::connect(self.path("socket")).await.unwrap();
         let mut images = ImageServiceClient::new(channel);
-        let deadline = Instant::now() + Duration::from_secs(30);
-        loop {
+        let find = async || {
             let all = images.list_images(ListImagesRequest::default()).await.unwrap().into_inner().images;
-            if let Some(image) = all.iter().find(|i| i.repo_tags.iter().any(|tag| tag == name)) {
-                return image.clone();
-            }
-            assert!(Instant::now() < deadline, "{name} is not among {all:?}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+            all.into_iter().find(|image| image.repo_tags.iter().any(|tag| tag == name))
+        };
+        wait::value(&format!("the CRI lists {name}"), find).await
     }
 
     /// Runs containerd's garbage collection; returns whether an image is still complete.

@@ -7,13 +7,14 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
 use serde_json::{Value, json};
 use skep_client::{Config, HttpClient};
+use skep_testing::wait;
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const SKEP: &str = env!("CARGO_BIN_EXE_skep");
 
@@ -128,11 +129,10 @@ impl Machine {
         let (kubeconfig, name) = (self.root.join("var/lib/skep/node/kubeconfig"), name.to_owned());
         let machine = fs::read_to_string(self.root.join("etc/machine-id")).unwrap();
         std::thread::spawn(move || {
-            let end = Instant::now() + Duration::from_secs(120);
-            while !started.exists() {
-                assert!(Instant::now() < end, "the agent of {name} was never started");
-                std::thread::sleep(Duration::from_millis(20));
-            }
+            assert!(
+                wait::within(2 * wait::LIMIT, || started.exists()),
+                "the agent of {name} was never started"
+            );
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
             call(&kubeconfig, Method::POST, "/api/v1/nodes", Some(&node)).unwrap();
             report_ready(&kubeconfig, &name, &machine);
@@ -141,13 +141,9 @@ impl Machine {
 
     /// Repeats a command until it succeeds, because the servers of a busy machine may answer each other late.
     fn patiently(&self, arguments: &[&str]) -> Completed {
-        let end = Instant::now() + Duration::from_secs(60);
-        loop {
-            let completed = self.skep(arguments);
-            if completed.code == Some(0) || Instant::now() > end {
-                return completed;
-            }
-        }
+        let mut last: Option<Completed> = None;
+        let _ = wait::within(wait::LIMIT, || last.insert(self.skep(arguments)).code == Some(0));
+        last.unwrap()
     }
 
     /// Runs the command of a printed line, with further words.
@@ -162,11 +158,7 @@ impl Drop for Machine {
         if let Ok(pid) = fs::read_to_string(self.root.join("server.pid")) {
             let pid = nix::unistd::Pid::from_raw(pid.trim().parse().unwrap());
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM);
-            let end = Instant::now() + Duration::from_secs(20);
-            while Path::new(&format!("/proc/{pid}/exe")).exists() && Instant::now() < end {
-                std::thread::sleep(Duration::from_millis(20));
-            }
-            if Path::new(&format!("/proc/{pid}/exe")).exists() {
+            if !wait::within(Duration::from_secs(20), || !Path::new(&format!("/proc/{pid}/exe")).exists()) {
                 let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
             }
         }
@@ -443,11 +435,9 @@ fn servers_join_a_cluster_and_one_leaves_it() {
     let store = third.root.join("var/lib/skep/store");
     fs::remove_dir_all(&store).unwrap();
     third.systemctl("enable");
-    let end = Instant::now() + Duration::from_secs(60);
-    while !fs::read_to_string(third.root.join("server.log")).unwrap().contains("store has no data") {
-        assert!(Instant::now() < end, "the server does not say that its data is missing");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait::blocking("the server says that its data is missing", || {
+        fs::read_to_string(third.root.join("server.log")).unwrap().contains("store has no data")
+    });
     assert!(!store.exists());
     let output = third.patiently(&["reset"]);
     assert_eq!(output.code, Some(0), "{output:?}");

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // helpers of tests
 
+use skep_testing::skip;
 use std::path::Path;
 use std::process::Command;
 
@@ -18,12 +19,8 @@ fn node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone() {
 /// Runs a function of the script.
 fn run(scenario: &str) {
     let has_containerd = Command::new("containerd").arg("--version").output().is_ok();
-    if !nix::unistd::geteuid().is_root() || !has_containerd || !Path::new("/sys/fs/cgroup/unified").exists() {
-        assert!(
-            std::env::var("CI").as_deref() != Ok("true"),
-            "this test needs root, containerd and cgroup v1"
-        );
-        return eprintln!("NOT RUN: this test needs root, containerd and cgroup v1");
+    if skip::unless_root() || skip::unless(has_containerd, "containerd") {
+        return;
     }
     let programs = Path::new(env!("CARGO_BIN_EXE_skep")).parent().unwrap();
     for program in ["skep-server", "skep-agent", "skep-dns", "skep-cni"] {

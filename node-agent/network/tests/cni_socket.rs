@@ -9,6 +9,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use skep_network::veth::Sources;
 use skep_network::{Attachment, Config, Dataplane, Network};
+use skep_testing::wait;
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -34,12 +35,7 @@ impl Dataplane for NoPrograms {
 }
 
 async fn connect(socket: &Path) -> UnixStream {
-    loop {
-        match UnixStream::connect(socket).await {
-            Ok(stream) => return stream,
-            Err(_) => tokio::task::yield_now().await,
-        }
-    }
+    wait::value("the CNI socket", async || UnixStream::connect(socket).await.ok()).await
 }
 
 /// Asks whether the network is ready.

@@ -17,6 +17,7 @@ use skep_network::ipam::{Ipam, Ranges, Record};
 use skep_network::monitor::Monitor;
 use skep_network::veth::{self, Sources};
 use skep_network::{Attachment, Config, Dataplane, Network};
+use skep_testing::wait;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -130,12 +131,8 @@ async fn ask(dir: &Path, command: &str, sandbox: &str, ifname: &str, pod: &PodNa
         "command": command, "containerId": sandbox, "ifname": ifname, "netns": pod.path(),
         "args": "K8S_POD_NAMESPACE=n;K8S_POD_NAME=p", "config": {"cniVersion": "1.0.0"},
     });
-    let mut stream = loop {
-        match UnixStream::connect(dir.join("cni.sock")).await {
-            Ok(stream) => break stream,
-            Err(_) => tokio::task::yield_now().await,
-        }
-    };
+    let socket = dir.join("cni.sock");
+    let mut stream = wait::value("the CNI socket", async || UnixStream::connect(&socket).await.ok()).await;
     stream.write_all(request.to_string().as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut answer = Vec::new();

@@ -133,7 +133,7 @@ impl TrustedServer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::unistd::{Uid, fchown, geteuid};
+    use nix::unistd::{Uid, fchown};
     use std::net::{TcpListener, TcpStream};
     use std::os::fd::AsFd;
 
@@ -183,9 +183,8 @@ mod tests {
 
     #[test]
     fn sockets_of_other_users_are_not_trusted() {
-        if !geteuid().is_root() {
-            assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-            return eprintln!("NOT RUN: this test needs root");
+        if skep_testing::skip::unless_root() {
+            return;
         }
         let give_away = |socket: &dyn AsFd| fchown(socket.as_fd(), Some(Uid::from_raw(1234)), None).unwrap();
         for (listener, at) in servers() {

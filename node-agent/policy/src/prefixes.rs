@@ -160,21 +160,15 @@ mod tests {
 
     #[test]
     fn random_sets_are_allowed_exactly() {
-        let mut seed = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = |bound: u64| {
-            seed ^= seed << 13;
-            seed ^= seed >> 7;
-            seed ^= seed << 17;
-            seed % bound
-        };
+        let mut random = skep_testing::Random::new(1);
         for _ in 0..300 {
             let mut set = || {
-                let mut set = if next(3) == 0 { Traffic::all() } else { Traffic::default() };
-                for _ in 0..next(4) {
-                    let first = next(100) as u16 * 655;
-                    let last = first.saturating_add([0, 1, 7, 3000, u16::MAX][next(5) as usize]);
-                    let range = Traffic::range(PROTOCOLS[next(3) as usize], (first, last));
-                    set = if next(2) == 0 { set.or(&range) } else { set.without(&range) };
+                let mut set = if random.one_in(3) { Traffic::all() } else { Traffic::default() };
+                for _ in 0..random.below(4) {
+                    let first = random.below(100_u16) * 655;
+                    let last = first.saturating_add(random.pick(&[0, 1, 7, 3000, u16::MAX]));
+                    let range = Traffic::range(random.pick(&PROTOCOLS), (first, last));
+                    set = if random.one_in(2) { set.or(&range) } else { set.without(&range) };
                 }
                 set
             };

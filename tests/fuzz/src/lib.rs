@@ -5,10 +5,8 @@
 
 mod bgp;
 mod gateway;
-mod mutator;
 mod targets;
 
-pub use mutator::Mutator;
 pub use targets::{TARGETS, Target};
 
 /// The target with this name.

@@ -2,7 +2,11 @@
 
 #![allow(missing_docs, clippy::expect_used)]
 
-use skep_fuzz::{Mutator, target};
+mod mutator;
+
+use mutator::Mutator;
+use skep_fuzz::target;
+use skep_testing::Random;
 
 /// Runs a target with its seeds and mutations of them.
 fn run(name: &str, rounds: usize) {
@@ -10,8 +14,8 @@ fn run(name: &str, rounds: usize) {
     for seed in target.seeds {
         target.run(seed);
     }
-    let rounds = if std::env::var_os("SKEP_TEST_LONG").is_some() { rounds * 100 } else { rounds };
-    let mut mutator = Mutator::new(0x0123_4567_89ab_cdef);
+    let rounds = if skep_testing::run::is_long() { rounds * 100 } else { rounds };
+    let mut mutator = Mutator(Random::new(0x0123_4567_89ab_cdef));
     for _ in 0..rounds {
         let input = mutator.input(target.seeds);
         // A failing input can be reproduced, because the mutator is deterministic.

@@ -6,6 +6,7 @@ pub use software::{AS, Neighbor, Software};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use skep_testing::wait;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -13,7 +14,7 @@ use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 
 /// How long [`Router::wait`] waits.
@@ -100,12 +101,8 @@ impl Router {
     ///
     /// # Errors
     /// At the time limit, with the router's log.
-    pub fn wait(&self, what: &str, mut done: impl FnMut() -> bool) -> Result<()> {
-        let began = Instant::now();
-        while !done() {
-            ensure!(began.elapsed() < TIMEOUT, "timed out waiting for {what}\n{}", self.read("log"));
-            std::thread::sleep(Duration::from_millis(50));
-        }
+    pub fn wait(&self, what: &str, done: impl FnMut() -> bool) -> Result<()> {
+        ensure!(wait::within(TIMEOUT, done), "timed out waiting for {what}\n{}", self.read("log"));
         Ok(())
     }
 

@@ -1,11 +1,11 @@
 //! Sequences of server-side apply by several field managers, with and without force, and of updates by others.
 
 use super::edits::plausible;
-use super::random::Random;
 use super::{APPLY, Case, Example, MERGE, STRATEGIC, Step, patches};
 use serde_json::{Map, Value, json};
 use skep_api::Schema;
 use skep_api::schema::{ListType, Node};
+use skep_testing::Random;
 
 /// Number of sequences for an example.
 pub(super) fn rounds(example: &Example) -> usize {
@@ -36,7 +36,7 @@ pub(super) fn case(example: &Example, number: usize, round: usize, random: &mut 
         _ => steps.push(apply("one", false, &path, object.clone())),
     }
     for turn in 0..4 {
-        let manager = random.pick(&["one", "two", "three"]).copied().unwrap_or_default();
+        let manager = random.choose(&["one", "two", "three"]).copied().unwrap_or_default();
         steps.push(match random.below(10) {
             0..6 => {
                 let vary = if random.percent(60) { 25 } else { 0 };
@@ -78,7 +78,7 @@ fn named(object: &Value) -> Value {
 }
 
 /// A part of an object, as a field manager would apply it; `vary` percent of its values are changed.
-fn part(example: &Example, object: &Value, vary: usize, random: &mut Random) -> Value {
+fn part(example: &Example, object: &Value, vary: u64, random: &mut Random) -> Value {
     let mut body = match example.schema() {
         Some(schema) => random_part(schema, object, vary, random),
         None => {
@@ -102,7 +102,7 @@ fn part(example: &Example, object: &Value, vary: usize, random: &mut Random) -> 
     body
 }
 
-fn random_part(schema: Schema<'_>, value: &Value, vary: usize, random: &mut Random) -> Value {
+fn random_part(schema: Schema<'_>, value: &Value, vary: u64, random: &mut Random) -> Value {
     match (schema.node(), value) {
         (Node::Struct(_), Value::Object(map)) => {
             let mut kept = Map::new();

@@ -1,10 +1,10 @@
 //! Changes of single fields: removed, unknown, of a wrong type, out of range, or not allowed there.
 
-use super::random::Random;
 use super::{Case, Example, JSON_PATCH, Step};
 use serde_json::{Value, json};
 use skep_api::Schema;
 use skep_api::schema::Node;
+use skep_testing::Random;
 
 /// A change of a field.
 #[derive(Clone, Debug, PartialEq)]

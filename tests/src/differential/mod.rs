@@ -10,12 +10,11 @@ mod catalog;
 mod edits;
 pub mod generated;
 mod patches;
-mod random;
 #[cfg(test)]
 mod tests;
 
-use random::Random;
 use serde_json::{Value, json};
+use skep_testing::Random;
 
 pub use catalog::{Example, examples};
 

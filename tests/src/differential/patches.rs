@@ -1,11 +1,11 @@
 //! Patches of existing objects: strategic merge patch with its directives, JSON merge patch and JSON patch.
 
 use super::edits::plausible;
-use super::random::Random;
 use super::{Case, Example, JSON_PATCH, MERGE, STRATEGIC, Step};
 use serde_json::{Map, Value, json};
 use skep_api::Schema;
 use skep_api::schema::{Field, Node};
+use skep_testing::Random;
 
 /// Patches of an object as dry runs, so that they do not depend on each other.
 pub(super) fn cases(example: &Example, number: usize, random: &mut Random) -> Vec<Case> {
@@ -105,7 +105,7 @@ pub(super) fn merge(
         }
     }
     if strategic && depth > 0 && random.percent(5) {
-        let directive = random.pick(&["replace", "delete", "merge", "bogus"]).copied().unwrap_or_default();
+        let directive = random.choose(&["replace", "delete", "merge", "bogus"]).copied().unwrap_or_default();
         patch.insert("$patch".into(), directive.into());
     }
     patch.into()
@@ -116,7 +116,7 @@ fn map(schema: Schema<'_>, value: &Value, strategic: bool, random: &mut Random) 
     let Some(element) = schema.element() else { return json!({"patched": {"deep": 1}}) };
     let mut patch = json!({"patched": plausible(element, 0)});
     let keys: Vec<&String> = value.as_object().into_iter().flat_map(Map::keys).collect();
-    if let Some(&key) = random.pick(&keys) {
+    if let Some(&key) = random.choose(&keys) {
         let old = value.get(key).unwrap_or(&Value::Null);
         patch[key.as_str()] = if random.percent(50) { Value::Null } else { varied(element, old, random) };
     }
@@ -191,7 +191,7 @@ pub(super) fn unknown(object: &Value, random: &mut Random) -> Value {
     let keys: Vec<(&String, &Value)> = object["spec"].as_object().into_iter().flatten().collect();
     let mut spec = json!({"added": "x"});
     for _ in 0..2 {
-        if let Some((key, value)) = random.pick(&keys) {
+        if let Some((key, value)) = random.choose(&keys) {
             spec[key.as_str()] = match (value, random.below(4)) {
                 (_, 0) => Value::Null,
                 (Value::Object(_), 1) => json!({"a": null, "z": "9"}),
@@ -230,8 +230,8 @@ fn operations(object: &Value, random: &mut Random) -> Value {
     });
     let mut operations = Vec::new();
     for _ in 0..=random.below(3) {
-        let at = random.pick(&all).cloned().unwrap_or_default();
-        let other = random.pick(&all).cloned().unwrap_or_default();
+        let at = random.choose(&all).cloned().unwrap_or_default();
+        let other = random.choose(&all).cloned().unwrap_or_default();
         let value = object.pointer(&at).cloned().unwrap_or_default();
         let parent = at.rsplit_once('/').map(|(parent, _)| parent.to_owned()).unwrap_or_default();
         operations.push(match random.below(12) {

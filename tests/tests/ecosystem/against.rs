@@ -19,10 +19,10 @@ pub(super) struct Project {
 }
 
 impl Project {
-    /// `None` if no folder is given, so that the test is skipped. With `CI=true` that is an error.
+    /// `None` if no folder is given, so that the test is skipped.
     pub(super) fn find(name: &'static str) -> Result<Option<Self>> {
-        let advice = format!("the test needs {name}: run `cargo xtask test ecosystem --against DIR`");
-        let Some(folder) = given_folder(AGAINST, &advice)? else { return Ok(None) };
+        let needs = format!("{name} in the folder of `cargo xtask test ecosystem --against DIR`");
+        let Some(folder) = given_folder(AGAINST, &needs) else { return Ok(None) };
         let manifests = folder.join(name);
         ensure!(manifests.is_dir(), "the folder {} is missing", manifests.display());
         Ok(Some(Project { name, manifests, bin: folder.join("bin") }))

@@ -17,8 +17,8 @@ const TRAEFIK_CHART: &str = "SKEP_TRAEFIK_CHART";
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn chart_of_traefik_gets_an_address_and_serves_ports_80_and_443() -> Result<()> {
-    let advice = format!("set {TRAEFIK_CHART} to the folder of Traefik's chart");
-    let Some(chart) = given_folder(TRAEFIK_CHART, &advice)? else { return Ok(()) };
+    let needs = format!("the folder of Traefik's chart in {TRAEFIK_CHART}");
+    let Some(chart) = given_folder(TRAEFIK_CHART, &needs) else { return Ok(()) };
     let lab = Lab::start()?;
     up::create_pool(&lab.config, &lab.api)?;
     import_traefik(&lab, &chart)?;

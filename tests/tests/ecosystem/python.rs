@@ -48,8 +48,8 @@ impl Lab {
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn the_python_client_passes_its_own_tests() -> Result<()> {
-    let advice = format!("PyPI lacks `kubernetes/e2e_test`: set {CLIENT_SOURCE} to a checkout of the client");
-    let source = given_folder(CLIENT_SOURCE, &advice)?;
+    let needs = format!("a checkout of the client in {CLIENT_SOURCE}: PyPI lacks `kubernetes/e2e_test`");
+    let source = given_folder(CLIENT_SOURCE, &needs);
     let lab = Lab::start()?;
     lab.serve_images()?;
     let others = FAIL_UPSTREAM.iter().map(|test| format!("not {test}")).collect::<Vec<_>>().join(" and ");

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use serde_json::{Value, json};
-use skep_tests::{TestCluster, is_long, objects, sample};
+use skep_testing::run::is_long;
+use skep_tests::{TestCluster, objects, sample};
 use xtask::api::condition;
 
 use super::client::{Authority, Client, Connection};

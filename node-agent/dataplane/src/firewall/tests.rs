@@ -93,9 +93,9 @@ fn firewalld_rejects_pods_without_a_zone() {
 
 #[test]
 fn nft_output_is_parsed() {
-    if !nix::unistd::geteuid().is_root() || Command::new("nft").arg("--version").output().is_err() {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root and nft");
-        return eprintln!("NOT RUN: this test needs root and nft");
+    let has_nft = Command::new("nft").arg("--version").output().is_ok();
+    if skep_testing::skip::unless_root() || skep_testing::skip::unless(has_nft, "nft") {
+        return;
     }
     let thread = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();

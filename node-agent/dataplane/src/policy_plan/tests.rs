@@ -4,16 +4,9 @@ use std::net::Ipv4Addr;
 
 use skep_abi::policy::verdict_prefix::{CLASS, PORT, PROTO};
 use skep_abi::proto;
+use skep_testing::Random;
 
 use super::*;
-
-/// Pseudo-random numbers below a bound.
-fn random(mut seed: u64) -> impl FnMut(u64) -> u64 {
-    move |below| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) % below
-    }
-}
 
 /// Number of addresses; the even ones are pods.
 const ADDRESSES: u8 = 8;
@@ -76,13 +69,13 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn random(random: &mut impl FnMut(u64) -> u64) -> Self {
+    fn random(random: &mut Random) -> Self {
         let rules = [(); PODS.len()].map(|()| {
             // Few rules, so that connections differ.
-            let (a, b, c) = (random(18), random(18), random(18));
-            (random(4) != 0).then_some(1 << a | 1 << b | 1 << c)
+            let (a, b, c) = (random.below(18_u64), random.below(18_u64), random.below(18_u64));
+            (!random.one_in(4)).then_some(1 << a | 1 << b | 1 << c)
         });
-        Self { rules, selected: [(); SELECTORS as usize].map(|()| random(256) as u8 & 0b0101_0101) }
+        Self { rules, selected: [(); SELECTORS as usize].map(|()| random.number() as u8 & 0b0101_0101) }
     }
 
     /// The atoms that rules name, one bit each.
@@ -147,7 +140,7 @@ fn writes(maps: &PolicyTables, desired: &PolicyTables, sizes: Sizes) -> Vec<Writ
 
 #[test]
 fn connections_have_their_old_or_new_verdict_during_an_update() {
-    let mut random = random(1);
+    let mut random = Random::new(1);
     let mut maps = PolicyTables::default();
     let mut cluster = Cluster { rules: [None; PODS.len()], selected: [0; SELECTORS as usize] };
     let mut changed = 0;
@@ -179,7 +172,7 @@ fn unchanged_tables_need_no_writes() {
 
 #[test]
 fn interrupted_update_is_completed() {
-    let mut random = random(2);
+    let mut random = Random::new(2);
     let [first, second] = [(); 2].map(|()| Cluster::random(&mut random));
     let (old, new) = (first.tables(first.atoms()), second.tables(second.atoms()));
     let all = writes(&old, &new, Sizes::LIMITS);
@@ -193,7 +186,7 @@ fn interrupted_update_is_completed() {
 
 #[test]
 fn update_without_room_for_both_tables_opens_no_pod() {
-    let mut random = random(3);
+    let mut random = Random::new(3);
     let mut cluster = Cluster::random(&mut random);
     let mut maps = cluster.tables(cluster.atoms());
     for _ in 0..30 {
@@ -220,25 +213,27 @@ fn update_without_room_for_both_tables_opens_no_pod() {
 }
 
 /// Any tables, with denials and with ranges inside one another.
-fn random_tables(random: &mut impl FnMut(u64) -> u64) -> PolicyTables {
+fn random_tables(random: &mut Random) -> PolicyTables {
     let mut tables = PolicyTables::default();
     for last in 0..ADDRESSES {
-        if random(2) == 0 {
-            tables.classes.insert(address(last), 1 + random(4));
+        if random.one_in(2) {
+            tables.classes.insert(address(last), 1 + random.below(4));
         }
         let free = last.trailing_zeros().min(3);
-        if random(3) != 0 {
-            tables.blocks.insert((address(last), 128 - free), random(5));
+        if !random.one_in(3) {
+            tables.blocks.insert((address(last), 128 - free), random.below(5));
         }
     }
     for _ in 0..30 {
-        let (port, prefix) = PORTS[random(3) as usize];
-        let prefix = if random(4) == 0 { CLASS } else { prefix };
-        let verdict = if random(3) == 0 { verdict::DENY } else { verdict::ALLOW };
-        tables.verdicts.insert(key(rule_set::FIRST + random(3), random(5), port, prefix), verdict);
+        let (port, prefix) = PORTS[random.below(3_usize)];
+        let prefix = if random.one_in(4) { CLASS } else { prefix };
+        let verdict = if random.one_in(3) { verdict::DENY } else { verdict::ALLOW };
+        tables
+            .verdicts
+            .insert(key(rule_set::FIRST + random.below(3), random.below(5), port, prefix), verdict);
     }
     for pod in PODS {
-        let ingress = rule_set::FIRST + random(3);
+        let ingress = rule_set::FIRST + random.below(3);
         tables.pods.insert(pod, PodPolicies { ingress, ..PodPolicies::default() });
     }
     tables
@@ -246,11 +241,11 @@ fn random_tables(random: &mut impl FnMut(u64) -> u64) -> PolicyTables {
 
 #[test]
 fn part_that_fits_allows_nothing_that_is_denied() {
-    let mut random = random(4);
+    let mut random = Random::new(4);
     let (mut same, mut fewer) = (0, 0);
     for _ in 0..500 {
         let tables = random_tables(&mut random);
-        let mut size = |needed: usize| if random(2) == 0 { needed } else { random(30) as usize };
+        let mut size = |needed: usize| if random.one_in(2) { needed } else { random.below(30_usize) };
         let sizes = Sizes {
             classes: size(tables.classes.len()),
             blocks: size(tables.blocks.len()),

@@ -62,21 +62,17 @@ fn update(services: &mut Services, view: &ServiceView) -> (bool, bool) {
 
 #[test]
 fn incremental_plans_equal_complete_ones() {
-    let mut seed = 0x5eed_u64;
-    let mut random = move |below: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) % below
-    };
+    let mut random = skep_testing::Random::new(0x5eed);
     let mut incremental = 0;
     for _ in 0..100 {
         let mut services = Services::new(Tables::default(), 0);
         let mut current = BTreeMap::new();
         for _ in 0..20 {
-            for _ in 0..=random(3) {
-                let name = random(8) as u8;
-                let endpoints: Vec<u8> = (0..random(4)).map(|_| random(9) as u8 + 1).collect();
-                let shared = (random(4) == 0).then(|| random(3) as u8);
-                match random(4) {
+            for _ in 0..=random.below(3) {
+                let name = random.below(8_u8);
+                let endpoints: Vec<u8> = (0..random.below(4)).map(|_| random.below(9_u8) + 1).collect();
+                let shared = random.one_in(4).then(|| random.below(3_u8));
+                match random.below(4) {
                     0 => drop(current.remove(&name)),
                     _ => drop(current.insert(name, service(name, shared, &endpoints))),
                 }

@@ -294,26 +294,19 @@ fn host_port_has_its_pod_as_backend() {
 
 #[test]
 fn random_updates_keep_maps_consistent() {
-    let mut seed = 0x5eed_u64;
-    let mut random = move |below: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) % below
-    };
+    let mut random = skep_testing::Random::new(0x5eed);
     for _ in 0..100 {
         let (mut tables, mut ids) = fresh();
         for _ in 0..10 {
-            let services: Vec<ServiceSpec> = (0..random(5))
+            let services: Vec<ServiceSpec> = (0..random.below(5_u8))
                 .map(|n| {
-                    let endpoints: Vec<u8> = (0..random(6)).map(|_| random(9) as u8 + 1).collect();
-                    let made = if random(2) == 0 { service } else { exposed };
-                    ServiceSpec {
-                        internal_local: random(2) == 0,
-                        ..made(&format!("s{n}"), n as u8, &endpoints)
-                    }
+                    let endpoints: Vec<u8> = (0..random.below(6)).map(|_| random.below(9_u8) + 1).collect();
+                    let made = if random.one_in(2) { service } else { exposed };
+                    ServiceSpec { internal_local: random.one_in(2), ..made(&format!("s{n}"), n, &endpoints) }
                 })
                 .collect();
-            if random(3) == 0 {
-                ids = Allocator::starting_after((random(12) as u32).wrapping_sub(4));
+            if random.one_in(3) {
+                ids = Allocator::starting_after(random.below(12_u32).wrapping_sub(4));
             }
             step(&mut tables, &mut ids, &view(&services));
         }

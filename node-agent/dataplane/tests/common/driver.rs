@@ -4,6 +4,7 @@ use aya::programs::Xdp;
 use aya::util::KernelVersion;
 use aya_obj::programs::xdp::XdpAttachType;
 use skep_dataplane::LbMode;
+use skep_testing::skip;
 
 use super::node::{Node, Plan, run_in};
 use super::packet::Packet;
@@ -28,7 +29,8 @@ pub fn arrive(sandbox: &Sandbox, node: &Node, packet: &Packet) -> (u32, Packet) 
 /// A node whose uplink has the default route; none if the kernel is older than Linux 5.15, the first that can run XDP
 /// programs on test packets with an input interface.
 pub fn routed(sandbox: &Sandbox, p: &Plan, lb: LbMode) -> Option<Node> {
-    if KernelVersion::current().unwrap() < KernelVersion::new(5, 15, 0) {
+    if skip::unless(KernelVersion::current().unwrap() >= KernelVersion::new(5, 15, 0), "Linux 5.15 or later")
+    {
         return None;
     }
     wire::forward();

@@ -11,7 +11,6 @@ pub mod node;
 pub mod packet;
 pub mod policies;
 pub mod pool;
-pub mod random;
 pub mod table;
 pub mod wire;
 pub mod world;
@@ -25,6 +24,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_dataplane::{Config, Dataplane, Forwarding, LbMode, TcMode, Uplinks, XdpMode};
+use skep_testing::skip;
 
 use pool::Slot;
 
@@ -49,8 +49,7 @@ pub fn object() -> PathBuf {
         .map_or_else(|| root.join("target/skep/bin/skep-ebpf.o"), PathBuf::from)
 }
 
-/// Runs a test in a sandbox, in a thread with namespaces of its own. If the machine lacks something that the test
-/// needs, prints that and skips the test; with `CI=true` the test fails.
+/// Runs a test in a sandbox, in a thread with namespaces of its own. Skips it if the machine lacks what a sandbox needs.
 pub fn sandboxed(test: impl FnOnce(&Sandbox) + Send + 'static) {
     run(|| None, test);
 }
@@ -61,26 +60,21 @@ pub fn preloaded(test: impl FnOnce(&Sandbox) + Send + 'static) {
 }
 
 fn run(slot: fn() -> Option<Slot>, test: impl FnOnce(&Sandbox) + Send + 'static) {
-    let missing = if !nix::unistd::geteuid().is_root() {
-        Some("root".to_owned())
-    } else if !object().is_file() {
-        Some(format!("the eBPF object {} (run `cargo xtask build`)", object().display()))
-    } else if mounted("cgroup2").is_none() {
-        Some("a cgroup2 mount".to_owned())
-    } else {
-        None
-    };
-    if let Some(what) = missing {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs {what}");
-        eprintln!("NOT RUN: this test needs {what}");
+    let built = format!("the eBPF object {} (run `cargo xtask build`)", object().display());
+    if skip::unless_root()
+        || skip::unless(object().is_file(), &built)
+        || skip::unless(mounted("cgroup2").is_some(), "a cgroup2 mount")
+    {
         return;
     }
-    let run = std::thread::spawn(move || {
+    // A skip is recorded with the name of its thread.
+    let name = std::thread::current().name().unwrap_or_default().to_owned();
+    let run = std::thread::Builder::new().name(name).spawn(move || {
         let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
         let sandbox = Sandbox::new(slot(), turn);
         test(&sandbox);
     });
-    if let Err(panic) = run.join() {
+    if let Err(panic) = run.unwrap().join() {
         std::panic::resume_unwind(panic);
     }
 }

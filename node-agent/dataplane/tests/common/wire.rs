@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
-use std::time::Duration;
 
 use aya::programs::{Xdp, XdpMode};
 use nix::sched::{CpuSet, sched_setaffinity};
@@ -13,6 +12,7 @@ use nix::unistd::Pid;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use skep_dataplane::{Uplink, Uplinks};
+use skep_testing::wait;
 
 use super::Netns;
 
@@ -130,13 +130,9 @@ fn await_local_route(addr: Ipv6Addr, ifindex: u32) {
         let is_local = u32::from_str_radix(fields[8], 16).unwrap() & RTF_LOCAL != 0;
         fields[0] == destination && is_local && fields[9] == name
     };
-    for _ in 0..60_000 {
-        if std::fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap().lines().any(is_it) {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    panic!("{addr} on {name} has no local route");
+    wait::blocking(&format!("{addr} on {name} has a local route"), || {
+        std::fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap().lines().any(is_it)
+    });
 }
 
 /// Adds a route.

@@ -75,7 +75,7 @@ pub struct Node {
 
 /// Runs a test in a sandbox for each family. Among the long tests, it runs again on nodes whose kernel forwards packets.
 pub fn both(test: fn(&Sandbox, &'static Plan)) {
-    let long = std::env::var_os("SKEP_TEST_LONG").map(|_| Forwarding::Kernel);
+    let long = skep_testing::run::is_long().then_some(Forwarding::Kernel);
     for forwarding in [Forwarding::Ebpf].into_iter().chain(long) {
         for plan in [&V4, &V6] {
             preloaded(move |sandbox| {

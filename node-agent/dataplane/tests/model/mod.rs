@@ -201,8 +201,8 @@ fn table_difference(expected: &Rows, found: &Rows) -> Option<String> {
 
 /// The seeds of all sequences, or of a single one for debugging.
 fn seeds() -> Range<u64> {
-    let long = std::env::var_os("SKEP_TEST_LONG").is_some();
-    let one = std::env::var("SKEP_TEST_SEED").ok().map(|seed| seed.parse().unwrap());
+    let long = skep_testing::run::is_long();
+    let one = skep_testing::run::seed();
     one.map_or(0..SEQUENCES[usize::from(long)], |seed: u64| seed..seed + 1)
 }
 

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use aya::maps::{HashMap, Map, MapData};
 use skep_abi::policy::ANY_CLASS;
 use skep_dataplane::Network;
+use skep_testing::Random;
 
 use super::headers::{End, TCP, UDP};
 use super::services::contains_ip;
@@ -15,7 +16,6 @@ use crate::common::Sandbox;
 use crate::common::node::{DROP, NEXT, Node, Plan, REDIRECT, both, run};
 use crate::common::packet::{IcmpError, Ip, Packet};
 use crate::common::policies::{Policies, Rule, all, deny, enforce, forget_connections, ports};
-use crate::common::random::Random;
 
 /// Number of events in a sequence.
 const LENGTH: usize = 80;
@@ -64,10 +64,10 @@ impl Rules {
             format!("{}/{}", p.outside, p.bits),
             format!("{}/{}", p.neighbor, p.bits),
         ];
-        let mut ranges: Vec<_> = ranges.into_iter().map(|range| (range, r.below(5) as u64)).collect();
+        let mut ranges: Vec<_> = ranges.into_iter().map(|range| (range, r.below(5_u64))).collect();
         ranges.retain(|_| r.percent(50));
         let mut classes: Vec<_> =
-            [p.pod_a, p.pod_b, p.elsewhere].into_iter().map(|ip| (ip, 1 + r.below(4) as u64)).collect();
+            [p.pod_a, p.pod_b, p.elsewhere].into_iter().map(|ip| (ip, 1 + r.below(4_u64))).collect();
         classes.retain(|_| r.percent(70));
         let pods = [(); 2].map(|()| [(); 2].map(|()| r.percent(70).then(|| rules(r))));
         Self { classes, ranges, pods }
@@ -117,7 +117,7 @@ impl Rules {
 fn rules(r: &mut Random) -> Vec<Rule> {
     let count = r.below(5);
     let rule = |_| {
-        let class = r.below(5) as u64;
+        let class = r.below(5_u64);
         let (first, last) = r.pick(&[(80, 80), (80, 443), (443, 8080), (0, u16::MAX)]);
         match r.below(10) {
             0..2 => all(class),
@@ -268,7 +268,7 @@ fn packet(r: &mut Random, p: &Plan) -> (Option<usize>, Probe, Packet) {
 
 /// Runs the sequence of a seed until node and model differ.
 fn run_sequence(sandbox: &Sandbox, plan: &'static Plan, node: &Node, seed: u64) {
-    let mut r = Random(seed);
+    let mut r = Random::new(seed);
     forget_connections(sandbox);
     let rules = Rules::random(&mut r, plan);
     enforce(&node.dataplane, &rules.tables(node));

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use skep_dataplane::{Endpoint, Network, PortSpec, Protocol, ServiceSpec, ServiceView};
+use skep_testing::Random;
 
 use super::headers::Headers;
 use super::rules::Program;
 use crate::common::node::Plan;
 use crate::common::packet::extension::{fragment, options, routing};
 use crate::common::packet::{IcmpError, Ip, Packet};
-use crate::common::random::Random;
 
 /// An event on a node.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ const SERVICES: u16 = 3;
 
 /// Generates the sequence of a seed.
 pub fn sequence(seed: u64, plan: &Plan, length: usize) -> Sequence {
-    let mut r = Random(seed);
+    let mut r = Random::new(seed);
     let ports = if r.percent(25) { 61_000..=61_003 } else { 61_000..=65_535 };
     let direct_return = r.percent(40);
     let mut events = vec![Event::Services(Box::new(services(&mut r, plan)))];
@@ -207,7 +207,7 @@ fn packet(r: &mut Random, src: IpAddr, dst: IpAddr, dport: u16, id: u32) -> Pack
             0..45 => {
                 let mut packet = Packet::tcp(ip, sport, dport, r.pick(&FLAGS));
                 let l4 = packet.l4();
-                packet.0[l4 + 4..l4 + 12].copy_from_slice(&r.word().to_be_bytes());
+                packet.0[l4 + 4..l4 + 12].copy_from_slice(&r.number().to_be_bytes());
                 packet.0[l4 + 12] = r.pick(&[0x50, 0x50, 0x60, 0xf0]);
                 packet.0[l4 + 16..l4 + 18].fill(0);
                 packet.seal(16)
@@ -233,7 +233,7 @@ fn packet(r: &mut Random, src: IpAddr, dst: IpAddr, dport: u16, id: u32) -> Pack
         let least = 14 + if src.is_ipv4() { 20 } else { 40 }; // the kernel's minimum length
         packet.0.truncate(least + r.below(packet.0.len() - least));
     } else if r.percent(1) {
-        packet.0[14] = r.word() as u8;
+        packet.0[14] = r.number() as u8;
     }
     packet
 }

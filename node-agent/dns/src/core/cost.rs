@@ -109,13 +109,10 @@ mod tests {
     #[test]
     fn large_responses_of_real_servers_are_cheap() {
         let long = Name::from(Ipv6Addr::LOCALHOST);
-        let noise = |seed: u32| {
-            (0..400u32).map(move |at| ((at + seed).pow(2).wrapping_mul(2_654_435_761) >> 24) as u8)
-        };
         let kinds: [&dyn Fn(u32) -> RData; 3] = [
             &|index| RData::from(IpAddr::from([192, 12, 192, index as u8])),
             &|_| RData::PTR(PTR(long.clone())),
-            &|index| RData::NULL(NULL::with(noise(index * 400).collect())),
+            &|index| RData::NULL(NULL::with(skep_testing::Random::new(index.into()).bytes(400))),
         ];
         for (data, count) in kinds.into_iter().flat_map(|data| [(data, 1), (data, 100)]) {
             let mut message = Message::response(0xc000, OpCode::Query);

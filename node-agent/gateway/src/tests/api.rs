@@ -60,17 +60,17 @@ async fn a_gateway_is_ready_with_its_first_table_and_watches_only_the_secrets_of
     let admin =
         async |target: &str| crate::admin::respond(&shared, &target.parse().unwrap(), true).await.into_body();
     let watch = async |part: &str| {
-        eventually(part, async || watches.lock().keys().any(|target: &String| target.contains(part))).await;
+        wait::until(part, async || watches.lock().keys().any(|target: &String| target.contains(part))).await;
         watches.lock().extract_if(.., |target, _| target.contains(part)).next().unwrap()
     };
     let test = async {
-        eventually("the first table", async || {
+        wait::until("the first table", async || {
             admin("/trace?port=8443&url=https://skep/").await.contains("n/of-skep")
         })
         .await;
         assert!(admin("/readyz").await.starts_with("waiting"));
         objects.lock()["secrets"] = json!([]);
-        eventually("ready", async || admin("/readyz").await == "ok\n").await;
+        wait::until("ready", async || admin("/readyz").await == "ok\n").await;
         let (target, mut secret) = watch("/secrets").await;
         assert!(
             target.starts_with("/api/v1/namespaces/n/secrets?") && target.contains("of-skep"),

@@ -37,7 +37,7 @@ async fn requests_and_responses_are_edited_and_mirrored() {
     assert_eq!((&seen["line"], answer.header("x-user")), (&json!("POST /new/a?b"), "set"));
     let headers = ["host", "x-user", "x_user", "x-list", "x-gone"].map(|name| seen["headers"][name].as_str());
     assert_eq!(headers, [Some("inner"), Some("set"), None, Some("own|added"), None]);
-    eventually("the copy arrives", async || copy.count() == 1).await;
+    wait::until("the copy arrives", async || copy.count() == 1).await;
     assert_eq!((&copy.seen.lock()[0]["body"], &seen["body"]), (&json!("ab"), &json!("ab")));
 }
 

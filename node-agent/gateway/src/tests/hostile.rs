@@ -139,10 +139,10 @@ async fn slow_clients_are_disconnected() {
     let trickling = async {
         let mut client = gateway.connect().await;
         let _ = client.write_all(b"GET / HTTP/1.1\r\nX: ").await;
-        eventually("a trickling head is cut off", async || client.write_all(b"x").await.is_err()).await;
+        wait::until("a trickling head is cut off", async || client.write_all(b"x").await.is_err()).await;
     };
     // The time limit for the first request may pass before a busy machine has sent it.
-    let not_reading = eventually("a client that reads nothing is cut off", async || {
+    let not_reading = wait::until("a client that reads nothing is cut off", async || {
         let mut client = gateway.connect().await;
         let _ = client.write_all(b"GET /endless HTTP/1.1\r\nHost: site\r\n\r\n").await;
         let Ok(accepted) = tokio::time::timeout(Duration::from_secs(2), endless.accept()).await else {
@@ -153,7 +153,7 @@ async fn slow_clients_are_disconnected() {
         tokio::io::copy(&mut tokio::io::repeat(0).take(1 << 30), &mut server).await.is_err()
     });
     let stalled_body =
-        eventually("408", async || silent(&POST[..POST.len() - 1]).await.starts_with("HTTP/1.1 408"));
+        wait::until("408", async || silent(&POST[..POST.len() - 1]).await.starts_with("HTTP/1.1 408"));
     tokio::join!(
         silent(""),
         silent(GET),
@@ -162,7 +162,7 @@ async fn slow_clients_are_disconnected() {
         not_reading,
         stalled_body
     );
-    eventually("all slots are free", async || gateway.server.shared.admission.open() == 0).await;
+    wait::until("all slots are free", async || gateway.server.shared.admission.open() == 0).await;
 }
 
 #[tokio::test]
@@ -175,7 +175,7 @@ async fn a_flood_of_resets_ends_its_connection() {
     // Each is reset only when the backend has it, which the limit of the library for HTTP/2 does not count.
     for _ in 0..10 {
         let (before, requests) = (echo.count(), [(); 50].map(|()| client.clone().send_request(hanging())));
-        eventually("the requests arrive", async || client.is_closed() || echo.count() >= before + 50).await;
+        wait::until("the requests arrive", async || client.is_closed() || echo.count() >= before + 50).await;
         drop(requests);
     }
     assert!(client.is_closed() && echo.count() <= 400, "{}", echo.count());
@@ -222,7 +222,7 @@ async fn streams_of_one_client_count_like_its_connections() {
     let client = http2(gateway.connect().await).await;
     let hanging = (0..5).map(|_| send(&client, Request::get("http://site/").header("x-hang", "1"), ""));
     let further = async {
-        eventually("five requests", async || echo.count() == 5).await;
+        wait::until("five requests", async || echo.count() == 5).await;
         send(&client, Request::get("http://site/"), "").await.status
     };
     tokio::select! {

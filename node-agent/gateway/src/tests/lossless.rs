@@ -18,7 +18,7 @@ async fn backends_that_are_killed_once_their_removal_is_applied_lose_no_request(
     };
     let roll = async {
         for revision in 1..=15 {
-            eventually("requests arrive", async || echo.count() > 4).await;
+            wait::until("requests arrive", async || echo.count() > 4).await;
             let next = gateway.echo("web").await;
             gateway.route([("", rule("web"))]);
             gateway.server.shared.endpoints.reach(revision);
@@ -114,12 +114,12 @@ async fn a_gateway_that_exits_asks_its_clients_to_leave_and_serves_them_until_th
         let last = exchange(&mut old, POST).await;
         assert_eq!((last.status, last.header("connection"), &*rest(&mut old).await), (200, "close", ""));
         assert_eq!(gateway.ask("GET /", "").await.status, 200);
-        eventually("GOAWAY", async || send(&new, Request::get("http://site/"), "").await.status == 0).await;
+        wait::until("GOAWAY", async || send(&new, Request::get("http://site/"), "").await.status == 0).await;
         server.write_all(b"HTTP/1.1 204 Late\r\n\r\n").await.unwrap();
         drop(old);
     };
     assert_eq!(tokio::join!(send(&new, Request::get("http://site/slow"), ""), leave).0.status, 204);
-    eventually("all have left", async || gateway.server.shared.admission.open() == 0).await;
+    wait::until("all have left", async || gateway.server.shared.admission.open() == 0).await;
 }
 
 #[tokio::test]
@@ -138,5 +138,5 @@ async fn a_connection_outlives_tables_but_not_its_port() {
     assert_eq!((exchange(&mut client, GET).await.status, &*rest(&mut client).await), (421, ""));
     gateway.server.set_table(Table::default());
     gateway.server.listen().unwrap();
-    eventually("the port is closed", async || TcpStream::connect(gateway.address).await.is_err()).await;
+    wait::until("the port is closed", async || TcpStream::connect(gateway.address).await.is_err()).await;
 }

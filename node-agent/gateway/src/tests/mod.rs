@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use skep_object::Object;
 use skep_routes::table::*;
 use skep_routes::{Kind, Name};
+use skep_testing::wait;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,16 +33,6 @@ fn reserve() -> (TcpSocket, SocketAddr) {
     socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
     let address = socket.local_addr().unwrap();
     (socket, address)
-}
-
-async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    for _ in 0..6000 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    panic!("never happened: {what}");
 }
 
 /// A gateway with one port.

@@ -178,7 +178,7 @@ async fn requests_are_counted_logged_and_explained() {
     for line in
         [r#"route="web",code="2xx"} 1"#, r#"route="empty",code="5xx"} 1"#, r#"route="",code="4xx"} 1"#]
     {
-        eventually(line, async || gateway.admin("/metrics").await.contains(line)).await;
+        wait::until(line, async || gateway.admin("/metrics").await.contains(line)).await;
     }
     let routes: Value = serde_json::from_str(&gateway.admin("/routes").await).unwrap();
     let sums = |route: &Value| json!([route["name"], route["port"], route["requests"], route["errors"]]);

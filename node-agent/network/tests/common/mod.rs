@@ -10,12 +10,9 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 
-/// Runs a test in a new network namespace with its own `/sys`. Skipped without root, unless `CI=true` is set:
-/// then it fails.
+/// Runs a test in a new network namespace with its own `/sys`. Skipped without root.
 pub fn isolated(test: impl AsyncFnOnce(Handle) + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var("CI").as_deref() != Ok("true"), "this test needs root");
-        eprintln!("NOT RUN: this test needs root");
+    if skep_testing::skip::unless_root() {
         return;
     }
     let run = std::thread::spawn(move || {

@@ -7,6 +7,7 @@ use std::thread;
 use serde_json::{Value, json};
 use skep_abi::proto::{ICMP, ICMPV6, SCTP, TCP, UDP};
 use skep_dataplane::PolicyTables;
+use skep_testing::Random;
 
 use super::model::Model;
 use super::replay::replay;
@@ -31,57 +32,37 @@ const PATTERNS: [&str; 3] = ["a.example.com", "*.example.com", "*.b.example.com"
 const DOMAIN_ADDRESSES: [&str; 6] =
     ["192.0.2.1", "203.0.113.1", "fd12::1", "10.244.0.2", "10.244.0.5", "192.0.2.10"];
 
-/// Pseudo-random numbers (splitmix64).
-struct Random(u64);
+/// Draws the parts of clusters.
+struct Generator(Random);
 
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        (self.next() % bound as u64) as usize
-    }
-
-    fn percent(&mut self, percent: usize) -> bool {
-        self.below(100) < percent
-    }
-
-    fn pick<T: Clone>(&mut self, of: &[T]) -> T {
-        of[self.below(of.len())].clone()
-    }
-
+impl Generator {
     fn list(&mut self, most: usize, mut one: impl FnMut(&mut Self) -> Value) -> Value {
-        let length = self.below(most + 1);
+        let length = self.0.below(most + 1);
         (0..length).map(|_| one(self)).collect()
     }
 
     fn labels(&mut self, namespace: &str) -> Arc<Labels> {
         let mut pairs = vec![("name", namespace)];
         for (key, values) in [("app", ["a", "b"]), ("tier", ["x", "y"])] {
-            if self.percent(70) {
-                pairs.push((key, self.pick(&values)));
+            if self.0.percent(70) {
+                pairs.push((key, self.0.pick(&values)));
             }
         }
         labels(&pairs)
     }
 
     fn pod(&mut self) -> Pod {
-        let namespace = self.pick(&NAMESPACES);
+        let namespace = self.0.pick(&NAMESPACES);
         let mut ports = Vec::new();
-        if self.percent(50) {
-            ports.push(port("dns", self.pick(&[TCP, UDP]), 53));
+        if self.0.percent(50) {
+            ports.push(port("dns", self.0.pick(&[TCP, UDP]), 53));
         }
-        if self.percent(70) {
-            ports.push(port("web", self.pick(&[TCP, TCP, SCTP]), self.pick(&[80, 81, 8050])));
+        if self.0.percent(70) {
+            ports.push(port("web", self.0.pick(&[TCP, TCP, SCTP]), self.0.pick(&[80, 81, 8050])));
         }
-        if self.percent(15) {
+        if self.0.percent(15) {
             // Another container may use a name again.
-            ports.push(port("web", self.pick(&[TCP, UDP]), self.pick(&[81, 8100])));
+            ports.push(port("web", self.0.pick(&[TCP, UDP]), self.0.pick(&[81, 8100])));
         }
         ports.sort();
         ports.dedup();
@@ -90,24 +71,24 @@ impl Random {
 
     /// A selector for pods or namespaces.
     fn selector(&mut self) -> Value {
-        match self.below(7) {
+        match self.0.below(7) {
             0 | 1 => json!({}),
-            2 => json!({"matchLabels": {"app": self.pick(&["a", "b"])}}),
-            3 => json!({"matchLabels": {"app": self.pick(&["a", "b"]), "tier": self.pick(&["x", "y"])}}),
-            4 => json!({"matchLabels": {"name": self.pick(&NAMESPACES)}}),
+            2 => json!({"matchLabels": {"app": self.0.pick(&["a", "b"])}}),
+            3 => json!({"matchLabels": {"app": self.0.pick(&["a", "b"]), "tier": self.0.pick(&["x", "y"])}}),
+            4 => json!({"matchLabels": {"name": self.0.pick(&NAMESPACES)}}),
             5 => {
-                let operator = self.pick(&["In", "NotIn"]);
+                let operator = self.0.pick(&["In", "NotIn"]);
                 json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["a", "c"]}]})
             }
             _ => {
-                let operator = self.pick(&["Exists", "DoesNotExist"]);
+                let operator = self.0.pick(&["Exists", "DoesNotExist"]);
                 json!({"matchExpressions": [{"key": "tier", "operator": operator}]})
             }
         }
     }
 
     fn cidr(&mut self) -> &'static str {
-        self.pick(&[
+        self.0.pick(&[
             "0.0.0.0/0",
             "10.244.0.0/16",
             "10.244.0.4/30",
@@ -122,7 +103,7 @@ impl Random {
     }
 
     fn peer(&mut self) -> Value {
-        match self.below(5) {
+        match self.0.below(5) {
             0 => json!({"podSelector": self.selector()}),
             1 => json!({"namespaceSelector": self.selector()}),
             2 => json!({"namespaceSelector": self.selector(), "podSelector": self.selector()}),
@@ -134,71 +115,71 @@ impl Random {
     }
 
     fn port(&mut self) -> Value {
-        let protocol = self.pick(&["TCP", "TCP", "UDP", "SCTP"]);
-        match self.below(6) {
+        let protocol = self.0.pick(&["TCP", "TCP", "UDP", "SCTP"]);
+        match self.0.below(6) {
             0 => json!({"protocol": protocol}),
-            1 => json!({"protocol": protocol, "port": self.pick(&["web", "dns"])}),
+            1 => json!({"protocol": protocol, "port": self.0.pick(&["web", "dns"])}),
             2 => {
-                let (first, last) = self.pick(&RANGES);
+                let (first, last) = self.0.pick(&RANGES);
                 json!({"protocol": protocol, "port": first, "endPort": last})
             }
-            3 => json!({"port": self.pick(&PORTS)}),
-            _ => json!({"protocol": protocol, "port": self.pick(&PORTS)}),
+            3 => json!({"port": self.0.pick(&PORTS)}),
+            _ => json!({"protocol": protocol, "port": self.0.pick(&PORTS)}),
         }
     }
 
     fn network_policy(&mut self) -> Value {
         let mut spec = json!({"podSelector": self.selector()});
         for (direction, side) in [("ingress", "from"), ("egress", "to")] {
-            if self.percent(70) {
+            if self.0.percent(70) {
                 spec[direction] = self.list(3, |random| {
                     let (peers, ports) = (random.list(3, Self::peer), random.list(2, Self::port));
                     json!({side: peers, "ports": ports})
                 });
             }
         }
-        if self.percent(50) {
+        if self.0.percent(50) {
             spec["policyTypes"] =
-                self.pick(&[json!(["Ingress"]), json!(["Egress"]), json!(["Ingress", "Egress"])]);
+                self.0.pick(&[json!(["Ingress"]), json!(["Egress"]), json!(["Ingress", "Egress"])]);
         }
         spec
     }
 
     /// The subject of a cluster's policy, or a peer.
     fn subject(&mut self) -> Value {
-        if self.percent(50) {
+        if self.0.percent(50) {
             return json!({"namespaces": self.selector()});
         }
         json!({"pods": {"namespaceSelector": self.selector(), "podSelector": self.selector()}})
     }
 
     fn protocol(&mut self) -> Value {
-        let protocol = self.pick(&["tcp", "tcp", "udp", "sctp"]);
-        match self.below(5) {
+        let protocol = self.0.pick(&["tcp", "tcp", "udp", "sctp"]);
+        match self.0.below(5) {
             0 => json!({protocol: {}}),
-            1 => json!({"destinationNamedPort": self.pick(&["web", "dns"])}),
+            1 => json!({"destinationNamedPort": self.0.pick(&["web", "dns"])}),
             2 => {
-                let (first, last) = self.pick(&RANGES);
+                let (first, last) = self.0.pick(&RANGES);
                 json!({protocol: {"destinationPort": {"range": {"start": first, "end": last}}}})
             }
-            _ => json!({protocol: {"destinationPort": {"number": self.pick(&PORTS)}}}),
+            _ => json!({protocol: {"destinationPort": {"number": self.0.pick(&PORTS)}}}),
         }
     }
 
     fn cluster_policy(&mut self, priority: usize) -> Value {
-        let tier = self.pick(&["Admin", "Baseline"]);
+        let tier = self.0.pick(&["Admin", "Baseline"]);
         let mut spec = json!({"tier": tier, "priority": priority, "subject": self.subject()});
         for (direction, side) in [("ingress", "from"), ("egress", "to")] {
             spec[direction] = self.list(3, |random| {
                 let peer = match direction {
-                    "egress" if random.percent(40) => json!({"networks": [random.cidr(), random.cidr()]}),
+                    "egress" if random.0.percent(40) => json!({"networks": [random.cidr(), random.cidr()]}),
                     _ => random.subject(),
                 };
                 let (action, protocols) =
-                    (random.pick(&["Accept", "Deny", "Pass"]), random.list(2, Self::protocol));
+                    (random.0.pick(&["Accept", "Deny", "Pass"]), random.list(2, Self::protocol));
                 let other = match action {
-                    "Accept" if direction == "egress" && random.percent(50) => {
-                        json!({"domainNames": [random.pick(&PATTERNS)]})
+                    "Accept" if direction == "egress" && random.0.percent(50) => {
+                        json!({"domainNames": [random.0.pick(&PATTERNS)]})
                     }
                     _ => random.subject(),
                 };
@@ -211,21 +192,21 @@ impl Random {
     /// Changes some of the pods, namespaces and policies.
     fn change(&mut self, cluster: &mut Cluster) {
         for namespace in NAMESPACES {
-            if !cluster.namespaces.contains_key(namespace) || self.percent(10) {
+            if !cluster.namespaces.contains_key(namespace) || self.0.percent(10) {
                 cluster.namespaces.insert(namespace.into(), self.labels(namespace));
             }
         }
         cluster.dns = vec![Server { address: NODE.into(), port: 10053 }];
         for name in DOMAINS {
-            if self.percent(30) {
-                let addresses = DOMAIN_ADDRESSES.iter().filter(|_| self.percent(40));
+            if self.0.percent(30) {
+                let addresses = DOMAIN_ADDRESSES.iter().filter(|_| self.0.percent(40));
                 let addresses = addresses.map(|address| address.parse::<IpAddr>().unwrap()).collect();
                 cluster.domains.insert(name.into(), addresses);
             }
         }
         let share = if cluster.addresses.is_empty() { 90 } else { 25 };
         for index in 1..=PODS {
-            if !self.percent(share) {
+            if !self.0.percent(share) {
                 continue;
             }
             let addresses: [IpAddr; 2] =
@@ -233,9 +214,9 @@ impl Random {
             let ifindex = u32::from(index);
             cluster.local.retain(|local| local.ifindex != ifindex);
             addresses.iter().for_each(|address| drop(cluster.addresses.remove(address)));
-            if self.percent(80) {
+            if self.0.percent(80) {
                 let pod = Arc::new(self.pod());
-                let own = match self.below(5) {
+                let own = match self.0.below(5) {
                     0 => &addresses[..1],
                     1 => &addresses[1..],
                     _ => &addresses[..],
@@ -247,13 +228,13 @@ impl Random {
             }
         }
         for policies in [&mut cluster.policies, &mut cluster.cluster_policies] {
-            policies.retain(|_| self.percent(70));
+            policies.retain(|_| self.0.percent(70));
         }
-        for number in 0..self.below(3) {
-            let (namespace, spec) = (self.pick(&NAMESPACES), self.network_policy());
+        for number in 0..self.0.below(3) {
+            let (namespace, spec) = (self.0.pick(&NAMESPACES), self.network_policy());
             cluster.policies.push(network_policy(namespace, &format!("p{number}"), &spec));
         }
-        if self.percent(40) {
+        if self.0.percent(40) {
             // Unique, since the API does not say which of two with the same decides.
             let used: Vec<u64> = cluster
                 .cluster_policies
@@ -271,17 +252,17 @@ impl Random {
         peers.extend(
             ["192.0.2.1", "192.0.2.200", "203.0.113.1", "fd12::1"].map(|ip| ip.parse::<IpAddr>().unwrap()),
         );
-        let mut direction = self.pick(&[Direction::Ingress, Direction::Egress]);
-        if self.percent(10) {
+        let mut direction = self.0.pick(&[Direction::Ingress, Direction::Egress]);
+        if self.0.percent(10) {
             // The other direction is always allowed, without a verdict.
             (direction, peers) = (Direction::Egress, vec![NODE.into()]);
         }
-        let pod = (!cluster.local.is_empty()).then(|| self.pick(&cluster.local))?.ifindex;
-        let (peer, proto) = (self.pick(&peers), self.pick(&[TCP, TCP, UDP, SCTP, ICMP]));
+        let pod = (!cluster.local.is_empty()).then(|| self.0.pick(&cluster.local))?.ifindex;
+        let (peer, proto) = (self.0.pick(&peers), self.0.pick(&[TCP, TCP, UDP, SCTP, ICMP]));
         let (proto, port) = match (proto, peer) {
             (ICMP, IpAddr::V4(_)) => (ICMP, 0),
             (ICMP, IpAddr::V6(_)) => (ICMPV6, 0),
-            _ => (proto, self.pick(&PORTS)),
+            _ => (proto, self.0.pick(&PORTS)),
         };
         Some(Connection { pod, direction, peer, proto, port })
     }
@@ -290,7 +271,7 @@ impl Random {
 /// Compares the states of a cluster with the model. Returns how many updates had how many steps.
 fn compare(seed: u64) -> [usize; 5] {
     let mut steps = [0; 5];
-    let mut random = Random(seed);
+    let mut random = Generator(Random::new(seed));
     let (mut cluster, mut compiler) = (Cluster::default(), Compiler::default());
     let mut tables = PolicyTables::default();
     for state in 0..STATES {
@@ -314,7 +295,7 @@ fn compare(seed: u64) -> [usize; 5] {
 
 #[test]
 fn tables_decide_as_the_policies_say_during_and_after_updates() {
-    let clusters = if std::env::var_os("SKEP_TEST_LONG").is_some() { CLUSTERS.1 } else { CLUSTERS.0 };
+    let clusters = if skep_testing::run::is_long() { CLUSTERS.1 } else { CLUSTERS.0 };
     let workers = thread::available_parallelism().map_or(1, usize::from);
     let steps: Vec<[usize; 5]> = thread::scope(|scope| {
         let start = |first: u64| {
@@ -331,7 +312,7 @@ fn tables_decide_as_the_policies_say_during_and_after_updates() {
 /// Otherwise the comparison would pass although it lacks a part of the API.
 #[test]
 fn policies_of_all_forms_are_drawn() {
-    let mut random = Random(0);
+    let mut random = Generator(Random::new(0));
     let network: Vec<Value> = (0..500).map(|_| random.network_policy()).collect();
     let global: Vec<Value> = (0..500).map(|priority| random.cluster_policy(priority)).collect();
     let rules = |policies: &[Value], direction: &str, field: &str| -> Vec<Value> {

@@ -5,9 +5,9 @@ use super::probe::{ADMINISTRATOR, FORMATS};
 use super::samples::{Sample, samples};
 use super::{Known, Probe, Server};
 use crate::differential::edits::Edit;
-use crate::differential::random::Random;
 use anyhow::Result;
 use serde_json::Value;
+use skep_testing::Random;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A way to write a sample.
@@ -144,7 +144,7 @@ impl Classes {
             other => !is_create && write.verb != "finalize" && !(is_custom && other == "strategic"),
         };
         let formats: Vec<&'static str> = FORMATS.iter().map(|(name, _)| *name).filter(fits).collect();
-        let format = self.random.pick(&formats).copied().unwrap_or("json");
+        let format = self.random.choose(&formats).copied().unwrap_or("json");
         let name = write.object["metadata"]["name"].as_str().unwrap_or_default();
         let (method, path) = match (format, is_create) {
             ("json" | "protobuf", true) => ("POST", write.path.clone()),

@@ -3,9 +3,9 @@
 use super::Probe;
 use super::probe::ADMINISTRATOR;
 use super::samples::{Sample, samples};
-use crate::differential::random::Random;
 use crate::differential::{LIMITED, NAMESPACE};
 use anyhow::Result;
+use skep_testing::Random;
 use std::collections::BTreeSet;
 
 /// Their roles are in `samples.yaml`. Those with many rights occur twice, because only they get past authorization.
@@ -47,7 +47,7 @@ pub fn probes(seed: u64, count: usize, is_served: &mut dyn FnMut(&str) -> bool) 
 }
 
 fn probe(targets: &[(&Sample, &str)], random: &mut Random) -> Option<Probe> {
-    let (sample, subresource) = *random.pick(targets)?;
+    let (sample, subresource) = *random.choose(targets)?;
     let (own, prefix) = (sample.stored_at()?, sample.example.prefix());
     let (scope, plural) = sample.collection.strip_prefix(&prefix)?.rsplit_once('/')?;
     let scope = match random.below(6) {
@@ -64,8 +64,8 @@ fn probe(targets: &[(&Sample, &str)], random: &mut Random) -> Option<Probe> {
         "" => format!("{plural}/{name}"),
         _ => format!("{plural}/{name}/{subresource}"),
     };
-    let (before, after) = if random.percent(25) { *random.pick(SPELLINGS)? } else { ("", "") };
-    let method = *random.pick(METHODS)?;
+    let (before, after) = if random.percent(25) { *random.choose(SPELLINGS)? } else { ("", "") };
+    let method = *random.choose(METHODS)?;
     let (format, base) = match method {
         "POST" if subresource.is_empty() => ("json", sample.example.name.clone()),
         "PUT" if subresource == "scale" => ("json", format!("{own}/scale")),
@@ -75,7 +75,7 @@ fn probe(targets: &[(&Sample, &str)], random: &mut Random) -> Option<Probe> {
     };
     let path = format!("{prefix}/{before}{scope}{target}{after}");
     Some(Probe {
-        user: (*random.pick(USERS)?).into(),
+        user: (*random.choose(USERS)?).into(),
         method: method.into(),
         path,
         format,

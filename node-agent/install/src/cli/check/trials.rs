@@ -99,9 +99,7 @@ mod tests {
 
     /// What the trials report for a machine whose `/var/lib` is prepared by a thread with mounts of its own; none without root.
     fn tried(prepare: fn(&Path)) -> Option<Vec<String>> {
-        if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("CI").is_none(), "this test needs root");
-            eprintln!("SKIPPED: this test needs root");
+        if skep_testing::skip::unless_root() {
             return None;
         }
         let root = tempfile::tempdir().unwrap();
