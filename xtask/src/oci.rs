@@ -94,8 +94,13 @@ pub fn write_archive(image: &Image<'_>, to: impl Write) -> Result<()> {
 /// # Errors
 /// As [`write_archive`].
 pub fn write_variants(images: &[Image<'_>], to: impl Write) -> Result<()> {
-    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
     let reference = images.first().context("an image needs an architecture")?.reference;
+    write_named(images, &[reference], to)
+}
+
+/// As [`write_variants`], under each of these references. The blobs are stored once.
+pub(crate) fn write_named(images: &[Image<'_>], references: &[&str], to: impl Write) -> Result<()> {
+    const INDEX: &str = "application/vnd.oci.image.index.v1+json";
     let (mut blobs, mut manifests) = (Vec::new(), Vec::new());
     for image in images {
         let Blobs { layer, config, manifest } = Blobs::of(image)?;
@@ -104,7 +109,7 @@ pub fn write_variants(images: &[Image<'_>], to: impl Write) -> Result<()> {
         manifests.push(entry);
         blobs.extend([layer, config, manifest]);
     }
-    let mut entry = match manifests.as_slice() {
+    let entry = match manifests.as_slice() {
         [only] => only.clone(),
         _ => {
             let index = serde_json::to_vec(
@@ -115,14 +120,25 @@ pub fn write_variants(images: &[Image<'_>], to: impl Write) -> Result<()> {
             entry
         }
     };
-    entry["annotations"] = json!({ "io.containerd.image.name": reference });
-    let index = serde_json::to_vec(&json!({ "schemaVersion": 2, "manifests": [entry] }))?;
+    let mut entries = vec![entry; references.len()];
+    for (entry, reference) in entries.iter_mut().zip(references) {
+        entry["annotations"] = json!({ "io.containerd.image.name": reference });
+    }
+    let index = serde_json::to_vec(&json!({ "schemaVersion": 2, "manifests": entries }))?;
+    let path = |blob: &[u8]| format!("blobs/sha256/{}", hex(blob));
 
     let mut archive = tar::Builder::new(to);
     append(&mut archive, "oci-layout", 0o644, br#"{"imageLayoutVersion":"1.0.0"}"#)?;
     append(&mut archive, "index.json", 0o644, &index)?;
+    // Podman refuses an index with several entries, and then reads the archive as one of `docker save`.
+    if references.len() > 1
+        && let [layer, config, _] = blobs.as_slice()
+    {
+        let saved = json!([{ "Config": path(config), "RepoTags": references, "Layers": [path(layer)] }]);
+        append(&mut archive, "manifest.json", 0o644, &serde_json::to_vec(&saved)?)?;
+    }
     for blob in &blobs {
-        append(&mut archive, &format!("blobs/sha256/{}", hex(blob)), 0o644, blob)?;
+        append(&mut archive, &path(blob), 0o644, blob)?;
     }
     archive.into_inner()?.flush()?;
     Ok(())
@@ -372,5 +388,23 @@ mod tests {
             ]
         );
         fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn several_references_name_one_image_in_both_formats() {
+        let (references, mut bytes) = (["localhost/x:2", "localhost/x:1"], Vec::new());
+        write_named(&[image()], &references, &mut bytes).unwrap();
+        let files = unpack(&bytes);
+        let [index, saved] = ["index.json", "manifest.json"]
+            .map(|name| serde_json::from_slice::<Value>(&files[name]).unwrap());
+        for (number, reference) in references.into_iter().enumerate() {
+            let entry = &index["manifests"][number];
+            assert_eq!(entry["annotations"]["io.containerd.image.name"], reference);
+            assert_eq!(entry["digest"], index["manifests"][0]["digest"]);
+        }
+        let blobs = Blobs::of(&image()).unwrap();
+        assert_eq!(saved[0]["RepoTags"], json!(references));
+        assert_eq!(files[saved[0]["Config"].as_str().unwrap()], blobs.config);
+        assert_eq!(files[saved[0]["Layers"][0].as_str().unwrap()], blobs.layer);
     }
 }

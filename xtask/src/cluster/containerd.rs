@@ -21,6 +21,15 @@ pub use skep::PAUSE_IMAGE;
 pub const DEMO_IMAGE: &str = concat!("localhost/skep-demo:", env!("CARGO_PKG_VERSION"));
 /// Reference of the gateway's image, as the server of this version names it.
 const GATEWAY_IMAGE: &str = concat!("localhost/skep-gateway:", env!("CARGO_PKG_VERSION"));
+/// The tags that releases gave the pause and demo images. Manifests and settings name them, so they stay.
+const RELEASED_TAGS: [&str; 2] = ["0.1.0", "0.2.0"];
+
+/// The current reference of the pause or demo image, and those of releases.
+fn references(current: &str) -> Vec<String> {
+    let repository = current.trim_end_matches(|c| c != ':');
+    let released = RELEASED_TAGS.iter().map(|tag| format!("{repository}{tag}"));
+    [current.to_owned()].into_iter().chain(released.filter(|reference| reference != current)).collect()
+}
 
 /// Directory with the registry mirrors of a node's containerd, which reads them at each pull.
 #[must_use]
@@ -96,7 +105,7 @@ pub fn ctr(config: &Config, node: &Node) -> Command {
     ctr
 }
 
-/// Writes the pause and demo images into a folder, as OCI archives.
+/// Writes the pause and demo images into a folder, as OCI archives with the current tag and all released ones.
 ///
 /// # Errors
 /// When a binary is missing.
@@ -117,7 +126,9 @@ pub fn image_archives(layout: &Layout, folder: &Path) -> Result<Vec<PathBuf>> {
             user: "",
             path: "/",
         };
-        oci::write_archive(&image, fs::File::create(&archive)?)?;
+        let all = references(reference);
+        let all: Vec<&str> = all.iter().map(String::as_str).collect();
+        oci::write_named(&[image], &all, fs::File::create(&archive)?)?;
         archives.push(archive);
     }
     Ok(archives)
@@ -203,5 +214,11 @@ mod tests {
         let nodes = one.with_agents(2, "10.245.0.0/24".parse().unwrap(), 1).unwrap();
         let of = |node: usize| config_toml(&nodes, &nodes.nodes[node], VERSION);
         assert_ne!(of(0), of(1));
+    }
+
+    #[test]
+    fn released_images_still_exist() {
+        let all = [DEMO_IMAGE, PAUSE_IMAGE].map(references).concat();
+        skep_reference::released::check_names("image", "xtask", all.iter().map(String::as_str));
     }
 }
