@@ -10,13 +10,14 @@ use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use skep_images::load::Outcome;
+use skep_testing::wait;
 use xtask::api::{Api, condition, elements};
 use xtask::cluster::lan::Lan;
 use xtask::cluster::program::{self, AGENT, CONTAINERD, DNS, on_node, process_name};
-use xtask::cluster::{ClusterProcess, Config, Node, down, new, processes, up};
+use xtask::cluster::{ClusterProcess, Config, Node, down, processes, record, up};
 use xtask::kernel;
 use xtask::layout::Layout;
-use xtask::proc::{Process, daemon, until};
+use xtask::proc::{Process, daemon};
 
 use crate::LoadClient;
 use crate::number::{self, NUMBERS};
@@ -37,18 +38,19 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// The configuration of a new cluster. Nothing is started.
+    /// The configuration of a new cluster. Nothing is started or recorded.
     ///
     /// # Errors
     /// When no free port is found.
     pub fn plan() -> Result<(Config, Layout)> {
         let layout = Layout::find();
         let (id, number) = (std::process::id(), number::of_process()?);
-        let [server, agent, health, dns_port, dns_http, proxy_health] = free_ports(number)?;
+        let [server, peer_port, agent, health, dns_port, dns_http, proxy_health] = free_ports(number)?;
         let dir = layout.target.join("e2e").join(format!("t{id}"));
         let mut config = Config {
             name: format!("t{id}"),
             secure_port: server,
+            peer_port,
             dns_port,
             service_cidr: format!("10.{}.0.0/16", 100 + number),
             cluster_cidr: number::pod_range(number),
@@ -71,8 +73,7 @@ impl TestCluster {
     /// # Errors
     /// When a process does not start; the message has the last lines of all logs.
     pub fn start() -> Result<Self> {
-        let (config, layout) = Self::plan()?;
-        Self::start_planned(config, layout)
+        Self::start_adjusted(Ok)
     }
 
     /// As [`TestCluster::start`], with additional arguments for the agent.
@@ -80,9 +81,7 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_with(agent_args: &[&str]) -> Result<Self> {
-        let (mut config, layout) = Self::plan()?;
-        config.agent_args = agent_args.iter().copied().map(String::from).collect();
-        Self::start_planned(config, layout)
+        Self::start_adjusted(|config| Ok(with_arguments(config, agent_args)))
     }
 
     /// As [`TestCluster::start`], with a DNS server for names outside the cluster.
@@ -90,9 +89,7 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_with_upstream(dns: SocketAddr) -> Result<Self> {
-        let (mut config, layout) = Self::plan()?;
-        config.dns_args = vec![format!("--upstream={dns}")];
-        Self::start_planned(config, layout)
+        Self::start_adjusted(|config| Ok(Config { dns_args: vec![format!("--upstream={dns}")], ..config }))
     }
 
     /// Starts a cluster with nodes in network namespaces, and waits until they are Ready.
@@ -126,8 +123,7 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_servers(servers: u8) -> Result<Self> {
-        let (config, layout) = Self::plan_in_namespaces(1, 1, &[])?;
-        Self::start_planned(new::with_servers(config, servers)?, layout)
+        Self::start_adjusted(|config| with_nodes(config, 1, 1)?.with_servers(servers))
     }
 
     /// Starts a cluster with an API address, whose servers run on as many nodes in network namespaces.
@@ -135,8 +131,9 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_servers_on_nodes(servers: u8) -> Result<Self> {
-        let (config, layout) = Self::plan_in_namespaces(servers, 1, &[])?;
-        Self::start_planned(new::with_servers(config, servers)?.with_api_address()?, layout)
+        Self::start_adjusted(|config| {
+            with_nodes(config, servers, 1)?.with_servers(servers)?.with_api_address()
+        })
     }
 
     /// Starts a cluster with one node in a network namespace, and with this level of the setting `hardening`.
@@ -144,8 +141,9 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_hardened(level: &str) -> Result<Self> {
-        let (config, layout) = Self::plan_in_namespaces(1, 1, &[])?;
-        Self::start_planned(Config { hardening: Some(level.to_owned()), ..config }, layout)
+        Self::start_adjusted(|config| {
+            with_nodes(Config { hardening: Some(level.to_owned()), ..config }, 1, 1)
+        })
     }
 
     /// Starts a cluster with nodes in network namespaces, an address pool and the gateway, and with this level of `hardening`. Its ACME
@@ -162,9 +160,10 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_gateway_with_servers(servers: u8, agents: u8, level: &str) -> Result<Self> {
-        let (config, layout) = Self::plan_in_namespaces(agents, 1, &[])?;
-        let config = Config { gateway: true, pebble: true, hardening: Some(level.to_owned()), ..config };
-        Self::start_planned(new::with_servers(config, servers)?, layout)
+        Self::start_adjusted(|config| {
+            let config = Config { gateway: true, pebble: true, hardening: Some(level.to_owned()), ..config };
+            with_nodes(config, agents, 1)?.with_servers(servers)
+        })
     }
 
     /// As [`TestCluster::start_nodes_on_networks`], with additional arguments for all agents.
@@ -172,8 +171,7 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_in_namespaces(agents: u8, networks: u8, agent_args: &[&str]) -> Result<Self> {
-        let (config, layout) = Self::plan_in_namespaces(agents, networks, agent_args)?;
-        Self::start_planned(config, layout)
+        Self::start_adjusted(|config| with_nodes(with_arguments(config, agent_args), agents, networks))
     }
 
     /// As [`TestCluster::start_in_namespaces`], with IPv4 alone.
@@ -181,20 +179,15 @@ impl TestCluster {
     /// # Errors
     /// As [`TestCluster::start`].
     pub fn start_without_ipv6(agents: u8, networks: u8, agent_args: &[&str]) -> Result<Self> {
-        let (mut config, layout) = Self::plan_in_namespaces(agents, networks, agent_args)?;
-        config.nodes.iter_mut().for_each(|node| node.ip6 = None);
-        Self::start_planned(Config { ipv6: None, ..config }, layout)
+        Self::start_adjusted(|config| {
+            with_nodes(with_arguments(config.ipv4_only(), agent_args), agents, networks)
+        })
     }
 
-    fn plan_in_namespaces(agents: u8, networks: u8, agent_args: &[&str]) -> Result<(Config, Layout)> {
-        let (mut config, layout) = Self::plan()?;
-        config.agent_args = agent_args.iter().copied().map(String::from).collect();
-        let lan: Lan = format!("10.210.{}.0/24", number::of_process()? * 4).parse()?;
-        Ok((config.with_agents(agents, lan, networks)?, layout))
-    }
-
-    fn start_planned(config: Config, layout: Layout) -> Result<Self> {
+    fn start_adjusted(adjust: impl FnOnce(Config) -> Result<Config>) -> Result<Self> {
+        let layout = Layout::find();
         let kubectl = xtask::kubectl::recent(&layout)?;
+        let config = record::create(|_| adjust(Self::plan()?.0))?;
         match up::up(&config, &layout) {
             Ok(api) => Ok(TestCluster { config, layout, api, kubectl }),
             Err(error) => {
@@ -391,7 +384,7 @@ impl TestCluster {
     /// # Errors
     /// At the time limit; the message has `what` and the last lines of the logs.
     pub fn wait(&self, what: &str, done: impl FnMut() -> bool) -> Result<()> {
-        if until(TIMEOUT, done) {
+        if wait::within(TIMEOUT, done) {
             return Ok(());
         }
         anyhow::bail!("timed out waiting for {what}\n{}", logs(&self.config, 15))
@@ -516,6 +509,16 @@ impl TestCluster {
     }
 }
 
+fn with_arguments(config: Config, agent_args: &[&str]) -> Config {
+    Config { agent_args: agent_args.iter().copied().map(String::from).collect(), ..config }
+}
+
+/// The cluster with nodes in network namespaces, on the networks of this test.
+fn with_nodes(config: Config, agents: u8, networks: u8) -> Result<Config> {
+    let lan: Lan = format!("10.210.{}.0/24", number::of_process()? * 4).parse()?;
+    config.with_agents(agents, lan, networks)
+}
+
 /// The last lines of the logs of Skep's daemons.
 fn logs(config: &Config, lines: usize) -> String {
     let own = processes(config).into_iter().filter(|process| process.program.starts_with("skep-"));
@@ -527,14 +530,14 @@ fn logs(config: &Config, lines: usize) -> String {
 
 /// Free ports for the test with this number, below the range of ephemeral ports. While a killed server is down, the kernel could otherwise
 /// assign its port to a client that connects to it.
-fn free_ports(number: u32) -> Result<[u16; 6]> {
+fn free_ports(number: u32) -> Result<[u16; 7]> {
     const EACH: u32 = 18_000 / NUMBERS;
     let first = 12_000 + number * EACH;
     let mut free = (first..first + EACH)
         .filter_map(|port| u16::try_from(port).ok())
         .filter(|&port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok());
     let mut next = || free.next().context("no free port");
-    Ok([next()?, next()?, next()?, next()?, next()?, next()?])
+    Ok([next()?, next()?, next()?, next()?, next()?, next()?, next()?])
 }
 
 impl Drop for TestCluster {

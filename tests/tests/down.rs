@@ -1,11 +1,14 @@
-//! `down` removes a cluster completely, whatever its state, and `up` keeps running processes.
+//! `down` removes a cluster completely, whatever its state, and `up` keeps running processes and other clusters.
 
+use std::sync::{Barrier, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use skep_tests::{Snapshot, TestCluster};
-use xtask::cluster::{map, processes, up};
-use xtask::proc::Process;
+use skep_tests::{Snapshot, TestCluster, objects};
+use xtask::at_end::AtEnd;
+use xtask::cluster::{Config, down, map, new, processes, up};
+use xtask::kernel;
+use xtask::proc::{Process, in_parallel};
 
 #[test]
 fn second_up_restarts_no_process_and_down_removes_everything() -> Result<()> {
@@ -44,6 +47,66 @@ fn down_removes_everything_after_all_processes_were_killed() -> Result<()> {
     for process in processes(&cluster.config) {
         cluster.kill(process.program)?;
     }
+    assert_eq!(cluster.stop(), Vec::<String>::new());
+    assert_eq!(before.added_since(), Vec::<String>::new());
+    Ok(())
+}
+
+#[test]
+fn clusters_that_are_created_at_once_share_nothing_and_start_again() -> Result<()> {
+    let before = Snapshot::take();
+    let cluster = TestCluster::start_nodes(1)?;
+    let folder = tempfile::tempdir()?;
+    let root = folder.path().canonicalize()?;
+    let mounts = root.clone();
+    let unmount = AtEnd::new(move || kernel::unmount_below(&mounts))?;
+    // Two in this network namespace, and two in separate ones. They get their networks, but no processes.
+    let places = [("a", false), ("b", false), ("c", true), ("d", true)]
+        .map(|(name, is_separate)| (root.join(name), is_separate.then(|| root.join("netns").join(name))));
+    places.iter().filter_map(|(_, netns)| netns.as_deref()).try_for_each(kernel::ensure_netns)?;
+    let (together, removals) = (Barrier::new(places.len()), Mutex::new(Vec::new()));
+    in_parallel(&places, |(dir, netns)| {
+        together.wait();
+        kernel::in_netns(netns.as_deref(), || -> Result<()> {
+            let config = new::cluster(dir, "at-once", Some((1, 1)), None, Ok)?;
+            removals.lock().unwrap().push(down::at_end(&config)?);
+            up::prepare(&config)
+        })?
+    })?;
+    let mut earlier: Vec<Config> = Vec::new();
+    for (dir, netns) in &places {
+        let one = Config::existing(dir)?;
+        assert_eq!(Config::existing(&one.run_dir())?, one);
+        for other in &earlier {
+            assert_ne!(one.name, other.name);
+            assert_ne!(one.secure_port, other.secure_port);
+            assert_ne!(one.lan, other.lan);
+            assert_ne!(one.cluster_cidr, other.cluster_cidr);
+            assert_ne!(one.service_cidr, other.service_cidr);
+        }
+        let error = new::cluster(dir, "at-once", None, None, Ok).unwrap_err().to_string();
+        assert!(error.contains("there is a cluster in"), "{error}");
+        kernel::in_netns(netns.as_deref(), || {
+            assert_eq!(down::down(&one, true), Vec::<String>::new());
+            up::prepare(&one)
+        })??;
+        earlier.push(one);
+    }
+    cluster.restart()?;
+
+    // A stopped cluster whose name was taken neither starts nor removes the other one.
+    let stopped = Config { dir: root.join("stopped"), ..cluster.config.clone() };
+    stopped.save()?;
+    assert!(up::prepare(&stopped).unwrap_err().to_string().contains("the same name"));
+    assert_eq!(down::down(&stopped, false), Vec::<String>::new());
+    assert!(!stopped.dir.exists());
+    assert_eq!(Config::existing(&cluster.config.run_dir())?, cluster.config);
+
+    let mut pod = objects::pod("released", &["sleep"], "Always");
+    pod["spec"]["containers"][0]["image"] = "localhost/skep-demo:0.1.0".into();
+    cluster.create("/api/v1/namespaces/default/pods", &pod)?;
+    cluster.wait_pod_ready("released")?;
+    drop((removals, unmount));
     assert_eq!(cluster.stop(), Vec::<String>::new());
     assert_eq!(before.added_since(), Vec::<String>::new());
     Ok(())

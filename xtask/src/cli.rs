@@ -303,28 +303,30 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
     prereq::kernel_ready()?;
     prereq::disk_ready(dir, 1)?;
     prereq::ensure(&[prereq::BUILD, prereq::RUN])?;
-    let config = match cluster::find(dir)? {
-        Some(config) => {
-            if let Some(difference) = difference(&config, &args) {
-                bail!("{difference}: remove it first with `cargo xtask down --dir {}`", dir.display());
-            }
-            cluster::new::ensure_no_conflict(&config)?;
-            config
-        }
-        None => {
-            cluster::new::ensure_empty(dir)?;
-            let servers = args.servers.unwrap_or(1);
-            let agents = args.agents.or(args.api_address.then_some(servers)).or((servers > 1).then_some(1));
-            let nodes = agents.map(|agents| (agents, args.networks));
-            let config = cluster::new::cluster(dir, "skep", nodes, args.port)?;
-            let config = cluster::new::with_servers(config, servers)?;
-            let config = if args.api_address { config.with_api_address()? } else { config };
-            Config { agent_args: args.agent_args, gateway: args.gateway, ..config }
-        }
+    let servers = args.servers.unwrap_or(1);
+    let agents = args.agents.or(args.api_address.then_some(servers)).or((servers > 1).then_some(1));
+    let nodes = agents.map(|agents| (agents, args.networks));
+    let adjust = |config: Config| -> Result<Config> {
+        let config = config.with_servers(servers)?;
+        let config = if args.api_address { config.with_api_address()? } else { config };
+        Ok(Config { agent_args: args.agent_args.clone(), gateway: args.gateway, ..config })
     };
+    // Mistakes are reported before the build, and nothing is reserved until it has succeeded.
+    {
+        let _lock = cluster::lock::machine()?;
+        if existing_cluster(dir, &args)?.is_none() {
+            adjust(cluster::new::plan(dir, "skep", nodes, &cluster::new::running())?)?;
+            args.port.map_or(Ok(()), cluster::new::ensure_available)?;
+        }
+    }
     if !args.no_build {
         builder::build(layout, builder::Profile::Dev)?;
     }
+    let _lock = cluster::lock::cluster(dir)?;
+    let config = match existing_cluster(dir, &args)? {
+        Some(config) => config,
+        None => cluster::new::cluster(dir, "skep", nodes, args.port, adjust)?,
+    };
     let option = args.dir.map_or_else(String::new, |dir| format!(" --dir {}", dir.display()));
     let hint = format!(
         "the cluster is incomplete: `cargo xtask up{option}` continues its start, `cargo xtask down{option}` removes it"
@@ -357,6 +359,16 @@ fn start_cluster(layout: &Layout, dir: &Path, args: UpArgs) -> Result<ExitCode> 
     }
     println!("\n{}", traffic::commands(map.as_deref(), has_kubectl));
     Ok(ExitCode::SUCCESS)
+}
+
+/// The cluster in `dir`, which must suit the arguments; `None` if the directory can get a new one.
+fn existing_cluster(dir: &Path, args: &UpArgs) -> Result<Option<Config>> {
+    let Some(config) = cluster::find(dir)? else { return cluster::new::ensure_empty(dir).map(|()| None) };
+    if let Some(difference) = difference(&config, args) {
+        bail!("{difference}: remove it first with `cargo xtask down --dir {}`", dir.display());
+    }
+    cluster::record::ensure_no_conflict(&config)?;
+    Ok(Some(config))
 }
 
 /// How an existing cluster differs from the arguments of `up`.
@@ -402,6 +414,10 @@ fn remove_cluster(dir: &Path, keep_data: bool) -> Result<ExitCode> {
             dir.display()
         );
     }
+    // A full or read-only disk must not prevent the removal.
+    let _lock = cluster::lock::cluster(dir).ok();
+    // Another command may have replaced the cluster while this one waited.
+    let config = cluster::find(dir)?.unwrap_or(config);
     let step = crate::ui::Step::begin(format!("removing cluster {}", config.name));
     let remaining = down::down(&config, keep_data);
     if remaining.is_empty() {

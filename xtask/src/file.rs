@@ -10,8 +10,16 @@ use skep_base::file::{Durability, replace, unfinished};
 use crate::architecture::Architecture;
 use crate::run::{captured, command};
 
+/// Waits for the lock of a directory, which is released when the result is dropped or the process ends.
+pub(crate) fn lock(dir: &Path) -> Result<fs::File> {
+    let locked = fs::File::open(dir).and_then(|file| file.lock().map(|()| file));
+    locked.with_context(|| format!("cannot lock {}", dir.display()))
+}
+
 /// Replaces a file atomically, unless it has this content already: `up` restarts the processes whose program was replaced.
 pub(crate) fn update(path: &Path, content: &[u8], mode: u32) -> Result<()> {
+    // Concurrent writers would share the unfinished file, and replace a program that one of them has started.
+    let _lock = lock(&path.with_file_name("."))?;
     if fs::read(path).is_ok_and(|old| old == content) {
         return Ok(());
     }
@@ -47,4 +55,20 @@ pub(crate) fn set_modes(folder: &Path) -> Result<()> {
 pub(crate) fn strip(from: &Path, to: &Path) -> Result<()> {
     let mut strip = command(Architecture::of_file(from).tool("strip"));
     captured(strip.arg("--strip-all").arg("-o").arg(to).arg(from)).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_updates_all_succeed_and_leave_a_whole_file() {
+        let dir = std::env::temp_dir().join(format!("skep-xtask-update-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let path = dir.join("program");
+        let contents: Vec<Vec<u8>> = (0..16).map(|byte| vec![byte; 1 << 20]).collect();
+        crate::proc::in_parallel(&contents, |content| update(&path, content, 0o755)).unwrap();
+        assert!(contents.contains(&fs::read(&path).unwrap()));
+        fs::remove_dir_all(dir).unwrap();
+    }
 }

@@ -25,7 +25,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Config, new, up};
+use crate::cluster::{Config, lock, record, up};
 use crate::layout::Layout;
 use crate::{builder, prereq};
 pub use dataplane::Options as DataplaneOptions;
@@ -216,8 +216,9 @@ fn conclude(outcome: Result<()>, figures: &[Figure], json: bool, to: &mut impl W
 fn released_cluster(context: &BenchContext<'_>) -> Result<Config> {
     let config = Config::existing(context.dir)?;
     prereq::kernel_ready()?;
-    new::ensure_no_conflict(&config)?;
+    record::ensure_no_conflict(&config)?;
     builder::build(context.layout, builder::Profile::Release)?;
+    let _lock = lock::cluster(context.dir)?;
     up::up(&config, context.layout)?;
     Ok(config)
 }

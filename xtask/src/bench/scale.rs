@@ -14,9 +14,8 @@ use super::scratch::{Scratch, kill_at_end};
 use super::{BenchContext, Figure, Goal, results, with_goals};
 use crate::api::{Api, condition};
 use crate::cluster::containerd::PAUSE_IMAGE;
-use crate::cluster::lan::Lan;
 use crate::cluster::program::{AGENT, DNS, process_name};
-use crate::cluster::{Config, down, servers, up};
+use crate::cluster::{Config, down, new, servers, up};
 use crate::kubernetes::{self, control_plane};
 use crate::proc::{self, Process, until};
 use crate::run::{captured, command, which};
@@ -104,13 +103,12 @@ fn by_kind(mut figures: Vec<Figure>) -> Vec<Figure> {
     figures
 }
 
-fn config(dir: &Path) -> Result<Config> {
-    let name = format!("scale{}", std::process::id());
-    Ok(Config { name, cluster_cidr: PODS.into(), ipv6: None, ..Config::new(dir)? })
+fn with_ranges(config: Config) -> Config {
+    Config { cluster_cidr: PODS.into(), ..config.ipv4_only() }
 }
 
 fn measure_skep(context: &BenchContext<'_>, dir: &Path, figures: &mut Vec<Figure>) -> Result<()> {
-    let server = SkepServer::with(context.layout, config(dir)?)?;
+    let server = SkepServer::with(context.layout, with_ranges(Config::new(dir)?))?;
     let mut simulation = simulation_for_skep(context, NODES, &server.config)?;
     simulate(up::SERVER, simulation.arg("--agents"), figures, None).with_context(|| hint(&server.config))
 }
@@ -129,7 +127,7 @@ fn measure_kubernetes(
 
 /// The largest cluster, with one real node.
 fn measure_full(context: &BenchContext<'_>, dir: &Path, figures: &mut Vec<Figure>) -> Result<()> {
-    let config = config(dir)?.with_agents(1, Lan::free(1)?, 1)?;
+    let config = new::cluster(dir, "scale", Some((1, 1)), None, |config| Ok(with_ranges(config)))?;
     let _removal = down::at_end(&config)?;
     let node = config.node("1")?;
     occupy(&up::up(&config, context.layout)?, &node.name, (REAL_PODS * context.factor).ceil() as usize)?;

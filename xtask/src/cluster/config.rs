@@ -206,6 +206,18 @@ impl Config {
         Ok(Config { server_ip: lan.machine(), lan: Some(lan), networks, nodes, ..self })
     }
 
+    /// All networks between its nodes.
+    pub(super) fn lans(&self) -> impl Iterator<Item = Lan> {
+        (0..self.networks).filter_map(|number| Some(self.lan?.nth(number)))
+    }
+
+    /// The same cluster without IPv6, which clusters of Kubernetes' own programs do not have.
+    #[must_use]
+    pub fn ipv4_only(mut self) -> Self {
+        self.nodes.iter_mut().for_each(|node| node.ip6 = None);
+        Config { ipv6: None, ..self }
+    }
+
     /// The node with this name or number, counted from 1.
     ///
     /// # Errors
@@ -243,9 +255,13 @@ impl Config {
     /// # Errors
     /// When that fails.
     pub fn save(&self) -> Result<()> {
-        fs::create_dir_all(&self.dir).with_context(|| format!("{}", self.dir.display()))?;
+        self.save_in(&self.dir)
+    }
+
+    pub(super) fn save_in(&self, dir: &Path) -> Result<()> {
+        fs::create_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
         // Atomically: if the disk is full, `down` still needs the old configuration.
-        crate::file::update(&self.dir.join(CONFIGURATION), &serde_json::to_vec_pretty(self)?, 0o644)
+        crate::file::update(&dir.join(CONFIGURATION), &serde_json::to_vec_pretty(self)?, 0o644)
     }
 
     /// Directory for what does not survive a reboot: sockets, containerd's state, network namespaces.

@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use super::config::{CONFIGURATION, Config, Node};
 use super::program::{AFTER_SERVER, CONTAINERD, runtime};
 use super::undo::Undo;
-use super::{ClusterProcess, lan, lock, map, up};
+use super::{ClusterProcess, lan, lock, map, record, up};
 use crate::at_end::AtEnd;
 use crate::kernel;
 use crate::proc::{self, Process};
@@ -39,19 +39,20 @@ pub fn at_end(config: &Config) -> Result<AtEnd> {
 #[must_use]
 pub fn down(config: &Config, keep_data: bool) -> Vec<String> {
     let mut left = Vec::new();
-    let pods = end_processes(config, &mut left);
-    for dir in config.nodes.iter().map(|node| config.node_run(node)).chain([config.dir.clone()]) {
-        kernel::unmount_below(&dir);
+    end_daemons(config);
+    let mut lock = lock::machine();
+    if record::exists(config) {
+        // The record keeps other clusters from taking the name meanwhile.
+        drop(lock);
+        remove_nodes(config, &mut left);
+        lock = lock::machine();
+        release_machine(config, &mut left);
+    } else if record::ensure_no_conflict(config).is_ok() {
+        // After a conflict, what has the name or the addresses of this stopped cluster belongs to another one.
+        remove_nodes(config, &mut left);
+        release_machine(config, &mut left);
     }
-    for node in &config.nodes {
-        let done = kernel::in_netns(config.netns(node).as_deref(), || remove_from_kernel(config, node));
-        left.extend(done.unwrap_or_else(|error| vec![format!("{error:#}")]));
-    }
-    remove_dir(&config.pins(), &mut left);
-    // The network namespaces of nodes, which nothing uses any more.
-    kernel::unmount_below(&config.run_dir());
-    remove_cgroups(config, &pods, &mut left);
-    release_machine(config, &mut left);
+    left.extend(lock.err().map(|error| format!("{error:#}")));
     if keep_data {
         let of_nodes = config.nodes.iter().map(|node| config.node_dir(node));
         let of_nodes = of_nodes.flat_map(|dir| ["cni", "containerd.toml"].map(|name| dir.join(name)));
@@ -64,10 +65,27 @@ pub fn down(config: &Config, keep_data: bool) -> Vec<String> {
     left
 }
 
-/// Removes a cluster's directory. The configuration comes last, and stays if something is left, so that the removal can be repeated.
+/// Removes the remaining processes, and the mounts, eBPF programs, network namespaces and cgroups.
+fn remove_nodes(config: &Config, left: &mut Vec<String>) {
+    let pods = end_processes(config, left);
+    for dir in config.nodes.iter().map(|node| config.node_run(node)).chain([config.dir.clone()]) {
+        kernel::unmount_below(&dir);
+    }
+    for node in &config.nodes {
+        let done = kernel::in_netns(config.netns(node).as_deref(), || remove_from_kernel(config, node));
+        left.extend(done.unwrap_or_else(|error| vec![format!("{error:#}")]));
+    }
+    remove_dir(&config.pins(), left);
+    // The network namespaces of nodes, which nothing uses any more.
+    kernel::unmount_below(&config.run_dir());
+    remove_cgroups(config, &pods, left);
+}
+
+/// Removes a cluster's directory. The configuration and the lock come last, and stay if something is left, so that the removal can be
+/// repeated.
 fn remove_data(dir: &Path, left: &mut Vec<String>) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    for path in entries.filter(|path| !path.ends_with(CONFIGURATION)) {
+    for path in entries.filter(|path| !path.ends_with(CONFIGURATION) && !path.ends_with(lock::FOLDER)) {
         remove_dir(&path, left);
     }
     if left.is_empty() {
@@ -75,11 +93,9 @@ fn remove_data(dir: &Path, left: &mut Vec<String>) {
     }
 }
 
-/// Removes routes, reverts the changes to the machine's settings, and removes the directories that clusters share.
+/// Removes routes, reverts the changes to the machine's settings, and removes the directories that clusters share. The caller has the lock
+/// of the machine.
 fn release_machine(config: &Config, left: &mut Vec<String>) {
-    // Another cluster may be starting or ending.
-    let lock = lock::machine();
-    left.extend(lock.as_ref().err().map(|error| format!("{error:#}")));
     left.extend(lan::remove(config).err().map(|error| format!("{error:#}")));
     left.extend(Undo::revert(config));
     let run = config.run_dir();
@@ -161,9 +177,8 @@ fn is_ours(words: &[String], paths: &BTreeSet<String>) -> bool {
     known && words.iter().skip(1).any(|word| paths.contains(word.strip_prefix("unix://").unwrap_or(word)))
 }
 
-/// Ends all processes of the cluster; returns the cgroups of its pods.
-fn end_processes(config: &Config, left: &mut Vec<String>) -> PodCgroups {
-    // Skep's own daemons get SIGTERM first, so that no container is restarted meanwhile and logs are complete.
+/// Ends Skep's own daemons with SIGTERM. They end first, so that no container is restarted meanwhile and logs are complete.
+fn end_daemons(config: &Config) {
     let mut daemons = super::processes(config);
     daemons.retain(|process| process.program != runtime(config).name);
     let recorded = |process: &ClusterProcess| Process::read(&config.pid_file(&process.name)).ok().flatten();
@@ -179,6 +194,10 @@ fn end_processes(config: &Config, left: &mut Vec<String>) -> PodCgroups {
     for process in &servers {
         let _ = process.wait_gone(Duration::from_secs(5));
     }
+}
+
+/// Ends all processes of the cluster; returns the cgroups of its pods.
+fn end_processes(config: &Config, left: &mut Vec<String>) -> PodCgroups {
     let sockets = shim_sockets(config);
     let mut pods = PodCgroups::find(config, &proc::with_descendants(&roots(config), &proc::all()));
     // One pass would miss a shim that starts meanwhile.

@@ -11,11 +11,12 @@ pub mod dns;
 pub mod down;
 pub mod join;
 pub mod lan;
-mod lock;
+pub(crate) mod lock;
 pub mod map;
 pub mod new;
 pub mod node_exec;
 pub mod program;
+pub mod record;
 pub mod servers;
 pub mod status;
 pub mod traffic;
@@ -60,12 +61,5 @@ pub fn find(dir: &std::path::Path) -> anyhow::Result<Option<Config>> {
         return Ok(Some(config));
     }
     let dir = std::path::absolute(dir)?;
-    for run in crate::kernel::subdirectories(std::path::Path::new("/run/skep")) {
-        if let Some(config) = Config::load(&run)?
-            && config.dir == dir
-        {
-            return Ok(Some(config));
-        }
-    }
-    Ok(None)
+    Ok(new::running().into_iter().find(|config| config.dir == dir))
 }

@@ -6,10 +6,11 @@ use std::io::{Error, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::Path;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::config::{Config, Ipv6};
 use super::lan::Lan;
+use super::record;
 use crate::kernel;
 
 /// Most clusters that can be created on one machine.
@@ -17,53 +18,58 @@ const MAX_CLUSTERS: u8 = 16;
 /// Exists while Skep is installed on this machine and runs. That cluster has the default address ranges.
 const INSTALLED: &str = "/run/skep/containerd.sock";
 
-/// A new cluster that shares no name, address range or port with others on this machine. `nodes` has the number of nodes in
-/// network namespaces and of their networks; without it, the machine itself is the only node. Ports that are in use are replaced
-/// by the next free ones, which are printed.
+/// Chooses and [records](record::create) a new cluster that shares no name, address range or port with others on this machine. `nodes` has
+/// the number of nodes in network namespaces and of their networks; without it, the machine itself is the only node. `adjust` adds the
+/// caller's settings. Ports that are in use are then replaced by the next free ones, which are printed.
 ///
 /// # Errors
-/// When `port`, which the user chose for the API server, is in use, and when there are too many clusters.
-pub fn cluster(dir: &Path, name: &str, nodes: Option<(u8, u8)>, port: Option<u16>) -> Result<Config> {
+/// When `port`, which the user chose for the API server, is in use, when there are too many clusters, and as [`record::create`].
+pub fn cluster(
+    dir: &Path,
+    name: &str,
+    nodes: Option<(u8, u8)>,
+    port: Option<u16>,
+    adjust: impl FnOnce(Config) -> Result<Config>,
+) -> Result<Config> {
+    record::create(|others| {
+        let mut config = adjust(plan(dir, name, nodes, others)?)?;
+        if let Some(port) = port {
+            ensure_available(port)?;
+            config.secure_port = port;
+        }
+        // The user may choose the port of a cluster in another network namespace.
+        let reserved = reserved_ports(others);
+        let is_usable = |one: u16| port == Some(one) || (!reserved.contains(&one) && is_free(one));
+        for change in replace_used_ports(&mut config, is_usable)? {
+            eprintln!("{change}");
+        }
+        Ok(config)
+    })
+}
+
+/// Checks the port that the user chose for the API server.
+pub(crate) fn ensure_available(port: u16) -> Result<()> {
+    ensure!(is_free(port), "--port {port}: another program listens on it; choose another port");
+    Ok(())
+}
+
+/// A cluster with a name and address ranges that none of the `others` has. Nothing is reserved.
+pub(crate) fn plan(dir: &Path, name: &str, nodes: Option<(u8, u8)>, others: &[Config]) -> Result<Config> {
     let default = Config::new(dir)?;
-    let mut others = running();
+    let mut others = others.to_vec();
     if Path::new(INSTALLED).exists() {
         others.push(default.clone());
     }
     let is_taken = |one: &Config| one.run_dir().exists() || one.pins().exists() || overlaps(one, &others);
     let mut candidates = (0..MAX_CLUSTERS).map(|number| numbered(&default, name, number));
-    let mut config = candidates.find(|one| !is_taken(one)).with_context(|| {
+    let config = candidates.find(|one| !is_taken(one)).with_context(|| {
         format!("there are {MAX_CLUSTERS} clusters on this machine: remove one with `cargo xtask down`")
     })?;
-    if let Some((agents, networks)) = nodes {
-        config = config.with_agents(agents, Lan::free(networks)?, networks)?;
-    }
-    if let Some(port) = port {
-        ensure!(is_free(port), "--port {port}: another program listens on it; choose another port");
-        config.secure_port = port;
-    }
-    for change in replace_used_ports(&mut config, is_free)? {
-        eprintln!("{change}");
-    }
-    Ok(config)
+    let Some((agents, networks)) = nodes else { return Ok(config) };
+    config.with_agents(agents, Lan::free(networks, &others)?, networks)
 }
 
-/// A new cluster with several servers. The port at which these reach each other is the next free one, too.
-///
-/// # Errors
-/// As [`Config::with_servers`], and when no port is free.
-pub fn with_servers(config: Config, servers: u8) -> Result<Config> {
-    let mut config = config.with_servers(servers)?;
-    if servers > 1 {
-        let (own, api) = (config.peer_port, config.secure_port);
-        let mut free = (own..=u16::MAX).filter(|port| *port != api && is_free(*port));
-        config.peer_port = free.next().with_context(|| {
-            format!("port {own} and all after it are in use: end a program that uses one")
-        })?;
-    }
-    Ok(config)
-}
-
-/// All clusters that `up` started since the last reboot, and that were not removed.
+/// All clusters that were recorded since the last reboot, in any network namespace, and that were not removed.
 #[must_use]
 pub fn running() -> Vec<Config> {
     let runs = kernel::subdirectories(Path::new("/run/skep"));
@@ -88,30 +94,8 @@ pub fn ensure_empty(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that no other cluster has taken the name or an address range of this one while it was stopped.
-///
-/// # Errors
-/// When there is such a cluster, with the remedy.
-pub fn ensure_no_conflict(config: &Config) -> Result<()> {
-    match conflict(config, &running()) {
-        None => Ok(()),
-        Some(other) => bail!(
-            "the clusters in {} and {} have the same name or address ranges: remove one of them with `cargo xtask down --dir …`",
-            config.dir.display(),
-            other.dir.display()
-        ),
-    }
-}
-
-fn conflict<'a>(config: &Config, others: &'a [Config]) -> Option<&'a Config> {
-    others.iter().filter(|other| other.dir != config.dir).find(|other| {
-        let same_network = config.lan.is_some() && other.lan == config.lan;
-        other.name == config.name || same_network || overlaps(config, std::slice::from_ref(*other))
-    })
-}
-
 /// The cluster with the name and address ranges for this number. Number 0 has the default ones, each other number different ones.
-fn numbered(default: &Config, name: &str, number: u8) -> Config {
+pub(super) fn numbered(default: &Config, name: &str, number: u8) -> Config {
     if number == 0 {
         return Config { name: name.to_owned(), ..default.clone() };
     }
@@ -130,15 +114,18 @@ fn numbered(default: &Config, name: &str, number: u8) -> Config {
     }
 }
 
-fn overlaps(config: &Config, others: &[Config]) -> bool {
+pub(super) fn overlaps(config: &Config, others: &[Config]) -> bool {
     others
         .iter()
         .any(|other| other.cluster_cidr == config.cluster_cidr || other.service_cidr == config.service_cidr)
 }
 
-/// Replaces ports that are in use, or used twice, by the next free ones; returns a sentence about each.
-fn replace_used_ports(config: &mut Config, is_free: impl Fn(u16) -> bool) -> Result<Vec<String>> {
+/// The ports that a cluster uses on the machine, each after its owner.
+fn ports(config: &mut Config) -> Vec<(&'static str, &mut u16)> {
     let mut ports = vec![("the API server", &mut config.secure_port)];
+    if config.servers > 1 {
+        ports.push(("the store", &mut config.peer_port));
+    }
     // Nodes in network namespaces share no ports with the machine.
     if config.lan.is_none() {
         ports.push(("the DNS server", &mut config.dns_port));
@@ -149,6 +136,18 @@ fn replace_used_ports(config: &mut Config, is_free: impl Fn(u16) -> bool) -> Res
             ports.push(("the Service proxy's health check", &mut node.proxy_healthz_port));
         }
     }
+    ports
+}
+
+/// The ports of these clusters, whose processes may not listen yet.
+fn reserved_ports(clusters: &[Config]) -> BTreeSet<u16> {
+    let mut clusters = clusters.to_vec();
+    clusters.iter_mut().flat_map(ports).map(|(_, port)| *port).collect()
+}
+
+/// Replaces ports that are in use, or used twice, by the next free ones; returns a sentence about each.
+fn replace_used_ports(config: &mut Config, is_free: impl Fn(u16) -> bool) -> Result<Vec<String>> {
+    let ports = ports(config);
     let preferred: BTreeSet<u16> = ports.iter().map(|(_, port)| **port).collect();
     let mut chosen = BTreeSet::new();
     let mut changes = Vec::new();
@@ -227,15 +226,14 @@ mod tests {
     }
 
     #[test]
-    fn existing_cluster_conflicts_with_a_newer_one_of_the_same_name_or_range() {
-        let other = |number: u8| Config { dir: "/b".into(), ..numbered(&config(), "skep", number) };
-        let [same, different] = [other(0), other(1)];
-        assert_eq!(conflict(&config(), std::slice::from_ref(&same)), Some(&same));
-        assert_eq!(conflict(&config(), &[different.clone(), config()]), None);
-        let same_name = Config { name: config().name, ..different.clone() };
-        assert!(conflict(&config(), &[same_name]).is_some());
-        let nodes = |config: Config| config.with_agents(1, "10.245.7.0/24".parse().unwrap(), 1).unwrap();
-        assert!(conflict(&nodes(config()), &[nodes(different)]).is_some(), "the same network between nodes");
+    fn recorded_clusters_reserve_their_ports_on_the_machine() {
+        let nodes = config().with_agents(1, "10.245.7.0/24".parse().unwrap(), 1).unwrap();
+        let mut servers = nodes.clone().with_servers(3).unwrap();
+        assert_eq!(reserved_ports(&[config()]), BTreeSet::from([6443, 9153, 10053, 10248, 10250, 10256]));
+        assert_eq!(reserved_ports(&[nodes]), BTreeSet::from([6443]));
+        let reserved = reserved_ports(std::slice::from_ref(&servers));
+        replace_used_ports(&mut servers, |port| !reserved.contains(&port)).unwrap();
+        assert_eq!((servers.secure_port, servers.peer_port), (6445, 6446));
     }
 
     #[test]

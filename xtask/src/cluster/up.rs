@@ -9,12 +9,12 @@ use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use super::config::{CONFIGURATION, Config, Node};
+use super::config::{Config, Node};
 use super::program::{
     AFTER_SERVER, AGENT, Program, await_process, make_cgroup, process_name, runs_from, runtime, start,
 };
 use super::undo::Undo;
-use super::{containerd, lan, lock, servers};
+use super::{containerd, lan, lock, record, servers};
 use crate::api::{Api, condition, elements};
 use crate::layout::Layout;
 use crate::proc::{Process, in_parallel};
@@ -66,14 +66,12 @@ pub fn create_pool(config: &Config, api: &Api) -> Result<()> {
 /// saved first, so that [`super::down`] can revert all of it.
 ///
 /// # Errors
-/// When one of them cannot be created.
+/// When one of them cannot be created, and when another cluster has taken the name or an address range.
 pub fn prepare(config: &Config) -> Result<()> {
-    config.save()?;
+    let _lock = lock::machine()?;
+    record::write(config)?;
     fs::create_dir_all(config.dir.join("logs"))?;
     fs::create_dir_all(config.dir.join("pids"))?;
-    let _lock = lock::machine()?;
-    fs::create_dir_all(config.run_dir())?;
-    fs::copy(config.dir.join(CONFIGURATION), config.run_dir().join(CONFIGURATION))?;
     Undo::prepare(config)?;
     if let Some(lan) = config.lan {
         let step = Step::begin(format!("creating the network of {} nodes", config.nodes.len()));

@@ -119,12 +119,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let programs = image_programs(&suite, args);
     prereq::kernel_ready()?;
     let dir = args.dir.clone().unwrap_or_else(|| layout.target.join("conformance"));
-    ensure!(
-        Config::load(&dir)?.is_none(),
-        "there is a cluster in {}: remove it with `cargo xtask down --dir {}`",
-        dir.display(),
-        dir.display()
-    );
+    cluster::record::ensure_none(&dir)?;
     cluster::new::ensure_empty(&dir)?;
     prereq::disk_ready(&dir, 1)?;
     prereq::ensure(&prerequisites(args, programs.is_some()))?;
@@ -134,9 +129,17 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let reports = std::path::absolute(dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 
-    let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None)?;
     let hardening = args.against.is_none().then(|| args.hardening.clone());
-    let config = Config { hardening, crio, agent_args: args.agent_args.clone(), ..config };
+    let gateway = args.group == Group::Gateway;
+    let create = || -> Result<Config> {
+        let config = cluster::new::cluster(&dir, "conformance", Some((args.agents, 1)), None, |config| {
+            Ok(Config { hardening, crio, gateway, agent_args: args.agent_args.clone(), ..config })
+        })?;
+        if args.keep {
+            eprintln!("the cluster will be kept: KUBECONFIG={}", config.kubeconfig().display());
+        }
+        Ok(config)
+    };
     let listed = args.tests.as_deref().map(read_names).transpose()?;
     let sig = args.sig.as_ref().map(|name| format!("sig-{name}"));
     let selection = Selection {
@@ -146,11 +149,8 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         skip: args.skip.as_deref(),
         names: listed.as_ref(),
     };
-    if args.keep {
-        eprintln!("the cluster will be kept: KUBECONFIG={}", config.kubeconfig().display());
-    }
     if args.group == Group::Gateway {
-        let config = Config { gateway: true, ..config };
+        let config = create()?;
         let work =
             |config: &Config, _: &Path| gateway::run(layout, config, &suite, args, &selection, &reports);
         let gateway::Run { version, known, mut report } = on_cluster(layout, &config, args.keep, work)?;
@@ -181,9 +181,10 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         let target = Target { kubeconfig, kubelet_dir: kubelet_dir.as_deref() };
         suite.run(target, &reports, &selection, args.procs, args.timeout)
     };
+    let config = create()?;
     let report = match others {
         Some((programs, role)) => {
-            beside_kubelet::start(layout, &programs, ipv4_only(config.clone()), role, args.keep)
+            beside_kubelet::start(layout, &programs, config.clone().ipv4_only(), role, args.keep)
                 .and_then(|cluster| work(&cluster.config, cluster.kubeconfig()))
         }
         None => on_cluster(layout, &config, args.keep, work),
@@ -250,15 +251,6 @@ fn prerequisites(args: &ConformanceArgs, builds_images: bool) -> Vec<&'static [P
 fn other_programs(args: &ConformanceArgs) -> Result<Option<(PathBuf, Role)>> {
     let Some((folder, role)) = args.against.as_ref().zip(args.role) else { return Ok(None) };
     Ok(Some((beside_kubelet::programs(folder)?, role)))
-}
-
-/// The configuration without IPv6, which clusters of Kubernetes' own programs do not have.
-fn ipv4_only(mut config: Config) -> Config {
-    config.ipv6 = None;
-    for node in &mut config.nodes {
-        node.ip6 = None;
-    }
-    config
 }
 
 /// The folder with the programs of the suite's images, unless there are finished images.

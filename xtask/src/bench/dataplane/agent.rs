@@ -17,11 +17,9 @@ use super::{Figure, Goal};
 use crate::api::Api;
 use crate::at_end::AtEnd;
 use crate::bench::{median, p99};
-use crate::cluster::lan::Lan;
 use crate::cluster::program::{AGENT, on_node, process_name, start};
-use crate::cluster::{Config, down, status, up};
+use crate::cluster::{Config, down, new, status, up};
 use crate::kernel;
-use crate::kubernetes::apiserver::free_port;
 use crate::layout::Layout;
 use crate::proc::{Process, until};
 use crate::run::command;
@@ -97,14 +95,9 @@ pub(super) fn now() -> Result<f64> {
 impl<'a> Cluster<'a> {
     /// Starts a cluster with nodes in network namespaces.
     pub(super) fn start(layout: &'a Layout, dir: &Path, nodes: u8) -> Result<Self> {
-        let config = Config {
-            name: format!("bench{}", std::process::id()),
-            secure_port: free_port()?,
-            service_cidr: "10.98.0.0/16".into(),
-            cluster_cidr: "10.242.0.0/16".into(),
-            ..Config::new(dir)?
-        };
-        let config = config.with_agents(nodes, Lan::free(1)?, 1)?;
+        // The benchmarks make up addresses of pods in this range.
+        let adjust = |config| Ok(Config { cluster_cidr: "10.242.0.0/16".into(), ..config });
+        let config = new::cluster(dir, "bench", Some((nodes, 1)), None, adjust)?;
         let removal = down::at_end(&config)?;
         let api = up::up(&config, layout)?;
         Ok(Cluster { config, layout, api, _removal: removal })

@@ -40,7 +40,8 @@ pub enum Loss {
 pub(super) fn measure(layout: &Layout, rounds: usize, figures: &mut Vec<Figure>) -> Result<()> {
     let dir = layout.target.join("bench-api-address");
     new::ensure_empty(&dir)?;
-    let config = new::with_servers(new::cluster(&dir, "api", Some((3, 1)), None)?, 3)?.with_api_address()?;
+    let config =
+        new::cluster(&dir, "api", Some((3, 1)), None, |config| config.with_servers(3)?.with_api_address())?;
     let _removal = down::at_end(&config)?;
     up::up(&config, layout)?;
     let mut cluster = Servers::new(&config, layout)?;

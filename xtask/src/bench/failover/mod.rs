@@ -73,7 +73,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
 fn measure(layout: &Layout, events: &[Event], rounds: usize, figures: &mut Vec<Figure>) -> Result<()> {
     let dir = layout.target.join("bench-failover");
     new::ensure_empty(&dir)?;
-    let config = new::cluster(&dir, "failover", Some((3, 1)), None)?;
+    let config = new::cluster(&dir, "failover", Some((3, 1)), None, Ok)?;
     let _removal = down::at_end(&config)?;
     let api = up::up(&config, layout)?;
     let step = Step::begin("starting pods, Services and keepalived");

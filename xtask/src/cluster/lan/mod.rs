@@ -41,6 +41,11 @@ fn machine_interface(config: &Config) -> String {
     format!("lan-{:.11}", config.name)
 }
 
+/// Whether that interface is in the network namespace of this thread.
+pub(super) fn is_connected(config: &Config) -> bool {
+    nix::net::if_::if_nametoindex(machine_interface(config).as_str()).is_ok()
+}
+
 /// Mount point of the network namespace of the bridges.
 #[must_use]
 pub fn namespace(config: &Config) -> PathBuf {
@@ -101,7 +106,7 @@ pub fn create(config: &Config) -> Result<()> {
         kernel::in_netns(Some(&bridge), || kernel::set_sysctl("net/ipv6/conf/all/forwarding", "1"))??;
     }
     let interface = machine_interface(config);
-    if captured(&mut ip(&format!("link show {interface}"))).is_err() {
+    if !is_connected(config) {
         let peer = format!("peer name {MACHINE} netns {}", bridge.display());
         captured(&mut ip(&format!("link add {interface} type veth {peer}")))?;
     }
@@ -275,7 +280,7 @@ fn refuse_unassigned(config: &Config) -> Result<()> {
 /// When a route cannot be removed.
 pub fn remove(config: &Config) -> Result<()> {
     let interface = machine_interface(config);
-    if captured(&mut ip(&format!("link show {interface}"))).is_ok() {
+    if is_connected(config) {
         // The kernel may have removed it in between, with its peer's namespace.
         let _ = captured(&mut ip(&format!("link del {interface}")));
     }

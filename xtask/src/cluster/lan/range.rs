@@ -26,15 +26,21 @@ impl Lan {
     pub(super) const GATEWAY: u8 = 253;
     pub(super) const MACHINE: u8 = 254;
 
-    /// The first of `networks` consecutive networks of 10.245.0.0/16 to which this machine has no routes.
+    /// The first of `networks` consecutive networks of 10.245.0.0/16 that none of the `others` has, and to which this network namespace
+    /// has no routes.
     ///
     /// # Errors
     /// When there are not enough.
-    pub fn free(networks: u8) -> Result<Self> {
-        let routes = fs::read_to_string("/proc/net/route").context("/proc/net/route")?;
+    pub(in crate::cluster) fn free(networks: u8, others: &[Config]) -> Result<Self> {
+        let routes = fs::read_to_string("/proc/thread-self/net/route").context("cannot read the routes")?;
         // This file does not exist on a kernel without IPv6.
-        let routes6 = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
-        let free = |lan: Lan| !lan.overlaps(&routes) && !lan.overlaps_ipv6(&routes6);
+        let routes6 = fs::read_to_string("/proc/thread-self/net/ipv6_route").unwrap_or_default();
+        Self::first_free(networks, others, |lan| lan.overlaps(&routes) || lan.overlaps_ipv6(&routes6))
+    }
+
+    fn first_free(networks: u8, others: &[Config], has_route: impl Fn(Lan) -> bool) -> Result<Self> {
+        let free =
+            |lan: Lan| !has_route(lan) && !others.iter().flat_map(Config::lans).any(|used| used == lan);
         let mut all = (0..=255 - networks.saturating_sub(1)).map(|third| Lan([10, 245, third]));
         all.find(|lan| (0..networks).all(|number| free(lan.nth(number)))).context(
             "no subnet of 10.245.0.0/16 is free for the nodes: remove a cluster with `cargo xtask down`",
@@ -235,5 +241,14 @@ mod tests {
             let line = format!("{destination} {prefix} {destination} 00 {destination} 00000400 1 0 1 eth0\n");
             assert_eq!(lan.overlaps_ipv6(&line), overlaps, "{destination} {prefix}");
         }
+    }
+
+    #[test]
+    fn networks_of_other_clusters_are_not_free_even_without_a_route() {
+        let lan = |third: u8| Lan([10, 245, third]);
+        let others = [Config::new("/a".as_ref()).unwrap().with_agents(2, lan(1), 2).unwrap()];
+        assert_eq!(Lan::first_free(1, &others, |_| false).unwrap(), lan(0));
+        assert_eq!(Lan::first_free(2, &others, |_| false).unwrap(), lan(3));
+        assert_eq!(Lan::first_free(2, &others, |one| one == lan(4)).unwrap(), lan(5));
     }
 }

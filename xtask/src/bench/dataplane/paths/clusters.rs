@@ -11,7 +11,7 @@ use super::load::{IMAGE, PORTS, SERVERS};
 use super::routes::Target;
 use crate::api::{Api, condition};
 use crate::at_end::AtEnd;
-use crate::cluster::lan::{self, Lan};
+use crate::cluster::lan;
 use crate::cluster::{self, Config, containerd, down, new, up};
 use crate::layout::Layout;
 use crate::proc::until;
@@ -150,12 +150,7 @@ impl Cluster {
 
 /// A new cluster. It has no IPv6, which that of Kubernetes lacks.
 fn configure(dir: &Path, name: &str) -> Result<Config> {
-    let (nodes, networks) = (3, 2);
-    Config { ipv6: None, ..new::cluster(dir, name, None, None)? }.with_agents(
-        nodes,
-        Lan::free(networks)?,
-        networks,
-    )
+    new::cluster(dir, name, Some((3, 2)), None, |config| Ok(config.ipv4_only()))
 }
 
 fn removal(config: &Config, keep: bool) -> Result<Option<AtEnd>> {
