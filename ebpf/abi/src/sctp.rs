@@ -132,6 +132,12 @@ mod tests {
         (!bytes.fold(u32::MAX, follow)).to_le()
     }
 
+    /// Pseudo-random numbers, the same in every run.
+    fn random(state: &mut u64) -> u64 {
+        *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        *state >> 33
+    }
+
     #[test]
     fn crc32c_matches_the_rfc_example() {
         // An example of RFC 3720, B.4: 32 bytes of zeros.
@@ -140,13 +146,13 @@ mod tests {
 
     #[test]
     fn checksum_changes_with_ports() {
-        let mut random = skep_testing::Random::new(7);
-        let bytes = random.bytes(65_535);
-        let others: Vec<usize> = (0..50).map(|_| 300 + random.below(65_000_usize)).collect();
+        let mut state = 7;
+        let bytes: Vec<u8> = (0..65_535).map(|_| random(&mut state) as u8).collect();
+        let others: Vec<usize> = (0..50).map(|_| 300 + random(&mut state) as usize % 65_000).collect();
         for len in (12..300).chain(others).chain([65_532, 65_535]) {
             let mut packet = bytes[65_535 - len..].to_vec();
             let before = checksum(&packet);
-            let change = random.number() as u32;
+            let change = random(&mut state) as u32 ^ (random(&mut state) as u32) << 16;
             for (byte, change) in packet.iter_mut().zip(change.to_ne_bytes()) {
                 *byte ^= change;
             }

@@ -148,11 +148,15 @@ mod tests {
     fn there_are_ports_for_25000_connections_to_one_destination() {
         let config = config(61_000, 65_535, flags::MORE_SNAT_PORTS);
         let ports = Ports::of(&config).unwrap();
-        let mut random = skep_testing::Random::new(1);
+        let mut state = 1_u64;
+        let mut random = || {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (state >> 32) as u32
+        };
         let (mut used, mut at_once) = (std::collections::BTreeSet::new(), 0);
         for connection in 0..25_000 {
             let free = (0..7).find_map(|packet| {
-                let word = random.number() as u32;
+                let word = random();
                 let mut candidates = (0..ATTEMPTS).map(|attempt| ports.candidate(40_000, word, attempt));
                 candidates.find(|port| !used.contains(port)).map(|port| (packet, port))
             });
