@@ -1,80 +1,169 @@
-//! Users keep their cluster when they upgrade: this version reads the store of the first released version.
+//! Users keep their cluster when they upgrade: this version opens the data of every release.
+//!
+//! Each archive in `released/` is named after the commit that wrote it, and is never changed. Its keys protect nothing.
+//!
+//! | file | content |
+//! |---|---|
+//! | `server/` | the data directory of a stopped server |
+//! | `cluster.snapshot` | a snapshot of that server, in some archives |
+//! | `objects.yaml` | the manifests that were applied |
+//! | `expected.json` | a list of objects as that server returned them, without `managedFields` |
+//!
+//! The certificates may expire: the server renews its own when it starts, and rustls does not check the dates of a trusted CA.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
-use jiff::Timestamp;
-use serde_json::Value;
-use skep_admission::BuiltIn;
-use skep_apiserver::{ApiServer, Handlers, Limits, Parts, custom};
-use skep_auth::authn::Authn;
-use skep_auth::authn::jwt::Keys;
-use skep_auth::authz::Rbac;
-use skep_client::{Client, Collection};
-use skep_dial::Dialer;
-use skep_object::GroupVersionKind;
-use skep_pki::{Pki, ServerCertificates, ServingNames, tls};
-use skep_registry::cache::Caches;
-use skep_registry::request::UserInfo;
-use skep_store::Store;
-use std::path::Path;
-use std::process::Command;
-use std::sync::Arc;
+use http::Method;
+use serde_json::{Value, json};
+use skep_apiserver::rotation;
+use skep_client::{Client, Collection, Config, HttpClient, WriteOptions};
+use skep_pki::Pki;
+use skep_testing::wait;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
 
-/// `store/`: a store with a checkpoint and a log. `expected.json`: the objects of a namespace as that version's server returned them,
-/// without `managedFields`.
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released.tar.xz");
-
-async fn api_server(dir: &Path) -> Arc<ApiServer> {
-    let store = Store::open(skep_store::Config::new(dir.join("store"))).await.unwrap();
-    let caches = Caches::start(store, skep_kinds::table()).await.unwrap();
-    let now = Timestamp::now();
-    let pki = Arc::new(Pki::open_or_create(&dir.join("pki"), now).unwrap());
-    let admin = skep_pki::AdminKubeconfig::new(dir.join("admin.kubeconfig"), "https://127.0.0.1:6443");
-    let certificates = ServerCertificates::open(pki.clone(), ServingNames::default(), admin, now).unwrap();
-    let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
-    let rbac = Arc::new(Rbac::new(caches.clone()));
-    let server = ApiServer::new(Parts {
-        caches: caches.clone(),
-        authenticator: Arc::new(Authn::new(keys, caches.clone(), rbac.clone())),
-        authorizer: rbac.clone(),
-        admission: Arc::new(BuiltIn::new(caches, rbac)),
-        handlers: Handlers::default(),
-        limits: Limits::default(),
-    });
-    let dialer =
-        Dialer::new(tls::agent_client(certificates.kubelet_client(), pki.ca_pem()).unwrap()).unwrap();
-    custom::start(&server, Arc::new(skep_cel::Rules), dialer).await.unwrap();
-    server
+/// How the data of an archive is opened.
+#[derive(Clone, Copy)]
+enum Opening {
+    Start,
+    Recover,
+    Restore,
 }
 
-/// The collection of an object, by its API version and kind.
-fn collection(server: &ApiServer, object: &Value) -> Collection {
-    let text = |field: &str| object[field].as_str().unwrap().to_owned();
-    let api_version = text("apiVersion");
-    let (group, version) = api_version.rsplit_once('/').unwrap_or(("", &api_version));
-    let gvk = GroupVersionKind::new(group.to_owned(), version.to_owned(), text("kind"));
-    let table = server.registry().caches().table();
-    let row = table.by_kind(&gvk).unwrap_or_else(|| panic!("{gvk} is not served"));
-    Collection { group_version: gvk.group_version(), resource: row.plural.clone(), namespace: None }
+/// One test for each row: the archive, how it is opened, and the number of expected objects.
+macro_rules! cases {
+    ($($name:ident: $archive:literal, $opening:ident, $objects:literal;)*) => {$(
+        #[tokio::test]
+        async fn $name() {
+            check($archive, Opening::$opening, $objects).await;
+        }
+    )*};
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_of_the_released_version_are_unchanged() {
-    let dir = tempfile::tempdir().unwrap();
-    let unpacked = Command::new("tar").arg("-xJf").arg(ARCHIVE).arg("-C").arg(dir.path()).status().unwrap();
-    assert!(unpacked.success());
-    let server = api_server(dir.path()).await;
-    let client: Arc<dyn Client> = server.local_client(UserInfo::new("root", &["system:masters"]));
+cases! {
+    plain_data_of_the_first_release_opens: "4c1c026", Start, 51;
+    encrypted_data_of_the_second_release_opens: "2f58f2da", Start, 18;
+    a_snapshot_of_the_second_release_is_restored: "2f58f2da", Restore, 18;
+    one_of_three_servers_of_the_second_release_is_recovered: "2f58f2da-servers", Recover, 20;
+    data_of_0_2_0_opens_during_a_rotation: "c648a923", Start, 22;
+    a_snapshot_of_0_2_0_is_restored_during_a_rotation: "c648a923", Restore, 22;
+}
 
-    let expected: Vec<Value> =
-        serde_json::from_slice(&std::fs::read(dir.path().join("expected.json")).unwrap()).unwrap();
-    assert_eq!(expected.len(), 51);
-    for object in expected {
-        let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
-        let target = collection(&server, &object).item(text("namespace"), text("name"));
-        let mut found =
-            client.get(&target).await.unwrap_or_else(|e| panic!("{}: {e}", target.path())).value();
-        found["metadata"].as_object_mut().unwrap().remove("managedFields");
-        assert_eq!(found, object, "{}", target.path());
+fn program(arguments: &[&str], data_dir: &Path) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+    command.args(arguments).arg("--data-dir").arg(data_dir);
+    command
+}
+
+fn run(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "{command:?}");
+}
+
+/// A running server, which is killed on drop.
+struct Server {
+    process: Child,
+    kubeconfig: PathBuf,
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        // The next server may get the same port, and would then not change the file.
+        let _ = fs::remove_file(&self.kubeconfig);
     }
+}
+
+/// Starts a server and waits until it is ready.
+async fn start(data_dir: &Path) -> (Server, HttpClient) {
+    let kubeconfig = data_dir.join("admin.kubeconfig");
+    // The client must not connect to the address of the released server.
+    let released = fs::read(&kubeconfig).ok();
+    // Controllers would change the objects, and connect to the nodes in the data for their metrics.
+    let flags = ["--bind-address=127.0.0.1", "--secure-port=0", "--controllers=", "--scheduler=false"];
+    let mut server = Server { process: program(&flags, data_dir).spawn().unwrap(), kubeconfig };
+    let client = wait::value("the server is ready", async || {
+        assert_eq!(server.process.try_wait().unwrap(), None, "the server has ended");
+        if fs::read(&server.kubeconfig).ok() == released {
+            return None;
+        }
+        let config = Config::from_file(&server.kubeconfig).ok()?;
+        assert!(config.server.starts_with("https://127.0.0.1:"), "{}", config.server);
+        let client = HttpClient::new(&config, "test").unwrap();
+        client.send(Method::GET, "/readyz", "", Default::default()).await.ok()?;
+        Some(client)
+    })
+    .await;
+    (server, client)
+}
+
+/// The path of an object in the API.
+fn path_of(object: &Value) -> String {
+    let (version, metadata) = (object["apiVersion"].as_str().unwrap(), &object["metadata"]);
+    let root = if version.contains('/') { "apis" } else { "api" };
+    let scope = metadata["namespace"].as_str().map(|name| format!("/namespaces/{name}")).unwrap_or_default();
+    let resource = match object["kind"].as_str().unwrap() {
+        "Ingress" => "ingresses".to_owned(),
+        "NetworkPolicy" => "networkpolicies".to_owned(),
+        kind => kind.to_lowercase() + "s",
+    };
+    format!("/{root}/{version}{scope}/{resource}/{}", metadata["name"].as_str().unwrap())
+}
+
+async fn assert_unchanged(client: &HttpClient, objects: &[Value]) {
+    for object in objects {
+        let path = path_of(object);
+        let mut found = client.json(Method::GET, &path, "", None).await.expect(&path);
+        found["metadata"].as_object_mut().unwrap().remove("managedFields");
+        assert_eq!(&found, object, "{path}");
+    }
+}
+
+fn read_json(file: &Path) -> Option<Value> {
+    Some(serde_json::from_slice(&fs::read(file).ok()?).unwrap())
+}
+
+/// The trusted CAs, and the keys of service account tokens.
+fn keys(data_dir: &Path) -> (String, Vec<Vec<u8>>) {
+    let pki = Pki::open(&data_dir.join("pki")).unwrap();
+    (pki.ca_pem().to_owned(), pki.service_account_keys().unwrap())
+}
+
+async fn check(archive: &str, opening: Opening, count: usize) {
+    let dir = tempfile::tempdir().unwrap();
+    let archive = format!("{}/tests/released/{archive}.tar.xz", env!("CARGO_MANIFEST_DIR"));
+    run(Command::new("tar").arg("-xJf").arg(archive).arg("-C").arg(dir.path()));
+    let expected = read_json(&dir.path().join("expected.json")).unwrap();
+    let objects = expected["items"].as_array().unwrap();
+    assert_eq!(objects.len(), count);
+    let data_dir = dir.path().join("server");
+    let key_files = || {
+        ["ca.crt", "ca.key", "sa.key"]
+            .map(|name| fs::read_to_string(data_dir.join("pki").join(name)).unwrap())
+    };
+    let released_keys = (key_files(), keys(&data_dir));
+    let rotated = read_json(&data_dir.join("pki/rotation.json")).unwrap_or_else(|| json!({"version": 0}));
+
+    match opening {
+        Opening::Start => {}
+        Opening::Recover => run(&mut program(&["recover"], &data_dir)),
+        Opening::Restore => {
+            fs::remove_dir_all(&data_dir).unwrap();
+            run(program(&["snapshot", "restore"], &data_dir).arg(dir.path().join("cluster.snapshot")));
+        }
+    }
+    let (server, client) = start(&data_dir).await;
+    assert_unchanged(&client, objects).await;
+    let secrets = Collection::core("secrets").within("kept");
+    let new = json!({"metadata": {"name": "new"}, "data": {"a": "Yg=="}});
+    client.create(&secrets, new.clone(), &WriteOptions::default()).await.unwrap();
+    drop((client, server));
+
+    let (_server, client) = start(&data_dir).await;
+    assert_unchanged(&client, objects).await;
+    assert_eq!(client.get(&secrets.object("new")).await.unwrap().value()["data"], new["data"]);
+    assert_eq!((key_files(), keys(&data_dir)), released_keys);
+    let progress = client.json(Method::GET, rotation::PATH, "", None).await.unwrap();
+    assert_eq!((&progress["version"], &progress["step"]), (&rotated["version"], &rotated["step"]));
 }
