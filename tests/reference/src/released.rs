@@ -144,12 +144,37 @@ mod tests {
     use super::*;
     use crate::source;
     use clap::Arg;
+    use skep_settings::{KEYS, Kind};
 
     /// Kinds whose names are whole string literals of the product's code in their folder, except tests and comments.
-    const LITERALS: &[&str] =
-        &["annotation", "condition", "environment", "event", "http", "identity", "interface", "path"];
+    /// `metric-text` is a name, a part of a name or a label of a metric that no test passes to [`check_metrics`].
+    const LITERALS: &[&str] = &[
+        "annotation",
+        "condition",
+        "controller",
+        "environment",
+        "event",
+        "http",
+        "identity",
+        "interface",
+        "metric-text",
+        "object",
+        "path",
+        "reason",
+    ];
     /// Kinds that other tests check on the real definitions.
-    const DEFINED: &[&str] = &["bench", "command-line", "flag", "map", "metric", "program", "test-group"];
+    const DEFINED: &[&str] = &[
+        "bench",
+        "choice",
+        "command-line",
+        "flag",
+        "image",
+        "map",
+        "metric",
+        "program",
+        "setting",
+        "test-group",
+    ];
 
     /// A literal without the names of variables in its placeholders: `{node}` becomes `{}`.
     fn unnamed(literal: &str) -> String {
@@ -187,6 +212,27 @@ mod tests {
             }
         }
         report(&gone);
+    }
+
+    #[test]
+    fn released_settings_keep_their_defaults() {
+        let is_kept = |row: &Row| {
+            let key = KEYS.iter().find(|key| key.name == row.name || key.aliases.contains(&row.name));
+            key.is_some_and(|key| row.detail.is_empty() || key.default == Some(row.detail))
+        };
+        let gone = rows_of("setting", "skep").into_iter().filter(|row| !is_kept(row));
+        report(&gone.map(|row| format!("setting `{}: {}`", row.name, row.detail)).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn released_settings_keep_their_choices() {
+        let mut choices = Vec::new();
+        for key in KEYS.iter() {
+            if let Kind::Choice(words) = key.kind {
+                choices.extend(words.iter().map(|word| format!("{}={word}", key.name)));
+            }
+        }
+        check_names("choice", "skep", choices.iter().map(String::as_str));
     }
 
     #[test]
