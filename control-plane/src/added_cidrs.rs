@@ -2,10 +2,10 @@
 
 use crate::address_pools;
 use crate::flags::Serve;
-use async_trait::async_trait;
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
 use skep_client::pod_cidrs::{ADDED, CONFIG_MAP, MAX_ADDED, NAMESPACE, added, items};
+use skep_macros::dyn_async;
 use skep_object::{GroupResource, Object, Status};
 use skep_pools::Range;
 use skep_registry::cache::Caches;
@@ -124,7 +124,7 @@ impl AddedCidrs {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl TxnHook for AddedCidrs {
     async fn extra_ops(
         &self,

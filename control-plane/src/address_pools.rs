@@ -1,10 +1,10 @@
 //! Keeps AddressPools apart from each other, and from the addresses of nodes, pods, Services and the API servers.
 
 use crate::flags::Serve;
-use async_trait::async_trait;
 use serde_json::Value;
 use skep_base::cidr;
 use skep_client::pod_cidrs::{CONFIG_MAP, NAMESPACE, added, items};
+use skep_macros::dyn_async;
 use skep_object::{GroupResource, Object, Status};
 use skep_pools::{Pool, Range};
 use skep_registry::cache::Caches;
@@ -86,7 +86,7 @@ impl Overlaps {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl TxnHook for Overlaps {
     async fn extra_ops(
         &self,

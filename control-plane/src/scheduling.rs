@@ -1,11 +1,11 @@
 //! The scheduler's configuration file, and the path at which every server explains the placement of a pod.
 
 use anyhow::{Context, anyhow};
-use async_trait::async_trait;
 use http::header::CONTENT_TYPE;
 use http::{Method, Response};
 use skep_apiserver::{ApiServer, AuthorizedRequest, Handler};
 use skep_client::{Collection, placement};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::hooks::{Authorizer, Body, Decision, full};
 use skep_registry::request::{RequestInfo, UserInfo};
@@ -48,7 +48,7 @@ impl Placements {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Placements {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let AuthorizedRequest { user, info, request, .. } = authorized;

@@ -4,7 +4,6 @@
 
 mod scheduling;
 
-use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
@@ -20,6 +19,7 @@ use skep_client::{Client, Collection, DeleteOptions, Informer, Patch, Target, Wr
 use skep_controllers::{
     AccountToken, Authority, Config, Controllers, LoadBalancer, PolicyChecker, Selection,
 };
+use skep_macros::dyn_async;
 use skep_object::certificates::Request;
 use skep_object::local_volumes::{self, LocalVolumes};
 use skep_object::{Object, Status, load_balancer};
@@ -388,7 +388,7 @@ async fn pods_are_scheduled_to_nodes_with_enough_local_volumes() {
 /// Lets all transactions that bind pods fail while it is set, as if others changed the pods at the same time.
 struct BindingConflicts(AtomicBool);
 
-#[async_trait]
+#[dyn_async]
 impl TxnHook for BindingConflicts {
     async fn extra_ops(
         &self,

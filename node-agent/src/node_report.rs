@@ -8,9 +8,9 @@ use crate::plain_http::Answer;
 use crate::status::AgentStatus;
 use crate::trace::Tracer;
 use crate::traffic::Traffic;
-use async_trait::async_trait;
 use serde_json::Value;
 use skep_dataplane::Status;
+use skep_macros::dyn_async;
 use skep_observe::{MapReport, NodeReport, PodRow, Problem, ProgramReport, SyncReport, node_metrics};
 use skep_pods::server::AgentEndpoints;
 use skep_pods::server::traffic::InterfaceTraffic;
@@ -109,7 +109,7 @@ fn interface_traffic(pod: &PodRow) -> InterfaceTraffic {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl AgentEndpoints for NodeReporter {
     fn metrics(&self) -> String {
         let mut out = self.dataplane.0.counters().map(|c| skep_observe::prometheus(&c)).unwrap_or_default();

@@ -2,8 +2,8 @@
 
 use crate::policies::Policies;
 use crate::service_translation::ServiceTranslation;
-use async_trait::async_trait;
 use skep_dataplane::{Dataplane, PodAttachment};
+use skep_macros::dyn_async;
 use skep_network::Attachment;
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl PodInterfaces {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl skep_network::Dataplane for PodInterfaces {
     fn attach(&self, a: &Attachment) -> Result<(), String> {
         let pod = PodAttachment {

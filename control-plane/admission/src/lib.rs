@@ -35,10 +35,10 @@ mod webhooks;
 pub use chain::AdmissionWebhooks;
 pub use settings::{Plugin, Settings};
 
-use async_trait::async_trait;
 use event_rate::EventRate;
 use serde_json::Value;
 use skep_auth::authz::Rbac;
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Admission, Operation, TxnExtras, WriteRequest};
@@ -146,7 +146,7 @@ impl BuiltIn {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Admission for BuiltIn {
     async fn admit(
         &self,

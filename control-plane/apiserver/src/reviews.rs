@@ -1,11 +1,11 @@
 //! Authentication and authorization reviews, which are answered without being stored.
 
 use crate::gate::Handlers;
-use async_trait::async_trait;
 use serde_json::{Map, Value, json};
 use skep_auth::authn::{Authn, jwt};
 use skep_auth::authz::rbac::Access;
 use skep_auth::authz::{Opinion, Rbac};
+use skep_macros::dyn_async;
 use skep_object::{FieldSelector, LabelSelector, Status};
 use skep_registry::action::{Action, ActionRequest};
 use skep_registry::registry::meta;
@@ -47,7 +47,7 @@ struct Review {
     rbac: Arc<Rbac>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Action for Review {
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status> {
         let mut body = request.body;

@@ -1,9 +1,9 @@
 //! Requests whose body is not stored.
 
 use crate::request::{RequestInfo, UserInfo};
-use async_trait::async_trait;
 use serde_json::Value;
 use skep_api::Resource;
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_store::Term;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub struct ActionRequest<'a> {
 }
 
 /// Handles a POST whose body is not stored: reviews, `token`, `binding`, `eviction`.
-#[async_trait]
+#[dyn_async]
 pub trait Action: Send + Sync + 'static {
     /// The response body, sent with 201.
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status>;

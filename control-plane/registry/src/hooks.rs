@@ -2,7 +2,6 @@
 //! transaction, and resources that are not stored.
 
 use crate::request::{RequestInfo, UserInfo};
-use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
@@ -11,6 +10,7 @@ use rustls_pki_types::CertificateDer;
 use serde_json::Value;
 use skep_api::Resource;
 use skep_client::DeleteOptions;
+use skep_macros::dyn_async;
 use skep_metrics::Exposition;
 use skep_object::{Object, Status};
 use skep_store::{Compare, Op};
@@ -85,7 +85,7 @@ pub struct ImpersonatedUser {
 }
 
 /// Authenticates requests.
-#[async_trait]
+#[dyn_async]
 pub trait Authenticator: Send + Sync + 'static {
     /// Verifies a connection's certificate chain (leaf first; empty if the client sent none) and returns its identity. The client
     /// has proved that it has the key. Called once per connection.
@@ -136,7 +136,7 @@ pub enum Decision {
 }
 
 /// Authorizes requests.
-#[async_trait]
+#[dyn_async]
 pub trait Authorizer: Send + Sync + 'static {
     /// Decides whether a user may send a request.
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Decision;
@@ -212,7 +212,7 @@ pub struct WriteRequest<'a> {
 }
 
 /// Admission control.
-#[async_trait]
+#[dyn_async]
 pub trait Admission: Send + Sync + 'static {
     /// Mutating step: changes the new object or rejects the write. Not called for deletions. Warnings are sent to the client.
     ///
@@ -275,7 +275,7 @@ impl TxnExtras {
 }
 
 /// Adds operations to the transactions of a resource, such as the allocation of an address.
-#[async_trait]
+#[dyn_async]
 pub trait TxnHook: Send + Sync + 'static {
     /// The operations to add when `new` is written (none: `old` is deleted). May set fields of `new`, which is validated
     /// afterwards, but must have no other side effects: it is called again for each attempt (counted from 0), and for dry runs,

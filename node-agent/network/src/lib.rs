@@ -10,11 +10,11 @@ mod repair;
 pub mod veth;
 
 use crate::bandwidth::Limits;
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use ipam::{Ipam, MAIN_INTERFACE, Ranges, Record, valid_id, valid_ifname};
 use serde_json::{Value, json};
 use skep_base::file::{self, Durability};
+use skep_macros::dyn_async;
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -45,7 +45,7 @@ pub struct Attachment {
 }
 
 /// The eBPF dataplane.
-#[async_trait]
+#[dyn_async]
 pub trait Dataplane: Send + Sync + 'static {
     /// Attaches programs to an interface, and makes Services available in the pod's network namespace. Idempotent.
     fn attach(&self, a: &Attachment) -> Result<(), String>;

@@ -3,10 +3,10 @@
 
 mod common;
 
-use async_trait::async_trait;
 use common::isolated;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_network::veth::Sources;
 use skep_network::{Attachment, Config, Dataplane, Network};
 use skep_testing::wait;
@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 
 struct NoPrograms;
 
-#[async_trait]
+#[dyn_async]
 impl Dataplane for NoPrograms {
     fn attach(&self, _: &Attachment) -> Result<(), String> {
         Ok(())

@@ -3,7 +3,6 @@
 
 mod common;
 
-use async_trait::async_trait;
 use common::{PodNamespace, address, isolated};
 use futures::TryStreamExt;
 use rtnetlink::packet_route::address::AddressAttribute;
@@ -13,6 +12,7 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, MulticastGroup, RouteMessageBuilder};
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_network::ipam::{Ipam, Ranges, Record};
 use skep_network::monitor::Monitor;
 use skep_network::veth::{self, Sources};
@@ -343,7 +343,7 @@ enum Policies {
     Never,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Dataplane for Policies {
     fn attach(&self, _: &Attachment) -> Result<(), String> {
         Ok(())

@@ -4,12 +4,12 @@
 use super::files::Identity;
 use super::plan::Template;
 use anyhow::{Context as _, bail};
-use async_trait::async_trait;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use serde_json::{Value, json};
 use skep_base::Backoff;
 use skep_client::{Client, Collection, WriteOptions};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const POLL: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
 
 /// The CertificateSigningRequests of the cluster.
-#[async_trait]
+#[dyn_async]
 pub(crate) trait Requests: Send + Sync + 'static {
     /// Creates one.
     async fn create(&self, body: Value) -> Result<Value, Status>;
@@ -33,7 +33,7 @@ fn collection() -> Collection {
     Collection::of("certificates.k8s.io", "v1", "certificatesigningrequests")
 }
 
-#[async_trait]
+#[dyn_async]
 impl Requests for Arc<dyn Client> {
     async fn create(&self, body: Value) -> Result<Value, Status> {
         let made = Client::create(&**self, &collection(), body, &WriteOptions::default()).await?;
@@ -151,7 +151,7 @@ pub(super) mod tests {
         }
     }
 
-    #[async_trait]
+    #[dyn_async]
     impl Requests for Signer {
         async fn create(&self, mut body: Value) -> Result<Value, Status> {
             let mut asked = self.asked.lock();

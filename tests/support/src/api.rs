@@ -8,7 +8,6 @@
     reason = "invalid input is a mistake of the test, which has to fail"
 )]
 
-use async_trait::async_trait;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -16,6 +15,7 @@ use skep_client::{
     Client, Collection, DeleteOptions, Informer, ListOptions, ObjectList, Patch, Target, WatchEvent,
     WatchOptions, WatchStream, WriteOptions,
 };
+use skep_macros::dyn_async;
 use skep_object::{GroupResource, Object, Reason, Status};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -283,7 +283,7 @@ impl Api {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Client for Api {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         self.state.lock().requests.reads += 1;

@@ -9,7 +9,6 @@ use crate::webhooks::metrics::Metrics;
 use crate::webhooks::reinvocation::Rounds;
 use crate::webhooks::subject::{Subject, VersionedRequest};
 use crate::{BuiltIn, Plugin};
-use async_trait::async_trait;
 use calls::Position;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
@@ -18,6 +17,7 @@ use skep_api::custom::rules::Compiler;
 use skep_auth::authz::Rbac;
 use skep_dial::webhook::{Aggregated, Webhooks, waited_since};
 use skep_dial::{Dialer, Services};
+use skep_macros::dyn_async;
 use skep_metrics::Exposition;
 use skep_object::{Object, Status};
 use skep_registry::cache::{CachedIndex, Caches};
@@ -133,7 +133,7 @@ impl AdmissionWebhooks {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Admission for AdmissionWebhooks {
     async fn admit(
         &self,

@@ -3,7 +3,6 @@
 use super::Aggregator;
 use super::connection::decode;
 use crate::server::ApiServer;
-use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use http::{Method, Request, Response};
@@ -17,6 +16,7 @@ use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::hooks::full;
 use skep_registry::request::{RequestInfo, UserInfo};
@@ -113,7 +113,7 @@ impl AggregatedClient {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Client for AggregatedClient {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         if self.is_local(&target.collection) {

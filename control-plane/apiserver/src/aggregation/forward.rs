@@ -6,13 +6,13 @@ use super::registration::{Backend, Registration};
 use crate::gate::{AuthorizedRequest, Handler};
 use crate::proxy;
 use crate::proxy::identity;
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use http::header::{CONNECTION, CONTENT_TYPE, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use skep_dial::webhook::Aggregated;
 use skep_dial::{incoming, unreachable};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
 use skep_registry::request::{RequestInfo, UserInfo};
@@ -80,7 +80,7 @@ impl Route {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Route {
     /// Forwards a request; 400 if that is impossible.
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {

@@ -10,9 +10,9 @@ mod tests;
 pub use plan::{Claim, Plan, PortRange, plan};
 pub use range::{CidrError, Pools, Ranges, ServiceRange};
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_object::well_known::OF_SERVICES;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
@@ -74,7 +74,7 @@ fn address(ip: IpAddr, request: &WriteRequest<'_>, now: jiff::Timestamp) -> Valu
     })
 }
 
-#[async_trait]
+#[dyn_async]
 impl TxnHook for Services {
     async fn extra_ops(
         &self,

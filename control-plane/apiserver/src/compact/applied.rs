@@ -7,7 +7,6 @@
 use super::feed::PAUSE_PER_WATCHER;
 use super::{cache_of, reduced};
 use crate::gate::{AuthorizedRequest, Handler};
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -19,6 +18,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use skep_auth::authz::node;
 use skep_client::compact::{APPLIED, Kind};
+use skep_macros::dyn_async;
 use skep_object::{Object, Reason, Status, conditions};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Body, BodyError, full};
@@ -203,7 +203,7 @@ impl Applied {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Applied {
     async fn handle(&self, exchange: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let refused =

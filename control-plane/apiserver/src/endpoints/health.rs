@@ -3,9 +3,9 @@
 use crate::endpoints::Check;
 use crate::gate::{AuthorizedRequest, Handler, Handlers};
 use crate::http::response::text_response;
-use async_trait::async_trait;
 use http::{Response, StatusCode};
 use parking_lot::Mutex;
+use skep_macros::dyn_async;
 use skep_metrics::{CONTENT_TYPE, Exposition, Kind};
 use skep_object::Status;
 use skep_registry::hooks::Body;
@@ -112,7 +112,7 @@ impl HealthChecks {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for HealthChecks {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let uri = authorized.request.uri();

@@ -11,13 +11,13 @@ use crate::http::accept::{Accept, AcceptedFormats, Media, Offer};
 use crate::http::document::{accepted, form};
 use crate::http::response as http_response;
 use crate::http::response::text_response;
-use async_trait::async_trait;
 use http::header::{ACCEPT, CACHE_CONTROL, EXPIRES, LOCATION, VARY};
 use http::{HeaderMap, Response, StatusCode};
 use serde_json::{Value, json};
 use skep_api::openapi::gnostic;
 use skep_api::{ResourceTable, protobuf};
 use skep_auth::authn::jwt::{ISSUER, Keys};
+use skep_macros::dyn_async;
 use skep_object::{GroupVersion, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::Body;
@@ -83,7 +83,7 @@ struct Paths {
     documents: Documents,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Paths {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let peers = self.endpoints.aggregator.peers();

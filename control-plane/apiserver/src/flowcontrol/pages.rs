@@ -2,9 +2,9 @@
 
 use super::FlowControl;
 use crate::gate::{AuthorizedRequest, Handler};
-use async_trait::async_trait;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
 use skep_registry::request::param;
@@ -12,7 +12,7 @@ use skep_registry::request::param;
 /// Prefix of the paths of the debug pages.
 pub(crate) const PAGES: &str = "/debug/api_priority_and_fairness/";
 
-#[async_trait]
+#[dyn_async]
 impl Handler for FlowControl {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let uri = authorized.request.uri();

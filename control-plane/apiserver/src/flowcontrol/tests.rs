@@ -4,11 +4,11 @@ use crate::server::Limits;
 use crate::tests::secure::{ROOT, SecureServer, secure};
 use crate::tests::{TestServer, test_server_with};
 use crate::{AuthorizedRequest, Handler, Handlers};
-use async_trait::async_trait;
 use futures::FutureExt;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
 use skep_testing::wait;
@@ -79,7 +79,7 @@ fn schema(user: &str) -> Value {
 
 struct Waits;
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Waits {
     async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
         std::future::pending().await

@@ -1,8 +1,8 @@
 //! Handlers of the paths and subresources that generic code cannot serve.
 
 use super::AuthorizedRequest;
-use async_trait::async_trait;
 use serde_json::Value;
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::action::Action;
 use skep_registry::hooks::{Body, Extensions, Source, TxnHook};
@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Handles a path or a subresource at the HTTP level.
-#[async_trait]
+#[dyn_async]
 pub trait Handler: Send + Sync + 'static {
     /// The response; an error is sent as a `Status` object.
     async fn handle(&self, exchange: AuthorizedRequest) -> Result<http::Response<Body>, Status>;

@@ -3,11 +3,11 @@
 use super::routes;
 use crate::gate::{AuthorizedRequest, Handler};
 use crate::tests::secure::{NODE, ROOT, SecureServer, secure_with};
-use async_trait::async_trait;
 use http::{Method, Response};
 use serde_json::{Value, json};
 use skep_admission::BuiltIn;
 use skep_api::Resource;
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
 use skep_registry::request::RequestInfo;
@@ -23,7 +23,7 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 /// Stands for the handlers that lead to agents, and for those with the cluster's keys.
 struct Reached;
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Reached {
     async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
         Ok(Response::builder().status(REACHED).body(full("")).unwrap())

@@ -10,7 +10,6 @@ mod reach;
 mod tests;
 
 use crate::gate::{AuthorizedRequest, Handler, Handlers};
-use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, StatusCode};
@@ -18,6 +17,7 @@ use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
 use skep_auth::authz::forbidden;
 use skep_dial::{Dialer, Services, Target, agent, backend_failure, incoming};
+use skep_macros::dyn_async;
 use skep_object::{Reason, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Authorizer, Body, Decision, full};
@@ -105,7 +105,7 @@ struct PodHandler {
     nodes: Arc<Nodes>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for PodHandler {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let info = &authorized.info;

@@ -2,9 +2,9 @@
 
 use super::{Nodes, plain, read};
 use crate::gate::{AuthorizedRequest, Handler};
-use async_trait::async_trait;
 use http::Response;
 use skep_auth::authz::node;
+use skep_macros::dyn_async;
 use skep_object::well_known::REACH_PATH;
 use skep_object::{Reason, Status};
 use skep_registry::hooks::Body;
@@ -18,7 +18,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 pub(super) struct Reach(pub(super) Arc<Nodes>);
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Reach {
     async fn handle(&self, request: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let refused = || Status::new(Reason::Forbidden, format!("only nodes may use {REACH_PATH}"));

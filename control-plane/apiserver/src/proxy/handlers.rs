@@ -2,10 +2,10 @@
 
 use super::path::Route;
 use crate::gate::{AuthorizedRequest, Handler, Handlers};
-use async_trait::async_trait;
 use http::{Request, Response};
 use serde_json::{Value, json};
 use skep_dial::{Dialer, ProxyName, Services, Target, node, pod};
+use skep_macros::dyn_async;
 use skep_object::{GroupResource, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::Body;
@@ -78,7 +78,7 @@ pub(crate) fn reject_dry_run(request: &Request<Body>) -> Result<(), Status> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Proxy {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         reject_dry_run(&authorized.request)?;

@@ -5,12 +5,12 @@ use crate::gate::{AuthorizedRequest, Handler};
 use crate::http::accept::Accept;
 use crate::http::{body, response};
 use crate::servers::id_text;
-use async_trait::async_trait;
 use bytes::Bytes;
 use http::{Method, Response};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use skep_macros::dyn_async;
 use skep_object::{Reason, Status};
 use skep_pki::{Pki, Step, Subject};
 use skep_registry::cache::store_status;
@@ -56,7 +56,7 @@ impl Progress {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Arc<Rotation> {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let AuthorizedRequest { user, request, .. } = authorized;

@@ -5,7 +5,6 @@ use crate::http::accept::Accept;
 use crate::http::response::{self, Shape};
 use crate::http::table::IncludeObject;
 use crate::server::ApiServer;
-use async_trait::async_trait;
 use futures::StreamExt;
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue};
@@ -14,6 +13,7 @@ use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::registry::{Listing, Token};
 use skep_registry::request::{RequestInfo, UserInfo};
@@ -103,7 +103,7 @@ async fn end(request: &RequestAudit, code: u16, result: Result<Option<&Arc<Objec
     request.respond(code).await;
 }
 
-#[async_trait]
+#[dyn_async]
 impl Client for RecordedClient {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         let request = self.begin("GET", &target.path(), "").await?;

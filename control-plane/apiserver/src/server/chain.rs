@@ -311,11 +311,11 @@ mod tests {
     use super::*;
     use crate::Handlers;
     use crate::server::{Limits, Parts};
-    use async_trait::async_trait;
     use http::header::AUTHORIZATION;
     use rustls_pki_types::CertificateDer;
     use skep_admission::BuiltIn;
     use skep_auth::authz::Rbac;
+    use skep_macros::dyn_async;
     use skep_registry::cache::Caches;
     use skep_registry::hooks::{Authenticator, full};
     use skep_store::{Config, Store};
@@ -323,7 +323,7 @@ mod tests {
     /// Waits forever for the user of a token, and knows all others.
     struct HungWebhook;
 
-    #[async_trait]
+    #[dyn_async]
     impl Authenticator for HungWebhook {
         fn certificate_identity(&self, _: &[CertificateDer<'_>]) -> CertificateIdentity {
             CertificateIdentity::Absent

@@ -2,11 +2,11 @@
 //! this module first charges the budget, then sets the pod's `DisruptionTarget` condition, then deletes it.
 
 use crate::server::subresources::{pods, success};
-use async_trait::async_trait;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_api::Resource;
 use skep_client::DeleteOptions;
+use skep_macros::dyn_async;
 use skep_object::disruption::{self, EvictionDecision};
 use skep_object::{FieldError, GroupVersionKind, Object, Status};
 use skep_registry::action::{Action, ActionRequest};
@@ -68,7 +68,7 @@ fn options(request: &ActionRequest<'_>, row: &Resource, name: &str) -> Result<De
     Ok(DeleteOptions { dry_run: options.dry_run || request.dry_run, ..options })
 }
 
-#[async_trait]
+#[dyn_async]
 impl Action for Evict {
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status> {
         let (row, name) = pods(&request)?;

@@ -3,7 +3,6 @@
 use crate::gate::Permit;
 use crate::http::options;
 use crate::server::ApiServer;
-use async_trait::async_trait;
 use futures::StreamExt;
 use http::Method;
 use serde_json::Value;
@@ -13,6 +12,7 @@ use skep_client::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchEvent, WatchOptions,
     WatchStream, WriteOptions,
 };
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::bodies;
 use skep_registry::registry::{
@@ -97,7 +97,7 @@ fn log_warnings(warnings: &[String], info: &RequestInfo) {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Client for LocalClient {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         let permit = self.admit(Method::GET, &target.path(), "").await?;

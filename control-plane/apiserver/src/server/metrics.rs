@@ -4,10 +4,10 @@
 
 use crate::flowcontrol::FlowControl;
 use crate::gate::{AuthorizedRequest, Handler};
-use async_trait::async_trait;
 use http::{HeaderValue, Response};
 use parking_lot::Mutex;
 use skep_api::Resource;
+use skep_macros::dyn_async;
 use skep_metrics::{CONTENT_TYPE, Durations, Exposition, Histogram, Kind, Numbers};
 use skep_object::Status;
 use skep_registry::hooks::{Body, full};
@@ -238,7 +238,7 @@ fn scope(info: &RequestInfo) -> &'static str {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Metrics {
     /// Every method reads, as upstream.
     async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {

@@ -175,12 +175,12 @@ mod tests {
     use crate::gate::{AuthorizedRequest, Handler, Handlers};
     use crate::server::Limits;
     use crate::tests::test_server_with;
-    use async_trait::async_trait;
     use bytes::Bytes;
     use futures::FutureExt;
     use http::Response;
     use http_body_util::Full;
     use hyper::client::conn::{http1, http2};
+    use skep_macros::dyn_async;
     use skep_object::Status;
     use skep_registry::hooks::{Body, full};
     use tokio::io::AsyncWriteExt;
@@ -189,7 +189,7 @@ mod tests {
     /// Answers when it is notified.
     struct Waits(Arc<Notify>);
 
-    #[async_trait]
+    #[dyn_async]
     impl Handler for Waits {
         async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
             self.0.notified().await;

@@ -1,10 +1,10 @@
 //! Subresources whose POST changes the object: `pods/binding` and `pods/eviction`.
 
 use crate::gate::Handlers;
-use async_trait::async_trait;
 use serde_json::{Value, json};
 use skep_api::Resource;
 use skep_kinds::pod;
+use skep_macros::dyn_async;
 use skep_object::{GroupVersionKind, Status};
 use skep_registry::action::{Action, ActionRequest};
 use skep_registry::hooks::Origin;
@@ -43,7 +43,7 @@ pub(crate) fn pods(request: &ActionRequest<'_>) -> Result<(Arc<Resource>, String
 /// `pods/binding`.
 struct Bind;
 
-#[async_trait]
+#[dyn_async]
 impl Action for Bind {
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status> {
         let (row, name) = pods(&request)?;

@@ -4,7 +4,6 @@ use super::{ClusterKeys, PATH, Record, Server, Servers, id_text, parse_id};
 use crate::gate::{AuthorizedRequest, Handler};
 use crate::http::accept::Accept;
 use crate::http::{body, response};
-use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
 use http::uri::PathAndQuery;
@@ -13,6 +12,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_dial::{Dialer, Security, Target, incoming};
+use skep_macros::dyn_async;
 use skep_object::{Reason, Status};
 use skep_pki::tls::{self, CurrentCertificate};
 use skep_registry::cache::store_status;
@@ -93,7 +93,7 @@ fn answer(value: &Value) -> Response<Body> {
     response::value(200, &Accept::default(), value)
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Servers {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let AuthorizedRequest { user, request, .. } = authorized;

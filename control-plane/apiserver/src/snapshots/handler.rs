@@ -3,12 +3,12 @@
 use super::{SnapshotError, of_server};
 use crate::encryption::Settings;
 use crate::gate::{AuthorizedRequest, Handler};
-use async_trait::async_trait;
 use futures::StreamExt;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, Method, Response};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::cache::store_status;
 use skep_registry::hooks::{Body, BodyError};
@@ -33,7 +33,7 @@ fn status(error: SnapshotError) -> Status {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Handler for SnapshotHandler {
     async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
         let AuthorizedRequest { user, info, request, .. } = authorized;

@@ -27,11 +27,11 @@ mod webhook_calls;
 
 use crate::Handlers;
 use crate::server::{ApiServer, Limits, Parts};
-use async_trait::async_trait;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{
@@ -44,7 +44,7 @@ use std::sync::Arc;
 /// Authenticates every user except `stranger`, and allows everything to every user except `nobody`.
 struct AllowAll;
 
-#[async_trait]
+#[dyn_async]
 impl Authenticator for AllowAll {
     fn certificate_identity(&self, _: &[CertificateDer<'_>]) -> CertificateIdentity {
         CertificateIdentity::Absent
@@ -62,14 +62,14 @@ impl Authenticator for AllowAll {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Authorizer for AllowAll {
     async fn authorize(&self, user: &UserInfo, _: &RequestInfo) -> Decision {
         if user.name == "nobody" { Decision::Deny(String::new()) } else { Decision::Allow(String::new()) }
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Admission for AllowAll {
     async fn admit(
         &self,

@@ -3,9 +3,9 @@
 use super::{names, test_server, test_server_with, version};
 use crate::gate::{AuthorizedRequest, Handler};
 use crate::{Handlers, Limits};
-use async_trait::async_trait;
 use http::{Request, Response};
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_object::decode::levels;
 use skep_registry::hooks::{Body, full};
@@ -671,7 +671,7 @@ async fn scale_has_columns_and_preconditions_of_its_own() {
 
 struct Panics;
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Panics {
     async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
         panic!("on purpose")
@@ -680,7 +680,7 @@ impl Handler for Panics {
 
 struct Waits;
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Waits {
     async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
         std::future::pending().await

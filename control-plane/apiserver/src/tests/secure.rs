@@ -4,7 +4,6 @@ use super::Answer;
 use super::hardening::plugin;
 use crate::server::{ApiServer, Limits, Parts};
 use crate::{Handlers, bootstrap, reviews};
-use async_trait::async_trait;
 use http::Request;
 use http_body_util::BodyExt;
 use rustls_pki_types::CertificateDer;
@@ -12,6 +11,7 @@ use serde_json::{Value, json};
 use skep_admission::{BuiltIn, Plugin, Settings};
 use skep_auth::authz::Rbac;
 use skep_client::Client;
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Admission, Authenticator, CertificateIdentity, full};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// Authenticates the user that the header `as` names: `NAME+GROUP+GROUP`.
 struct HeaderAuthenticator;
 
-#[async_trait]
+#[dyn_async]
 impl Authenticator for HeaderAuthenticator {
     fn certificate_identity(&self, _: &[CertificateDer<'_>]) -> CertificateIdentity {
         CertificateIdentity::Absent

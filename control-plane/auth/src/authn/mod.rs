@@ -27,7 +27,6 @@ pub use tokenwebhook::TokenWebhookSettings;
 use crate::authn::token_use::TokenUses;
 use crate::authz::Rbac;
 use crate::reload::SettingsError;
-use async_trait::async_trait;
 use certificate::{ClientAuthorities, expiry};
 use external::ExternalUsers;
 use frontproxy::FrontProxy;
@@ -39,6 +38,7 @@ use jwt::{Claims, Keys, Token};
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
 use skep_api::expressions::identity::IdentityCompiler;
+use skep_macros::dyn_async;
 use skep_metrics::Exposition;
 use skep_object::{Meta, Object, Status};
 use skep_pki::tls::TlsError;
@@ -181,7 +181,7 @@ impl Authn {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Authenticator for Authn {
     fn certificate_identity(&self, certificates: &[CertificateDer<'_>]) -> CertificateIdentity {
         let Some((own, issuers)) = certificates.split_first() else { return CertificateIdentity::Absent };

@@ -1,9 +1,9 @@
 //! `serviceaccounts/token`: issues tokens, optionally bound to a pod, a secret or a node.
 
 use super::jwt::{Bound, Claims, ISSUER, Keys, Ref};
-use async_trait::async_trait;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use skep_macros::dyn_async;
 use skep_object::time::rfc3339;
 use skep_object::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Object, Status};
 use skep_registry::action::{Action, ActionRequest};
@@ -33,7 +33,7 @@ fn gvk() -> GroupVersionKind {
     GroupVersionKind::new("authentication.k8s.io", "v1", "TokenRequest")
 }
 
-#[async_trait]
+#[dyn_async]
 impl Action for TokenRequests {
     async fn perform(&self, request: ActionRequest<'_>) -> Result<Value, Status> {
         let (namespace, name) = (request.info.namespace.as_str(), request.info.name.as_str());

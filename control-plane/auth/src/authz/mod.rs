@@ -20,7 +20,6 @@ pub use chain::{Opinion, Verdict};
 pub use configuration::AuthorizationWebhookSettings;
 
 use crate::reload::SettingsError;
-use async_trait::async_trait;
 use chain::{Chain, Inquiry};
 use graph::Graph;
 use rbac::{Access, Policy, Rule};
@@ -28,6 +27,7 @@ use serde_json::json;
 use skep_api::expressions::identity::IdentityCompiler;
 use skep_client::informer::{Change, Informer};
 use skep_client::{Client, Collection, Patch, WriteOptions};
+use skep_macros::dyn_async;
 use skep_metrics::Exposition;
 use skep_object::{Reason, Status};
 use skep_registry::cache::{CachedIndex, Caches};
@@ -48,7 +48,7 @@ pub struct Rbac {
     chain: Option<Arc<Chain>>,
 }
 
-#[async_trait]
+#[dyn_async]
 impl Authorizer for Rbac {
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
         match self.verdict(user, &Access::from(info), &info.version).await.into_result() {

@@ -33,9 +33,9 @@ pub use servers::KnownServers;
 pub use target::{Collection, Target};
 pub use typed::ClientExt;
 
-use async_trait::async_trait;
 use futures::stream::BoxStream;
 use serde_json::Value;
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use std::sync::Arc;
 
@@ -90,7 +90,7 @@ pub type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 ///     }
 /// }
 /// ```
-#[async_trait]
+#[dyn_async]
 pub trait Client: Send + Sync + 'static {
     /// Reads an object or a subresource of one.
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status>;

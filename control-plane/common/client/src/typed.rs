@@ -1,15 +1,15 @@
 //! Typed access to objects, with the types of k8s-openapi or with types that have only some of the fields.
 
 use crate::{Client, Collection, ListOptions, Target, WriteOptions};
-use async_trait::async_trait;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use std::sync::Arc;
 
 /// Typed methods of every [`Client`].
-#[async_trait]
+#[dyn_async]
 pub trait ClientExt: Client {
     /// Reads an object as `T`.
     async fn get_as<T: DeserializeOwned>(&self, target: &Target) -> Result<T, Status> {

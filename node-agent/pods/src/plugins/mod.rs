@@ -5,8 +5,8 @@ pub mod messages;
 
 use crate::grpc::call;
 use crate::plugins::messages::{InfoRequest, Plugin, PluginInfo, RegistrationStatus};
-use async_trait::async_trait;
 use skep_base::Backoff;
+use skep_macros::dyn_async;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::io;
@@ -29,7 +29,7 @@ const RETRY: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Uses the plugins of one type.
-#[async_trait]
+#[dyn_async]
 pub trait PluginHandler: Send + Sync {
     /// The type, as plugins name it.
     fn kind(&self) -> &'static str;

@@ -4,10 +4,10 @@
 
 use super::endpoints;
 use crate::api::Api;
-use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_client::{Collection, WriteOptions};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -118,7 +118,7 @@ fn required_permission(method: &str, path: &str) -> (&'static str, Vec<&'static 
 }
 
 /// Reviews by the API server.
-#[async_trait]
+#[dyn_async]
 pub trait Reviews: Send + Sync + 'static {
     /// Authenticates a token; `None` if it is invalid.
     async fn token(&self, token: &str) -> Result<Option<User>, Status>;
@@ -131,7 +131,7 @@ fn texts(list: &Value) -> Vec<String> {
     list.as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)).collect()
 }
 
-#[async_trait]
+#[dyn_async]
 impl Reviews for Api {
     async fn token(&self, token: &str) -> Result<Option<User>, Status> {
         let reviews = Collection::of("authentication.k8s.io", "v1", "tokenreviews");
@@ -292,7 +292,7 @@ mod tests {
     #[derive(Default)]
     struct FakeReviews(AtomicUsize);
 
-    #[async_trait]
+    #[dyn_async]
     impl Reviews for FakeReviews {
         async fn token(&self, token: &str) -> Result<Option<User>, Status> {
             self.0.fetch_add(1, Ordering::Relaxed);

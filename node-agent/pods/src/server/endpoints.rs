@@ -29,13 +29,13 @@ pub(super) async fn answer(agent: &dyn AgentEndpoints, query: &Query) -> Respons
 #[cfg(test)]
 mod tests {
     use super::*;
-    use async_trait::async_trait;
     use http_body_util::BodyExt;
+    use skep_macros::dyn_async;
 
     /// An agent whose Service maps stay at revision 7.
     struct Agent;
 
-    #[async_trait]
+    #[dyn_async]
     impl AgentEndpoints for Agent {
         fn metrics(&self) -> String {
             String::new()

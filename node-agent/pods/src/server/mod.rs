@@ -31,7 +31,6 @@ use crate::pod::swap::SwapBehavior;
 use crate::workers::Pods;
 use crate::workers::worker::PodSnapshot;
 use access::{Access, Refusal};
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use http::{Method, Request, Response, StatusCode, header};
@@ -42,6 +41,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_cri::v1 as cri;
 use query::Query;
 use rates::Rates;
+use skep_macros::dyn_async;
 use skep_object::duration;
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -86,7 +86,7 @@ pub enum ServerError {
 }
 
 /// Endpoints that other parts of the agent provide.
-#[async_trait]
+#[dyn_async]
 pub trait AgentEndpoints: Send + Sync + 'static {
     /// Additional metrics in the Prometheus text format. May block for some milliseconds.
     fn metrics(&self) -> String;

@@ -4,7 +4,6 @@ use super::{policy, site, site_with, stages};
 use crate::gate::{AuthorizedRequest, Handler};
 use crate::server::{ApiServer, Limits, Parts};
 use crate::{Handlers, audit};
-use async_trait::async_trait;
 use http::{HeaderMap, Request, Response};
 use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
@@ -12,6 +11,7 @@ use serde_json::{Value, json};
 use skep_admission::BuiltIn;
 use skep_auth::authz::Rbac;
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, WatchOptions, WriteOptions};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Authenticator, Body, CertificateIdentity, ImpersonatedUser, full};
@@ -147,7 +147,7 @@ async fn a_watch_is_complete_when_its_connection_ends() {
 /// Handles a connection that lasts until the recorder is taken away.
 struct Session(Arc<Mutex<Option<Arc<audit::Recorder>>>>);
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Session {
     async fn handle(&self, exchange: AuthorizedRequest) -> Result<Response<Body>, Status> {
         *self.0.lock() = audit::Recorder::of(&exchange.request);
@@ -171,7 +171,7 @@ async fn a_session_is_complete_when_its_handler_has_ended() {
 
 struct Panics;
 
-#[async_trait]
+#[dyn_async]
 impl Handler for Panics {
     async fn handle(&self, _: AuthorizedRequest) -> Result<Response<Body>, Status> {
         panic!("out of ideas")
@@ -243,7 +243,7 @@ async fn patches_of_webhooks_are_recorded_only_with_the_object() {
 /// Authenticates root, who can impersonate everybody.
 struct Impersonation;
 
-#[async_trait]
+#[dyn_async]
 impl Authenticator for Impersonation {
     fn certificate_identity(&self, _: &[CertificateDer<'_>]) -> CertificateIdentity {
         CertificateIdentity::Absent

@@ -4,8 +4,8 @@ use crate::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
-use async_trait::async_trait;
 use serde_json::Value;
+use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ impl LeaderClient {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl Client for LeaderClient {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         self.client.get(target).await

@@ -32,7 +32,6 @@ use crate::{
     Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
     WriteOptions,
 };
-use async_trait::async_trait;
 use bytes::Bytes;
 use exchange::{Exchange, Message};
 use failover::Failure;
@@ -43,6 +42,7 @@ use http::{HeaderName, HeaderValue, Method, Response};
 use hyper::body::Incoming;
 use serde_json::Value;
 use session::{Sessions, Timing};
+use skep_macros::dyn_async;
 use skep_object::{Object, Reason, Status};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -216,7 +216,7 @@ fn invalid_json(path: &str, error: &serde_json::Error) -> Status {
     Status::internal(format!("{path}: the response is not valid JSON: {error}"))
 }
 
-#[async_trait]
+#[dyn_async]
 impl Client for HttpClient {
     async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         self.object(Method::GET, &target.path(), JSON, None).await

@@ -17,10 +17,10 @@ use crate::plugins::PluginHandler;
 use crate::plugins::messages::Plugin;
 use crate::pod::sandbox::{PodId, id};
 use crate::record::write;
-use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use parking_lot::Mutex;
 use skep_client::{Collection, DeleteOptions, ListOptions};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_object::device_claims::GROUP;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -114,7 +114,7 @@ fn read(path: &Path) -> io::Result<ClaimsRecord> {
     Ok(record)
 }
 
-#[async_trait]
+#[dyn_async]
 impl PluginHandler for DeviceClaims {
     fn kind(&self) -> &'static str {
         KIND

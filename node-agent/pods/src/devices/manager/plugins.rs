@@ -11,7 +11,7 @@ use crate::devices::core::devices::{Choice, Devices, check_plugin, check_registr
 use crate::grpc::rpc::{Call, Empty};
 use crate::grpc::{self, CallError, Client, HttpRequest, HttpResponse};
 use crate::plugins::{PluginHandler, messages};
-use async_trait::async_trait;
+use skep_macros::dyn_async;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -63,7 +63,7 @@ async fn options(client: &Client) -> Result<DevicePluginOptions, CallError> {
     }
 }
 
-#[async_trait]
+#[dyn_async]
 impl PluginHandler for Assignments {
     fn kind(&self) -> &'static str {
         KIND

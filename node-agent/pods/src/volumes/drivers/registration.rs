@@ -9,9 +9,9 @@ use crate::volumes::core::csi::messages::{
     NodeGetCapabilitiesRequest, NodeGetInfoRequest, NodeGetInfoResponse,
 };
 use crate::volumes::core::csi::{Capabilities, PLUGIN, node_info};
-use async_trait::async_trait;
 use serde_json::{Value, json};
 use skep_client::{ClientExt, Collection, Informer, Patch, WriteOptions};
+use skep_macros::dyn_async;
 use skep_object::Status;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ pub struct DriverRegistration {
     pub drivers: Drivers,
 }
 
-#[async_trait]
+#[dyn_async]
 impl PluginHandler for DriverRegistration {
     fn kind(&self) -> &'static str {
         PLUGIN
