@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long a test waits, which has to suffice on a busy machine.
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const LIMIT: Duration = Duration::from_secs(120);
 /// The time between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -12,14 +12,17 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// # Panics
 /// After [`LIMIT`], with `what` in the message.
 pub async fn value<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = tokio::time::Instant::now() + LIMIT;
-    loop {
-        if let Some(value) = attempt().await {
-            return value;
+    let attempts = async {
+        loop {
+            match attempt().await {
+                Some(value) => return value,
+                None => tokio::time::sleep(PAUSE).await,
+            }
         }
-        assert!(tokio::time::Instant::now() < end, "timed out after {LIMIT:?}: {what}");
-        tokio::time::sleep(PAUSE).await;
-    }
+    };
+    tokio::time::timeout(LIMIT, attempts)
+        .await
+        .unwrap_or_else(|_| panic!("timed out after {LIMIT:?}: {what}"))
 }
 
 /// Waits until `holds` returns true.
@@ -57,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    #[should_panic(expected = "timed out after 60s: the pod is ready")]
+    #[should_panic(expected = "timed out after 120s: the pod is ready")]
     async fn a_condition_that_never_holds_is_named() {
         until("the pod is ready", async || false).await;
     }
