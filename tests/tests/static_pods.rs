@@ -1,4 +1,4 @@
-//! Static pods follow their manifests, and pods are kept running while no API server answers.
+//! Pods that the API server does not know or cannot tell of: static pods, pods while no server answers, and those of other agents.
 
 use std::fs;
 use std::path::PathBuf;
@@ -113,4 +113,33 @@ fn containers_are_started_and_restarted_without_a_server(cluster: &TestCluster) 
     // A pod that was started from its saved version still follows the API server.
     cluster.api.delete(&format!("{PODS}/web"))?;
     cluster.wait("the end of the pod", || process(port(0)).is_none())
+}
+
+#[test]
+fn pods_of_another_agent_are_left_alone() -> Result<()> {
+    let cluster = TestCluster::start_nodes(1)?;
+    let start = |name: &str, port: u32| {
+        let mut pod = server(name, port);
+        pod["spec"]["automountServiceAccountToken"] = json!(false);
+        cluster.create(PODS, &pod)?;
+        cluster.wait_pod_ready(name)
+    };
+    start("own", port(0))?;
+    let foreign = start("foreign", port(1))?;
+    let container = process(port(1)).context("the foreign pod has no process")?;
+
+    // Another agent's pod is unknown to this API server, and has no directory among this agent's.
+    cluster.kill("skep-agent")?;
+    cluster.kubectl(&["delete", "pod", "own", "foreign", "--force", "--grace-period=0"])?;
+    let node = cluster.node(1)?;
+    let uid = foreign["metadata"]["uid"].as_str().context("no uid")?;
+    fs::rename(cluster.config.agent_data(node).join("pods").join(uid), cluster.config.dir.join("foreign"))?;
+    cluster.start_agent()?;
+
+    cluster.wait("the end of the agent's own pod", || process(port(0)).is_none())?;
+    cluster.wait("a warning about the foreign pod", || cluster.logs().contains("leaving a pod alone"))?;
+    start("later", port(0))?;
+    assert_eq!(process(port(1)), Some(container));
+    assert_eq!(cluster.stop(), Vec::<String>::new());
+    Ok(())
 }
