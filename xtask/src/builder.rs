@@ -105,6 +105,15 @@ pub fn build(layout: &Layout, profile: Profile) -> Result<()> {
 pub fn build_binaries(layout: &Layout, profile: Profile) -> Result<()> {
     let names: Vec<&str> = BINARIES.iter().map(|(_, binary)| *binary).collect();
     eprintln!("... building {} ({} profile)", names.join(", "), profile.name());
+    passthrough(&mut binaries(layout, profile)?)?;
+    for (_, binary) in BINARIES {
+        collect(layout, &layout.target.join(profile.dir()).join(binary))?;
+    }
+    Ok(())
+}
+
+/// The command that compiles them.
+pub(crate) fn binaries(layout: &Layout, profile: Profile) -> Result<Command> {
     let mut build = cargo();
     build
         .current_dir(&layout.root)
@@ -120,11 +129,7 @@ pub fn build_binaries(layout: &Layout, profile: Profile) -> Result<()> {
         }
         build.args(if profile == Profile::Dev { dev_selection() } else { selection(BINARIES) });
     }
-    passthrough(&mut build)?;
-    for (_, binary) in BINARIES {
-        collect(layout, &layout.target.join(profile.dir()).join(binary))?;
-    }
-    Ok(())
+    Ok(build)
 }
 
 /// Builds the programs of the benchmarks. They get the flags of the release profile's binaries and the features of their libraries, because

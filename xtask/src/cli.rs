@@ -106,24 +106,11 @@ enum Task {
     },
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
-    /// Run the gate. Its groups are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e, and
-    /// with --long also machines, encryption, ecosystem and kernels. The groups runtimes, upgrade and arm are parts of machines with --long.
-    Test {
-        /// Run only these groups.
-        groups: Vec<String>,
-        /// Use larger samples, and run the long tests and the groups `machines`, `encryption`, `ecosystem` and `kernels`, too.
-        #[arg(long)]
-        long: bool,
-        /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
-        /// ebpf/verifier.tsv.
-        #[arg(long)]
-        record: bool,
-        /// With the groups `ecosystem` and `crio`: the folder with autoscalers, a cloud controller manager, their manifests, and CRI-O.
-        #[arg(long, value_name = "DIR")]
-        against: Option<PathBuf>,
-    },
+    /// Run the gate. The groups of its first stage are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e.
+    /// The groups runtimes, upgrade and arm are parts of machines with --long.
+    Test(gate::TestArgs),
     /// Check the repository's rules: dependencies between crates, I/O in pure code, names of kinds in generic code, names of
-    /// types, file sizes, links in documents.
+    /// types, file sizes, links in documents, tests of promises.
     Tidy,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
@@ -259,11 +246,9 @@ fn run(task: Task) -> Result<ExitCode> {
             }
         }
         Task::Load(args) => load::load(args)?,
-        Task::Test { groups, long, record, against } => {
-            gate::test(&layout, &groups, long, record, against.as_deref())?;
-        }
+        Task::Test(args) => gate::test(&layout, &args)?,
         Task::Tidy => {
-            let faults = tidy::check(&layout)?;
+            let faults = tidy::check(&layout, &gate::staged())?;
             for fault in &faults {
                 println!("{}: {}", fault.at, fault.what);
             }

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
+pub use skep_testing::wait::within as until;
 
 /// A process. Another process that reuses its pid is not equal to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -120,21 +121,6 @@ impl Process {
     /// When the file cannot be written.
     pub fn write(&self, file: &Path) -> Result<()> {
         fs::write(file, serde_json::to_vec(self)?).with_context(|| format!("{}", file.display()))
-    }
-}
-
-/// Polls `done` until it returns true; returns `false` at the time limit.
-#[must_use]
-pub fn until(limit: Duration, mut done: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + limit;
-    loop {
-        if done() {
-            return true;
-        }
-        if Instant::now() >= end {
-            return false;
-        }
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

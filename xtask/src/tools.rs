@@ -25,6 +25,13 @@ pub const CARGO_DENY: Tool = Tool {
     purpose: "checks licences and sources of dependencies (takes a few minutes to build, once)",
 };
 
+/// Runs each test in a process of its own, which the tests of namespaces and clusters rely on.
+pub const NEXTEST: Tool = Tool {
+    name: "cargo-nextest",
+    version: "0.9.143",
+    purpose: "runs the tests (takes a few minutes to build, once)",
+};
+
 impl Tool {
     fn program(&self, tools: &Path) -> PathBuf {
         tools.join("bin").join(self.name)
@@ -35,7 +42,7 @@ impl Tool {
     pub fn installed(&self, tools: &Path) -> Option<PathBuf> {
         let program = self.program(tools);
         let version = text(command(&program).arg("--version")).ok()?;
-        version.trim().ends_with(self.version).then_some(program)
+        version.split_whitespace().any(|word| word == self.version).then_some(program)
     }
 
     /// The tool in `tools`; builds it if it is missing. `prepare` can add arguments to `cargo install`.

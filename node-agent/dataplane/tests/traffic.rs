@@ -336,7 +336,7 @@ fn ask_by_association(from: IpAddr, to: SocketAddr, bytes: usize) -> String {
 }
 
 #[test]
-#[ignore = "needs SCTP: the group `systemd` runs it on Debian's kernel"]
+#[ignore = "needs SCTP: the group `machines` runs it on Debian's kernel"]
 fn sctp_sockets_reach_services_and_external_servers() {
     both(|sandbox, p| {
         if skip::unless(association_socket((p.any, 0).into()).is_some(), "SCTP in the kernel") {

@@ -100,7 +100,7 @@ fn run(program: &Path) {
     report(&format!("begin {name}"));
     let mut command = Command::new(program);
     command
-        .args(["--test-threads=1", "--skip", SKIPPED])
+        .args(["--test-threads=1", "--include-ignored", "--skip", SKIPPED])
         .env("SKEP_BPF_OBJECT", OBJECT)
         .env("CI", "true")
         .env("TMPDIR", "/tmp");

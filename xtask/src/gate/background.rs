@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::time::Instant;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 
-use super::{CANNOT_RUN, Group, Report};
+use super::Group;
+use super::report::{CANNOT_RUN, Report};
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
@@ -19,14 +20,14 @@ const LAST_LINES: usize = 40;
 /// A group that runs in a separate process, which writes to a log.
 pub(super) struct Background<'a> {
     group: &'a Group,
-    begun: Instant,
+    begun: SystemTime,
     process: Child,
     log: PathBuf,
 }
 
 impl<'a> Background<'a> {
-    /// Starts the group, with the lowest priority.
-    pub(super) fn start(layout: &Layout, group: &'a Group, long: bool) -> Result<Self> {
+    /// Starts the group, with a priority as for nice(1).
+    pub(super) fn start(layout: &Layout, group: &'a Group, long: bool, niceness: u8) -> Result<Self> {
         // Build everything first: this group and the next ones must not do so at the same time.
         builder::build(layout, builder::Profile::Tests)?;
         let log = layout.target.join(format!("test-{}.log", group.name));
@@ -38,25 +39,30 @@ impl<'a> Background<'a> {
         // The build may have replaced this program's file. This path leads to the running program.
         let program = format!("/proc/{}/exe", std::process::id());
         let mut test = command("nice");
-        test.args(["-n", "19", &program]);
+        test.args(["-n", &niceness.to_string(), &program]);
         test.args(["test", group.name]).args(long.then_some("--long"));
         let process = test.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
-        Ok(Self { group, begun: Instant::now(), process, log })
+        Ok(Self { group, begun: SystemTime::now(), process, log })
     }
 
     /// Waits for its end, prints its output and adds its result to the report.
     pub(super) fn finish(mut self, report: &mut Report) {
         eprintln!("\n=== {}: {}", self.group.name, self.group.about);
         let result = self.wait();
-        report.add(self.group, self.begun, result);
+        // The process may have ended long ago, with its last output.
+        let ended = fs::metadata(&self.log).and_then(|log| log.modified()).unwrap_or(self.begun);
+        report.add(self.group.name, ended.duration_since(self.begun).unwrap_or_default(), result);
     }
 
     fn wait(&mut self) -> Result<()> {
         let status = self.process.wait()?;
         let output = fs::read_to_string(&self.log)?;
         eprint!("{output}");
+        let start = format!("{}: {CANNOT_RUN}: ", self.group.name);
+        if let Some(why) = output.lines().find_map(|line| line.strip_prefix(&start)) {
+            return Err(CannotRun(why.to_owned()).into());
+        }
         match status.success() {
-            true if output.contains(CANNOT_RUN) => Err(CannotRun("see above".to_owned()).into()),
             true => Ok(()),
             false => {
                 let lines: Vec<&str> = output.lines().collect();

@@ -1,5 +1,6 @@
 //! What the groups of the gate check.
 
+use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,13 +8,14 @@ use std::thread;
 
 use anyhow::{Context, Result, bail};
 
+use super::long;
 use crate::at_end::AtEnd;
 use crate::cannot_run::CannotRun;
 use crate::kernels::verifier::{self, Ledger};
 use crate::layout::Layout;
 use crate::repository::Fault;
 use crate::run::{captured, cargo, command, passthrough, which};
-use crate::tools::CARGO_DENY;
+use crate::tools::{CARGO_DENY, NEXTEST};
 use crate::{builder, helm, kernel, kernels, kubectl, lints, machines, prereq, python, tidy};
 
 /// What all groups need to know.
@@ -25,6 +27,8 @@ pub(super) struct Gate {
     pub(super) record: bool,
     /// The folder with further programs for the groups `ecosystem` and `crio`.
     pub(super) against: Option<PathBuf>,
+    /// The file in which tests record their skips.
+    pub(super) skips: PathBuf,
 }
 
 impl Gate {
@@ -34,39 +38,44 @@ impl Gate {
         cargo
     }
 
-    /// Runs the tests of the workspace that match a nextest filter. All filters use the same build. Without nextest, runs
-    /// `cargo test` with the arguments `fallback`, which includes the long tests; their `--ignored` applies to both.
-    fn tests(&self, filter: &str, fallback: &[&str]) -> Result<()> {
-        let mut tests = if which("cargo-nextest").is_some() {
-            let mut tests = self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast"]);
-            if self.long {
-                tests.args(["--profile", "long", "-E", filter]);
-            } else {
-                tests.args(["-E", &super::long::excluded_from(filter)]);
-            }
-            if fallback.contains(&"--ignored") {
-                tests.arg("--run-ignored=only");
-            } else if !(self.long && filter == WITH_NODES) {
-                // Many tests wait for timers or the disk. Clusters under the load of `--long` do not.
-                let cpus = thread::available_parallelism().map_or(1, usize::from);
-                tests.arg(format!("--test-threads={}", cpus + 1));
-            }
-            tests
-        } else {
-            let mut tests = self.cargo(&["test", "--locked", "--no-fail-fast"]);
-            tests.args(fallback);
-            tests
-        };
+    /// Runs the tests that match a nextest filter, those of the second stage only with `--long`.
+    fn tests(&self, filter: &str) -> Result<()> {
+        match self.long {
+            // Clusters under the load of `--long` do not wait.
+            true if filter == WITH_NODES => self.nextest(filter, "--test-threads=num-cpus"),
+            true => self.nextest(filter, &more_threads()),
+            false => self.nextest(&format!("({filter}) and not {}", long::filter()), &more_threads()),
+        }
+    }
+
+    /// Runs nextest with a filter and a flag. All filters use the same build.
+    fn nextest(&self, filter: &str, flag: &str) -> Result<()> {
+        let mut tests = self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast"]);
+        tests.args(["--profile", if self.long { "long" } else { "default" }, "-E", filter, flag]);
+        if which("cargo-nextest").is_none() {
+            let tools = self.layout.tools();
+            NEXTEST.ensure(&tools, |install| {
+                install.arg("--debug").env("CARGO_PROFILE_DEV_DEBUG", "0");
+            })?;
+            let path = env::var_os("PATH").unwrap_or_default();
+            tests.env("PATH", env::join_paths(env::split_paths(&path).chain([tools.join("bin")]))?);
+        }
         lints::add_if_kept(&mut tests, &self.layout)?;
         tests.env("SKEP_BPF_OBJECT", self.layout.bin().join("skep-ebpf.o"));
         tests.env("SKEP_BIN", self.layout.bin());
         tests.env("SKEP_BPF_POOL", bpf_pool(&self.layout));
         tests.envs(self.against.iter().map(|dir| (super::ecosystem::AGAINST, dir)));
+        tests.env(skep_testing::skip::RECORD, &self.skips);
         if self.long {
-            tests.env("SKEP_TEST_LONG", "1");
+            tests.env(skep_testing::run::LONG, "1");
         }
         passthrough(&mut tests)
     }
+}
+
+/// nextest's flag for one test more than there are CPUs, because many tests wait for timers or the disk.
+fn more_threads() -> String {
+    format!("--test-threads={}", thread::available_parallelism().map_or(1, usize::from) + 1)
 }
 
 /// A BPF file system in which tests of the eBPF programs leave them loaded for one another. Each checkout has its own, because the programs
@@ -135,7 +144,7 @@ pub(super) fn doc(gate: &Gate) -> Result<()> {
 }
 
 pub(super) fn rules(gate: &Gate) -> Result<()> {
-    no_faults(&tidy::check(&gate.layout)?)
+    no_faults(&tidy::check(&gate.layout, &super::staged())?)
 }
 
 fn no_faults(faults: &[Fault]) -> Result<()> {
@@ -170,16 +179,7 @@ pub(super) fn unit(gate: &Gate) -> Result<()> {
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
     super::routers::install(&gate.layout).map_err(CannotRun::because)?;
     let filter = "not package(skep-tests) and not package(skep-operator) and not (package(skep-dataplane) and kind(test))";
-    let fallback = [
-        "--workspace",
-        "--exclude",
-        "skep-tests",
-        "--exclude",
-        "skep-operator",
-        "--exclude",
-        "skep-dataplane",
-    ];
-    gate.tests(filter, &fallback)
+    gate.tests(filter)
 }
 
 pub(super) fn bpf(gate: &Gate) -> Result<()> {
@@ -189,20 +189,7 @@ pub(super) fn bpf(gate: &Gate) -> Result<()> {
     } else {
         builder::provide_ebpf(&gate.layout)?;
     }
-    let mounted = kernel::ensure_mounted("bpf", Path::new("/sys/fs/bpf"))?;
-    let pool = bpf_pool(&gate.layout);
-    fs::create_dir_all(&pool).with_context(|| format!("{}", pool.display()))?;
-    // A killed gate may have left its mount.
-    kernel::unmount_below(&pool);
-    kernel::ensure_mounted("bpf", &pool)?;
-    // Unmounting unloads the programs that are pinned only there.
-    let unmount = AtEnd::new(move || kernel::unmount_below(&pool))?;
-    let result = gate.tests("package(skep-dataplane) and kind(test)", &["--package", "skep-dataplane"]);
-    drop(unmount);
-    if mounted {
-        let _ = nix::mount::umount("/sys/fs/bpf");
-    }
-    result?;
+    with_bpf_pool(gate, || gate.tests("package(skep-dataplane) and kind(test)"))?;
     let (release, counts) = verifier::running(&gate.layout)?;
     let ledger = Ledger::read(&gate.layout)?;
     match ledger.of(&release) {
@@ -212,6 +199,34 @@ pub(super) fn bpf(gate: &Gate) -> Result<()> {
         None => eprintln!("no verifier statistics are recorded for {release}"),
     }
     verifier::ensure_no_faults(&ledger.faults(&release, &counts))
+}
+
+/// Runs tests while the [pool](bpf_pool) is mounted.
+fn with_bpf_pool(gate: &Gate, tests: impl FnOnce() -> Result<()>) -> Result<()> {
+    let mounted = kernel::ensure_mounted("bpf", Path::new("/sys/fs/bpf"))?;
+    let pool = bpf_pool(&gate.layout);
+    fs::create_dir_all(&pool).with_context(|| format!("{}", pool.display()))?;
+    // A killed gate may have left its mount.
+    kernel::unmount_below(&pool);
+    kernel::ensure_mounted("bpf", &pool)?;
+    // Unmounting unloads the programs that are pinned only there.
+    let unmount = AtEnd::new(move || kernel::unmount_below(&pool))?;
+    let result = tests();
+    drop(unmount);
+    if mounted {
+        let _ = nix::mount::umount("/sys/fs/bpf");
+    }
+    result
+}
+
+pub(super) fn slow(gate: &Gate) -> Result<()> {
+    prepare_clusters(gate)?;
+    super::routers::install(&gate.layout).map_err(CannotRun::because)?;
+    with_bpf_pool(gate, || gate.nextest(&long::filter(), &more_threads()))
+}
+
+pub(super) fn systemd(gate: &Gate) -> Result<()> {
+    machines::test_systemd(&gate.layout)
 }
 
 pub(super) fn other_kernels(gate: &Gate) -> Result<()> {
@@ -252,27 +267,23 @@ const WITH_NODES: &str = "(package(skep-tests) or package(skep-operator)) and ki
 const CLUSTERS: u64 = 3;
 
 pub(super) fn api(gate: &Gate) -> Result<()> {
-    let filter = format!("(package(skep-tests) or package(skep-operator)) and not ({WITH_NODES})");
-    // Without nextest, the group `e2e` runs the tests of whole clusters, whether they have nodes or not.
-    with_clients(gate, &filter, &["--package", "skep-tests", "--lib"])
+    prepare_clusters(gate)?;
+    gate.tests(&format!("(package(skep-tests) or package(skep-operator)) and not ({WITH_NODES})"))
 }
 
 pub(super) fn e2e(gate: &Gate) -> Result<()> {
-    let packages = ["--package", "skep-tests", "--package", "skep-operator"];
-    // Without those of the library, which the group `api` runs.
-    let fallback = [&packages[..], &["--test", "*", "--", "--test-threads=1"]].concat();
-    with_clients(gate, WITH_NODES, &fallback)
+    prepare_clusters(gate)?;
+    gate.tests(WITH_NODES)
 }
 
 pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
     super::ecosystem::Programs::ensure(&gate.layout).map_err(CannotRun::because)?;
-    let fallback =
-        ["--package", "skep-tests", "--test", "*", "--", "--test-threads=1", "--ignored", "ecosystem::"];
-    with_clients(gate, "package(skep-tests) and test(/^ecosystem::/)", &fallback)
+    prepare_clusters(gate)?;
+    gate.nextest("package(skep-tests) and test(/^ecosystem::/)", "--run-ignored=only")
 }
 
-/// Runs tests that start clusters and use clients of Kubernetes.
-fn with_clients(gate: &Gate, filter: &str, fallback: &[&str]) -> Result<()> {
+/// Builds and installs what tests need that start clusters and use clients of Kubernetes.
+fn prepare_clusters(gate: &Gate) -> Result<()> {
     prereq::kernel_ready()
         .and_then(|()| prereq::disk_ready(&gate.layout.target, CLUSTERS))
         .and_then(|()| prereq::ensure(&[prereq::RUN, prereq::TEST]))
@@ -283,7 +294,7 @@ fn with_clients(gate: &Gate, filter: &str, fallback: &[&str]) -> Result<()> {
     python::with_client(&gate.layout).map_err(CannotRun::because)?;
     // Installed here, so that parallel tests do not race. The tests that need Helm report a failure.
     let _ = helm::both_versions(&gate.layout);
-    gate.tests(filter, fallback)
+    Ok(())
 }
 
 #[cfg(test)]

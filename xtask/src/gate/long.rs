@@ -1,4 +1,4 @@
-//! The tests that the gate runs only with `--long`. Each is expensive, and quicker tests cover the code that it runs.
+//! The tests of the second stage, which the first one leaves out because each is expensive.
 
 /// File and name of each test.
 const TESTS: &[(&str, &str)] = &[
@@ -27,6 +27,7 @@ const TESTS: &[(&str, &str)] = &[
     // They run three servers as processes; the store and the API server test several members in one.
     ("control-plane/tests/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),
     ("node-agent/install/tests/machines.rs", "servers_join_a_cluster_and_one_leaves_it"),
+    ("tests/tests/rotation.rs", "no_request_fails_while_all_keys_are_rotated"),
     ("tests/tests/servers.rs", "writes_watches_and_rollouts_survive_the_loss_of_servers"),
     ("tests/tests/servers/api_address.rs", "kubectl_works_through_the_api_address_while_servers_are_lost"),
     // They repeat tests of BGP with FRR and with iBGP over IPv6, or wait for a router's timer.
@@ -55,13 +56,14 @@ const TESTS: &[(&str, &str)] = &[
     ("tests/tests/pools.rs", "addresses_of_a_pool_have_one_holder_whatever_happens_to_nodes_and_servers"),
     ("tests/tests/pressure.rs", "node_recovers_by_evicting_only_the_pod_that_caused_a_shortage"),
     ("tests/tests/services.rs", "load_balancers_at_node_addresses_take_no_port_of_others"),
+    ("tests/tests/static_pods.rs", "pods_of_another_agent_are_left_alone"),
     ("tests/tests/static_pods.rs", "pods_run_without_a_server"),
 ];
 
-/// A nextest filter without these tests.
-pub(super) fn excluded_from(filter: &str) -> String {
+/// A nextest filter for these tests.
+pub(super) fn filter() -> String {
     let names: Vec<&str> = TESTS.iter().map(|(_, name)| *name).collect();
-    format!("({filter}) and not test(/(^|::)({})$/)", names.join("|"))
+    format!("test(/(^|::)({})$/)", names.join("|"))
 }
 
 #[cfg(test)]

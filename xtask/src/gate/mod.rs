@@ -1,4 +1,4 @@
-//! `cargo xtask test`: the gate. It runs groups of checks; each passes, fails, or reports why it cannot run on this machine.
+//! `cargo xtask test`: the gate, in two stages. It runs groups of checks; each passes, fails, or reports why it cannot run on this machine.
 
 mod advisories;
 mod background;
@@ -6,24 +6,73 @@ pub mod databases;
 pub mod ecosystem;
 mod groups;
 mod long;
+mod report;
 pub mod routers;
 mod scripts;
 
-use std::path::Path;
+use std::fs;
+use std::path::PathBuf;
 use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
+use clap::Args;
 
-use crate::cannot_run::{CannotRun, NotChecked};
 use crate::kernels::verifier;
 use crate::layout::Layout;
 use crate::machines::image::Image;
 use crate::machines::table::SUITES;
-use crate::ui::Table;
 use crate::{builder, helm, kubectl, pebble, prereq, python};
 use background::Background;
 use groups::Gate;
+use report::Report;
+
+/// Arguments of `cargo xtask test`.
+#[derive(Args, Default)]
+pub struct TestArgs {
+    /// Run only these groups.
+    groups: Vec<String>,
+    /// Run the second stage instead of the first: the groups `machines` and `slow`.
+    #[arg(long, conflicts_with_all = ["groups", "long"])]
+    second_stage: bool,
+    /// Run both stages with larger samples, and the groups `systemd`, `encryption`, `ecosystem` and `kernels`, too.
+    #[arg(long)]
+    long: bool,
+    /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
+    /// ebpf/verifier.tsv.
+    #[arg(long)]
+    record: bool,
+    /// With the groups `ecosystem` and `crio`: the folder with autoscalers, a cloud controller manager, their manifests, and CRI-O.
+    #[arg(long, value_name = "DIR")]
+    against: Option<PathBuf>,
+}
+
+impl TestArgs {
+    fn selects(&self, group: &Group) -> bool {
+        if !self.groups.is_empty() {
+            return self.groups.iter().any(|name| name == group.name);
+        }
+        match group.schedule {
+            Schedule::First | Schedule::Next | Schedule::Idle => !self.second_stage,
+            Schedule::Beside => self.second_stage || self.long,
+            Schedule::Second => self.second_stage,
+            Schedule::Long => self.long,
+            Schedule::Against => self.long && self.against.is_some(),
+            Schedule::Named => false,
+        }
+    }
+
+    fn selected(&self) -> Vec<&'static Group> {
+        GROUPS.iter().filter(|group| self.selects(group)).collect()
+    }
+}
+
+/// The names of the groups that the two stages run.
+#[must_use]
+pub fn staged() -> Vec<&'static str> {
+    let stage = |second_stage| TestArgs { second_stage, ..TestArgs::default() }.selected();
+    [false, true].into_iter().flat_map(stage).map(|group| group.name).collect()
+}
 
 /// A group of checks.
 pub struct Group {
@@ -45,9 +94,15 @@ enum Schedule {
     Next,
     /// In the background with the lowest priority, because it has no time limit. It gets the CPU time in which tests wait.
     Idle,
+    /// In the second stage, in the background: an emulated machine uses one CPU. With `--long`, as `Long`.
+    Beside,
+    /// In the second stage. With `--long`, the groups of the first stage include its tests.
+    Second,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
-    /// As `Long`, but only if it is named: with `--long`, another group includes it, or it needs `--against`.
+    /// As `Long`, and it needs `--against`.
+    Against,
+    /// As `Long`, but only if it is named: with `--long`, another group includes it.
     Named,
 }
 
@@ -97,8 +152,20 @@ pub const GROUPS: &[Group] = &[
     group(
         "machines",
         "the package on Debian machines with systemd, under emulation",
-        Schedule::Long,
+        Schedule::Beside,
         groups::whole_machines,
+    ),
+    group(
+        "slow",
+        "kills, lost servers, failover, and clusters for single features",
+        Schedule::Second,
+        groups::slow,
+    ),
+    group(
+        "systemd",
+        "tests that use cgroups, on a machine with only cgroup v2",
+        Schedule::Long,
+        groups::systemd,
     ),
     group(
         "encryption",
@@ -112,7 +179,7 @@ pub const GROUPS: &[Group] = &[
         Schedule::Named,
         groups::runtimes,
     ),
-    group("crio", "the package on a machine with CRI-O, under emulation", Schedule::Named, groups::crio),
+    group("crio", "the package on a machine with CRI-O, under emulation", Schedule::Against, groups::crio),
     group(
         "upgrade",
         "two machines with the last release are upgraded, under emulation",
@@ -129,18 +196,12 @@ pub const GROUPS: &[Group] = &[
     ),
 ];
 
-/// Runs the named groups, or all. `long` enables long groups, long tests and larger samples. With `record`, the group `kernels` records the
-/// verifier's statistics. `against` is the folder with further programs for the groups `ecosystem` and `crio`.
+/// Runs the groups that the arguments select.
 ///
 /// # Errors
 /// When a group does not exist or fails, and with `CI=true` also when one cannot run on this machine.
-pub fn test(
-    layout: &Layout,
-    names: &[String],
-    long: bool,
-    record: bool,
-    against: Option<&Path>,
-) -> Result<()> {
+pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
+    let TestArgs { groups: ref names, long, record, ref against, .. } = *args;
     if let Some(unknown) = names.iter().find(|name| !GROUPS.iter().any(|group| group.name == **name)) {
         let known: Vec<&str> = GROUPS.iter().map(|group| group.name).collect();
         bail!("there is no test group {unknown}: choose from {}", known.join(", "));
@@ -149,24 +210,26 @@ pub fn test(
         bail!("only the group kernels can record: run `{}`", verifier::COMMAND);
     }
     let against = against
+        .as_ref()
         .map(|dir| dir.canonicalize().with_context(|| format!("--against {}", dir.display())))
         .transpose()?;
     // Build scripts that generate code need these tools.
     prereq::ensure(&[prereq::BUILD])?;
-    let gate = Gate { layout: layout.clone(), long, record, against };
-    let ci = is_ci();
-    let table = Table::new(&["GROUP", "RESULT", "SECONDS", ""]);
-    let mut report = Report { table, failed: Vec::new(), reasons: Vec::new(), ci };
-    let is_selected = |group: &&Group| match names {
-        [] => group.schedule != Schedule::Named && (long || group.schedule != Schedule::Long),
-        names => names.iter().any(|name| name == group.name),
-    };
-    let groups: Vec<&Group> = GROUPS.iter().filter(is_selected).collect();
+    let skips = layout.target.join(format!("skipped-tests-{}", std::process::id()));
+    fs::write(&skips, "").with_context(|| format!("{}", skips.display()))?;
+    let gate = Gate { layout: layout.clone(), long, record, against, skips };
+    let mut report = Report::new(skep_testing::run::is_ci());
+    let groups = args.selected();
     let is_compiled_first = groups.iter().any(|group| group.name == "clippy");
     let mut preparation = is_compiled_first.then(|| {
         let (layout, names) = (layout.clone(), groups.iter().map(|group| group.name).collect::<Vec<_>>());
         thread::spawn(move || prepare(&layout, &names, long))
     });
+    if args.second_stage {
+        // Its groups run at the same time, and must not install the same things.
+        let _ = prereq::ensure(&[prereq::RUN, prereq::TEST, prereq::MACHINES]);
+        prepare(layout, &["e2e"], long);
+    }
     let mut background: Vec<Background> = Vec::new();
     for (number, group) in groups.iter().enumerate() {
         if group.schedule != Schedule::First
@@ -175,33 +238,40 @@ pub fn test(
             // This group may install or build the same things as the thread.
             let _ = thread.join();
         }
-        if matches!(group.schedule, Schedule::Long | Schedule::Named) {
+        let (is_alone, niceness) = match group.schedule {
+            Schedule::First | Schedule::Next | Schedule::Second => (false, None),
+            Schedule::Idle => (false, Some(19)),
+            Schedule::Beside if args.second_stage => (false, Some(0)),
+            Schedule::Beside | Schedule::Long | Schedule::Against | Schedule::Named => (true, None),
+        };
+        if is_alone {
             background.drain(..).for_each(|process| process.finish(&mut report));
         }
         eprintln!("\n=== {}: {}", group.name, group.about);
-        if group.schedule == Schedule::Idle && number + 1 < groups.len() {
-            background.push(Background::start(layout, group, long)?);
-            continue;
-        }
         let begun = Instant::now();
-        report.add(group, begun, (group.run)(&gate));
+        let result = match niceness.filter(|_| number + 1 < groups.len()) {
+            None => (group.run)(&gate),
+            Some(niceness) => match Background::start(layout, group, long, niceness) {
+                Ok(process) => {
+                    background.push(process);
+                    continue;
+                }
+                Err(error) => Err(error),
+            },
+        };
+        report.add(group.name, begun.elapsed(), result);
     }
     background.into_iter().for_each(|process| process.finish(&mut report));
-    println!("\n{}", report.table.render());
-    // Repeated here, because CI systems may keep only the end of a long log.
-    report.reasons.iter().for_each(|reason| eprintln!("{reason}\n"));
-    if !report.failed.is_empty() {
-        let why = if ci { " (with CI=true a group that cannot run is a failure)" } else { "" };
-        bail!("failed: {}{why}", report.failed.join(", "));
+    let skips = fs::read_to_string(&gate.skips).with_context(|| format!("{}", gate.skips.display()))?;
+    fs::remove_file(&gate.skips)?;
+    skips.lines().filter_map(|line| line.split_once('\t')).for_each(|(test, needs)| report.skip(test, needs));
+    if long && names.is_empty() {
+        for group in GROUPS.iter().filter(|group| group.schedule == Schedule::Against && !args.selects(group))
+        {
+            report.skip(&format!("the group {}", group.name), "--against DIR");
+        }
     }
-    println!("no group failed");
-    Ok(())
-}
-
-/// Whether `CI=true` is set, with which a check that cannot run fails.
-#[must_use]
-pub fn is_ci() -> bool {
-    std::env::var("CI").is_ok_and(|value| value == "true" || value == "1")
+    report.finish()
 }
 
 /// Installs and builds what these groups need, while the workspace is compiled: the compiler leaves a CPU idle when only one large
@@ -249,68 +319,31 @@ fn prepare_machines(layout: &Layout, long: bool) -> Result<()> {
     Ok(())
 }
 
-/// The result of a group that this machine cannot run.
-const CANNOT_RUN: &str = "cannot run here";
-
-/// The results of the groups.
-struct Report {
-    table: Table,
-    /// Names of the groups that make the command fail.
-    failed: Vec<&'static str>,
-    /// Why groups failed.
-    reasons: Vec<String>,
-    ci: bool,
-}
-
-impl Report {
-    fn add(&mut self, group: &Group, begun: Instant, result: Result<()>) {
-        let (result, detail) = match result {
-            Ok(()) => ("passed", String::new()),
-            Err(why) if why.is::<NotChecked>() => ("not checked", why.to_string()),
-            Err(why) if why.is::<CannotRun>() => {
-                if self.ci {
-                    self.failed.push(group.name);
-                }
-                (CANNOT_RUN, why.to_string())
-            }
-            Err(error) => {
-                self.failed.push(group.name);
-                self.reasons.push(format!("{}: FAILED: {error:#}", group.name));
-                ("FAILED", format!("{error:#}"))
-            }
-        };
-        if !detail.is_empty() {
-            eprintln!("{}: {result}: {detail}", group.name);
-        }
-        let first = detail.lines().next().unwrap_or_default().to_owned();
-        let seconds = begun.elapsed().as_secs().to_string();
-        self.table.row([group.name.to_owned(), result.to_owned(), seconds, first]);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn an_unknown_group_is_refused_before_anything_runs() {
-        let error = test(&Layout::find(), &["units".to_owned()], false, false, None).unwrap_err().to_string();
+        let args = TestArgs { groups: vec!["units".to_owned()], ..TestArgs::default() };
+        let error = test(&Layout::find(), &args).unwrap_err().to_string();
         assert!(error.contains("units") && error.contains("e2e"), "{error}");
     }
 
     #[test]
-    fn a_missing_database_is_reported_but_fails_no_run() {
-        let table = Table::new(&["GROUP", "RESULT", "SECONDS", ""]);
-        let mut report = Report { table, failed: Vec::new(), reasons: Vec::new(), ci: true };
-        report.add(&GROUPS[0], Instant::now(), Err(NotChecked("no database".to_owned()).into()));
-        assert!(report.failed.is_empty() && report.table.render().contains("no database"));
-        report.add(&GROUPS[0], Instant::now(), Err(CannotRun("no root".to_owned()).into()));
-        assert_eq!(report.failed.len(), 1);
-    }
-
-    #[test]
-    fn emulated_machines_run_alone() {
-        let schedule = |name: &str| GROUPS.iter().find(|group| group.name == name).unwrap().schedule;
-        assert_eq!([schedule("machines"), schedule("kernels")], [Schedule::Long; 2]);
+    fn emulated_machines_run_in_the_second_stage_and_with_long() {
+        let names = |args: TestArgs| args.selected().iter().map(|group| group.name).collect::<Vec<_>>();
+        let first = names(TestArgs::default());
+        assert_eq!(first.last(), Some(&"e2e"));
+        assert_eq!(staged(), [&first[..], &["machines", "slow"]].concat());
+        let long = names(TestArgs { long: true, ..TestArgs::default() });
+        assert_eq!(
+            long,
+            [&first[..], &["machines", "systemd", "encryption", "ecosystem", "kernels"]].concat()
+        );
+        assert!(
+            names(TestArgs { long: true, against: Some("/".into()), ..TestArgs::default() })
+                .contains(&"crio")
+        );
     }
 }

@@ -70,7 +70,7 @@ pub(super) fn build(layout: &Layout, with_tests: bool) -> Result<Guest> {
 }
 
 /// Names and paths of integration tests, from cargo's messages.
-fn test_programs(messages: &str) -> Vec<(String, PathBuf)> {
+pub(crate) fn test_programs(messages: &str) -> Vec<(String, PathBuf)> {
     let of = |line: &str| {
         let message: Value = serde_json::from_str(line).ok()?;
         let target = &message["target"];

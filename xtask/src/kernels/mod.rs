@@ -2,7 +2,7 @@
 //! kernel boots with one static program as its `init` (`xtask/guest`), which loads all eBPF programs and runs the tests.
 
 pub mod fetch;
-mod guest;
+pub(crate) mod guest;
 pub mod initramfs;
 pub mod report;
 pub mod table;

@@ -12,6 +12,7 @@ pub mod network;
 mod runtimes;
 pub mod table;
 mod upgrade;
+mod workspace;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -62,7 +63,7 @@ const INSTALLATION: &[Check] = &[
     check("connectivity", "pods are reached as before", 120),
 ];
 
-/// It survives an upgrade and a reboot. That takes four minutes under emulation, so it is among the long tests.
+/// It survives an upgrade and a reboot.
 const MAINTENANCE: &[Check] = &[
     UPGRADE,
     REBOOT,
@@ -81,7 +82,7 @@ const UPGRADE: Check = check("upgrade", "an upgrade touches no container", 240);
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, with other container
+/// on three machines that form one cluster, on two with other software, with other container
 /// runtimes, after the last release, and on ARM64.
 ///
 /// # Errors
@@ -100,8 +101,7 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     // The machines wait much of the time, so the tests take less time in parallel.
     let mut failures: Vec<String> = thread::scope(|scope| {
         let test = |(suite, image): &(&Suite, Image)| {
-            single_node(layout, image, suite, &files, long)
-                .map_err(|error| format!("{}: {error:#}", suite.title))
+            single_node(layout, image, suite, &files).map_err(|error| format!("{}: {error:#}", suite.title))
         };
         let threads: Vec<_> = images.iter().map(|image| scope.spawn(move || test(image))).collect();
         let results = threads
@@ -109,6 +109,10 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
             .map(|thread| thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned())));
         results.filter_map(Result::err).collect()
     });
+    // With `long`, the group `kernels` tests SCTP.
+    if !long && let Err(error) = workspace::sctp(layout) {
+        failures.push(format!("SCTP: {error:#}"));
+    }
     if long
         && let Some((_, image)) = images.first()
         && let Err(error) = multi_node::test(layout, image, &files)
@@ -128,6 +132,15 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
         failures.push(format!("ARM64: {error:#}"));
     }
     if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
+}
+
+/// Runs the workspace's tests that use cgroups on a machine with systemd and only cgroup v2.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_systemd(layout: &Layout) -> Result<()> {
+    ensure_host()?;
+    workspace::cgroups(layout)
 }
 
 /// Tests the encryption of pod traffic on two machines; with `long`, with optimized programs.
@@ -188,9 +201,9 @@ fn ensure_host() -> Result<()> {
     prereq::ensure(&[prereq::MACHINES]).map_err(CannotRun::because)
 }
 
-fn single_node(layout: &Layout, image: &Image, suite: &Suite, files: &Path, long: bool) -> Result<()> {
+fn single_node(layout: &Layout, image: &Image, suite: &Suite, files: &Path) -> Result<()> {
     let mut machine = Machine::start(layout, image, suite.name, None, files)?;
-    for check in [INSTALLATION, if long { MAINTENANCE } else { &[] }, REMOVAL].into_iter().flatten() {
+    for check in [INSTALLATION, MAINTENANCE, REMOVAL].into_iter().flatten() {
         run(&mut machine, check, &[])?;
     }
     machine.discard()

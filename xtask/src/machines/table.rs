@@ -115,6 +115,14 @@ pub const WITH_CNI_PLUGINS: Suite = Suite {
     ..plain("bookworm", "Debian 12 with CNI plugins", true)
 };
 
+/// A machine for the tests that start clusters from a checkout.
+pub const FOR_TESTS: Suite = Suite {
+    name: "tests",
+    system: "tests",
+    more: &["containernetworking-plugins", "iptables", "nftables"],
+    ..plain("bookworm", "Debian 12 with the programs that tests need", true)
+};
+
 /// ARM64 with the processor and the pages of a Raspberry Pi 5.
 pub const ARM_16K: Suite = Suite {
     name: "arm-16k",

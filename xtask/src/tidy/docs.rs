@@ -65,7 +65,7 @@ fn missing_terms<'a>(root: &Path, row: &'a str) -> impl Iterator<Item = &'a str>
 }
 
 /// Words in backticks that are paths from the repository's root.
-fn named_paths(line: &str) -> impl Iterator<Item = &str> {
+pub(super) fn named_paths(line: &str) -> impl Iterator<Item = &str> {
     const ROOTS: [&str; 7] =
         ["control-plane/", "docs/", "ebpf/", "install/", "node-agent/", "tests/", "xtask/"];
     line.split('`').skip(1).step_by(2).filter(|word| {

@@ -5,6 +5,7 @@ pub mod docs;
 pub mod edges;
 pub mod features;
 pub mod licences;
+pub mod promises;
 pub mod sources;
 pub mod targets;
 
@@ -13,11 +14,11 @@ use anyhow::Result;
 use crate::layout::Layout;
 use crate::repository::{Fault, Source, read_tree};
 
-/// Checks all rules.
+/// Checks all rules. `staged` are the groups of tests that `.ci/run` runs.
 ///
 /// # Errors
 /// When the repository cannot be read.
-pub fn check(layout: &Layout) -> Result<Vec<Fault>> {
+pub fn check(layout: &Layout, staged: &[&str]) -> Result<Vec<Fault>> {
     let files = read_tree(&layout.root)?;
     let mut faults = edges::check(&edges::workspace(layout)?);
     faults.extend(features::check(layout)?);
@@ -25,6 +26,7 @@ pub fn check(layout: &Layout) -> Result<Vec<Fault>> {
     faults.extend(cycles::check(&files));
     faults.extend(targets::check(&layout.root, &files));
     faults.extend(docs::check(&layout.root, &files));
+    faults.extend(promises::check(&files, staged));
     faults.extend(crate::conformance::ledger::check(&layout.root)?);
     faults.extend(crate::ebpf::embedded::check(&layout.root, &files)?);
     faults.sort();

@@ -744,6 +744,22 @@ step_reset_crio() {
     same "the containers of CRI-O" '' podman ps --all --external --quiet
 }
 
+# The files that tests of the workspace need, at the paths that they have on the host.
+step_checkout() {
+    same "the file system of cgroups" cgroup2fs stat --file-system --format=%T /sys/fs/cgroup
+    cp -r /test/root/. /
+    find /test/root -name kubectl -exec ln -s {} /test/ \;
+}
+
+# step_test PROGRAM NAME: one such test, which may not skip itself.
+step_test() {
+    local target
+    target=$(</test/target)
+    env -u KUBECONFIG CI=true CARGO_TARGET_DIR="$target" SKEP_BPF_OBJECT="$target/skep/bin/skep-ebpf.o" \
+        "/test/$1" --include-ignored --exact "$2" 2>&1 | tee /test/output
+    grep -q '^test result: ok. 1 passed' /test/output || fail "$1 has no test $2"
+}
+
 # Writes logs to the third disk.
 step_logs() {
     mkdir -p /kept

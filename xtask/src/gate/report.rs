@@ -1,0 +1,100 @@
+//! The summary at the end of `cargo xtask test`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+
+use crate::cannot_run::{CannotRun, NotChecked};
+use crate::ui::Table;
+
+/// The result of a group that this machine cannot run.
+pub(super) const CANNOT_RUN: &str = "cannot run here";
+
+/// The results of the groups.
+pub(super) struct Report {
+    table: Table,
+    /// Names of the groups that make the command fail.
+    failed: Vec<&'static str>,
+    /// Why groups did not pass.
+    reasons: Vec<String>,
+    /// Tests and groups that were skipped, by what they need.
+    skips: BTreeMap<String, BTreeSet<String>>,
+    ci: bool,
+}
+
+impl Report {
+    /// With `ci`, a group that cannot run is a failure.
+    pub(super) fn new(ci: bool) -> Self {
+        let table = Table::new(&["GROUP", "RESULT", "SECONDS"]);
+        Self { table, failed: Vec::new(), reasons: Vec::new(), skips: BTreeMap::new(), ci }
+    }
+
+    pub(super) fn add(&mut self, group: &'static str, time: Duration, result: Result<()>) {
+        let (verdict, fails) = match &result {
+            Ok(()) => ("passed", false),
+            Err(why) if why.is::<NotChecked>() => ("not checked", false),
+            Err(why) if why.is::<CannotRun>() => (CANNOT_RUN, self.ci),
+            Err(_) => ("FAILED", true),
+        };
+        self.failed.extend(fails.then_some(group));
+        if let Err(why) = result {
+            let reason = format!("{group}: {verdict}: {why:#}");
+            eprintln!("{reason}");
+            self.reasons.push(reason);
+        }
+        self.table.row([group.to_owned(), verdict.to_owned(), time.as_secs().to_string()]);
+    }
+
+    pub(super) fn skip(&mut self, test: &str, needs: &str) {
+        self.skips.entry(needs.to_owned()).or_default().insert(test.to_owned());
+    }
+
+    /// Repeats all reasons, because CI systems may keep only the end of a long log.
+    fn render(&self) -> String {
+        let skips = self.skips.iter().map(|(needs, tests)| {
+            let names: String = tests.iter().map(|test| format!("  {test}\n")).collect();
+            format!("Skipped, because they need {needs}:\n{names}")
+        });
+        let reasons = self.reasons.iter().map(|reason| format!("{reason}\n"));
+        [self.table.render()].into_iter().chain(skips).chain(reasons).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Prints the summary, and fails if a group has failed.
+    pub(super) fn finish(self) -> Result<()> {
+        println!("\n{}", self.render());
+        if !self.failed.is_empty() {
+            let why = if self.ci { " (with CI=true, what cannot run is a failure)" } else { "" };
+            bail!("failed: {}{why}", self.failed.join(", "));
+        }
+        match self.skips.values().map(BTreeSet::len).sum::<usize>() + self.reasons.len() {
+            0 => println!("no group failed"),
+            count => println!("no group failed; tests and groups that did not run: {count} (see above)"),
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_database_is_reported_but_fails_no_run() {
+        let mut report = Report::new(true);
+        report.add("advisories", Duration::ZERO, Err(NotChecked("no database".to_owned()).into()));
+        assert!(report.failed.is_empty() && report.render().contains("no database"));
+        report.add("bpf", Duration::ZERO, Err(CannotRun("no root".to_owned()).into()));
+        assert_eq!(report.failed, ["bpf"]);
+    }
+
+    #[test]
+    fn each_skip_is_listed_once_with_its_cause() {
+        let mut report = Report::new(false);
+        for (test, needs) in [("b", "root"), ("c", "SCTP"), ("a", "root"), ("a", "root")] {
+            report.skip(test, needs);
+        }
+        let end = "Skipped, because they need SCTP:\n  c\n\nSkipped, because they need root:\n  a\n  b\n";
+        assert!(report.render().ends_with(end), "{}", report.render());
+    }
+}
