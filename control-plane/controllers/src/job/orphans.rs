@@ -79,7 +79,6 @@ mod tests {
     use serde_json::json;
     use skep_client::Informer;
     use skep_views::collections::JOBS;
-    use std::time::Duration;
 
     #[tokio::test]
     async fn an_orphan_is_checked_again_until_its_release_is_seen() {
