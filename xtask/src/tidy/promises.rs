@@ -48,7 +48,8 @@ fn has_test(path: &str, files: &[Source]) -> bool {
     let folder = format!("{}/", module.trim_end_matches('/'));
     files.iter().filter(|file| file.path == path || file.path.starts_with(&folder)).any(|file| {
         let count = |start| file.text.lines().filter(|line| line.trim_start().starts_with(start)).count();
-        count("#[test]") + count("#[tokio::test") > count("#[ignore")
+        let has_own_harness = file.path.contains("/tests/") && count("fn main(") > 0;
+        has_own_harness || count("#[test]") + count("#[tokio::test") > count("#[ignore")
     })
 }
 
