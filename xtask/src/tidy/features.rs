@@ -50,7 +50,15 @@ type Builds = BTreeMap<(String, String, String, String), BTreeSet<Vec<String>>>;
 pub fn check(layout: &Layout) -> Result<Vec<Fault>> {
     let whole = builds(layout, &["--workspace", "--all-targets"])?;
     let mut faults = compare(&builds(layout, &["--package", "xtask"])?, &whole);
-    faults.extend(compare(&builds(layout, &builder::dev_selection())?, &whole));
+    faults.extend(compare(&builds(layout, &["--package", "xtask-base"])?, &whole));
+    let programs = builds(layout, &builder::dev_selection())?;
+    faults.extend(compare(&programs, &whole));
+    for ((library, ..), _) in programs.iter().filter(|(_, sets)| sets.len() > 1) {
+        let what = format!(
+            "{library} would be compiled twice: give it the same features in both lists of dependencies"
+        );
+        faults.push(Fault { at: FILE.to_owned(), what });
+    }
     faults.sort();
     faults.dedup();
     Ok(faults)

@@ -146,3 +146,13 @@ fn settings_table() -> String {
     let width = KEYS.iter().map(|key| key.name.len()).max().unwrap_or_default();
     KEYS.iter().map(|key| format!("{:width$}  {}\n", key.name, key.help_with_default())).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_commands_still_exist() {
+        skep_reference::released::check_command("skep", &Cli::command());
+    }
+}

@@ -16,7 +16,7 @@ impl Layout {
     #[must_use]
     pub fn find() -> Self {
         let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let root = manifest.parent().unwrap_or(manifest).to_path_buf();
+        let root = manifest.ancestors().nth(2).unwrap_or(manifest).to_path_buf();
         let target = match std::env::var_os("CARGO_TARGET_DIR") {
             Some(dir) => root.join(dir),
             None => root.join("target"),

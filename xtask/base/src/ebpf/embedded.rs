@@ -104,7 +104,7 @@ const NOBITS: usize = 8;
 ///
 /// # Errors
 /// When it is not a little-endian 64-bit ELF file.
-pub(crate) fn without_dwarf(elf: &[u8]) -> Result<Vec<u8>> {
+pub fn without_dwarf(elf: &[u8]) -> Result<Vec<u8>> {
     ensure!(elf.starts_with(b"\x7fELF\x02\x01"), "the eBPF object is not a little-endian 64-bit ELF file");
     let number = |at: usize, length: usize| -> Result<usize> {
         let bytes = elf.get(at..at + length).context("the eBPF object is shorter than its header says")?;

@@ -34,7 +34,7 @@ const BRIDGE: &str = "lan";
 /// End of the machine's veth pair in the namespace of the bridges.
 const MACHINE: &str = "machine";
 /// A node's interface.
-pub(crate) const UPLINK: &str = "eth0";
+pub const UPLINK: &str = "eth0";
 
 /// The machine's interface to the nodes of this cluster. Interface names have at most 15 characters.
 fn machine_interface(config: &Config) -> String {
@@ -154,13 +154,13 @@ pub fn connect_server(config: &Config, server: &Server, connected: bool) -> Resu
 }
 
 /// Takes the carrier from the node or host with this name, as if its cable were pulled, or gives it back.
-pub(crate) fn set_carrier(config: &Config, name: &str, has_carrier: bool) -> Result<()> {
+pub fn set_carrier(config: &Config, name: &str, has_carrier: bool) -> Result<()> {
     let state = if has_carrier { "up" } else { "down" };
     captured(&mut ip_in(&namespace(config), &format!("link set {} {state}", end_of(name)))).map(drop)
 }
 
 /// Lets the bridge drop all frames from and to the node or host with this name, which keeps its carrier, or forward them again.
-pub(crate) fn set_forwarding(config: &Config, name: &str, forwards: bool) -> Result<()> {
+pub fn set_forwarding(config: &Config, name: &str, forwards: bool) -> Result<()> {
     // The kernel's numbers for the states "forwarding" and "listening". It would leave the state "disabled" at once.
     let state = if forwards { 3 } else { 1 };
     let words = format!("link set {} type bridge_slave state {state}", end_of(name));
@@ -177,7 +177,7 @@ pub fn external_client(config: &Config) -> Result<PathBuf> {
 }
 
 /// The same for a server outside the cluster.
-pub(crate) fn external_server(config: &Config) -> Result<PathBuf> {
+pub fn external_server(config: &Config) -> Result<PathBuf> {
     external_host(config, "server", Lan::EXTERNAL_SERVER)
 }
 

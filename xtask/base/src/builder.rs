@@ -17,7 +17,7 @@ use crate::prereq;
 use crate::run::{cargo, passthrough, rustc};
 
 /// Packages and their binaries.
-pub(crate) const BINARIES: &[(&str, &str)] = &[
+pub const BINARIES: &[(&str, &str)] = &[
     ("skep", "skep"),
     ("skep-server", "skep-server"),
     ("skep-agent", "skep-agent"),
@@ -27,10 +27,10 @@ pub(crate) const BINARIES: &[(&str, &str)] = &[
 ];
 /// Statically linked packages and their binaries: they run in images without a C library, and the CNI plugin also on machines that got
 /// it from the agent's image.
-pub(crate) const STATIC: &[(&str, &str)] =
+pub const STATIC: &[(&str, &str)] =
     &[("skep-images", "skep-pause"), ("skep-images", "skep-demo"), ("skep-cni", "skep-cni")];
 /// The compiler's flag for those.
-pub(crate) const STATIC_FLAG: &str = "-Ctarget-feature=+crt-static";
+pub const STATIC_FLAG: &str = "-Ctarget-feature=+crt-static";
 
 /// How cargo compiles the binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub fn build_binaries(layout: &Layout, profile: Profile) -> Result<()> {
 }
 
 /// The command that compiles them.
-pub(crate) fn binaries(layout: &Layout, profile: Profile) -> Result<Command> {
+pub fn binaries(layout: &Layout, profile: Profile) -> Result<Command> {
     let mut build = cargo();
     build
         .current_dir(&layout.root)
@@ -149,18 +149,18 @@ pub fn build_benchmarks(layout: &Layout) -> Result<()> {
 }
 
 /// Cargo's arguments that select binaries.
-pub(crate) fn selection(binaries: &[(&'static str, &'static str)]) -> Vec<&'static str> {
+pub fn selection(binaries: &[(&'static str, &'static str)]) -> Vec<&'static str> {
     binaries.iter().flat_map(|(package, binary)| ["--package", *package, "--bin", *binary]).collect()
 }
 
 /// Those for the dynamic binaries, with features of libraries that suit all commands, so that none of them compiles a library again.
 #[must_use]
 pub fn dev_selection() -> Vec<&'static str> {
-    [selection(BINARIES), vec!["--package", "skep-features"]].concat()
+    [selection(BINARIES), vec!["--package", "xtask-base"]].concat()
 }
 
 /// Flags that keep this machine's paths out of programs.
-pub(crate) fn release_flags(layout: &Layout) -> Result<Vec<String>> {
+pub fn release_flags(layout: &Layout) -> Result<Vec<String>> {
     Ok(Prefixes::of_checkout(&layout.root, &layout.target)?.flags().collect())
 }
 
@@ -178,12 +178,13 @@ pub fn build_static(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn static_dir(layout: &Layout) -> PathBuf {
+/// The folder into which [`static_cargo`] builds.
+pub fn static_dir(layout: &Layout) -> PathBuf {
     layout.target.join(Architecture::HOST.triple()).join("release")
 }
 
 /// Cargo with flags for static linking.
-pub(crate) fn static_cargo(layout: &Layout, subcommand: &str) -> Result<Command> {
+pub fn static_cargo(layout: &Layout, subcommand: &str) -> Result<Command> {
     let mut build = cargo();
     // With an explicit target the flags do not reach build scripts, which must stay dynamic.
     build.current_dir(&layout.root).args([
@@ -222,7 +223,7 @@ pub fn build_ebpf(layout: &Layout) -> Result<()> {
 }
 
 /// Copies a file into the folder of finished binaries.
-pub(crate) fn collect(layout: &Layout, from: &Path) -> Result<()> {
+pub fn collect(layout: &Layout, from: &Path) -> Result<()> {
     let bin = layout.bin();
     fs::create_dir_all(&bin)?;
     file::copy(from, &bin.join(from.file_name().context("the path of a binary has no file name")?))

@@ -54,7 +54,7 @@ pub(crate) fn ensure_available(port: u16) -> Result<()> {
 }
 
 /// A cluster with a name and address ranges that none of the `others` has. Nothing is reserved.
-pub(crate) fn plan(dir: &Path, name: &str, nodes: Option<(u8, u8)>, others: &[Config]) -> Result<Config> {
+pub fn plan(dir: &Path, name: &str, nodes: Option<(u8, u8)>, others: &[Config]) -> Result<Config> {
     let default = Config::new(dir)?;
     let mut others = others.to_vec();
     if Path::new(INSTALLED).exists() {

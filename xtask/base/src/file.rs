@@ -11,13 +11,13 @@ use crate::architecture::Architecture;
 use crate::run::{captured, command};
 
 /// Waits for the lock of a directory, which is released when the result is dropped or the process ends.
-pub(crate) fn lock(dir: &Path) -> Result<fs::File> {
+pub fn lock(dir: &Path) -> Result<fs::File> {
     let locked = fs::File::open(dir).and_then(|file| file.lock().map(|()| file));
     locked.with_context(|| format!("cannot lock {}", dir.display()))
 }
 
 /// Replaces a file atomically, unless it has this content already: `up` restarts the processes whose program was replaced.
-pub(crate) fn update(path: &Path, content: &[u8], mode: u32) -> Result<()> {
+pub fn update(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     // Concurrent writers would share the unfinished file, and replace a program that one of them has started.
     let _lock = lock(&path.with_file_name("."))?;
     if fs::read(path).is_ok_and(|old| old == content) {
@@ -29,14 +29,14 @@ pub(crate) fn update(path: &Path, content: &[u8], mode: u32) -> Result<()> {
 }
 
 /// Copies the content and the mode of `from` to `to`, with [`update`].
-pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
     let cannot_read = || format!("cannot read {}", from.display());
     let mode = fs::metadata(from).with_context(cannot_read)?.permissions().mode();
     update(to, &fs::read(from).with_context(cannot_read)?, mode)
 }
 
 /// Gives all files the modes that they have on a machine, whatever the umask was.
-pub(crate) fn set_modes(folder: &Path) -> Result<()> {
+pub fn set_modes(folder: &Path) -> Result<()> {
     for entry in fs::read_dir(folder)? {
         let (path, meta) = {
             let entry = entry?;
@@ -52,7 +52,7 @@ pub(crate) fn set_modes(folder: &Path) -> Result<()> {
 }
 
 /// Copies a program without its symbols.
-pub(crate) fn strip(from: &Path, to: &Path) -> Result<()> {
+pub fn strip(from: &Path, to: &Path) -> Result<()> {
     let mut strip = command(Architecture::of_file(from).tool("strip"));
     captured(strip.arg("--strip-all").arg("-o").arg(to).arg(from)).map(drop)
 }

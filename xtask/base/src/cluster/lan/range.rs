@@ -116,7 +116,7 @@ impl Lan {
     }
 
     /// The API address of a cluster that has one.
-    pub(crate) fn api_address(self) -> Ipv4Addr {
+    pub fn api_address(self) -> Ipv4Addr {
         self.host(Self::API_ADDRESS)
     }
 
@@ -150,7 +150,7 @@ impl Lan {
     }
 
     /// The IPv4 address of the server outside the cluster.
-    pub(crate) fn external_server(self) -> Ipv4Addr {
+    pub fn external_server(self) -> Ipv4Addr {
         self.host(Self::EXTERNAL_SERVER)
     }
 

@@ -18,12 +18,12 @@ const PLACE: &str = "/run";
 ///
 /// # Errors
 /// When the kernel refuses the lock.
-pub(crate) fn machine() -> Result<File> {
+pub fn machine() -> Result<File> {
     file::lock(Path::new(PLACE))
 }
 
 /// Waits until no other command starts or removes the cluster in `dir`, which need not exist yet.
-pub(crate) fn cluster(dir: &Path) -> Result<File> {
+pub fn cluster(dir: &Path) -> Result<File> {
     let place = dir.join(FOLDER);
     if File::open(&place).is_ok_and(|folder| folder.try_lock().is_err()) {
         eprintln!("waiting for another command that starts or removes the cluster in {}", dir.display());

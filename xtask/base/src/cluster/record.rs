@@ -25,7 +25,7 @@ pub fn create(choose: impl FnOnce(&[Config]) -> Result<Config>) -> Result<Config
 }
 
 /// Checks that a directory has no cluster.
-pub(crate) fn ensure_none(dir: &Path) -> Result<()> {
+pub fn ensure_none(dir: &Path) -> Result<()> {
     ensure!(
         super::find(dir)?.is_none(),
         "there is a cluster in {0}: remove it with `cargo xtask down --dir {0}`",
@@ -53,7 +53,7 @@ pub(super) fn exists(config: &Config) -> bool {
 }
 
 /// Checks that no other cluster has taken the name or an address range of this one while it was stopped.
-pub(crate) fn ensure_no_conflict(config: &Config) -> Result<()> {
+pub fn ensure_no_conflict(config: &Config) -> Result<()> {
     match conflict(config, &new::running(), lan::is_connected) {
         None => Ok(()),
         Some(other) => bail!(

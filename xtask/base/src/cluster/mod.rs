@@ -11,7 +11,7 @@ pub mod dns;
 pub mod down;
 pub mod join;
 pub mod lan;
-pub(crate) mod lock;
+pub mod lock;
 pub mod map;
 pub mod new;
 pub mod node_exec;

@@ -62,7 +62,8 @@ pub fn read_tree(root: &Path) -> Result<Vec<Source>> {
     Ok(sources)
 }
 
-#[cfg(test)]
-pub(crate) fn source(path: &str, text: &str) -> Source {
+/// A file with this text, for tests.
+#[must_use]
+pub fn source(path: &str, text: &str) -> Source {
     Source { path: path.to_owned(), text: text.to_owned() }
 }
