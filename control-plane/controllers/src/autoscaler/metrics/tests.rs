@@ -83,17 +83,16 @@ async fn an_object_has_exactly_one_value() {
         )
     };
     assert_eq!(read().await, Err(failed(0)));
-    api.put("services/s/hits", json!({"metadata": {"name": "a"}, "value": "7"}));
+    api.put("services/s/hits", json!({"metadata": {"namespace": "d", "name": "a"}, "value": "7"}));
     assert_eq!(read().await, Ok(Reading::Values(vec![7000])));
-    api.put("services/s/hits", json!({"metadata": {"name": "b"}, "value": "8"}));
+    api.put("services/s/hits", json!({"metadata": {"namespace": "d", "name": "b"}, "value": "8"}));
     assert_eq!(read().await, Err(failed(2)));
 }
 
 #[tokio::test]
 async fn custom_metrics_are_read_in_the_version_that_is_served() {
     let api = Api::start();
-    let item =
-        json!({"metadata": {"name": "a"}, "describedObject": {"name": "a"}, "value": "7", "window": 10});
+    let item = json!({"metadata": {"namespace": "d", "name": "a"}, "describedObject": {"name": "a"}, "value": "7", "window": 10});
     api.put("pods/*/hits", item);
     let metric = source(json!({"name": "hits"}));
     let read = || async { metrics(&*api).custom(&metric, None).await };
