@@ -130,7 +130,9 @@ fn pods_of_another_agent_are_left_alone() -> Result<()> {
 
     // Another agent's pod is unknown to this API server, and has no directory among this agent's.
     cluster.kill("skep-agent")?;
-    cluster.kubectl(&["delete", "pod", "own", "foreign", "--force", "--grace-period=0"])?;
+    for name in ["own", "foreign"] {
+        cluster.api.delete(&format!("{PODS}/{name}?gracePeriodSeconds=0"))?.success()?;
+    }
     let node = cluster.node(1)?;
     let uid = foreign["metadata"]["uid"].as_str().context("no uid")?;
     fs::rename(cluster.config.agent_data(node).join("pods").join(uid), cluster.config.dir.join("foreign"))?;
