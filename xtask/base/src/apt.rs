@@ -59,6 +59,8 @@ impl Suite {
             // Installed packages do not matter here.
             format!("Dir::State::Status={}", dir.join("status").display()),
             format!("Dir::Cache={}", dir.join("cache").display()),
+            // Container images disable this cache, so that each call of apt would parse all lists again.
+            "Dir::Cache::pkgcache=pkgcache.bin".to_owned(),
             "APT::Sandbox::User=root".to_owned(),
         ]);
         Ok(Self { dir: dir.to_owned(), options })
