@@ -1,14 +1,17 @@
 //! Groups of checks that run in processes of their own, beside the others.
 
-use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+use std::{fs, io, thread};
 
 use anyhow::{Context, Result, bail};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 
 use super::Group;
 use super::report::{CANNOT_RUN, Report};
+use crate::at_end::AtEnd;
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
@@ -17,32 +20,39 @@ use crate::run::command;
 /// Lines of a failed group's log that are repeated at the end.
 const LAST_LINES: usize = 40;
 
+/// Runs its arguments with the niceness `$0`. Where the kernel divides the CPUs among sessions, of which each daemon of a cluster has one,
+/// only the niceness of the session counts.
+const WITH_PRIORITY: &str = r#"{ echo "$0" >/proc/self/autogroup; } 2>/dev/null; exec nice -n "$0" "$@""#;
+
 /// A group that runs in a separate process, which writes to a log.
 pub(super) struct Background<'a> {
     group: &'a Group,
     begun: SystemTime,
     process: Child,
     log: PathBuf,
+    /// Ends its processes, which Ctrl-C does not reach in their session.
+    _end: AtEnd,
 }
 
 impl<'a> Background<'a> {
     /// Starts the group, with a priority as for nice(1).
-    pub(super) fn start(layout: &Layout, group: &'a Group, long: bool, niceness: u8) -> Result<Self> {
+    pub(super) fn start(layout: &Layout, group: &'a Group, long: bool, niceness: i8) -> Result<Self> {
         // Build everything first: this group and the next ones must not do so at the same time.
         builder::build(layout, builder::Profile::Tests)?;
         let log = layout.target.join(format!("test-{}.log", group.name));
         let file = fs::File::create(&log).with_context(|| format!("{}", log.display()))?;
-        eprintln!(
-            "... running in the background; its output is printed when it finishes, and is in {}",
-            log.display()
-        );
+        eprintln!("... running in the background; its output follows later, and is in {}", log.display());
         // The build may have replaced this program's file. This path leads to the running program.
         let program = format!("/proc/{}/exe", std::process::id());
-        let mut test = command("nice");
-        test.args(["-n", &niceness.to_string(), &program]);
+        let mut test = command("setsid");
+        test.args(["sh", "-c", WITH_PRIORITY, &niceness.to_string(), &program]);
         test.args(["test", group.name]).args(long.then_some("--long"));
         let process = test.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
-        Ok(Self { group, begun: SystemTime::now(), process, log })
+        let leader = Pid::from_raw(process.id().cast_signed());
+        let _end = AtEnd::new(move || {
+            let _ = killpg(leader, Signal::SIGTERM);
+        })?;
+        Ok(Self { group, begun: SystemTime::now(), process, log, _end })
     }
 
     /// Waits for its end, prints its output and adds its result to the report.
@@ -55,9 +65,17 @@ impl<'a> Background<'a> {
     }
 
     fn wait(&mut self) -> Result<()> {
-        let status = self.process.wait()?;
+        // What it has printed so far, and then its progress.
+        let mut log = fs::File::open(&self.log)?;
+        let status = loop {
+            let status = self.process.try_wait()?;
+            io::copy(&mut log, &mut io::stderr())?;
+            match status {
+                Some(status) => break status,
+                None => thread::sleep(Duration::from_millis(200)),
+            }
+        };
         let output = fs::read_to_string(&self.log)?;
-        eprint!("{output}");
         let start = format!("{}: {CANNOT_RUN}: ", self.group.name);
         if let Some(why) = output.lines().find_map(|line| line.strip_prefix(&start)) {
             return Err(CannotRun(why.to_owned()).into());

@@ -3,10 +3,10 @@
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::long;
 use crate::at_end::AtEnd;
@@ -69,7 +69,9 @@ impl Gate {
         if self.long {
             tests.env(skep_testing::run::LONG, "1");
         }
-        passthrough(&mut tests)
+        let status = tests.stdin(Stdio::null()).status().context("cannot run cargo")?;
+        ensure!(status.success(), "nextest ended with {status}; its summary above names the tests");
+        Ok(())
     }
 }
 
@@ -222,7 +224,7 @@ fn with_bpf_pool(gate: &Gate, tests: impl FnOnce() -> Result<()>) -> Result<()> 
 pub(super) fn slow(gate: &Gate) -> Result<()> {
     prepare_clusters(gate)?;
     super::routers::install(&gate.layout).map_err(CannotRun::because)?;
-    with_bpf_pool(gate, || gate.nextest(&long::filter(), &more_threads()))
+    with_bpf_pool(gate, || gate.nextest(&long::filter(), "--test-threads=num-cpus"))
 }
 
 pub(super) fn systemd(gate: &Gate) -> Result<()> {

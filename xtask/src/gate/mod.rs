@@ -94,7 +94,8 @@ enum Schedule {
     Next,
     /// In the background with the lowest priority, because it has no time limit. It gets the CPU time in which tests wait.
     Idle,
-    /// In the second stage, in the background: an emulated machine uses one CPU. With `--long`, as `Long`.
+    /// In the second stage, in the background with a high priority: an emulated machine needs one whole CPU, or its periodic work leaves no
+    /// time for the test. With `--long`, as `Long`.
     Beside,
     /// In the second stage. With `--long`, the groups of the first stage include its tests.
     Second,
@@ -228,7 +229,7 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
     if args.second_stage {
         // Its groups run at the same time, and must not install the same things.
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST, prereq::MACHINES]);
-        prepare(layout, &["e2e"], long);
+        prepare(layout, &["unit", "e2e", "slow"], long);
     }
     let mut background: Vec<Background> = Vec::new();
     for (number, group) in groups.iter().enumerate() {
@@ -241,7 +242,7 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         let (is_alone, niceness) = match group.schedule {
             Schedule::First | Schedule::Next | Schedule::Second => (false, None),
             Schedule::Idle => (false, Some(19)),
-            Schedule::Beside if args.second_stage => (false, Some(0)),
+            Schedule::Beside if args.second_stage => (false, Some(-10)),
             Schedule::Beside | Schedule::Long | Schedule::Against | Schedule::Named => (true, None),
         };
         if is_alone {
@@ -298,8 +299,10 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
     if needs(&["e2e"]) {
         let _ = pebble::programs(layout);
     }
-    if needs(&["e2e"]) && long {
+    if needs(&["slow"]) || needs(&["e2e"]) && long {
         let _ = databases::REDIS.files(layout);
+    }
+    if needs(&["e2e"]) && long {
         let _ = databases::POSTGRESQL.files(layout);
     }
     if needs(&["machines", "api", "e2e"]) {

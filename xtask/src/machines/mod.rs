@@ -63,7 +63,7 @@ const INSTALLATION: &[Check] = &[
     check("connectivity", "pods are reached as before", 120),
 ];
 
-/// It survives an upgrade and a reboot.
+/// It survives an upgrade and a reboot. Without optimization, that doubles the time under emulation, so it needs `--long`.
 const MAINTENANCE: &[Check] = &[
     UPGRADE,
     REBOOT,
@@ -82,7 +82,7 @@ const UPGRADE: Check = check("upgrade", "an upgrade touches no container", 240);
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
 /// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// on three machines that form one cluster, on two with other software, with other container
+/// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, with other container
 /// runtimes, after the last release, and on ARM64.
 ///
 /// # Errors
@@ -101,7 +101,8 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     // The machines wait much of the time, so the tests take less time in parallel.
     let mut failures: Vec<String> = thread::scope(|scope| {
         let test = |(suite, image): &(&Suite, Image)| {
-            single_node(layout, image, suite, &files).map_err(|error| format!("{}: {error:#}", suite.title))
+            single_node(layout, image, suite, &files, long)
+                .map_err(|error| format!("{}: {error:#}", suite.title))
         };
         let threads: Vec<_> = images.iter().map(|image| scope.spawn(move || test(image))).collect();
         let results = threads
@@ -201,9 +202,9 @@ fn ensure_host() -> Result<()> {
     prereq::ensure(&[prereq::MACHINES]).map_err(CannotRun::because)
 }
 
-fn single_node(layout: &Layout, image: &Image, suite: &Suite, files: &Path) -> Result<()> {
+fn single_node(layout: &Layout, image: &Image, suite: &Suite, files: &Path, long: bool) -> Result<()> {
     let mut machine = Machine::start(layout, image, suite.name, None, files)?;
-    for check in [INSTALLATION, MAINTENANCE, REMOVAL].into_iter().flatten() {
+    for check in [INSTALLATION, if long { MAINTENANCE } else { &[] }, REMOVAL].into_iter().flatten() {
         run(&mut machine, check, &[])?;
     }
     machine.discard()
