@@ -87,7 +87,8 @@ fn open_connections_can_end_while_new_ones_reach_the_network_stack() {
             close(stream);
         }
         // The last packet of a connection may arrive while its entry is removed.
-        wait::blocking("all connections have ended", || drain.open_connections().unwrap() == 0);
+        // After a minute, their entries would have expired by themselves.
+        assert!(wait::within(std::time::Duration::from_secs(30), || drain.open_connections().unwrap() == 0));
         assert!(remove_all(&sandbox.dir, NODE.0, NODE.1).unwrap());
         assert_eq!(server(&mut connect(&node.world, p)), 'n');
     });
