@@ -18,6 +18,8 @@ fn second_up_restarts_no_process_and_down_removes_everything() -> Result<()> {
     let first = cluster.processes()?;
     assert!(first.iter().all(Option::is_some), "{first:?}");
     let address = map::serve(&cluster.config, &cluster.layout)?;
+    // As after a first `up` that was interrupted while the server started.
+    std::fs::remove_file(cluster.config.kubeconfig())?;
     up::up(&cluster.config, &cluster.layout)?;
     assert_eq!(cluster.processes()?, first);
     assert_eq!(map::serve(&cluster.config, &cluster.layout)?, address);

@@ -188,6 +188,7 @@ fn existing_cluster(dir: &Path, args: &UpArgs) -> Result<Option<Config>> {
         bail!("{difference}: remove it first with `cargo xtask down --dir {}`", dir.display());
     }
     cluster::record::ensure_no_conflict(&config)?;
+    cluster::lan::ensure_here(&config)?;
     Ok(Some(config))
 }
 
@@ -238,6 +239,7 @@ fn remove_cluster(dir: &Path, keep_data: bool) -> Result<ExitCode> {
     let _lock = cluster::lock::cluster(dir).ok();
     // Another command may have replaced the cluster while this one waited.
     let config = cluster::find(dir)?.unwrap_or(config);
+    cluster::lan::ensure_here(&config)?;
     let step = crate::ui::Step::begin(format!("removing cluster {}", config.name));
     let remaining = down::down(&config, keep_data);
     if remaining.is_empty() {

@@ -74,13 +74,13 @@ fn version(printed: &str) -> Option<(u32, u32)> {
 pub(super) fn start(
     layout: &Layout,
     programs: &Path,
-    config: Config,
+    create: impl FnOnce() -> Result<Config>,
     role: Role,
     keep: bool,
 ) -> Result<Cluster> {
     let image = package::image(layout, Profile::Release)?;
     let helm = helm::program(layout)?;
-    let cluster = Cluster::start(layout, programs, config, keep)?;
+    let cluster = Cluster::start(layout, programs, create()?.ipv4_only(), keep)?;
     if role == Role::Services {
         cluster.install_plugin()?;
     }

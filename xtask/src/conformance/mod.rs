@@ -181,13 +181,10 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         let target = Target { kubeconfig, kubelet_dir: kubelet_dir.as_deref() };
         suite.run(target, &reports, &selection, args.procs, args.timeout)
     };
-    let config = create()?;
     let report = match others {
-        Some((programs, role)) => {
-            beside_kubelet::start(layout, &programs, config.clone().ipv4_only(), role, args.keep)
-                .and_then(|cluster| work(&cluster.config, cluster.kubeconfig()))
-        }
-        None => on_cluster(layout, &config, args.keep, work),
+        Some((programs, role)) => beside_kubelet::start(layout, &programs, create, role, args.keep)
+            .and_then(|cluster| work(&cluster.config, cluster.kubeconfig())),
+        None => on_cluster(layout, &create()?, args.keep, work),
     }?;
     if args.group == Group::Storage {
         // The suite defines each test for each driver and kind of volume, and skips the thousands of combinations that cannot work.

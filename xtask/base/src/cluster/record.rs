@@ -57,7 +57,8 @@ pub fn ensure_no_conflict(config: &Config) -> Result<()> {
     match conflict(config, &new::running(), lan::is_connected) {
         None => Ok(()),
         Some(other) => bail!(
-            "the clusters in {} and {} have the same name or address ranges: remove one of them with `cargo xtask down --dir …`",
+            "the clusters in {0} and {1} have the same name or address ranges, so only one of them can run: stop the other one with \
+             `cargo xtask down --keep-data --dir {1}`",
             config.dir.display(),
             other.dir.display()
         ),

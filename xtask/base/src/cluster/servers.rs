@@ -232,9 +232,12 @@ pub fn start_all(config: &Config, layout: &Layout) -> Result<String> {
     // The CA is the last file that a server gets from the others before it can join them.
     let has_keys = |server: &Server| config.server_dir(server).join("pki/ca.crt").exists();
     let is_new = !config.all_servers().any(|server| has_keys(&server));
+    let mut adopted = Vec::new();
     let (mut launched, mut joining, mut members) = (Vec::new(), Vec::new(), Vec::new());
     for server in config.all_servers() {
-        if running(&server.name, Some(SERVER), config, layout)?.is_some() {
+        if let Some(process) = running(&server.name, Some(SERVER), config, layout)? {
+            // An interrupted command may not have waited for it.
+            adopted.push((process, server.clone()));
             members.push(server);
             continue;
         }
@@ -248,7 +251,7 @@ pub fn start_all(config: &Config, layout: &Layout) -> Result<String> {
             joining.push(server);
         }
     }
-    for (process, server) in &launched {
+    for (process, server) in launched.iter().chain(&adopted) {
         await_ready(config, server, *process)?;
     }
     for server in &joining {

@@ -46,6 +46,19 @@ pub(super) fn is_connected(config: &Config) -> bool {
     nix::net::if_::if_nametoindex(machine_interface(config).as_str()).is_ok()
 }
 
+/// Checks that the nodes' network is not connected to another network namespace, whose interface and routes this process cannot change.
+pub(crate) fn ensure_here(config: &Config) -> Result<()> {
+    let is_elsewhere = super::record::exists(config)
+        && !is_connected(config)
+        && captured(&mut ip_in(&namespace(config), &format!("link show {MACHINE}"))).is_ok();
+    anyhow::ensure!(
+        !is_elsewhere,
+        "the cluster in {} was started in another network namespace: run this command there",
+        config.dir.display()
+    );
+    Ok(())
+}
+
 /// Mount point of the network namespace of the bridges.
 #[must_use]
 pub fn namespace(config: &Config) -> PathBuf {
