@@ -7,9 +7,9 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context, Result, bail};
 
 /// Variables that `cargo run` sets and that child processes must not inherit: another toolchain would load the wrong compiler
-/// driver, and build scripts would run again.
+/// driver, build scripts would run again, and benchmarks would get the settings of the compiler's allocator.
 const LEAKED: &[&str] =
-    &["LD_LIBRARY_PATH", "CARGO_MANIFEST_DIR", "CARGO_MANIFEST_PATH", "CARGO_PRIMARY_PACKAGE"];
+    &["LD_LIBRARY_PATH", "CARGO_MANIFEST_DIR", "CARGO_MANIFEST_PATH", "CARGO_PRIMARY_PACKAGE", "MALLOC_CONF"];
 
 /// A command without cargo's variables in its environment.
 #[must_use]

@@ -6,12 +6,9 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io, thread};
 
 use anyhow::{Context, Result, bail};
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
 
 use super::Group;
 use super::report::{CANNOT_RUN, Report};
-use crate::at_end::AtEnd;
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
@@ -21,8 +18,12 @@ use crate::run::command;
 const LAST_LINES: usize = 40;
 
 /// Runs its arguments with the niceness `$0`. Where the kernel divides the CPUs among sessions, of which each daemon of a cluster has one,
-/// only the niceness of the session counts.
-const WITH_PRIORITY: &str = r#"{ echo "$0" >/proc/self/autogroup; } 2>/dev/null; exec nice -n "$0" "$@""#;
+/// only the niceness of the session counts. No signal of the terminal reaches a new session, so its processes are ended when the standard input
+/// closes, however the gate has exited.
+const WITH_PRIORITY: &str = r#"{ echo "$0" >/proc/self/autogroup; } 2>/dev/null
+exec 3<&0 </dev/null
+{ read -r _ <&3; kill 0; } &
+exec nice -n "$0" "$@" 3<&-"#;
 
 /// A group that runs in a separate process, which writes to a log.
 pub(super) struct Background<'a> {
@@ -30,8 +31,6 @@ pub(super) struct Background<'a> {
     begun: SystemTime,
     process: Child,
     log: PathBuf,
-    /// Ends its processes, which Ctrl-C does not reach in their session.
-    _end: AtEnd,
 }
 
 impl<'a> Background<'a> {
@@ -47,12 +46,8 @@ impl<'a> Background<'a> {
         let mut test = command("setsid");
         test.args(["sh", "-c", WITH_PRIORITY, &niceness.to_string(), &program]);
         test.args(["test", group.name]).args(long.then_some("--long"));
-        let process = test.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn()?;
-        let leader = Pid::from_raw(process.id().cast_signed());
-        let _end = AtEnd::new(move || {
-            let _ = killpg(leader, Signal::SIGTERM);
-        })?;
-        Ok(Self { group, begun: SystemTime::now(), process, log, _end })
+        let process = test.stdin(Stdio::piped()).stdout(file.try_clone()?).stderr(file).spawn()?;
+        Ok(Self { group, begun: SystemTime::now(), process, log })
     }
 
     /// Waits for its end, prints its output and adds its result to the report.
@@ -88,5 +83,20 @@ impl<'a> Background<'a> {
                 bail!("the end of {}:\n{end}", self.log.display())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn a_group_ends_with_the_gate() {
+        let mut group = command("setsid");
+        group.args(["sh", "-c", WITH_PRIORITY, "1", "sleep", "100"]).stdin(Stdio::piped());
+        // Waiting closes the standard input.
+        assert_eq!(group.spawn().unwrap().wait().unwrap().signal(), Some(nix::libc::SIGTERM));
     }
 }
