@@ -114,6 +114,24 @@ fn machine_reaches_pods(cluster: &TestCluster, servers: &[ServedPod]) -> Result<
     Ok(())
 }
 
+#[test]
+fn a_node_has_a_cgroup_that_is_removed_with_the_cluster() -> Result<()> {
+    let before = Snapshot::take();
+    let cluster = TestCluster::start_nodes(1)?;
+    runs_in_its_cgroup(&cluster, 1)?;
+    cluster.serve("web", 1)?;
+    assert_eq!(cluster.stop(), Vec::<String>::new());
+    assert_eq!(before.added_since(), Vec::<String>::new());
+    Ok(())
+}
+
+fn runs_in_its_cgroup(cluster: &TestCluster, number: usize) -> Result<()> {
+    let cgroup = format!("/skep/{}/{}/host", cluster.config.name, cluster.node(number)?.name);
+    let cgroups = on(cluster, number, "cat", "/proc/self/cgroup")?;
+    assert!(cgroups.lines().all(|line| line.ends_with(&cgroup)), "{cgroups}");
+    Ok(())
+}
+
 /// A node has its own host name, network namespace and cgroup, and cannot reach other networks.
 fn nodes_are_isolated(cluster: &TestCluster) -> Result<()> {
     let mut links = Vec::new();
@@ -121,9 +139,7 @@ fn nodes_are_isolated(cluster: &TestCluster) -> Result<()> {
         let node = cluster.node(number)?;
         let on = |program: &str, words: &str| on(cluster, number, program, words);
         assert_eq!(on("cat", "/proc/sys/kernel/hostname")?.trim(), node.name);
-        let cgroup = format!("/skep/{}/{}/host", cluster.config.name, node.name);
-        let cgroups = on("cat", "/proc/self/cgroup")?;
-        assert!(cgroups.lines().all(|line| line.ends_with(&cgroup)), "{cgroups}");
+        runs_in_its_cgroup(cluster, number)?;
         links.push(on("readlink", "/proc/self/ns/net")?);
         let out = on("ip", "route get 198.51.100.1")?;
         assert!(out.contains("dev eth0"), "Services need a default route before DNAT: {out}");

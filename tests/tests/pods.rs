@@ -36,12 +36,19 @@ fn resize(cluster: &TestCluster, resources: &Value) -> Result<()> {
 }
 
 #[test]
-fn agent_admits_resizes_and_ends_pods() -> Result<()> {
+fn resizing_changes_the_cgroups_of_pods() -> Result<()> {
+    let cluster = TestCluster::start()?;
+    running_pods_are_resized_without_a_restart(&cluster)?;
+    resources_of_whole_pods_are_resized(&cluster)?;
+    assert_eq!(cluster.stop(), Vec::<String>::new());
+    Ok(())
+}
+
+#[test]
+fn agent_admits_and_ends_pods() -> Result<()> {
     let cluster = TestCluster::start()?;
     end_is_reported_while_another_pod_changes_constantly(&cluster)?;
     pods_that_do_not_fit_are_rejected_and_running_ones_stay(&cluster)?;
-    running_pods_are_resized_without_a_restart(&cluster)?;
-    resources_of_whole_pods_are_resized(&cluster)?;
     // At the same time, because they mostly wait for their own pods.
     let independent: [fn(&TestCluster) -> Result<()>; 5] = [
         variables_are_read_from_files,

@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use super::image::{FILES_DISK, Image, write_disk};
 use super::machine::Machine;
@@ -12,8 +14,12 @@ use super::{check, run};
 use crate::builder::{self, Profile};
 use crate::kernels::guest::test_programs;
 use crate::layout::Layout;
+use crate::proc::in_parallel;
 use crate::run::text;
 use crate::{file, kubectl};
+
+/// How many machines share the tests, if there is a CPU for each.
+const MACHINES: usize = 2;
 
 /// The program and the name of each test.
 type Tests = &'static [(&'static str, &'static str)];
@@ -21,17 +27,13 @@ type Tests = &'static [(&'static str, &'static str)];
 /// The host ignores it.
 const SCTP: Tests = &[("traffic", "sctp_sockets_reach_services_and_external_servers")];
 
-/// They create, read or compare cgroups.
+/// They create, read or compare cgroups themselves. The longest come first.
 const CGROUPS: Tests = &[
-    ("without_package", "programs_without_a_package_become_a_node"),
+    ("clusters", "pods::resizing_changes_the_cgroups_of_pods"),
     ("without_package", "node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone"),
+    ("clusters", "nodes::a_node_has_a_cgroup_that_is_removed_with_the_cluster"),
+    ("without_package", "programs_without_a_package_become_a_node"),
     ("clusters", "containerd::imported_images_run_and_are_removed_with_the_cluster"),
-    ("clusters", "pods::agent_admits_resizes_and_ends_pods"),
-    ("clusters", "eviction::pods_above_their_limits_and_requests_are_evicted_first"),
-    ("clusters", "connections::traffic_of_pods_is_reported_with_names"),
-    ("clusters", "nodes::pods_are_reached_from_other_nodes_and_everything_is_removed"),
-    ("clusters", "pressure::node_recovers_by_evicting_only_the_pod_that_caused_a_shortage"),
-    ("clusters", "metrics::usage_is_shown_and_scales_a_deployment_up_and_down"),
 ];
 
 /// Runs the test of SCTP sockets on Debian's kernel.
@@ -55,15 +57,16 @@ pub(super) fn cgroups(layout: &Layout) -> Result<()> {
 fn test(layout: &Layout, name: &str, suite: &'static Suite, tests: Tests, files: &[PathBuf]) -> Result<()> {
     let image = Image::ensure(layout, suite)?;
     let disk = files_disk(layout, name, tests, files)?;
-    let mut machine = Machine::start(layout, &image, name, None, &disk)?;
-    run(&mut machine, &check("checkout", "only cgroup v2, and the files of the tests", 120), &[])?;
-    let failures: Vec<String> = tests
-        .iter()
-        .filter_map(|(program, test)| run(&mut machine, &check("test", test, 240), &[program, test]).err())
-        .map(|error| format!("{error:#}"))
-        .collect();
-    ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    machine.discard()
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    let next = AtomicUsize::new(0);
+    in_parallel(&Vec::from_iter(1..=cpus.min(tests.len()).min(MACHINES)), |number| {
+        let mut machine = Machine::start(layout, &image, &format!("{name}-{number}"), None, &disk)?;
+        run(&mut machine, &check("checkout", "only cgroup v2, and the files of the tests", 120), &[])?;
+        while let Some((program, test)) = tests.get(next.fetch_add(1, Ordering::Relaxed)) {
+            run(&mut machine, &check("test", test, 240), &[program, test])?;
+        }
+        machine.discard()
+    })
 }
 
 /// Builds the tests, and makes a disk with their programs and with `files`. Those keep their paths, which the programs contain.
