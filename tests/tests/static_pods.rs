@@ -135,7 +135,7 @@ fn pods_of_another_agent_are_left_alone() -> Result<()> {
     }
     let node = cluster.node(1)?;
     let uid = foreign["metadata"]["uid"].as_str().context("no uid")?;
-    fs::rename(cluster.config.agent_data(node).join("pods").join(uid), cluster.config.dir.join("foreign"))?;
+    fs::remove_dir_all(cluster.config.agent_data(node).join("pods").join(uid))?;
     cluster.start_agent()?;
 
     cluster.wait("the end of the agent's own pod", || process(port(0)).is_none())?;
