@@ -34,9 +34,9 @@ fn process(port: u32) -> Option<Process> {
     all().into_keys().find(serves).and_then(Process::now)
 }
 
-/// Ports by which the processes of this test are found, below those of the kernel for clients.
+/// Ports by which the processes of these tests are found, two for each, below those of the kernel for clients.
 fn port(number: u32) -> u32 {
-    31_000 + std::process::id() % 800 * 2 + number
+    31_000 + std::process::id() % 400 * 4 + number
 }
 
 #[test]
@@ -124,9 +124,9 @@ fn pods_of_another_agent_are_left_alone() -> Result<()> {
         cluster.create(PODS, &pod)?;
         cluster.wait_pod_ready(name)
     };
-    start("own", port(0))?;
-    let foreign = start("foreign", port(1))?;
-    let container = process(port(1)).context("the foreign pod has no process")?;
+    start("own", port(2))?;
+    let foreign = start("foreign", port(3))?;
+    let container = process(port(3)).context("the foreign pod has no process")?;
 
     // Another agent's pod is unknown to this API server, and has no directory among this agent's.
     cluster.kill("skep-agent")?;
@@ -138,10 +138,10 @@ fn pods_of_another_agent_are_left_alone() -> Result<()> {
     fs::remove_dir_all(cluster.config.agent_data(node).join("pods").join(uid))?;
     cluster.start_agent()?;
 
-    cluster.wait("the end of the agent's own pod", || process(port(0)).is_none())?;
+    cluster.wait("the end of the agent's own pod", || process(port(2)).is_none())?;
     cluster.wait("a warning about the foreign pod", || cluster.logs().contains("leaving a pod alone"))?;
-    start("later", port(0))?;
-    assert_eq!(process(port(1)), Some(container));
+    start("later", port(2))?;
+    assert_eq!(process(port(3)), Some(container));
     assert_eq!(cluster.stop(), Vec::<String>::new());
     Ok(())
 }
