@@ -8,6 +8,7 @@ use crate::common;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
+use std::time::Duration;
 
 use common::policies::entries;
 use common::world::{NODE_PORT, Node, Plan, WAIT, ask, both, node, service, tcp_server};
@@ -163,9 +164,10 @@ fn connection_to_a_removed_endpoint_that_is_silent_is_aborted() {
         node.dataplane.sync_services(&service(p, Protocol::Tcp, &[])).unwrap();
         node.pods[1].run(|| wire::down(wire::index("eth0")));
         client.write_all(b"?").unwrap();
-        wait::blocking("the socket without an answer is aborted", || {
+        let is_aborted = wait::within(Duration::from_secs(20), || {
             node.dataplane.abort_stale_sockets().unwrap().aborted == 1
         });
+        assert!(is_aborted, "20 s without an answer");
         assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
         process.kill().unwrap();
         process.wait().unwrap();

@@ -332,7 +332,8 @@ fn tcp_connections_are_aborted_when_the_removed_endpoint_is_unresponsive() {
         );
         pod.run(|| wire::down(wire::index("eth0")));
         client.write_all(b"?").unwrap();
-        wait::blocking("the socket without an answer is aborted", || abort_stale().aborted == 1);
+        let is_aborted = wait::within(Duration::from_secs(20), || abort_stale().aborted == 1);
+        assert!(is_aborted, "20 s without an answer");
         assert_eq!(client.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
     });
 }

@@ -129,10 +129,7 @@ impl Machine {
         let (kubeconfig, name) = (self.root.join("var/lib/skep/node/kubeconfig"), name.to_owned());
         let machine = fs::read_to_string(self.root.join("etc/machine-id")).unwrap();
         std::thread::spawn(move || {
-            assert!(
-                wait::within(2 * wait::LIMIT, || started.exists()),
-                "the agent of {name} was never started"
-            );
+            assert!(wait::within(wait::LIMIT, || started.exists()), "the agent of {name} was never started");
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}});
             call(&kubeconfig, Method::POST, "/api/v1/nodes", Some(&node)).unwrap();
             report_ready(&kubeconfig, &name, &machine);
