@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use skep_tests::{Snapshot, TestCluster, objects};
 use xtask::at_end::AtEnd;
-use xtask::cluster::{Config, down, map, new, processes, up};
+use xtask::cluster::{Config, down, lan, map, new, processes, up};
 use xtask::kernel;
 use xtask::proc::{Process, in_parallel};
 
@@ -88,7 +88,9 @@ fn clusters_that_are_created_at_once_share_nothing_and_start_again() -> Result<(
         }
         let error = new::cluster(dir, "at-once", None, None, Ok).unwrap_err().to_string();
         assert!(error.contains("there is a cluster in"), "{error}");
+        assert_eq!(lan::ensure_here(&one).is_err(), netns.is_some(), "only other namespaces are refused");
         kernel::in_netns(netns.as_deref(), || {
+            lan::ensure_here(&one)?;
             assert_eq!(down::down(&one, true), Vec::<String>::new());
             up::prepare(&one)
         })??;

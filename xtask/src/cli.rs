@@ -216,6 +216,14 @@ mod tests {
     }
 
     #[test]
+    fn second_stage_refuses_groups_and_long() {
+        let parses = |more: &[&str]| {
+            Cli::try_parse_from([&["xtask", "test", "--second-stage"], more].concat()).is_ok()
+        };
+        assert!(parses(&[]) && !parses(&["unit"]) && !parses(&["--long"]));
+    }
+
+    #[test]
     fn released_commands_still_exist() {
         use skep_reference::released;
         released::check_command("xtask", &definition());

@@ -41,3 +41,33 @@ pub fn unless(is_available: bool, needs: &str) -> bool {
 pub fn unless_root() -> bool {
     unless(std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0), "root")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::process::Command;
+
+    use super::*;
+
+    /// The test runs itself as a child process, because the decision depends on the environment.
+    #[test]
+    fn a_skip_is_recorded_or_fails() {
+        const CHILD: &str = "SKEP_SKIPPING_CHILD";
+        if std::env::var_os(CHILD).is_some() {
+            assert!(!unless(true, "a CPU") && unless(false, "a GPU"));
+            return;
+        }
+        let name = std::thread::current().name().unwrap().to_owned();
+        let passes = |ci: &str, record: &Path| {
+            let mut child = Command::new(std::env::current_exe().unwrap());
+            child.args(["--exact", &name]).env(CHILD, "1").env("CI", ci).env(RECORD, record);
+            child.output().unwrap().status.success()
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let record = dir.path().join("skips");
+        assert!(!passes("true", &record) && !passes("1", &record));
+        assert!(!passes("false", dir.path()), "a skip that cannot be recorded fails");
+        assert!(passes("false", &record));
+        assert_eq!(std::fs::read_to_string(record).unwrap(), format!("{name}\ta GPU\n"));
+    }
+}

@@ -47,7 +47,7 @@ pub(super) fn is_connected(config: &Config) -> bool {
 }
 
 /// Checks that the nodes' network is not connected to another network namespace, whose interface and routes this process cannot change.
-pub(crate) fn ensure_here(config: &Config) -> Result<()> {
+pub fn ensure_here(config: &Config) -> Result<()> {
     let is_elsewhere = super::record::exists(config)
         && !is_connected(config)
         && captured(&mut ip_in(&namespace(config), &format!("link show {MACHINE}"))).is_ok();
