@@ -22,9 +22,6 @@ use xtask::proc::{Process, daemon};
 use crate::LoadClient;
 use crate::number::{self, NUMBERS};
 
-/// Time limit for all waits.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
 /// A cluster with unique names, ports and addresses, which is removed when dropped. Nodes are numbered from 1. Functions
 /// without a node's number use the first one.
 pub struct TestCluster {
@@ -269,7 +266,7 @@ impl TestCluster {
     pub fn kill_on(&self, number: usize, program: &str) -> Result<()> {
         let process = self.process_on(number, program)?;
         process.signal(Signal::SIGKILL);
-        anyhow::ensure!(process.wait_gone(TIMEOUT), "{program} survived SIGKILL");
+        anyhow::ensure!(process.wait_gone(wait::LIMIT), "{program} survived SIGKILL");
         Ok(())
     }
 
@@ -384,7 +381,7 @@ impl TestCluster {
     /// # Errors
     /// At the time limit; the message has `what` and the last lines of the logs.
     pub fn wait(&self, what: &str, done: impl FnMut() -> bool) -> Result<()> {
-        if wait::within(TIMEOUT, done) {
+        if wait::within(wait::LIMIT, done) {
             return Ok(());
         }
         anyhow::bail!("timed out waiting for {what}\n{}", logs(&self.config, 15))

@@ -235,10 +235,7 @@ fn run(machine: &mut Machine, check: &Check, arguments: &[&str]) -> Result<Strin
 /// need, and `more` files.
 fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path]) -> Result<PathBuf> {
     let profile = if long { Profile::Release } else { Profile::Tests };
-    let dir = layout.target.join("machines/files");
-    let tree = dir.join("tree");
-    let _ = fs::remove_dir_all(&tree);
-    fs::create_dir_all(&tree)?;
+    let tree = new_tree(layout, "files")?;
     let mut demos = Vec::new();
     for programs in cross::build_all(layout, profile, target)? {
         fs::copy(
@@ -257,7 +254,6 @@ fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path])
         fs::copy(&file, tree.join(name)).with_context(|| format!("{}", file.display()))?;
     }
     for (name, text) in [
-        ("steps.sh", include_str!("guest/steps.sh")),
         ("pods.yaml", include_str!("guest/pods.yaml")),
         ("registry-request", include_str!("guest/registry-request")),
     ] {
@@ -275,8 +271,22 @@ fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path])
     let image = tree.join("image.tar");
     oci::write_variants(&variants.collect::<Vec<_>>(), fs::File::create(&image)?)?;
     tar::Archive::new(fs::File::open(&image)?).unpack(tree.join("registry"))?;
-    let disk = dir.join("disk");
-    write_disk(&tree, &disk, FILES_DISK, "^has_journal")?;
-    fs::remove_dir_all(&tree)?;
+    into_disk(&tree)
+}
+
+/// Creates the folder for the files of the disk `name`, with the script of the steps.
+fn new_tree(layout: &Layout, name: &str) -> Result<PathBuf> {
+    let tree = layout.target.join("machines").join(name).join("tree");
+    let _ = fs::remove_dir_all(&tree);
+    fs::create_dir_all(&tree)?;
+    fs::write(tree.join("steps.sh"), include_str!("guest/steps.sh"))?;
+    Ok(tree)
+}
+
+/// Writes a folder of [`new_tree`] to a disk, and removes the folder.
+fn into_disk(tree: &Path) -> Result<PathBuf> {
+    let disk = tree.with_file_name("disk");
+    write_disk(tree, &disk, FILES_DISK, "^has_journal")?;
+    fs::remove_dir_all(tree)?;
     Ok(disk)
 }

@@ -7,10 +7,10 @@ use std::thread;
 
 use anyhow::{Context, Result};
 
-use super::image::{FILES_DISK, Image, write_disk};
+use super::image::Image;
 use super::machine::Machine;
 use super::table::{FOR_TESTS, SUITES, Suite};
-use super::{check, run};
+use super::{check, into_disk, new_tree, run};
 use crate::builder::{self, Profile};
 use crate::kernels::guest::test_programs;
 use crate::layout::Layout;
@@ -24,7 +24,7 @@ const MACHINES: usize = 2;
 /// The program and the name of each test.
 type Tests = &'static [(&'static str, &'static str)];
 
-/// The host ignores it.
+/// This test is marked `#[ignore]`, because the host's kernel may lack SCTP.
 const SCTP: Tests = &[("traffic", "sctp_sockets_reach_services_and_external_servers")];
 
 /// They create, read or compare cgroups themselves. The longest come first.
@@ -69,12 +69,11 @@ fn test(layout: &Layout, name: &str, suite: &'static Suite, tests: Tests, files:
     })
 }
 
-/// Builds the tests, and makes a disk with their programs and with `files`. Those keep their paths, which the programs contain.
+/// Builds the tests, and makes a disk with their programs and with `files`. The files keep their paths, because the paths are
+/// compiled into the tests.
 fn files_disk(layout: &Layout, name: &str, tests: Tests, files: &[PathBuf]) -> Result<PathBuf> {
     builder::build(layout, Profile::Tests)?;
-    let dir = layout.target.join(format!("machines/files-{name}"));
-    let tree = dir.join("tree");
-    let _ = fs::remove_dir_all(&tree);
+    let tree = new_tree(layout, &format!("files-{name}"))?;
     for file in files {
         let copy = tree.join("root").join(file.strip_prefix("/")?);
         fs::create_dir_all(copy.parent().unwrap_or(Path::new("/")))?;
@@ -88,13 +87,9 @@ fn files_disk(layout: &Layout, name: &str, tests: Tests, files: &[PathBuf]) -> R
     for (name, program) in built.iter().filter(|(name, _)| tests.iter().any(|test| test.0 == name)) {
         file::strip(program, &tree.join(name))?;
     }
-    fs::write(tree.join("steps.sh"), include_str!("guest/steps.sh"))?;
     fs::write(
         tree.join("target"),
         layout.target.to_str().context("the target directory's path is not UTF-8")?,
     )?;
-    let disk = dir.join("disk");
-    write_disk(&tree, &disk, FILES_DISK, "^has_journal")?;
-    fs::remove_dir_all(&tree)?;
-    Ok(disk)
+    into_disk(&tree)
 }

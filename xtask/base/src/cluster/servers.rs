@@ -232,30 +232,28 @@ pub fn start_all(config: &Config, layout: &Layout) -> Result<String> {
     // The CA is the last file that a server gets from the others before it can join them.
     let has_keys = |server: &Server| config.server_dir(server).join("pki/ca.crt").exists();
     let is_new = !config.all_servers().any(|server| has_keys(&server));
-    let mut adopted = Vec::new();
-    let (mut launched, mut joining, mut members) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut members, mut joining, mut has_launched) = (Vec::new(), Vec::new(), false);
     for server in config.all_servers() {
         if let Some(process) = running(&server.name, Some(SERVER), config, layout)? {
-            // An interrupted command may not have waited for it.
-            adopted.push((process, server.clone()));
-            members.push(server);
+            members.push((process, server));
             continue;
         }
         if server.number == 1 {
             new::ensure_free(config.secure_port)?;
         }
         if has_keys(&server) || (is_new && server.number == 1) {
-            launched.push((launch(config, &server, layout)?, server.clone()));
-            members.push(server);
+            members.push((launch(config, &server, layout)?, server));
+            has_launched = true;
         } else {
             joining.push(server);
         }
     }
-    for (process, server) in launched.iter().chain(&adopted) {
+    // Running servers are included, because an interrupted command may not have copied their kubeconfigs.
+    for (process, server) in &members {
         await_ready(config, server, *process)?;
     }
     for server in &joining {
-        let through = members.first().context("no server is running for the new server to join")?;
+        let (_, through) = members.first().context("no server is running for the new server to join")?;
         join::fetch_keys(config, server, through, layout)?;
         start(config, server, layout)?;
     }
@@ -264,7 +262,7 @@ pub fn start_all(config: &Config, layout: &Layout) -> Result<String> {
         Some(process.pid.to_string())
     });
     let pids = pids.collect::<Vec<_>>().join(", ");
-    let was_running = launched.is_empty() && joining.is_empty();
+    let was_running = !has_launched && joining.is_empty();
     Ok(if was_running { format!("already running, pid {pids}") } else { format!("pid {pids}") })
 }
 
