@@ -17,9 +17,10 @@ use crate::run::command;
 /// Lines of a failed group's log that are repeated at the end.
 const LAST_LINES: usize = 40;
 
-/// Runs its arguments with the niceness `$0`. Where the kernel divides the CPUs among sessions, of which each daemon of a cluster has one,
-/// only the niceness of the session counts. No signal of the terminal reaches a new session, so its processes are ended when the standard input
-/// closes, however the gate has exited.
+/// Runs its arguments with the nice value `$0`. The script also sets the nice value of its session, because with autogroup scheduling only
+/// that value counts against the daemons of clusters.
+///
+/// Ctrl-C does not reach a new session. The script therefore kills its process group when the gate exits and the standard input closes.
 const WITH_PRIORITY: &str = r#"{ echo "$0" >/proc/self/autogroup; } 2>/dev/null
 exec 3<&0 </dev/null
 { read -r _ <&3; kill 0; } &
