@@ -9,7 +9,6 @@ use skep_object::Status;
 use skep_pki::Pki;
 use skep_testing::wait::until;
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -69,8 +68,7 @@ struct Server {
 
 impl Server {
     fn new(dir: PathBuf) -> Server {
-        let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        Server { dir, ports: listeners.map(|listener| listener.local_addr().unwrap().port()), process: None }
+        Server { dir, ports: [(); 2].map(|()| skep_testing::port::reserve()), process: None }
     }
 
     async fn start(&mut self) {

@@ -189,14 +189,9 @@ mod tests {
         Some(text)
     }
 
-    async fn free_port() -> u16 {
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        free.local_addr().unwrap().port()
-    }
-
     #[tokio::test]
     async fn ports_are_opened_updated_and_closed() {
-        let port = free_port().await;
+        let port = skep_testing::port::reserve();
         let mut checks = HealthChecks::default();
         assert_eq!(checks.sync(&view(port, &[(1, true)])).await, [""; 0]);
         let text = ask(port).await.unwrap();
@@ -229,7 +224,7 @@ mod tests {
 
     #[tokio::test]
     async fn load_balancers_avoid_a_node_with_outdated_maps() {
-        let (port, status) = (free_port().await, AgentStatus::default());
+        let (port, status) = (skep_testing::port::reserve(), AgentStatus::default());
         let (at, took, report) = (Timestamp::now(), Duration::ZERO, SyncReport::default());
         status.synced(CompletedSync { at, took, report });
         let long_ago = Instant::now().checked_sub(Duration::from_secs(60)).unwrap();

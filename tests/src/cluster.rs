@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -532,7 +532,7 @@ fn free_ports(number: u32) -> Result<[u16; 7]> {
     let first = 12_000 + number * EACH;
     let mut free = (first..first + EACH)
         .filter_map(|port| u16::try_from(port).ok())
-        .filter(|&port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok());
+        .filter(|&port| skep_testing::port::is_free(port));
     let mut next = || free.next().context("no free port");
     Ok([next()?, next()?, next()?, next()?, next()?, next()?, next()?])
 }

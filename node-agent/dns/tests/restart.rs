@@ -27,16 +27,6 @@ impl Drop for Running {
     }
 }
 
-fn free_port() -> u16 {
-    loop {
-        let tcp = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let at = tcp.local_addr().unwrap();
-        if std::net::UdpSocket::bind(at).is_ok() {
-            return at.port();
-        }
-    }
-}
-
 /// A kubeconfig for an API server that does not exist.
 fn kubeconfig(dir: &Path) -> PathBuf {
     let authority = rcgen::generate_simple_self_signed(vec!["nobody".to_owned()]).unwrap();
@@ -46,7 +36,7 @@ fn kubeconfig(dir: &Path) -> PathBuf {
         "apiVersion: v1\nkind: Config\nclusters:\n- name: c\n  cluster:\n    server: https://127.0.0.1:{}\n    \
          certificate-authority: ca.crt\nusers:\n- name: u\n  user:\n    token: t\ncontexts:\n- name: c\n  context:\n    \
          cluster: c\n    user: u\ncurrent-context: c\n",
-        free_port()
+        skep_testing::port::reserve()
     );
     std::fs::write(&file, text).unwrap();
     file
@@ -54,7 +44,7 @@ fn kubeconfig(dir: &Path) -> PathBuf {
 
 /// Starts the program with flags for its upstream servers. Returns the addresses for queries and for health.
 fn start(dir: &Path, upstreams: &[&str]) -> (Running, SocketAddr, SocketAddr) {
-    let (port, http) = (free_port(), free_port());
+    let (port, http) = (skep_testing::port::reserve(), skep_testing::port::reserve());
     let mut command = Command::new(env!("CARGO_BIN_EXE_skep-dns"));
     command.arg("--kubeconfig").arg(kubeconfig(dir)).arg("--data-dir").arg(dir.join("data"));
     command.args(["--bind-address", "127.0.0.1"]).args(upstreams);

@@ -19,8 +19,7 @@ use std::sync::atomic::Ordering;
 const A: RecordType = RecordType::A;
 
 fn closed_port() -> SocketAddr {
-    // Bound and dropped: nothing listens there.
-    std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    ([127, 0, 0, 1], skep_testing::port::reserve()).into()
 }
 
 #[tokio::test]

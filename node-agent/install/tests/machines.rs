@@ -10,7 +10,6 @@ use skep_client::{Config, HttpClient};
 use skep_testing::wait;
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -205,10 +204,6 @@ fn join_command(printed: &str) -> Vec<String> {
     line.unwrap_or_else(|| panic!("no command in {printed}")).split(' ').map(str::to_owned).collect()
 }
 
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-}
-
 fn first_machine() -> (Machine, String) {
     first_machine_with("")
 }
@@ -217,7 +212,7 @@ fn first_machine_with(settings: &str) -> (Machine, String) {
     let server = Path::new(SKEP).with_file_name("skep-server");
     assert!(server.exists(), "{} is missing: run `cargo build -p skep-server`", server.display());
     let first = Machine::new("one");
-    let port = free_port();
+    let port = skep_testing::port::reserve();
     first.write("etc/skep/config.yaml", &format!("secure-port: {port}\nbind-address: 127.0.0.1\n{settings}"));
     let agent = first.agent("one");
     let printed =
@@ -270,7 +265,8 @@ fn machines_join_with_the_command_that_init_prints() {
     }
 
     // No agent listens there.
-    let (kubeconfig, port) = (second.root.join("var/lib/skep/node/kubeconfig"), free_port());
+    let (kubeconfig, port) =
+        (second.root.join("var/lib/skep/node/kubeconfig"), skep_testing::port::reserve());
     let closed = json!({"status": {
         "addresses": [{"type": "InternalIP", "address": "127.0.0.1"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": port}},
         "conditions": [{"type": "Ready", "status": "Unknown"}],
@@ -365,15 +361,16 @@ fn names(kubeconfig: &Path, path: &str) -> Vec<String> {
 
 #[test]
 fn servers_join_a_cluster_and_one_leaves_it() {
-    let (first, for_nodes) = first_machine_with(&format!("peer-address: 127.0.0.1:{}\n", free_port()));
+    let (first, for_nodes) =
+        first_machine_with(&format!("peer-address: 127.0.0.1:{}\n", skep_testing::port::reserve()));
     let admin = first.root.join("etc/kubernetes/admin.conf");
     let printed = first.skep(&["token", "create", "--server", "--print-join-command"]).succeeded();
     let machine = |name: &str| {
         let machine = Machine::new(name);
         let settings = format!(
             "secure-port: {}\npeer-address: 127.0.0.1:{}\nadvertise-address: 127.0.0.1\nbind-address: 127.0.0.1\n",
-            free_port(),
-            free_port()
+            skep_testing::port::reserve(),
+            skep_testing::port::reserve()
         );
         machine.write("etc/skep/config.yaml", &settings);
         machine
@@ -483,7 +480,7 @@ fn files(machine: &Machine) -> BTreeSet<PathBuf> {
 
 #[test]
 fn reset_restores_the_machine_and_ends_only_its_own_containers() {
-    let port = free_port();
+    let port = skep_testing::port::reserve();
     let machine = Machine::new("reset");
     // `skep reset` looks for the processes of pods among those of the machine.
     fs::remove_dir_all(machine.root.join("proc")).unwrap();

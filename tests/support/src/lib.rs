@@ -4,6 +4,7 @@
 
 #[cfg(feature = "api")]
 pub mod api;
+pub mod port;
 mod random;
 pub mod run;
 pub mod skip;

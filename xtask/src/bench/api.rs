@@ -14,7 +14,7 @@ use crate::at_end::AtEnd;
 use crate::builder;
 use crate::cluster::{Config, up};
 use crate::kubernetes;
-use crate::kubernetes::apiserver::{KubeApiserver, PROGRAMS, free_port};
+use crate::kubernetes::apiserver::{KubeApiserver, PROGRAMS};
 use crate::layout::Layout;
 use crate::prereq;
 use crate::proc::{self, Process};
@@ -130,7 +130,8 @@ impl SkepServer {
 
     /// Starts the server of `config` on a free port of the loopback address.
     pub(super) fn with(layout: &Layout, config: Config) -> Result<Self> {
-        let config = Config { secure_port: free_port()?, server_ip: Ipv4Addr::LOCALHOST, ..config };
+        let config =
+            Config { secure_port: skep_testing::port::reserve(), server_ip: Ipv4Addr::LOCALHOST, ..config };
         for folder in ["logs", "pids"] {
             fs::create_dir_all(config.dir.join(folder))?;
         }

@@ -1,7 +1,7 @@
 //! Time from the start of a server with existing data to its first response.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
 }
 
 fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
-    let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+    let port = skep_testing::port::reserve();
     let config = Config {
         name: "bench".into(),
         secure_port: port,

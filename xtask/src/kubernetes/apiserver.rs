@@ -1,7 +1,7 @@
 //! kube-apiserver with etcd, from the folder in `--against`.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -97,7 +97,7 @@ impl KubeApiserver {
         let all = processes.clone();
         let end = AtEnd::new(move || all.end())?;
         let server = KubeApiserver { kubeconfig: dir.join("kubeconfig"), processes, etcd_version, _end: end };
-        let (clients, peers, port) = (free_port()?, free_port()?, free_port()?);
+        let [clients, peers, port] = std::array::from_fn(|_| skep_testing::port::reserve());
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let mut etcd = command(programs.join("etcd"));
         etcd.arg("--data-dir").arg(dir.join("etcd"));
@@ -208,11 +208,6 @@ fn address_flags(ip: Ipv4Addr) -> Vec<String> {
         flags.push("--endpoint-reconciler-type=none".to_owned());
     }
     flags
-}
-
-/// A port that no program on this machine uses.
-pub(crate) fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }
 
 /// A new client certificate, which is its own authority and valid for a run, and its key.

@@ -191,7 +191,7 @@ async fn agent_that_never_responds_times_out() {
 #[tokio::test]
 async fn connection_errors_match_go_messages() {
     let dialer = dialer();
-    let port = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+    let port = skep_testing::port::reserve();
     let why = dialer.send(&target(port, Security::Plain), request()).await.unwrap_err();
     assert_eq!(why.to_string(), format!("dial tcp 127.0.0.1:{port}: connect: connection refused"));
 }

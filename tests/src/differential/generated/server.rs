@@ -9,7 +9,6 @@ use crate::until;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xtask::api::{Api, ApiResponse, condition};
@@ -38,7 +37,7 @@ impl Skep {
     /// # Errors
     /// When it writes no kubeconfig in time.
     pub fn start(program: &Path, dir: &Path) -> Result<Self> {
-        let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
+        let port = skep_testing::port::reserve();
         let (data, log) = (dir.join("skep"), dir.join("skep.log"));
         let mut command = run::command(program);
         command.arg("--data-dir").arg(&data).arg(format!("--secure-port={port}"));

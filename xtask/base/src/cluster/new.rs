@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{Error, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use skep_testing::port::is_free;
 
 use super::config::{Config, Ipv6};
 use super::lan::Lan;
@@ -167,15 +166,6 @@ fn replace_used_ports(config: &mut Config, is_free: impl Fn(u16) -> bool) -> Res
         *port = free;
     }
     Ok(changes)
-}
-
-/// Whether no program uses a port of this machine, over TCP or UDP.
-fn is_free(port: u16) -> bool {
-    let in_use = |error: Error| error.kind() == ErrorKind::AddrInUse;
-    let all: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    !all.into_iter().any(|ip| {
-        TcpListener::bind((ip, port)).is_err_and(in_use) || UdpSocket::bind((ip, port)).is_err_and(in_use)
-    })
 }
 
 /// Checks that the API server's port of an existing cluster is free.

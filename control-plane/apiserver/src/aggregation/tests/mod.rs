@@ -337,7 +337,7 @@ async fn dead_servers_affect_only_their_own_group() {
     let cluster = Cluster::with_flunders().await;
     // One accepts connections and never answers, the other is gone.
     let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
+    let gone = skep_testing::port::reserve();
     cluster.expose("hung", hung.local_addr().unwrap().port()).await;
     cluster.expose("gone", gone).await;
     for name in ["hung", "gone", "missing"] {

@@ -146,6 +146,6 @@ fn discovery_errors_name_cause_and_remedy() {
 
 #[test]
 fn a_refused_connection_is_reported_as_such() {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let free = format!("127.0.0.1:{}", skep_testing::port::reserve());
     assert!(reach(&free).unwrap_err().to_string().contains(&format!("nothing listens at {free}")));
 }
