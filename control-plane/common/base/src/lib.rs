@@ -7,6 +7,7 @@ pub mod cidr;
 pub mod file;
 #[cfg(feature = "open-files")]
 mod open_files;
+pub mod reserve;
 pub mod url_path;
 
 #[cfg(feature = "accept")]
