@@ -4,6 +4,7 @@
 
 #[cfg(feature = "api")]
 pub mod api;
+pub mod damage;
 pub mod port;
 mod random;
 pub mod run;
