@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 /// The key among the shared settings that tells other servers that they also need an EncryptionConfiguration.
 pub(crate) const SHARED_KEY: &str = "encryption-provider-config";
 
+/// Disk space that the log keeps for deletions, leases and statuses. An idle cluster writes less in four hours.
+const RESERVE_BYTES: u64 = 16 << 20;
+
 /// Flags of the server, with the names of kube-apiserver.
 #[derive(Args, Debug, Clone)]
 pub(crate) struct EncryptionFlags {
@@ -58,6 +61,7 @@ impl EncryptionFlags {
             timing,
             history_bytes,
             lasting_history,
+            reserve_bytes: RESERVE_BYTES,
             ..Config::new(data_dir.join("store"))
         };
         match encryption::open(&settings, config).await {

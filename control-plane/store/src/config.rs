@@ -78,6 +78,8 @@ pub struct Config {
     pub checkpoint_interval: Duration,
     /// Size of a log segment, in bytes. Default 4 MiB.
     pub segment_bytes: u64,
+    /// Size of a file that becomes a segment when the disk has no space for one, in bytes. Default none.
+    pub reserve_bytes: u64,
     /// Maximum memory of old versions and events, in bytes; beyond it the oldest history is compacted. Default 256 MiB, which holds the
     /// heartbeats of 5,000 nodes for ten minutes.
     pub history_bytes: usize,
@@ -102,6 +104,7 @@ impl Config {
             checkpoint_bytes: 16 << 20,
             checkpoint_interval: Duration::from_secs(6 * 3600),
             segment_bytes: 4 << 20,
+            reserve_bytes: 0,
             history_bytes: 256 << 20,
             lasting_history: Duration::ZERO,
             checkpoint_cache_bytes: 8 << 20,

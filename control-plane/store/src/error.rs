@@ -99,6 +99,18 @@ pub enum StoreError {
     Closed,
 }
 
+/// Whether the disk has space for the log. The errors say which file cannot be written.
+#[derive(Clone, Debug, Default)]
+pub enum DiskSpace {
+    /// It has.
+    #[default]
+    Enough,
+    /// The disk is full, and the log uses the space that it has preallocated. Callers should write only what is necessary.
+    Short(StoreError),
+    /// That space is used up, and writes fail until there is space again.
+    Exhausted(StoreError),
+}
+
 impl StoreError {
     /// Whether the same request can succeed later, on this member or another one: once a leader is elected, disk space is freed, or the
     /// member has caught up or restarted. Other errors persist until the request, the files or the keys are changed.

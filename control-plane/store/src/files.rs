@@ -20,6 +20,11 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
+/// The content of a text file. Bytes that are not UTF-8 are replaced, so that the caller reports them as damage.
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
 /// Replaces a file's content atomically and durably: a crash leaves either the old or the new content.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> Result<(), StoreError> {
     file::replace(path, content, 0o600, Durability::New).map_err(|e| io_error("write", path, &e))

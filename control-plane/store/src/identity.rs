@@ -1,7 +1,6 @@
 //! The file that tells which member of which cluster a data directory is.
 
 use std::{
-    fs,
     hash::{BuildHasher, Hasher, RandomState},
     io,
     path::Path,
@@ -9,7 +8,7 @@ use std::{
 
 use crate::{
     error::StoreError,
-    files::{io_error, replace_file},
+    files::{io_error, read_text, replace_file},
     types::MemberId,
 };
 
@@ -49,7 +48,7 @@ impl Identity {
     /// Reads the identity of a directory, if it has one.
     pub(crate) fn read(dir: &Path) -> Result<Option<Identity>, StoreError> {
         let path = dir.join(NAME);
-        match fs::read_to_string(&path) {
+        match read_text(&path) {
             Ok(text) => match Identity::parse(&text) {
                 Ok(identity) => Ok(Some(identity)),
                 Err(Some(found)) => Err(StoreError::NewerFormat { path, found, supported: VERSION }),
@@ -61,6 +60,11 @@ impl Identity {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(e) => Err(io_error("read", &path, &e)),
         }
+    }
+
+    /// The error for a member of several without an identity. With a new one, it would be the founder of another cluster.
+    pub(crate) fn missing(dir: &Path) -> StoreError {
+        StoreError::Corrupt { path: dir.join(NAME), offset: 0, what: "it is missing".into() }
     }
 
     /// Replaces the identity of a directory, durably.
@@ -99,6 +103,8 @@ impl Identity {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::testing::TempDir;
 

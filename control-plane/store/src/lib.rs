@@ -37,6 +37,8 @@
 //!     <sequence>.log      segments of the write-ahead log, sequence in 16 hexadecimal digits, without gaps
 //!     spare               the preallocated next segment; spare.partial while it is written. A segment begins without waiting for syncs, so
 //!                         after a loss of power this file can be the last segment
+//!     reserve             zeros, which become a segment when the disk has no space for one
+//!     end                 sequence u64 | number of the next frame u64 | crc u32: the log reaches at least this far
 //!   checkpoint/
 //!     current             names the valid checkpoint; current.new while it is replaced (write, sync, rename, sync)
 //!     db-<generation>/    a sled database
@@ -90,8 +92,12 @@
 //!
 //! After a failed write or sync of the log, every write and barrier fails with [`StoreError::Failed`] until the process is
 //! restarted; reads still work. The next start writes the last frame again, because the system may have it in memory only. If the
-//! disk has no space for the next segment, new writes fail with the same error until there is. The earlier state is removed then, unless
-//! the last checkpoint has failed. A failed checkpoint is logged and retried later; meanwhile the log grows.
+//! disk has no space for the next segment, the log continues in its reserve ([`DiskSpace`]); after that, new writes fail with the same error
+//! until there is space. The earlier state is removed on a full disk, unless the last checkpoint has failed. A failed checkpoint is logged
+//! and retried later; meanwhile the log grows.
+//!
+//! A log that ends before the position in `end` is corrupt. A follower that has lost entries without such a trace, because its whole disk was
+//! rolled back, gets them from the leader again.
 //!
 //! If the checkpoint is damaged, the store starts from the earlier state and the log since then, and loses nothing. That state is
 //! replaced when the log since then has become longer than the data.
@@ -142,7 +148,7 @@ mod watch;
 pub use cipher::{Cipher, CipherError};
 pub use config::{Config, Replication, Timing};
 pub use datadir::{DataDir, DataFormat, RestoreDir};
-pub use error::{Compacted, StoreError};
+pub use error::{Compacted, DiskSpace, StoreError};
 pub use image::{SnapshotSummary, inspect_snapshot};
 pub use replica::PeerService;
 pub use store::Store;

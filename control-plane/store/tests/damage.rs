@@ -1,4 +1,4 @@
-//! Stores whose checkpoint is damaged.
+//! Stores whose files are damaged.
 
 use std::{
     fs,
@@ -7,9 +7,12 @@ use std::{
 };
 
 use skep_store::{Compare, Config, Op, Store, StoreError, Txn, TxnOutcome};
-use skep_testing::wait;
+use skep_testing::{damage, wait};
 
-use crate::common::{TempDir, network::write};
+use crate::common::{
+    TempDir,
+    network::{ADDRESSES, Network, read, write},
+};
 
 /// Small segments and frequent checkpoints, so that the log is purged several times.
 fn config(dir: &Path) -> Config {
@@ -112,6 +115,90 @@ async fn a_damaged_checkpoint_loses_nothing() {
         let store = Store::open(config(&dir.0)).await.unwrap();
         assert_eq!(store.state_hash(), hash, "{what}, after a new checkpoint");
         store.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_any_file_damaged_a_store_has_all_data_or_names_the_file() {
+    let (good, dir) = (TempDir::new("damage-any-good"), TempDir::new("damage-any"));
+    prepare(&good.0).await;
+    let store = Store::open(Config { reserve_bytes: 64 << 10, ..config(&good.0) }).await.unwrap();
+    write(&store, "late", "in no checkpoint").await;
+    let hash = store.state_hash();
+    store.shutdown().await;
+    let files = damage::files(&good.0).unwrap();
+    let last_segment = files.iter().rfind(|file| file.extension().is_some_and(|end| end == "log")).unwrap();
+    for (file, damage) in files.iter().flat_map(|file| damage::Damage::ALL.map(|damage| (file, damage))) {
+        let _ = fs::remove_dir_all(&dir.0);
+        copy(&good.0, &dir.0);
+        damage.apply(&dir.0.join(file)).unwrap();
+        let case = format!("{} {damage:?}", file.display());
+        match Store::open(config(&dir.0)).await {
+            Ok(store) => {
+                assert_eq!(store.state_hash(), hash, "{case}");
+                assert_ne!(file, last_segment, "{case}");
+                store.shutdown().await;
+            }
+            Err(error) => {
+                let is_needed =
+                    file.extension().is_some_and(|end| end == "log") || file == Path::new("format");
+                assert!(is_needed && matches!(error, StoreError::Corrupt { .. }), "{case}: {error}");
+                let named = dir.0.join(file.iter().next().unwrap());
+                assert!(error.to_string().contains(named.to_str().unwrap()), "{case}: {error}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_the_database_could_not_finish_is_no_damage() {
+    let dir = TempDir::new("damage-unfinished");
+    let hash = prepare(&dir.0).await;
+    fs::remove_file(dir.0.join("checkpoint/earlier")).unwrap();
+    fs::write(database(&dir.0).join("snap.00000000FFFFFFFF.generating"), "").unwrap();
+    let store = Store::open(config(&dir.0)).await.unwrap();
+    assert_eq!(store.state_hash(), hash);
+    store.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_whose_disk_was_rolled_back_gets_the_lost_entries_again() {
+    let dirs: Vec<TempDir> = (0..4).map(|n| TempDir::new(&format!("damage-rollback-{n}"))).collect();
+    let network = Network::of_patient_members();
+    let [one, two, mut three]: [Store; 3] = network.open_all(&dirs[..3]).await.try_into().unwrap();
+    let (disk, old, address) = (&dirs[2].0, &dirs[3].0, ADDRESSES[2]);
+    network.stop(three, address).await;
+    copy(disk, old);
+    three = network.open(disk, address, true).await;
+    // The leader still has the entries in its log the first time, and must send a snapshot the second time.
+    for writes in [3, 200] {
+        for n in 0..writes {
+            fill(&one, n).await;
+        }
+        wait::until("the member has all entries", async || three.state_hash() == one.state_hash()).await;
+        network.stop(three, address).await;
+        fs::remove_dir_all(disk).unwrap();
+        copy(old, disk);
+        three = network.open(disk, address, true).await;
+        write(&one, "later", &writes.to_string()).await;
+        assert_eq!(read(&three, "later").await, Some(writes.to_string()));
+        assert_eq!(three.state_hash(), one.state_hash());
+    }
+    network.stop_all([one, two, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_its_number_is_an_error() {
+    let dirs = [TempDir::new("damage-member-1"), TempDir::new("damage-member-2")];
+    let network = Network::new();
+    network.stop_all(network.open_all(&dirs).await).await;
+    let member = dirs[1].0.join("member");
+    let good = fs::read(&member).unwrap();
+    for damage in damage::Damage::ALL {
+        fs::write(&member, &good).unwrap();
+        damage.apply(&member).unwrap();
+        let error = Store::open(network.config(&dirs[1].0, ADDRESSES[1], false)).await.unwrap_err();
+        assert!(matches!(&error, StoreError::Corrupt { path, .. } if *path == member), "{damage:?}: {error}");
     }
 }
 

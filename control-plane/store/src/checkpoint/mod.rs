@@ -207,6 +207,7 @@ impl Checkpoints {
         if let Some(db) = &self.db {
             return Ok(db.clone());
         }
+        remove_unfinished_snapshots(&self.db_path(generation));
         let config = sled::Config::new()
             .path(self.db_path(generation))
             .cache_capacity(self.cache_bytes)
@@ -458,6 +459,16 @@ impl Checkpoints {
         replace_file(&self.dir.join("current"), &content)?;
         self.current = Some(current);
         Ok(())
+    }
+}
+
+/// sled writes a file `snap.*.generating` when it opens a database. If that fails, as on a full disk, it takes the file for a complete one
+/// the next time, and reports corruption.
+fn remove_unfinished_snapshots(db: &Path) {
+    let files = fs::read_dir(db).into_iter().flatten().flatten().map(|item| item.path());
+    for path in files.filter(|path| path.extension().is_some_and(|end| end == "generating")) {
+        // If the file stays, the database is reported as damaged.
+        let _ = fs::remove_file(path);
     }
 }
 

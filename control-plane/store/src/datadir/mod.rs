@@ -18,7 +18,7 @@ use crate::{
     codec::Values,
     datadir::check::{has_check, remove_check, verify_check, write_check},
     error::StoreError,
-    files::{io_error, private_dir, replace_file, sync_parents},
+    files::{io_error, private_dir, read_text, replace_file, sync_parents},
 };
 
 /// Newest version of the directory's layout.
@@ -67,7 +67,7 @@ impl DataFormat {
 /// The version of a directory; none if it is new.
 fn read_version(dir: &Path) -> Result<Option<u32>, StoreError> {
     let format = dir.join(FORMAT);
-    match fs::read_to_string(&format) {
+    match read_text(&format) {
         Ok(text) => check_format(&format, &text).map(Some),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
             if RestoreDir::is_interrupted(dir) {

@@ -25,7 +25,7 @@ use crate::{
     command::{Command, Reply, txn_size},
     config::Config,
     datadir::DataDir,
-    error::{Compacted, StoreError},
+    error::{Compacted, DiskSpace, StoreError},
     mvcc::Fingerprint,
     proposal::{Proposal, fatal},
     raft::Raft,
@@ -198,6 +198,21 @@ impl Store {
             error = self.inner.log.failed() => error,
             error = raft_failed(&self.inner.raft) => error,
         }
+    }
+
+    /// Whether the disk has space for the log.
+    pub fn disk_space(&self) -> DiskSpace {
+        let log = &self.inner.log;
+        log.full()
+            .map(DiskSpace::Exhausted)
+            .or_else(|| log.shortage().map(DiskSpace::Short))
+            .unwrap_or_default()
+    }
+
+    /// The number of live keys, and their size with their values in bytes.
+    pub fn size(&self) -> (u64, u64) {
+        let machine = &self.inner.shared.state.read().machine;
+        (machine.fingerprint().live, machine.live_bytes())
     }
 
     /// Revision of the last applied transaction.

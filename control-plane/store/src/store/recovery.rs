@@ -44,7 +44,12 @@ pub(super) fn recover(dir: Option<DataDir>, config: &Config) -> Result<Recovery,
     let checkpoint_dir = sub("checkpoint");
     let needed = earlier::first_needed(&checkpoint_dir);
     let files = Files { checkpoints: checkpoint_dir, log: sub("log"), needed, values, config };
-    let Basis { log, checkpoints, state } = match files.open() {
+    let opened = match files.open() {
+        // The database writes a file when it is opened, for which the disk may lack space.
+        Err(StoreError::Io { .. }) if wal::release_reserve(&files.log) => files.open(),
+        opened => opened,
+    };
+    let Basis { log, checkpoints, state } = match opened {
         // The database reports damage in both ways.
         Err(error @ (StoreError::Corrupt { .. } | StoreError::Io { .. })) => {
             // A loss of power damages nothing, so the simulation must not need the earlier state.
@@ -157,6 +162,9 @@ impl Files<'_> {
 /// Reads which member the directory is. A new member of a cluster gets its number before it contacts the others.
 fn identity(dir: &DataDir, config: &Config) -> Result<Option<Identity>, StoreError> {
     let known = Identity::read(&dir.path)?;
+    if known.is_none() && dir.is_shared() {
+        return Err(Identity::missing(&dir.path));
+    }
     let Some(replication) = config.replication.as_ref().filter(|_| known.is_none()) else { return Ok(known) };
     let joins = replication.join && dir.format() == DataFormat::New;
     let identity = if joins { Identity::joining() } else { Identity::founder() };

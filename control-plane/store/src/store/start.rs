@@ -35,6 +35,9 @@ impl Store {
             .await
             .unwrap_or_else(|panic| Err(StoreError::Failed(format!("recovery: {panic}"))))?;
         let Recovery { dir, identity, shared, checkpoints, snapshots, log } = recovered;
+        if config.reserve_bytes > 0 {
+            log.keep_reserve(config.reserve_bytes);
+        }
         let exported = snapshots.clone();
         let id = identity.map_or(FOUNDER, |identity| identity.id);
         let peers = config.replication.as_ref().zip(identity).map(|(replication, identity)| {

@@ -8,9 +8,10 @@ use std::{
     sync::Arc,
 };
 
-use skep_base::file::sync_directory;
+use skep_base::{file::sync_directory, reserve::Reserve};
 
 use super::{
+    end::End,
     format::{self, BadHeader, Header, Record},
     index::{Index, RecordLocation, Segment, Slot},
 };
@@ -18,6 +19,24 @@ use crate::{codec::Values, error::StoreError, files::io_error};
 
 /// Name of the preallocated next segment.
 pub(super) const SPARE: &str = "spare";
+
+/// Name of the file that becomes a segment when the disk is full.
+const RESERVE: &str = "reserve";
+
+pub(super) fn reserve(dir: &Path, bytes: u64) -> Reserve {
+    Reserve::new(dir.join(RESERVE), bytes)
+}
+
+/// Makes the reserve the spare file, if it has at least this size. Its blocks are not freed in between, so no other program gets them.
+pub(super) fn spare_from_reserve(dir: &Path, bytes: u64) -> io::Result<bool> {
+    let path = dir.join(RESERVE);
+    if !reserve(dir, bytes).is_filled() || !holds_only_zeros(&path)? {
+        return Ok(false);
+    }
+    File::open(&path)?.sync_all()?;
+    fs::rename(&path, dir.join(SPARE))?;
+    sync_directory(dir).map(|()| true)
+}
 
 pub(super) fn path(dir: &Path, sequence: u64) -> PathBuf {
     dir.join(format!("{sequence:016x}.log"))
@@ -109,6 +128,12 @@ pub(super) struct Tail {
     /// Offset and number of the next frame.
     pub(super) offset: u64,
     pub(super) frame: u64,
+}
+
+impl Tail {
+    pub(super) fn end(&self) -> End {
+        End { sequence: self.header.sequence, frame: self.frame }
+    }
 }
 
 /// Sequence numbers of the segments in `dir`, in order.
@@ -206,6 +231,9 @@ pub(super) fn recover(
     let mut tail: Option<Tail> = None;
     let mut sequences = sequences(dir)?;
     complete_last(dir, &mut sequences).map_err(|e| io_error("read the last segment of", dir, &e))?;
+    if sequences.is_empty() {
+        End { sequence: 0, frame: 1 }.check(dir, 0)?;
+    }
     if let Some(last_index) = checkpointed {
         for (sequence, last) in remove_checkpointed(dir, &mut sequences, last_index, keep, needed)? {
             let path = path(dir, sequence);
@@ -265,6 +293,7 @@ pub(super) fn recover(
             }
         }
         if last_segment {
+            End { sequence, frame }.check(dir, scan.end)?;
             write_tail_again(&file, &path, &data, &scan, header.zeroed)?;
         }
         let last = index.last().map(|id| id.index);

@@ -51,7 +51,7 @@ fn take_callback(job: &mut Job) -> Option<Done> {
     let nothing: Done = Box::new(|_| {});
     match job {
         Job::Append(append) => Some(std::mem::replace(&mut append.done, nothing)),
-        Job::Remove { .. } | Job::Stop => None,
+        Job::Remove { .. } | Job::Reserve { .. } | Job::Stop => None,
     }
 }
 

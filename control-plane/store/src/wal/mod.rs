@@ -1,5 +1,6 @@
 //! The write-ahead log: raft's entries and votes in segment files. Each write is synced before it is acknowledged.
 
+mod end;
 mod files;
 mod format;
 mod index;
@@ -19,6 +20,7 @@ use std::{
         mpsc,
     },
     thread::JoinHandle,
+    time::Instant,
 };
 
 use parking_lot::Mutex;
@@ -52,6 +54,8 @@ pub(crate) struct Shared {
     failed: watch::Sender<Option<StoreError>>,
     /// Why the writer waits for free disk space, if it does.
     full: Mutex<Option<StoreError>>,
+    /// Why the next segment or the reserve cannot be preallocated, while the disk has no space for them.
+    shortage: Mutex<Option<StoreError>>,
     /// Notified each time that the writer finds no disk space.
     short: Notify,
     /// Set when the log is closed: the writer then does not wait for disk space.
@@ -70,6 +74,19 @@ pub(crate) struct Shared {
 impl Shared {
     fn set_failed(&self, error: StoreError) {
         self.failed.send_replace(Some(error));
+    }
+
+    /// Records whether the last preallocation has lacked disk space.
+    fn set_shortage(&self, error: Option<StoreError>) {
+        let before = std::mem::replace(&mut *self.shortage.lock(), error.clone());
+        match (before, &error) {
+            (None, Some(error)) => tracing::warn!(%error, "the disk is full: free disk space"),
+            (Some(_), None) => tracing::info!("there is disk space again"),
+            _ => {}
+        }
+        if error.is_some() {
+            self.short.notify_one();
+        }
     }
 
     /// Index of the last entry that is purged and in a durable checkpoint.
@@ -100,6 +117,11 @@ impl Shared {
 /// Number of segments in the directory of a log.
 pub(crate) fn count_segments(dir: &Path) -> Result<usize, StoreError> {
     files::sequences(dir).map(|sequences| sequences.len())
+}
+
+/// Removes the reserve from the directory of a log that is not open; returns whether there was one.
+pub(crate) fn release_reserve(dir: &Path) -> bool {
+    files::reserve(dir, 0).release()
 }
 
 /// Handle to the log; clones share it.
@@ -159,6 +181,7 @@ impl Log {
             index: Mutex::new(index),
             failed: watch::Sender::new(None),
             full: Mutex::new(None),
+            shortage: Mutex::new(None),
             short: Notify::new(),
             closing: AtomicBool::new(false),
             written_bytes: AtomicU64::new(replayed),
@@ -178,6 +201,9 @@ impl Log {
             last,
             failed: None,
             preallocation: None,
+            preallocated_at: Instant::now(),
+            reserve_bytes: 0,
+            unrecorded_bytes: 0,
         };
         let log = Log {
             shared,
@@ -245,7 +271,17 @@ impl Log {
         self.shared.full.lock().clone()
     }
 
-    /// Waits until a full disk blocks writes. Only one caller may wait.
+    /// Why the disk lacks space for the next segment or the reserve. Writes go on until the log is [`Log::full`].
+    pub(crate) fn shortage(&self) -> Option<StoreError> {
+        self.shared.shortage.lock().clone()
+    }
+
+    /// Keeps a file of this size from now on, which becomes a segment when the disk has no space for one.
+    pub(crate) fn keep_reserve(&self, bytes: u64) {
+        let _ = self.send(Job::Reserve { bytes });
+    }
+
+    /// Waits until the disk lacks space for the log. Only one caller may wait.
     pub(crate) async fn runs_short(&self) {
         self.shared.short.notified().await;
     }

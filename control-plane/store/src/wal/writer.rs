@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
     sync::{Arc, atomic::Ordering, mpsc},
     thread::JoinHandle,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use skep_base::Backoff;
@@ -36,6 +36,10 @@ pub(super) enum Job {
     Remove {
         last_index: u64,
     },
+    /// Keep a reserve of this size.
+    Reserve {
+        bytes: u64,
+    },
     /// Stop the thread after all earlier jobs.
     Stop,
 }
@@ -64,8 +68,14 @@ pub(super) struct Writer {
     pub(super) vote: Option<Vote>,
     pub(super) last: Option<LogId>,
     pub(super) failed: Option<StoreError>,
-    /// The thread that preallocates the spare file, and whether it succeeded. While it runs, no other thread uses that file.
+    /// The thread that preallocates the spare file and the reserve, and whether there is a spare file. While it runs, no other thread uses
+    /// these files.
     pub(super) preallocation: Option<JoinHandle<bool>>,
+    /// When that thread was last started.
+    pub(super) preallocated_at: Instant,
+    pub(super) reserve_bytes: u64,
+    /// Size of the frames after the [end](super::end) that was recorded last.
+    pub(super) unrecorded_bytes: usize,
 }
 
 /// No records are added to a frame of at least this size, in bytes.
@@ -74,15 +84,31 @@ const FRAME_BYTES: usize = 4 << 20;
 /// Delays between attempts on a full disk. They grow, because each attempt briefly takes space that other programs may need.
 const SPACE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
+/// Interval between preallocations while they lack disk space.
+const SHORTAGE_RETRY: Duration = Duration::from_secs(5);
+/// The end of the log is recorded after this many bytes, and in each new segment. After each frame, that would add a tenth to what an idle
+/// cluster writes.
+const END_BYTES: usize = 64 << 10;
+
 impl Writer {
     /// Runs jobs until the log is closed.
     pub(super) fn run(mut self, queue: &mpsc::Receiver<Job>) {
         self.preallocate_spare();
         let mut stop = false;
-        while !stop && let Ok(job) = queue.recv() {
-            stop = self.process(job, &mut || queue.try_recv().ok());
+        while !stop {
+            if self.shared.shortage.lock().is_some()
+                && self.preallocated_at.elapsed() >= SHORTAGE_RETRY
+                && !self.is_preallocating()
+            {
+                self.preallocate_spare();
+            }
+            stop = match queue.recv_timeout(SHORTAGE_RETRY) {
+                Ok(job) => self.process(job, &mut || queue.try_recv().ok()),
+                Err(error) => error == mpsc::RecvTimeoutError::Disconnected,
+            };
         }
         self.join_preallocation();
+        self.record_end();
     }
 
     /// Runs a job together with those that `next` returns. Returns whether the log is closed.
@@ -98,6 +124,11 @@ impl Writer {
                     group.push(append);
                 }
                 Job::Remove { last_index } => self.remove(last_index),
+                Job::Reserve { bytes } => {
+                    self.join_preallocation();
+                    self.reserve_bytes = bytes;
+                    self.preallocate_spare();
+                }
                 Job::Stop => stop = true,
             }
             job = if size < FRAME_BYTES { next() } else { None };
@@ -111,6 +142,10 @@ impl Writer {
     /// Waits for the preallocation; returns whether there is a spare file.
     pub(super) fn join_preallocation(&mut self) -> bool {
         self.preallocation.take().is_some_and(|preallocation| preallocation.join().unwrap_or(false))
+    }
+
+    fn is_preallocating(&self) -> bool {
+        self.preallocation.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
     fn write(&mut self, group: Vec<Append>) {
@@ -158,14 +193,29 @@ impl Writer {
         }
         format::end_frame(&mut frame, self.tail.header.sequence, self.tail.frame);
         self.write_and_sync(&self.tail.file, &frame, self.tail.offset)?;
+        let begins_segment = self.tail.offset == HEADER as u64;
         self.tail.offset += frame.len() as u64;
         self.tail.frame += 1;
+        self.unrecorded_bytes += frame.len();
+        if begins_segment || self.unrecorded_bytes >= END_BYTES {
+            self.record_end();
+        }
         for append in group {
             self.vote = append.vote.or(self.vote);
             self.last = append.last;
         }
         self.shared.written(&locations, self.tail.header.sequence, self.last, frame.len() as u64);
         Ok(())
+    }
+
+    fn record_end(&mut self) {
+        #[cfg(test)]
+        if crate::simulation::is_running() {
+            // It tears frames after they were written.
+            return;
+        }
+        self.tail.end().write(&self.dir);
+        self.unrecorded_bytes = 0;
     }
 
     fn write_and_sync(&self, file: &File, frame: &[u8], offset: u64) -> Result<(), StoreError> {
@@ -210,8 +260,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes the spare file. While the disk is full, it tries again until the log is closed: nothing has been written to the log yet,
-    /// so its content is known.
+    /// Makes the spare file, on a full disk from the reserve. Without a reserve, it tries again until the log is closed: nothing has been
+    /// written to the log yet, so its content is known.
     fn make_spare(&self, bytes: u64) -> Result<(), StoreError> {
         let mut pause = SPACE_RETRY.first;
         loop {
@@ -219,6 +269,10 @@ impl Writer {
             let error = files::spare_error(&self.dir, &cause);
             if !is_full(&cause) || self.shared.closing.load(Ordering::SeqCst) {
                 return Err(error);
+            }
+            if files::spare_from_reserve(&self.dir, bytes).unwrap_or(false) {
+                self.shared.set_shortage(Some(error));
+                return Ok(());
             }
             let waited = self.shared.full.lock().replace(error.clone()).is_some();
             if !waited {
@@ -234,24 +288,32 @@ impl Writer {
         }
     }
 
-    /// Preallocates the next segment's file in the background.
+    /// Preallocates the next segment's file and the reserve in the background.
     pub(super) fn preallocate_spare(&mut self) {
-        let (dir, bytes) = (self.dir.clone(), self.segment_bytes);
+        let (dir, bytes, shared) = (self.dir.clone(), self.segment_bytes, self.shared.clone());
+        let reserve = (self.reserve_bytes > 0).then(|| files::reserve(&dir, self.reserve_bytes));
+        self.preallocated_at = Instant::now();
         let preallocation = std::thread::Builder::new().name("store-spare".into()).spawn(move || {
             let prepared = files::prepare_spare(&dir, bytes);
-            if let Err(error) = &prepared {
+            let has_spare = prepared.is_ok();
+            match prepared.and_then(|()| reserve.map_or(Ok(()), |reserve| reserve.fill())) {
+                Ok(()) => shared.set_shortage(None),
+                Err(error) if is_full(&error) => {
+                    shared.set_shortage(Some(io_error("preallocate the log in", &dir, &error)));
+                }
                 // The writer tries again when it needs the file.
-                tracing::warn!(%error, "cannot preallocate the next log segment: check free disk space");
+                Err(error) => {
+                    tracing::warn!(%error, "cannot preallocate the next log segment: check the disk")
+                }
             }
-            prepared.is_ok()
+            has_spare
         });
         self.preallocation = preallocation.ok();
     }
 
     fn remove(&mut self, last_index: u64) {
         let removed = self.remove_segments(last_index);
-        let preallocating = self.preallocation.as_ref().is_some_and(|thread| !thread.is_finished());
-        if removed && !preallocating && !self.dir.join(files::SPARE).exists() {
+        if removed && !self.is_preallocating() && !self.dir.join(files::SPARE).exists() {
             self.preallocate_spare();
         }
     }

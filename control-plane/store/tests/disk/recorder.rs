@@ -1,4 +1,4 @@
-//! Records all changes of this process below a directory, in the order in which they take effect.
+//! Records all changes of this process below a directory, in the order in which they take effect, or lets them fail.
 //!
 //! The functions of the C library that change files are replaced in the test program. So it also has those that libraries make.
 
@@ -53,9 +53,34 @@ pub(crate) enum Change {
     },
 }
 
+/// A fault of the disk.
+pub(crate) struct Failure {
+    /// The `errno` of the operations that fail.
+    pub(crate) error: c_int,
+    /// Whether all later operations that need space fail as well.
+    pub(crate) lasts: bool,
+    /// Tells from each change, without its data, whether it is the first one that fails.
+    pub(crate) begins: Box<dyn FnMut(&Change) -> bool + Send>,
+}
+
 struct Recording {
     root: PathBuf,
     changes: Vec<Change>,
+    failure: Option<Failure>,
+}
+
+impl Recording {
+    /// The error with which a change fails, if it does.
+    fn error(&mut self, change: &Change) -> Option<c_int> {
+        let mut failure = self.failure.take()?;
+        let error = (failure.begins)(change).then_some(failure.error);
+        if error.is_some() {
+            failure.begins =
+                Box::new(|change| matches!(change, Change::Write { .. } | Change::MakeDir { .. }));
+        }
+        self.failure = (error.is_none() || failure.lasts).then_some(failure);
+        error
+    }
 }
 
 static RECORDING: Mutex<Option<Recording>> = Mutex::new(None);
@@ -71,9 +96,14 @@ fn lock() -> MutexGuard<'static, Option<Recording>> {
 /// Records changes below a directory from now on. Another recording waits until the guard is dropped.
 pub(crate) fn start(root: &Path) -> MutexGuard<'static, ()> {
     let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-    *lock() = Some(Recording { root: root.to_path_buf(), changes: Vec::new() });
+    *lock() = Some(Recording { root: root.to_path_buf(), changes: Vec::new(), failure: None });
     IS_ON.store(true, Ordering::SeqCst);
     alone
+}
+
+/// Lets changes fail until the recording ends.
+pub(crate) fn fail(failure: Failure) {
+    lock().as_mut().unwrap().failure = Some(failure);
 }
 
 /// Ends the recording.
@@ -90,10 +120,11 @@ pub(crate) fn note(change: Change) {
 }
 
 /// Makes a system call; records it if it changes something below the root.
+#[allow(unsafe_code)]
 fn record(
     path: impl FnOnce() -> Option<PathBuf>,
     call: impl FnOnce() -> c_long,
-    change: impl FnOnce(PathBuf, c_long) -> Change,
+    change: impl Fn(PathBuf, c_long) -> Change,
 ) -> c_long {
     if !IS_ON.load(Ordering::SeqCst) {
         return call();
@@ -106,6 +137,12 @@ fn record(
         drop(recording);
         return call();
     };
+    if let Some(error) = recording.as_mut().and_then(|recording| recording.error(&change(path.clone(), 0))) {
+        drop(recording);
+        // SAFETY: the address of this thread's `errno`.
+        unsafe { *libc::__errno_location() = error };
+        return -1;
+    }
     // While it is locked, so that the order is right.
     let result = call();
     if let Some(recording) = recording.as_mut().filter(|_| result >= 0) {
@@ -209,7 +246,7 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     // SAFETY: the caller's arguments.
     let paths = unsafe { (path_in(here, from), path_in(here, to)) };
     let to = paths.1.unwrap_or_default();
-    record(|| paths.0, call, |from, _| Change::Rename { from, to }) as c_int
+    record(|| paths.0, call, |from, _| Change::Rename { from, to: to.clone() }) as c_int
 }
 
 #[allow(unsafe_code)]

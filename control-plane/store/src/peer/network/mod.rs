@@ -46,6 +46,8 @@ pub(crate) struct Connection {
     unconfirmed: Option<LogId>,
     /// An entry that the member has, together with all earlier entries.
     confirmed: Option<LogId>,
+    /// The last entry that the member has accepted on this connection.
+    accepted: Option<LogId>,
     transfer: Option<Transfer>,
 }
 
@@ -69,6 +71,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             address: node.addr.clone(),
             unconfirmed: self.log.last(),
             confirmed: None,
+            accepted: None,
             transfer: None,
         }
     }
@@ -203,6 +206,25 @@ impl Connection {
         })
     }
 
+    /// Records the answer to an append of the entries after `previous` up to `last`, and notices if the member has lost entries.
+    fn note(
+        &mut self,
+        (previous, last): (Option<LogId>, Option<LogId>),
+        answer: &AppendEntriesResponse<u64>,
+    ) {
+        match answer {
+            AppendEntriesResponse::Success => self.accepted = self.accepted.max(last.or(previous)),
+            AppendEntriesResponse::Conflict if previous <= self.accepted.max(self.confirmed) => {
+                tracing::warn!(
+                    member = self.address,
+                    "a member has lost entries that it had stored, and gets them again: do not roll back the disk of a server"
+                );
+                (self.accepted, self.confirmed) = (None, None);
+            }
+            _ => {}
+        }
+    }
+
     /// Sends a snapshot, and waits until it is installed. Returns the vote of the member.
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot<TypeConfig>) -> Result<Vote, String> {
         // In use until it is installed, so that the log after it stays.
@@ -274,12 +296,13 @@ impl RaftNetwork<TypeConfig> for Connection {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
         let timeout = option.hard_ttl();
+        let sent = (request.prev_log_id, request.entries.last().map(|entry| entry.log_id));
         let response = if request.entries.is_empty() {
             self.call(&Message::Append(request), timeout).await.and_then(append_response)
         } else {
             self.append(request, timeout).await
         };
-        response.map_err(|reason| unreachable(reason).into())
+        response.inspect(|answer| self.note(sent, answer)).map_err(|reason| unreachable(reason).into())
     }
 
     async fn vote(

@@ -322,7 +322,8 @@ async fn an_incomplete_last_frame_is_overwritten() {
     let header = Header::decode(&data).unwrap();
     let last = scan(&data, &header).unwrap().bodies.pop().unwrap();
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
-    // One of the frame's sectors was not written.
+    // One of the frame's sectors was not written, so the end of the log was not recorded either.
+    fs::remove_file(dir.path().join("end")).unwrap();
     let sector = last.start.next_multiple_of(512);
     assert!(sector + 512 <= last.end);
     file.write_all_at(&[0; 512], sector as u64).unwrap();
@@ -575,4 +576,38 @@ async fn segments_left_as_spare_files_are_not_reused() {
     let mut log = reopen(log, &dir);
     assert_eq!(indexes(&mut log).await, (0..100).collect::<Vec<_>>());
     log.close();
+}
+
+#[tokio::test]
+async fn on_a_full_disk_the_log_continues_in_its_reserve() {
+    let dir = TempDir::new("wal-reserve");
+    let (log, reserve) = (open(&dir), dir.path().join("reserve"));
+    log.keep_reserve(2 * SEGMENT);
+    log.close();
+    let (log, partial) = on_full_disk(&dir).await;
+    log.keep_reserve(2 * SEGMENT);
+    assert!(fill(log.clone()).await, "no write failed");
+    assert!(log.shortage().is_some() && log.full().is_none() && !reserve.exists());
+    fs::remove_file(partial).unwrap();
+    wait::until("there is space again", async || log.shortage().is_none()).await;
+    assert_eq!(reserve.metadata().unwrap().len(), 2 * SEGMENT);
+    let mut log = reopen(log, &dir);
+    assert_eq!(indexes(&mut log).await, (0..100).collect::<Vec<_>>());
+    log.close();
+}
+
+#[tokio::test]
+async fn a_log_that_ends_too_early_is_an_error_also_after_a_kill() {
+    let dir = TempDir::new("wal-early");
+    let mut log = open(&dir);
+    append(&mut log, 0..100).await;
+    let end = fs::read(dir.path().join("end")).unwrap();
+    log.close();
+    fs::write(dir.path().join("end"), end).unwrap();
+    // Each time, what remains is a valid log.
+    while let Some(last) = log_files(&dir).pop() {
+        fs::remove_file(last).unwrap();
+        let error = open_error(&dir).to_string();
+        assert!(error.contains("0000000000000002.log") && error.contains("ends too early"), "{error}");
+    }
 }
