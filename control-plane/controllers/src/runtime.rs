@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 /// Longest rest of a key.
 const MAX_REST: Duration = Duration::from_millis(500);
+/// Longest delay until the next round of a key, so that the key of a deleted object does not stay in the queue for months.
+pub(crate) const MAX_DELAY: Duration = Duration::from_secs(600);
 /// A key rests at most this many times as long as its last round took. A round that found nothing to write is short.
 const REST_FACTOR: u32 = 100;
 /// The load of one change, and of each second of CPU time. A controller keeps up with a load of one second per second: 50 changes, or a
@@ -154,7 +156,7 @@ impl Workers {
                     let rest = self.pace.lock().rest(round, queue.additions(), Instant::now());
                     queue.done_and_rest(&key, requeue_after.map_or(rest, |delay| delay.min(rest)));
                     if let Some(delay) = requeue_after {
-                        queue.add_after(key, delay);
+                        queue.add_after(key, delay.min(MAX_DELAY));
                     }
                 }
                 (Ok(Err(status)), _) => {

@@ -51,12 +51,15 @@ fn time_of(prefix: &str, name: &str) -> Option<Timestamp> {
     Some(time.to_zoned(TimeZone::UTC).ok()?.timestamp())
 }
 
-/// The files to remove, so that the newest `retention` stay.
-fn surplus(prefix: &str, mut names: Vec<String>, retention: usize) -> Vec<String> {
+/// The files to remove, so that the newest `retention` stay. Files from after `now` are counted separately: the clock is wrong now or was
+/// wrong then, so either group may have the newest data.
+fn surplus(prefix: &str, mut names: Vec<String>, retention: usize, now: Timestamp) -> Vec<String> {
     names.retain(|name| time_of(prefix, name).is_some());
     // Times in this format sort as texts.
     names.sort_unstable_by(|one, other| other.cmp(one));
-    if retention == 0 { Vec::new() } else { names.split_off(retention.min(names.len())) }
+    let (later, earlier) = names.split_at(names.partition_point(|name| time_of(prefix, name) > Some(now)));
+    let kept = if retention == 0 { usize::MAX } else { retention };
+    later.iter().skip(kept).chain(earlier.iter().skip(kept)).cloned().collect()
 }
 
 /// The time until the next snapshot is due.
@@ -152,7 +155,7 @@ impl SnapshotSchedule {
         write(&path, of_server(&self.store, &self.settings).await?).await?;
         self.newest.store(now.as_second(), Ordering::Relaxed);
         let this = self.clone();
-        blocking(move || this.remove(surplus(&prefix, names(&this.dir), this.retention))).await?;
+        blocking(move || this.remove(surplus(&prefix, names(&this.dir), this.retention, now))).await?;
         Ok(path)
     }
 
@@ -202,9 +205,15 @@ mod tests {
         assert_eq!(time_of(own, &names[3]), Some(at(3 * 86_400)));
         names.extend([name(other, at(0)), format!("{own}mine.snapshot"), format!("{}.7.partial", names[0])]);
         names.reverse();
-        let removed = |retention| surplus(own, names.clone(), retention);
+        let removed = |retention| surplus(own, names.clone(), retention, at(4 * 86_400));
         assert_eq!(removed(3), [name(own, at(86_400)), name(own, at(0))]);
         assert_eq!((removed(5).len(), removed(9).len(), removed(0).len()), (0, 0, 0));
+    }
+
+    #[test]
+    fn a_wrong_clock_removes_neither_the_new_snapshot_nor_later_ones() {
+        let names = [0, 1, 2, 500, 501].map(|day| name("a-", at(day * 86_400)));
+        assert_eq!(surplus("a-", names.to_vec(), 2, at(2 * 86_400)), names[..1]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 mod accept;
 mod backoff;
 pub mod cidr;
+pub mod clock;
 pub mod file;
 #[cfg(feature = "open-files")]
 mod open_files;

@@ -1,9 +1,11 @@
 //! A work queue of keys for controllers: a key is queued at most once, is processed by one worker at a time, may be added with a
-//! delay, may rest after its work, and is retried with exponential backoff.
+//! delay, may rest after its work, and is retried with exponential backoff. Many delays lead to a time of day, so a jump of the wall clock
+//! ends all of them.
 
 use crate::metrics::{ADDS, DEPTH, RETRIES, WAITS, WORK};
 use parking_lot::Mutex;
 use skep_base::Backoff;
+use skep_base::clock::{Clocks, JUMP_CHECK};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
@@ -26,6 +28,8 @@ struct State<K> {
     processing: HashMap<K, Instant>,
     delayed: BTreeSet<(Instant, K)>,
     due: BTreeMap<K, Instant>,
+    /// When the queue last looked for a jump of the wall clock.
+    clocks: Clocks,
     failures: HashMap<K, u32>,
     /// With the time at which their rest ends.
     resting: HashMap<K, Instant>,
@@ -52,6 +56,7 @@ impl<K: Clone + Ord + Hash> Default for WorkQueue<K> {
             processing: HashMap::new(),
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
+            clocks: Clocks::now(),
             failures: HashMap::new(),
             resting: HashMap::new(),
             rests: BTreeSet::new(),
@@ -148,11 +153,12 @@ impl<K: Clone + Ord + Hash> State<K> {
         None
     }
 
-    /// Queues the delayed keys that are due; returns the time at which the next one is due.
+    /// Queues the delayed keys that are due; returns the time at which to look again.
     fn queue_due(&mut self, now: Instant) -> Option<Instant> {
+        let has_jumped = std::mem::replace(&mut self.clocks, Clocks::now()).has_jumped();
         while let Some((at, _)) = self.delayed.first() {
-            if *at > now {
-                return Some(*at);
+            if *at > now && !has_jumped {
+                return Some((*at).min(now + JUMP_CHECK));
             }
             if let Some((_, key)) = self.delayed.pop_first() {
                 self.due.remove(&key);
@@ -307,6 +313,16 @@ impl<K: Clone + Ord + Hash> WorkQueue<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_jump_of_the_wall_clock_ends_delays() {
+        let (queue, day) = (WorkQueue::default(), Duration::from_secs(86_400));
+        queue.add_after("a", day);
+        let mut next = std::pin::pin!(queue.next());
+        assert!(tokio::time::timeout(6 * JUMP_CHECK, &mut next).await.is_err());
+        queue.state.lock().clocks.time -= day;
+        assert_eq!(tokio::time::timeout(2 * JUMP_CHECK, next).await, Ok("a"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn keys_that_are_added_first_overtake_the_others_once() {

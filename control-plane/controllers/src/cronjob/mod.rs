@@ -6,7 +6,9 @@ mod plan;
 
 use crate::Context;
 use crate::objects::{controlled_by, reference};
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue_controllers, work};
+use crate::runtime::{
+    CACHE_RETRY, Key, MAX_DELAY, ObservedWrites, Outcome, Queue, enqueue_controllers, work,
+};
 use jiff::Timestamp;
 use missed::until_next;
 use model::{API_VERSION, CronJob, CronStatus, KIND, job_reference};
@@ -64,7 +66,7 @@ fn queue_changes(crons: &Informer, queue: &Queue) {
                 .zip(change.new.as_ref())
                 .and_then(|(old, new)| schedule_changed(old, new));
             match wait {
-                Some(wait) => queue.add_after(Key::of(latest), wait),
+                Some(wait) => queue.add_after(Key::of(latest), wait.min(MAX_DELAY)),
                 None => queue.add(Key::of(latest)),
             }
         }
@@ -77,7 +79,8 @@ fn schedule_changed(old: &Object, new: &Object) -> Option<Duration> {
     if (&old.spec.schedule, &old.spec.time_zone) == (&new.spec.schedule, &new.spec.time_zone) {
         return None;
     }
-    until_next(&new.schedule().ok()?, new.last_scheduled(), Timestamp::now())
+    let now = Timestamp::now();
+    until_next(&new.schedule().ok()?, new.last_scheduled(now), now)
 }
 
 impl Controller {

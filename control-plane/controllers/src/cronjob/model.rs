@@ -1,8 +1,8 @@
 //! The fields that the controller reads of CronJobs, and the Jobs that it creates.
 
 use crate::objects::{ObjectMeta, controller_reference};
-use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::schedule::{Schedule, ScheduleError, time_zone};
@@ -12,6 +12,8 @@ pub(super) const API_VERSION: &str = "batch/v1";
 pub(super) const KIND: &str = "CronJob";
 /// Annotation with a Job's scheduled time, in the CronJob's time zone.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+/// If the clock is set back by up to this much, no scheduled time is repeated.
+const MAX_SETBACK: SignedDuration = SignedDuration::from_hours(3);
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -97,9 +99,14 @@ impl CronJob {
         Ok(Schedule::parse(&self.spec.schedule, &self.zone()?)?)
     }
 
-    /// The start of the search for missed times: the last scheduled time, or the CronJob's creation.
-    pub(super) fn last_scheduled(&self) -> Timestamp {
-        self.status.last_schedule_time.or(self.metadata.creation_timestamp).unwrap_or_default()
+    /// The start of the search for missed times: the last scheduled time, or the CronJob's creation. If that is far in the future, the clock
+    /// was wrong then, and only the last minute is searched.
+    pub(super) fn last_scheduled(&self, now: Timestamp) -> Timestamp {
+        let last = self.status.last_schedule_time.or(self.metadata.creation_timestamp).unwrap_or_default();
+        if last.duration_since(now) <= MAX_SETBACK {
+            return last;
+        }
+        now.saturating_sub(SignedDuration::from_mins(1)).unwrap_or(now)
     }
 
     /// The name of the Job for a scheduled time; it is deterministic, so that no scheduled time gets two Jobs.

@@ -131,7 +131,7 @@ fn start(input: &Input<'_>, plan: &mut Plan) -> Result<(), InvalidSchedule> {
         return Ok(());
     }
     let schedule = cron.schedule()?;
-    let found = match missed(&schedule, cron.last_scheduled(), spec.starting_deadline_seconds, now) {
+    let found = match missed(&schedule, cron.last_scheduled(now), spec.starting_deadline_seconds, now) {
         Ok(found) => found,
         Err(why) => {
             let message = format!("invalid schedule: {} : {why}", spec.schedule);
@@ -139,7 +139,7 @@ fn start(input: &Input<'_>, plan: &mut Plan) -> Result<(), InvalidSchedule> {
             return Ok(());
         }
     };
-    plan.requeue_after = until_next(&schedule, cron.last_scheduled(), now);
+    plan.requeue_after = until_next(&schedule, cron.last_scheduled(now), now);
     let Some(due) = found.latest else { return Ok(()) };
     if found.too_many() {
         let message =
@@ -173,7 +173,7 @@ fn start(input: &Input<'_>, plan: &mut Plan) -> Result<(), InvalidSchedule> {
         status: CronStatus { last_schedule_time: Some(due), ..CronStatus::default() },
         ..cron.clone()
     };
-    plan.requeue_after = until_next(&schedule, after.last_scheduled(), now);
+    plan.requeue_after = until_next(&schedule, after.last_scheduled(now), now);
     plan.start = Some(Start { at: due, body: cron.job(due)? });
     Ok(())
 }

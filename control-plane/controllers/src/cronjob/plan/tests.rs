@@ -64,6 +64,19 @@ fn a_job_is_created_at_its_scheduled_time() {
 }
 
 #[test]
+fn runs_go_on_after_the_clock_was_far_ahead_and_are_not_repeated_after_a_small_correction() {
+    let after =
+        |last: &str, now: &str| decide(&cron(&json!({}), &json!({"lastScheduleTime": last})), &[], now);
+    let waiting = after("2027-01-05T12:00:00Z", "2026-01-05T11:55:00Z");
+    assert_eq!(
+        (waiting.start.is_none(), waiting.requeue_after),
+        (true, Some(Duration::from_millis(300_100)))
+    );
+    assert_eq!(after("2027-01-05T12:00:00Z", "2026-01-05T12:00:02Z").start.unwrap().at.to_string(), MIDDAY);
+    assert!(after("2026-01-05T14:00:00Z", "2026-01-05T12:00:02Z").start.is_none());
+}
+
+#[test]
 fn schedules_use_the_time_zone_and_jobs_record_it() {
     let cron = cron(&json!({"schedule": "0 7 * * *", "timeZone": "America/New_York"}), &json!({}));
     let plan = decide(&cron, &[], "2026-01-05T12:00:02Z");

@@ -1,0 +1,42 @@
+//! Jumps of the wall clock. Timers use the monotonic clock, so what is due at a time of day has to look for them.
+
+use std::time::{Duration, Instant, SystemTime};
+
+/// Interval at which waiting code should look for a jump.
+pub const JUMP_CHECK: Duration = Duration::from_secs(10);
+/// Smaller differences between the clocks are no jump.
+const TOLERANCE: Duration = Duration::from_secs(2);
+
+/// Readings of both clocks at one instant.
+#[derive(Clone, Copy, Debug)]
+pub struct Clocks {
+    /// The monotonic clock.
+    pub instant: Instant,
+    /// The wall clock.
+    pub time: SystemTime,
+}
+
+impl Clocks {
+    /// The present readings.
+    pub fn now() -> Clocks {
+        Clocks { instant: Instant::now(), time: SystemTime::now() }
+    }
+
+    /// Whether the wall clock was set since these readings, in either direction. A suspend of the machine counts as well.
+    pub fn has_jumped(&self) -> bool {
+        let expected = self.time + self.instant.elapsed();
+        expected.elapsed().unwrap_or_else(|behind| behind.duration()) > TOLERANCE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_jump_is_noticed_in_both_directions() {
+        let (clocks, hour) = (Clocks::now(), Duration::from_secs(3600));
+        let times = [clocks.time - hour, clocks.time, clocks.time + hour];
+        assert_eq!(times.map(|time| Clocks { time, ..clocks }.has_jumped()), [true, false, true]);
+    }
+}
