@@ -17,10 +17,10 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), PkiError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir))
 }
 
-/// The content of a file; none if it does not exist.
+/// The content of a file; none if it does not exist. Bytes that are not UTF-8 are replaced, so that callers treat them like other damage.
 pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         Err(e) => Err(failed("read", path)(e)),
     }

@@ -21,6 +21,9 @@ const LEAF_DAYS: i32 = 365;
 /// Allowed clock skew of clients.
 const SKEW: SignedDuration = SignedDuration::from_mins(5);
 
+/// The beginning of 2026, before this release. A clock that is earlier is wrong.
+const EARLIEST: Timestamp = Timestamp::constant(1_767_225_600, 0);
+
 /// A certificate and its private key, both in PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
@@ -139,9 +142,10 @@ fn instant(at: Timestamp) -> OffsetDateTime {
     OffsetDateTime::from_unix_timestamp(at.as_second()).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }
 
-fn set_validity(params: &mut CertificateParams, now: Timestamp, days: i32) {
-    params.not_before = instant(now.saturating_sub(SKEW).unwrap_or(now));
-    params.not_after = instant(now.saturating_add(DAY * days).unwrap_or(now));
+/// Makes a certificate valid from `first` until `days` after `last`.
+fn set_validity(params: &mut CertificateParams, (first, last): (Timestamp, Timestamp), days: i32) {
+    params.not_before = instant(first.saturating_sub(SKEW).unwrap_or(first));
+    params.not_after = instant(last.saturating_add(DAY * days).unwrap_or(last));
 }
 
 pub(crate) fn ca_params(name: &str, now: Timestamp) -> Result<CertificateParams, PkiError> {
@@ -151,7 +155,8 @@ pub(crate) fn ca_params(name: &str, now: Timestamp) -> Result<CertificateParams,
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages =
         vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::CrlSign];
-    set_validity(&mut params, now, CA_DAYS);
+    // A CA is not renewed, so it must also be valid when a wrong clock has been corrected.
+    set_validity(&mut params, (now.min(EARLIEST), now.max(EARLIEST)), CA_DAYS);
     Ok(params)
 }
 
@@ -180,7 +185,7 @@ pub(crate) fn issue_leaf(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = request.purpose.extended();
     params.use_authority_key_identifier_extension = true;
-    set_validity(&mut params, now, LEAF_DAYS);
+    set_validity(&mut params, (now, now), LEAF_DAYS);
     let ca = Issuer::from_ca_cert_pem(&authority.pem, ManyOrganizations(&authority.key))?;
     let der = organizations(params.signed_by(&key, &ca)?.der().to_vec());
     Ok(Identity { cert_pem: pem(&der) + &authority.cross, key_pem: key.serialize_pem() })
@@ -247,8 +252,8 @@ pub(crate) fn pem(der: &[u8]) -> String {
 }
 
 /// Validity period of a certificate, in Unix time.
-pub(crate) fn validity(identity: &Identity) -> Option<(i64, i64)> {
-    let der = CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).ok()?;
+pub(crate) fn validity(pem: &str) -> Option<(i64, i64)> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
     let validity = certificate.validity();
     Some((validity.not_before.timestamp(), validity.not_after.timestamp()))
@@ -301,7 +306,7 @@ pub(crate) fn matches_key(cert_pem: &str, key: &KeyPair) -> bool {
 
 /// Renewal time of a certificate; in the past if it cannot be parsed.
 pub(crate) fn due(identity: &Identity) -> Timestamp {
-    let seconds = validity(identity).map_or(0, |(from, until)| renewal_time(from, until));
+    let seconds = validity(&identity.cert_pem).map_or(0, |(from, until)| renewal_time(from, until));
     Timestamp::from_second(seconds).unwrap_or_default()
 }
 

@@ -15,7 +15,8 @@
 //! The files for peers exist only in clusters with several servers. All servers have the same CAs and the same `sa.key`
 //! ([`PkiBundle`]); the other files are each server's own.
 //!
-//! A certificate that is not valid yet, because the clock was ahead when it was issued, is replaced, too.
+//! A certificate that is not valid yet, because the clock was ahead when it was issued, is replaced, too. A CA is valid at least from 2026
+//! to 2035, whatever the clock says when it is created.
 //!
 //! Keys are ECDSA P-256 with mode 0600. Files are replaced atomically, keys before their certificates, so the next start can
 //! recover from a crash.
@@ -224,14 +225,19 @@ impl Pki {
         if let Some(key) = self.rotated_token_keys()?.into_iter().next() {
             return Ok(key);
         }
-        let path = self.dir.join("sa.key");
+        let (path, public) = (self.dir.join("sa.key"), self.dir.join("sa.pub"));
+        let published = read(&public)?;
         if read(&path)?.is_none() {
+            if published.is_some() {
+                let why = "the file is missing; restore it from a backup, or remove sa.pub to get a new key, which makes \
+                           all service account tokens invalid";
+                return Err(PkiError::Unusable { path, why: why.to_owned() });
+            }
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
             write_file(&path, key.serialize_pem().as_bytes(), 0o600)?;
         }
         let key = load_key(&path)?;
-        let public = self.dir.join("sa.pub");
-        if read(&public)?.is_none() {
+        if published != Some(key.public_key_pem()) {
             write_file(&public, key.public_key_pem().as_bytes(), 0o644)?;
         }
         Ok(key.serialize_der())
@@ -302,7 +308,7 @@ fn open_authority(dir: &Path, rotated: &RotatedKeys, stem: &str) -> Result<Autho
 fn load_key(path: &Path) -> Result<KeyPair, PkiError> {
     let unusable = |why: String| PkiError::Unusable { path: path.to_owned(), why };
     let pem = read(path)?.ok_or_else(|| unusable("the file is missing; restore it from a backup".into()))?;
-    KeyPair::from_pem(&pem).map_err(|e| unusable(e.to_string()))
+    KeyPair::from_pem(&pem).map_err(|e| unusable(format!("{e}; restore it from a backup")))
 }
 
 impl Purpose {

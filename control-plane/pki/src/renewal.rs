@@ -4,12 +4,17 @@ use super::{AdminKubeconfig, Identity, Pki, PkiError, RotatedKeys, ServingNames}
 use crate::tls::{CurrentCertificate, TlsError};
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use skep_base::clock::{Clocks, JUMP_CHECK};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Interval between checks.
+/// Interval between checks. A jump of the clock causes one at once.
 const INTERVAL: Duration = Duration::from_secs(3600);
+/// Delay after a failed renewal.
+const RETRY: Duration = Duration::from_secs(30);
+/// From this many days before the CA expires, each check warns.
+const CA_WARNING_DAYS: i64 = 180;
 
 /// Why renewing a certificate failed.
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +89,7 @@ impl ServerCertificates {
         if let Err(error) = admin.renew(&pki, now) {
             tracing::warn!(
                 %error,
-                "cannot replace the outdated admin.kubeconfig; retrying every hour: make the data directory writable, or free disk space"
+                "cannot replace the outdated admin.kubeconfig; retrying: make the data directory writable, or free disk space"
             );
         }
         Ok(ServerCertificates {
@@ -206,24 +211,44 @@ impl ServerCertificates {
 
     /// Renews certificates periodically until it is dropped.
     pub async fn run(self: Arc<Self>) {
+        // The first check comes soon, since the clock may have been set during the start.
+        let (mut pause, mut clocks) = (JUMP_CHECK, Clocks::now());
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            let due = tokio::time::Instant::now() + pause;
+            while tokio::time::Instant::now() < due && !clocks.has_jumped() {
+                tokio::time::sleep(JUMP_CHECK).await;
+            }
+            clocks = Clocks::now();
             let this = self.clone();
             // Writes files.
             let renewed = tokio::task::spawn_blocking(move || this.renew(Timestamp::now())).await;
-            for (certificate, result) in renewed.into_iter().flatten() {
+            let renewed = renewed.unwrap_or_default();
+            pause = if renewed.iter().any(|(_, result)| result.is_err()) { RETRY } else { INTERVAL };
+            if let Some(warning) = ca_warning(&self.pki(), Timestamp::now()) {
+                tracing::warn!("{warning}");
+            }
+            for (certificate, result) in renewed {
                 match result {
                     Ok(false) => {}
                     Ok(true) => tracing::info!(certificate, "certificate renewed"),
                     Err(error) => tracing::warn!(
                         certificate, %error,
-                        "cannot renew a certificate; retrying every hour. Connections fail once it expires: make the data directory \
+                        "cannot renew a certificate; retrying. Connections fail once it expires: make the data directory \
                          writable, or free disk space"
                     ),
                 }
             }
         }
     }
+}
+
+/// The warning if the CA that signs expires soon.
+fn ca_warning(pki: &Pki, now: Timestamp) -> Option<String> {
+    let (_, end) = crate::issue::validity(&pki.ca.pem)?;
+    let date = Timestamp::from_second(end).ok()?.strftime("%F");
+    (end - now.as_second() < CA_WARNING_DAYS * 86_400).then(|| {
+        format!("the cluster's CA expires on {date}, and no client connects after that: replace it with `skep-server rotate ca`")
+    })
 }
 
 #[cfg(test)]
@@ -245,6 +270,16 @@ mod tests {
         assert_eq!(renewal_time(1_000, 1_300), 1_200);
         let day = 86_400;
         assert_eq!(renewal_time(0, 365 * day) / day, 243);
+    }
+
+    #[test]
+    fn the_end_of_the_ca_is_announced_with_the_remedy() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
+        let pki = Pki::open_or_create(dir.path(), now).unwrap();
+        assert_eq!(ca_warning(&pki, now + days(3000)), None);
+        for later in [3640, 3660] {
+            assert!(ca_warning(&pki, now + days(later)).unwrap().contains("`skep-server rotate ca`"));
+        }
     }
 
     /// Both ends of connections as the server makes them.

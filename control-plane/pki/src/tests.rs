@@ -71,8 +71,8 @@ fn expired_certificates_are_replaced_at_startup() {
     let pki = Pki::open_or_create(dir.path(), now()).unwrap();
     let after = [pki.serving(&names(&["a"]), now()), pki.kubelet_client(now())].map(Result::unwrap);
     for (before, after) in before.iter().zip(&after) {
-        assert!(issue::validity(before).unwrap().1 < now().as_second());
-        assert!(issue::validity(after).unwrap().1 > now().as_second());
+        assert!(issue::validity(&before.cert_pem).unwrap().1 < now().as_second());
+        assert!(issue::validity(&after.cert_pem).unwrap().1 > now().as_second());
     }
 }
 
@@ -83,10 +83,10 @@ fn certificates_of_a_clock_that_was_ahead_are_replaced() {
     let days = |count: i64| jiff::SignedDuration::from_hours(24 * count);
     let ahead = pki.kubelet_client(now() + days(2)).unwrap();
     let corrected = pki.kubelet_client(now()).unwrap();
-    assert!(issue::validity(&ahead).unwrap().0 > now().as_second());
-    assert!(issue::validity(&corrected).unwrap().0 < now().as_second());
+    assert!(issue::validity(&ahead.cert_pem).unwrap().0 > now().as_second());
+    assert!(issue::validity(&corrected.cert_pem).unwrap().0 < now().as_second());
     // A machine without a battery for its clock starts in the past, when a new certificate would soon expire.
-    assert_eq!(pki.kubelet_client(now() - days(2000)).unwrap(), corrected);
+    assert_eq!(pki.kubelet_client(Timestamp::UNIX_EPOCH).unwrap(), corrected);
 }
 
 #[test]
@@ -169,4 +169,53 @@ fn node_credentials_are_complete() {
     let serving = std::fs::read_to_string(out.join("tls.crt")).unwrap();
     assert!(subject(&pki, &serving).2);
     assert_eq!(std::fs::read_to_string(out.join("ca.crt")).unwrap(), pki.ca_pem());
+}
+
+#[test]
+fn a_ca_that_was_made_with_a_wrong_clock_is_valid_after_the_correction() {
+    let corrected: Timestamp = "2027-03-01T00:00:00Z".parse().unwrap();
+    for wrong in ["1970-01-01T00:01:40Z", "2000-01-01T00:00:00Z", "2028-03-01T00:00:00Z"] {
+        let dir = tempfile::tempdir().unwrap();
+        let pki = Pki::open_or_create(dir.path(), wrong.parse().unwrap()).unwrap();
+        pki.kubelet_client(wrong.parse().unwrap()).unwrap();
+        for pem in [pki.ca_pem(), &pki.kubelet_client(corrected).unwrap().cert_pem] {
+            let (from, until) = issue::validity(pem).unwrap();
+            assert!((from..until).contains(&corrected.as_second()), "{wrong}");
+        }
+    }
+}
+
+#[test]
+fn a_damaged_file_is_made_again_or_named_with_the_remedy() {
+    let start = |dir: &Path| {
+        let pki = Pki::open_or_create(dir, now())?;
+        let (serving, peer) = (pki.serving(&names(&["a"]), now())?, pki.peer(now())?);
+        for identity in [&serving, &pki.kubelet_client(now())?, &pki.front_proxy_client(now())?] {
+            tls::CurrentCertificate::new(identity).unwrap();
+        }
+        assert!(subject(&pki, &serving.cert_pem).2 && issue::validity(&peer.cert_pem).is_some());
+        pki.service_account_key()?;
+        let kept = ["ca.key", "front-proxy-ca.key", "peer-ca.key", "sa.key", "sa.pub"];
+        Ok::<_, PkiError>(kept.map(|name| std::fs::read(dir.join(name)).unwrap()))
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let keys = start(dir.path()).unwrap();
+    for file in skep_testing::damage::files(dir.path()).unwrap() {
+        let (path, name) = (dir.path().join(&file), file.to_str().unwrap());
+        for damage in skep_testing::damage::Damage::ALL {
+            let good = std::fs::read(&path).unwrap();
+            damage.apply(&path).unwrap();
+            match start(dir.path()).map_err(|error| error.to_string()) {
+                Ok(found) => assert!(found == keys, "{name} {damage:?}: a key has changed"),
+                Err(why) => {
+                    let is_needed = name.contains("ca.") || name == "sa.key";
+                    assert!(
+                        is_needed && why.contains(name) && why.contains("backup"),
+                        "{name} {damage:?}: {why}"
+                    );
+                    std::fs::write(&path, good).unwrap();
+                }
+            }
+        }
+    }
 }
