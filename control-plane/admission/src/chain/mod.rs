@@ -35,7 +35,7 @@ pub struct AdmissionWebhooks {
     client: Webhooks,
     configurations: Arc<CachedIndex<Configurations>>,
     policies: Policies,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
     _compiling: JoinSet<()>,
 }
 
@@ -51,11 +51,15 @@ impl AdmissionWebhooks {
     ) -> Self {
         let client = Webhooks::new(Services::new(caches.clone()), dialer);
         let configurations = Arc::new(CachedIndex::new(caches.clone()));
-        let own = compiler.clone();
-        let compile = move |all: &Configurations| all.compile(&own);
-        let compiling = configurations.follow(compile);
+        let metrics = Arc::new(Metrics::default());
+        let (own, series) = (compiler.clone(), metrics.clone());
+        let compiling = configurations.follow(move |all: &Configurations| {
+            all.compile(&own);
+            let webhooks = [Step::Mutating, Step::Validating].map(|step| all.webhooks(step));
+            series
+                .retain(&webhooks.iter().flat_map(|all| all.iter()).map(|webhook| &*webhook.name).collect());
+        });
         let policies = Policies::new(caches.clone(), authorizer.clone(), compiler.clone());
-        let metrics = Metrics::default();
         AdmissionWebhooks {
             built_in,
             caches,

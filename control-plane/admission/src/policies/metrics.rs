@@ -1,8 +1,10 @@
 //! Metrics of policies, with upstream's names.
 
+use super::configuration::Configurations;
+use crate::webhooks::configuration::Step;
 use parking_lot::Mutex;
 use skep_metrics::{Exposition, Histogram, Kind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Upper bounds of the histogram buckets, in seconds.
@@ -89,6 +91,20 @@ impl Metrics {
     /// Counts a mutation. `names` are those of policy and binding.
     pub(super) fn mutated(&self, names: (&str, &str), error_type: &'static str, took: Duration) {
         self.mutating.observe(names, error_type, "", took);
+    }
+
+    /// Drops the series of policies and bindings that are not active any more.
+    pub(super) fn retain(&self, all: &Configurations) {
+        for (step, evaluations) in [(Step::Validating, &self.validating), (Step::Mutating, &self.mutating)] {
+            let active = all.active(step);
+            let names: BTreeSet<(&str, &str)> = active
+                .iter()
+                .flat_map(|active| {
+                    active.bindings.iter().map(|binding| (&*active.policy.name, &*binding.name))
+                })
+                .collect();
+            evaluations.0.lock().retain(|(policy, binding, ..), _| names.contains(&(&**policy, &**binding)));
+        }
     }
 
     /// Appends all metrics.

@@ -53,7 +53,7 @@ pub(crate) struct Policies {
     authorizer: Arc<Rbac>,
     compiler: Arc<dyn Compiler>,
     configurations: Arc<CachedIndex<Configurations>>,
-    metrics: Metrics,
+    metrics: Arc<Metrics>,
     _compiling: JoinSet<()>,
 }
 
@@ -61,10 +61,12 @@ impl Policies {
     /// Policies in `caches`, whose expressions `compiler` compiles and whose permission checks `authorizer` answers.
     pub(crate) fn new(caches: Arc<Caches>, authorizer: Arc<Rbac>, compiler: Arc<dyn Compiler>) -> Self {
         let configurations = Arc::new(CachedIndex::new(caches.clone()));
-        let own = compiler.clone();
-        let compile = move |all: &Configurations| all.compile(&own);
-        let compiling = configurations.follow(compile);
-        let metrics = Metrics::default();
+        let metrics = Arc::new(Metrics::default());
+        let (own, series) = (compiler.clone(), metrics.clone());
+        let compiling = configurations.follow(move |all: &Configurations| {
+            all.compile(&own);
+            series.retain(all);
+        });
         Policies { caches, authorizer, compiler, configurations, metrics, _compiling: compiling }
     }
 

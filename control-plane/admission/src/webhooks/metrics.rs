@@ -127,6 +127,16 @@ impl Metrics {
         durations.or_insert_with(|| Histogram::new(&BUCKETS)).observe(took.as_secs_f64());
     }
 
+    /// Drops the series of all webhooks except these.
+    pub(crate) fn retain(&self, webhooks: &BTreeSet<&str>) {
+        let Inner { names, durations, requests, rejections, ignored } = &mut *self.inner.lock();
+        names.retain(|name| webhooks.contains(name.as_str()));
+        durations.retain(|(labels, _), _| names.contains(&labels.0));
+        requests.retain(|(labels, ..), _| names.contains(&labels.0));
+        rejections.retain(|(labels, ..), _| names.contains(&labels.0));
+        ignored.retain(|(name, _), _| names.contains(name));
+    }
+
     /// Appends all metrics.
     pub(crate) fn expose(&self, out: &mut Exposition) {
         let inner = self.inner.lock();
@@ -178,6 +188,19 @@ mod tests {
         let mut out = Exposition::default();
         metrics.expose(&mut out);
         out.into_text()
+    }
+
+    #[test]
+    fn the_series_of_a_webhook_go_with_it() {
+        let metrics = Metrics::default();
+        for name in ["kept", "gone"] {
+            for outcome in [Outcome::Denied(403), Outcome::Ignored(500)] {
+                metrics.observe(name, Step::Mutating, Operation::Create, outcome, Duration::ZERO);
+            }
+        }
+        let kept = text(&metrics).matches("kept").count();
+        metrics.retain(&BTreeSet::from(["kept"]));
+        assert_eq!(["kept", "gone"].map(|name| text(&metrics).matches(name).count()), [kept, 0]);
     }
 
     #[test]

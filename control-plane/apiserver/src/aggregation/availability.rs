@@ -176,7 +176,10 @@ impl Checker {
 
     /// Checks an aggregated server and updates the condition. Returns whether the APIService has such a server.
     async fn check(&self, name: &str) -> Result<bool, String> {
-        let Some(object) = self.registrations.get("", name) else { return Ok(false) };
+        let Some(object) = self.registrations.get("", name) else {
+            FAILURES.retain(|[of, _]| of != name);
+            return Ok(false);
+        };
         let tree = object.value();
         let spec = tree.get("spec").unwrap_or(&Value::Null);
         let Some(backend) = Backend::read(spec) else { return Ok(false) };

@@ -58,9 +58,12 @@ pub struct Background {
     pub servers: Arc<Servers>,
 }
 
+/// The name of [`administrator`].
+pub const SERVER_USER: &str = "system:apiserver";
+
 /// The user for work of the server itself.
 pub fn administrator() -> UserInfo {
-    UserInfo::new("system:apiserver", &["system:masters"])
+    UserInfo::new(SERVER_USER, &["system:masters"])
 }
 
 impl Background {

@@ -10,11 +10,12 @@ use skep_api::Resource;
 use skep_macros::dyn_async;
 use skep_metrics::{CONTENT_TYPE, Durations, Exposition, Histogram, Kind, Numbers};
 use skep_object::Status;
+use skep_registry::cache::Caches;
 use skep_registry::hooks::{Body, full};
 use skep_registry::request::RequestInfo;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Upper bounds of the histogram buckets, in seconds.
@@ -46,6 +47,9 @@ static EXPIRY_BUCKETS: [f64; 14] = [
 /// Values of the label `verb`: the HTTP methods, and the two verbs that upstream tells from GET.
 const VERBS: [&str; 11] =
     ["GET", "LIST", "WATCH", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS", "CONNECT", "TRACE"];
+
+/// Interval at which the series of removed resources are dropped, besides at each change of the resource table: requests can end later.
+const CLEANING: Duration = Duration::from_secs(60);
 
 /// Labels of a request.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,6 +164,23 @@ impl Metrics {
             latencies.observe(took.saturating_sub(waited).as_secs_f64());
             let durations = inner.durations.entry(labels).or_insert_with(|| Histogram::new(&BUCKETS));
             durations.observe(took.as_secs_f64());
+        }
+    }
+
+    /// Drops the series of resources that are no longer served, until the metrics or the caches are dropped.
+    pub(crate) async fn follow_table(metrics: Weak<Self>, caches: Weak<Caches>) {
+        let Some(mut changes) = caches.upgrade().map(|caches| caches.table_changes()) else { return };
+        loop {
+            let _ = tokio::time::timeout(CLEANING, changes.changed()).await;
+            let Some((metrics, caches)) = metrics.upgrade().zip(caches.upgrade()) else { return };
+            let table = caches.table();
+            let is_served = |of: &Labels| {
+                of.resource.is_empty() || table.get(&of.group, &of.version, &of.resource).is_some()
+            };
+            let mut inner = metrics.inner.lock();
+            inner.totals.retain(|(labels, _), _| is_served(labels));
+            inner.durations.retain(|labels, _| is_served(labels));
+            inner.latencies.retain(|(labels, _), _| is_served(labels));
         }
     }
 

@@ -79,6 +79,7 @@ impl ApiServer {
     pub fn new(parts: Parts) -> Arc<ApiServer> {
         let flow_control = FlowControl::start(parts.caches.clone(), parts.limits.seats, parts.limits.timeout);
         let metrics = Arc::new(Metrics::with(flow_control.clone()));
+        tokio::spawn(Metrics::follow_table(Arc::downgrade(&metrics), Arc::downgrade(&parts.caches)));
         let (admission, authenticator, authorizer) =
             (parts.admission.clone(), parts.authenticator.clone(), parts.authorizer.clone());
         metrics.include(move |out| {

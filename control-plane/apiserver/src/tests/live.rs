@@ -386,3 +386,16 @@ async fn versions_of_built_in_kinds_share_objects() {
         conflict.body
     );
 }
+
+#[tokio::test]
+async fn the_series_of_a_resource_go_with_it() {
+    let server = test_server().await;
+    serve(&server, vec![widgets("v1")]).await;
+    server.config_map("a", json!({})).await;
+    assert_eq!(server.get(&path("v1", "")).await.code, 200);
+    let has = |name: &str| server.server.metrics().text().contains(&format!("resource=\"{name}\""));
+    assert!(has("widgets"));
+    withdraw(&server, "v1");
+    skep_testing::wait::until("the series are gone", async || !has("widgets")).await;
+    assert!(has("configmaps"));
+}

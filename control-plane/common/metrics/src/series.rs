@@ -1,6 +1,6 @@
 //! Metrics that keep their own values, by labels. They can be statics of the code that they measure.
 //!
-//! The values of labels must come from the configuration or from a fixed set: a series is never removed.
+//! The values of labels must come from the configuration or from a fixed set, unless their owner removes series that are gone.
 
 use crate::{Exposition, Histogram, Kind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -63,6 +63,11 @@ impl<const N: usize> Numbers<N> {
     /// Adds to a series. Adding 0 makes it visible, so that its first increase counts in a rate.
     pub fn add(&self, values: [&str; N], amount: i64) {
         self.0.change(values, || 0, |number| *number += amount);
+    }
+
+    /// Removes the series for whose values `keep` is false.
+    pub fn retain(&self, keep: impl Fn(&[String; N]) -> bool) {
+        self.0.lock().retain(|(values, _)| keep(values));
     }
 
     /// Appends all series.

@@ -44,6 +44,11 @@ async fn failed_validation_denies_warns_or_annotates() {
         let line = format!("apiserver_validating_admission_policy_check_total{{{of}}} {count}\n");
         assert!(metrics.contains(&line), "{line}{metrics}");
     }
+    let binding = format!("{GROUP}/validatingadmissionpolicybindings/other");
+    assert_eq!(server.write(ROOT, "DELETE", &binding, json!({})).await.0, 200);
+    let has = |name: &str| server.server.metrics().text().contains(&format!("policy_binding=\"{name}\""));
+    wait::until("the series of the binding are gone", async || !has("other")).await;
+    assert!(has("p"));
 }
 
 #[tokio::test]
