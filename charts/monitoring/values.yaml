@@ -43,6 +43,18 @@ additionalPrometheusRulesMap:
         labels: {severity: warning}
         annotations:
           description: 'The server {{ $labels.member }} does not answer the leader.'
+      - alert: SkepServerDiskFull
+        expr: 'skep_server_disk_full > 0'
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          description: 'The disk of the server {{ $labels.instance }} is full, so it refuses new objects. Free disk space.'
+      - alert: SkepStorageQuotaAlmostUsed
+        expr: 'skep_server_storage_used_bytes / skep_server_storage_quota_bytes > 0.8'
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          description: 'The objects take {{ $value | humanizePercentage }} of the storage quota. Run skep status on a server.'
       - alert: SkepSnapshotsFail
         expr: 'increase(skep_server_snapshots_total{result="error"}[1h]) > 0'
         for: 0m

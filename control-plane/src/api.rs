@@ -2,9 +2,10 @@
 
 use crate::added_cidrs::AddedCidrs;
 use crate::address_pools::Overlaps;
-use crate::health::Health;
+use crate::health::{Components, Health};
 use crate::scheduling::Placements;
 use crate::setup::Setup;
+use crate::storage;
 use skep_admission::{AdmissionWebhooks, BuiltIn};
 use skep_apiserver::aggregation::Aggregator;
 use skep_apiserver::alloc::Services;
@@ -33,6 +34,7 @@ pub(crate) async fn api_server(
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
     let caches = Caches::start(store.clone(), skep_kinds::table()).await?;
+    let quota = storage::quota(flags, caches.clone());
     let rbac = Arc::new(identity.authorizer(Rbac::new(caches.clone()))?);
     let keys = &keyring.keys;
     let token_uses = TokenUses::default();
@@ -55,7 +57,7 @@ pub(crate) async fn api_server(
     let extends_expiration = identity.service_account_extend_token_expiration;
     let tokens = TokenRequests { keys: keys.clone(), caches: caches.clone(), extends_expiration };
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));
-    handlers.source("", "componentstatuses", Arc::new(health.clone()));
+    handlers.source("", "componentstatuses", Arc::new(Components(health.clone(), quota.clone())));
     handlers.prefix(servers::PATH, servers.clone());
     handlers.path(rotation::PATH, Arc::new(rotation.clone()));
     let data = flags.encryption.settings(&flags.data_dir);
@@ -73,7 +75,7 @@ pub(crate) async fn api_server(
         keys: keys.clone(),
         live: health.live(),
         services: setup.kms_checks.clone(),
-        ready: health.ready(),
+        ready: health.ready(store.clone()),
     }
     .register(&mut handlers);
 
@@ -91,6 +93,9 @@ pub(crate) async fn api_server(
         handlers,
         limits: Limits { seats: flags.capacity.seats(), ..Limits::default() },
     });
+    server.registry().limit_storage(quota.clone());
+    tokio::spawn(storage::report_problems(quota.clone()));
+    server.metrics().include(move |out| storage::expose(&quota, out));
     server.report_process();
     server.metrics().include(skep_controllers::expose_pod_cidrs);
     server.metrics().include(skep_scheduler::metrics::expose);

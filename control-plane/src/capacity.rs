@@ -1,4 +1,4 @@
-//! The server's limits that follow its machine: seats, history, threads and open files.
+//! The server's limits that follow its machine: seats, history, storage quota, threads and open files.
 
 use clap::{Args, value_parser};
 use nix::sys::resource::{Resource, getrlimit};
@@ -19,6 +19,8 @@ pub(crate) struct CapacityFlags {
     request_seats: Option<u32>,
     #[arg(long, value_parser = value_parser!(u32).range(16..=65536))]
     history_mib: Option<u32>,
+    #[arg(long, value_parser = value_parser!(u32).range(1..=1_048_576))]
+    storage_quota_mib: Option<u32>,
     #[arg(long, value_parser = value_parser!(u32).range(2..=256))]
     threads: Option<u32>,
 }
@@ -35,6 +37,12 @@ impl CapacityFlags {
         self.history_mib.map_or_else(of_machine, |mib| u64::from(mib) * MIB) as usize
     }
 
+    /// Maximum size of all objects, in bytes, for a server whose objects had the size `initial` when it first had a quota.
+    pub(crate) fn storage_quota(&self, initial: u64) -> u64 {
+        let of_machine = || default_quota(memory(Path::new("/")), initial);
+        self.storage_quota_mib.map_or_else(of_machine, |mib| u64::from(mib) * MIB)
+    }
+
     /// Number of threads of a runtime.
     pub(crate) fn threads(&self) -> usize {
         self.threads.map_or_else(|| default_threads(cpus()), |threads| threads as usize)
@@ -49,6 +57,12 @@ fn default_seats(cpus: usize) -> usize {
 /// An upper bound: history takes memory only as objects change.
 fn default_history(memory: Option<u64>) -> u64 {
     memory.map_or(256 * MIB, |memory| (memory / 128).clamp(256 * MIB, 2048 * MIB).min(memory / 8))
+}
+
+/// Objects take several times their size in memory: decoded, in indexes, and while a checkpoint is written. A cluster that was larger
+/// before it had a quota keeps working.
+fn default_quota(memory: Option<u64>, initial: u64) -> u64 {
+    memory.map_or(2048 * MIB, |memory| memory / 16).max(32 * MIB).max(initial.saturating_mul(2))
 }
 
 /// At least two, so that one long computation does not block everything; at most eight, because each thread costs memory and the
@@ -127,8 +141,21 @@ mod tests {
         assert_eq!([2, 8, 16, 256].map(default_seats), [600, 600, 1200, 4800]);
         let history = |gib: u64| default_history(Some(gib << 30)) / MIB;
         assert_eq!([1, 2, 24, 64, 1024].map(history), [128, 256, 256, 512, 2048]);
-        let set = CapacityFlags { request_seats: Some(900), history_mib: Some(32), threads: Some(12) };
+        let set = CapacityFlags {
+            request_seats: Some(900),
+            history_mib: Some(32),
+            storage_quota_mib: None,
+            threads: Some(12),
+        };
         assert_eq!((set.seats(), set.history_bytes(), set.threads()), (900, 32 << 20, 12));
+    }
+
+    #[test]
+    fn the_default_quota_follows_the_machine_and_leaves_a_larger_cluster_room() {
+        assert_eq!([256, 1024, 16_384].map(|mib| default_quota(Some(mib * MIB), 0) / MIB), [32, 64, 1024]);
+        assert_eq!(default_quota(Some(1024 * MIB), 100 * MIB), 200 * MIB);
+        let set = CapacityFlags { storage_quota_mib: Some(50), ..CapacityFlags::default() };
+        assert_eq!(set.storage_quota(100 * MIB), 50 * MIB);
     }
 
     #[test]

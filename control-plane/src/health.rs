@@ -5,7 +5,8 @@ use skep_apiserver::endpoints::Check;
 use skep_kinds::component::component;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Source, SourceObjects, SourceQuery};
-use skep_store::Store;
+use skep_registry::registry::{StorageProblem, StorageQuota};
+use skep_store::{DiskSpace, Store};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -70,9 +71,16 @@ impl Health {
         ]
     }
 
-    /// Additional checks of `/readyz`.
-    pub(crate) fn ready(&self) -> Vec<Check> {
-        vec![check("shutdown", &self.stopping, false, "process is shutting down")]
+    /// Additional checks of `/readyz`. A server that still accepts deletions is ready, since they are the remedy.
+    pub(crate) fn ready(&self, store: Store) -> Vec<Check> {
+        let disk = move || match store.disk_space() {
+            DiskSpace::Exhausted(_) => Some("the disk is full".to_owned()),
+            DiskSpace::Enough | DiskSpace::Short(_) => None,
+        };
+        vec![
+            ("disk-space", Arc::new(disk)),
+            check("shutdown", &self.stopping, false, "process is shutting down"),
+        ]
     }
 
     /// Checks the store periodically, and when it loses or finds its quorum, until the future is dropped.
@@ -90,16 +98,22 @@ impl Health {
     }
 }
 
-impl Source for Health {
-    /// ComponentStatuses under upstream's names, although all components run in this process.
+/// ComponentStatuses under upstream's names, although all components run in this process.
+pub(crate) struct Components(pub(crate) Health, pub(crate) Arc<StorageQuota>);
+
+impl Source for Components {
     fn objects<'a>(&'a self, _query: SourceQuery<'a>) -> SourceObjects<'a> {
         let error = |flag: &AtomicBool, text: &'static str| (!flag.load(Ordering::Relaxed)).then_some(text);
-        let running = || error(&self.bootstrapped, "waiting for the cluster's initial objects");
-        let components = vec![
-            component("controller-manager", running()),
-            component("etcd-0", error(&self.store_healthy, "the store does not answer")),
-            component("scheduler", running()),
-        ];
+        let Components(health, quota) = self;
+        let running = error(&health.bootstrapped, "waiting for the cluster's initial objects");
+        let mut store = component("etcd-0", error(&health.store_healthy, "the store does not answer"));
+        match quota.problem() {
+            Some(StorageProblem::Refusal(why)) => store = component("etcd-0", Some(&why)),
+            Some(StorageProblem::Warning(why)) => store["conditions"][0]["message"] = why.into(),
+            None => {}
+        }
+        let components =
+            vec![component("controller-manager", running), store, component("scheduler", running)];
         Box::pin(std::future::ready(Ok(components)))
     }
 }

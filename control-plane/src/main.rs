@@ -26,6 +26,7 @@ mod setup;
 mod shared;
 mod shutdown;
 mod snapshot;
+mod storage;
 mod warm;
 
 use capacity::CapacityFlags;

@@ -39,6 +39,7 @@ mod service_mesh;
 mod services;
 mod static_pods;
 mod status;
+mod storage;
 mod streams;
 mod trace;
 mod traffic;

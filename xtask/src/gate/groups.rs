@@ -264,7 +264,7 @@ pub(super) fn arm(gate: &Gate) -> Result<()> {
 /// The nextest filter for tests that start nodes, which change the machine. The configuration of nextest has the same one, and says which of
 /// them run at the same time.
 const WITH_NODES: &str = "(package(skep-tests) or package(skep-operator)) and kind(test) and not binary(operator) \
-    and not test(/^(bad_input|clients|controllers|paging|policies|traffic)::/)";
+    and not test(/^(bad_input|clients|controllers|paging|policies|storage|traffic)::/)";
 /// How many clusters these tests run at a time, if there are enough CPUs.
 const CLUSTERS: u64 = 3;
 

@@ -140,6 +140,11 @@ pub const KEYS: &[Key] = &[
         "Memory for old versions of objects, from which watches and paged lists continue, in MiB. \
          Default: 1/128 of the memory, from 256 to 2,048, but at most 1/8 of the memory",
     ),
+    server("storage-quota-mib", Kind::Number(1, 1_048_576)).value("MIB").help(
+        "Size of all objects from which writes that add data are refused, in MiB. Default: 1/16 of the \
+         memory, at least 32, and at least twice the size that the objects had when this server first \
+         had a quota",
+    ),
     server("threads", Kind::Number(2, 256)).value("COUNT").help(
         "Threads that handle requests; scheduler and controllers have as many again. Default: one for \
          each CPU, from 2 to 8",

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Estimated memory of a change and of the metadata of its object, in bytes.
-const OVERHEAD: usize = 1024;
+pub(super) const OVERHEAD: usize = 1024;
 
 /// One change of one object.
 #[derive(Debug)]

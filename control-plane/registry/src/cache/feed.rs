@@ -1,5 +1,6 @@
 //! The task that watches the store and updates the caches.
 
+use super::budget::Budget;
 use super::live::Live;
 use super::{Cache, Caches, REGISTRY};
 use skep_base::Backoff;
@@ -91,7 +92,8 @@ impl Live {
 }
 
 /// Applies store events until the store is closed or the caches are dropped.
-pub(super) async fn follow(weak: Weak<Caches>, mut watcher: Watcher) {
+pub(super) async fn follow(weak: Weak<Caches>, mut watcher: Watcher, history_bytes: usize) {
+    let mut budget = Budget::new(history_bytes);
     let mut cleaning = tokio::time::interval(CLEANING);
     loop {
         let item = tokio::select! {
@@ -104,7 +106,12 @@ pub(super) async fn follow(weak: Weak<Caches>, mut watcher: Watcher) {
             continue;
         };
         match item {
-            Ok(WatchItem::Events { revision, events }) => caches.apply(revision, &events),
+            Ok(WatchItem::Events { revision, events }) => {
+                caches.apply(revision, &events);
+                if budget.add(&events) {
+                    budget.enforce(caches.live().caches.values());
+                }
+            }
             Ok(WatchItem::Progress(revision)) => {
                 caches.reached.send_replace(revision);
             }

@@ -7,6 +7,7 @@
 //!
 //! At a start, the recent changes are filled from the history of the store, so that watches continue over a restart.
 
+mod budget;
 mod change;
 mod feed;
 mod index;
@@ -90,7 +91,7 @@ impl Caches {
             defined: watch::channel(u64::MAX).0,
         });
         let watcher = this.load(feed::Past::Refilled)?;
-        tokio::spawn(feed::follow(Arc::downgrade(&this), watcher));
+        tokio::spawn(feed::follow(Arc::downgrade(&this), watcher, this.store.history_bytes()));
         Ok(this)
     }
 

@@ -23,13 +23,15 @@ const RING_BYTES: usize = 16 << 20;
 /// How long changes are kept at most: a client whose watch was interrupted for longer has to list the objects again. Without this limit, the
 /// memory would grow for days, since each resource that changes now and then would reach the other limit.
 const RING_AGE: Duration = Duration::from_secs(600);
-/// Number of changes that are kept regardless of their size and age.
+/// Number of changes that are kept regardless of their age and of the limits above, within the [budget](super::budget) of all resources.
 const RING_LEAST: usize = 64;
 /// Maximum number of changes that are dropped at once, since readers wait for that.
 const DROPPED_AT_ONCE: usize = 256;
 /// For how many changes a change keeps its frames, and a replaced version its decoded views. Informers in this process need them while they
 /// compare it with its successor; for the rest of the history they would only take memory.
 pub(super) const DECODED_CHANGES: usize = 1024;
+/// In a quiet resource, it keeps them at least this long.
+const DECODED_AGE: Duration = Duration::from_secs(10);
 /// Watches get this many bookmarks while changes fill the ring once, so that they can continue even if that takes only seconds.
 const MARKS_PER_RING: usize = 3;
 
@@ -183,7 +185,41 @@ impl Cache {
 
     /// Drops the changes that have become too old since the last one.
     pub(super) fn drop_old_changes(&self) {
-        while self.state.write().drop_old(Instant::now()) {}
+        let now = Instant::now();
+        while self.state.write().drop_old(now) {}
+        let state = self.state.read();
+        let decoded = state.ring.iter().rev().take(DECODED_CHANGES);
+        decoded
+            .skip_while(|change| now.duration_since(change.at) < DECODED_AGE)
+            .for_each(|change| change.shrink());
+    }
+
+    /// Memory of the recent changes, in bytes.
+    pub(super) fn history_bytes(&self) -> usize {
+        self.state.read().bytes
+    }
+
+    /// Drops the oldest changes until the others take at most this many bytes. The latest one stays.
+    pub(super) fn limit_history(&self, bytes: usize) {
+        loop {
+            let mut state = self.state.write();
+            let mut dropped = 0;
+            while dropped < DROPPED_AT_ONCE && state.bytes > bytes && state.ring.len() > 1 {
+                state.drop_oldest();
+                dropped += 1;
+            }
+            if dropped == DROPPED_AT_ONCE {
+                continue;
+            }
+            // Clients could not continue from their last bookmark.
+            if dropped > 0 && state.mark < state.floor {
+                (state.mark, state.unmarked_bytes) = (state.last, 0);
+                let wakes = state.groups.wakes();
+                drop(state);
+                self.wake_watchers(wakes);
+            }
+            return;
+        }
     }
 
     /// An object by its local key.
@@ -304,12 +340,16 @@ impl State {
             if self.bytes <= max_bytes {
                 return false;
             }
-            self.bytes -= oldest.cost();
-            self.floor = oldest.revision;
-            self.first += 1;
-            self.ring.pop_front();
+            self.drop_oldest();
         }
         true
+    }
+
+    fn drop_oldest(&mut self) {
+        let Some(oldest) = self.ring.pop_front() else { return };
+        self.bytes -= oldest.cost();
+        self.floor = oldest.revision;
+        self.first += 1;
     }
 
     fn select(&self, reached: u64, namespace: &str, start: &str, trigger: &Trigger) -> Option<View> {

@@ -238,3 +238,35 @@ fn watchers_that_begin_at_any_revision_get_the_changes_of_their_node() {
         assert!(found.iter().map(Arc::as_ptr).eq(expected.iter().map(Arc::as_ptr)), "{node} after {after}");
     }
 }
+
+#[test]
+fn the_changes_of_all_resources_share_one_budget() {
+    const BUDGET: usize = 4 << 20;
+    let mut all: Vec<Pods> = (0..11).map(|_| Pods::with_history(BUDGET)).collect();
+    let text = "x".repeat(100 << 10);
+    for pods in &mut all[1..] {
+        (0..60).for_each(|_| pods.put("a", "n1", &text));
+    }
+    (0..60).for_each(|_| all[0].put("a", "n1", ""));
+    let mut selective = all[1].watch_node(60, "n2");
+    super::budget::Budget::new(BUDGET).enforce(all.iter().map(|pods| &pods.cache));
+    let kept: usize = all.iter().map(|pods| pods.cache.history_bytes()).sum();
+    assert!((BUDGET / 2..=BUDGET).contains(&kept), "{kept}");
+    assert!(all[0].cache.watch(0).is_some(), "the quiet resource keeps its changes");
+    assert!(all[1].cache.watch(0).is_none() && all[1].cache.watch(58).is_some());
+    assert!(is_woken(&mut selective) && taken(&mut selective).is_empty());
+    assert_eq!(selective.mark(), 60, "it gets a bookmark from which it can continue");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_versions_of_a_quiet_resource_lose_their_decoded_views() {
+    let mut pods = Pods::new();
+    pods.put("a", "n", "first");
+    let replaced = Arc::downgrade(&pods.cache.get("d/a").unwrap().derived(|_| ()));
+    pods.put("a", "n", "second");
+    pods.cache.drop_old_changes();
+    assert!(replaced.upgrade().is_some());
+    tokio::time::advance(Duration::from_secs(10)).await;
+    pods.cache.drop_old_changes();
+    assert!(replaced.upgrade().is_none());
+}

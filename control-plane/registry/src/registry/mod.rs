@@ -14,6 +14,7 @@ mod pipeline;
 mod read;
 pub mod scale;
 mod size;
+mod storage;
 mod versions;
 mod watch;
 mod write;
@@ -25,6 +26,7 @@ pub use delete::Deleted;
 pub use patch::PatchBody;
 pub use read::{ListQuery, Listing, ReadVersion};
 pub use scale::ScaleChange;
+pub use storage::{StorageProblem, StorageQuota, used_storage};
 pub use watch::{Watch, WatchEvent, WatchQuery, WatchStart};
 pub use write::{Change, Written, schema_of};
 
@@ -54,6 +56,8 @@ pub struct Registry {
     key_locks: Vec<tokio::sync::Mutex<()>>,
     /// Compiler for expressions in objects, once it is set.
     compiler: OnceLock<Arc<dyn Compiler>>,
+    /// The limit for the size of all objects, once it is set.
+    quota: OnceLock<Arc<StorageQuota>>,
 }
 
 /// Number of [`Registry::key_locks`]; keys share them by hash.
@@ -106,6 +110,7 @@ impl Registry {
             large: large::LargeWork::new(),
             key_locks,
             compiler: OnceLock::new(),
+            quota: OnceLock::new(),
         }
     }
 
@@ -125,6 +130,11 @@ impl Registry {
     /// Sets the compiler for expressions in objects; only the first call has an effect.
     pub fn compile_with(&self, compiler: Arc<dyn Compiler>) {
         let _ = self.compiler.set(compiler);
+    }
+
+    /// Sets the limit for the size of all objects; only the first call has an effect.
+    pub fn limit_storage(&self, quota: Arc<StorageQuota>) {
+        let _ = self.quota.set(quota);
     }
 
     /// Compilation errors of expressions.

@@ -97,7 +97,7 @@ impl<'a> Write<'a> {
         self.check_size()?;
         check_levels(&self.new)?;
         self.validate(warnings).await?;
-        self.commit(extras).await
+        self.commit(extras, warnings).await
     }
 
     /// Rejects an object that is too large. As upstream, one that fits without `managedFields` loses them, except in an apply.
@@ -233,7 +233,11 @@ impl<'a> Write<'a> {
     }
 
     /// Writes the object, or deletes it if it was only waiting for this update.
-    async fn commit(mut self, extras: TxnExtras) -> Result<Result<Arc<Object>, Conflict>, Status> {
+    async fn commit(
+        mut self,
+        extras: TxnExtras,
+        warnings: &mut Vec<String>,
+    ) -> Result<Result<Arc<Object>, Conflict>, Status> {
         let (registry, call, old) = (self.registry, self.call, self.old_object());
         let (row, name) = (call.row, self.request.name);
         if old.is_none() {
@@ -261,6 +265,9 @@ impl<'a> Write<'a> {
             Some(old) if value == old.stored.body() && !deletes => return Ok(Ok(old.object.clone())),
             Some(old) => Compare::ModRevision(key.clone(), old.stored.revision()),
         };
+        if let Some(quota) = registry.quota.get().filter(|_| !deletes) {
+            quota.admit(call, value.len(), self.old.map(|old| old.stored), warnings)?;
+        }
         let op = if deletes { Op::Delete { key } } else { Op::Put { key, value: value.clone() } };
         match registry.commit(call, compare, op, extras).await? {
             Ok(revision) => Ok(Ok(registry.written(call, name, value, revision).await?)),

@@ -88,6 +88,8 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         report.facts.extend(api_address::url(paths).map(|url| ("API", url)));
         match servers::list(paths, record) {
             Ok((api, servers)) => {
+                let store = api.get("/api/v1/componentstatuses/etcd-0");
+                report.problems.extend(store.ok().as_ref().and_then(storage_problem));
                 answering = Some(api);
                 report.problems.extend(servers::problems(&servers));
                 report.servers = servers;
@@ -115,6 +117,13 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     }
     certificates(paths, record, &mut report);
     report
+}
+
+/// What the ComponentStatus of the store says about a full disk or the storage quota.
+fn storage_problem(store: &Value) -> Option<String> {
+    let condition = &store["conditions"][0];
+    let text = condition["error"].as_str().or(condition["message"].as_str())?;
+    (text != "ok").then(|| text.to_owned())
 }
 
 /// The node as its programs would start now, with the present addresses of the machine.
@@ -226,6 +235,7 @@ fn certificates(paths: &Paths, record: &Record, report: &mut Report) {
                 format!("expires in {} days", left.as_hours() / 24)
             };
             let remedy = match record.role {
+                _ if file.ends_with("ca.crt") => "replace the CA with `skep-server rotate ca`",
                 _ if !file.starts_with(&node) => "renew it with `systemctl restart skep-server`",
                 _ if !left.is_negative() || !file.ends_with("kubeconfig") => {
                     "renew it with `systemctl restart skep-agent`"
@@ -312,6 +322,14 @@ mod tests {
         assert_eq!(changed_address(&machine(&["192.0.2.1"]), &json!({})), None, "it has not registered yet");
         let text = changed_address(&machine(&["192.0.2.9"]), &object).unwrap();
         assert!(text.contains("192.0.2.9 now") && text.contains("use 192.0.2.1: run"), "{text}");
+    }
+
+    #[test]
+    fn errors_and_warnings_of_the_store_are_problems() {
+        let problem = |condition: Value| storage_problem(&json!({"conditions": [condition]}));
+        assert_eq!(problem(json!({"status": "True", "message": "ok"})), None);
+        assert_eq!(problem(json!({"status": "True", "message": "nearly full"})).unwrap(), "nearly full");
+        assert_eq!(problem(json!({"status": "False", "error": "full"})).unwrap(), "full");
     }
 
     #[test]
