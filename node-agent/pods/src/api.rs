@@ -1,7 +1,8 @@
 //! Requests of the node agent to the API server, and its events.
 
+use crate::clock::Clocks;
 use crate::pod::resize::{IN_PROGRESS, PENDING};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -23,6 +24,18 @@ pub struct Api {
     node: Arc<str>,
     events: Recorder,
     cache: Arc<Mutex<Cache>>,
+    clocks: Clocks,
+}
+
+/// A token of a service account.
+#[derive(Debug, Clone)]
+pub struct IssuedToken {
+    /// The token.
+    pub token: String,
+    /// Its expiry by the API server's clock.
+    pub expires: Timestamp,
+    /// How long it is valid.
+    pub life: SignedDuration,
 }
 
 /// A ConfigMap or Secret: whether it is a Secret, namespace and name.
@@ -66,7 +79,13 @@ impl Api {
             client,
             node: node.into(),
             cache: Arc::new(Mutex::new(HashMap::new())),
+            clocks: Clocks::default(),
         }
+    }
+
+    /// The clocks of the machine and the API server.
+    pub fn clocks(&self) -> &Clocks {
+        &self.clocks
     }
 
     /// The underlying client.
@@ -202,13 +221,13 @@ impl Api {
         Ok(self.client.get(&Collection::core("serviceaccounts").item(namespace, name)).await?.value())
     }
 
-    /// Requests a token for the pod's service account; returns it with its expiry.
+    /// Requests a token for the pod's service account.
     pub async fn token(
         &self,
         pod: &Pod,
         audience: Option<&str>,
         seconds: i64,
-    ) -> Result<(String, Timestamp), Status> {
+    ) -> Result<IssuedToken, Status> {
         let ns = pod.metadata.namespace.as_deref().unwrap_or_default();
         let account = pod
             .spec
@@ -231,14 +250,18 @@ impl Api {
         let target = Collection::core("serviceaccounts").item(ns, account).sub("token");
         let answer = self.client.create_subresource(&target, body, &WriteOptions::default()).await?.value();
         let token = answer["status"]["token"].as_str().unwrap_or_default().to_owned();
-        let expires = answer["status"]["expirationTimestamp"]
-            .as_str()
-            .and_then(|t| t.parse().ok())
-            .unwrap_or_else(|| Timestamp::now() + jiff::SignedDuration::from_secs(seconds));
+        let time = |value: &Value| value.as_str().and_then(|text| text.parse::<Timestamp>().ok());
+        // The server may shorten the life. Only its own clock tells by how much.
+        let granted =
+            SignedDuration::from_secs(answer["spec"]["expirationSeconds"].as_i64().unwrap_or(seconds));
+        let expires = time(&answer["status"]["expirationTimestamp"]);
+        let issued = time(&answer["metadata"]["creationTimestamp"]);
+        let life = expires.zip(issued).map_or(granted, |(expires, issued)| expires.duration_since(issued));
+        let expires = expires.or_else(|| Timestamp::now().checked_add(life).ok()).unwrap_or(Timestamp::MAX);
         if token.is_empty() {
             return Err(Status::internal("the API server returned an empty token"));
         }
-        Ok((token, expires))
+        Ok(IssuedToken { token, expires, life })
     }
 
     /// Records a normal event about a pod, or one of its containers.

@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod cgroup;
+pub mod clock;
 pub(crate) mod command;
 pub mod cri;
 pub mod devices;

@@ -2,6 +2,7 @@
 
 pub mod containerd_task;
 mod operations;
+mod stats;
 mod stop_signal;
 
 use crate::grpc::Client;
@@ -72,6 +73,8 @@ pub struct Runtime {
     process: Arc<AtomicI32>,
     /// Ids of containers that have got the stop signals of their pods, and still run.
     signalled: Arc<Mutex<HashSet<String>>>,
+    /// Uids of pods whose statistics did not come in time.
+    silent: Arc<Mutex<HashSet<String>>>,
     operations: Arc<Operations>,
 }
 
@@ -116,6 +119,7 @@ impl Runtime {
             kind: Arc::default(),
             process,
             signalled: Arc::default(),
+            silent: Arc::default(),
             operations: Arc::default(),
             im: ImageServiceClient::new(channel).max_decoding_message_size(RESPONSE_MAX),
         })
@@ -264,8 +268,7 @@ impl Runtime {
                 Err(e) => return Err(e),
             }
         }
-        out.sandboxes.sort_by_key(|s| std::cmp::Reverse((s.created_at, s.attempt)));
-        out.containers.sort_by_key(|c| std::cmp::Reverse((c.created_at, c.attempt)));
+        out.sort();
         Ok(out)
     }
 
@@ -275,6 +278,17 @@ impl Runtime {
         let out: cri::PodSandboxStatusResponse =
             call!(self.rt, pod_sandbox_status, "PodSandboxStatus", SHORT, r)?;
         out.status.ok_or(CriError::empty("PodSandboxStatus"))
+    }
+
+    /// Path of the network namespace of a sandbox, if the runtime reports it.
+    pub fn sandbox_netns<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Option<PathBuf>> {
+        Box::pin(async move {
+            let r = cri::PodSandboxStatusRequest { pod_sandbox_id: id.into(), verbose: true };
+            let out = call!(self.rt, pod_sandbox_status, "PodSandboxStatus", SHORT, r).ok()?;
+            let info: serde_json::Value = serde_json::from_str(out.info.get("info")?).ok()?;
+            let mut namespaces = info["runtimeSpec"]["linux"]["namespaces"].as_array()?.iter();
+            namespaces.find(|one| one["type"] == "network")?["path"].as_str().map(PathBuf::from)
+        })
     }
 
     /// Status of a container.
@@ -418,7 +432,7 @@ impl Runtime {
     }
 
     /// Statistics of all containers.
-    pub async fn stats(&self) -> Result<Vec<cri::ContainerStats>> {
+    async fn stats_of_all(&self) -> Result<Vec<cri::ContainerStats>> {
         let r = cri::ListContainerStatsRequest { filter: None };
         Ok(call!(self.rt, list_container_stats, "ListContainerStats", SHORT, r)?.stats)
     }

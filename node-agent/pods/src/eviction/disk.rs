@@ -2,6 +2,7 @@
 
 use crate::eviction::core::{DiskUsage, sum};
 use crate::pod::sandbox::{Node, PodId, id};
+use crate::volumes::mounts_below;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -97,25 +98,28 @@ fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> {
 
 fn pod_files(node: &Node, pod: &Pod) -> PodFiles {
     let PodId { namespace, name, uid } = id(pod);
+    let dir = node.pod_dir(uid).canonicalize().unwrap_or_else(|_| node.pod_dir(uid));
+    let mounts = &mounts_below(&dir);
     let below = |folder: PathBuf, except: &[&str]| {
         let device = device(&folder);
         let measure = move |entry: DirEntry| {
             let name =
                 entry.file_name().into_string().ok().filter(|name| !except.contains(&name.as_str()))?;
-            Some((name, tree(&entry.path(), device?)))
+            Some((name, tree(&entry.path(), device?, mounts)))
         };
         entries(&folder).filter_map(measure).collect::<BTreeMap<String, DiskUsage>>()
     };
-    let volumes = node.pod_dir(uid).join("volumes");
+    let volumes = dir.join("volumes");
     PodFiles {
         volumes: EPHEMERAL.into_iter().flat_map(|kind| below(volumes.join(kind), &[])).collect(),
         logs: below(node.pod_logs(namespace, name, uid), &[]),
-        other: sum(below(node.pod_dir(uid), &OF_VOLUMES).into_values()),
+        other: sum(below(dir, &OF_VOLUMES).into_values()),
     }
 }
 
-/// Usage of a directory tree, without other file systems that are mounted there, such as volumes in memory.
-fn tree(root: &Path, device: u64) -> DiskUsage {
+/// Usage of a directory tree, without other file systems that are mounted there, such as volumes in memory. `mounts` are not
+/// touched: a file server that does not answer would stop the measurement of all pods.
+fn tree(root: &Path, device: u64, mounts: &[PathBuf]) -> DiskUsage {
     let (mut bytes, mut inodes) = (0f64, 0f64);
     // Returns whether it is a directory whose content counts, too.
     let mut add = |meta: &Metadata| {
@@ -130,14 +134,18 @@ fn tree(root: &Path, device: u64) -> DiskUsage {
     };
     // The root, and directories that are nested too deeply to be read at once.
     let mut later: Vec<PathBuf> = Vec::new();
-    if std::fs::symlink_metadata(root).is_ok_and(|meta| add(&meta)) {
+    if !mounts.iter().any(|point| point == root)
+        && std::fs::symlink_metadata(root).is_ok_and(|meta| add(&meta))
+    {
         later.push(root.to_path_buf());
     }
+    let mounts: Vec<&PathBuf> = mounts.iter().filter(|point| point.starts_with(root)).collect();
     while let Some(folder) = later.pop() {
         // Directories stay open while their content is read: a list of all subdirectories could need more memory than the agent has.
         let mut open: Vec<ReadDir> = std::fs::read_dir(folder).into_iter().collect();
         while let Some(folder) = open.last_mut() {
             match folder.next() {
+                Some(Ok(entry)) if mounts.iter().any(|point| **point == entry.path()) => {}
                 Some(Ok(entry)) if entry.metadata().is_ok_and(|meta| add(&meta)) => {
                     if open.len() < MAX_OPEN {
                         open.extend(std::fs::read_dir(entry.path()));
@@ -172,10 +180,12 @@ mod tests {
         std::fs::hard_link(root.join("a/b/file"), root.join("again")).unwrap();
         std::os::unix::fs::symlink(dir.path(), root.join("up")).unwrap();
         let device = device(&root).unwrap();
-        let usage = tree(&root, device);
+        let usage = tree(&root, device, &[]);
         assert_eq!(usage.inodes, 5, "three directories, a file and a symbolic link");
         assert!((100 << 10..500 << 10).contains(&usage.bytes), "{usage:?}");
-        assert_eq!(tree(&root, device + 1), DiskUsage::default(), "it is another file system");
+        assert_eq!(tree(&root, device + 1, &[]), DiskUsage::default(), "it is another file system");
+        assert_eq!(tree(&root, device, &[root.join("a/b")]).inodes, 4, "a mount point is not read");
+        assert_eq!(tree(&root, device, std::slice::from_ref(&root)), DiskUsage::default());
     }
 
     #[test]
@@ -184,7 +194,7 @@ mod tests {
         let root = dir.path().join("root");
         let deep: PathBuf = std::iter::repeat_n("d", 3 * MAX_OPEN).collect();
         write(&root.join(deep).join("file"), 100);
-        let usage = tree(&root, device(&root).unwrap());
+        let usage = tree(&root, device(&root).unwrap(), &[]);
         assert_eq!(usage.inodes, 3 * MAX_OPEN as u64 + 2, "the root and the file, too");
         assert!(usage.bytes >= 100 << 10, "{usage:?}");
     }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// The container runtime's file system.
 #[derive(Debug, Clone)]
 pub(super) struct ImageDisk {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     /// Whether it is another one than that of volumes and logs.
     pub(super) is_separate: bool,
 }

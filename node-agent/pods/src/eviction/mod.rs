@@ -5,6 +5,7 @@ pub mod core;
 mod disk;
 pub mod images;
 mod levels;
+mod reserve;
 
 use crate::cgroup::usage;
 use crate::eviction::core::thresholds::{Policy, Threshold};
@@ -66,8 +67,9 @@ impl Evictor {
         }
     }
 
-    /// Spawns the task, which runs until the agent exits.
+    /// Spawns the tasks, which run until the agent exits.
     pub fn spawn(self) {
+        tokio::spawn(reserve::keep(self.pods.clone()));
         tokio::spawn(self.run());
     }
 
@@ -242,7 +244,7 @@ impl Evictor {
     /// What the pods use of a resource, in their order; `None` if it is unknown.
     async fn usage(&self, pods: &[Arc<Pod>], resource: Condition) -> Option<Vec<PodUsage>> {
         let cx = self.pods.context();
-        let stats = match cx.rt.stats().await {
+        let stats = match self.pods.container_stats().await {
             Ok(stats) => stats,
             Err(error) if resource == Condition::Disk => {
                 tracing::warn!(%error, "the container runtime reports no disk usage, so no pod is evicted because of it");

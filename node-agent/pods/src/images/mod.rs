@@ -9,6 +9,7 @@ mod providers;
 mod records;
 
 use crate::api::Api;
+use crate::clock::steady;
 use crate::cri::Runtime;
 use crate::images::core::access::{PodCredentials, Standing, Verdict, Verification};
 use crate::images::core::keyring::{Credential, Keyring};
@@ -264,7 +265,7 @@ impl Images {
         let key = (pod.metadata.uid.clone().unwrap_or_default(), name.reference.clone());
         let former = self.0.failures.lock().get(&key).cloned();
         let until = former.as_ref().and_then(|failure| failure.backoff.until());
-        if let (Some(failure), Some(retry_at)) = (&former, until.filter(|until| Timestamp::now() < *until)) {
+        if let (Some(failure), Some(retry_at)) = (&former, until.filter(|until| steady() < *until)) {
             let message = format!("Back-off pulling image {requested:?}");
             event(Normal, "BackOff", &message);
             let message = format!("{message}: {}", failure.why);
@@ -291,7 +292,7 @@ impl Images {
         };
         event(Warning, "Failed", &format!("Failed to pull image {requested:?}: {error}"));
         let (reason, message) = pull_error(requested, error);
-        let now = Timestamp::now();
+        let now = steady();
         let backoff = Backoff::next(former.as_ref().map(|failure| &failure.backoff), now, now, backoff::MAX);
         let mut failures = self.0.failures.lock();
         failures.retain(|_, failure| failure.backoff.until().is_some_and(|until| now < until + FORGET));
@@ -396,7 +397,7 @@ fn pull_secrets(pod: &Pod) -> Vec<&str> {
 }
 
 fn failed(reason: &str, message: String, seconds: i64) -> StartError {
-    let retry_at = Timestamp::now() + SignedDuration::from_secs(seconds);
+    let retry_at = steady() + SignedDuration::from_secs(seconds);
     StartError { reason: reason.into(), message, retry_at }
 }
 

@@ -2,9 +2,9 @@
 
 use super::program;
 use crate::api::Api;
+use crate::clock::steady;
 use crate::images::core::keyring::{Credential, Keyring, Origin, Owner};
 use crate::images::core::provider::{Cache, CacheType, Logins, Provider, Request, Response, TokenAttributes};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -115,7 +115,7 @@ impl Providers {
         }
         annotations.extend(attributes.optional_service_account_annotation_keys.iter().filter_map(annotation));
         let audience = Some(attributes.service_account_token_audience.as_str());
-        let token = self.api.token(pod, audience, TOKEN_SECONDS).await.map_err(|e| e.message.clone())?.0;
+        let token = self.api.token(pod, audience, TOKEN_SECONDS).await.map_err(|e| e.message.clone())?.token;
         let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
         Ok(Some(Account { owner: Some(Owner { namespace, name, uid }), token, annotations }))
     }
@@ -130,7 +130,7 @@ impl Providers {
         let key = account.cache_key(provider);
         // The provider runs once at a time: its response is often for the other pods that wait here, too.
         let mut cache = cache.lock().await;
-        if let Some(logins) = cache.get(repository, &key, Timestamp::now()) {
+        if let Some(logins) = cache.get(repository, &key, steady()) {
             return Ok(logins.clone());
         }
         let request = Request {
@@ -146,7 +146,7 @@ impl Providers {
         let run = tokio::task::spawn_blocking(move || program::run(command, &input, LIMIT));
         let output = run.await.map_err(|error| error.to_string())??;
         let response = Response::read(&output, provider)?;
-        cache.put(repository, &key, provider, &response, Timestamp::now());
+        cache.put(repository, &key, provider, &response, steady());
         Ok(response.logins)
     }
 }

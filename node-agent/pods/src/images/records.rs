@@ -3,6 +3,7 @@
 //! An image without any record was on the node before, or was imported. That is why the beginning of a pull is recorded, too: if the
 //! agent is killed, the image must not look like one of these.
 
+use crate::clock::steady;
 use crate::images::core::access::{FORMAT, PulledImage, Standing, Verification, standing};
 use crate::images::core::keyring::Credential;
 use crate::images::core::name::ImageName;
@@ -114,7 +115,10 @@ impl Records {
         let state = self.state.lock();
         let pulls = state.begun.get(&name.listed());
         let is_pulled = pulls.is_some_and(|pulls| pulls.before.as_deref() != Some(id));
-        standing(policy, &name.repository, state.pulled.get(id), is_pulled)
+        let record = state.pulled.get(id);
+        // A damaged record still shows that the image was pulled.
+        let is_damaged = record.is_none() && file(&self.pulled, id).exists();
+        standing(policy, &name.repository, record, is_pulled || is_damaged)
     }
 
     /// Records that a pull begins. [`Self::end`] has to follow. `before`: the id of the image, if it is on the node.
@@ -148,7 +152,7 @@ impl Records {
 
     /// Records an image that was pulled with this credential, or for a pod that has an equal one.
     pub(super) fn add(&self, name: &ImageName, id: &str, credential: Option<&Credential>) -> io::Result<()> {
-        let now = Timestamp::now();
+        let now = steady();
         let mut state = self.state.lock();
         let is_new = !state.pulled.contains_key(id);
         let record = state.pulled.entry(id.to_owned()).or_insert_with(|| PulledImage::new(id, now));
@@ -161,8 +165,7 @@ impl Records {
     /// Records an image that was pulled with an unknown credential.
     pub(super) fn add_unknown(&self, id: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        let record =
-            state.pulled.entry(id.to_owned()).or_insert_with(|| PulledImage::new(id, Timestamp::now()));
+        let record = state.pulled.entry(id.to_owned()).or_insert_with(|| PulledImage::new(id, steady()));
         write(&file(&self.pulled, id), record)
     }
 
@@ -205,6 +208,7 @@ impl Records {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_testing::damage::Damage;
 
     fn name() -> ImageName {
         "r.example/a:1".parse().unwrap()
@@ -281,5 +285,18 @@ mod tests {
         let text = fs::read_to_string(&file).unwrap().replace("\"format\":1", "\"format\":9");
         fs::write(file, text).unwrap();
         assert!(Records::open(dir.path()).state.lock().pulled.is_empty());
+    }
+
+    #[test]
+    fn a_damaged_record_opens_its_image_to_nobody_until_the_next_pull() {
+        for damage in Damage::ALL.into_iter().filter(|damage| *damage != Damage::Missing) {
+            let dir = tempfile::tempdir().unwrap();
+            Records::open(dir.path()).add(&name(), "1", None).unwrap();
+            damage.apply(&file(&dir.path().join("pulled"), "1")).unwrap();
+            let records = Records::open(dir.path());
+            assert_eq!(standing(&records), Standing::Unverified, "{damage:?}");
+            records.add(&name(), "1", None).unwrap();
+            assert_eq!(standing(&Records::open(dir.path())), Standing::Open, "{damage:?}");
+        }
     }
 }

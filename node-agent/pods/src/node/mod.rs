@@ -2,6 +2,7 @@
 //! Source: kubelet `kubelet_node_status.go`, `nodestatus/setters.go`, KEP-589 (leases).
 
 pub mod core;
+mod runtime;
 
 use crate::api::Api;
 use crate::cri::Runtime;
@@ -80,12 +81,6 @@ fn swap(text: &str) -> Option<Value> {
     (size > 0).then(|| json!({"capacity": size}))
 }
 
-/// `status.nodeInfo.containerRuntimeVersion`, if the runtime answers.
-async fn runtime_version(rt: &Runtime) -> Option<String> {
-    let found = rt.version().await.ok()?;
-    Some(format!("{}://{}", found.runtime_name, found.runtime_version))
-}
-
 impl Facts {
     /// Reads the facts from the machine and the runtime.
     pub fn gather<'a>(rt: &'a Runtime, data_dir: &'a Path) -> BoxFuture<'a, Self> {
@@ -93,7 +88,7 @@ impl Facts {
     }
 
     async fn read_all(rt: &Runtime, data_dir: &Path) -> Self {
-        let runtime = runtime_version(rt).await.unwrap_or_default();
+        let runtime = runtime::version(rt).await.unwrap_or_default();
         let os = read("/etc/os-release");
         let image = os
             .lines()
@@ -300,7 +295,7 @@ impl NodeObject {
     async fn health(&self) -> (Health, Option<RuntimeFeatures>) {
         let mut h = Health::default();
         let mut features = None;
-        match self.rt.status().await {
+        match runtime::status(&self.rt).await {
             Ok(s) => {
                 features = Some(RuntimeFeatures::of_status(&s));
                 (h.problems, h.warnings) = of_runtime(&s.status.unwrap_or_default().conditions);
@@ -320,19 +315,6 @@ impl NodeObject {
         h.disk = conditions.contains(&Condition::Disk);
         h.pids = conditions.contains(&Condition::Pids);
         (h, features)
-    }
-
-    async fn images(&self) -> Vec<Value> {
-        let mut list = self.rt.images().await.unwrap_or_default();
-        list.sort_by_key(|i| std::cmp::Reverse(i.size));
-        list.into_iter()
-            .take(50)
-            .map(|i| {
-                let names: Vec<String> = i.repo_digests.into_iter().chain(i.repo_tags).take(5).collect();
-                json!({"names": names, "sizeBytes": i.size})
-            })
-            .filter(|i| i["names"].as_array().is_some_and(|n| !n.is_empty()))
-            .collect()
     }
 
     /// Spawns the tasks that keep the lease and the status of the registered node up to date. `nodes` follows its object.
@@ -381,14 +363,16 @@ impl NodeObject {
                 }
             };
             if !before.is_null() {
-                let (health, features) = self.health().await;
+                // At the same time, so that a runtime that hangs delays the status only once.
+                let ((health, features), images, version) =
+                    tokio::join!(self.health(), runtime::images(&self.rt), runtime::version(&self.rt));
+                let images = images.or_else(|| before["status"]["images"].as_array().cloned());
                 for (reason, message) in health.warnings.iter().filter(|w| !warned.contains(*w)) {
                     tracing::warn!(%reason, %message, "container runtime reports a problem");
                     self.api.node_event(Severity::Warning, reason.clone(), message);
                 }
                 warned.clone_from(&health.warnings);
-                let mut status = self.status(&health, &before["status"], &self.images().await);
-                let version = if features.is_some() { runtime_version(&self.rt).await } else { None };
+                let mut status = self.status(&health, &before["status"], &images.unwrap_or_default());
                 set_runtime_version(&mut status, version, &before["status"]);
                 add_features(&mut status, features.as_ref(), &before["status"]);
                 let comparable = without_heartbeat(&status);
@@ -468,7 +452,12 @@ impl NodeObject {
         let patch = Patch::Merge(json!({"spec": {"renewTime": now}}));
         match client.patch(&leases.object(name), &patch, &WriteOptions::default()).await {
             Err(status) if status.is_not_found() => {}
-            renewed => return renewed.map(drop),
+            renewed => {
+                if let Some(time) = time_of_renewal(&renewed?.value()) {
+                    self.api.clocks().note_server(time);
+                }
+                return Ok(());
+            }
         }
         let node = client.get(&Collection::core("nodes").object(name)).await?.value();
         client.create(&leases, new_lease(&node, &now), &WriteOptions::default()).await.map(drop)
@@ -486,6 +475,13 @@ fn marked_unreachable(nodes: &Informer) -> Arc<Notify> {
         }
     });
     marked
+}
+
+/// The time by the API server's clock at which a lease was renewed.
+fn time_of_renewal(lease: &Value) -> Option<Timestamp> {
+    let mut managers = lease["metadata"]["managedFields"].as_array()?.iter();
+    let own = managers.find(|manager| manager["fieldsV1"]["f:spec"]["f:renewTime"].is_object())?;
+    own["time"].as_str()?.parse().ok()
 }
 
 /// The lease of a node. It belongs to the Node object, so that it is removed together with that.
@@ -686,5 +682,13 @@ mod tests {
     fn swap_space_is_reported_if_there_is_any() {
         assert_eq!(swap("SwapTotal: 4 kB\nSwapFree: 3 kB\n"), Some(json!({"capacity": 4096})));
         assert_eq!(swap("SwapTotal: 0 kB\n"), None);
+    }
+
+    #[test]
+    fn the_servers_time_is_that_of_the_manager_of_the_renewal() {
+        let manager = |field: &str, time: &str| json!({"time": time, "fieldsV1": {"f:spec": {field: {}}}});
+        let (earlier, later) = ("2026-01-01T00:00:00Z", "2030-01-01T00:00:00Z");
+        let managers = [manager("f:holderIdentity", later), manager("f:renewTime", earlier)];
+        assert_eq!(time_of_renewal(&json!({"metadata": {"managedFields": managers}})), earlier.parse().ok());
     }
 }

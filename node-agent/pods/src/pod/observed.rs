@@ -6,7 +6,8 @@ use super::resize::ResizeConditions;
 use super::resources::CgroupSettings;
 use super::runtime_kind::RuntimeKind;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::ResourceStatus;
+use k8s_openapi::api::core::v1::{Pod, ResourceStatus};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A pod sandbox.
@@ -86,11 +87,17 @@ pub struct Container {
 pub struct ObservedPod {
     /// Sandboxes, newest first.
     pub sandboxes: Vec<Sandbox>,
-    /// Containers, newest first.
+    /// Containers; of those with the same name, the newest is first.
     pub containers: Vec<Container>,
 }
 
 impl ObservedPod {
+    /// Puts the newest first. That is decided by attempt numbers, since the clock may have been set back.
+    pub fn sort(&mut self) {
+        self.sandboxes.sort_by_key(|s| Reverse((s.attempt, s.created_at)));
+        self.containers.sort_by_key(|c| Reverse((c.attempt, c.created_at)));
+    }
+
     /// The newest container with that name.
     pub fn container(&self, name: &str) -> Option<&Container> {
         self.containers.iter().find(|c| c.name == name)
@@ -199,9 +206,11 @@ impl NodeFailure {
 const RETRY: SignedDuration = SignedDuration::from_secs(1);
 
 /// State that the worker keeps in memory. It is lost when the agent restarts and not needed to adopt a running
-/// pod.
+/// pod. Its times are those of the steady clock, except in `resize_conditions`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct WorkerState {
+    /// The steady times of the pod's start and of its containers' starts and exits, by the times that are reported for them.
+    pub steady_times: BTreeMap<Timestamp, Timestamp>,
     /// Crash backoff by container name.
     pub backoff: BTreeMap<String, Backoff>,
     /// Start failures by container name.
@@ -248,7 +257,29 @@ pub struct WorkerState {
     pub orphaned: bool,
 }
 
+/// Converts nanoseconds since the epoch; `None` for 0.
+pub fn stamp(ns: i64) -> Option<Timestamp> {
+    if ns <= 0 { None } else { Timestamp::from_nanosecond(i128::from(ns)).ok() }
+}
+
 impl WorkerState {
+    /// Converts new times of the wall clock, which shows `wall`, to steady ones, so that later jumps do not change their age. What has a
+    /// time in the future has happened now.
+    pub fn note_times(&mut self, pod: &Pod, observed: &ObservedPod, now: Timestamp, wall: Timestamp) {
+        let start = pod.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|time| time.0);
+        let of_containers = observed.containers.iter().flat_map(|c| [c.started_at, c.finished_at]);
+        let convert = |time: Timestamp| {
+            let new = now.saturating_sub(wall.duration_since(time.min(wall))).unwrap_or(now);
+            (time, self.steady_times.get(&time).copied().unwrap_or(new))
+        };
+        self.steady_times = of_containers.filter_map(stamp).chain(start).map(convert).collect();
+    }
+
+    /// The steady time of a start or an exit.
+    pub fn steady(&self, time: Timestamp) -> Timestamp {
+        self.steady_times.get(&time).copied().unwrap_or(time)
+    }
+
     /// Delays the repetition of an operation that has failed: its cause, such as a restart of the container runtime, takes a while.
     pub fn postpone(&mut self, op: Op, now: Timestamp) {
         self.retry_at.retain(|_, at| now < *at);

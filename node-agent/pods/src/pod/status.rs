@@ -31,8 +31,10 @@ pub struct View<'a> {
     pub observed: &'a ObservedPod,
     /// State of the worker.
     pub state: &'a WorkerState,
-    /// Current time.
+    /// Time of the steady clock, for delays.
     pub now: Timestamp,
+    /// Time of the wall clock, for the status.
+    pub wall: Timestamp,
     /// Node IPs, the primary first.
     pub host_ips: &'a [String],
     /// Longest delay before a container is restarted.
@@ -625,7 +627,7 @@ pub fn generate(view: &View<'_>, wait: &Waiting, terminal: bool) -> PodStatus {
         c.observed_generation = generation;
         c.last_transition_time = match before {
             Some(o) if o.status == c.status => o.last_transition_time.clone(),
-            _ => Timestamp::from_second(view.now.as_second()).ok().map(Time),
+            _ => Timestamp::from_second(view.wall.as_second()).ok().map(Time),
         };
     }
     conditions.extend(own);
@@ -650,7 +652,7 @@ pub fn generate(view: &View<'_>, wait: &Waiting, terminal: bool) -> PodStatus {
         start_time: old
             .start_time
             .clone()
-            .or_else(|| Timestamp::from_second(view.now.as_second()).ok().map(Time)),
+            .or_else(|| Timestamp::from_second(view.wall.as_second()).ok().map(Time)),
         observed_generation: generation.max(old.observed_generation),
         // Not the node's, but it has to know them while the API server is away.
         resource_claim_statuses: old.resource_claim_statuses.clone(),
@@ -676,7 +678,7 @@ fn rejected(view: &View<'_>, spec: &PodSpec, old: &PodStatus, failure: &NodeFail
         start_time: old
             .start_time
             .clone()
-            .or_else(|| Timestamp::from_second(view.now.as_second()).ok().map(Time)),
+            .or_else(|| Timestamp::from_second(view.wall.as_second()).ok().map(Time)),
         observed_generation: view.pod.metadata.generation.max(old.observed_generation),
         ..old.clone()
     }

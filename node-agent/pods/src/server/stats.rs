@@ -165,8 +165,8 @@ fn part(s: &cri::ContainerStats) -> Option<ContainerStats> {
     })
 }
 
-/// Computes current CPU usage.
-fn add_rates(out: &mut Stats, rates: &Rates, now: i64) {
+/// Computes current CPU usage at the steady time `now`. The wall clock is `ahead` of it.
+fn add_rates(out: &mut Stats, rates: &Rates, now: i64, ahead: i64) {
     const NODE: &str = "/";
     let second = |seconds: i64| seconds.saturating_mul(1_000_000_000);
     let node = Count { cpu_nanos: out.node.usage.cpu_nanos, began: second(out.node.began) };
@@ -177,6 +177,7 @@ fn add_rates(out: &mut Stats, rates: &Rates, now: i64) {
     }));
     let containers = out.pods.iter().flat_map(|pod| &pod.containers);
     counts.extend(containers.map(|c| (c.id.clone(), Count { cpu_nanos: c.cpu_nanos, began: c.began })));
+    counts.iter_mut().for_each(|(_, count)| count.began = count.began.saturating_sub(ahead));
     let rates = rates.update(now, counts);
     let of = |name: &str| rates.get(name).copied();
     out.node.rate = of(NODE);
@@ -190,9 +191,10 @@ fn add_rates(out: &mut Stats, rates: &Rates, now: i64) {
 
 /// Collects all statistics.
 pub async fn gather(pods: &Pods, rates: &Rates) -> Stats {
-    let mut out = collect(pods, pods.context().rt.stats().await);
-    let at = out.at;
-    add_rates(&mut out, rates, at);
+    let mut out = collect(pods, pods.container_stats().await);
+    let now = i64::try_from(crate::clock::steady().as_nanosecond()).unwrap_or(0);
+    let ahead = out.at.saturating_sub(now);
+    add_rates(&mut out, rates, now, ahead);
     out
 }
 
@@ -437,7 +439,7 @@ pub(super) mod tests {
     #[test]
     fn summary_contains_cpu_and_memory() {
         let (mut stats, rates) = (sample(), Rates::default());
-        add_rates(&mut stats, &rates, 120_000_000_000);
+        add_rates(&mut stats, &rates, 120_000_000_000, 0);
         let first = summary(&stats, "2026-01-02T00:00:00Z");
         // Nine seconds of CPU time in the minute since boot.
         assert_eq!(first["node"]["cpu"]["usageNanoCores"], 150_000_000);
@@ -447,7 +449,8 @@ pub(super) mod tests {
         assert!(pod["cpu"]["usageNanoCores"].is_null(), "a container's usage is unknown: {pod}");
 
         stats.node.usage.cpu_nanos += 1_000_000_000;
-        add_rates(&mut stats, &rates, 130_000_000_000);
+        // The clock was set meanwhile.
+        add_rates(&mut stats, &rates, 130_000_000_000, 60_000_000_000);
         let it = summary(&stats, "2026-01-02T00:00:00Z");
         let (node, pod) = (&it["node"], &it["pods"][0]);
         assert_eq!(node["cpu"]["usageNanoCores"], 100_000_000);

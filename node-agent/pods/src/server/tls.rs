@@ -89,22 +89,22 @@ impl Paths {
 }
 
 impl Tls {
-    /// Reads the files. While certificate or key are missing or do not match, the server uses the given
+    /// Reads the files. While certificate or key are missing, damaged or do not match, the server uses the given
     /// self-signed certificate (PEM).
     pub fn open(paths: Paths, spare_certificate: &str, spare_key: &str) -> Result<Self, ServerError> {
         let contents = paths.read()?;
-        let is_missing = contents.certificate.is_none() || contents.key.is_none();
         let acceptor = match paths.acceptor(&contents) {
-            Err(error) if is_missing || matches!(error, ServerError::Pair { .. }) => {
-                tracing::warn!(%error, "using a self-signed serving certificate until a signed one is available");
+            Ok(acceptor) => acceptor,
+            Err(error) => {
                 let spare = Contents {
                     certificate: Some(spare_certificate.into()),
                     key: Some(spare_key.into()),
                     client_authority: contents.client_authority.clone(),
                 };
-                paths.acceptor(&spare)?
+                let acceptor = paths.acceptor(&spare)?;
+                tracing::warn!(%error, "using a self-signed serving certificate until a signed one is available");
+                acceptor
             }
-            other => other?,
         };
         Ok(Self { paths, current: RwLock::new((contents, acceptor)) })
     }
@@ -202,7 +202,9 @@ mod tests {
         assert_eq!(served_certificate(&tls).await, der(&first[0]), "certificate and key do not match");
         assert_eq!(served_certificate(&open().unwrap()).await, der(&spare[0]));
         fs::write(at("tls.crt"), "no certificate").unwrap();
-        assert!(open().is_err(), "invalid files are an error");
+        assert_eq!(served_certificate(&open().unwrap()).await, der(&spare[0]));
+        fs::write(at("ca.crt"), "no certificate").unwrap();
+        assert!(open().is_err(), "clients cannot be verified");
     }
 
     #[test]

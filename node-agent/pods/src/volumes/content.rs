@@ -2,7 +2,8 @@
 
 use super::Volumes;
 use super::atomic::{File, Payload};
-use crate::api::ObjectKind;
+use crate::api::{IssuedToken, ObjectKind};
+use crate::clock::steady;
 use crate::pod::env::{self, Sources};
 use crate::pod::sandbox::id;
 use futures::future::join_all;
@@ -15,24 +16,35 @@ use std::collections::{BTreeMap, HashMap};
 pub(super) struct Tokens {
     /// By pod uid, volume and audience.
     pub(super) held: HashMap<(String, String, String), Token>,
-    /// Tokens that were requested before this time are renewed.
+    /// Tokens that were requested before this steady time are renewed.
     since: Timestamp,
 }
 
 pub(super) struct Token {
-    token: String,
-    issued: Timestamp,
-    expires: Timestamp,
+    issued: IssuedToken,
+    /// The steady time of the request.
+    requested: Timestamp,
+    /// How often a clock had jumped before.
+    jumps: u64,
     /// Whether the next refresh of its volume asks for it.
     is_refreshed: bool,
+}
+
+impl Token {
+    /// Whether it has to be renewed: after 80 % of its life or 24 hours, and after a jump of a clock, by which it may have expired or not be
+    /// valid yet.
+    fn is_due(&self, now: Timestamp, jumps: u64) -> bool {
+        let limit = (self.issued.life / 5 * 4).min(SignedDuration::from_hours(24));
+        jumps != self.jumps || now.duration_since(self.requested) >= limit
+    }
 }
 
 impl Volumes {
     /// Has all tokens renewed at the next refresh of their volumes. Returns when those in files are.
     pub async fn renew_tokens(&self) {
-        let since = Timestamp::now();
+        let since = steady();
         self.tokens.lock().since = since;
-        while self.tokens.lock().held.values().any(|token| token.is_refreshed && token.issued < since) {
+        while self.tokens.lock().held.values().any(|token| token.is_refreshed && token.requested < since) {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
     }
@@ -101,7 +113,7 @@ impl Volumes {
             self.downward(pod, d.items.as_ref(), mode, ips, &mut out)?;
         } else if let Some(t) = &s.service_account_token {
             let seconds = t.expiration_seconds.unwrap_or(3600);
-            let (token, _) = self.token(pod, &v.name, t.audience.as_deref(), seconds).await?;
+            let token = self.token(pod, &v.name, t.audience.as_deref(), seconds).await?.token;
             let user = single_user(pod);
             let group = pod.spec.as_ref().and_then(|s| s.security_context.as_ref()).and_then(|s| s.fs_group);
             let mode = if user.is_some() || group.is_some() { 0o600 } else { mode };
@@ -112,42 +124,37 @@ impl Volumes {
         Ok(out)
     }
 
-    /// A token for a volume with its expiry, renewed after 80 % of its lifetime or 24 hours.
+    /// A token for a volume, which is renewed if that is due.
     pub(super) async fn token(
         &self,
         pod: &Pod,
         volume: &str,
         audience: Option<&str>,
         seconds: i64,
-    ) -> Result<(String, Timestamp), String> {
+    ) -> Result<IssuedToken, String> {
         let uid = id(pod).uid;
         let key = (uid.to_owned(), volume.to_owned(), audience.unwrap_or_default().to_owned());
-        let now = Timestamp::now();
+        let (now, jumps) = (steady(), *self.api.clocks().jumps().borrow());
         let since = self.tokens.lock().since;
-        if let Some(t) = self.tokens.lock().held.get(&key).filter(|t| t.issued >= since) {
-            let life = t.expires.duration_since(t.issued);
-            let age = now.duration_since(t.issued);
-            if age.as_secs() < life.as_secs() * 4 / 5 && age < SignedDuration::from_hours(24) {
-                return Ok((t.token.clone(), t.expires));
-            }
+        let is_current = |t: &&Token| t.requested >= since && !t.is_due(now, jumps);
+        if let Some(t) = self.tokens.lock().held.get(&key).filter(is_current) {
+            return Ok(t.issued.clone());
         }
         match self.api.token(pod, audience, seconds).await {
-            Ok((token, expires)) => {
+            Ok(issued) => {
                 let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
                 let is_refreshed = volumes.any(|v| v.name == volume && v.projected.is_some());
-                self.tokens
-                    .lock()
-                    .held
-                    .insert(key, Token { token: token.clone(), issued: now, expires, is_refreshed });
-                Ok((token, expires))
+                let token = Token { issued: issued.clone(), requested: now, jumps, is_refreshed };
+                self.tokens.lock().held.insert(key, token);
+                Ok(issued)
             }
-            Err(e) => match self.tokens.lock().held.get_mut(&key).filter(|t| t.expires > now) {
-                Some(t) => {
+            Err(e) => match self.tokens.lock().held.get_mut(&key) {
+                Some(t) if now.duration_since(t.requested) < t.issued.life => {
                     // Without its account, the token is invalid and gets no successor.
                     t.is_refreshed &= !e.is_not_found();
-                    Ok((t.token.clone(), t.expires))
+                    Ok(t.issued.clone())
                 }
-                None => Err(format!("failed to fetch token: {}", e.message)),
+                _ => Err(format!("failed to fetch token: {}", e.message)),
             },
         }
     }
@@ -245,4 +252,23 @@ fn select(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_renewed_by_its_age_and_after_a_jump_whatever_time_the_server_has() {
+        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        for server in [-7200, 0, 7200] {
+            for (life, due) in [(3600, 2880), (1_000_000, 86_400)] {
+                let (expires, life) = (at(server + life), SignedDuration::from_secs(life));
+                let issued = IssuedToken { token: String::new(), expires, life };
+                let token = Token { issued, requested: at(0), jumps: 1, is_refreshed: true };
+                assert!(!token.is_due(at(due - 1), 1) && token.is_due(at(due), 1), "{server} {life}");
+                assert!(token.is_due(at(1), 2));
+            }
+        }
+    }
 }

@@ -129,7 +129,7 @@ pub(super) fn host_path(path: &Path, kind: &str) -> Result<(), String> {
 }
 
 /// Mount points at or below a directory, outer ones first.
-pub(super) fn mounts_below(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn mounts_below(dir: &Path) -> Vec<PathBuf> {
     let dir = resolve_parent(dir);
     all_mounts().lines().filter_map(mount_point).filter(|p| p.starts_with(&dir)).collect()
 }

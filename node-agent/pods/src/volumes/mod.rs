@@ -13,7 +13,7 @@ pub mod drivers;
 mod env_file;
 mod growth;
 #[cfg(test)]
-mod isolation;
+pub(crate) mod isolation;
 pub mod local;
 mod mounts;
 mod ownership;
@@ -33,6 +33,7 @@ use claims::ClaimError;
 use content::Tokens;
 use csi::{InUse, RefusedSizes, Sizes, Turns};
 pub use directory::create_pods_directory;
+pub(crate) use directory::mounts_below;
 use directory::{empty_dir, host_path, is_mount_point, set_ownership, tmpfs, unmount_below};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use parking_lot::Mutex;
@@ -245,7 +246,10 @@ impl Volumes {
         let sc = pod.spec.as_ref().and_then(|s| s.security_context.as_ref());
         let group = sc.and_then(|s| s.fs_group).and_then(|g| u32::try_from(g).ok());
         if let Some(h) = &v.host_path {
-            return host_path(&dir, h.type_.as_deref().unwrap_or(""));
+            // It may be on a file server that does not answer.
+            let kind = h.type_.clone().unwrap_or_default();
+            let checked = tokio::task::spawn_blocking(move || host_path(&dir, &kind));
+            return checked.await.map_err(|e| e.to_string())?;
         }
         if let Some(e) = &v.empty_dir {
             let limit = e.size_limit.as_ref().and_then(crate::pod::resources::units);

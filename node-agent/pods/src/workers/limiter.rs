@@ -1,6 +1,7 @@
 //! Applies the bandwidth limits in a pod's annotations.
 
 use crate::api::Api;
+use crate::clock::steady;
 use crate::pod::rules;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
@@ -74,9 +75,7 @@ async fn follow(pods: Informer, network: Network, api: Api) {
             let uid = meta.uid.to_string();
             // Most pods have not changed since.
             let limiter = match limiters.remove(&uid) {
-                Some((before, limiter))
-                    if Arc::ptr_eq(&before, &object) && limiter.is_current(Timestamp::now()) =>
-                {
+                Some((before, limiter)) if Arc::ptr_eq(&before, &object) && limiter.is_current(steady()) => {
                     current.insert(uid, (before, limiter));
                     continue;
                 }
@@ -86,7 +85,7 @@ async fn follow(pods: Informer, network: Network, api: Api) {
             let Some(sandbox) = network.sandbox(&meta.namespace, &meta.name).await else { continue };
             let Ok(pod) = object.decode::<Pod>() else { continue };
             let mut limiter = limiter.unwrap_or_default();
-            limiter.apply(&network, &api, &pod, &sandbox, Timestamp::now()).await;
+            limiter.apply(&network, &api, &pod, &sandbox, steady()).await;
             current.insert(uid, (object, limiter));
         }
         limiters = current;
@@ -104,7 +103,7 @@ mod tests {
 
     #[test]
     fn limits_are_applied_again_after_a_while() {
-        let (now, applied) = (Timestamp::now(), Some(("sandbox".to_owned(), Ok(Limits::default()))));
+        let (now, applied) = (steady(), Some(("sandbox".to_owned(), Ok(Limits::default()))));
         let limiter = Limiter { applied, reapply_at: now + REAPPLY_INTERVAL, failure: None };
         assert!(!Limiter::default().is_current(now));
         assert!(limiter.is_current(now) && !limiter.is_current(now + REAPPLY_INTERVAL));

@@ -4,6 +4,7 @@
 use crate::pod::observed::State;
 use crate::pod::sandbox::{PodId, id};
 use crate::workers::Pods;
+use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::Offset};
 use skep_object::Quantity;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -96,7 +97,7 @@ async fn rotate_all(pods: &Pods, size: u64, files: usize) {
 
 /// Deletes the oldest rotated logs and renames a log, with the time as suffix. Returns the new path.
 fn rotate(log: &Path, files: usize) -> std::io::Result<PathBuf> {
-    let stamp = jiff::Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
+    const FORMAT: &str = "%Y%m%d-%H%M%S";
     let (dir, name) = (log.parent().unwrap_or(Path::new("/")), log.file_name().unwrap_or_default());
     let prefix = format!("{}.", name.to_string_lossy());
     let mut old: Vec<PathBuf> = std::fs::read_dir(dir)?
@@ -105,6 +106,13 @@ fn rotate(log: &Path, files: usize) -> std::io::Result<PathBuf> {
         .filter(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&prefix)))
         .collect();
     old.sort();
+    // The names give the order of the files, also after the clock was set back.
+    let after = |path: &PathBuf| {
+        let time = DateTime::strptime(FORMAT, path.extension()?.to_str()?).ok()?;
+        time.checked_add(SignedDuration::from_secs(1)).ok()
+    };
+    let now = Offset::UTC.to_datetime(Timestamp::now());
+    let stamp = old.iter().filter_map(after).fold(now, DateTime::max).strftime(FORMAT).to_string();
     // The current log is renamed, and a new one is created.
     let surplus = (old.len() + 2).saturating_sub(files);
     for path in old.into_iter().take(surplus) {
@@ -159,5 +167,14 @@ mod tests {
         assert_eq!("10Mi".parse(), Ok(LogSize(Some(10 << 20))));
         assert_eq!("-1".parse(), Ok(LogSize(None)));
         assert!("0".parse::<LogSize>().is_err() && "much".parse::<LogSize>().is_err());
+    }
+
+    #[test]
+    fn a_rotated_log_is_the_latest_also_after_the_clock_was_set_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("0.log");
+        std::fs::write(dir.path().join("0.log.29991231-235959"), "earlier").unwrap();
+        std::fs::write(&log, "current").unwrap();
+        assert_eq!(rotate(&log, 5).unwrap(), dir.path().join("0.log.30000101-000000"));
     }
 }

@@ -6,6 +6,8 @@ pub mod checkpoints;
 pub mod context;
 pub mod counters;
 mod cpusets;
+#[cfg(test)]
+mod damage_tests;
 pub mod host_files;
 pub mod limiter;
 pub mod log_rotation;
@@ -26,9 +28,10 @@ use crate::pod::cgroups::{self, Weights};
 use crate::pod::manifest::{adopt_api_pod, resume};
 use crate::pod::observed::State;
 use crate::pod::resources::Qos;
+use crate::pod::rules;
 use crate::pod::sandbox::{id, qos_cgroup};
 use crate::workers::context::Context;
-use crate::workers::pod_removals::PodRemovals;
+use crate::workers::pod_removals::{PodRemoval, PodRemovals};
 use crate::workers::static_pods::Manifests;
 use crate::workers::worker::{Message, PodSnapshot, Worker};
 use futures::future::LocalBoxFuture;
@@ -79,6 +82,8 @@ pub struct Pods {
     pub(crate) waiting: Arc<Mutex<BTreeMap<String, Timestamp>>>,
     /// What the pods request that hold resources.
     pub(crate) requested: Arc<Mutex<KnownRequests>>,
+    /// New pods whose device plugins do not answer, by uid.
+    deferred: Arc<Mutex<BTreeMap<String, Arc<Pod>>>>,
     /// Uids of all pods in the runtime's last listing.
     listed: Arc<Mutex<HashSet<String>>>,
     /// Uids of the pods there that belong to another agent.
@@ -103,7 +108,7 @@ const RELIST_MIN: Duration = Duration::from_millis(50);
 const RELIST_PAUSE: u32 = 4;
 /// Maximum interval between updates of the CPU weights; resizes cause no notification.
 const WEIGHT_PERIOD: Duration = Duration::from_secs(60);
-/// Interval between checks of the CPUs that containers may use.
+/// Interval between checks of the CPUs that containers may use, and of device plugins that do not answer.
 const CPU_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long to wait for the API server at the start before the agent goes on with the pods that it knows.
@@ -170,6 +175,7 @@ impl Pods {
             workers: Arc::new(Mutex::new(HashMap::new())),
             waiting: Arc::default(),
             requested: Arc::default(),
+            deferred: Arc::default(),
             listed: Arc::default(),
             foreign: Arc::default(),
             relist_now: Arc::new(Notify::new()),
@@ -201,6 +207,14 @@ impl Pods {
     /// All pods.
     pub fn list(&self) -> Vec<PodSnapshot> {
         self.workers.lock().values().map(|h| h.snapshot.read().clone()).collect()
+    }
+
+    /// Statistics of the running containers.
+    pub(crate) async fn container_stats(&self) -> crate::cri::Result<Vec<cri::ContainerStats>> {
+        // Asked for a pod without containers, containerd waits for the shims of all.
+        let running = self.list().into_iter().filter(|s| s.observed.any_running());
+        let uids: Vec<String> = running.map(|s| id(&s.pod).uid.to_owned()).collect();
+        self.cx.rt.stats(&uids).await
     }
 
     /// Runs until the informer ends. `pods` contains the pods bound to this node. `connected` completes when the API server has listed them
@@ -264,6 +278,8 @@ impl Pods {
         let mut took = Duration::ZERO;
         let mut files = tokio::time::interval(MANIFEST_PERIOD);
         files.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let clocks = self.cx.api.clocks();
+        let (mut jumps, mut limiting) = (clocks.jumps(), None);
         loop {
             let pause = relist_interval(is_requested, self.events.load(Ordering::Relaxed), took);
             tokio::select! {
@@ -277,7 +293,11 @@ impl Pods {
                     Some(c) => self.apply_change(&c).await,
                     None => return,
                 },
+                Ok(()) = jumps.changed() => {
+                    self.workers.lock().values().for_each(|h| drop(h.tx.send(Message::ClockJumped)));
+                }
                 _ = files.tick() => {
+                    clocks.note_own(Timestamp::now());
                     let wanted = self.read_manifests(&mut manifests);
                     self.follow_manifests(wanted).await;
                 }
@@ -291,7 +311,13 @@ impl Pods {
                     took = listed_at - began;
                 }
                 _ = remove_orphaned_files.tick() => self.remove_orphaned_files(&pods),
-                _ = cpus.tick() => self.limit_cpus().await,
+                _ = cpus.tick() => {
+                    self.limit_cpus(&mut limiting);
+                    let deferred: Vec<Arc<Pod>> = self.deferred.lock().values().cloned().collect();
+                    for pod in deferred {
+                        self.apply_pod(pod, Origin::New).await;
+                    }
+                }
             }
         }
     }
@@ -359,6 +385,7 @@ impl Pods {
     /// Ends a pod whose object or manifest was deleted.
     pub(crate) fn end(&self, uid: &str) {
         self.cx.saved().forget(uid);
+        self.deferred.lock().remove(uid);
         if let Some(h) = self.workers.lock().get_mut(uid) {
             // Its resources are free for the scheduler, so they have to be free here, too.
             h.admitted = false;
@@ -383,6 +410,9 @@ impl Pods {
             self.track_resize(&pod);
             self.resize().await;
             self.send(&uid, Message::Pod(pod));
+            return;
+        }
+        if origin == Origin::New && self.defer(&pod).await {
             return;
         }
         if origin == Origin::New {
@@ -426,6 +456,27 @@ impl Pods {
             self.track_resize(&pod);
             self.changed.notify_one();
         }
+    }
+
+    /// Whether a new pod has to wait because its device plugin does not answer: its admission would delay all other pods.
+    async fn defer(&self, pod: &Arc<Pod>) -> bool {
+        let uid = id(pod).uid;
+        let was_deferred = self.deferred.lock().remove(uid).is_some();
+        if rules::is_terminating(pod) {
+            return false;
+        }
+        let Some(resource) = self.cx.assignments.silent_plugin(pod).await else { return false };
+        // Manifests are applied again and again.
+        if !is_static(pod) {
+            self.deferred.lock().insert(uid.to_owned(), pod.clone());
+            if !was_deferred {
+                let message = format!(
+                    "Waiting for the device plugin of {resource}, which does not answer; restart it if it hangs"
+                );
+                self.cx.api.warning(pod, None, "DevicePluginNotResponding", message);
+            }
+        }
+        true
     }
 
     /// Writes the CPU weights of the QoS cgroups. That of Guaranteed pods has all others in it, and the limits of all pods together.
@@ -498,7 +549,7 @@ impl Pods {
             let known: HashSet<String> = pods.list().iter().map(|o| o.meta().uid.to_string()).collect();
             for (uid, l) in orphans {
                 if !known.contains(&uid) && self.is_own(&uid) {
-                    self.remove_orphan(&uid, &l).await;
+                    self.remove_orphan(uid, l);
                 }
             }
         }
@@ -522,21 +573,25 @@ impl Pods {
         false
     }
 
-    async fn remove_orphan(&self, uid: &str, l: &PodListing) {
+    /// Removes a pod in the background, since its shim may hang.
+    fn remove_orphan(&self, uid: String, l: PodListing) {
+        let Some(begun) = self.removals.begin(&uid) else { return };
         tracing::info!(%uid, "removing orphaned pod");
-        if let Err(error) = self.cx.rt.remove_pod(l, 2).await {
-            return tracing::warn!(%uid, %error, "cannot remove orphaned pod");
-        }
-        if let Some(m) = l.0.first().and_then(|s| s.metadata.as_ref()) {
-            removal::remove(vec![self.cx.node.pod_logs(&m.namespace, &m.name, uid)]);
-        }
-        self.remove_files(uid.to_owned(), Vec::new());
+        let pods = self.clone();
+        tokio::spawn(async move {
+            if let Err(error) = pods.cx.rt.remove_pod(&l, 2).await {
+                return tracing::warn!(%uid, %error, "cannot remove orphaned pod");
+            }
+            if let Some(m) = l.0.first().and_then(|s| s.metadata.as_ref()) {
+                removal::remove(vec![pods.cx.node.pod_logs(&m.namespace, &m.name, &uid)]);
+            }
+            pods.remove_files(begun, uid, Vec::new());
+        });
     }
 
     /// Removes the directory of a deleted pod and these cgroups in the background, since drivers may have to unmount volumes. What is left
     /// is found again.
-    fn remove_files(&self, uid: String, cgroups: Vec<String>) {
-        let Some(removal) = self.removals.begin(&uid) else { return };
+    fn remove_files(&self, removal: PodRemoval, uid: String, cgroups: Vec<String>) {
         // A static pod may come back with the same uid, and has to be admitted then.
         self.cx.allocations.forget(&uid);
         let cx = self.cx.clone();
@@ -573,7 +628,9 @@ impl Pods {
             left.entry(uid).or_default().push(cgroup);
         }
         for (uid, cgroups) in left.into_iter().filter(|(uid, _)| !known.contains(uid)) {
-            self.remove_files(uid, cgroups);
+            if let Some(removal) = self.removals.begin(&uid) {
+                self.remove_files(removal, uid, cgroups);
+            }
         }
         removal::remove(removal::orphaned(&self.cx.node.log_dir, |uid| known.contains(uid)));
         let all = self.list();

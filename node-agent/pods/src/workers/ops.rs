@@ -1,6 +1,7 @@
 //! Executes the [`Action`](crate::pod::plan::Action)s of the pod state machine.
 
 use crate::cgroup::Cgroups;
+use crate::clock::steady;
 use crate::pod::admit::Rejection;
 use crate::pod::allocation::Size;
 use crate::pod::observed::{ObservedPod, Outcome, StartError};
@@ -13,7 +14,7 @@ use crate::volumes::TearDownError;
 use crate::workers::context::Context;
 use crate::workers::sandboxes;
 use crate::workers::start_guard::StartGuard;
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +42,7 @@ pub enum OpResult {
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
 
 fn start_failed(reason: &str, message: impl Into<String>) -> OpResult {
-    let retry_at = Timestamp::now() + RETRY;
+    let retry_at = steady() + RETRY;
     OpResult::StartFailed(StartError { reason: reason.into(), message: message.into(), retry_at })
 }
 

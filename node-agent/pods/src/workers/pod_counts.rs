@@ -108,7 +108,7 @@ mod tests {
             let pod = serde_json::from_value(json!({"metadata": {}, "status": {"phase": phase}})).unwrap();
             let containers = vec![Container { state, ..Container::default() }];
             let observed = Arc::new(ObservedPod { containers, ..ObservedPod::default() });
-            lifecycle(&PodSnapshot { pod: Arc::new(pod), observed, is_terminating })
+            lifecycle(&PodSnapshot { pod: Arc::new(pod), observed, is_terminating, kill_at: None })
         };
         assert_eq!(of("Running", State::Running, false), "sync");
         assert_eq!(of("Running", State::Running, true), "terminating");

@@ -22,7 +22,9 @@ pub struct UserNamespaces {
 }
 
 fn read(path: &Path) -> Result<Option<Mapping>, String> {
-    let fail = |why: String| format!("cannot read the users of a pod in {}: {why}", path.display());
+    let fail = |why: String| {
+        format!("cannot read the users of a pod in {}: {why}; delete the pod with that uid", path.display())
+    };
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -54,11 +56,14 @@ impl UserNamespaces {
         read(&self.pods.join(uid).join(FILE))
     }
 
-    /// The users of a pod, which no other pod has; chosen at the first call.
+    /// The users of a pod, which no other pod has, for a new sandbox; chosen at the first call.
     pub fn get_or_choose(&self, uid: &str) -> Result<Mapping, String> {
         let _choice = self.choice.lock();
-        if let Some(mapping) = self.get(uid)? {
-            return Ok(mapping);
+        match self.get(uid) {
+            Ok(Some(mapping)) => return Ok(mapping),
+            Ok(None) => {}
+            // Nothing of the pod runs, so it can have other users.
+            Err(why) => self.release(uid).map_err(|_| why)?,
         }
         let mut used = Vec::new();
         for entry in fs::read_dir(&self.pods).into_iter().flatten().flatten() {
@@ -100,5 +105,16 @@ mod tests {
         // With an unreadable record, two pods could get the same users.
         fs::write(dir.path().join("pods/b").join(FILE), r#"{"format":9,"first":65536}"#).unwrap();
         assert!(restarted.get_or_choose("d").unwrap_err().contains("unsupported format 9"));
+    }
+
+    #[test]
+    fn a_new_sandbox_replaces_a_damaged_record() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = UserNamespaces::new(&Node { data_dir: dir.path().into(), ..Node::default() });
+        let users = all.get_or_choose("a").unwrap();
+        for damage in skep_testing::damage::Damage::ALL {
+            damage.apply(&dir.path().join("pods/a").join(FILE)).unwrap();
+            assert_eq!((all.get_or_choose("a"), all.get("a")), (Ok(users), Ok(Some(users))), "{damage:?}");
+        }
     }
 }

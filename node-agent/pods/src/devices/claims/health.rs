@@ -1,6 +1,7 @@
 //! Follows the health of devices that drivers of ResourceClaims report.
 
 use super::DeviceClaims;
+use crate::clock::steady;
 use crate::devices::core::allocated_devices::add_claimed;
 use crate::devices::core::device_health::WatchHealthRequest;
 use crate::grpc::{CallError, Client};
@@ -34,7 +35,7 @@ impl DeviceClaims {
         let client = Client::new(plugin.endpoint.clone())?;
         let mut reports = client.stream(WatchHealthRequest {}).await?;
         while let Some(report) = reports.message().await? {
-            self.0.health.lock().update(&plugin.name, report, Timestamp::now());
+            self.0.health.lock().update(&plugin.name, report, steady());
             self.0.health_changed.notify_one();
         }
         Ok(())

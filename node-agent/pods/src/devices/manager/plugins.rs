@@ -11,7 +11,9 @@ use crate::devices::core::devices::{Choice, Devices, check_plugin, check_registr
 use crate::grpc::rpc::{Call, Empty};
 use crate::grpc::{self, CallError, Client, HttpRequest, HttpResponse};
 use crate::plugins::{PluginHandler, messages};
+use k8s_openapi::api::core::v1::Pod;
 use skep_macros::dyn_async;
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -25,6 +27,8 @@ const SOCKET: &str = "kubelet.sock";
 const KIND: &str = "DevicePlugin";
 /// Time limit of a call. New pods wait for it one after the other.
 const LIMIT: Duration = Duration::from_secs(30);
+/// Time limit for a plugin to show that it does not hang, and the pause after which it is asked again.
+const PING: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
 /// How long to wait for a plugin that registers before it listens, and between attempts.
 const START: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(200);
@@ -39,6 +43,8 @@ pub(super) struct Plugin {
     options: DevicePluginOptions,
     /// Follows its devices.
     follower: AbortHandle,
+    /// When it last failed to answer in time.
+    silent_at: Option<Instant>,
 }
 
 /// Removes the sockets of plugins: they register again when theirs is gone.
@@ -125,7 +131,7 @@ impl Assignments {
         tracing::info!(%resource, socket = %socket.display(), "device plugin registered");
         let mut state = self.0.state.lock();
         let follower = tokio::spawn(self.clone().follow(client.clone(), resource.clone())).abort_handle();
-        let plugin = Plugin { client, options, follower };
+        let plugin = Plugin { client, options, follower, silent_at: None };
         if let Some(before) = state.plugins.insert(resource.clone(), plugin) {
             before.follower.abort();
         }
@@ -172,6 +178,28 @@ impl Assignments {
     fn plugin(&self, resource: &str) -> Option<(Client, DevicePluginOptions)> {
         let state = self.0.state.lock();
         state.plugins.get(resource).map(|plugin| (plugin.client.clone(), plugin.options))
+    }
+
+    /// A resource of the pod whose plugin hangs.
+    pub(crate) async fn silent_plugin(&self, pod: &Pod) -> Option<String> {
+        let spec = pod.spec.as_ref()?;
+        let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+        let limits = containers.filter_map(|c| c.resources.as_ref()?.limits.as_ref());
+        let resources: BTreeSet<&String> = limits.flat_map(|limits| limits.keys()).collect();
+        for resource in resources {
+            let known = self.0.state.lock().plugins.get(resource).map(|it| (it.client.clone(), it.silent_at));
+            let Some((client, silent_at)) = known else { continue };
+            if silent_at.is_some_and(|at| at.elapsed() < PING.1) {
+                return Some(resource.clone());
+            }
+            if tokio::time::timeout(PING.0, client.call(OptionsRequest {}, LIMIT)).await.is_err() {
+                if let Some(plugin) = self.0.state.lock().plugins.get_mut(resource) {
+                    plugin.silent_at = Some(Instant::now());
+                }
+                return Some(resource.clone());
+            }
+        }
+        None
     }
 
     /// Chooses devices, as the plugin prefers.

@@ -197,3 +197,30 @@ async fn unreadable_checkpoint_does_not_keep_the_agent_from_starting() {
         assert!(Assignments::open(dir.path(), Inventory::default()).resources().is_empty(), "{text}");
     }
 }
+
+#[tokio::test]
+async fn plugin_that_hangs_delays_only_the_pods_that_need_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let sockets = dir.path().join("device-plugins");
+    let assignments = Assignments::open(dir.path(), Inventory::default());
+    assignments.serve_plugins(&sockets).unwrap();
+    let (_devices, lists) = unbounded_channel();
+    let lists = Arc::new(Mutex::new(Some(lists)));
+    let process = Arc::new(tokio::sync::RwLock::new(()));
+    let running = process.clone();
+    tokio::spawn(grpc::serve(grpc::listen(&sockets.join("a.sock")).unwrap(), move |request| {
+        let (running, lists) = (running.clone(), lists.clone());
+        async move {
+            drop(running.read().await);
+            answer(lists, request).await
+        }
+    }));
+    register_at(&sockets).await.unwrap();
+    let stopped = process.write().await;
+    assert_eq!(assignments.silent_plugin(&pod("a", 1)).await.as_deref(), Some(GPU));
+    let other = serde_json::from_value(json!({"spec": {"containers": [{"name": "c"}]}})).unwrap();
+    assert_eq!(assignments.silent_plugin(&other).await, None);
+    drop(stopped);
+    let answers = async || assignments.silent_plugin(&pod("a", 1)).await.is_none();
+    skep_testing::wait::until("the plugin is asked again", answers).await;
+}

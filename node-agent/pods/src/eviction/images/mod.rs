@@ -2,6 +2,7 @@
 
 pub mod plan;
 
+use crate::clock::steady;
 use crate::eviction::images::plan::{Disk, ImageInfo, Images, Policy};
 use crate::images::core::name::ImageName;
 use crate::pod::image_volume;
@@ -132,13 +133,13 @@ impl ImageCollector {
     /// Records which images exist and which are in use; returns the time of that.
     async fn update(&self, known: &mut Images) -> Result<Timestamp, String> {
         let cx = self.pods.context();
-        let listed_at = Timestamp::now();
+        let listed_at = steady();
         let images = cx.rt.images().await.map_err(|e| e.to_string())?;
         cx.images.retain_records(&images, listed_at);
         let containers: Vec<cri::Container> =
             cx.rt.list().await.map_err(|e| e.to_string())?.into_values().flat_map(|l| l.1).collect();
         let sandbox = cx.rt.sandbox_image().await.unwrap_or_default();
-        let now = Timestamp::now();
+        let now = steady();
         let all: Vec<ImageInfo> = images.iter().map(|i| image_info(i, &sandbox)).collect();
         known.update(&all, &in_use(&images, &containers, &volume_images(&self.pods)), now);
         Ok(now)

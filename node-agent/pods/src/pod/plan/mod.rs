@@ -5,7 +5,7 @@
 mod termination;
 
 use super::backoff::Backoff;
-use super::observed::{Container as ObservedContainer, ObservedPod, Op, Outcome, State};
+use super::observed::{Container as ObservedContainer, ObservedPod, Op, Outcome, State, stamp};
 use super::restart_reason::RestartReason;
 pub use super::status::View;
 use super::status::{self, Waiting};
@@ -221,7 +221,7 @@ impl Planner<'_> {
     fn deadline(&self) -> Option<Timestamp> {
         let seconds = self.spec.active_deadline_seconds?;
         let start = self.view.pod.status.as_ref()?.start_time.as_ref()?;
-        start.0.checked_add(SignedDuration::from_secs(seconds)).ok()
+        self.view.state.steady(start.0).checked_add(SignedDuration::from_secs(seconds)).ok()
     }
 
     fn next_attempt(&self, name: &str) -> u32 {
@@ -386,7 +386,8 @@ impl Planner<'_> {
             let is_corrected =
                 ended.is_some_and(|s| spec::find(self.spec, name).is_some_and(|c| image_has_changed(&c, s)));
             let former = self.view.state.backoff.get(name).filter(|_| !is_corrected);
-            if let Some(end) = ended.and_then(|c| stamp(c.finished_at)) {
+            if let Some(end) = ended.and_then(|c| stamp(c.finished_at)).map(|end| self.view.state.steady(end))
+            {
                 if let Some(until) = Backoff::waiting_until(former, end, self.view.now) {
                     let d = former.map(Backoff::delay).unwrap_or_default();
                     self.wait.insert(
@@ -694,9 +695,4 @@ impl Planner<'_> {
             self.actions.push(Action::Collect { containers, sandboxes });
         }
     }
-}
-
-/// Converts nanoseconds since the epoch; `None` for 0.
-fn stamp(ns: i64) -> Option<Timestamp> {
-    if ns <= 0 { None } else { Timestamp::from_nanosecond(i128::from(ns)).ok() }
 }

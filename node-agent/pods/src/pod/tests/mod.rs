@@ -1,6 +1,7 @@
 //! Tests of the pod state machine, step by step.
 
 mod admission;
+mod clocks;
 mod endpoint_removal;
 mod evicting;
 mod isolation;
@@ -54,6 +55,8 @@ struct World {
     observed: ObservedPod,
     state: WorkerState,
     now: i64,
+    /// Seconds by which the wall clock is ahead.
+    ahead: i64,
     host: Vec<String>,
     longest_backoff: SignedDuration,
 }
@@ -65,6 +68,7 @@ impl World {
             observed: ObservedPod::default(),
             state: WorkerState::default(),
             now: 0,
+            ahead: 0,
             host: vec!["10.0.0.1".into()],
             longest_backoff: backoff::MAX,
         }
@@ -88,6 +92,7 @@ impl World {
             observed: &self.observed,
             state: &self.state,
             now: at(self.now),
+            wall: at(self.now + self.ahead),
             host_ips: &self.host,
             longest_backoff: self.longest_backoff,
         })
@@ -95,6 +100,7 @@ impl World {
 
     /// Computes the plan and keeps its results like a worker does.
     fn step(&mut self) -> Plan {
+        self.state.note_times(&self.pod, &self.observed, at(self.now), at(self.now + self.ahead));
         let p = self.plan();
         self.pod.status = Some(p.status.clone());
         for (n, b) in &p.backoff {
@@ -129,9 +135,9 @@ impl World {
                 attempt,
                 sandbox_id: self.observed.sandboxes.first().map(|s| s.id.clone()).unwrap_or_default(),
                 state,
-                created_at: ns(self.now),
-                started_at: ns(self.now),
-                finished_at: if state == State::Exited { ns(self.now) } else { 0 },
+                created_at: ns(self.now + self.ahead),
+                started_at: ns(self.now + self.ahead),
+                finished_at: if state == State::Exited { ns(self.now + self.ahead) } else { 0 },
                 exit_code: code,
                 pod_restarts,
                 image: "i".into(),

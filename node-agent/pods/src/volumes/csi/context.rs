@@ -50,8 +50,8 @@ impl Volumes {
         let mut tokens = Vec::new();
         for (audience, seconds) in &policy.tokens {
             let seconds = seconds.unwrap_or(TOKEN_SECONDS);
-            let (token, expires) = self.token(pod, &volume.name, Some(audience.as_str()), seconds).await?;
-            tokens.push((audience.clone(), token, expires));
+            let issued = self.token(pod, &volume.name, Some(audience.as_str()), seconds).await?;
+            tokens.push((audience.clone(), issued.token, issued.expires));
         }
         if !tokens.is_empty() {
             let texts = if policy.has_secret_tokens { &mut secrets } else { &mut attributes };

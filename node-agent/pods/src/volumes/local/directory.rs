@@ -52,12 +52,22 @@ impl Directory {
     /// would stay.
     fn check(&self) -> io::Result<()> {
         let record = match fs::read(&self.record) {
-            Ok(text) => serde_json::from_slice::<Record>(&text)?,
+            Ok(text) => serde_json::from_slice::<Record>(&text).ok(),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(error),
         };
-        let is_same = || fs::metadata(&self.path).is_ok_and(|found| found.ino() == record.inode);
-        if record.format == FORMAT && (record.path != self.path || is_same()) {
+        let is_there = match record {
+            Some(record) => {
+                let is_same = || fs::metadata(&self.path).is_ok_and(|found| found.ino() == record.inode);
+                record.format == FORMAT && (record.path != self.path || is_same())
+            }
+            // The record is damaged, but any volume shows that the disk is mounted.
+            None => {
+                let mut entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
+                entries.any(|entry| entry.file_name().to_str().is_some_and(is_volume_name))
+            }
+        };
+        if is_there {
             return Ok(());
         }
         Err(Error::other(format!(
@@ -168,5 +178,22 @@ mod tests {
         fs::remove_dir(&dir).unwrap();
         fs::rename(&disk, &dir).unwrap();
         volumes.carry_out("pvc-1", Work::Remove).unwrap();
+    }
+
+    #[test]
+    fn a_damaged_record_is_written_again_if_the_volumes_are_there() {
+        let root = tempfile::tempdir().unwrap();
+        let volumes = Directory::new(root.path().join("volumes"), root.path());
+        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        let record = fs::read(&volumes.record).unwrap();
+        for damage in skep_testing::damage::Damage::ALL {
+            damage.apply(&volumes.record).unwrap();
+            volumes.carry_out("pvc-2", Work::Create).unwrap();
+            assert_eq!(fs::read(&volumes.record).unwrap(), record, "{damage:?}");
+        }
+        fs::write(&volumes.record, "").unwrap();
+        fs::remove_dir_all(volumes.path()).unwrap();
+        let refusal = volumes.carry_out("pvc-3", Work::Create).unwrap_err();
+        assert!(refusal.contains("mount their disk, or delete") && refusal.contains(FILE), "{refusal}");
     }
 }

@@ -4,6 +4,7 @@
 mod probes;
 mod refresh;
 
+use crate::clock::steady;
 use crate::cri::PodListing;
 use crate::pod::admit::{Rejection, is_static};
 use crate::pod::manifest::adopt_api_pod;
@@ -45,6 +46,8 @@ pub enum Message {
     Listed(PodListing, Instant),
     /// The health of its devices may have changed.
     DevicesChanged,
+    /// A clock has jumped, so that the tokens in its volumes may be invalid.
+    ClockJumped,
     /// An operation has completed.
     Done(Op, OpResult),
     /// A probe has reached a threshold: container id, kind and result.
@@ -77,6 +80,8 @@ pub struct PodSnapshot {
     pub observed: Arc<ObservedPod>,
     /// Whether the pod ends or has ended, for whatever reason.
     pub is_terminating: bool,
+    /// The steady time at which its containers are killed, while it waits for them to stop.
+    pub kill_at: Option<Timestamp>,
 }
 
 /// Worker of one pod.
@@ -135,7 +140,7 @@ impl Worker {
         rx: mpsc::UnboundedReceiver<Message>,
         snapshot: Arc<parking_lot::RwLock<PodSnapshot>>,
     ) -> Self {
-        let refresh_at = Timestamp::now();
+        let refresh_at = steady();
         let state =
             WorkerState { resize_conditions: resize::ResizeConditions::read(&pod), ..WorkerState::default() };
         let mut out = Self {
@@ -228,7 +233,7 @@ impl Worker {
         loop {
             let wake = self.step().await;
             let Some(wake) = wake else { return };
-            let pause = Duration::try_from(wake.duration_since(Timestamp::now())).unwrap_or(Duration::ZERO);
+            let pause = Duration::try_from(wake.duration_since(steady())).unwrap_or(Duration::ZERO);
             tokio::select! {
                 m = self.rx.recv() => match m {
                     Some(m) => self.handle_message(m).await,
@@ -314,6 +319,7 @@ impl Worker {
             Message::Deleted => self.state.orphaned = true,
             // The next step reads it.
             Message::DevicesChanged => {}
+            Message::ClockJumped => self.refresh_at = steady(),
             // It may lack a container that was created meanwhile, which would be created again.
             Message::Listed(_, requested) if requested < self.read_at => self.read_runtime().await,
             Message::Listed(l, _) => self.observe(&l, false).await,
@@ -340,9 +346,8 @@ impl Worker {
                     Err(message) => {
                         tracing::debug!(pod = %rules::describe(&self.pod), %message, "cannot update pod status");
                         self.sent = None;
-                        self.write_again_at = Some(
-                            Timestamp::now() + SignedDuration::from_millis(250 << self.write_failures.min(6)),
-                        );
+                        self.write_again_at =
+                            Some(steady() + SignedDuration::from_millis(250 << self.write_failures.min(6)));
                         self.write_failures = self.write_failures.saturating_add(1);
                     }
                 }
@@ -359,7 +364,7 @@ impl Worker {
                 // ConfigMap or Secret reloaded immediately.
                 self.cx.api.mark_outdated(&p);
                 let soon = self.refreshed_at + SignedDuration::from_secs(1);
-                self.refresh_at = self.refresh_at.min(soon.max(Timestamp::now()));
+                self.refresh_at = self.refresh_at.min(soon.max(steady()));
             }
             self.raw = p;
             self.apply_allocation();
@@ -382,7 +387,7 @@ impl Worker {
         if matches!(done, OpResult::SandboxFailed | OpResult::StartFailed(_)) {
             self.count_start(true);
         }
-        let now = Timestamp::now();
+        let now = steady();
         match (&op, done) {
             (Op::Sandbox, OpResult::Succeeded) => {
                 self.state.sandbox_failures = 0;
@@ -415,7 +420,7 @@ impl Worker {
             }
             (Op::Finish, _) => self.finish_again_at = Some(now + SignedDuration::from_secs(1)),
             (Op::Resize, OpResult::ResizeFailed(message)) => {
-                let event = self.state.resize_conditions.fail(&self.pod, &message, now);
+                let event = self.state.resize_conditions.fail(&self.pod, &message, Timestamp::now());
                 self.record_event(event);
                 self.state.resize_retry_at = Some(now + SignedDuration::from_secs(10));
             }
@@ -435,6 +440,7 @@ impl Worker {
             observed: &self.observed,
             state: &self.state,
             now,
+            wall: Timestamp::now(),
             host_ips: &self.cx.node.ips,
             longest_backoff: self.cx.node.settings.longest_backoff,
         }
@@ -443,14 +449,15 @@ impl Worker {
     /// Runs the state machine and starts its actions. Returns the time of the next run; `None` if the pod is
     /// gone.
     async fn step(&mut self) -> Option<Timestamp> {
-        let now = Timestamp::now();
+        let now = steady();
+        self.state.note_times(&self.pod, &self.observed, now, Timestamp::now());
         let terminates = self.view(now).is_terminating();
         self.state.actuated = self.cx.allocations.actuated(id(&self.pod).uid);
         self.state.devices = self.cx.allocated_devices(&self.pod, now);
         if !terminates && let Some(spec) = &self.pod.spec {
             let in_progress = !resize::changes(spec, &self.observed, &self.state.actuated).is_empty()
                 || resize::pod_differs(spec, &self.state.actuated);
-            let event = self.state.resize_conditions.update(&self.pod, in_progress, now);
+            let event = self.state.resize_conditions.update(&self.pod, in_progress, Timestamp::now());
             self.record_event(event);
         }
         if terminates {
@@ -494,7 +501,10 @@ impl Worker {
         }
         self.probe();
         self.write(&p, now);
+        let grace = SignedDuration::from_secs(rules::termination_grace(&self.pod, &self.state));
+        let stopping_since = p.stopping_since.filter(|_| self.observed.any_sandbox_ready());
         *self.snapshot.write() = PodSnapshot {
+            kill_at: stopping_since.and_then(|since| since.checked_add(grace).ok()),
             pod: with_status(&self.raw, &p.status),
             observed: self.observed.clone(),
             is_terminating: self.view(now).is_terminating(),

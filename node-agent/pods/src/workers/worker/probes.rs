@@ -1,7 +1,8 @@
 //! Probe tasks of a pod's containers.
 
 use super::{Message, Worker};
-use crate::pod::observed::{Container as ObservedContainer, Outcome, State};
+use crate::clock::steady;
+use crate::pod::observed::{Container as ObservedContainer, Outcome, State, stamp};
 use crate::pod::probe::{self, Counter, Due, Kind, Timing};
 use crate::pod::sandbox::PodId;
 use crate::pod::{spec, status};
@@ -42,7 +43,7 @@ impl Worker {
     pub(super) fn probe(&mut self) {
         let Some(pod_spec) = self.pod.spec.clone() else { return };
         // However the pod ends: deleted, evicted, at its deadline, or with the machine.
-        let terminating = self.view(Timestamp::now()).is_terminating();
+        let terminating = self.view(steady()).is_terminating();
         let is_alive =
             |c: &&ObservedContainer| c.state == State::Running && !self.state.runs_post_start_hook(c);
         let alive: Vec<_> = self.observed.containers.iter().filter(is_alive).cloned().collect();
@@ -80,7 +81,7 @@ impl Worker {
                     pod: self.pod.clone(),
                     container: c.clone(),
                     id: observed.id.clone(),
-                    began: Timestamp::from_nanosecond(i128::from(observed.started_at)).unwrap_or_default(),
+                    began: stamp(observed.started_at).map(|time| self.state.steady(time)).unwrap_or_default(),
                     ip: self.ips().first().cloned().unwrap_or_default(),
                     kind,
                     stage: task.stage.subscribe(),
@@ -126,7 +127,7 @@ impl ProbeRunner {
         }
         let (mut count, mut reported) = (Counter::default(), None);
         loop {
-            let now = Timestamp::now();
+            let now = steady();
             let Stage { started, terminating } = *self.stage.borrow_and_update();
             match count.due(self.kind, &t, started, terminating, self.began, now) {
                 Due::Never => return,
