@@ -43,7 +43,7 @@ async fn a_leader_that_is_back_at_once_shows_what_it_has_acknowledged() {
     write(&stores[0], "key", "value").await;
 
     old.iter().zip(new).for_each(|(old, new)| copy(&old.0, &new.0));
-    let after = Network::of_patient_members();
+    let after = Network::new();
     let mut returned = Vec::new();
     for (dir, address) in new.iter().zip(ADDRESSES) {
         let config = after.config(&dir.0, address, address != ADDRESSES[0]);
