@@ -88,6 +88,8 @@ fn client_behind(cluster: &TestCluster, router: &Router) -> Result<PathBuf> {
     kernel::ensure_netns(&client)?;
     router.run(&format!("ip link add behind up type veth peer eth0 netns {}", client.display()))?;
     captured(&mut lan::ip_in(&client, "link set eth0 up"))?;
+    // With few ports, connections to a pod reuse those of earlier ones through the load balancer.
+    kernel::in_netns(Some(&client), || kernel::set_sysctl("net/ipv4/ip_local_port_range", "40000 41023"))??;
     let families = [("ipv4", "198.51.100.1", "24"), ("ipv6", "2001:db8:c::1", "64 nodad")];
     for (address, (family, gateway, length)) in CLIENT.iter().zip(families) {
         router.run(&format!("ip addr add {gateway}/{length} dev behind"))?;

@@ -131,9 +131,9 @@ pub mod tcp_flags {
 }
 
 /// Seconds without packets after which an entry expires. The values are those of `nf_conntrack` (kernel documentation,
-/// `networking/nf_conntrack-sysctl.rst`), with three exceptions for TCP. For established connections RFC 5382 (REQ-5)
-/// requires two hours and four minutes of a NAT. If only one side has closed, the other one may still send, for instance
-/// the answer to a long request: kube-proxy sets an hour. Closed connections are kept for as long as Linux keeps the ports
+/// `networking/nf_conntrack-sysctl.rst`), with three exceptions for TCP. For established connections kube-proxy sets
+/// a day. If only one side has closed, the other one may still send, for instance the answer to a long request: kube-proxy
+/// sets an hour. Closed connections are kept for as long as Linux keeps the ports
 /// of its own (TIME_WAIT). An SCTP association without a reply gets the timeout of a heartbeat, not the shorter one of
 /// INIT, since the entry does not tell which of them it began with.
 #[inline(always)]
@@ -142,7 +142,7 @@ pub const fn idle_timeout(protocol: u8, state: u16) -> u32 {
         proto::TCP if state & state::RST != 0 => 10,
         proto::TCP if state & state::OPENING != 0 || state & state::CLOSED == state::CLOSED => 60,
         proto::TCP if state & state::CLOSED != 0 => 3600,
-        proto::TCP if state & (state::REPLIED | state::FIN) == state::REPLIED => 7440,
+        proto::TCP if state & (state::REPLIED | state::FIN) == state::REPLIED => 86_400,
         proto::TCP => 120,
         proto::UDP if state & state::REPLIED != 0 => 120,
         proto::SCTP if state & state::RST != 0 => 10,
@@ -262,14 +262,14 @@ mod tests {
         let at = |state, last_seen| CtEntry { state, last_seen, ..CtEntry::default() };
         assert!(!at(0, 100).expired(proto::UDP, 130));
         assert!(at(0, 100).expired(proto::UDP, 131));
-        assert!(!at(state::REPLIED, 100).expired(proto::TCP, 100 + 7440));
-        assert!(at(state::REPLIED, 100).expired(proto::TCP, 100 + 7441));
+        assert!(!at(state::REPLIED, 100).expired(proto::TCP, 100 + 86_400));
+        assert!(at(state::REPLIED, 100).expired(proto::TCP, 100 + 86_401));
         assert!(at(state::REPLIED | state::RST, 100).expired(proto::TCP, 111));
         // A request with its reply is not a stream yet.
         let answered = |created| CtEntry { created, ..at(state::REPLIED, 100) };
         assert!(answered(99).expired(proto::UDP, 131) && !answered(99).expired(proto::UDP, 130));
         assert!(!answered(98).expired(proto::UDP, 220) && answered(98).expired(proto::UDP, 221));
-        assert!(!answered(100).expired(proto::TCP, 100 + 7440));
+        assert!(!answered(100).expired(proto::TCP, 100 + 86_400));
         // The clock of another CPU may be a second behind, which is not an age.
         assert!(!at(0, 100).expired(proto::UDP, 99));
     }
@@ -289,8 +289,8 @@ mod tests {
         assert_eq!(tcp(&[accepted]), 60);
         assert_eq!(tcp(&[accepted, asked, accepted]), 60, "repeated packets");
         assert_eq!(tcp(&[(Client, FIN | ACK)]), 60, "nobody has accepted it");
-        assert_eq!(tcp(&[accepted, (Client, ACK)]), 7440);
-        assert_eq!(tcp(&[accepted, (Client, ACK), asked]), 7440, "a forged packet");
+        assert_eq!(tcp(&[accepted, (Client, ACK)]), 86_400);
+        assert_eq!(tcp(&[accepted, (Client, ACK), asked]), 86_400, "a forged packet");
         assert_eq!(tcp(&[accepted, (Client, ACK), (Server, RST), asked, accepted]), 60, "opened again");
         assert_eq!(lives(proto::UDP, &[]), 30);
         assert_eq!(lives(proto::UDP, &[(Server, 0)]), 120);
@@ -317,7 +317,7 @@ mod tests {
         }
         let half_closed = at(state::REPLIED | state::FIN | state::CLIENT_FIN);
         for kept in [open, half_closed] {
-            assert!(!kept.releases_port(100 + 7440) && kept.releases_port(100 + 7441));
+            assert!(!kept.releases_port(100 + 86_400) && kept.releases_port(100 + 86_401));
         }
         // Also UDP, where this bit stays.
         let opening = at(state::REPLIED | state::OPENING);
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn states_of_older_versions_keep_their_meaning() {
-        for (state, timeout) in [(0, 120), (state::REPLIED, 7440), (state::REPLIED | state::FIN, 120)] {
+        for (state, timeout) in [(0, 120), (state::REPLIED, 86_400), (state::REPLIED | state::FIN, 120)] {
             assert_eq!(idle_timeout(proto::TCP, state), timeout);
         }
         assert_eq!(CtEntry::next_state(state::REPLIED, proto::TCP, ACK, Client), state::REPLIED);

@@ -27,7 +27,7 @@ fn connect(ctx: &SockAddrContext, family: Family) -> i32 {
     let Some(protocol) = sock::protocol(ctx) else { return ALLOW };
     let (addr, port) = sock::read(ctx, family);
     record!(ctx, "connect: protocol {} port {}", protocol, u16::from_be(port));
-    let chosen = match sock::choose(ctx, addr, port, protocol) {
+    let chosen = match sock::choose(ctx, addr, port, protocol, true) {
         Verdict::LeaveAlone => {
             if protocol == proto::UDP {
                 sock::forget_frontend(&SocketKey::new(sock::cookie(ctx), addr, port));

@@ -101,8 +101,13 @@ fn to_pod_address<F: Family>(
         return Ok(());
     }
     // SAFETY: the context is valid for the program's run.
-    if packet.tuple.proto == proto::UDP && unsafe { (*ctx.skb.skb).tc_index } != TRANSLATED {
-        dnat::leave_replies_alone(packet);
+    if packet.opens() && unsafe { (*ctx.skb.skb).tc_index } != TRANSLATED {
+        if packet.tuple.proto == proto::UDP {
+            dnat::leave_replies_alone(packet);
+        } else {
+            // Not only at the SYN-ACK: a pod in TIME_WAIT answers with an ACK, which the client has to reset.
+            dnat::replaces_ended(packet);
+        }
     }
     track_direct(packet).unpack().map(drop)
 }

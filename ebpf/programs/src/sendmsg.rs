@@ -34,7 +34,7 @@ fn sendmsg(ctx: &SockAddrContext, family: Family) -> i32 {
     let chosen = match kept {
         Some(chosen) => chosen,
         None => {
-            let chosen = match sock::choose(ctx, addr, port, proto::UDP) {
+            let chosen = match sock::choose(ctx, addr, port, proto::UDP, sock::is_connected(ctx)) {
                 Verdict::LeaveAlone => {
                     // A connected dual-stack socket passes this hook with its peer, the backend.
                     if !sock::is_connected(ctx) {

@@ -120,7 +120,8 @@ struct Client<'a> {
     of_node: bool,
     /// Whether it connects to an IPv4 address.
     v4: bool,
-    protocol: u8,
+    /// Whether the socket of a pod keeps the Service's address, so that its packets get DNAT.
+    is_left_to_tc: bool,
 }
 
 impl balance::Client for Client<'_> {
@@ -161,15 +162,13 @@ impl balance::Client for Client<'_> {
             return true;
         }
         let netns = netns(self.ctx);
-        !is_translated_by_packet(netns, self.protocol) && (is_pod(netns) || self.is_node(addr))
+        !is_translated_by_packet(netns, self.is_left_to_tc) && (is_pod(netns) || self.is_node(addr))
     }
 }
 
 /// Whether packets from a network namespace get DNAT at tc instead.
 #[inline(never)]
-fn is_translated_by_packet(netns: u64, protocol: u8) -> bool {
-    let for_all_pods = protocol == proto::UDP
-        && maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0);
+fn is_translated_by_packet(netns: u64, for_all_pods: bool) -> bool {
     if for_all_pods { maps::NAMESPACES.get_ptr(netns) } else { maps::PACKET_CLIENTS.get_ptr(netns) }.is_some()
 }
 
@@ -214,6 +213,9 @@ fn in_cgroup(id: u64) -> bool {
     false
 }
 
+/// In network byte order.
+const DNS_PORT: u16 = 53u16.to_be();
+
 /// What to do with a call.
 pub(crate) enum Verdict {
     /// Continue unchanged.
@@ -227,15 +229,30 @@ pub(crate) enum Verdict {
 /// Selects a backend for a call. Where the Service would drop packets, the call continues, and they are dropped at tc.
 /// Loopback addresses in a pod are the pod's own.
 #[inline(always)]
-pub(crate) fn choose(ctx: &SockAddrContext, addr: Addr, port: u16, protocol: u8) -> Verdict {
+pub(crate) fn choose(
+    ctx: &SockAddrContext,
+    addr: Addr,
+    port: u16,
+    protocol: u8,
+    is_connected: bool,
+) -> Verdict {
     let node_netns = maps::config().map_or(0, |config| config.netns_cookie);
     let loopback = addr.as_v4().is_some_and(is_loopback);
     let of_node = node_netns != 0 && netns(ctx) == node_netns;
     if loopback && !of_node {
         return Verdict::LeaveAlone;
     }
-    match balance::select_backend(addr, port, protocol, &Client { ctx, of_node, v4: addr.is_v4(), protocol })
-    {
+    // A socket cannot be connected to another backend later. Resolvers use a new one for each query, and would fill the table.
+    let outlasts_backend = is_connected && port != DNS_PORT;
+    let is_left_to_tc = protocol == proto::UDP
+        && (outlasts_backend
+            || maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0));
+    match balance::select_backend(
+        addr,
+        port,
+        protocol,
+        &Client { ctx, of_node, v4: addr.is_v4(), is_left_to_tc },
+    ) {
         Selection::Backend(chosen) => Verdict::To(chosen),
         Selection::NoBackend => Verdict::Refuse,
         Selection::NotAService | Selection::NoLocalBackend | Selection::SourceNotAllowed => {

@@ -5,7 +5,7 @@
 //!
 //! In a nearly full table, connections that are being opened or closed do not wait for their timeout: anyone can open
 //! any number of them from forged addresses, and new connections would be refused. Those that only one side has closed
-//! wait for a shorter time.
+//! wait for a shorter time, and established ones for two hours instead of a day.
 //!
 //! Before the programs are removed, connections that have ended do not wait either ([`Removal::Ended`]).
 
@@ -19,6 +19,8 @@ use skep_abi::{CtEntry, CtKey, CtKind, proto};
 const HANDSHAKE: u32 = 2;
 /// The same timeout for a half-closed connection.
 const HALF_CLOSED: u32 = 120;
+/// The same for an established connection, whose peers may be gone: what RFC 5382 (REQ-5) requires of a NAT.
+const ESTABLISHED: u32 = 7440;
 /// Seconds without packets after which a connection counts as closed if the programs cannot see its end. As above, at least one second
 /// passes.
 const SILENCE: u32 = 2;
@@ -81,8 +83,7 @@ const fn is_half_closed(state: u16) -> bool {
     state & (state::OPENING | state::RST) == 0 && sides != 0 && sides != state::CLOSED
 }
 
-/// Whether an entry has the state of a connection that has no reply, or is being opened or closed, and was not used for
-/// some time.
+/// Whether an entry has the state of a connection that was not used for some time, which is short unless it is established.
 fn gives_way(key: &CtKey, entry: &CtEntry, now: u32) -> bool {
     let has_state =
         [CtKind::Service, CtKind::SnatReply, CtKind::Direct, CtKind::Stack].map(|kind| kind as u8);
@@ -90,7 +91,8 @@ fn gives_way(key: &CtKey, entry: &CtEntry, now: u32) -> bool {
     let is_open = entry.state & state::REPLIED != 0
         && (!proto::has_handshake(key.proto) || entry.state & changing == 0);
     let limit = if is_half_closed(entry.state) { HALF_CLOSED } else { HANDSHAKE };
-    has_state.contains(&key.kind) && !is_open && now.saturating_sub(entry.last_seen) >= limit
+    let limit = if is_open { ESTABLISHED } else { limit };
+    has_state.contains(&key.kind) && now.saturating_sub(entry.last_seen) >= limit
 }
 
 /// Whether a connection has ended, by the entry with its state. Datagrams have no end, and with direct server return the programs do not
@@ -239,12 +241,12 @@ mod tests {
     fn both_entries_expire_with_the_one_that_has_the_state() {
         use Verdict::{Keep, RemoveBoth};
         let established = of_service(state::REPLIED, 1000);
-        assert_eq!(decide(&established, 1000 + 7440), [Keep, Keep]);
-        assert_eq!(decide(&established, 1000 + 7441), [RemoveBoth, Keep]);
+        assert_eq!(decide(&established, 1000 + 86_400), [Keep, Keep]);
+        assert_eq!(decide(&established, 1000 + 86_401), [RemoveBoth, Keep]);
         assert_eq!(decide(&of_service(0, 1000), 1121), [RemoveBoth, Keep]);
         let leaving = with_snat(proto::TCP, state::REPLIED, 1000);
-        assert_eq!(decide(&leaving, 1000 + 7440), [Keep, Keep]);
-        assert_eq!(decide(&leaving, 1000 + 7441), [Keep, RemoveBoth]);
+        assert_eq!(decide(&leaving, 1000 + 86_400), [Keep, Keep]);
+        assert_eq!(decide(&leaving, 1000 + 86_401), [Keep, RemoveBoth]);
         assert_eq!(decide(&with_snat(proto::ICMP, 0, 1000), 1031), [Keep, RemoveBoth]);
         assert_eq!(decide(&with_snat(proto::UDP, 0, 1000), 1030), [Keep, Keep]);
     }
@@ -256,10 +258,10 @@ mod tests {
         assert_eq!(decide(&[(reply, r)], 1121), [Verdict::Remove]);
         // The reply entry belongs to another Service now, and expires with that.
         let taken = (reply, CtEntry { port: 81, ..r });
-        assert_eq!(decide(&[(forward, e), taken], 1000 + 7441)[0], Verdict::Remove);
+        assert_eq!(decide(&[(forward, e), taken], 1000 + 86_401)[0], Verdict::Remove);
         let direct = CtKey::new(CtKind::Direct, addr(1), addr(9), 80, 5000, proto::TCP);
-        assert_eq!(decide(&[(direct, entry(0, 0, state::REPLIED, 1000))], 8440), [Verdict::Keep]);
-        assert_eq!(decide(&[(direct, entry(0, 0, state::REPLIED, 1000))], 8441), [Verdict::Remove]);
+        assert_eq!(decide(&[(direct, entry(0, 0, state::REPLIED, 1000))], 87_400), [Verdict::Keep]);
+        assert_eq!(decide(&[(direct, entry(0, 0, state::REPLIED, 1000))], 87_401), [Verdict::Remove]);
     }
 
     #[test]
@@ -378,5 +380,12 @@ mod tests {
                 look_at = interval.map_or(removal_at, |interval| after(now + REMOVAL, interval));
             }
         }
+    }
+
+    #[test]
+    fn idle_connections_make_room_after_two_hours() {
+        let idle = of_service(state::REPLIED, 1000);
+        assert_eq!(decide_by(Removal::NearlyFull, &idle, 1000 + 7439)[0], Verdict::Keep);
+        assert_eq!(decide_by(Removal::NearlyFull, &idle, 1000 + 7440)[0], Verdict::RemoveBoth);
     }
 }

@@ -196,21 +196,28 @@ fn answers_to_translated_packets_come_from_the_address_that_was_asked() {
 }
 
 #[test]
+fn connected_socket_of_a_pod_follows_the_service() {
+    both(follow_service::<false>);
+}
+
+#[test]
 fn connected_socket_of_a_pod_follows_the_service_where_sockets_cannot_be_aborted() {
-    both(|sandbox, p| {
-        let node = routed_node(sandbox, p);
-        set_flag(sandbox, flags::UDP_BY_PACKET, true);
-        sandbox.enter_cgroup();
-        let (client, to) = (Peer::new(&node.pods[0], p.pods[0], 0), expose(&node, p, p.pods[1])[0]);
-        client.socket.connect(to).unwrap();
-        for (netns, backend) in [(&node.pods[1], p.pods[1]), (&node.world, p.far_pod)] {
-            expose(&node, p, backend);
-            let server = Peer::new(netns, backend, 8080);
-            client.socket.send(b"?").unwrap();
-            server.send(server.receive(b"?", "request"), b"!", Fragments::ByKernel);
-            assert_eq!(client.receive(b"!", "answer"), to);
-        }
-    });
+    both(follow_service::<true>);
+}
+
+fn follow_service<const IS_ALL_BY_PACKET: bool>(sandbox: &Sandbox, p: &'static Plan) {
+    let node = routed_node(sandbox, p);
+    set_flag(sandbox, flags::UDP_BY_PACKET, IS_ALL_BY_PACKET);
+    sandbox.enter_cgroup();
+    let (client, to) = (Peer::new(&node.pods[0], p.pods[0], 0), expose(&node, p, p.pods[1])[0]);
+    client.socket.connect(to).unwrap();
+    for (netns, backend) in [(&node.pods[1], p.pods[1]), (&node.world, p.far_pod)] {
+        expose(&node, p, backend);
+        let server = Peer::new(netns, backend, 8080);
+        client.socket.send(b"?").unwrap();
+        server.send(server.receive(b"?", "request"), b"!", Fragments::ByKernel);
+        assert_eq!(client.receive(b"!", "answer"), to);
+    }
 }
 
 #[test]

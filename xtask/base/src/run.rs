@@ -94,7 +94,8 @@ pub fn captured(command: &mut Command) -> Result<Output> {
         .output()
         .with_context(|| format!("cannot start {}", describe(command)))?;
     if !output.status.success() {
-        let text = String::from_utf8_lossy(&output.stderr);
+        let text =
+            String::from_utf8_lossy(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
         let lines: Vec<&str> = text.trim_end().lines().collect();
         let last = lines[lines.len().saturating_sub(12)..].join("\n");
         bail!("`{}` failed ({}): {last}", describe(command), output.status);

@@ -299,6 +299,10 @@ impl Node {
         if self.is_pod(dst) && !self.is_pod(src) {
             if !self.sent_here(p)? {
                 self.send_directly(p);
+                let opens = |upper: &Upper| matches!(upper.body, Body::Ports(flags) if flags & 0x12 == 0x02);
+                if let Some(upper) = p.ported().filter(opens) {
+                    self.replaces_ended(upper.flow.reversed(), &upper);
+                }
                 self.track_direct(p);
             }
         } else if !self.is_pod(dst)
