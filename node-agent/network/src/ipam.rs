@@ -1,6 +1,6 @@
 //! Allocation of pod IPs from the node's pod CIDRs. Allocations are written to disk before they are used.
 //!
-//! One file per attachment (sandbox and interface name), replaced atomically.
+//! One file per attachment (sandbox and interface name), replaced atomically, and a copy of it.
 
 use serde::{Deserialize, Serialize};
 use skep_base::cidr::{self, IpNet};
@@ -85,6 +85,8 @@ pub const MAIN_INTERFACE: &str = "eth0";
 
 // Files with an IPv6 address can be read by older agents, which ignore it.
 const FORMAT: u32 = 1;
+/// Extension of the second file of a record, which older agents ignore.
+const COPY: &str = "copy";
 
 /// Pod CIDRs of a node: IPv4, and IPv6 in dual-stack clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,6 +118,7 @@ pub struct Ipam {
     last6: Option<Ipv6Addr>,
     /// By sandbox id and interface name.
     records: BTreeMap<(String, String), Record>,
+    lost: Vec<(String, String)>,
 }
 
 /// Whether a sandbox id can be used as a file name.
@@ -132,34 +135,50 @@ pub fn valid_ifname(name: &str) -> bool {
 }
 
 impl Ipam {
-    /// Reads existing allocations. Fails if a file cannot be read, since its address must not be allocated
-    /// again.
+    /// Reads existing allocations. A damaged file is written again from its copy. Fails for the file of a newer version.
     pub fn open(dir: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(dir)?;
-        let mut records = BTreeMap::new();
+        let mut files = BTreeSet::new();
         for e in std::fs::read_dir(dir)? {
             let path = e?.path();
             match path.extension().and_then(|x| x.to_str()) {
                 // Earlier versions named unfinished files `.tmp`.
                 Some("new" | "tmp") => std::fs::remove_file(&path)?,
-                Some("json") => {
-                    let r: Record = serde_json::from_slice(&std::fs::read(&path)?)
-                        .map_err(|e| io::Error::other(format!("{}: {e}", path.display())))?;
-                    if r.format != FORMAT {
-                        return Err(io::Error::other(format!("{}: format {}", path.display(), r.format)));
-                    }
-                    if path.file_name().is_none_or(|name| name != file_name(&r.sandbox, &r.ifname).as_str()) {
-                        std::fs::rename(&path, dir.join(file_name(&r.sandbox, &r.ifname)))?;
-                    }
-                    records.insert((r.sandbox.clone(), r.ifname.clone()), r);
-                }
+                Some("json" | COPY) => drop(files.insert(path.with_extension("json"))),
                 _ => {}
             }
+        }
+        let (mut records, mut lost) = (BTreeMap::new(), Vec::new());
+        for path in files {
+            let (original, copy) = (read(&path)?, read(&path.with_extension(COPY))?);
+            let Some(r) = original.clone().or_else(|| copy.clone()) else {
+                tracing::error!(file = %path.display(), "the record of a pod's address is damaged: delete that pod if it still runs");
+                let name = path.file_stem().unwrap_or_default().to_string_lossy();
+                let (sandbox, ifname) = name.split_once('.').unwrap_or((&name, MAIN_INTERFACE));
+                lost.push((sandbox.to_owned(), ifname.to_owned()));
+                continue;
+            };
+            let own = dir.join(file_name(&r.sandbox, &r.ifname));
+            if original.is_some() && path != own {
+                std::fs::rename(&path, own)?;
+            }
+            // The disk may be full.
+            if original != copy
+                && let Err(error) = write(dir, &r)
+            {
+                tracing::warn!(file = %path.display(), %error, "cannot write the record of a pod's address again");
+            }
+            records.insert((r.sandbox.clone(), r.ifname.clone()), r);
         }
         let last = records.values().max_by_key(|r: &&Record| r.since).map(|r| r.ip);
         let with_ip6 = records.values().filter(|r: &&Record| r.ip6.is_some());
         let last6 = with_ip6.max_by_key(|r| r.since).and_then(|r| r.ip6);
-        Ok(Self { dir: dir.to_path_buf(), ranges: None, last, last6, records })
+        Ok(Self { dir: dir.to_path_buf(), ranges: None, last, last6, records, lost })
+    }
+
+    /// Sandbox and interface of the allocations whose addresses are unknown. They must be disconnected and released before others are made.
+    pub fn lost(&self) -> &[(String, String)] {
+        &self.lost
     }
 
     /// Sets the ranges for new allocations. Existing ones stay.
@@ -202,6 +221,10 @@ impl Ipam {
             Some(_) => return Err(full()),
         };
         wanted.format = FORMAT;
+        // The time orders the sandboxes of a pod, also after the clock was set back.
+        let of_pod =
+            self.records.values().filter(|r| r.name == wanted.name && r.namespace == wanted.namespace);
+        wanted.since = of_pod.map(|r| r.since.saturating_add(1)).fold(wanted.since, i64::max);
         let allocated = allocation(wanted.clone());
         self.last = Some(wanted.ip);
         self.last6 = wanted.ip6.or(self.last6);
@@ -220,14 +243,20 @@ impl Ipam {
 
     /// Releases the addresses of a sandbox's interface.
     pub fn release(&mut self, sandbox: &str, ifname: &str) -> io::Result<Option<Record>> {
-        let Some(r) = self.get(sandbox, ifname).cloned() else { return Ok(None) };
-        match std::fs::remove_file(self.dir.join(file_name(sandbox, ifname))) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
+        let key = (sandbox.to_owned(), ifname.to_owned());
+        if !self.records.contains_key(&key) && !self.lost.contains(&key) {
+            return Ok(None);
+        }
+        let original = self.dir.join(file_name(sandbox, ifname));
+        for path in [original.with_extension(COPY), original] {
+            match std::fs::remove_file(path) {
+                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+                _ => {}
+            }
         }
         file::sync_directory(&self.dir)?;
-        self.records.remove(&(sandbox.to_owned(), ifname.to_owned()));
-        Ok(Some(r))
+        self.lost.retain(|lost| *lost != key);
+        Ok(self.records.remove(&key))
     }
 }
 
@@ -254,7 +283,20 @@ impl Allocation {
 
 fn write(dir: &Path, r: &Record) -> io::Result<()> {
     let record = serde_json::to_vec(r).map_err(io::Error::other)?;
-    file::replace(&dir.join(file_name(&r.sandbox, &r.ifname)), &record, 0o644, Durability::New)
+    let path = dir.join(file_name(&r.sandbox, &r.ifname));
+    file::replace(&path, &record, 0o644, Durability::New)?;
+    // No pod outlasts a loss of power.
+    file::replace(&path.with_extension(COPY), &record, 0o644, Durability::Unsynced)
+}
+
+/// The record in a file; `None` if that is missing or damaged.
+fn read(path: &Path) -> io::Result<Option<Record>> {
+    match std::fs::read(path).ok().and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok()) {
+        Some(r) if r.format != FORMAT => {
+            Err(io::Error::other(format!("{}: format {}", path.display(), r.format)))
+        }
+        found => Ok(found),
+    }
 }
 
 /// File name of an attachment. (Sandbox ids contain no dots.)
@@ -399,6 +441,34 @@ mod tests {
         assert!(valid_ifname("eth0.100"));
         for bad in ["", ".", "..", "a/b", "a b", "sixteen_letters_"] {
             assert!(!valid_ifname(bad));
+        }
+    }
+
+    #[test]
+    fn a_damaged_record_is_written_again_or_reported_as_lost() {
+        for damage in skep_testing::damage::Damage::ALL {
+            let dir = tempfile::tempdir().unwrap();
+            let mut i = Ipam::open(dir.path()).unwrap();
+            i.set_ranges(Ranges::of(["10.244.7.8/29"]).unwrap());
+            let (a, b) = (saved(&mut i, record("a")), saved(&mut i, record("b")));
+            assert!(b.since > a.since, "both are of one pod");
+            for file in ["a.json", "a.copy", "a.json"] {
+                damage.apply(&dir.path().join(file)).unwrap();
+                assert_eq!(
+                    Ipam::open(dir.path()).unwrap().get("a", MAIN_INTERFACE),
+                    Some(&a),
+                    "{file} {damage:?}"
+                );
+            }
+            damage.apply(&dir.path().join("a.copy")).unwrap();
+            std::fs::write(dir.path().join("a.json"), "{").unwrap();
+            let mut i = Ipam::open(dir.path()).unwrap();
+            assert_eq!(
+                (i.records().collect::<Vec<_>>(), i.lost()),
+                (vec![&b], &[("a".into(), "eth0".into())][..])
+            );
+            i.release("a", MAIN_INTERFACE).unwrap();
+            assert!(i.lost().is_empty() && Ipam::open(dir.path()).unwrap().lost().is_empty());
         }
     }
 }

@@ -145,6 +145,12 @@ impl Network {
     async fn attach_all(&self) -> bool {
         let all: Vec<Record> = self.ipam.lock().await.records().cloned().collect();
         let mut complete = true;
+        let lost = self.ipam.lock().await.lost().to_vec();
+        for (sandbox, ifname) in lost {
+            if let Err(error) = self.remove(&sandbox, &ifname).await {
+                tracing::warn!(%sandbox, %error, "cannot disconnect a pod whose address is unknown");
+            }
+        }
         for r in all {
             match veth::host_index(&r.host_ifname).await {
                 Ok(Some(i)) => {
@@ -200,7 +206,7 @@ impl Network {
         let now = jiff::Timestamp::now().as_second();
         let all: Vec<Record> = self.ipam.lock().await.records().cloned().collect();
         for r in all.into_iter().filter(|r| !is_alive(r)) {
-            if (!r.netns.exists() || now - r.since > 600)
+            if (!r.netns.exists() || now.abs_diff(r.since) > 600)
                 && let Err(error) = self.remove(&r.sandbox, &r.ifname).await
             {
                 tracing::warn!(sandbox = %r.sandbox, %error, "cannot release pod IP");
@@ -414,7 +420,7 @@ impl Network {
             // First, since processes of the pod may still run.
             veth::delete(&host_ifname).await?;
         } else if !is_known {
-            return Ok(());
+            return self.ipam.lock().await.release(sandbox, ifname).map(drop);
         }
         // Without an index, the kernel has deleted the interface with the pod's namespace.
         let detached = index.map_or_else(|| self.dataplane.detach_gone(), |i| self.dataplane.detach(i));

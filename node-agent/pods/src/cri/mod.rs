@@ -280,17 +280,6 @@ impl Runtime {
         out.status.ok_or(CriError::empty("PodSandboxStatus"))
     }
 
-    /// Path of the network namespace of a sandbox, if the runtime reports it.
-    pub fn sandbox_netns<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Option<PathBuf>> {
-        Box::pin(async move {
-            let r = cri::PodSandboxStatusRequest { pod_sandbox_id: id.into(), verbose: true };
-            let out = call!(self.rt, pod_sandbox_status, "PodSandboxStatus", SHORT, r).ok()?;
-            let info: serde_json::Value = serde_json::from_str(out.info.get("info")?).ok()?;
-            let mut namespaces = info["runtimeSpec"]["linux"]["namespaces"].as_array()?.iter();
-            namespaces.find(|one| one["type"] == "network")?["path"].as_str().map(PathBuf::from)
-        })
-    }
-
     /// Status of a container.
     pub async fn container_status(&self, id: &str) -> Result<cri::ContainerStatus> {
         let r = cri::ContainerStatusRequest { container_id: id.into(), verbose: false };
