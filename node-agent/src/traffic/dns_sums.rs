@@ -45,6 +45,7 @@ fn add(sums: &mut DnsResponses, new: DnsResponses) {
 impl DnsSums {
     /// Adds what is new in the reports of the DNS server, which have addresses but no names.
     pub(super) fn update(&mut self, reports: Vec<DnsReport>, names: &Names, now: Duration) {
+        self.sums.expire(now);
         let mut read = HashMap::with_capacity(reports.len());
         for report in reports {
             let Ok(address) = report.client.address.parse::<IpAddr>() else { continue };

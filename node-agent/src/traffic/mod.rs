@@ -249,6 +249,7 @@ impl Shared {
                 readings.services.insert(id, Arc::new(name));
             }
         }
+        readings.sums.expire(now);
         readings.edges.update(
             entries,
             &open,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Maximum number of pairs: 3,000 time series.
 const MAX_PAIRS: usize = 3000 / WorkloadPair::SERIES;
-/// A sum that has not changed for this long is replaced by a new one if there are too many.
+/// A sum that has not changed for this long is removed: its workload may be gone.
 const QUIET: Duration = Duration::from_secs(3600);
 
 /// Names of what is not a workload.
@@ -33,7 +33,7 @@ pub(super) struct LimitedSums<K, V, const LIMIT: usize> {
 impl<K: Clone + Ord, V: Clone + Default + PartialEq, const LIMIT: usize> LimitedSums<K, V, LIMIT> {
     /// The sum that grows now: that of the key, or that of the others if there are too many.
     pub(super) fn sum(&mut self, key: K, now: Duration) -> &mut V {
-        let has_room = self.totals.len() < LIMIT || self.totals.contains_key(&key) || self.remove_quiet(now);
+        let has_room = self.totals.len() < LIMIT || self.totals.contains_key(&key);
         if !has_room {
             return &mut self.other;
         }
@@ -42,12 +42,9 @@ impl<K: Clone + Ord, V: Clone + Default + PartialEq, const LIMIT: usize> Limited
         &mut total.sum
     }
 
-    /// Removes the sum that has not changed for the longest time, if that is long enough.
-    fn remove_quiet(&mut self, now: Duration) -> bool {
-        let quietest = self.totals.iter().min_by_key(|(_, total)| total.changed);
-        let quietest = quietest.filter(|(_, total)| now.saturating_sub(total.changed) >= QUIET);
-        let quietest = quietest.map(|(key, _)| key.clone());
-        quietest.is_some_and(|key| self.totals.remove(&key).is_some())
+    /// Removes the sums that have not changed for a long time.
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.totals.retain(|_, total| now.saturating_sub(total.changed) < QUIET);
     }
 
     /// All sums, that of the others last, with this key.
@@ -102,6 +99,11 @@ fn add(sums: &mut WorkloadTraffic, counts: &Edge, protocol: u8) {
 }
 
 impl WorkloadSums {
+    /// As [`LimitedSums::expire`].
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.0.expire(now);
+    }
+
     /// Adds connections of a pair; returns its sums.
     pub(super) fn add(
         &mut self,
@@ -178,9 +180,10 @@ mod tests {
         assert_eq!((traffic.opened, traffic.timed), (1, 0), "sockets of UDP have no time to connect");
         assert_eq!((list[0].1.opened, list[0].1.timed, list[0].1.connect_micros), (2, 2, 10));
 
+        sums.expire(began + QUIET);
         sums.add(named("late"), &one, proto::TCP, began + QUIET);
         let list = sums.list();
-        assert_eq!(list.len(), MAX_PAIRS + 1, "the others keep their sum");
+        assert_eq!(list.len(), 3, "quiet ones are gone, and the others keep their sum");
         assert_eq!(list.iter().filter(|(pair, _)| pair.client == "late").count(), 1);
         assert!(list.iter().any(|(pair, _)| pair.client == "000"), "it was not quiet for long enough");
     }

@@ -61,8 +61,10 @@ impl HttpRequests {
         self.omitted = self.omitted.saturating_add(messages);
     }
 
-    /// The sums by client and server, with addresses but no names. `now` is the time of the programs' clock.
+    /// The sums by client and server, with addresses but no names. `now` is the time of the programs' clock; workloads without
+    /// requests for a long time before it are forgotten.
     pub fn by_client(&mut self, now: Duration) -> Vec<HttpReport> {
+        self.sums.expire(now);
         self.clients.reports(now)
     }
 

@@ -2,6 +2,7 @@
 //! nodes end up in one database.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skep_metrics::{Exposition, Histogram, Kind};
 
@@ -11,6 +12,8 @@ use super::route::OTHER;
 
 /// Maximum number of workloads, more than a node has pods; the one without requests for the longest time is forgotten.
 const MAX_WORKLOADS: usize = 256;
+/// A workload without requests for this long is forgotten, since it may be gone.
+const QUIET: Duration = Duration::from_secs(3600);
 /// Maximum number of pairs of method and route of a workload; the others have the route [`OTHER`].
 const MAX_ROUTES: usize = 100;
 /// Maximum number of response codes of a route; the others are [`OTHER_CODE`].
@@ -75,6 +78,11 @@ impl RequestSums {
         }
     }
 
+    /// Removes the workloads that have had no request for a long time.
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.workloads.retain(|_, sums| now.saturating_sub(Duration::from_nanos(sums.changed)) < QUIET);
+    }
+
     fn remove_quietest(&mut self) {
         let quietest = self.workloads.iter().min_by_key(|(_, sums)| sums.changed);
         if let Some(workload) = quietest.map(|(workload, _)| workload.clone()) {
@@ -119,7 +127,6 @@ impl RequestSums {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     fn exchange(route: &str, code: u16) -> Exchange {
         Exchange { method: "GET", route: route.into(), code, duration: Some(Duration::from_millis(30)) }
@@ -179,5 +186,14 @@ mod tests {
         sums.add(&workload("late"), exchange("/", 200), 21);
         assert_eq!(sums.workloads.len(), MAX_WORKLOADS);
         assert_eq!(counters(&sums), [r#"route="/",code="200"} 2"#]);
+    }
+
+    #[test]
+    fn workloads_without_requests_for_an_hour_are_forgotten() {
+        let mut sums = RequestSums::default();
+        sums.add(&workload("gone"), exchange("/", 200), 0);
+        sums.add(&workload("later"), exchange("/", 200), 1);
+        sums.expire(QUIET);
+        assert_eq!(sums.workloads.into_keys().collect::<Vec<_>>(), [workload("later")]);
     }
 }
