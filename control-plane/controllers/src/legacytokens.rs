@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
+use skep_base::clock;
 use skep_client::{Client, ClientExt, DeleteOptions, Informer, Patch, WriteOptions};
 use skep_object::pod::refs;
 use skep_object::token_secret::{ACCOUNT, INVALID_SINCE, LAST_USED, TRACKING, TYPE};
@@ -163,6 +164,9 @@ pub(crate) fn start(context: &Context) {
         work(NAME, &queue, 1, move |_| {
             let controller = controller.clone();
             async move {
+                if !clock::is_settled() {
+                    return Ok(Some(clock::SETTLING));
+                }
                 controller.clean(Timestamp::now()).await?;
                 Ok(Some(INTERVAL))
             }

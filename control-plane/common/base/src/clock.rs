@@ -1,9 +1,12 @@
 //! Jumps of the wall clock. Timers use the monotonic clock, so what is due at a time of day has to look for them.
 
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Interval at which waiting code should look for a jump.
 pub const JUMP_CHECK: Duration = Duration::from_secs(10);
+/// See [`is_settled`].
+pub const SETTLING: Duration = Duration::from_secs(3600);
 /// Smaller differences between the clocks are no jump.
 const TOLERANCE: Duration = Duration::from_secs(2);
 
@@ -27,6 +30,15 @@ impl Clocks {
         let expected = self.time + self.instant.elapsed();
         expected.elapsed().unwrap_or_else(|behind| behind.duration()) > TOLERANCE
     }
+}
+
+/// Whether the wall clock has not jumped for an hour, counted from the first call. Until then it may be wrong, as after a boot without a
+/// network, so nothing should be deleted for an age that only this clock has seen.
+pub fn is_settled() -> bool {
+    static SINCE: Mutex<Option<Clocks>> = Mutex::new(None);
+    let mut since = SINCE.lock().unwrap_or_else(PoisonError::into_inner);
+    since.take_if(|since| since.has_jumped());
+    since.get_or_insert_with(Clocks::now).instant.elapsed() >= SETTLING
 }
 
 #[cfg(test)]

@@ -49,9 +49,13 @@ fn before(now: Timestamp, window: SignedDuration) -> Timestamp {
 }
 
 impl History {
-    /// Records the replica count at the first reconcile.
+    /// Records the replica count at the first reconcile. Call it at each.
     pub(super) fn begin(&mut self, replicas: i64, now: Timestamp) {
-        self.recommended.get_or_insert_with(|| vec![(now, replicas)]);
+        let recommended = self.recommended.get_or_insert_with(|| vec![(now, replicas)]);
+        // After the clock was set back, they would hold until it has caught up.
+        for (at, _) in recommended.iter_mut().chain(&mut self.added).chain(&mut self.removed) {
+            *at = now.min(*at);
+        }
     }
 
     /// Records a change of the replica count.

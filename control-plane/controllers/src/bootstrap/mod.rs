@@ -6,6 +6,7 @@ use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_base::clock;
 use skep_client::{Change, Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::Object;
 use skep_views::collections::{CONFIG_MAPS, SECRETS};
@@ -63,6 +64,9 @@ async fn clean(client: &Arc<dyn Client>, secrets: &Informer, key: &Key) -> Outco
     match plan::expires_in(&secret.value(), Timestamp::now()) {
         None => Ok(None),
         Some(left) if !left.is_zero() => Ok(Some(left)),
+        Some(_) if plan::has_expired_unseen(&secret.value(), Timestamp::now()) && !clock::is_settled() => {
+            Ok(Some(clock::SETTLING))
+        }
         Some(_) => {
             let options =
                 DeleteOptions { uid: Some(secret.meta().uid.to_string()), ..DeleteOptions::default() };

@@ -32,6 +32,14 @@ pub(super) fn expires_in(secret: &Value, now: Timestamp) -> Option<Duration> {
     Some(if left.is_positive() { left.unsigned_abs() } else { Duration::ZERO })
 }
 
+/// Whether a token that was valid once has expired long before `now`. Then no server was running at that time, or the clock is ahead.
+pub(super) fn has_expired_unseen(secret: &Value, now: Timestamp) -> bool {
+    let created =
+        secret["metadata"]["creationTimestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
+    let end = field(secret, "expiration").and_then(|text| text.parse::<Timestamp>().ok());
+    created.zip(end).is_some_and(|(created, end)| created < end && now.duration_since(end).as_secs() > 60)
+}
+
 /// Id and secret of a valid token that is meant for signing.
 fn signing_token(secret: &Value, now: Timestamp) -> Option<(String, String)> {
     let name = secret.pointer("/metadata/name")?.as_str()?;
@@ -123,5 +131,17 @@ mod tests {
         assert_eq!(with_signatures(signed_map.clone(), &tokens, now()), None);
         assert!(with_signatures(signed_map, &[], now()).is_some());
         assert_eq!(with_signatures(json!({"data": {}}), &tokens, now()), None);
+    }
+
+    #[test]
+    fn an_expiry_that_no_server_has_seen_is_told_from_others() {
+        use base64::{Engine, engine::general_purpose::STANDARD};
+        let at = |seconds| Timestamp::from_second(seconds).unwrap();
+        for (created, now, expected) in [(0, 1001, false), (0, 9000, true), (2000, 9000, false)] {
+            let data = serde_json::json!({"expiration": STANDARD.encode(at(1000).to_string())});
+            let secret =
+                serde_json::json!({"metadata": {"creationTimestamp": at(created).to_string()}, "data": data});
+            assert_eq!(has_expired_unseen(&secret, at(now)), expected, "{created} {now}");
+        }
     }
 }
