@@ -44,6 +44,7 @@
 //!     db-<generation>/    a sled database
 //!     earlier             an earlier state, as a snapshot (`image`), in case the database is damaged; earlier.partial while it is written
 //!   snapshot/             states that are being sent to other members or to a backup; removed at the start
+//!   damaged/              the files of a member that has joined its cluster again, since they were damaged; never read
 //!   restore               while a restore is not complete; only then `format` is written, without which no release opens the directory
 //! ```
 //!

@@ -11,7 +11,7 @@ use skep_testing::{damage, wait};
 
 use crate::common::{
     TempDir,
-    network::{ADDRESSES, Network, read, write},
+    network::{ADDRESSES, Network, put, read, write},
 };
 
 /// Small segments and frequent checkpoints, so that the log is purged several times.
@@ -136,7 +136,8 @@ async fn with_any_file_damaged_a_store_has_all_data_or_names_the_file() {
         match Store::open(config(&dir.0)).await {
             Ok(store) => {
                 assert_eq!(store.state_hash(), hash, "{case}");
-                assert_ne!(file, last_segment, "{case}");
+                // A garbled byte may be padding between frames.
+                assert!(file != last_segment || damage == damage::Damage::Garbled, "{case}");
                 store.shutdown().await;
             }
             Err(error) => {
@@ -185,6 +186,37 @@ async fn a_member_whose_disk_was_rolled_back_gets_the_lost_entries_again() {
         assert_eq!(three.state_hash(), one.state_hash());
     }
     network.stop_all([one, two, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_disk_was_rolled_back_does_not_go_on_as_the_leader() {
+    let dirs: Vec<TempDir> = (0..4).map(|n| TempDir::new(&format!("damage-leader-{n}"))).collect();
+    let network = Network::new();
+    let stores = network.open_all(&dirs[..3]).await;
+    write(&stores[0], "key", "old").await;
+    let leads = |store: &Store| store.leadership().borrow().term.is_some();
+    let leader = wait::value("a leader", async || stores.iter().position(leads)).await;
+    wait::until("no file is renamed any more", async || dirs[leader].0.join("log/spare").exists()).await;
+    copy(&dirs[leader].0, &dirs[3].0);
+    write(&stores[0], "key", "new").await;
+    let is_same = |stores: &[Store]| stores.iter().all(|store| store.state_hash() == stores[0].state_hash());
+    wait::until("all have the write", async || is_same(&stores)).await;
+    // The followers first, so that no later term begins.
+    let mut members: Vec<_> = stores.into_iter().zip(ADDRESSES).collect();
+    members.swap(leader, 2);
+    for (store, address) in members {
+        network.stop(store, address).await;
+    }
+    fs::remove_dir_all(&dirs[leader].0).unwrap();
+    copy(&dirs[3].0, &dirs[leader].0);
+    let mut stores = Vec::new();
+    for (dir, address) in dirs[..3].iter().zip(ADDRESSES) {
+        stores.push(network.open(&dir.0, address, false).await);
+    }
+    wait::until("a write", async || stores[leader].txn(put("other", "1")).await.is_ok()).await;
+    wait::until("all have the same state", async || is_same(&stores)).await;
+    assert_eq!(read(&stores[leader], "key").await.as_deref(), Some("new"));
+    network.stop_all(stores).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

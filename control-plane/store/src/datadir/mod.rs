@@ -121,6 +121,31 @@ impl DataDir {
         Ok(DataDir { path: path.to_path_buf(), version, format, _lock: lock })
     }
 
+    /// Moves the data of a damaged directory into its folder `damaged`, in place of what an earlier call has left there. If that is
+    /// interrupted, the directory is still damaged.
+    ///
+    /// # Errors
+    /// If another process has the directory open, or a file cannot be moved.
+    pub fn set_aside(path: &Path) -> Result<PathBuf, StoreError> {
+        let (_lock, aside) = (lock(path)?, path.join("damaged"));
+        // The rest of an earlier call may be needed as long as `format` is missing.
+        if path.join(FORMAT).exists() && aside.exists() {
+            fs::remove_dir_all(&aside).map_err(|e| io_error("remove", &aside, &e))?;
+        }
+        private_dir(&aside)?;
+        // Without `format`, a directory is damaged until the last of its folders is gone.
+        for name in [FORMAT, "member", "cipher"].into_iter().chain(SUBDIRS) {
+            let (from, to) = (path.join(name), aside.join(name));
+            if from.exists() {
+                let _ = fs::remove_dir_all(&to);
+                fs::rename(&from, &to)
+                    .and_then(|()| sync_directory(path))
+                    .map_err(|e| io_error("move", &from, &e))?;
+            }
+        }
+        Ok(aside)
+    }
+
     /// What the directory holds.
     pub fn format(&self) -> DataFormat {
         self.format

@@ -40,6 +40,9 @@ impl Store {
         }
         let exported = snapshots.clone();
         let id = identity.map_or(FOUNDER, |identity| identity.id);
+        if dir.is_shared() {
+            log.forget_leadership(id);
+        }
         let peers = config.replication.as_ref().zip(identity).map(|(replication, identity)| {
             Peers::new(replication, &config.timing, &dir.path, identity, &shared)
         });

@@ -38,7 +38,7 @@ use crate::{
     command::Command,
     error::StoreError,
     raft::{Entry, Vote},
-    types::{LogId, Op},
+    types::{LogId, MemberId, Op},
 };
 
 /// The index of the first entry that an earlier state needs, if there is no such state.
@@ -240,6 +240,15 @@ impl Log {
     /// The vote that is on disk.
     pub(crate) fn vote(&self) -> Option<Vote> {
         self.shared.index.lock().vote
+    }
+
+    /// Keeps raft from going on as the leader that this member was before its start. If its disk was rolled back, it would write other
+    /// entries under the numbers of those that it has lost. The others do not elect a member whose log is shorter than theirs.
+    pub(crate) fn forget_leadership(&self, member: MemberId) {
+        let mut index = self.shared.index.lock();
+        if let Some(vote) = index.vote.as_mut().filter(|vote| vote.leader_id.node_id == member) {
+            vote.committed = false;
+        }
     }
 
     /// The last entry that can be purged so that at least `bytes` of the entries up to `upto` remain.
