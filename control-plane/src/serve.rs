@@ -60,7 +60,8 @@ pub(crate) async fn run(mut flags: Serve) -> anyhow::Result<()> {
         // It waits for key management services and slow disks.
         () = signals.next() => return Ok(()),
     };
-    if let Some(pending) = &pending {
+    // Also a server whose data was damaged joins.
+    if let Some(pending) = &PendingJoin::read(&setup.flags.data_dir)? {
         tokio::select! {
             joined = setup.join(pending) => joined?,
             stopped = until_stopped(&setup.store, &mut signals) => {
@@ -88,11 +89,13 @@ pub(crate) async fn run(mut flags: Serve) -> anyhow::Result<()> {
 /// Waits for a signal.
 ///
 /// # Errors
-/// If the server has to end before, because its store accepts no more writes or the other servers have removed it.
+/// If the server has to end before, because its store accepts no more writes, the other servers have removed it, or the
+/// machine has another address.
 async fn until_stopped(store: &Store, signals: &mut StopSignals) -> anyhow::Result<()> {
     tokio::select! {
         () = signals.next() => Ok(()),
         error = store.failed() => Err(error).context("the store accepts no more writes"),
+        change = skep_base::addresses::replaced() => Err(change.into()),
         () = store.removed() => Err(anyhow!(
             "this server was removed from its cluster: run `skep reset`, then join again if this machine should remain a server"
         )),
@@ -143,6 +146,7 @@ impl Server {
             tokio::spawn(follow_renewals(certificates.peers(now)?, identity));
             let caches = background.server.registry().caches().clone();
             tasks.push(tokio::spawn(health.clone().follow_bootstrap(caches)));
+            tasks.push(tokio::spawn(background.servers.clone().record_others(flags.data_dir.clone())));
         }
         tasks.push(tokio::spawn(certificates.run()));
         tasks.push(tokio::spawn(rotation.clone().run()));

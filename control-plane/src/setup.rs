@@ -6,13 +6,15 @@ use crate::listen::listen;
 use crate::network::Network;
 use crate::peers::Peers;
 use crate::shared;
-use anyhow::Context;
+use anyhow::{Context, bail};
 use skep_apiserver::audit::Audit;
 use skep_apiserver::bootstrap;
+use skep_apiserver::encryption::EncryptionError;
 use skep_apiserver::endpoints::Check;
 use skep_apiserver::servers::join::PendingJoin;
+use skep_apiserver::servers::rejoin;
 use skep_peers::Identity;
-use skep_store::{Store, Timing};
+use skep_store::{Store, StoreError, Timing};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -38,7 +40,7 @@ pub(crate) struct Setup {
 
 impl Setup {
     /// Opens ports, keys and data. With `joins`, this server has the keys of a cluster, but not its data yet.
-    pub(crate) async fn open(mut flags: Serve, joins: bool) -> anyhow::Result<Setup> {
+    pub(crate) async fn open(mut flags: Serve, mut joins: bool) -> anyhow::Result<Setup> {
         // One of several servers may have to read settings from its store first.
         let single = if flags.peer_address.is_none() { Some(Network::new(&flags)?) } else { None };
         let scheduler = crate::scheduling::configuration(flags.scheduler_config.as_deref())?;
@@ -53,7 +55,34 @@ impl Setup {
         let timing = Timing::of_election_timeout(flags.election_timeout);
         let history = flags.capacity.history_bytes();
         let opened = flags.encryption.open_store(&flags.data_dir, replication, timing, history).await;
-        let (store, kms_checks) = opened.map_err(|error| flags.snapshots.advise(error, &flags.data_dir))?;
+        let (store, kms_checks) = match (opened, &peers) {
+            (Err(damage), Some(peers)) if is_damage(&damage) => {
+                tracing::error!("{damage:#}");
+                let advice = flags.snapshots.advise(damage, &flags.data_dir);
+                match rejoin::prepare(&flags.data_dir, peers.address).await {
+                    Ok(true) => {}
+                    Ok(false) => return Err(advice),
+                    Err(why) => bail!(
+                        "{advice:#}. This server gets the data from the others as soon as it can, but {why}"
+                    ),
+                }
+                joins = true;
+                let replication = Some(peers.replication(joins));
+                flags
+                    .encryption
+                    .open_store(
+                        &flags.data_dir,
+                        replication,
+                        Timing::of_election_timeout(flags.election_timeout),
+                        history,
+                    )
+                    .await?
+            }
+            (opened, _) => opened.map_err(|error| flags.snapshots.advise(error, &flags.data_dir))?,
+        };
+        if joins && let Some(pending) = PendingJoin::read(&flags.data_dir)? {
+            shared::adopt(&mut flags, &pending.settings)?;
+        }
         let peer = peers.map(|peers| (peers.address, peers.serve(&store)));
         let network = match single {
             Some(network) => network,
@@ -78,4 +107,8 @@ impl Setup {
         tracing::info!("this server has joined the cluster");
         Ok(())
     }
+}
+
+fn is_damage(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(EncryptionError::Store(StoreError::Corrupt { .. })))
 }

@@ -272,7 +272,9 @@ impl Agent {
 /// The client for the API server, and the servers that it knows from an earlier process.
 pub(crate) fn api_client(flags: &Flags) -> anyhow::Result<(HttpClient, KnownServers)> {
     let config = match &flags.kubeconfig {
-        Some(path) => Config::from_file(path).context("invalid --kubeconfig")?,
+        Some(path) => Config::from_file(path).context(
+            "invalid --kubeconfig; on a node of a Skep cluster, `skep join` replaces a damaged one",
+        )?,
         None => Config::from_file(Path::new(SERVICE_ACCOUNT))
             .context("no credentials for the API server: set --kubeconfig, or run the agent in a pod")?,
     };

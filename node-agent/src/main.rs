@@ -129,6 +129,7 @@ async fn run(flags: Flags, deleted: &Arc<AtomicBool>) -> anyhow::Result<()> {
     };
     tokio::select! {
         ended = work => return ended,
+        change = skep_base::addresses::replaced() => return Err(change.into()),
         () = allocator::return_memory() => {}
         () = terminated => {}
         _ = interrupt.recv() => {}

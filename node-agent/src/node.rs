@@ -78,7 +78,7 @@ pub(crate) async fn run(
     let api = Api::new(agent.client.clone(), &flags.node_name);
     let address = (host::unspecified_address(), flags.port);
     let listener = TcpListener::bind(address).await.context("cannot listen on --port")?;
-    let certificates = Arc::new(Certificates::new(flags)?);
+    let certificates = Arc::new(Certificates::new(flags, api.clocks().clone())?);
     let tls = certificates.tls()?;
     let health = TcpListener::bind(("127.0.0.1", flags.healthz_port))
         .await
@@ -171,7 +171,7 @@ pub(crate) async fn run(
         traffic: agent.traffic.clone(),
         http: agent.http.clone(),
         node: flags.node_name.clone(),
-        certificates: Some(certificates),
+        certificates: Some(certificates.clone()),
         tracer: Arc::new(Tracer::new(&agent, Some(network.clone()))),
     };
     Server::new(pods.clone(), Arc::new(reporter)).spawn(listener, tls);
@@ -210,7 +210,8 @@ pub(crate) async fn run(
         Err::<(), _>(anyhow::anyhow!("the watch of this node's pods has ended"))
     };
     // Pods do not wait for the registration: without the API server, it takes as long as that is away.
-    tokio::try_join!(registration, work).map(drop)
+    let credentials = async { Err::<(), _>(certificates.lost().await) };
+    tokio::try_join!(registration, work, credentials).map(drop)
 }
 
 /// Waits for the container runtime to report its name and its cgroup driver, which determine the cgroups of pods.

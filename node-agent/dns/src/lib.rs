@@ -119,6 +119,7 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         () = view.clone().follow(client) => anyhow::bail!("the watch of the API server has ended"),
         Some(Ok(Err(error))) = datagrams.join_next() => return Err(error).context("cannot serve UDP"),
         error = files.lost() => return Err(error),
+        change = skep_base::addresses::replaced() => return Err(change.into()),
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }

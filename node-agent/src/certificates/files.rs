@@ -73,7 +73,7 @@ pub(super) fn replace_pair(certificate: &Path, key: &Path, identity: &Identity) 
 
 /// Contents of a file; `None` if it does not exist.
 fn read(path: &Path) -> anyhow::Result<Option<String>> {
-    match fs::read_to_string(path) {
+    match fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         other => other.map(Some).with_context(|| format!("cannot read {}", path.display())),
     }
@@ -85,16 +85,14 @@ fn is_pair(certificate: &Path, key: &Path) -> anyhow::Result<bool> {
     Ok(Identity { certificate, key }.is_pair())
 }
 
-/// The certificate in a file and whether `key` contains its private key; `None` if there is no certificate
-/// file.
+/// The certificate in a file and whether `key` contains its private key; `None` if the file is missing or
+/// damaged.
 pub(super) fn serving_certificate(
     certificate: &Path,
     key: &Path,
 ) -> anyhow::Result<Option<(Certificate, bool)>> {
     let Some(text) = read(certificate)? else { return Ok(None) };
-    let found = Certificate::from_pem(text.as_bytes());
-    let found =
-        found.map_err(|why| anyhow!("{} does not contain a certificate: {why}", certificate.display()))?;
+    let Ok(found) = Certificate::from_pem(text.as_bytes()) else { return Ok(None) };
     Ok(Some((found, is_pair(certificate, key)?)))
 }
 

@@ -4,6 +4,7 @@
 
 mod files;
 mod plan;
+mod recovery;
 mod request;
 mod rotation;
 mod trust;
@@ -18,6 +19,7 @@ use plan::{Certificate, Decision, Kind, Names, Template};
 use request::Requests;
 use skep_client::Informer;
 use skep_metrics::{Exposition, Kind as Metric};
+use skep_pods::clock::Clocks;
 use skep_pods::server::tls::{Paths, Tls};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,6 +43,7 @@ pub(crate) struct Certificates {
     kubeconfig: PathBuf,
     dns_kubeconfig: Option<PathBuf>,
     serving: Paths,
+    clocks: Clocks,
     /// Held while a file is read and replaced.
     writing: Mutex<()>,
     metrics: Mutex<[CertificateMetrics; 3]>,
@@ -51,7 +54,7 @@ impl Certificates {
     ///
     /// # Errors
     /// When a flag is missing.
-    pub(crate) fn new(flags: &Flags) -> anyhow::Result<Self> {
+    pub(crate) fn new(flags: &Flags, clocks: Clocks) -> anyhow::Result<Self> {
         let file = |path: &Option<PathBuf>, flag| {
             path.clone().with_context(|| format!("{flag} is required with --role node"))
         };
@@ -65,6 +68,7 @@ impl Certificates {
                 key: file(&flags.tls_private_key_file, "--tls-private-key-file")?,
                 client_authority: file(&flags.client_ca_file, "--client-ca-file")?,
             },
+            clocks,
             writing: Mutex::default(),
             metrics: Mutex::default(),
         };
@@ -86,6 +90,7 @@ impl Certificates {
 
     /// TLS configuration of the agent's server; with a self-signed certificate until a signed one exists.
     pub(crate) fn tls(&self) -> anyhow::Result<Arc<Tls>> {
+        self.restore_client_authority()?;
         files::finish_pair(&self.serving.certificate, &self.serving.key)?;
         let self_signed = request::self_signed(&self.template(Kind::Serving))?;
         Ok(Arc::new(Tls::open(self.serving.clone(), &self_signed.certificate, &self_signed.key)?))
@@ -111,7 +116,7 @@ impl Certificates {
                     }
                 }
                 drop(changes);
-                let mut failures = 0;
+                let (mut failures, mut jumps) = (0, this.clocks.jumps());
                 loop {
                     let pause = match this.renew_if_due(kind, names(), &*requests).await {
                         Ok(renewed) => {
@@ -128,7 +133,7 @@ impl Certificates {
                             pause
                         }
                     };
-                    tokio::time::sleep(pause).await;
+                    let _ = tokio::time::timeout(pause, jumps.changed()).await;
                 }
             });
         }
@@ -142,7 +147,10 @@ impl Certificates {
     fn read(&self, kind: Kind) -> anyhow::Result<Option<Certificate>> {
         match kind {
             Kind::Client => files::client_certificate(&self.kubeconfig),
-            Kind::Dns => self.dns_kubeconfig.as_deref().map_or(Ok(None), files::client_certificate),
+            // A damaged file is replaced like a missing one.
+            Kind::Dns => {
+                Ok(self.dns_kubeconfig.as_deref().and_then(|file| files::client_certificate(file).ok()?))
+            }
             Kind::Serving => {
                 let found = files::serving_certificate(&self.serving.certificate, &self.serving.key)?;
                 let is_own = |it: &Certificate| it.common_name == self.template(kind).common_name;
@@ -163,7 +171,9 @@ impl Certificates {
             return Ok(false);
         }
         let template = Template::new(kind, &self.node, names);
-        let why = match plan::decide(found.as_ref(), &template, Timestamp::now()) {
+        // The server issues the certificates, and checks most of them.
+        let now = self.clocks.of_server(recovery::CONTACT).unwrap_or_else(Timestamp::now);
+        let why = match plan::decide(found.as_ref(), &template, now) {
             Decision::Keep => return Ok(false),
             Decision::Foreign(owner) => {
                 tracing::debug!(?kind, owner, "not renewing a certificate that the agent did not request");
@@ -171,6 +181,9 @@ impl Certificates {
             }
             Decision::Renew(why) => why,
         };
+        if kind == Kind::Client {
+            self.keep_former()?;
+        }
         self.renew(kind, &template, &why, requests).await?;
         Ok(true)
     }
@@ -287,6 +300,7 @@ mod tests {
                 key: dir.join("tls.key"),
                 client_authority: dir.join("ca.crt"),
             },
+            clocks: Clocks::default(),
             writing: Mutex::default(),
             metrics: Mutex::default(),
         }
@@ -335,5 +349,53 @@ mod tests {
         assert!(metrics.contains("\nkubelet_server_expiration_renew_errors 1\n"), "{metrics}");
         assert!(metrics.contains("\nkubelet_certificate_manager_server_ttl_seconds +Inf\n"), "{metrics}");
         assert!(!dir.path().join("tls.key").exists());
+    }
+
+    #[tokio::test]
+    async fn damaged_files_are_made_again() {
+        let (dir, signer) = (tempfile::tempdir().unwrap(), Signer::new(false));
+        let it = node(dir.path(), "system:node:n1");
+        let ca = request::self_signed(&it.template(Kind::Serving)).unwrap().certificate;
+        fs::write(&it.kubeconfig, files::with_authority(&it.kubeconfig, ca.as_bytes()).unwrap()).unwrap();
+        let repair = async || {
+            it.tls().unwrap();
+            for kind in [Kind::Serving, Kind::Dns] {
+                it.renew_if_due(kind, names(), &signer).await.unwrap();
+                assert!(it.read(kind).unwrap().is_some(), "{kind:?}");
+            }
+        };
+        repair().await;
+        for file in ["ca.crt", "tls.crt", "tls.key", "dns.kubeconfig"] {
+            for damage in skep_testing::damage::Damage::ALL {
+                damage.apply(&dir.path().join(file)).unwrap();
+                repair().await;
+                assert_eq!(fs::read_to_string(&it.serving.client_authority).unwrap(), ca, "{damage:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_certificate_that_is_valid_now_is_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let it = node(dir.path(), "system:node:n1");
+        let issue = |year: i32| {
+            let (mut params, key) =
+                (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+            (params.not_before, params.not_after) =
+                (rcgen::date_time_ymd(year, 1, 1), rcgen::date_time_ymd(year, 12, 1));
+            let identity =
+                Identity { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
+            it.write(Kind::Client, "system:node:n1", &identity).unwrap();
+        };
+        issue(2030);
+        it.keep_former().unwrap();
+        issue(2031);
+        for (year, is_valid) in
+            [(2031, true), (2030, true), (1970, false), (2031, true), (2040, false), (2030, true)]
+        {
+            let now: Timestamp = format!("{year}-06-01T00:00:00Z").parse().unwrap();
+            assert_eq!(it.use_valid(now).unwrap(), is_valid, "{year}");
+            assert_eq!(it.read(Kind::Client).unwrap().unwrap().is_valid(now), is_valid, "{year}");
+        }
     }
 }

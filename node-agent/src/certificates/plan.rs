@@ -132,6 +132,11 @@ impl Certificate {
         Timestamp::from_second(self.expires).unwrap_or(Timestamp::MAX)
     }
 
+    /// Whether it is valid at a time.
+    pub(crate) fn is_valid(&self, now: Timestamp) -> bool {
+        (self.starts..=self.expires).contains(&now.as_second())
+    }
+
     /// Time of renewal: at two thirds of the lifetime, minus a jitter of up to a tenth of that, so that nodes
     /// which joined together do not renew together.
     pub(crate) fn renewal(&self) -> Timestamp {
@@ -162,6 +167,10 @@ pub(crate) fn decide(found: Option<&Certificate>, template: &Template, now: Time
         return Decision::Renew(format!(
             "the current certificate is not valid for the node's address {name}"
         ));
+    }
+    // The agent's own one gives it the time of the server, so it is valid there.
+    if now.as_second() < found.starts && template.signer != signers::KUBELET_CLIENT {
+        return Decision::Renew("the current certificate is not valid yet".to_owned());
     }
     if now >= found.renewal() {
         return Decision::Renew(format!("the current certificate expires at {}", found.end()));
@@ -216,6 +225,9 @@ mod tests {
         assert_eq!(decide(Some(&certificate(0)), &template, at(59)), Decision::Keep);
         assert!(matches!(decide(Some(&certificate(0)), &template, at(60)), Decision::Renew(_)));
         assert!(matches!(decide(None, &template, at(0)), Decision::Renew(_)));
+        assert_eq!(decide(Some(&certificate(0)), &template, at(-1)), Decision::Keep);
+        let serving = Template::new(Kind::Serving, "n1", Names::default());
+        assert!(matches!(decide(Some(&certificate(0)), &serving, at(-1)), Decision::Renew(_)));
     }
 
     #[test]

@@ -25,6 +25,12 @@ fn text(certificates: &[Der]) -> String {
     certificates.iter().map(block).collect()
 }
 
+/// Whether a text consists of certificates.
+pub(super) fn is_intact(pem: &[u8]) -> bool {
+    let is_certificate = |der: Result<Der, _>| der.is_ok_and(|der| parse_x509_certificate(&der).is_ok());
+    !all(pem).is_empty() && Der::pem_slice_iter(pem).all(is_certificate)
+}
+
 /// Whether a CA has signed a certificate.
 pub(super) fn has_issued(ca: &[u8], certificate: &[u8]) -> bool {
     match (parse_x509_certificate(ca), parse_x509_certificate(certificate)) {

@@ -23,9 +23,14 @@ const TESTS: &[(&str, &str)] = &[
         "tests/tests/gateway/updates.rs",
         "no_request_fails_while_backends_routes_certificates_and_the_gateway_change",
     ),
+    ("tests/tests/soak.rs", "a_cluster_recovers_by_itself_and_loses_no_write"),
     ("tests/tests/server_kill.rs", "acknowledged_writes_survive_kills_of_the_server"),
     // They run three servers as processes; the store and the API server test several members in one.
-    ("control-plane/tests/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),
+    (
+        "control-plane/tests/servers/rejoin.rs",
+        "a_server_with_damaged_data_joins_again_if_the_others_have_a_quorum",
+    ),
+    ("control-plane/tests/servers/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),
     ("node-agent/install/tests/machines.rs", "servers_join_a_cluster_and_one_leaves_it"),
     ("tests/tests/rotation.rs", "no_request_fails_while_all_keys_are_rotated"),
     ("tests/tests/servers.rs", "writes_watches_and_rollouts_survive_the_loss_of_servers"),

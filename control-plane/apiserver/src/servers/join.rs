@@ -29,8 +29,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
-const JSON: &str = "application/json";
-const AGENT: &str = "skep-server";
+pub(super) const JSON: &str = "application/json";
+pub(super) const AGENT: &str = "skep-server";
 /// Time limit for `cluster-info`, and maximum size of the response in bytes.
 const INFO_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_INFO: usize = 1 << 20;
@@ -77,6 +77,12 @@ pub enum JoinError {
     /// The response has an unknown form. It may contain keys, so it is not quoted.
     #[error("{0} sent an answer of an unknown form: install the same release on both machines")]
     Answer(String),
+    /// The other servers cannot change their members.
+    #[error("the other servers have no quorum")]
+    NoQuorum,
+    /// The others have removed this server.
+    #[error("the other servers have no member at {0}")]
+    NoMember(SocketAddr),
     /// A file cannot be used.
     #[error(transparent)]
     File(#[from] PkiError),
@@ -171,7 +177,7 @@ pub async fn fetch(url: &str, token: &str, pins: &[Pin]) -> Result<ClusterKeys, 
     serde_json::from_value(answer).map_err(|_| JoinError::Answer(server))
 }
 
-fn refused(server: &str, status: Status) -> JoinError {
+pub(super) fn refused(server: &str, status: Status) -> JoinError {
     JoinError::Refused { server: server.to_owned(), code: status.code, why: status.message }
 }
 

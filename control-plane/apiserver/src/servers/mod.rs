@@ -11,11 +11,12 @@
 //! store, and later that it stops; from these, the leader maintains the endpoints of the Service `kubernetes`. Only the leader knows
 //! which servers answer, so the others pass these requests on to it.
 //!
-//! [`join`] is the side of a machine that becomes a server.
+//! [`join`] is the side of a machine that becomes a server, and [`rejoin`] that of one whose data is damaged.
 
 mod endpoints;
 pub mod join;
 mod paths;
+pub mod rejoin;
 #[cfg(test)]
 mod tests;
 

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "accept")]
 mod accept;
+#[cfg(feature = "addresses")]
+pub mod addresses;
 mod backoff;
 pub mod cidr;
 pub mod clock;

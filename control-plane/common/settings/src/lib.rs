@@ -32,6 +32,8 @@ use clap::Arg;
 pub const HARDENING_LEVELS: [&str; 3] = ["off", "basic", "cis"];
 /// The port of a `peer-address` that has none.
 pub const PEER_PORT: u16 = 6444;
+/// The variable by which `skep run` tells the agent that it gets valid credentials at each start, from the server of its machine.
+pub const ISSUED_AT_START: &str = "SKEP_CREDENTIALS_AT_START";
 
 /// Settings of controllers, which run on the server that leads. That server publishes its values, so that servers that join adopt them.
 pub const OF_LEADER: [&str; 3] = ["acme-directory", "gateway", "load-balancer"];

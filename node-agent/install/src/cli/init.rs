@@ -93,7 +93,7 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     eprintln!("{}", machine_runtime::starting_server(paths));
     start(&[units::CONTAINERD, units::SERVER])?;
     let api = await_server(paths)?;
-    credentials(paths, &record)?;
+    issue_credentials(paths, &record)?;
     eprintln!("Starting the node {}", record.node.name);
     start(&[units::DNS, units::AGENT])?;
     wait_for_node(&api, &record.node.name)?;
@@ -121,7 +121,7 @@ fn start_again(paths: &Paths, record: &Record, flags: &Settings) -> Result<()> {
             paths.config().display()
         );
     }
-    credentials(paths, record)?;
+    issue_credentials(paths, record)?;
     machine_runtime::adopt(paths, &record.settings(paths)?)?;
     system_files::write(paths, &system_files::own_program()?)?;
     units::start(units::ALL)?;
@@ -219,10 +219,9 @@ pub(super) fn server_url(settings: &Settings, node: &Node) -> Result<String> {
 }
 
 /// Issues the credentials of this machine's own node, unless it has valid ones.
-fn credentials(paths: &Paths, record: &Record) -> Result<()> {
+pub(super) fn issue_credentials(paths: &Paths, record: &Record) -> Result<()> {
     let out = paths.node().credentials;
-    let kubeconfig = out.join("kubeconfig");
-    if kubeconfig.exists() && !status::has_expired(&kubeconfig) {
+    if status::is_valid(&out.join("kubeconfig")) {
         return Ok(());
     }
     let (ips, out) = (record.node.ip_list(), out.display().to_string());

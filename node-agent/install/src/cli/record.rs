@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Version of the file's format.
 const FORMAT: u32 = 1;
@@ -67,6 +67,11 @@ pub(super) fn read_versioned<T: DeserializeOwned>(
     serde_json::from_slice(&bytes).with_context(damaged).map(Some)
 }
 
+/// What is read in place of a damaged record.
+fn copy(paths: &Paths) -> PathBuf {
+    paths.record().with_added_extension("copy")
+}
+
 impl Record {
     pub(super) fn new(role: Role, node: Node, server: String, cluster: Cluster) -> Self {
         Record { format: FORMAT, role, node, server, joined: None, cluster, complete: false }
@@ -74,7 +79,11 @@ impl Record {
 
     /// Reads the record; there is none before the machine is in a cluster.
     pub(super) fn read(paths: &Paths) -> Result<Option<Self>> {
-        read_versioned(&paths.record(), FORMAT, "start again with `skep reset`")
+        let read = |file: &Path| read_versioned(file, FORMAT, "start again with `skep reset`");
+        read(&paths.record()).or_else(|error| match read(&copy(paths)) {
+            Ok(Some(copy)) if error.is::<serde_json::Error>() => Ok(Some(copy)),
+            _ => Err(error),
+        })
     }
 
     /// Reads the record of a machine that must be in a cluster.
@@ -85,9 +94,24 @@ impl Record {
 
     pub(super) fn write(&self, paths: &Paths) -> Result<()> {
         crate::files::private_dir(&paths.data())?;
-        crate::files::replace(&paths.record(), &serde_json::to_vec_pretty(self)?, 0o600)?;
+        self.write_to(&[paths.record(), copy(paths)])?;
         // After a reset that could not remove everything.
         let _ = std::fs::remove_file(paths.reset_unfinished());
+        Ok(())
+    }
+
+    /// Writes the copy of a record that was read, unless it is current. Other programs may change the record itself meanwhile.
+    pub(super) fn keep_copy(&self, paths: &Paths) -> Result<()> {
+        self.write_to(&[copy(paths)])
+    }
+
+    fn write_to(&self, files: &[PathBuf]) -> Result<()> {
+        let text = serde_json::to_vec_pretty(self)?;
+        for file in files {
+            if std::fs::read(file).ok().as_ref() != Some(&text) {
+                crate::files::replace(file, &text, 0o600)?;
+            }
+        }
         Ok(())
     }
 
@@ -182,5 +206,23 @@ mod tests {
         assert_eq!(first.cluster(&settings).unwrap().cluster_dns_port, 10054);
         let error = joined.cluster(&settings).unwrap_err().to_string();
         assert!(error.contains("cluster-dns-port is 10054, but was 10053"), "{error}");
+    }
+
+    #[test]
+    fn a_damaged_record_is_read_from_its_copy() {
+        use skep_testing::damage::Damage;
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::below(dir.path());
+        let written: Record = serde_json::from_value(record(&json!({}))).unwrap();
+        for damage in Damage::ALL {
+            written.write(&paths).unwrap();
+            damage.apply(&paths.record()).unwrap();
+            assert_eq!(
+                Record::read(&paths).unwrap().as_ref(),
+                (damage != Damage::Missing).then_some(&written)
+            );
+        }
+        Damage::Cut.apply(&copy(&paths)).unwrap();
+        assert!(Record::read(&paths).unwrap_err().to_string().contains("node.json is damaged"));
     }
 }

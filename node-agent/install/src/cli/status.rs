@@ -13,6 +13,7 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
 use skep_client::{Config, Credentials, pod_cidrs};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 /// Certificates are renewed after two thirds of their lifetime. If one expires this soon, its renewal has failed.
@@ -251,13 +252,17 @@ fn certificates(paths: &Paths, record: &Record, report: &mut Report) {
     }
 }
 
-/// Whether the certificate in a kubeconfig has expired, so that it cannot be used to request a new one.
-pub(super) fn has_expired(kubeconfig: &Path) -> bool {
-    expiration(kubeconfig).is_some_and(|end| end < Timestamp::now())
+/// Whether a kubeconfig has a certificate that is valid now, with which a new one can be requested.
+pub(super) fn is_valid(kubeconfig: &Path) -> bool {
+    validity(kubeconfig).is_some_and(|times| times.contains(&Timestamp::now()))
 }
 
 /// Expiration time of the certificate in a PEM file or a kubeconfig.
 fn expiration(file: &Path) -> Option<Timestamp> {
+    validity(file).map(|times| *times.end())
+}
+
+fn validity(file: &Path) -> Option<RangeInclusive<Timestamp>> {
     let pem = match file.extension() {
         Some(extension) if extension == "crt" => std::fs::read(file).ok()?,
         _ => match Config::from_file(file).ok()?.credentials {
@@ -267,7 +272,9 @@ fn expiration(file: &Path) -> Option<Timestamp> {
     };
     let der = CertificateDer::pem_slice_iter(&pem).next()?.ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
-    Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
+    let [start, end] = [certificate.validity().not_before, certificate.validity().not_after]
+        .map(|time| Timestamp::from_second(time.timestamp()).ok());
+    Some(start?..=end?)
 }
 
 impl Report {

@@ -39,7 +39,7 @@ pub(super) fn check(
         return problems.error(why);
     }
     for address in addresses {
-        let Some(locals) = problems.ok(address::locals()) else { return };
+        let Some(locals) = problems.ok(address::locals().map_err(Into::into)) else { return };
         let at = SocketAddr::new(address, settings.port("secure-port"));
         let url = format!("https://{at}");
         let is_the_clusters = || match stage {
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn the_api_address_must_be_a_free_one_on_a_network_of_the_machine() {
-        let locals = [Local::new("eth0", "192.0.2.1/24"), Local::new("eth0", "2001:db8::1/64")];
+        let locals = ["192.0.2.1/24", "2001:db8::1/64"].map(|net| Local::new("eth0", net.parse().unwrap()));
         let place = |address: &str| is_on_network(address.parse().unwrap(), &locals);
         assert_eq!((place("192.0.2.9"), place("2001:db8::9")), (Ok(true), Ok(true)));
         assert_eq!((place("198.51.100.9"), place("2001:db8:1::9")), (Ok(false), Ok(false)));

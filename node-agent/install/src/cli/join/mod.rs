@@ -31,8 +31,8 @@ use target::Contact;
 pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     let before = Record::read(paths)?;
     let credentials = paths.node().credentials;
-    // A machine that was off could not renew its certificate.
-    let expired = status::has_expired(&credentials.join("kubeconfig"));
+    // A machine that was off could not renew its certificate, or the file is damaged.
+    let expired = !status::is_valid(&credentials.join("kubeconfig"));
     if let Some(record) = &before {
         check_can_join(paths, record, target)?;
         let is_done = record.complete && !expired && (record.role == Role::Server || !target.server);

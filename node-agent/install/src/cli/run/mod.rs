@@ -5,13 +5,14 @@ pub(super) mod containerd;
 mod dns_user;
 pub(super) mod loopback;
 
-use super::init::server_url;
+use super::init::{issue_credentials, server_url};
 use super::record::{Record, Role};
 use super::servers::{member, peer_address};
 use super::{address, check, forwarding, kubeconfigs, machine_runtime, programs};
 use crate::cluster::Node;
 use crate::{Paths, Settings, commands, files, hardening};
 use anyhow::{Context, Result, bail};
+use skep_base::addresses;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -40,6 +41,10 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
     record.node.ips = address::of_node(paths, &settings, record.role, &record.node.ips, dual_stack)?;
     let (node, mut node_files) = (&record.node, machine_runtime::node_files(paths));
     node_files.server_socket.take_if(|_| record.role == Role::Worker);
+    let mut variables = Vec::new();
+    if address::configured(&settings, record.role)?.is_none() {
+        variables.push((addresses::CHOSEN, node.ip_list().into()));
+    }
     match program {
         Program::Containerd if paths.machine_runtime().exists() => {
             bail!(
@@ -71,7 +76,7 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
                 );
             }
             peer_address::add(paths, &mut settings, &record)?;
-            exec_daemon(paths, "skep-server", &commands::server(&paths.data(), &settings))
+            exec_daemon(paths, "skep-server", &commands::server(&paths.data(), &settings), &variables)
         }
         Program::Dns => {
             files::private_dir(&node_files.dns_data)?;
@@ -88,9 +93,13 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
                 dns_user::give_files((user, group), &node_files.dns_data, &kubeconfig)?;
                 arguments.push(format!("--user={user}:{group}").into());
             }
-            exec_daemon(paths, "skep-dns", &arguments)
+            exec_daemon(paths, "skep-dns", &arguments, &variables)
         }
         Program::Agent => {
+            // Earlier versions wrote none. The disk may be full.
+            if let Err(error) = Record::existing(paths)?.keep_copy(paths) {
+                eprintln!("{error:#}");
+            }
             machine_runtime::check_unchanged(paths, &settings)?;
             let plugin = programs::find(paths, "skep-cni").with_context(|| programs::missing("skep-cni"))?;
             loopback::provide(paths, &plugin, &node_files.cni_bin)?;
@@ -104,8 +113,18 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
             }
             if record.role == Role::Server {
                 link_admin(paths)?;
+                variables.push((skep_settings::ISSUED_AT_START, "true".into()));
+                // Another server may still accept those that the node has.
+                if let Err(error) = issue_credentials(paths, &record) {
+                    eprintln!("{error:#}");
+                }
             }
-            exec_daemon(paths, "skep-agent", &commands::agent(&cluster, node, &node_files, &settings))
+            exec_daemon(
+                paths,
+                "skep-agent",
+                &commands::agent(&cluster, node, &node_files, &settings),
+                &variables,
+            )
         }
     }
 }
@@ -139,9 +158,14 @@ pub(super) fn link_admin(paths: &Paths) -> Result<()> {
     files::link(&link, &file)
 }
 
-fn exec_daemon(paths: &Paths, name: &str, arguments: &[OsString]) -> Result<()> {
+fn exec_daemon(
+    paths: &Paths,
+    name: &str,
+    arguments: &[OsString],
+    variables: &[(&str, OsString)],
+) -> Result<()> {
     let program = programs::find(paths, name).with_context(|| programs::missing(name))?;
-    Err(exec(&program, arguments, &[]))
+    Err(exec(&program, arguments, variables))
 }
 
 /// Replaces this process by a program; returns why that fails.

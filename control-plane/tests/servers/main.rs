@@ -1,0 +1,145 @@
+//! Real servers on the loopback interface, without agents.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
+
+mod rejoin;
+mod rotation;
+
+use serde_json::{Value, json};
+use skep_client::{Client, Collection, Config, HttpClient, WriteOptions};
+use skep_testing::wait::until;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+const SERVER_TOKEN: &str = "abcdef.0123456789abcdef";
+
+/// A process of skep-server, which is killed on drop.
+struct Process {
+    child: Child,
+    output: tempfile::NamedTempFile,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("{}", self.output());
+        }
+    }
+}
+
+impl Process {
+    fn start(data_dir: &Path, arguments: &[&str]) -> Process {
+        let output = tempfile::NamedTempFile::new().unwrap();
+        let file = || output.as_file().try_clone().unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+        command.args(arguments).arg("--data-dir").arg(data_dir).stdout(file()).stderr(file());
+        Process { child: command.spawn().unwrap(), output }
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(self.output.path()).unwrap()
+    }
+
+    async fn says(&self, words: &str) {
+        until(&format!("the command says {words:?}"), async || self.output().contains(words)).await;
+    }
+
+    /// Waits for its end, and returns its output.
+    async fn ends(mut self, succeeds: bool) -> String {
+        until("the command ends", async || self.child.try_wait().unwrap().is_some()).await;
+        assert_eq!(self.child.wait().unwrap().success(), succeeds);
+        self.output()
+    }
+}
+
+struct Server {
+    dir: PathBuf,
+    /// For clients and for peers.
+    ports: [u16; 2],
+    process: Option<Process>,
+}
+
+impl Server {
+    fn new(dir: PathBuf) -> Server {
+        Server { dir, ports: [(); 2].map(|()| skep_testing::port::reserve()), process: None }
+    }
+
+    fn launch(&mut self) {
+        let (port, peer) = (self.ports[0].to_string(), format!("127.0.0.1:{}", self.ports[1]));
+        let mut arguments =
+            vec!["--bind-address", "127.0.0.1", "--secure-port", &port, "--peer-address", &peer];
+        // A busy machine must not cause elections.
+        arguments.extend(["--election-timeout", "5s", "--scheduler=false"]);
+        arguments.extend([
+            "--controllers",
+            "serviceaccount-token-controller,root-ca-certificate-publisher-controller",
+        ]);
+        self.process = Some(Process::start(&self.dir, &arguments));
+    }
+
+    async fn start(&mut self) {
+        self.launch();
+        let settings = maps("kube-system").object("skep-config");
+        until("the server answers", async || match Config::from_file(&self.dir.join("admin.kubeconfig")) {
+            Ok(config) => client(&config).get(&settings).await.is_ok(),
+            Err(_) => false,
+        })
+        .await;
+    }
+
+    fn config(&self) -> Config {
+        let config = Config::from_file(&self.dir.join("admin.kubeconfig")).unwrap();
+        // A copy, which does not follow the file.
+        Config::new(config.server, config.certificate_authority, config.credentials)
+    }
+
+    fn admin(&self) -> HttpClient {
+        client(&self.config())
+    }
+
+    fn command(&self, arguments: &[&str]) -> Process {
+        Process::start(&self.dir, arguments)
+    }
+
+    fn file(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.join("pki").join(name)).unwrap()
+    }
+
+    /// Joins the cluster of another server.
+    async fn join(&mut self, other: &Server) {
+        let secret = json!({
+            "metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token",
+            "stringData": {
+                "token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true",
+                "auth-extra-groups": skep_client::node_keys::SERVER_TOKENS,
+            },
+        });
+        let created = other.admin().create(&secrets("kube-system"), secret, &WriteOptions::default()).await;
+        assert!(created.is_ok() || created.is_err_and(|status| status.is_already_exists()));
+        let file = other.dir.with_extension("snapshot").display().to_string();
+        other.command(&["snapshot", "save", &file]).ends(true).await;
+        let hash = skep_apiserver::snapshots::check(Path::new(&file)).unwrap().ca_cert_hash;
+        let url = other.config().server;
+        self.command(&["join", &url, "--token", SERVER_TOKEN, "--ca-cert-hash", &hash]).ends(true).await;
+        self.start().await;
+    }
+}
+
+fn client(config: &Config) -> HttpClient {
+    HttpClient::new(config, "test").unwrap()
+}
+
+fn maps(namespace: &str) -> Collection {
+    Collection::core("configmaps").within(namespace)
+}
+
+fn secrets(namespace: &str) -> Collection {
+    Collection::core("secrets").within(namespace)
+}
+
+async fn create(client: &HttpClient, collection: &Collection, body: Value) {
+    client.create(collection, body, &WriteOptions::default()).await.unwrap();
+}
