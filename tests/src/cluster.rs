@@ -182,10 +182,18 @@ impl TestCluster {
     }
 
     fn start_adjusted(adjust: impl FnOnce(Config) -> Result<Config>) -> Result<Self> {
+        Self::start_prepared(adjust, |_| Ok(()))
+    }
+
+    /// Calls `prepare` before any process is started.
+    pub(crate) fn start_prepared(
+        adjust: impl FnOnce(Config) -> Result<Config>,
+        prepare: impl FnOnce(&Config) -> Result<()>,
+    ) -> Result<Self> {
         let layout = Layout::find();
         let kubectl = xtask::kubectl::recent(&layout)?;
         let config = record::create(|_| adjust(Self::plan()?.0))?;
-        match up::up(&config, &layout) {
+        match prepare(&config).and_then(|()| up::up(&config, &layout)) {
             Ok(api) => Ok(TestCluster { config, layout, api, kubectl }),
             Err(error) => {
                 // Removing the cluster deletes the logs.
@@ -506,12 +514,12 @@ impl TestCluster {
     }
 }
 
-fn with_arguments(config: Config, agent_args: &[&str]) -> Config {
+pub(crate) fn with_arguments(config: Config, agent_args: &[&str]) -> Config {
     Config { agent_args: agent_args.iter().copied().map(String::from).collect(), ..config }
 }
 
 /// The cluster with nodes in network namespaces, on the networks of this test.
-fn with_nodes(config: Config, agents: u8, networks: u8) -> Result<Config> {
+pub(crate) fn with_nodes(config: Config, agents: u8, networks: u8) -> Result<Config> {
     let lan: Lan = format!("10.210.{}.0/24", number::of_process()? * 4).parse()?;
     config.with_agents(agents, lan, networks)
 }

@@ -24,6 +24,7 @@ pub mod objects;
 mod programs;
 pub mod reach;
 pub mod servers;
+pub mod soak;
 mod state;
 pub mod traffic;
 pub mod transcript;

@@ -37,6 +37,7 @@ mod server_kill;
 mod servers;
 mod service_mesh;
 mod services;
+mod soak;
 mod static_pods;
 mod status;
 mod storage;

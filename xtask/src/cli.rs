@@ -42,6 +42,7 @@ Build:
 
 Test:
   test         the gate: format, lints, repository rules, unit tests, eBPF tests, whole clusters
+  soak         bring faults to a cluster under load, and check that it recovers
   tidy         repository rules: dependencies between crates, names, file sizes, links
   conformance  run Kubernetes' conformance suite against a new cluster
   fuzz         coverage-guided fuzzing of all parsers
@@ -77,8 +78,11 @@ enum Task {
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
     /// Run the gate. The groups of its first stage are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e.
-    /// The groups runtimes, upgrade and arm are parts of machines with --long.
+    /// The groups runtimes, upgrade, power and arm are parts of machines with --long.
     Test(gate::TestArgs),
+    /// Bring seeded faults to a cluster of three machines under load: kills, freezes, partitions, full disks, wrong clocks and damaged
+    /// files. After each, the cluster has to work within a minute, with all acknowledged writes.
+    Soak(gate::soak::SoakArgs),
     /// Check the repository's rules: dependencies between crates, I/O in pure code, names of kinds in generic code, names of
     /// types, file sizes, links in documents, tests of promises.
     Tidy,
@@ -161,6 +165,7 @@ fn run(task: Task) -> Result<ExitCode> {
         }
         Task::Load(args) => load::load(args)?,
         Task::Test(args) => gate::test(&layout, &args)?,
+        Task::Soak(args) => gate::soak::run(&layout, &args)?,
         Task::Tidy => {
             let faults = tidy::check(&layout, &gate::staged())?;
             for fault in &faults {

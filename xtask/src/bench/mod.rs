@@ -2,6 +2,7 @@
 
 mod api;
 mod budget;
+mod churn;
 mod dataplane;
 pub mod failover;
 mod gateway;
@@ -131,6 +132,11 @@ const BENCHES: &[Bench] = &[
         name: "budget",
         about: "renewals of a lease and changes of the leader while eight clients send the costliest requests, after `up --servers 3`",
         run: budget::run,
+    },
+    Bench {
+        name: "churn",
+        about: "memory, series, descriptors and disk use of a server after 100,000 and a million deleted objects",
+        run: churn::run,
     },
     Bench {
         name: "dataplane",

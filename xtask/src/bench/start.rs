@@ -29,7 +29,8 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     Ok(())
 }
 
-fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
+/// The configuration of a server without nodes, in a directory.
+pub(super) fn lone_server(dir: &Path) -> Result<Config> {
     let port = skep_testing::port::reserve();
     let config = Config {
         name: "bench".into(),
@@ -40,6 +41,11 @@ fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
     for folder in ["logs", "pids"] {
         fs::create_dir_all(dir.join(folder))?;
     }
+    Ok(config)
+}
+
+fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
+    let config = lone_server(dir)?;
     let step = Step::begin(format!("creating a data directory with {OBJECTS} objects"));
     let server = config.server(1);
     let process = servers::launch(&config, &server, layout)?;

@@ -50,6 +50,11 @@ impl Gate {
 
     /// Runs nextest with a filter and a flag. All filters use the same build.
     fn nextest(&self, filter: &str, flag: &str) -> Result<()> {
+        self.nextest_with(filter, flag, &[])
+    }
+
+    /// The same with more variables in the environment.
+    pub(super) fn nextest_with(&self, filter: &str, flag: &str, variables: &[(&str, String)]) -> Result<()> {
         let mut tests = self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast"]);
         tests.args(["--profile", if self.long { "long" } else { "default" }, "-E", filter, flag]);
         if which("cargo-nextest").is_none() {
@@ -62,6 +67,7 @@ impl Gate {
         }
         lints::add_if_kept(&mut tests, &self.layout)?;
         tests.env("SKEP_BPF_OBJECT", self.layout.bin().join("skep-ebpf.o"));
+        tests.envs(variables.iter().cloned());
         tests.env("SKEP_BIN", self.layout.bin());
         tests.env("SKEP_BPF_POOL", bpf_pool(&self.layout));
         tests.envs(self.against.iter().map(|dir| (super::ecosystem::AGAINST, dir)));
@@ -243,6 +249,10 @@ pub(super) fn encryption(gate: &Gate) -> Result<()> {
     machines::test_encryption(&gate.layout, gate.long)
 }
 
+pub(super) fn power(gate: &Gate) -> Result<()> {
+    machines::test_power(&gate.layout, gate.long)
+}
+
 pub(super) fn runtimes(gate: &Gate) -> Result<()> {
     machines::test_runtimes(&gate.layout, gate.long)
 }
@@ -285,7 +295,7 @@ pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
 }
 
 /// Builds and installs what tests need that start clusters and use clients of Kubernetes.
-fn prepare_clusters(gate: &Gate) -> Result<()> {
+pub(super) fn prepare_clusters(gate: &Gate) -> Result<()> {
     prereq::kernel_ready()
         .and_then(|()| prereq::disk_ready(&gate.layout.target, CLUSTERS))
         .and_then(|()| prereq::ensure(&[prereq::RUN, prereq::TEST]))
@@ -310,7 +320,7 @@ mod tests {
     const ALONE: &str = "containerd|down|dual_stack|networks|nodes|rotation|servers";
     /// Those of tests whose nodes are in network namespaces. The tests of the operator have such nodes, too.
     const IN_NAMESPACES: &str = "beside_kubelet|bgp|cloud|csi|gateway|helm|isolation|kubectl|matrix|network_policy::policies|pools|pressure\
-        |server_kill|services::load|services::rolling|static_pods|trace|tutorial|volumes";
+        |server_kill|services::load|services::rolling|soak|static_pods|trace|tutorial|volumes";
 
     #[test]
     fn nextest_runs_only_clusters_together_that_do_not_disturb_each_other() {

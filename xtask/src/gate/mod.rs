@@ -9,6 +9,7 @@ mod long;
 mod report;
 pub mod routers;
 mod scripts;
+pub mod soak;
 
 use std::fs;
 use std::path::PathBuf;
@@ -187,6 +188,12 @@ pub const GROUPS: &[Group] = &[
         Schedule::Named,
         groups::upgrade,
     ),
+    group(
+        "power",
+        "a machine loses its power and starts with wrong clocks, under emulation",
+        Schedule::Named,
+        groups::power,
+    ),
     group("arm", "two ARM64 machines join a server, under emulation", Schedule::Named, groups::arm),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
@@ -301,9 +308,8 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
     }
     if needs(&["slow"]) || needs(&["e2e"]) && long {
         let _ = databases::REDIS.files(layout);
-    }
-    if needs(&["e2e"]) && long {
         let _ = databases::POSTGRESQL.files(layout);
+        let _ = soak::faketime(layout);
     }
     if needs(&["machines", "api", "e2e"]) {
         let _ = builder::build_static(layout);

@@ -9,6 +9,7 @@ pub mod image;
 pub mod machine;
 mod multi_node;
 pub mod network;
+mod power;
 mod runtimes;
 pub mod table;
 mod upgrade;
@@ -126,6 +127,12 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     if long && let Err(error) = runtimes::test(layout, &files) {
         failures.push(format!("other runtimes: {error:#}"));
     }
+    if long
+        && let Some((_, image)) = images.first()
+        && let Err(error) = power::test(layout, image, &files)
+    {
+        failures.push(format!("losses of power: {error:#}"));
+    }
     if long && let Err(error) = upgrade::test(layout, long) {
         failures.push(format!("upgrade from the last release: {error:#}"));
     }
@@ -152,6 +159,16 @@ pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     let image = Image::ensure(layout, &SUITES[0])?;
     encryption::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
+}
+
+/// Tests losses of power, wrong clocks and a new address alone; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_power(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    let image = Image::ensure(layout, &SUITES[0])?;
+    power::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
 /// Tests the package for ARM64 alone; with `long`, with optimized programs.

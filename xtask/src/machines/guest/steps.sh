@@ -264,6 +264,73 @@ step_rebooted() {
     kubectl wait --for=condition=Ready pod --all --timeout=180s || pods_failed
 }
 
+# At each start, a unit sets the clock to the time in /etc/boot-time. Another one delays the steps, whose first one corrects it, until a pod
+# has started.
+step_clock_units() {
+    rm -f /etc/systemd/system/multi-user.target.wants/containerd.service
+    local units=/etc/systemd/system
+    printf '%s\n' '[Unit]' ConditionFileNotEmpty=/etc/boot-time DefaultDependencies=no Before=sysinit.target '[Service]' Type=oneshot \
+        'ExecStart=/bin/sh -c "xargs date --set </etc/boot-time"' '[Install]' WantedBy=sysinit.target >$units/wrong-clock.service
+    printf '%s\n' '[Unit]' ConditionFileNotEmpty=/etc/boot-time Before=steps.service '[Service]' Type=oneshot \
+        'ExecStart=-/usr/bin/timeout 120 sh -c "until pgrep -x skep-demo; do sleep 5; done"' '[Install]' WantedBy=multi-user.target \
+        >$units/late-correction.service
+    systemctl enable wrong-clock late-correction
+}
+
+# step_writes ROUND CLOCK: chooses the clock of the next start, and creates ConfigMaps without end. Prints how many were acknowledged.
+step_writes() {
+    case $2 in
+    right) ;;
+    1970) echo @60 ;;
+    # A minute before the last start, so that the present pods have a later time than their successors.
+    behind) echo "@$(($(date +%s) - $(cut -d . -f 1 /proc/uptime) - 60))" ;;
+    # All certificates have expired then.
+    ahead) echo "@$(($(date +%s) + 370 * 86400))" ;;
+    esac >/etc/boot-time
+    sync /etc/boot-time /etc /etc/systemd/system /etc/systemd/system/*.{service,wants}
+    kubectl config view --raw --minify --output 'jsonpath={.users[0].user.client-certificate-data} {.users[0].user.client-key-data}' |
+        tr ' ' '\n' | while read -r part || [ "$part" ]; do base64 --decode <<<"$part"; done >/run/admin.pem
+    for number in $(seq 3000); do
+        printf '%s\n' 'url=https://127.0.0.1:6443/api/v1/namespaces/default/configmaps' insecure cert=/run/admin.pem output=/dev/null \
+            "json={\"metadata\":{\"name\":\"round-$1-$number\"}}" 'write-out="%{stderr}%{http_code}\n"' silent next
+    done | head -n -1 >/run/requests
+    : >/run/answers
+    setsid curl --config /run/requests >/dev/null 2>>/run/answers &
+    has_written() { [ "$(grep -c '^201$' /run/answers)" -ge 50 ]; }
+    await 300 "50 writes" has_written
+    grep -c '^201$' /run/answers
+}
+
+# step_data_and_pods ROUND COUNT: as many objects of the round exist, and the pods have started again.
+step_data_and_pods() {
+    await 300 "kubectl" kubectl get nodes
+    local found
+    found=$(kubectl get configmaps --output name | grep -c "/round-$1-")
+    [ "$found" -ge "$2" ] || fail "$2 writes were acknowledged, but $found objects exist"
+    has_restarted() {
+        local states
+        states=$(kubectl get pods --output 'jsonpath={range .items[*].status.containerStatuses[*]}{.ready} {.containerID}{"\n"}{end}')
+        # Until the agent has looked at them, pods are shown as they were.
+        while read -r ready id; do
+            [ "$ready" = true ] && [ -d "/run/skep/containerd/io.containerd.runtime.v2.task/k8s.io/${id#*//}" ] || return 1
+        done <<<"$states"
+    }
+    (await 600 "the pods" has_restarted) || pods_failed
+    await 180 "skep status" skep status
+    await 180 "a request by name" pod_shell_gets_web
+}
+
+pod_shell_gets_web() { [[ $(pod_shell client 'get web:80') == web-* ]]; }
+
+step_new_address() {
+    sed -i 's|192.0.2.2/|192.0.2.77/|' /etc/systemd/network/*-uplink.network
+    networkctl reload
+    has_moved() { same "the node" 192.0.2.77 kubectl get nodes --output 'jsonpath={.items[0].status.addresses[?(@.type=="InternalIP")].address}'; }
+    await 600 "the new address" has_moved
+    await 300 "skep status" skep status
+    await 300 "a request by name" pod_shell_gets_web
+}
+
 # step_reset [PATHS]: a regular expression for further files that may stay.
 step_reset() {
     skep reset

@@ -1,0 +1,47 @@
+//! A machine loses its power under writes and starts with a wrong clock; at last it gets another address.
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use super::image::Image;
+use super::machine::Machine;
+use super::{Check, check, run};
+use crate::layout::Layout;
+use crate::ui::Step;
+
+const SETUP: &[Check] = &[
+    check("install", "installing the package", 120),
+    check("images", "adding an image archive and the mirror of a registry", 30),
+    check("init", "skep init", 240),
+    check("pods", "pods with probes", 240),
+    check("clock_units", "adding units that set the clock at each start", 60),
+];
+const WRITES: Check = check("writes", "writing objects", 120);
+const RETURNED: Check = check("data_and_pods", "the objects are there, and pods run again", 360);
+const CONNECTIVITY: Check = check("connectivity", "pods are reached as before", 120);
+const ADDRESS: Check = check("new_address", "the programs follow a new address", 240);
+
+/// The clock at each start, until it is corrected: see `step_writes`.
+const CLOCKS: [&str; 10] =
+    ["right", "1970", "behind", "ahead", "right", "behind", "1970", "ahead", "behind", "right"];
+
+pub(super) fn test(layout: &Layout, image: &Image, files: &Path) -> Result<()> {
+    let mut machine = Machine::start(layout, image, "power", None, files)?;
+    for check in SETUP {
+        run(&mut machine, check, &[])?;
+    }
+    for (round, clock) in (1..).zip(CLOCKS) {
+        let round = format!("{round}");
+        let acknowledged = run(&mut machine, &WRITES, &[&round, clock])?;
+        machine.power_off()?;
+        let step = Step::begin(format!("power: start {round} of {}, clock: {clock}", CLOCKS.len()));
+        machine.power_on()?;
+        step.done("");
+        run(&mut machine, &RETURNED, &[&round, &acknowledged])?;
+        run(&mut machine, &CONNECTIVITY, &[])?;
+    }
+    run(&mut machine, &ADDRESS, &[])?;
+    run(&mut machine, &CONNECTIVITY, &[])?;
+    machine.discard()
+}
