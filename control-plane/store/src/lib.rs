@@ -29,7 +29,7 @@
 //! DIR/
 //!   format                "skep-store 1\n": the version of this layout; 2 if files can have the codec 1; 3 for members of a cluster
 //!                         that has had several
-//!   cipher                if files can have the codec 1: a known value, which tells whether the cipher can read the others
+//!   cipher                if files can have the codec 1: a known value, which tells whether the cipher can read the others; cipher.copy too
 //!   member                with replication: "skep-member 1\n", the numbers of this member and of its cluster, 16 hexadecimal digits and
 //!                         a line end each, and "removed\n" if it was removed; a new member has the cluster 0 until it is added
 //!   lock                  locked (flock) while a store has the directory open

@@ -11,38 +11,52 @@ use crate::{
     files::{io_error, replace_file},
 };
 
-const CHECK_NAME: &str = "cipher";
+/// The file and its copy. With one alone, damage could not be told from a wrong key.
+pub(super) const CHECK_NAMES: [&str; 2] = ["cipher", "cipher.copy"];
 const CHECK: &[u8] = b"skep-store";
 
 /// Writes the file that tells whether a cipher can read the directory.
 pub(super) fn write_check(dir: &Path, values: &Values) -> Result<(), StoreError> {
-    let path = dir.join(CHECK_NAME);
-    let mut content = Vec::new();
-    values.encode(b"", CHECK, &mut content).map_err(|e| cipher_error(&path, &e))?;
-    replace_file(&path, &content)
+    let (paths, mut content) = (CHECK_NAMES.map(|name| dir.join(name)), Vec::new());
+    values.encode(b"", CHECK, &mut content).map_err(|e| cipher_error(&paths[0], &e))?;
+    paths.iter().try_for_each(|path| replace_file(path, &content))
 }
 
 /// Whether the directory has the check file.
 pub(super) fn has_check(dir: &Path) -> bool {
-    dir.join(CHECK_NAME).exists()
+    CHECK_NAMES.iter().any(|name| dir.join(name).exists())
 }
 
 /// Removes the check file and syncs the directory.
 pub(super) fn remove_check(dir: &Path) -> Result<(), StoreError> {
-    let path = dir.join(CHECK_NAME);
-    match std::fs::remove_file(&path).and_then(|()| sync_directory(dir)) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(io_error("remove", &path, &e)),
-        _ => Ok(()),
-    }
+    CHECK_NAMES.map(|name| dir.join(name)).iter().try_for_each(|path| {
+        match std::fs::remove_file(path).and_then(|()| sync_directory(dir)) {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(io_error("remove", path, &e)),
+            _ => Ok(()),
+        }
+    })
 }
 
-/// Fails if the cipher cannot read the directory.
+/// Fails if the cipher cannot read the directory. Otherwise writes a damaged file again.
 pub(super) fn verify_check(dir: &Path, values: &Values) -> Result<(), StoreError> {
-    let path = dir.join(CHECK_NAME);
-    let content = std::fs::read(&path).map_err(|e| io_error("read", &path, &e))?;
+    let [original, copy] = CHECK_NAMES.map(|name| dir.join(name));
+    let (content, damaged) = match (verify(&original, values), verify(&copy, values)) {
+        (Ok(_), Ok(_)) => return Ok(()),
+        (Err(error), Err(_)) => return Err(error),
+        (Ok(content), Err(_)) => (content, copy),
+        (Err(_), Ok(content)) => (content, original),
+    };
+    // On a full disk, the next start tries again.
+    let _ = replace_file(&damaged, &content);
+    Ok(())
+}
+
+/// The content of a file, if the cipher can read it.
+fn verify(path: &Path, values: &Values) -> Result<Vec<u8>, StoreError> {
+    let content = std::fs::read(path).map_err(|e| io_error("read", path, &e))?;
     match values.decode_or_reason(b"", &content) {
-        Ok(value) if value == CHECK => Ok(()),
-        Ok(_) => Err(cipher_error(&path, &CipherError("it has other content than the store wrote".into()))),
-        Err(error) => Err(cipher_error(&path, &error)),
+        Ok(value) if value == CHECK => Ok(content),
+        Ok(_) => Err(cipher_error(path, &CipherError("it has other content than the store wrote".into()))),
+        Err(error) => Err(cipher_error(path, &error)),
     }
 }

@@ -16,7 +16,7 @@ pub use self::restore::RestoreDir;
 use crate::{
     cipher::Cipher,
     codec::Values,
-    datadir::check::{has_check, remove_check, verify_check, write_check},
+    datadir::check::{CHECK_NAMES, has_check, remove_check, verify_check, write_check},
     error::StoreError,
     files::{io_error, private_dir, read_text, replace_file, sync_parents},
 };
@@ -121,6 +121,12 @@ impl DataDir {
         Ok(DataDir { path: path.to_path_buf(), version, format, _lock: lock })
     }
 
+    /// Whether a directory has a log or a checkpoint, or is being restored.
+    pub fn has_data(path: &Path) -> bool {
+        let has_log = crate::wal::count_segments(&path.join("log")).is_ok_and(|count| count > 0);
+        has_log || path.join("checkpoint/current").exists() || RestoreDir::is_interrupted(path)
+    }
+
     /// Moves the data of a damaged directory into its folder `damaged`, in place of what an earlier call has left there. If that is
     /// interrupted, the directory is still damaged.
     ///
@@ -134,7 +140,7 @@ impl DataDir {
         }
         private_dir(&aside)?;
         // Without `format`, a directory is damaged until the last of its folders is gone.
-        for name in [FORMAT, "member", "cipher"].into_iter().chain(SUBDIRS) {
+        for name in [FORMAT, "member"].into_iter().chain(CHECK_NAMES).chain(SUBDIRS) {
             let (from, to) = (path.join(name), aside.join(name));
             if from.exists() {
                 let _ = fs::remove_dir_all(&to);

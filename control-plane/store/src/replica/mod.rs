@@ -276,6 +276,10 @@ impl Replica {
         if voters.is_empty() {
             return "this member was not added to a cluster yet".into();
         }
+        // Then this member neither hears the others nor asks them.
+        if let Some(full) = self.log.full() {
+            return full.to_string();
+        }
         let contacts = self.peers.contacts.lock();
         let silent: Vec<String> = voters
             .iter()

@@ -191,11 +191,9 @@ fn remove_checkpointed(
 ) -> Result<Vec<(u64, u64)>, StoreError> {
     let mut ends = Vec::new();
     for next in sequences.iter().skip(1) {
-        let next = path(dir, *next);
-        let head = read_head(&next).map_err(|e| io_error("read", &next, &e))?;
         // A damaged header is reported when the segment is read.
-        match Header::decode(&head) {
-            Ok(Header { prev: Some(prev), .. }) if prev.index <= last_index => ends.push(prev.index),
+        match read_head(&path(dir, *next)).map(|head| Header::decode(&head)) {
+            Ok(Ok(Header { prev: Some(prev), .. })) if prev.index <= last_index => ends.push(prev.index),
             _ => break,
         }
     }
