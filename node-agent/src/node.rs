@@ -304,6 +304,12 @@ async fn reconcile_network(network: Network, rt: Runtime) {
             let alive: HashSet<String> =
                 all.values().flat_map(|(s, _)| s.iter().map(|s| s.id.clone())).collect();
             network.reconcile(&alive).await;
+            // The worker of each pod then starts a new one.
+            for sandbox in network.take_disconnected() {
+                if let Err(error) = rt.stop_sandbox(&sandbox).await {
+                    tracing::warn!(%sandbox, %error, "cannot stop a sandbox without a network: delete its pod");
+                }
+            }
         }
         tokio::time::sleep(Duration::from_secs(60)).await;
     }

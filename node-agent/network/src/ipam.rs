@@ -152,7 +152,7 @@ impl Ipam {
         for path in files {
             let (original, copy) = (read(&path)?, read(&path.with_extension(COPY))?);
             let Some(r) = original.clone().or_else(|| copy.clone()) else {
-                tracing::error!(file = %path.display(), "the record of a pod's address is damaged: delete that pod if it still runs");
+                tracing::error!(file = %path.display(), "the record of a pod's address is damaged, so the sandbox with that id is disconnected");
                 let name = path.file_stem().unwrap_or_default().to_string_lossy();
                 let (sandbox, ifname) = name.split_once('.').unwrap_or((&name, MAIN_INTERFACE));
                 lost.push((sandbox.to_owned(), ifname.to_owned()));

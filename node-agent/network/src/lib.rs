@@ -98,6 +98,7 @@ pub struct Network {
     /// Locked while the dataplane attaches a pod, which it does for one after the other.
     attaching: Arc<Mutex<()>>,
     connected: Arc<parking_lot::Mutex<Connected>>,
+    disconnected: Arc<parking_lot::Mutex<Vec<String>>>,
 }
 
 /// The pods that are connected with the host: their addresses by name of the host end.
@@ -122,6 +123,7 @@ impl Network {
             mtu: None,
             changes: Arc::default(),
             attaching: Arc::default(),
+            disconnected: Arc::default(),
             connected: Arc::new(parking_lot::Mutex::new(connected)),
         })
     }
@@ -150,6 +152,7 @@ impl Network {
             if let Err(error) = self.remove(&sandbox, &ifname).await {
                 tracing::warn!(%sandbox, %error, "cannot disconnect a pod whose address is unknown");
             }
+            self.disconnected.lock().push(sandbox);
         }
         for r in all {
             match veth::host_index(&r.host_ifname).await {
@@ -171,6 +174,11 @@ impl Network {
             }
         }
         complete
+    }
+
+    /// The sandboxes that [`Network::adopt`] has disconnected because their records were damaged. Their pods need new ones.
+    pub fn take_disconnected(&self) -> Vec<String> {
+        std::mem::take(&mut self.disconnected.lock())
     }
 
     /// Releases IPs of sandboxes that are not in `alive`. If the network namespace still exists, only after ten

@@ -29,6 +29,8 @@ pub(super) enum Kind {
     Clock(i64),
     /// A program is killed, and starts with a damaged file.
     DamagedFile(Program),
+    /// The same for both files with the address of a pod.
+    DamagedAddress,
     /// The same for the last segment of the server's log.
     DamagedLog,
     /// When the fault ends, the server starts with the store that it had at the beginning.
@@ -51,6 +53,7 @@ impl fmt::Display for Fault {
             Kind::FullDisk(program) => write!(out, "full disk of {}", program.name()),
             Kind::Clock(ahead) => write!(out, "clock {ahead:+} s"),
             Kind::DamagedFile(program) => write!(out, "damaged file of {}", program.name()),
+            Kind::DamagedAddress => write!(out, "damaged address of a pod"),
             Kind::DamagedLog => write!(out, "damaged log"),
             Kind::RolledBack => write!(out, "store rolled back"),
         }?;
@@ -117,6 +120,19 @@ impl Fault {
                 harm(random.choose(&all).context("no file")?, random)?;
                 daemons.release(machine, program);
             }
+            Kind::DamagedAddress => {
+                daemons.hold(machine, Program::Agent)?;
+                let records = files(&self.dir(daemons, Program::Agent)?.join("network"), |file| {
+                    file.ends_with(".json")
+                })?;
+                let record = random.choose(&records).context("no record")?;
+                for file in
+                    [record.clone(), record.with_extension("copy")].iter().filter(|file| file.exists())
+                {
+                    Damage::Empty.apply(file)?;
+                }
+                daemons.release(machine, Program::Agent);
+            }
             Kind::DamagedLog => {
                 daemons.hold(machine, Program::Server)?;
                 let segments = files(&store.join("log"), |file| file.ends_with(".log"))?;
@@ -141,7 +157,7 @@ impl Fault {
             Kind::Partition => lan::set_forwarding(config, &daemons.node(machine)?.name, true)?,
             Kind::FullDisk(program) => fs::remove_file(self.dir(daemons, program)?.join("filler"))?,
             Kind::Clock(_) => daemons.set_clock(machine, 0)?,
-            Kind::DamagedFile(_) | Kind::DamagedLog => {}
+            Kind::DamagedFile(_) | Kind::DamagedAddress | Kind::DamagedLog => {}
             Kind::RolledBack => {
                 let store = self.dir(daemons, Program::Server)?.join("store");
                 daemons.hold(machine, Program::Server)?;

@@ -29,6 +29,7 @@ const KINDS: &[Kind] = &[
     Kind::DamagedFile(Server),
     Kind::DamagedFile(Agent),
     Kind::DamagedFile(Dns),
+    Kind::DamagedAddress,
     Kind::DamagedLog,
     Kind::RolledBack,
 ];

@@ -23,6 +23,8 @@ const APPS: &str = "/apis/apps/v1/namespaces/default";
 const INGRESS: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses";
 /// Pause of each client between two requests.
 const PAUSE: Duration = Duration::from_millis(500);
+/// Interval at which a wait prints what does not work yet.
+const PROGRESS: Duration = Duration::from_secs(10);
 /// Time limit of a command in a pod, in seconds.
 const EXEC_LIMIT: &str = "15";
 
@@ -195,7 +197,7 @@ impl<'a> Workload<'a> {
 
     /// Waits until everything works; returns how long it took until the check began that has shown that.
     pub(super) fn await_recovery(&self, limit: Duration) -> Result<Duration> {
-        let began = Instant::now();
+        let (began, mut reported) = (Instant::now(), Duration::ZERO);
         loop {
             let took = began.elapsed();
             match self.check() {
@@ -207,7 +209,13 @@ impl<'a> Workload<'a> {
                     let pods = pods.unwrap_or_else(|error| error.to_string());
                     return Err(anyhow!("not recovered within {} s: {error:#}\n{pods}", limit.as_secs()));
                 }
-                Err(_) => thread::sleep(2 * PAUSE),
+                Err(error) => {
+                    if began.elapsed() > reported + PROGRESS {
+                        reported = began.elapsed();
+                        eprintln!("  {} s: {:.200}", reported.as_secs(), format!("{error:#}"));
+                    }
+                    thread::sleep(2 * PAUSE);
+                }
             }
         }
     }
