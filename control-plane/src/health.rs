@@ -90,9 +90,13 @@ impl Health {
             let interval = if store.members().len() > 1 { QUORUM_CHECK } else { STORE_CHECK };
             // The store cannot be dropped meanwhile.
             let _ = tokio::time::timeout(interval, outage.changed()).await;
-            let healthy = matches!(tokio::time::timeout(STORE_CHECK, store.barrier()).await, Ok(Ok(_)));
+            let cause = match tokio::time::timeout(STORE_CHECK, store.barrier()).await {
+                Ok(answer) => answer.err().map(|error| error.to_string()),
+                Err(late) => Some(late.to_string()),
+            };
+            let healthy = cause.is_none();
             if self.store_healthy.swap(healthy, Ordering::Relaxed) != healthy {
-                tracing::warn!(healthy, "store health changed");
+                tracing::warn!(healthy, cause, "store health changed");
             }
         }
     }

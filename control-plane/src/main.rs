@@ -9,6 +9,7 @@ mod audit;
 mod authority;
 mod capacity;
 mod commands;
+mod data_dir;
 mod encryption;
 mod flags;
 mod health;

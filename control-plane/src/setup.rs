@@ -5,7 +5,7 @@ use crate::flags::Serve;
 use crate::listen::listen;
 use crate::network::Network;
 use crate::peers::Peers;
-use crate::shared;
+use crate::{data_dir, shared};
 use anyhow::{Context, bail};
 use skep_apiserver::audit::Audit;
 use skep_apiserver::bootstrap;
@@ -45,40 +45,25 @@ impl Setup {
         let single = if flags.peer_address.is_none() { Some(Network::new(&flags)?) } else { None };
         let scheduler = crate::scheduling::configuration(flags.scheduler_config.as_deref())?;
         let listener = listen(SocketAddr::new(flags.bind_address, flags.secure_port)).await?;
+        let lost = data_dir::check_store(&flags.data_dir);
+        data_dir::check_keys(&flags.data_dir)?;
         let keyring = Arc::new(Keyring::open(&flags.data_dir.join("pki"), joins)?);
         let audit = flags.audit.start()?;
         let peers = match flags.peer_address {
             Some(address) => Some(Peers::listen(address, &keyring.pki).await?),
             None => None,
         };
-        let replication = peers.as_ref().map(|peers| peers.replication(joins));
-        let timing = Timing::of_election_timeout(flags.election_timeout);
-        let history = flags.capacity.history_bytes();
-        let opened = flags.encryption.open_store(&flags.data_dir, replication, timing, history).await;
-        let (store, kms_checks) = match (opened, &peers) {
-            (Err(damage), Some(peers)) if is_damage(&damage) => {
-                tracing::error!("{damage:#}");
-                let advice = flags.snapshots.advise(damage, &flags.data_dir);
-                match rejoin::prepare(&flags.data_dir, peers.address).await {
-                    Ok(true) => {}
-                    Ok(false) => return Err(advice),
-                    Err(why) => bail!(
-                        "{advice:#}. This server gets the data from the others as soon as it can, but {why}"
-                    ),
-                }
+        let opened = match lost {
+            Err(lost) if !joins => Err(EncryptionError::Store(lost).into()),
+            _ => open_store(&flags, peers.as_ref(), joins).await,
+        };
+        let (store, kms_checks) = match opened {
+            Ok(opened) => opened,
+            Err(error) => {
+                prepare_rejoin(&flags, peers.as_ref(), error).await?;
                 joins = true;
-                let replication = Some(peers.replication(joins));
-                flags
-                    .encryption
-                    .open_store(
-                        &flags.data_dir,
-                        replication,
-                        Timing::of_election_timeout(flags.election_timeout),
-                        history,
-                    )
-                    .await?
+                open_store(&flags, peers.as_ref(), joins).await?
             }
-            (opened, _) => opened.map_err(|error| flags.snapshots.advise(error, &flags.data_dir))?,
         };
         if joins && let Some(pending) = PendingJoin::read(&flags.data_dir)? {
             shared::adopt(&mut flags, &pending.settings)?;
@@ -109,6 +94,31 @@ impl Setup {
     }
 }
 
-fn is_damage(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(EncryptionError::Store(StoreError::Corrupt { .. })))
+async fn open_store(
+    flags: &Serve,
+    peers: Option<&Peers>,
+    joins: bool,
+) -> anyhow::Result<(Store, Vec<Check>)> {
+    let (replication, timing) =
+        (peers.map(|peers| peers.replication(joins)), Timing::of_election_timeout(flags.election_timeout));
+    flags.encryption.open_store(&flags.data_dir, replication, timing, flags.capacity.history_bytes()).await
+}
+
+/// Prepares a server whose store cannot be opened to get the data from the others. Fails with `error` and a remedy where that is impossible.
+async fn prepare_rejoin(flags: &Serve, peers: Option<&Peers>, error: anyhow::Error) -> anyhow::Result<()> {
+    let prepared = match (error.downcast_ref(), peers) {
+        (Some(EncryptionError::Store(StoreError::Corrupt { path, what, .. })), Some(peers)) => {
+            tracing::error!(file = %path.display(), what, "the store is damaged");
+            rejoin::prepare(&flags.data_dir, peers.address, 3 * flags.election_timeout).await
+        }
+        _ => Ok(false),
+    };
+    let advice = flags.snapshots.advise(error, &flags.data_dir);
+    match prepared {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(advice),
+        Err(why) => {
+            bail!("{advice:#}. This server gets the data from the others as soon as it can, but {why}")
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! Flags for regular snapshots.
 
+use crate::data_dir::has_had_others;
 use anyhow::anyhow;
 use clap::Args;
 use skep_apiserver::ApiServer;
@@ -59,11 +60,6 @@ impl SnapshotFlags {
         };
         anyhow!("{} is corrupt at byte {offset}: {what}; {rejoin}{restore}", path.display())
     }
-}
-
-/// Whether the cluster of a server has, or had, several. Then an older copy of its data would lack what it has confirmed to the others.
-fn has_had_others(data_dir: &Path) -> bool {
-    std::fs::read_to_string(data_dir.join("store/format")).is_ok_and(|text| text.trim_end() == "skep-store 3")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The file in the data directory with the size of the objects when this server first had a quota, in bytes.
-const INITIAL_SIZE: &str = "initial-size";
+pub(crate) const INITIAL_SIZE: &str = "initial-size";
 /// Interval between warnings in the log.
 const PERIOD: Duration = Duration::from_secs(60);
 

@@ -62,6 +62,18 @@ async fn a_server_with_damaged_data_joins_again_if_the_others_have_a_quorum() {
         server.admin().get(&secrets("default").object("kept")).await.unwrap();
         assert!(server.dir.join("store/damaged/log").exists() && !server.dir.join("join.json").exists());
     }
+    // Without its store, a server must not begin a cluster of its own. Without any file, it takes the place of the former member.
+    for gone in ["store", ""] {
+        three.damage("format", Damage::Missing).await;
+        fs::remove_dir_all(three.dir.join(gone)).unwrap();
+        if gone.is_empty() {
+            three.join(&two).await
+        } else {
+            three.start().await
+        }
+        three.admin().get(&secrets("default").object("kept")).await.unwrap();
+    }
+    until("the former member is gone", async || two.members().await.len() == 3).await;
     let after = two.members().await;
     assert_eq!(
         (after.len(), after.iter().filter(|id| before.contains(id)).count()),

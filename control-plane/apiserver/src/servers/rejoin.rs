@@ -13,12 +13,14 @@ use skep_store::DataDir;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The file with the other servers, in the form of a [`PendingJoin`].
 const FILE: &str = "other-servers.json";
 /// Interval between updates of that file.
 const PERIOD: Duration = Duration::from_secs(2);
+/// Pause before a server is asked again.
+const RETRY: Duration = Duration::from_millis(250);
 /// Time limit for the requests to one server.
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -45,16 +47,22 @@ impl Servers {
 }
 
 /// Has the other servers remove this one, whose store is damaged and was reached at `address`, and prepares it to join again. Returns
-/// whether it knows any other server. This can be repeated after an interruption.
+/// whether it knows any other server. This can be repeated after an interruption. The others get `patience` to elect a leader.
 ///
 /// # Errors
 /// If the others do not answer, have no quorum, or do not know this server. Its data is unchanged then.
-pub async fn prepare(data_dir: &Path, address: SocketAddr) -> Result<bool, JoinError> {
+pub async fn prepare(data_dir: &Path, address: SocketAddr, patience: Duration) -> Result<bool, JoinError> {
     let known =
         files::read(&data_dir.join(FILE))?.and_then(|text| serde_json::from_str::<PendingJoin>(&text).ok());
     let Some(known) = known else { return Ok(false) };
-    let mut failure = None;
-    for server in &known.servers {
+    let (began, mut failure) = (Instant::now(), None);
+    for (attempt, server) in known.servers.iter().cycle().enumerate() {
+        if attempt >= known.servers.len() {
+            if began.elapsed() > patience {
+                break;
+            }
+            tokio::time::sleep(RETRY).await;
+        }
         let late = |why: tokio::time::error::Elapsed| JoinError::Unreachable(server.clone(), why.to_string());
         match tokio::time::timeout(LIMIT, leave(server, &known, data_dir, address))
             .await
