@@ -36,6 +36,8 @@ const STREAMS: u32 = 1000;
 const STREAMS_WITHOUT_CERTIFICATE: u32 = 100;
 /// How long a connection accepts requests while its client has shown no valid credentials.
 const UNKNOWN_CLIENT: Duration = Duration::from_secs(32);
+/// The same if its certificate was refused. It is verified only once, and may be valid when a wrong clock has been corrected.
+const REFUSED_CLIENT: Duration = Duration::from_secs(5);
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING: Duration = Duration::from_secs(30);
 /// Maximum size of the headers of an HTTP/2 request, as upstream: a proxy that impersonates a user sends one for each group.
@@ -114,7 +116,8 @@ impl ApiServer {
         let peer = Arc::new(peer);
         let watching = peer.clone();
         let is_unknown = || !watching.is_known.load(Ordering::Relaxed);
-        let close = tokio::time::sleep(UNKNOWN_CLIENT);
+        let is_refused = matches!(peer.certificate, CertificateIdentity::Invalid);
+        let close = tokio::time::sleep(if is_refused { REFUSED_CLIENT } else { UNKNOWN_CLIENT });
         let abort = tokio::time::sleep(UNKNOWN_CLIENT + self.limits.timeout);
         let mut stopping = self.stopping.subscribe();
         let service = service_fn(move |request: Request<Incoming>| {
