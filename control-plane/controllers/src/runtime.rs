@@ -146,6 +146,9 @@ struct Workers {
     pace: Mutex<Pace>,
 }
 
+/// Longest backoff while the store has no quorum or no space: the work should go on soon after such a fault, however long it has lasted.
+const OUTAGE_RETRY: Duration = Duration::from_secs(15);
+
 impl Workers {
     async fn run(self: Arc<Self>) {
         let (controller, queue) = (self.controller, &self.queue);
@@ -164,6 +167,9 @@ impl Workers {
                         tracing::debug!(controller, ?key, %status, "reconcile failed; trying again");
                     }
                     queue.retry(&key);
+                    if matches!(status.code, 503 | 504 | 507) {
+                        queue.add_after(key, OUTAGE_RETRY);
+                    }
                 }
                 (Err(_), _) => {
                     tracing::error!(controller, ?key, "reconcile panicked; trying again");
@@ -282,5 +288,24 @@ mod tests {
         queue.add(key);
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(starts.lock()[rounds.len()..], [now]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_goes_on_soon_after_a_long_outage_of_the_store() {
+        for (code, attempts) in [(503, 4..6), (507, 4..6), (403, 0..2)] {
+            let (queue, calls) = (Queue::default(), Arc::new(Mutex::new(0)));
+            let counted = calls.clone();
+            queue.add(Key::new("", "a"));
+            work("test", &queue, 1, move |_| {
+                *counted.lock() += 1;
+                let mut status = Status::internal("refused");
+                status.code = code;
+                async move { Err(status) }
+            });
+            tokio::time::sleep(Duration::from_secs(1000)).await;
+            *calls.lock() = 0;
+            tokio::time::sleep(Duration::from_secs(61)).await;
+            assert!(attempts.contains(&*calls.lock()), "{code}: {calls:?}");
+        }
     }
 }
