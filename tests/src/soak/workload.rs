@@ -260,7 +260,9 @@ impl<'a> Workload<'a> {
         let is_current = status["observedGeneration"] == set["metadata"]["generation"];
         ensure!(is_current && status["updatedNumberScheduled"] == MACHINES, "the rollout: {status}");
         let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        let all = [api.list("/api/v1/nodes")?, api.list("/api/v1/pods")?].concat();
+        // Evicted pods stay for the backoff of their DaemonSet.
+        let pods = api.list("/api/v1/pods?fieldSelector=status.phase!=Failed,status.phase!=Succeeded")?;
+        let all = [api.list("/api/v1/nodes")?, pods].concat();
         for object in &all {
             let is_ready = condition(object, "Ready") == Some("True")
                 && object["metadata"]["deletionTimestamp"].is_null();

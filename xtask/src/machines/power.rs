@@ -1,4 +1,4 @@
-//! A machine loses its power under writes and starts with a wrong clock; at last it gets another address.
+//! A machine gets another address. Then it loses its power under writes, and starts with a wrong clock.
 
 use std::path::Path;
 
@@ -15,16 +15,17 @@ const SETUP: &[Check] = &[
     check("images", "adding an image archive and the mirror of a registry", 30),
     check("init", "skep init", 240),
     check("pods", "pods with probes", 240),
+    check("new_address", "the programs follow a new address", 240),
+    CONNECTIVITY,
     check("clock_units", "adding units that set the clock at each start", 60),
 ];
 const WRITES: Check = check("writes", "writing objects", 120);
 const RETURNED: Check = check("data_and_pods", "the objects are there, and pods run again", 360);
 const CONNECTIVITY: Check = check("connectivity", "pods are reached as before", 120);
-const ADDRESS: Check = check("new_address", "the programs follow a new address", 240);
 
 /// The clock at each start, until it is corrected: see `step_writes`.
 const CLOCKS: [&str; 10] =
-    ["right", "1970", "behind", "ahead", "right", "behind", "1970", "ahead", "behind", "right"];
+    ["ahead", "1970", "behind", "right", "right", "behind", "1970", "ahead", "behind", "right"];
 
 pub(super) fn test(layout: &Layout, image: &Image, files: &Path) -> Result<()> {
     let mut machine = Machine::start(layout, image, "power", None, files)?;
@@ -41,7 +42,5 @@ pub(super) fn test(layout: &Layout, image: &Image, files: &Path) -> Result<()> {
         run(&mut machine, &RETURNED, &[&round, &acknowledged])?;
         run(&mut machine, &CONNECTIVITY, &[])?;
     }
-    run(&mut machine, &ADDRESS, &[])?;
-    run(&mut machine, &CONNECTIVITY, &[])?;
     machine.discard()
 }

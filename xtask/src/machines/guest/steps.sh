@@ -275,6 +275,7 @@ step_clock_units() {
         'ExecStart=-/usr/bin/timeout 120 sh -c "until pgrep -x skep-demo; do sleep 5; done"' '[Install]' WantedBy=multi-user.target \
         >$units/late-correction.service
     systemctl enable wrong-clock late-correction
+    sync
 }
 
 # step_writes ROUND CLOCK: chooses the clock of the next start, and creates ConfigMaps without end. Prints how many were acknowledged.
@@ -287,7 +288,7 @@ step_writes() {
     # All certificates have expired then.
     ahead) echo "@$(($(date +%s) + 370 * 86400))" ;;
     esac >/etc/boot-time
-    sync /etc/boot-time /etc /etc/systemd/system /etc/systemd/system/*.{service,wants}
+    sync /etc/boot-time /etc
     kubectl config view --raw --minify --output 'jsonpath={.users[0].user.client-certificate-data} {.users[0].user.client-key-data}' |
         tr ' ' '\n' | while read -r part || [ "$part" ]; do base64 --decode <<<"$part"; done >/run/admin.pem
     for number in $(seq 3000); do
@@ -312,7 +313,7 @@ step_data_and_pods() {
         states=$(kubectl get pods --output 'jsonpath={range .items[*].status.containerStatuses[*]}{.ready} {.containerID}{"\n"}{end}')
         # Until the agent has looked at them, pods are shown as they were.
         while read -r ready id; do
-            [ "$ready" = true ] && [ -d "/run/skep/containerd/io.containerd.runtime.v2.task/k8s.io/${id#*//}" ] || return 1
+            [[ $ready == true && -d /run/skep/containerd/io.containerd.runtime.v2.task/k8s.io/${id#*//} ]] || return 1
         done <<<"$states"
     }
     (await 600 "the pods" has_restarted) || pods_failed
