@@ -1,10 +1,12 @@
 //! What is missing in the data directory of a server that has run before. Without these checks, it would begin another cluster at the
 //! address of the former one, and nodes that connect there would end their pods.
 
-use crate::storage::INITIAL_SIZE;
 use anyhow::ensure;
-use skep_store::{DataDir, StoreError};
+use skep_store::{Store, StoreError};
 use std::path::Path;
+
+/// The file in the data directory with the size of the objects when this server first had a quota, in bytes.
+pub(crate) const INITIAL_SIZE: &str = "initial-size";
 
 /// Whether the cluster of a server has, or had, several. Then an older copy of its data would lack what it has confirmed to the others.
 pub(crate) fn has_had_others(data_dir: &Path) -> bool {
@@ -14,7 +16,7 @@ pub(crate) fn has_had_others(data_dir: &Path) -> bool {
 /// Fails if the store is gone, although the server still has the CA of its cluster. Call it before keys are created.
 pub(crate) fn check_store(data_dir: &Path) -> Result<(), StoreError> {
     let (path, mark) = (data_dir.join("store"), data_dir.join(INITIAL_SIZE));
-    if DataDir::has_data(&path) || !mark.exists() || !data_dir.join("pki/ca.crt").exists() {
+    if Store::has_data(&path) || !mark.exists() || !data_dir.join("pki/ca.crt").exists() {
         return Ok(());
     }
     let what = format!(
@@ -28,7 +30,7 @@ pub(crate) fn check_store(data_dir: &Path) -> Result<(), StoreError> {
 pub(crate) fn check_keys(data_dir: &Path) -> anyhow::Result<()> {
     let pki = data_dir.join("pki");
     // After a rotation, the other files are copies.
-    if !DataDir::has_data(&data_dir.join("store")) || pki.join("rotation.json").exists() {
+    if !Store::has_data(&data_dir.join("store")) || pki.join("rotation.json").exists() {
         return Ok(());
     }
     let has_others = has_had_others(data_dir);

@@ -1,5 +1,6 @@
 //! The storage quota of this server, and its metrics and warnings.
 
+use crate::data_dir::INITIAL_SIZE;
 use skep_apiserver::background::SERVER_USER;
 use skep_base::file::{self, Durability};
 use skep_metrics::{Exposition, Kind};
@@ -10,8 +11,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The file in the data directory with the size of the objects when this server first had a quota, in bytes.
-pub(crate) const INITIAL_SIZE: &str = "initial-size";
 /// Interval between warnings in the log.
 const PERIOD: Duration = Duration::from_secs(60);
 

@@ -121,12 +121,6 @@ impl DataDir {
         Ok(DataDir { path: path.to_path_buf(), version, format, _lock: lock })
     }
 
-    /// Whether a directory has a log or a checkpoint, or is being restored.
-    pub fn has_data(path: &Path) -> bool {
-        let has_log = crate::wal::count_segments(&path.join("log")).is_ok_and(|count| count > 0);
-        has_log || path.join("checkpoint/current").exists() || RestoreDir::is_interrupted(path)
-    }
-
     /// Moves the data of a damaged directory into its folder `damaged`, in place of what an earlier call has left there. If that is
     /// interrupted, the directory is still damaged.
     ///

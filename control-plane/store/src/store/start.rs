@@ -1,6 +1,6 @@
 //! Starts a store: raft, and the tasks beside it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use openraft::{BasicNode, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use crate::{
     blocking,
     checkpointer::Checkpointer,
     config::Config,
-    datadir::DataDir,
+    datadir::{DataDir, RestoreDir},
     error::StoreError,
     identity::FOUNDER,
     machine::{self, Applier},
@@ -23,12 +23,19 @@ use crate::{
     raft::{self, Raft},
     replica::{Follower, Parts, Replica},
     types::{Leadership, MemberId},
+    wal,
 };
 
 /// Timeout for this member to become leader. It is the only voter, so only a very slow disk takes seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Store {
+    /// Whether a directory has a log or a checkpoint, or is being restored.
+    pub fn has_data(dir: &Path) -> bool {
+        let has_log = wal::count_segments(&dir.join("log")).is_ok_and(|count| count > 0);
+        has_log || dir.join("checkpoint/current").exists() || RestoreDir::is_interrupted(dir)
+    }
+
     pub(super) async fn start(dir: Option<DataDir>, config: Config) -> Result<Store, StoreError> {
         let settings = config.clone();
         let recovered = blocking::spawn(move || recovery::recover(dir, &settings))
