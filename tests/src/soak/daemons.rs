@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
+use skep_object::well_known::CONTROL_PLANE;
 use xtask::cluster::program::{self, on_node, process_name};
 use xtask::cluster::{Config, Node, servers};
 use xtask::proc::{Process, daemon};
@@ -96,6 +97,8 @@ impl<'a> Daemons<'a> {
     /// Kills Skep's programs, so that [`Daemons::supervise`] starts them with the clocks of their machines.
     pub(super) fn take_over(cluster: &'a TestCluster) -> Result<Self> {
         let faketime = xtask::gate::soak::faketime(&cluster.layout)?;
+        // As by `skep init`. Without it, the node of a server gets no new serving certificate.
+        cluster.kubectl(&["label", "nodes", "--all", &format!("{CONTROL_PLANE}=")])?;
         let this = Daemons { cluster, faketime, held: Mutex::default() };
         for machine in 1..=MACHINES {
             this.set_clock(machine, 0)?;
