@@ -152,6 +152,12 @@ impl Search<'_> {
         self.had.contains(claim) || !(self.taken)(claim)
     }
 
+    /// As [`Search::any`], but from the [`low_band`] only if no other is free.
+    fn dynamic(&self, count: u64, nth: impl Fn(u64) -> Claim) -> Option<Claim> {
+        let low = low_band(count);
+        self.any(count - low, |n| nth(low + n)).or_else(|| self.any(low, &nth))
+    }
+
     /// The first of `count` candidates, from a random start, that is free and not yet used by the Service.
     fn any(&self, count: u64, nth: impl Fn(u64) -> Claim) -> Option<Claim> {
         let start = if count == 0 { return None } else { self.seed % count };
@@ -162,7 +168,8 @@ impl Search<'_> {
     }
 }
 
-/// Size of the lower band of a range, which is reserved for static allocation and used last for dynamic ones (KEP-3070).
+/// Size of the lower band of a range, which is reserved for static allocation and used last for dynamic ones (KEP-3070). For node ports
+/// it is twice as large as that of KEP-3668.
 fn low_band(size: u64) -> u64 {
     (size / 16).clamp(16, 256).min(size)
 }
@@ -242,11 +249,7 @@ fn allocate_ip(
     let refuse = |why: String| FieldError::invalid("spec.clusterIPs", json!(ips), why);
     let explicit = ips[i].as_str();
     if explicit.is_empty() {
-        let any = |cidr: &ServiceRange| {
-            let low = low_band(cidr.size());
-            let high = search.any(cidr.size() - low, |n| Claim::Ip(cidr.nth(low + n)));
-            high.or_else(|| search.any(low, |n| Claim::Ip(cidr.nth(n))))
-        };
+        let any = |cidr: &ServiceRange| search.dynamic(cidr.size(), |n| Claim::Ip(cidr.nth(n)));
         return match cidrs.iter().find_map(any) {
             Some(Claim::Ip(ip)) => Ok(ip),
             _ => Err(refuse("failed to allocate a serviceIP: range is full".into())),
@@ -268,7 +271,7 @@ fn node_port(explicit: i64, range: &PortRange, search: &Search<'_>) -> Result<u1
     let (low, high) = (*range.0.start(), *range.0.end());
     if explicit == 0 {
         let count = u64::from(high - low) + 1;
-        return match search.any(count, |n| Claim::Port(low + n as u16)) {
+        return match search.dynamic(count, |n| Claim::Port(low + n as u16)) {
             Some(Claim::Port(port)) => Ok(port),
             _ => Err("failed to allocate a nodePort: range is full".into()),
         };

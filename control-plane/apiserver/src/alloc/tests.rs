@@ -95,6 +95,19 @@ fn service_cidrs_are_parsed_and_bounded() {
 }
 
 #[test]
+fn node_ports_for_static_allocation_are_used_last() {
+    let allocate = |taken: &[Claim]| {
+        let mut s = service(json!({"type": "NodePort", "ports": [{"port": 80}]}));
+        fill(&mut s, None, taken).unwrap();
+        s["spec"]["ports"][0]["nodePort"].as_u64().unwrap()
+    };
+    let mut taken: Vec<Claim> = (30_174..=32_767).map(Claim::Port).collect();
+    assert_eq!(allocate(&taken), 30_173);
+    taken.push(Claim::Port(30_173));
+    assert!((30_000..30_173).contains(&allocate(&taken)));
+}
+
+#[test]
 fn new_service_gets_an_address_above_the_static_band() {
     let mut s = service(json!({"type": "ClusterIP", "ports": [{"port": 80}]}));
     let plan = fill(&mut s, None, &[]).unwrap();
