@@ -47,7 +47,12 @@ impl Store {
         }
         let exported = snapshots.clone();
         let id = identity.map_or(FOUNDER, |identity| identity.id);
-        if dir.is_shared() {
+        let needs_election = dir.is_shared();
+        // A leader that goes on after its start is what makes them show.
+        #[cfg(test)]
+        let needs_election =
+            needs_election && !planted!(ReadBeforeRecovery) && !planted!(ReadBeforeFirstCommit);
+        if needs_election {
             log.forget_leadership(id);
         }
         let peers = config.replication.as_ref().zip(identity).map(|(replication, identity)| {
