@@ -181,7 +181,9 @@ impl CtEntry {
     #[inline(always)]
     pub const fn is_followed_by(&self, tcp: u8) -> bool {
         let has_ended = self.state & state::RST != 0 || self.state & state::CLOSED == state::CLOSED;
-        has_ended && tcp & tcp_flags::SYN != 0
+        // For the client's SYN one FIN suffices: of two that pass on different CPUs at once, only one may be recorded.
+        let is_ending = self.state & state::FIN != 0 && tcp & tcp_flags::ACK == 0;
+        (has_ended || is_ending) && tcp & tcp_flags::SYN != 0
     }
 
     /// Whether another connection may take over the port for SNAT at `now` (seconds). A closed one keeps it for a moment,

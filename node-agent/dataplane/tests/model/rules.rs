@@ -487,7 +487,10 @@ impl Node {
         let ended = state_entry(CtKind::ServiceReply, answers, row).0;
         let opens = answers.protocol != UDP && matches!(upper.body, Body::Ports(flags) if flags & 2 != 0);
         let both = state::CLIENT_FIN | state::SERVER_FIN;
-        let has_ended = |row: &Row| row.state & state::RST != 0 || row.state & both == both;
+        let is_first = matches!(upper.body, Body::Ports(flags) if flags & 0x10 == 0);
+        let has_ended = |row: &Row| {
+            row.state & state::RST != 0 || row.state & both == both || is_first && row.state & state::FIN != 0
+        };
         if !opens || !self.rows.get(&ended).is_some_and(has_ended) {
             return false;
         }
