@@ -34,8 +34,9 @@ pub(crate) fn check_keys(data_dir: &Path) -> anyhow::Result<()> {
         return Ok(());
     }
     let has_others = has_had_others(data_dir);
-    let shared = ["ca.key", "sa.key", "peer-ca.key", "front-proxy-ca.key"];
-    for file in shared.iter().take(if has_others { shared.len() } else { 2 }).map(|name| pki.join(name)) {
+    // An only server may never have had these.
+    let of_several = ["peer-ca.key", "front-proxy-ca.key"].into_iter().filter(|_| has_others);
+    for file in ["ca.key", "sa.key"].into_iter().chain(of_several).map(|name| pki.join(name)) {
         let name = file.display();
         ensure!(
             file.exists() || !has_others,

@@ -7,11 +7,9 @@ use crate::health::Health;
 use crate::leader::Leader;
 use crate::peers::follow_renewals;
 use crate::setup::Setup;
-use crate::shared;
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, anyhow};
 use skep_apiserver::audit::Audit;
 use skep_apiserver::servers::Servers;
-use skep_apiserver::servers::join::PendingJoin;
 use skep_pki::{ServerCertificates, tls};
 use skep_registry::cache::Caches;
 use skep_store::Store;
@@ -44,24 +42,15 @@ impl StopSignals {
 }
 
 /// Runs the server until it gets SIGTERM or SIGINT.
-pub(crate) async fn run(mut flags: Serve) -> anyhow::Result<()> {
+pub(crate) async fn run(flags: Serve) -> anyhow::Result<()> {
     let mut signals = StopSignals::new()?;
     let shutdown = flags.shutdown.clone();
-    let pending = PendingJoin::read(&flags.data_dir)?;
-    if let Some(pending) = &pending {
-        ensure!(
-            flags.peer_address.is_some(),
-            "this server was prepared to join a cluster: start it with --peer-address and the address at which the other servers reach it"
-        );
-        shared::adopt(&mut flags, &pending.settings)?;
-    }
     let setup = tokio::select! {
-        opened = Setup::open(flags, pending.is_some()) => opened?,
+        opened = Setup::open(flags) => opened?,
         // It waits for key management services and slow disks.
         () = signals.next() => return Ok(()),
     };
-    // Also a server whose data was damaged joins.
-    if let Some(pending) = &PendingJoin::read(&setup.flags.data_dir)? {
+    if let Some(pending) = &setup.pending {
         tokio::select! {
             joined = setup.join(pending) => joined?,
             stopped = until_stopped(&setup.store, &mut signals) => {

@@ -6,7 +6,7 @@ use crate::listen::listen;
 use crate::network::Network;
 use crate::peers::Peers;
 use crate::{data_dir, shared};
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use skep_apiserver::audit::Audit;
 use skep_apiserver::bootstrap;
 use skep_apiserver::encryption::EncryptionError;
@@ -36,11 +36,15 @@ pub(crate) struct Setup {
     pub(crate) kms_checks: Vec<Check>,
     /// Address at which other servers reach this one, and the certificate for them; none for a server that is to stay the only one.
     pub(crate) peer: Option<(SocketAddr, watch::Sender<Arc<Identity>>)>,
+    /// Present while this server has the keys of a cluster, but not its data: it is new, or its data was damaged.
+    pub(crate) pending: Option<PendingJoin>,
 }
 
 impl Setup {
-    /// Opens ports, keys and data. With `joins`, this server has the keys of a cluster, but not its data yet.
-    pub(crate) async fn open(mut flags: Serve, mut joins: bool) -> anyhow::Result<Setup> {
+    /// Opens ports, keys and data.
+    pub(crate) async fn open(mut flags: Serve) -> anyhow::Result<Setup> {
+        let mut pending = pending_join(&mut flags)?;
+        let joins = pending.is_some();
         // One of several servers may have to read settings from its store first.
         let single = if flags.peer_address.is_none() { Some(Network::new(&flags)?) } else { None };
         let scheduler = crate::scheduling::configuration(flags.scheduler_config.as_deref())?;
@@ -61,25 +65,34 @@ impl Setup {
             Ok(opened) => opened,
             Err(error) => {
                 prepare_rejoin(&flags, peers.as_ref(), error).await?;
-                joins = true;
-                open_store(&flags, peers.as_ref(), joins).await?
+                pending = pending_join(&mut flags)?;
+                open_store(&flags, peers.as_ref(), true).await?
             }
         };
-        if joins && let Some(pending) = PendingJoin::read(&flags.data_dir)? {
-            shared::adopt(&mut flags, &pending.settings)?;
-        }
         let peer = peers.map(|peers| (peers.address, peers.serve(&store)));
         let network = match single {
             Some(network) => network,
             None => {
-                if !joins && store.members().len() > 1 {
+                if pending.is_none() && store.members().len() > 1 {
                     shared::adopt(&mut flags, &bootstrap::settings(&store))?;
                 }
                 Network::new(&flags)?
             }
         };
         let address = SocketAddr::new(network.advertise, listener.local_addr()?.port());
-        Ok(Setup { flags, network, listener, address, keyring, audit, scheduler, store, kms_checks, peer })
+        Ok(Setup {
+            flags,
+            network,
+            listener,
+            address,
+            keyring,
+            audit,
+            scheduler,
+            store,
+            kms_checks,
+            peer,
+            pending,
+        })
     }
 
     /// Has the cluster add this server, and returns when it has all data.
@@ -92,6 +105,17 @@ impl Setup {
         tracing::info!("this server has joined the cluster");
         Ok(())
     }
+}
+
+/// Reads whether the server is to join a cluster, and adopts that cluster's settings.
+fn pending_join(flags: &mut Serve) -> anyhow::Result<Option<PendingJoin>> {
+    let Some(pending) = PendingJoin::read(&flags.data_dir)? else { return Ok(None) };
+    ensure!(
+        flags.peer_address.is_some(),
+        "this server was prepared to join a cluster: start it with --peer-address and the address at which the other servers reach it"
+    );
+    shared::adopt(flags, &pending.settings)?;
+    Ok(Some(pending))
 }
 
 async fn open_store(
