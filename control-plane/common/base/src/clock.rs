@@ -36,9 +36,13 @@ impl Clocks {
 /// network, so nothing should be deleted for an age that only this clock has seen.
 pub fn is_settled() -> bool {
     static SINCE: Mutex<Option<Clocks>> = Mutex::new(None);
-    let mut since = SINCE.lock().unwrap_or_else(PoisonError::into_inner);
+    steady_for(&mut SINCE.lock().unwrap_or_else(PoisonError::into_inner)) >= SETTLING
+}
+
+/// For how long the wall clock has not jumped since some readings, which a jump replaces.
+fn steady_for(since: &mut Option<Clocks>) -> Duration {
     since.take_if(|since| since.has_jumped());
-    since.get_or_insert_with(Clocks::now).instant.elapsed() >= SETTLING
+    since.get_or_insert_with(Clocks::now).instant.elapsed()
 }
 
 #[cfg(test)]
@@ -50,5 +54,16 @@ mod tests {
         let (clocks, hour) = (Clocks::now(), Duration::from_secs(3600));
         let times = [clocks.time - hour, clocks.time, clocks.time + hour];
         assert_eq!(times.map(|time| Clocks { time, ..clocks }.has_jumped()), [true, false, true]);
+    }
+
+    #[test]
+    fn the_time_for_which_the_clock_is_steady_begins_again_at_a_jump() {
+        let (now, minute) = (Clocks::now(), Duration::from_secs(60));
+        let earlier = Clocks { instant: now.instant - minute, time: now.time - minute };
+        assert!(steady_for(&mut Some(earlier)) >= minute);
+        let mut jumped = Some(Clocks { time: earlier.time - SETTLING, ..earlier });
+        steady_for(&mut jumped);
+        assert!(jumped.is_some_and(|since| since.instant >= now.instant));
+        assert!(!is_settled());
     }
 }

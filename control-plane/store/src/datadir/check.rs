@@ -60,3 +60,26 @@ fn verify(path: &Path, values: &Values) -> Result<Vec<u8>, StoreError> {
         Err(error) => Err(cipher_error(path, &error)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TempDir;
+    use skep_testing::damage::Damage;
+
+    #[test]
+    fn each_check_file_is_written_again_from_the_other() {
+        let (dir, values) = (TempDir::new("check"), Values::tagged(None));
+        let files = CHECK_NAMES.map(|name| dir.path().join(name));
+        for damage in Damage::ALL {
+            write_check(dir.path(), &values).unwrap();
+            for file in &files {
+                damage.apply(file).unwrap();
+                verify_check(dir.path(), &values).unwrap();
+                verify(file, &values).unwrap();
+            }
+            files.iter().for_each(|file| damage.apply(file).unwrap());
+            assert!(verify_check(dir.path(), &values).is_err(), "{damage:?}");
+        }
+    }
+}
