@@ -55,6 +55,12 @@ additionalPrometheusRulesMap:
         labels: {severity: warning}
         annotations:
           description: 'The objects take {{ $value | humanizePercentage }} of the storage quota. Run skep status on a server.'
+      - alert: SkepClockWrong
+        expr: 'abs(skep_time_seconds - timestamp(skep_time_seconds)) > 60'
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          description: 'The clock of {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}. Run timedatectl set-ntp true on both machines.'
       - alert: SkepSnapshotsFail
         expr: 'increase(skep_server_snapshots_total{result="error"}[1h]) > 0'
         for: 0m

@@ -177,7 +177,7 @@ pub(super) fn clean(path: &Path, limits: &Rotation, now: Timestamp) -> io::Resul
     for entry in std::fs::read_dir(dir)? {
         entries.extend(entry?.file_name().into_string().ok());
     }
-    let cleanup = names::cleanup(name, &entries, limits, now);
+    let cleanup = names::cleanup(name, &entries, limits, skep_base::clock::is_settled().then_some(now));
     for entry in &cleanup.remove {
         std::fs::remove_file(dir.join(entry))?;
     }

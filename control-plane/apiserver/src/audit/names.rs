@@ -37,14 +37,14 @@ pub(super) struct Cleanup {
     pub(super) compress: Vec<String>,
 }
 
-/// Decides about the entries of the directory of the log file `name`.
-pub(super) fn cleanup(name: &str, entries: &[String], limits: &Rotation, now: Timestamp) -> Cleanup {
+/// Decides about the entries of the directory of the log file `name`. Without `now`, as while the clock may be wrong, no file is too old.
+pub(super) fn cleanup(name: &str, entries: &[String], limits: &Rotation, now: Option<Timestamp>) -> Cleanup {
     // Times in this format sort as texts.
     let mut old: Vec<(&str, &String)> =
         entries.iter().filter_map(|entry| Some((time_of(name, entry)?, entry))).collect();
     old.sort_unstable_by(|one, other| other.cmp(one));
     let age = SignedDuration::from_hours(24 * i64::from(limits.max_days));
-    let oldest = now.checked_sub(age).unwrap_or(Timestamp::MIN).strftime(TIME).to_string();
+    let oldest = now.and_then(|now| now.checked_sub(age).ok()).map(|time| time.strftime(TIME).to_string());
     let (mut cleanup, mut kept, mut last) = (Cleanup::default(), 0, "");
     for (time, entry) in old {
         // A file and its compressed copy count once.
@@ -52,7 +52,7 @@ pub(super) fn cleanup(name: &str, entries: &[String], limits: &Rotation, now: Ti
             (kept, last) = (kept + 1, time);
         }
         let surplus = limits.max_files > 0 && kept > limits.max_files;
-        if surplus || limits.max_days > 0 && time < oldest.as_str() {
+        if surplus || limits.max_days > 0 && Some(time) < oldest.as_deref() {
             cleanup.remove.push(entry.clone());
         } else if limits.compress && !entry.ends_with(COMPRESSED) {
             cleanup.compress.push(entry.clone());
@@ -88,9 +88,11 @@ mod tests {
             "other-2020-01-01T00-00-00.000.log",
         ]);
         let now: Timestamp = "2026-03-05T00:00:00Z".parse().unwrap();
-        let decide = |limits: Rotation| cleanup("audit.log", &entries, &limits, now);
+        let decide = |limits: Rotation| cleanup("audit.log", &entries, &limits, Some(now));
+        let by_age = Rotation { max_days: 30, ..Rotation::default() };
+        assert_eq!(cleanup("audit.log", &entries, &by_age, None), Cleanup::default());
         assert_eq!(decide(Rotation::default()), Cleanup::default());
-        assert_eq!(decide(Rotation { max_days: 30, ..Rotation::default() }).remove, [entries[4].clone()]);
+        assert_eq!(decide(by_age).remove, [entries[4].clone()]);
         assert_eq!(decide(Rotation { max_files: 2, ..Rotation::default() }).remove, [entries[4].clone()]);
         let one = decide(Rotation { max_files: 1, compress: true, ..Rotation::default() });
         assert_eq!((one.remove.len(), one.compress), (3, vec![entries[1].clone()]));

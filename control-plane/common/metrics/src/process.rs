@@ -2,6 +2,7 @@
 
 use crate::{Exposition, Kind};
 use std::fs;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// What this process uses.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +28,7 @@ impl ProcessUsage {
     }
 }
 
-/// Appends what this process uses, and the version of Kubernetes that it implements, such as `v1.36.0`.
+/// Appends what this process uses, its time, and the version of Kubernetes that it implements, such as `v1.36.0`.
 pub fn process(out: &mut Exposition, version: &str) {
     let own = ProcessUsage::now();
     let help = "Total user and system CPU time spent in seconds.";
@@ -36,6 +37,9 @@ pub fn process(out: &mut Exposition, version: &str) {
         .sample(&[], own.resident);
     let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
     out.family("process_open_fds", Kind::Gauge, "Number of open file descriptors.").sample(&[], open);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    out.family("skep_time_seconds", Kind::Gauge, "The time by the machine's clock, since 1970.")
+        .sample(&[], now);
     let mut parts = version.trim_start_matches('v').split('.');
     let labels = [
         ("git_version", version),
