@@ -1,20 +1,27 @@
 //! What the requests of one connection share.
 
 use crate::limits::Slot;
-use crate::upstream::Stream;
+use crate::wire::stream::Stream;
 use crate::worker::Worker;
 use bytes::Bytes;
 use http::HeaderValue;
 use skep_routes::table::{ClientValidation, Port, Table};
 use std::cell::{Cell, OnceCell};
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::Instant;
+use std::task::{Context, Poll};
+use tokio::time::{Instant, timeout};
 
 /// So many requests may be cancelled in a row. Each response of a backend allows one more, and so does time.
 const MAX_CANCELLED: i32 = 250;
+
+/// Input that nobody needs is read with pauses of up to this fraction of the client's time limit,
+const DISCARD_PAUSE: u32 = 15;
+/// and for as long as so many pauses.
+const DISCARD_PAUSES: u32 = 6;
 
 /// The client of a connection.
 pub(crate) struct Client {
@@ -98,6 +105,22 @@ impl Client {
     /// Whether the client has cancelled too many requests, each of which may have cost a backend more than the client.
     pub(crate) fn is_flooding(&self) -> bool {
         self.credit.get() < 0
+    }
+
+    /// Reads and drops pieces of input, and returns whether they have ended in time.
+    pub(crate) async fn discard<E>(
+        &self,
+        mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<Option<Bytes>, E>>,
+    ) -> bool {
+        let pause = self.worker.shared.options.client_timeout / DISCARD_PAUSE;
+        let end = Instant::now() + pause * DISCARD_PAUSES;
+        while Instant::now() < end {
+            match timeout(pause, poll_fn(&mut poll)).await {
+                Ok(Ok(Some(_))) => {}
+                outcome => return matches!(outcome, Ok(Ok(None))),
+            }
+        }
+        false
     }
 
     /// Counts the connection as one that the gateway ends.

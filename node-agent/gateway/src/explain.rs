@@ -64,12 +64,9 @@ fn add_steps(
         report.steps.push(certificate(shared, listener, &host));
     }
     let entry = match listener.mode {
-        Mode::Http => routing.entry(
-            listener,
-            &host,
-            &Path::new(head.uri.path()).map_err(|why| refused(why.into()))?,
-            head,
-        ),
+        Mode::Http => routing
+            .entry(listener, &host, &Path::new(head.uri.path()).map_err(|why| refused(why.into()))?, head)
+            .map(|(entry, _)| entry),
         _ => listener.hosts_for(&host).next().and_then(|host| host.first()).ok_or(NO_ROUTE),
     };
     let entry = entry.map_err(|refusal| match refusal == NO_ROUTE {
@@ -146,6 +143,7 @@ fn add_rule(shared: &Shared, rule: &Rule, report: &mut TraceReport) -> Result<()
             Filter::Sources(_) => "only some addresses of clients are admitted",
             Filter::RateLimit(_) => "the rate of requests is limited",
             Filter::BodyLimit(_) => "the size of the body is limited",
+            Filter::CollectBody(_) => continue,
             Filter::Cors(_) => "the gateway decides about cross-origin requests",
             Filter::BasicAuth(_) => "the client needs a password",
             Filter::ExternalAuth(_) => "another server authenticates the client",

@@ -1,7 +1,7 @@
 //! Pure: the headers that belong to one connection, and those by which a backend learns about the client.
 
 use crate::refusal::Refusal;
-use http::header::{CONNECTION, COOKIE, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONNECTION, COOKIE, HOST, TE, UPGRADE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
 
@@ -10,6 +10,9 @@ pub(crate) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forward
 pub(crate) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+
+/// The number of those.
+pub(crate) const ADDED: usize = 5;
 
 /// How many gateway pods a request has passed. The connection to the backend writes it, so that no filter can remove it.
 pub(crate) const HOPS: &str = "x-skep-hops";
@@ -31,6 +34,18 @@ pub(crate) fn hops(headers: &HeaderMap) -> Result<u8, Refusal> {
 /// The elements of a header whose values are lists.
 pub(crate) fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     headers.get_all(name).into_iter().flat_map(|value| list(value.as_bytes()))
+}
+
+/// Whether such a header has an element, in any case.
+pub(crate) fn has(headers: &HeaderMap, name: HeaderName, element: &str) -> bool {
+    elements(headers, name).any(|one| one.eq_ignore_ascii_case(element.as_bytes()))
+}
+
+/// Whether the protocol of an upgrade is other than HTTP itself, in which the client's further requests would bypass the routes.
+pub(crate) fn is_tunnel(protocol: &[u8]) -> bool {
+    let name = protocol.split(|byte| *byte == b'/').next().unwrap_or_default();
+    ["", "h2", "h2c", "http", "tls"].iter().all(|other| !name.eq_ignore_ascii_case(other.as_bytes()))
+        && name.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-._+".contains(byte))
 }
 
 /// The elements of a list with commas.
@@ -86,11 +101,11 @@ pub(crate) fn remove_named_by_connection(headers: &mut HeaderMap) {
     named.iter().filter(|name| **name != HOST).for_each(|name| _ = headers.remove(name));
 }
 
-/// Removes what a backend must not get from a client. `Upgrade` remains in a request for a WebSocket only, and `TE` only for trailers.
+/// Removes what a backend must not get from a client. `Upgrade` remains in a request without a body, and `TE` only for trailers.
 ///
 /// # Errors
-/// If the request needs more than HTTP and WebSocket.
-pub(crate) fn clean(head: &mut Parts) -> Result<(), Refusal> {
+/// If the request is for a tunnel to another host.
+pub(crate) fn clean(head: &mut Parts, has_body: bool) -> Result<(), Refusal> {
     let headers = &mut head.headers;
     if head.method == Method::CONNECT {
         return Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported"));
@@ -101,26 +116,16 @@ pub(crate) fn clean(head: &mut Parts) -> Result<(), Refusal> {
     if !headers.keys().any(|name| is_withheld(name.as_str())) {
         return Ok(());
     }
-    if elements(headers, TRANSFER_ENCODING).count() > 1 {
-        return Err(Refusal::new(
-            StatusCode::NOT_IMPLEMENTED,
-            "the only supported transfer coding is chunked",
-        ));
-    }
-    let has = |name, element: &[u8]| elements(headers, name).any(|one| one.eq_ignore_ascii_case(element));
-    let wants_trailers = has(TE, b"trailers");
-    // After an upgrade to h2c, the client's further requests would bypass the routes.
-    let wants_websocket = (&head.method, head.version) == (&Method::GET, Version::HTTP_11)
-        && has(UPGRADE, b"websocket")
-        && has(CONNECTION, b"upgrade");
+    let wants_trailers = has(headers, TE, "trailers");
+    let tunnels: Vec<&[u8]> = elements(headers, UPGRADE).filter(|protocol| is_tunnel(protocol)).collect();
+    let may_upgrade = head.version == Version::HTTP_11 && !has_body && !tunnels.is_empty();
+    let upgrade = may_upgrade.then(|| HeaderValue::from_bytes(&tunnels.join(&b", "[..])).ok()).flatten();
     remove_named_by_connection(headers);
     remove(headers, is_withheld);
     if wants_trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    if wants_websocket {
-        headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    }
+    headers.extend(upgrade.map(|protocols| (UPGRADE, protocols)));
     Ok(())
 }
 

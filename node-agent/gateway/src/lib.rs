@@ -6,13 +6,11 @@
 
 mod access_log;
 mod admin;
-mod batch;
 mod client;
 mod connection;
 mod endpoints;
 mod explain;
 mod follow;
-pub mod framing;
 mod headers;
 mod limits;
 mod metrics;
@@ -22,11 +20,13 @@ mod request;
 mod routing;
 mod secrets;
 mod server;
+mod spool;
 pub mod target;
 #[cfg(test)]
 mod tests;
 mod upload;
 mod upstream;
+pub mod wire;
 mod worker;
 
 use anyhow::Context as _;
@@ -66,6 +66,9 @@ pub struct Flags {
     /// Maximum number of clients' connections
     #[arg(long, value_name = "N", default_value_t = 20_000)]
     max_connections: u32,
+    /// Disk space for request bodies without a length, in the directory TMPDIR; one client gets half of it
+    #[arg(long, value_name = "MIB", default_value_t = 2048)]
+    max_body_mib: u32,
     /// How long a client may be idle or stalled
     #[arg(long, value_name = "SECONDS", default_value_t = 75, value_parser = clap::value_parser!(u32).range(1..))]
     client_timeout: u32,
@@ -89,6 +92,7 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         threads: flags.threads.map_or(cpus.min(MAX_DEFAULT_THREADS), NonZeroUsize::get),
         // Connections to backends need files, too.
         max_connections: flags.max_connections.min(u32::try_from(files / 3).unwrap_or(u32::MAX)),
+        max_body_mib: flags.max_body_mib,
         client_timeout: Duration::from_secs(flags.client_timeout.into()),
         allows_local_servers: false,
     };

@@ -110,6 +110,7 @@ pub(crate) struct Metrics {
     pub(crate) dropped: Numbers<1>,
     pub(crate) retries: Numbers<0>,
     pub(crate) lost_lines: Numbers<0>,
+    pub(crate) uncollected: Numbers<0>,
 }
 
 impl Default for Metrics {
@@ -119,8 +120,10 @@ impl Default for Metrics {
         let retries = Numbers::counter("skep_gateway_retries_total", [], "Requests that were sent again.");
         let help = "Lines of the access log that were dropped, since the output was too slow.";
         let lost_lines = Numbers::counter("skep_gateway_lost_log_lines_total", [], help);
-        [&retries, &lost_lines].iter().for_each(|counter| counter.add([], 0));
-        Metrics { totals: Mutex::default(), dropped, retries, lost_lines }
+        let help = "Request bodies without a length for which the pod had no disk space.";
+        let uncollected = Numbers::counter("skep_gateway_uncollected_bodies_total", [], help);
+        [&retries, &lost_lines, &uncollected].iter().for_each(|counter| counter.add([], 0));
+        Metrics { totals: Mutex::default(), dropped, retries, lost_lines, uncollected }
     }
 }
 
@@ -200,6 +203,7 @@ impl Metrics {
         self.dropped.expose(out);
         self.retries.expose(out);
         self.lost_lines.expose(out);
+        self.uncollected.expose(out);
     }
 }
 

@@ -86,17 +86,18 @@ impl Routing {
         hosts(&self.table).flat_map(|host| host.iter())
     }
 
-    /// The entry for a request.
+    /// The entry for a request, and the path for its backend: that of the client if all its readings have the same rule, or else the
+    /// normal form.
     ///
     /// # Errors
     /// If none matches, or the lenient reading of the path leads to an earlier or a guarded one: its filters would be bypassed.
-    pub(crate) fn entry<'a>(
+    pub(crate) fn entry<'a, 'p>(
         &self,
         listener: &'a Listener,
         host: &str,
-        path: &Path<'_>,
+        path: &'p Path<'_>,
         head: &Parts,
-    ) -> Result<&'a Arc<Entry>, Refusal> {
+    ) -> Result<(&'a Arc<Entry>, &'p str), Refusal> {
         let find = |path: &str| {
             let mut hosts = listener.hosts_for(host).enumerate();
             hosts.find_map(|(rank, host)| self.position(host, path, head).map(|at| ((rank, at), &host[at])))
@@ -108,7 +109,12 @@ impl Routing {
             {
                 Err(AMBIGUOUS)
             }
-            _ => Ok(entry),
+            _ => {
+                let is_same =
+                    |reading: &String| find(reading).is_some_and(|(_, other)| other.rule == entry.rule);
+                let sent = path.sent.as_ref().filter(|sent| sent.readings.iter().all(is_same));
+                Ok((entry, sent.map_or(&*path.normal, |sent| sent.text)))
+            }
         }
     }
 

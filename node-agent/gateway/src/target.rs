@@ -1,19 +1,22 @@
-//! Pure: the host of a request, in the one form by which the request is routed, and the length of its target.
+//! Pure: the host of a request, in the one form by which the request is routed, and the length and escapes of its target.
 
 use crate::refusal::Refusal;
-use http::HeaderValue;
 use http::header::HOST;
 use http::request::Parts;
+use http::{HeaderValue, StatusCode, Version};
 use std::borrow::Cow;
+use std::io::Write as _;
 
 /// Maximum length of path and query in bytes.
 const MAX_TARGET: usize = 16 << 10;
 /// Maximum length of a DNS name.
 const MAX_HOST: usize = 253;
 
+pub(crate) const TOO_LONG: Refusal =
+    Refusal::new(StatusCode::URI_TOO_LONG, "path and query are longer than 16 KiB");
 const INVALID_HOST: Refusal = Refusal::bad_request("the host is missing or invalid");
 
-/// The host and optional port of a request, as the client wrote them.
+/// The host and optional port of a request, as the client wrote them. Health checks in HTTP/1.0 may have none, and get `_`.
 ///
 /// # Errors
 /// If the request has none, or several that differ.
@@ -25,6 +28,7 @@ pub(crate) fn authority(head: &Parts) -> Result<HeaderValue, Refusal> {
             Err(Refusal::bad_request("the Host header differs from the host of the request target"))
         }
         (_, Some(header)) => Ok(header.clone()),
+        (None, None) if head.version == Version::HTTP_10 => Ok(HeaderValue::from_static("_")),
         (target, None) => target.and_then(|target| target.parse().ok()).ok_or(INVALID_HOST),
     }
 }
@@ -56,11 +60,20 @@ pub fn host(authority: &str) -> Result<Cow<'_, str>, Refusal> {
 }
 
 /// Refuses a request target that is too long.
-pub(crate) fn check_length(uri: &http::Uri) -> Result<(), Refusal> {
-    match uri.path_and_query().is_some_and(|target| target.as_str().len() > MAX_TARGET) {
-        true => Err(Refusal::new(http::StatusCode::URI_TOO_LONG, "path and query are longer than 16 KiB")),
-        false => Ok(()),
+pub(crate) fn check_length(target: &[u8]) -> Result<(), Refusal> {
+    if target.len() > MAX_TARGET { Err(TOO_LONG) } else { Ok(()) }
+}
+
+/// A target with escapes for the printable bytes that [`http::Uri`] refuses.
+pub(crate) fn escaped(target: &[u8]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(target.len() + 8);
+    for byte in target {
+        match byte {
+            b'"' | b'<' | b'>' | b'`' | 0x80.. => _ = write!(text, "%{byte:02X}"),
+            _ => text.push(*byte),
+        }
     }
+    text
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::refusal::Refusal;
 use bytes::Bytes;
 use http::StatusCode;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,10 +16,21 @@ const MIN_PIECE: usize = 1 << 10;
 
 pub(crate) const TOO_LARGE: Refusal =
     Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "the request body is larger than the route allows");
-const INCOMPLETE: Refusal = Refusal::bad_request("the request body is incomplete or malformed");
-const STALLED: Refusal = Refusal::new(StatusCode::REQUEST_TIMEOUT, "the request body does not arrive");
+pub(crate) const INCOMPLETE: Refusal = Refusal::bad_request("the request body is incomplete or malformed");
+pub(crate) const STALLED: Refusal =
+    Refusal::new(StatusCode::REQUEST_TIMEOUT, "the request body does not arrive");
+
+/// Where a body comes from.
+pub(crate) trait Source {
+    /// The next piece, which may be empty.
+    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>>;
+}
+
+/// The body of a request, if it has one, with its declared length.
+pub(crate) type Incoming = Option<(Box<dyn Source>, Option<u64>)>;
 
 /// Limits of one body.
+#[derive(Clone, Copy)]
 pub(crate) struct Bounds {
     /// Maximum size in bytes.
     pub(crate) size: u64,
@@ -42,7 +53,7 @@ pub(crate) struct Upload {
 
 struct Shared {
     /// `None` after the end.
-    source: Option<Incoming>,
+    source: Option<Box<dyn Source>>,
     length: Option<u64>,
     /// `kept` is what remains.
     bounds: Bounds,
@@ -60,11 +71,8 @@ struct Shared {
 impl Upload {
     /// # Errors
     /// If the declared length is too large.
-    pub(crate) fn new(source: Incoming, bounds: Bounds) -> Result<Self, Refusal> {
-        if source.is_end_stream() {
-            return Ok(Upload::default());
-        }
-        let length = source.size_hint().exact();
+    pub(crate) fn new(body: Incoming, bounds: Bounds) -> Result<Self, Refusal> {
+        let Some((source, length)) = body else { return Ok(Upload::default()) };
         if length.is_some_and(|length| length > bounds.size) {
             return Err(TOO_LARGE);
         }
@@ -139,10 +147,10 @@ impl Upload {
 impl Shared {
     fn poll_client(&mut self, context: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Refusal>> {
         while let Some(source) = &mut self.source {
-            let Poll::Ready(frame) = Pin::new(source).poll_frame(context) else {
+            let Poll::Ready(piece) = source.poll_piece(context)? else {
                 return self.poll_pause(context).map(|()| Err(STALLED));
             };
-            let Some(frame) = frame else {
+            let Some(piece) = piece else {
                 // The backend would take the beginning of the next request for the rest.
                 if self.length.is_some_and(|length| length != self.received) {
                     return Poll::Ready(Err(INCOMPLETE));
@@ -150,7 +158,6 @@ impl Shared {
                 (self.source, self.is_waiting, self.progress) = (None, false, Instant::now());
                 break;
             };
-            let piece = frame.map_err(|_| INCOMPLETE)?.into_data().unwrap_or_default();
             if !piece.is_empty() {
                 return Poll::Ready(self.keep(&piece).map(|()| Some(piece)));
             }

@@ -27,6 +27,8 @@ pub(crate) struct Options {
     pub(crate) node_addresses: Vec<IpAddr>,
     pub(crate) threads: usize,
     pub(crate) max_connections: u32,
+    /// The disk space for bodies that are collected, in MiB.
+    pub(crate) max_body_mib: u32,
     /// How long a client may be idle or stalled. The other time limits for clients are fractions of it.
     pub(crate) client_timeout: Duration,
     /// Whether a server of external authentication may have a loopback or link-local address; for tests.
@@ -42,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) admission: Arc<Admission>,
     /// The requests of HTTP/2 that are in progress.
     pub(crate) streams: Arc<Admission>,
+    /// The blocks of collected bodies.
+    pub(crate) disk: Arc<Admission>,
     pub(crate) metrics: Metrics,
     pub(crate) started: Instant,
     /// Whether the first table is served.
@@ -59,6 +63,7 @@ impl Shared {
             buckets: Buckets::default(),
             admission: Admission::new(options.max_connections),
             streams: Admission::new(options.max_connections),
+            disk: Admission::new(options.max_body_mib),
             metrics: Metrics::default(),
             started: Instant::now(),
             is_ready: AtomicBool::new(false),
@@ -84,6 +89,8 @@ pub(crate) struct Worker {
     log: Option<SyncSender<Vec<u8>>>,
     /// Lines that are not handed over yet.
     batch: RefCell<Vec<u8>>,
+    /// A second since 1970, and its header `Date`.
+    date: RefCell<(i64, String)>,
 }
 
 impl Worker {
@@ -100,6 +107,7 @@ impl Worker {
             routing: RefCell::new((changes, Arc::default())),
             log,
             batch: RefCell::default(),
+            date: RefCell::default(),
         }
     }
 
@@ -112,6 +120,15 @@ impl Worker {
             own.1 = current;
         }
         Ref::map(self.routing.borrow(), |(_, routing)| &**routing)
+    }
+
+    /// Appends the line of the header `Date`.
+    pub(crate) fn write_date(&self, out: &mut Vec<u8>) {
+        let (now, mut date) = (jiff::Timestamp::now(), self.date.borrow_mut());
+        if date.0 != now.as_second() {
+            *date = (now.as_second(), now.strftime("Date: %a, %d %b %Y %H:%M:%S GMT\r\n").to_string());
+        }
+        out.extend_from_slice(date.1.as_bytes());
     }
 
     pub(crate) fn is_logging(&self) -> bool {

@@ -1,8 +1,10 @@
-//! The targets for the gateway's own parsers. A ClientHello is parsed by rustls, and a request by hyper.
+//! The targets for the gateway's own parsers. A ClientHello is parsed by rustls, and HTTP/2 by hyper.
 
 use bytes::Bytes;
-use skep_gateway::framing::Head;
 use skep_gateway::target;
+use skep_gateway::wire::framing::Breaks;
+use skep_gateway::wire::paths::Frames;
+use skep_gateway::wire::{request, response::Head};
 use skep_routes::path::Path;
 
 pub(crate) const TARGETS: &[&[u8]] =
@@ -18,7 +20,10 @@ pub(crate) const RESPONSES: &[&[u8]] = &[
 pub(crate) fn target(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     if let Ok(path) = Path::new(&text) {
-        assert_eq!(Path::new(&path.normal).as_ref(), Ok(&path));
+        assert_eq!(
+            Path::new(&path.normal).as_ref().map(|again| (&again.normal, &again.lenient)),
+            Ok((&path.normal, &path.lenient))
+        );
         assert!(path.normal.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#\\".contains(&byte)));
         for reading in [Some(&*path.normal), path.lenient.as_deref()].into_iter().flatten() {
             assert!(
@@ -28,6 +33,23 @@ pub(crate) fn target(bytes: &[u8]) {
     }
     if let Ok(host) = target::host(&text) {
         assert_eq!(target::host(&host).as_deref(), Ok(&*host));
+    }
+}
+
+pub(crate) const REQUESTS: &[&[u8]] = &[
+    b"\r\nPOST /a?q=\"\xe9\" HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\nab",
+    b"PUT http://a/b HTTP/1.0\nTransfer-Encoding: chunked\n\n",
+    b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\x07\x01\x05\0\0\0\x01\x82\x04\x03/?>\x87",
+];
+
+/// No target with a line break is passed on, and a frame of HTTP/2 is replaced by a whole one.
+pub(crate) fn request(bytes: &[u8]) {
+    if let Ok(Some(head)) = request::Head::read(&mut Bytes::copy_from_slice(bytes)) {
+        assert!(head.form.target.unwrap_or_default().iter().all(|byte| *byte > b' '));
+    }
+    if let (kept, Some((old, new))) = Frames::default().pass(bytes) {
+        assert!(kept + old <= bytes.len());
+        assert_eq!(u32::from_be_bytes([0, new[0], new[1], new[2]]) as usize + 9, new.len());
     }
 }
 
@@ -44,7 +66,9 @@ fn read(bytes: &[u8], size: usize) -> Option<(Vec<u8>, Bytes)> {
         if framing.is_none() {
             framing = Head::read(&mut input, false).ok()?.map(|head| head.framing);
         }
-        while let Some(frame) = framing.as_mut().map_or(Ok(None), |framing| framing.read(&mut input)).ok()? {
+        while let Some(frame) =
+            framing.as_mut().map_or(Ok(None), |framing| framing.read(&mut input, Breaks::Lenient)).ok()?
+        {
             body.extend(frame.into_data().unwrap_or_default());
         }
     }

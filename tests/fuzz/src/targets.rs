@@ -132,6 +132,7 @@ pub static TARGETS: &[Target] = &[
     },
     Target { name: "bgp", seeds: bgp::SEEDS, run: bgp::run },
     Target { name: "gateway-target", seeds: gateway::TARGETS, run: gateway::target },
+    Target { name: "gateway-request", seeds: gateway::REQUESTS, run: gateway::request },
     Target { name: "gateway-response", seeds: gateway::RESPONSES, run: gateway::response },
 ];
 

@@ -51,5 +51,6 @@ targets! {
     dns_queries: "dns", 50_000;
     bgp_messages: "bgp", 5_000;
     gateway_targets: "gateway-target", 10_000;
+    gateway_requests: "gateway-request", 5_000;
     gateway_responses: "gateway-response", 5_000;
 }

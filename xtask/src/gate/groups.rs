@@ -186,6 +186,9 @@ pub(super) fn unit(gate: &Gate) -> Result<()> {
     // Some tests run programs such as `nft` in network namespaces of their own.
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
     super::routers::install(&gate.layout).map_err(CannotRun::because)?;
+    // The gateway is compared with it.
+    crate::apt::unpack_with_libraries("nginx", &gate.layout.tools().join("nginx"))
+        .map_err(CannotRun::because)?;
     let filter = "not package(skep-tests) and not package(skep-operator) and not (package(skep-dataplane) and kind(test))";
     gate.tests(filter)
 }

@@ -1,4 +1,4 @@
-//! The one form of a path by which requests are routed and forwarded.
+//! The one form of a path by which requests are routed, and the other forms that backends may read.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -15,11 +15,24 @@ pub(crate) fn of_rule(text: &str) -> Cow<'_, str> {
 /// The path of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Path<'a> {
-    /// The normal form, which the backend gets: without dot segments, repeated slashes and needless escapes.
+    /// The normal form: without dot segments, repeated slashes and needless escapes.
     pub normal: Cow<'a, str>,
     /// What the most lenient backend makes of the normal form, if that differs. Such a backend decodes all escapes, takes a backslash for a
     /// slash, and ignores the parameters of segments (`;a=b`).
     pub lenient: Option<String>,
+    /// The client's form, if it differs from the normal one only by repeated slashes and escapes. Signatures and the keys of object
+    /// stores depend on those.
+    pub sent: Option<Sent<'a>>,
+}
+
+/// A path as a client has sent it.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Sent<'a> {
+    /// The path.
+    pub text: &'a str,
+    /// What backends may make of it, besides the normal form: they may decode escapes or not, keep repeated slashes, or take the first
+    /// segment after two slashes for a host.
+    pub readings: Vec<String>,
 }
 
 impl<'a> Path<'a> {
@@ -32,9 +45,10 @@ impl<'a> Path<'a> {
             return Err(Malformed("the path does not begin with a slash"));
         }
         if is_plain(raw) {
-            return Ok(Path { normal: raw.into(), lenient: None });
+            return Ok(Path { normal: raw.into(), lenient: None, sent: None });
         }
-        let normal = without_dot_segments(&with_escapes(raw, is_unreserved)?);
+        let unmerged = with_escapes(raw, is_unreserved)?;
+        let normal = without_dot_segments(&unmerged);
         let decoded = with_escapes(&normal, |byte| is_literal(byte) || byte == b'\\')?;
         let segments =
             decoded.split(['/', '\\']).map(|segment| segment.split(';').next().unwrap_or_default());
@@ -43,7 +57,18 @@ impl<'a> Path<'a> {
             return Err(Malformed("the path has a disguised dot segment"));
         }
         let lenient = Some(without_dot_segments(&segments.join("/"))).filter(|lenient| *lenient != normal);
-        Ok(Path { normal: normal.into(), lenient })
+        let has_dots = unmerged.split('/').any(|segment| matches!(segment, "." | ".."));
+        let sent = (raw != normal && !has_dots).then(|| {
+            let has_host = raw[1..].starts_with(['/', '\\']);
+            let without_host = [Some(&*normal), lenient.as_deref()]
+                .into_iter()
+                .flatten()
+                .filter(|_| has_host)
+                .map(|path| path[1..].find('/').map_or("/", |at| &path[at + 1..]));
+            let readings = [raw, &unmerged].into_iter().chain(lenient.as_deref()).chain(without_host);
+            Sent { text: raw, readings: readings.map(str::to_owned).collect() }
+        });
+        Ok(Path { normal: normal.into(), lenient, sent })
     }
 }
 
@@ -128,8 +153,8 @@ mod tests {
             ("/a\\b%40", "/a%5Cb%40", Some("/a/b@")),
             ("/;x/a;b=c/d", "/;x/a;b=c/d", Some("/a/d")),
         ] {
-            let expected = Path { normal: normal.into(), lenient: lenient.map(str::to_owned) };
-            assert_eq!(Path::new(raw), Ok(expected), "{raw}");
+            let path = Path::new(raw).unwrap();
+            assert_eq!((&*path.normal, path.lenient.as_deref()), (normal, lenient), "{raw}");
         }
         for raw in
             ["", "*", "a", "/%", "/%2", "/%zz", "/%00", "/a/..%2fb", "/a/..;/b", "/a\\..\\b", "/%2e%2e%3b/"]

@@ -121,8 +121,10 @@ async fn ask(call: &Call<'_>, policy: &ExternalAuth) -> Option<Parts> {
         authority,
         path: server.path(),
         query: server.query(),
-        hops: call.hops,
+        sent_target: None,
         headers: &headers,
+        has_length: policy.method != http::Method::GET,
+        ..call.original()
     };
 
     let is_tls = server.scheme_str() == Some("https");

@@ -5,10 +5,11 @@ use crate::client::Client;
 use crate::headers;
 use crate::refusal::Refusal;
 use crate::upstream::Outgoing;
+use crate::wire::request::Form;
 use http::header::{LOCATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use skep_routes::Name;
-use skep_routes::table::{Entry, Filter, HeaderEdit, Sources, Upstream};
+use skep_routes::table::{Collection, Entry, Filter, HeaderEdit, Sources, Upstream};
 use std::net::IpAddr;
 
 /// A routed request.
@@ -26,7 +27,13 @@ pub(super) struct Call<'a> {
     pub(super) host: &'a str,
     /// In its normal form.
     pub(super) path: &'a str,
+    /// As the client sent it, unless a backend could read that as the path of another rule.
+    pub(super) sent_path: &'a str,
     pub(super) query: Option<&'a str>,
+    /// See [`Outgoing`].
+    pub(super) sent_target: Option<&'a [u8]>,
+    pub(super) has_length: bool,
+    pub(super) form: &'a Form,
     pub(super) headers: &'a mut HeaderMap,
     pub(super) changes: Changes<'a>,
 }
@@ -37,6 +44,7 @@ pub(super) struct Changes<'a> {
     authority: Option<&'a HeaderValue>,
     target: Option<rewrite::Target>,
     pub(super) body_limit: Option<u64>,
+    pub(super) collection: Option<Collection>,
     pub(super) mirrors: Vec<&'a Upstream>,
     pub(super) of_response: Vec<Later<'a>>,
 }
@@ -68,8 +76,9 @@ impl Changes<'_> {
 impl<'a> Call<'a> {
     /// The request as the client sent it, with the headers so far.
     pub(super) fn original(&self) -> Outgoing<'_> {
-        let Call { method, authority, path, query, hops, .. } = *self;
-        Outgoing { method, authority, path, query, hops, headers: self.headers }
+        let Call { method, authority, sent_path: path, query, sent_target, hops, has_length, .. } = *self;
+        let (headers, spelling) = (&*self.headers, &self.form.spelling);
+        Outgoing { method, authority, path, query, sent_target, hops, headers, spelling, has_length }
     }
 
     /// Whether the request may be retried and mirrored. In a loop, each pass would multiply it.
@@ -82,7 +91,8 @@ impl<'a> Call<'a> {
         let mut request = self.original();
         request.authority = self.changes.authority.unwrap_or(request.authority);
         if let Some(target) = &self.changes.target {
-            (request.path, request.query) = (&target.path, target.query.as_deref());
+            (request.path, request.query, request.sent_target) =
+                (&target.path, target.query.as_deref(), None);
         }
         request
     }
@@ -120,6 +130,7 @@ impl<'a> Call<'a> {
                     }
                 }
                 Filter::BodyLimit(limit) => self.changes.body_limit = Some(*limit),
+                Filter::CollectBody(collection) => self.changes.collection = Some(*collection),
                 Filter::Cors(policy) => cors::apply(self, policy)?,
                 Filter::BasicAuth(policy) => Box::pin(auth::basic(self, policy)).await?,
                 Filter::ExternalAuth(policy) => Box::pin(auth::external(self, policy)).await?,

@@ -6,22 +6,20 @@ use crate::endpoints::Lease;
 use crate::headers;
 use crate::refusal::Refusal;
 use crate::secrets::Connector;
-use crate::upload::{Bounds, Upload};
+use crate::spool;
+use crate::upload::{Bounds, Incoming, Upload};
 use crate::upstream::{CONNECT_TIMEOUT, Download, Failure, Outgoing, Peer, Reach};
 use crate::worker::Worker;
 use http::header::{SET_COOKIE, UPGRADE};
 use http::{Response, StatusCode};
-use hyper::body::Incoming;
 use skep_routes::Name;
-use skep_routes::table::{Affinity, Backend, Rule, Upstream};
+use skep_routes::table::{Affinity, Backend, Collection, Rule, Timeouts, Upstream};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a backend may be silent before the head of its response, unless the route has a time limit.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// So many times a request is sent again where that is safe, without the route asking for it.
 const SAFE_RETRIES: u32 = 3;
 /// So many bytes of a body are kept for retries, and so many for mirrors.
@@ -97,7 +95,19 @@ pub(super) async fn forward(
         kept: if call.changes.mirrors.is_empty() { KEPT.0 } else { KEPT.1 },
         pause: (!is_stream).then_some(worker.shared.options.client_timeout),
     };
-    let upload = Upload::new(body, bounds)?;
+    let mut upload = Upload::new(body, bounds)?;
+    if let Some(collection) = call.changes.collection
+        && upload.length().is_none()
+        && !upstream.is_http2
+        && !call.is_grpc
+    {
+        // An endpoint that is chosen now may be gone at the end of the body.
+        record.lease = None;
+        let is_required = collection == Collection::Required;
+        let collected = Box::pin(spool::collect(&worker.shared, call.client.address, upload, is_required));
+        upload = Upload::new(collected.await?, bounds)?;
+        record.lease = token.and_then(|token| worker.shared.endpoints.find(upstream, token));
+    }
     // Copies need the whole body, which arrives as fast as the backend takes it.
     mirror(call, &upload);
     let outcome = attempts(call, record, upstream, &upload, is_stream).await;
@@ -125,7 +135,7 @@ async fn attempts(
     let on = |limit: Option<Duration>| limit.filter(|limit| !limit.is_zero());
     let deadline = on(timeouts.request).and_then(|limit| record.began.checked_add(limit));
     let has_default = !is_stream && timeouts.request.is_none() && timeouts.attempt.is_none();
-    let silence = on(timeouts.idle.or(has_default.then_some(HEAD_TIMEOUT)));
+    let silence = on(timeouts.idle.or(has_default.then_some(Timeouts::HEAD)));
     let connect_timeout = on(timeouts.connect).unwrap_or(CONNECT_TIMEOUT);
     record.pause = on(timeouts.idle);
 
@@ -215,6 +225,7 @@ fn mirror(call: &mut Call<'_>, upload: &Upload) {
         let (method, authority, headers) =
             (request.method.clone(), request.authority.clone(), request.headers.clone());
         let (target, hops) = (request.target(), request.hops);
+        let (spelling, has_length) = (request.spelling.clone(), request.has_length);
         worker.mirrors.set(worker.mirrors.get() + 1);
         tokio::task::spawn_local(async move {
             let peer = Peer {
@@ -229,8 +240,11 @@ fn mirror(call: &mut Call<'_>, upload: &Upload) {
                 authority: &authority,
                 path: &target,
                 query: None,
+                sent_target: None,
                 hops,
                 headers: &headers,
+                spelling: &spelling,
+                has_length,
             };
             if let Ok(Ok(response)) =
                 tokio::time::timeout(MIRROR_TIMEOUT, worker.pools.send(&peer, &request, body)).await

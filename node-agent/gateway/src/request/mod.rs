@@ -16,18 +16,18 @@ use crate::headers;
 use crate::refusal::Refusal;
 use crate::routing::{self, NO_ROUTE};
 use crate::target;
+use crate::upload::{INCOMPLETE, Incoming, STALLED};
 use crate::upstream::Download;
+use crate::wire::request::Form;
 use bytes::Bytes;
 use filters::Call;
-use http::header::{CONNECTION, CONTENT_TYPE, HOST, SERVER, UPGRADE};
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, SERVER};
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode, Version};
-use hyper::body::Incoming;
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use reply::{Content, Record};
 use skep_routes::path::Path;
 use skep_routes::table::{Entry, Mode};
 use skep_routes::{Name, pod};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,43 +40,62 @@ const CROWDED: Refusal = Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many
 /// Answers a request.
 pub(crate) fn serve(
     client: Rc<Client>,
-    request: Request<Incoming>,
-) -> impl Future<Output = Result<Response<Reply>, Infallible>> {
-    let (mut head, body) = request.into_parts();
+    mut head: Parts,
+    form: Form,
+    body: Incoming,
+) -> impl Future<Output = Response<Reply>> {
     // Outside of the future, so that a request counts even if it is cancelled before its task runs.
     let mut record = Record::begin(client, &head);
     async move {
         let is_grpc = head.version == Version::HTTP_2 && routing::is_grpc(&head);
-        let outcome = respond(&mut record, &mut head, body, is_grpc).await;
+        let outcome = respond(&mut record, &mut head, &form, body, is_grpc).await;
         let mut response = outcome.unwrap_or_else(|refusal| refuse(&mut record, refusal, is_grpc));
         record.status.get_or_insert(response.status());
+        if let (&Method::HEAD, Content::Own(text)) = (&head.method, response.body_mut()) {
+            let length = std::mem::take(text).len();
+            response.headers_mut().extend((length > 0).then(|| (CONTENT_LENGTH, length.into())));
+        }
         let must_close = record.client.worker.shared.is_draining.load(Relaxed)
-            || record.entry.is_none() && record.cause != NO_ROUTE.cause;
+            || record.entry.is_none() && record.cause != NO_ROUTE.cause
+            || [INCOMPLETE.cause, STALLED.cause].contains(&record.cause);
         if must_close && head.version < Version::HTTP_2 && !response.status().is_informational() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        Ok(response.map(|content| Reply::new(content, record)))
+        response.map(|content| Reply::new(content, record))
     }
+}
+
+/// Answers what is no valid request.
+pub(crate) fn reject(client: Rc<Client>, refusal: Refusal) -> Response<Reply> {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.method = Method::from_bytes(b"-").unwrap_or_default();
+    let mut record = Record::begin(client, &head);
+    refuse(&mut record, refusal, false).map(|content| Reply::new(content, record))
 }
 
 async fn respond(
     record: &mut Record,
     head: &mut Parts,
+    form: &Form,
     body: Incoming,
     is_grpc: bool,
 ) -> Result<Response<Content>, Refusal> {
     let client = record.client.clone();
-    target::check_length(&head.uri)?;
     let hops = headers::hops(&head.headers)?;
     // Each needs a connection or stream to a backend, as a connection of HTTP/1.1 does.
     if head.version == Version::HTTP_2 {
+        target::check_length(head.uri.path_and_query().map_or(&[], |target| target.as_str().as_bytes()))?;
         record.slot = Some(client.worker.shared.streams.admit(client.address).ok_or(CROWDED)?);
     }
-    headers::clean(head)?;
+    // HTTP/2 tells an empty body by a flag.
+    let is_flagged =
+        head.version == Version::HTTP_2 && matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
+    let has_length = is_flagged || body.is_some() || head.headers.contains_key(CONTENT_LENGTH);
+    headers::clean(head, body.is_some())?;
     let authority = target::authority(head)?;
     let host = target::host(authority.to_str().unwrap_or_default())?;
     let [address, port] = &client.texts;
-    head.headers.reserve(5);
+    head.headers.reserve(headers::ADDED);
     head.headers.insert(headers::FORWARDED_FOR, address.clone());
     head.headers.insert(headers::REAL_IP, address.clone());
     head.headers.insert(headers::FORWARDED_HOST, authority.clone());
@@ -89,7 +108,7 @@ async fn respond(
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         return Ok(named(response));
     }
-    let (entry, certificate) = route(&client, &host, &path, head)?;
+    let (entry, sent_path, certificate) = route(&client, &host, &path, head)?;
     record.entry = Some(entry.clone());
     head.headers.remove(HOST);
 
@@ -103,13 +122,16 @@ async fn respond(
         authority: &authority,
         host: &host,
         path: &path.normal,
+        sent_path,
         query: head.uri.query(),
+        form,
+        sent_target: form.target.as_deref().filter(|_| sent_path == head.uri.path()),
+        has_length,
         headers: &mut head.headers,
         changes: filters::Changes::default(),
     };
     let mut response = match forward::forward(&mut call, record, body).await {
-        Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => upgrade(record, response),
-        Ok(response) => named(response.map(Content::Backend)),
+        Ok(response) => named(passed_on(record, response)),
         Err(refusal) => refuse(record, refusal, is_grpc),
     };
     call.changes.finish(response.headers_mut());
@@ -126,13 +148,13 @@ fn challenge(client: &Client, host: &str, path: &str) -> Option<String> {
     client.worker.shared.secrets.challenge(secure.listener(host)?, token)
 }
 
-/// The entry for a request, and the Secret of the certificate for its backend.
-fn route(
+/// The entry for a request, the path for its backend, and the Secret of the certificate for that.
+fn route<'a>(
     client: &Client,
     host: &str,
-    path: &Path<'_>,
+    path: &'a Path<'_>,
     head: &Parts,
-) -> Result<(Arc<Entry>, Option<Name>), Refusal> {
+) -> Result<(Arc<Entry>, &'a str, Option<Name>), Refusal> {
     let routing = client.worker.routing();
     let port = client.port_in(&routing.table).ok_or(MISDIRECTED)?;
     let listener = port.listener(host).ok_or(NO_ROUTE)?;
@@ -143,18 +165,25 @@ fn route(
     {
         return Err(MISDIRECTED);
     }
-    Ok((routing.entry(listener, host, path, head)?.clone(), port.client_certificate.clone()))
+    let (entry, sent_path) = routing.entry(listener, host, path, head)?;
+    Ok((entry.clone(), sent_path, port.client_certificate.clone()))
 }
 
-/// Hands the connection to the backend over to the task of the client's connection.
-fn upgrade(record: &mut Record, response: Response<Download>) -> Response<Content> {
-    let (mut head, download) = response.into_parts();
-    if let Download::Http1(exchange) = download {
-        record.client.tunnel.set(exchange.into_tunnel());
-    }
-    head.headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    head.headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    Response::from_parts(head, Content::Own(Bytes::new()))
+/// The response of a backend. After an upgrade, the task of the client's connection gets that to the backend.
+fn passed_on(record: &mut Record, response: Response<Download>) -> Response<Content> {
+    let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    response.map(|mut download| {
+        if let Download::Http1(_, spelling) = &mut download {
+            record.spelling = std::mem::take(spelling);
+        }
+        match download {
+            Download::Http1(exchange, _) if is_upgrade => {
+                record.client.tunnel.set(exchange.into_tunnel());
+                Content::Own(Bytes::new())
+            }
+            download => Content::Backend(download),
+        }
+    })
 }
 
 fn named(mut response: Response<Content>) -> Response<Content> {

@@ -5,6 +5,7 @@ use crate::endpoints::Lease;
 use crate::limits::Slot;
 use crate::refusal::Refusal;
 use crate::upstream::Download;
+use crate::wire::spelling::Spelling;
 use bytes::Bytes;
 use http::header::{HOST, USER_AGENT};
 use http::request::Parts;
@@ -46,6 +47,8 @@ pub(super) struct Record {
     /// Time limits for the body of the response: for all of it, and for each part.
     pub(super) deadline: Option<Instant>,
     pub(super) pause: Option<Duration>,
+    /// How the backend has written the head of its response.
+    pub(super) spelling: Spelling,
     sent: u64,
     is_busy: bool,
     logged: Option<Box<Logged>>,
@@ -63,7 +66,8 @@ impl Record {
                 agent,
             })
         });
-        let (entry, lease, slot, status, cause, deadline, pause, sent, is_busy) = Default::default();
+        let (entry, lease, slot, status, cause, deadline, pause, spelling, sent, is_busy) =
+            Default::default();
         let began = Instant::now();
         let mut record = Record {
             client,
@@ -75,6 +79,7 @@ impl Record {
             cause,
             deadline,
             pause,
+            spelling,
             sent,
             is_busy,
             logged,
@@ -146,6 +151,11 @@ impl Reply {
     pub(super) fn new(content: Content, mut record: Record) -> Self {
         record.progress();
         Reply { content, record, timer: None }
+    }
+
+    /// How the backend has written the head.
+    pub(crate) fn take_spelling(&mut self) -> Spelling {
+        std::mem::take(&mut self.record.spelling)
     }
 
     /// Ready when the backend has taken too long.

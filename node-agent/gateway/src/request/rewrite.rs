@@ -70,7 +70,7 @@ pub(super) fn location(call: &Call<'_>, location: &Location) -> Result<HeaderVal
     let edited =
         edit.as_ref().map(|edit| target(&call.entry.path, call.path, call.query, edit)).transpose()?;
     let (path, query) =
-        edited.as_ref().map_or((call.path, call.query), |new| (&new.path, new.query.as_deref()));
+        edited.as_ref().map_or((call.sent_path, call.query), |new| (&new.path, new.query.as_deref()));
     url.push_str(path);
     url.extend(query.into_iter().flat_map(|query| ["?", query]));
     url.try_into().map_err(|_| INVALID)

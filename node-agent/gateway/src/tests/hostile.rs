@@ -120,9 +120,20 @@ async fn no_spelling_of_a_path_bypasses_its_route() {
         statuses.insert(send(&client, Request::get(format!("http://site/{path}")), "").await.status);
     }
     assert_eq!(statuses, [200, 400, 403].into());
+    for (sent, passed) in
+        [("/a//%7eb", "/a//%7eb"), ("//a/b", "//a/b"), ("//a/admin", "/a/admin"), ("/admin/../a", "/a")]
+    {
+        assert_eq!(gateway.ask(&format!("GET {sent}"), "").await.seen()["line"], format!("GET {passed}"));
+    }
     for seen in echo.seen.lock().iter() {
         let path = seen["line"].as_str().unwrap().strip_prefix("GET ").unwrap();
-        assert_ne!(lenient(path).first().map(String::as_str), Some("admin"), "{path}");
+        // Parsers of URLs take what follows two slashes for a host.
+        let has_host = path[1..].starts_with(['/', '\\']);
+        assert!(
+            !lenient(path).iter().take(1 + usize::from(has_host)).any(|segment| segment == "admin"),
+            "{path}"
+        );
+        assert!(!path.starts_with("/admin/"), "{path}");
     }
 }
 

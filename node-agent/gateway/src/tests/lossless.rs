@@ -62,7 +62,7 @@ async fn data_for_a_closed_socket_is_told_from_data_that_was_read() {
             server.read_u8().await.unwrap();
         }
         rest(&mut client).await;
-        assert_eq!(crate::upstream::Stream::Plain(client).was_closed_before_data().await, !is_read);
+        assert_eq!(crate::wire::stream::Stream::Plain(client).was_closed_before_data().await, !is_read);
     }
 }
 

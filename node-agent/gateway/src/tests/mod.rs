@@ -1,9 +1,11 @@
 //! Tests of a running gateway, with clients and backends on loopback sockets.
 
 mod api;
+mod bodies;
 mod filters;
 mod hostile;
 mod lossless;
+mod nginx;
 mod protocols;
 mod tls;
 
@@ -51,6 +53,7 @@ impl Gateway {
             node_addresses: Vec::new(),
             threads: 1,
             max_connections: 1000,
+            max_body_mib: 4,
             client_timeout,
             allows_local_servers: true,
         };

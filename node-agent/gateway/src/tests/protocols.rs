@@ -46,7 +46,7 @@ async fn responses_of_all_framings_are_passed_on_as_they_arrive() {
     answer("HTTP/1.1 103 Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 7\r\nConnection: x-own\r\nX-Own: 1\r\n\r\n").await;
     let head = read_until(&mut client, "\r\n\r\n").await;
     assert!(
-        head.starts_with("HTTP/1.1 200") && head.contains("content-length: 7") && !head.contains("x-own"),
+        head.starts_with("HTTP/1.1 200") && head.contains("Content-Length: 7") && !head.contains("X-Own"),
         "{head}"
     );
     client.write_all(GET.as_bytes()).await.unwrap();
@@ -114,7 +114,7 @@ async fn a_websocket_carries_bytes_that_came_with_either_head() {
     client.write_all(b"GET / HTTP/1.1\r\nHost: site\r\nConnection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n\r\nearly.").await.unwrap();
     let mut server = backend.accept().await.unwrap().0;
     let head = read_until(&mut server, "\r\n\r\n").await;
-    assert!(head.contains("upgrade: websocket\r\n") && head.contains("connection: upgrade\r\n"), "{head}");
+    assert!(head.contains("Upgrade: WebSocket\r\n") && head.contains("Connection: upgrade\r\n"), "{head}");
     server.write_all(b"HTTP/1.1 101 Go\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: x\r\n\r\nhello.").await.unwrap();
     let answer = Answer::read(&mut client).await;
     assert_eq!(

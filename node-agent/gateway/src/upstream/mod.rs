@@ -2,18 +2,19 @@
 
 mod http1;
 mod http2;
-mod stream;
 
 pub(crate) use http2::Local;
-pub(crate) use stream::Stream;
 
 use crate::endpoints::Endpoint;
 use crate::refusal::Refusal;
 use crate::secrets::Connector;
 use crate::upload::Upload;
+use crate::wire::link::Link;
+use crate::wire::spelling::Spelling;
+use crate::wire::stream::Stream;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
-use http1::{Exchange, Link};
+use http1::Exchange;
 use http2::Multiplexed;
 use hyper::body::{Body as _, Frame, Incoming};
 use std::cell::{Cell, RefCell};
@@ -43,13 +44,23 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) authority: &'a HeaderValue,
     pub(crate) path: &'a str,
     pub(crate) query: Option<&'a str>,
+    /// Both as the client sent them, if they have bytes that only HTTP/1 can pass on without escapes.
+    pub(crate) sent_target: Option<&'a [u8]>,
     /// The value of [`crate::headers::HOPS`], one digit.
     pub(crate) hops: u8,
     /// Without `Host` and those for framing.
     pub(crate) headers: &'a HeaderMap,
+    pub(crate) spelling: &'a Spelling,
+    /// Whether an empty body gets `Content-Length`.
+    pub(crate) has_length: bool,
 }
 
 impl Outgoing<'_> {
+    /// Whether servers expect a body with the method.
+    pub(crate) fn expects_body(&self) -> bool {
+        matches!(*self.method, Method::POST | Method::PUT | Method::PATCH)
+    }
+
     /// Path and query.
     pub(crate) fn target(&self) -> String {
         self.query.map_or_else(|| self.path.to_owned(), |query| format!("{}?{query}", self.path))
@@ -84,7 +95,7 @@ impl Peer<'_> {
             let stream = Box::pin(handshake)
                 .await
                 .map_err(|error| failed("the TLS handshake with the backend failed", error))?;
-            Ok(Stream::Tls(Box::new(stream)))
+            Ok(Stream::Tls(Box::new(stream.into())))
         };
         let late =
             Refusal::new(StatusCode::GATEWAY_TIMEOUT, "the backend does not accept the connection in time");
@@ -113,7 +124,7 @@ pub(crate) enum Reach {
 
 /// The body of a backend's response.
 pub(crate) enum Download {
-    Http1(Exchange),
+    Http1(Exchange, Spelling),
     Http2 { body: Incoming, _connection: Rc<Multiplexed> },
 }
 
@@ -123,7 +134,7 @@ impl Download {
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, Refusal>> {
         match self {
-            Download::Http1(exchange) => exchange.poll_frame(context),
+            Download::Http1(exchange, _) => exchange.poll_frame(context),
             Download::Http2 { body, .. } => {
                 Pin::new(body).poll_frame(context).map(|frame| frame.transpose().map_err(|_| http2::FAILED))
             }
@@ -133,7 +144,7 @@ impl Download {
     /// The size of the rest, if that is known.
     pub(crate) fn remaining(&self) -> Option<u64> {
         match self {
-            Download::Http1(exchange) => exchange.remaining(),
+            Download::Http1(exchange, _) => exchange.remaining(),
             // Trailers may follow the declared length.
             Download::Http2 { body, .. } => body.is_end_stream().then_some(0),
         }
@@ -230,14 +241,13 @@ impl Pools {
         }
         let link = match (!peer.is_retry).then(|| pool.take()).flatten() {
             Some(link) => link,
-            None => Link::new(
-                Box::pin(peer.connect())
-                    .await
-                    .map_err(|refusal| Failure { refusal, reach: Reach::Unread })?,
-            ),
+            None => {
+                let stream = Box::pin(peer.connect()).await;
+                Box::new(Link::new(stream.map_err(|refusal| Failure { refusal, reach: Reach::Unread })?))
+            }
         };
         let (head, exchange) = http1::send(link, pool, request, upload).await?;
-        let mut response = Response::new(Download::Http1(exchange));
+        let mut response = Response::new(Download::Http1(exchange, head.spelling));
         (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
         Ok(response)
     }

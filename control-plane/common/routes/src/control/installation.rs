@@ -62,6 +62,7 @@ fn daemon_set() -> Value {
         "env": [{"name": "NODE_ADDRESSES", "valueFrom": {"fieldRef": {"fieldPath": "status.hostIPs"}}}],
         "ports": [{"name": "admin", "protocol": "TCP", "containerPort": pod::ADMIN_PORT}],
         "readinessProbe": probe("/readyz", 1, 10), "livenessProbe": probe("/healthz", 10, 6),
+        "volumeMounts": [{"name": "bodies", "mountPath": "/tmp"}],
         "resources": {"requests": {"cpu": "50m", "memory": "32Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]},
@@ -70,6 +71,7 @@ fn daemon_set() -> Value {
     let spec = json!({
         "serviceAccountName": pod::NAME, "priorityClassName": "system-cluster-critical",
         "terminationGracePeriodSeconds": 60, "enableServiceLinks": false, "containers": [container],
+        "volumes": [{"name": "bodies", "emptyDir": {}}],
         "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
     });
     let labels = json!({pod::LABEL: pod::NAME});

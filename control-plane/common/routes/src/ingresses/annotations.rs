@@ -4,8 +4,8 @@ use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, is_acme, is_exact};
 use crate::json::Fields;
 use crate::problem::Problem;
 use crate::table::{
-    Affinity, BackendTls, BasicAuth, Condition, Cors, ExternalAuth, Filter, HeaderEdit, Location, PathEdit,
-    Pattern, RateLimit, Redirect, Sources, Timeouts, Trust, UrlPart, ValueMatch,
+    Affinity, BackendTls, BasicAuth, Collection, Condition, Cors, ExternalAuth, Filter, HeaderEdit, Location,
+    PathEdit, Pattern, RateLimit, Redirect, Sources, Timeouts, Trust, UrlPart, ValueMatch,
 };
 use crate::{Name, rate_limit};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
@@ -115,7 +115,7 @@ pub(super) fn read(
     let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
     let is_for_nginx = class.contains("nginx") || !annotations.0.is_empty();
     let switches = annotations.switches(is_for_nginx, is_acme(input), &input["spec"]);
-    let settings = annotations.settings(name, input, switches).and_then(|settings| {
+    let settings = annotations.settings(name, input, switches, is_for_nginx).and_then(|settings| {
         let is_own = |key: &str| {
             let is_switch = key == ACME && matches!(input["annotations"].text(ACME), "true" | "false");
             is_switch || key == SHARE || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key)
@@ -327,7 +327,13 @@ impl<'a> Annotations<'a> {
         }
     }
 
-    fn settings(&mut self, name: &Name, input: &Value, switches: Switches) -> Result<Settings, String> {
+    fn settings(
+        &mut self,
+        name: &Name,
+        input: &Value,
+        switches: Switches,
+        is_for_nginx: bool,
+    ) -> Result<Settings, String> {
         // Preflight requests come without credentials.
         let mut guards: Vec<Filter> = self.sources()?.into_iter().chain(self.rate_limits()?).collect();
         guards.extend(rate_limit::filters(input)?);
@@ -342,7 +348,19 @@ impl<'a> Annotations<'a> {
         });
         let redirect = self.redirect()?;
         let is_redirect = redirect.is_some();
-        let filters = [limit.map(Filter::BodyLimit), host.map(Filter::RewriteHost), prefix, redirect];
+        let collection = match self
+            .tuning("proxy-request-buffering", |text| ["on", "off"].contains(&text).then_some(text == "on"))
+        {
+            Some(false) => None,
+            _ => Some(if is_for_nginx { Collection::Required } else { Collection::Preferred }),
+        };
+        let filters = [
+            limit.map(Filter::BodyLimit),
+            collection.map(Filter::CollectBody),
+            host.map(Filter::RewriteHost),
+            prefix,
+            redirect,
+        ];
         let protocol = |text: &str| match &*text.to_ascii_uppercase() {
             "HTTP" => Some((false, false)),
             "HTTPS" => Some((false, true)),
@@ -358,12 +376,14 @@ impl<'a> Annotations<'a> {
             trust: Trust::Anybody,
         };
         let app_root = self.tuning("app-root", |text| plain(text).filter(|_| text.starts_with('/')));
+        // The gateway has one limit for both directions, which that for sending can only lengthen.
+        let (read, send) = (self.seconds("proxy-read-timeout"), self.seconds("proxy-send-timeout"));
         Ok(Settings {
             guards,
             filters: filters.into_iter().flatten().collect(),
             timeouts: Timeouts {
                 connect: self.seconds("proxy-connect-timeout"),
-                idle: self.seconds("proxy-read-timeout").max(self.seconds("proxy-send-timeout")),
+                idle: read.max(send.filter(|send| read.is_some() || *send > Timeouts::HEAD)),
                 ..Timeouts::default()
             },
             affinity: self.affinity(),

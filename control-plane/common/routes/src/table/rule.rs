@@ -128,6 +128,11 @@ pub struct Timeouts {
     pub idle: Option<Duration>,
 }
 
+impl Timeouts {
+    /// How long a backend may be silent before the head of its response, unless the route has a time limit.
+    pub const HEAD: Duration = Duration::from_secs(60);
+}
+
 /// Retries after errors of the connection, after the time limit of an attempt, and after some status codes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retry {
@@ -218,6 +223,8 @@ pub enum Filter {
     RateLimit(RateLimit),
     /// Answers 413 to bodies of more bytes.
     BodyLimit(u64),
+    /// Gives a body without a length one, by reading all of it before it goes to a backend of HTTP/1.
+    CollectBody(Collection),
     /// Answers preflight requests, and adds headers to responses.
     Cors(Arc<Cors>),
     /// Answers 401 without a valid password.
@@ -234,6 +241,15 @@ pub enum Filter {
     RewritePath(PathEdit),
     /// Sends copies of requests to another backend, and ignores its responses.
     Mirror(Box<Mirror>),
+}
+
+/// What happens to a body that is to be collected, if the gateway has no room for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Collection {
+    /// It is refused.
+    Required,
+    /// It goes to the backend in chunks.
+    Preferred,
 }
 
 /// A new path.

@@ -1,8 +1,10 @@
 //! Collects the writes of a connection of HTTP/2.
 //!
 //! h2 flushes after each frame of data, which costs a TLS record, a system call and a packet. Here a flush only takes effect when the
-//! connection has nothing more to write, so all responses that are ready leave together.
+//! connection has nothing more to write, so all responses that are ready leave together. The input passes [`Frames`].
 
+use super::paths::Frames;
+use bytes::{Buf as _, BytesMut};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
@@ -22,6 +24,10 @@ struct State<S> {
     batch: Vec<u8>,
     /// How much of the batch the stream has taken.
     written: usize,
+    frames: Frames,
+    /// Input that the reader has not got yet; so many bytes at its start have passed `frames`.
+    held: BytesMut,
+    passed: usize,
 }
 
 impl<S: AsyncWrite + Unpin> State<S> {
@@ -44,7 +50,8 @@ impl<S: AsyncWrite + Unpin> State<S> {
 
 impl<S: AsyncWrite + Unpin> Batched<S> {
     pub(crate) fn new(stream: S) -> Self {
-        Batched(RefCell::new(State { stream, batch: Vec::new(), written: 0 }))
+        let (batch, written, frames, held, passed) = Default::default();
+        Batched(RefCell::new(State { stream, batch, written, frames, held, passed }))
     }
 
     /// Runs the user of the stream, and sends its output whenever it waits. `None` if that fails.
@@ -63,7 +70,38 @@ impl<S: AsyncRead + Unpin> AsyncRead for &Batched<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0.borrow_mut().stream).poll_read(context, into)
+        let State { stream, frames, held, passed, .. } = &mut *self.0.borrow_mut();
+        let start = into.filled().len();
+        while *passed == 0 {
+            match frames.pass(held) {
+                (0, None) => {}
+                (kept, new) => {
+                    *passed = kept + new.as_ref().map_or(0, |(_, new)| new.len());
+                    if let Some((old, new)) = new {
+                        *held = BytesMut::from(&[&held[..kept], &new, &held[kept + old..]].concat()[..]);
+                    }
+                    break;
+                }
+            }
+            ready!(Pin::new(&mut *stream).poll_read(context, into))?;
+            let read = &into.filled()[start..];
+            // Usually, all stays where it was read to.
+            let kept = if held.is_empty() { frames.pass(read).0 } else { 0 };
+            held.extend_from_slice(&read[kept..]);
+            let is_done = kept > 0 || read.is_empty();
+            into.set_filled(start + kept);
+            if is_done {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        let size = into.remaining().min(*passed);
+        into.put_slice(&held[..size]);
+        held.advance(size);
+        *passed -= size;
+        if held.is_empty() {
+            *held = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -124,5 +162,22 @@ mod tests {
         };
         let user = pin!(user);
         assert!(tokio::join!(stream.run(user), peer).0.is_some());
+    }
+
+    #[tokio::test]
+    async fn paths_are_escaped_however_the_input_arrives() {
+        let frame = |kind, block: &[u8]| [&[0, 0, block.len() as u8, kind, 5, 0, 0, 0, 1], block].concat();
+        let input = |path: &[u8]| {
+            [vec![1; 24], frame(1, path), frame(0, b"\x04\x03/?>"), frame(1, path), frame(1, b"\x84")]
+                .concat()
+        };
+        for size in 1..100 {
+            let (near, mut far) = tokio::io::duplex(size);
+            let (stream, mut read) = (Batched::new(near), Vec::new());
+            let mut reader = &stream;
+            let write = async move { far.write_all(&input(b"\x04\x03/?>")).await };
+            tokio::try_join!(write, reader.read_to_end(&mut read)).unwrap();
+            assert_eq!(read, input(b"\x04\x05/?%3E"), "{size}");
+        }
     }
 }

@@ -1,33 +1,33 @@
 //! One connection of a client: its TLS handshake, then HTTP or a stream to a backend, under one watchdog.
 
-use crate::batch::Batched;
+mod http1;
+mod http2;
+
 use crate::client::Client;
 use crate::request;
-use crate::upstream::{CONNECT_TIMEOUT, Local, Peer, Stream};
-use hyper::server::conn::{http1, http2};
+use crate::upstream::{CONNECT_TIMEOUT, Peer};
+use crate::wire::batch::Batched;
+use crate::wire::link::Link;
+use crate::wire::stream::Stream;
+use bytes::Bytes;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustls::server::{Accepted, Acceptor};
 use skep_routes::table::{Filter, Mode, Rule};
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-use tokio_rustls::server::{StartHandshake, TlsStream};
+use tokio_rustls::server::StartHandshake;
 
-/// Maximum size of a request's head in bytes.
-const MAX_HEAD: usize = 64 << 10;
 /// Maximum size of a ClientHello with its records, in bytes.
 const MAX_HELLO: usize = 32 << 10;
-const MAX_STREAMS: u32 = 100;
-/// For so long and so many bytes the input is read after the last response. A socket that is closed with unread input sends a reset,
-/// which may destroy the response before the client has read it.
-const LINGER: (Duration, u64) = (Duration::from_secs(2), 8 << 20);
 /// The fatal alert `unrecognized_name`.
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
@@ -42,10 +42,11 @@ const CREDIT_PER_TICK: i32 = 25;
 
 /// What follows the TLS handshake.
 enum Opened {
-    Http(Box<TlsStream<TcpStream>>),
-    Terminated(Box<TlsStream<TcpStream>>, Arc<Rule>),
+    Http1(Stream),
+    Http2(Stream),
+    Terminated(Stream, Arc<Rule>),
     /// With the bytes that were read.
-    Passed(TcpStream, Vec<u8>, Arc<Rule>),
+    Passed(Stream, Vec<u8>, Arc<Rule>),
 }
 
 /// Serves a connection until it ends. Each protocol's state is boxed, so that a connection pays for its own only.
@@ -55,17 +56,15 @@ pub(crate) async fn serve(client: Client, socket: TcpStream) {
     if !client.port.is_tls {
         let mut start = [0; 3];
         return match timeout(patience, socket.peek(&mut start)).await {
-            Ok(Ok(3)) if start == *b"PRI" => Box::pin(serve_http2(&client, socket)).await,
-            Ok(Ok(1..)) => Box::pin(serve_http1(&client, socket)).await,
+            Ok(Ok(3)) if start == *b"PRI" => Box::pin(serve_http2(&client, Stream::Plain(socket))).await,
+            Ok(Ok(1..)) => Box::pin(serve_http1(&client, Stream::Plain(socket))).await,
             Ok(_) => {}
             Err(_) => client.drop_for("timeout"),
         };
     }
     match timeout(patience, Box::pin(open(&client, socket))).await.unwrap_or(Err("timeout")) {
-        Ok(Opened::Http(stream)) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
-            Box::pin(serve_http2(&client, stream)).await
-        }
-        Ok(Opened::Http(stream)) => Box::pin(serve_http1(&client, stream)).await,
+        Ok(Opened::Http2(stream)) => Box::pin(serve_http2(&client, stream)).await,
+        Ok(Opened::Http1(stream)) => Box::pin(serve_http1(&client, stream)).await,
         Ok(Opened::Terminated(stream, rule)) => Box::pin(relay(&client, stream, &[], &rule)).await,
         Ok(Opened::Passed(socket, hello, rule)) => Box::pin(relay(&client, socket, &hello, &rule)).await,
         Err(reason) => client.drop_for(reason),
@@ -123,80 +122,71 @@ async fn open(client: &Client, mut socket: TcpStream) -> Result<Opened, &'static
     };
     match rule {
         Some(rule) if rule.filters.iter().any(refuses) => Err("refused"),
-        Some(rule) if mode == Mode::Passthrough => Ok(Opened::Passed(socket, hello, rule)),
+        Some(rule) if mode == Mode::Passthrough => Ok(Opened::Passed(Stream::Plain(socket), hello, rule)),
         rule => {
             let config = client.worker.shared.secrets.acceptor(&port, listener.map(|listener| &**listener));
             // A slow client must not keep an old table in memory.
             drop((port, hello));
             let handshake = StartHandshake::from_parts(accepted, socket)
                 .into_stream(Arc::new(config.ok_or("handshake")?));
-            let stream = Box::new(handshake.await.map_err(|_| "handshake")?);
+            let stream = handshake.await.map_err(|_| "handshake")?;
+            let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+            let stream = Stream::Tls(Box::new(stream.into()));
             Ok(match rule {
                 Some(rule) => Opened::Terminated(stream, rule),
-                None => Opened::Http(stream),
+                None if is_http2 => Opened::Http2(stream),
+                None => Opened::Http1(stream),
             })
         }
     }
 }
 
-async fn serve_http1(client: &Rc<Client>, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let mut builder = http1::Builder::new();
-    builder.header_read_timeout(None).max_header_size(MAX_HEAD).max_buf_size(2 * MAX_HEAD);
-    let service = service_fn(|request| request::serve(client.clone(), request));
-    let mut connection = builder.serve_connection(TokioIo::new(&mut stream), service);
-    let patience = client.worker.shared.options.client_timeout / LEAVING;
-    let leave = |connection: Pin<&mut http1::Connection<_, _>>, idle| {
-        if idle >= patience {
-            connection.graceful_shutdown();
-        }
-    };
-    if !watch(client, Pin::new(&mut connection), leave).await {
-        return;
-    }
-    let from_client = connection.into_parts().read_buf;
+async fn serve_http1(client: &Rc<Client>, stream: Stream) {
+    let (must_leave, patience) = (Cell::new(false), client.worker.shared.options.client_timeout / LEAVING);
+    let requests = pin!(http1::serve(client, Link::new(stream), &must_leave));
+    let watched = watch(client, requests, |_, idle| must_leave.set(must_leave.get() || idle >= patience));
+    let Some(Some(Link { stream, unread, .. })) = watched.await else { return };
     match client.tunnel.take() {
         Some((backend, from_backend)) => {
-            Box::pin(tunnel(client, (stream, &from_client), (backend, &from_backend))).await
+            Box::pin(tunnel(client, (stream, &unread), (backend, &from_backend))).await
         }
-        None => Box::pin(linger(stream)).await,
+        None => Box::pin(linger(client, stream)).await,
     }
 }
 
-/// Closes a connection after its last response.
-async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let drain = async {
-        stream.shutdown().await?;
-        tokio::io::copy(&mut stream.take(LINGER.1), &mut tokio::io::sink()).await
-    };
-    let _ = timeout(LINGER.0, drain).await;
-}
-
-async fn serve_http2(client: &Rc<Client>, stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let mut builder = http2::Builder::new(Local);
-    builder
-        .max_concurrent_streams(MAX_STREAMS)
-        .max_header_list_size(MAX_HEAD as u32)
-        .max_send_buf_size(16 << 10);
-    builder.initial_stream_window_size(512 << 10).initial_connection_window_size(1 << 20);
-    // A browser that leaves a page resets all its streams at once.
-    builder.max_pending_accept_reset_streams(MAX_STREAMS as usize);
-    let service = service_fn(|request| request::serve(client.clone(), request));
-    let stream = Batched::new(stream);
-    let connection = pin!(builder.serve_connection(TokioIo::new(&stream), service));
+async fn serve_http2(client: &Rc<Client>, stream: Stream) {
+    let (stream, service) = (Batched::new(stream), service_fn(|request| http2::serve(client, request)));
+    let connection = pin!(http2::builder().serve_connection(TokioIo::new(&stream), service));
     let watched = pin!(watch(client, connection, |connection, _| connection.graceful_shutdown()));
-    if stream.run(watched).await == Some(true) {
-        Box::pin(linger(&stream)).await;
+    if stream.run(watched).await.flatten().is_some() {
+        Box::pin(linger(client, &stream)).await;
     }
 }
 
-/// Drives a connection of HTTP, and returns whether it has ended by itself. One timer for the connection limits all that a client can
+/// Closes a connection after its last response. A socket that is closed with unread input sends a reset, which may destroy the response
+/// before the client has read it.
+async fn linger(client: &Client, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    if let Ok(Ok(())) =
+        timeout(client.worker.shared.options.client_timeout / LEAVING, stream.shutdown()).await
+    {
+        let read = |context: &mut std::task::Context<'_>| {
+            let mut bytes = [std::mem::MaybeUninit::uninit(); 16 << 10];
+            let mut into = ReadBuf::uninit(&mut bytes);
+            let outcome = ready!(Pin::new(&mut stream).poll_read(context, &mut into));
+            Poll::Ready(outcome.map(|()| (!into.filled().is_empty()).then(Bytes::new)))
+        };
+        client.discard(read).await;
+    }
+}
+
+/// Drives a connection of HTTP, and returns its result if it has ended by itself. One timer for the connection limits all that a client can
 /// delay: the head of a request, the next request, and the reading of responses. `leave` asks the client to go; it gets the time for
 /// which it has been the client's turn.
 async fn watch<C: Future>(
     client: &Client,
     mut connection: Pin<&mut C>,
     leave: impl Fn(Pin<&mut C>, Duration),
-) -> bool {
+) -> Option<C::Output> {
     let (shared, began) = (&client.worker.shared, Instant::now());
     let (limit, tick) = (shared.options.client_timeout, shared.options.client_timeout / TICK);
     let mut timer = pin!(tokio::time::sleep(tick));
@@ -218,13 +208,13 @@ async fn watch<C: Future>(
         if client.is_flooding() {
             return Poll::Ready(Err("resets"));
         }
-        connection.as_mut().poll(context).map(|_| Ok(()))
+        connection.as_mut().poll(context).map(Ok)
     });
-    ended.await.inspect_err(|reason| client.drop_for(reason)).is_ok()
+    ended.await.inspect_err(|reason| client.drop_for(reason)).ok()
 }
 
 /// Connects a stream to an endpoint of a rule; `first` is what was read of it.
-async fn relay(client: &Client, stream: impl AsyncRead + AsyncWrite + Unpin, first: &[u8], rule: &Arc<Rule>) {
+async fn relay(client: &Client, stream: Stream, first: &[u8], rule: &Arc<Rule>) {
     let (worker, began) = (&client.worker, Instant::now());
     let mut tried = Vec::new();
     let connect = async {
@@ -266,8 +256,8 @@ async fn relay(client: &Client, stream: impl AsyncRead + AsyncWrite + Unpin, fir
 }
 
 /// Copies between two streams, each with what was read of it, until they end or the client's port is gone.
-async fn tunnel(client: &Client, one: (impl AsyncRead + AsyncWrite + Unpin, &[u8]), other: (Stream, &[u8])) {
-    fn rewound(stream: impl AsyncRead + AsyncWrite, read: &[u8]) -> impl AsyncRead + AsyncWrite {
+async fn tunnel(client: &Client, one: (Stream, &[u8]), other: (Stream, &[u8])) {
+    fn rewound(stream: Stream, read: &[u8]) -> impl AsyncRead + AsyncWrite {
         let (input, output) = tokio::io::split(stream);
         tokio::io::join(read.chain(input), output)
     }
