@@ -19,7 +19,20 @@ const MAX_CONNECTIONS: u32 = 200;
 /// Time limit of a connection, which serves one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
+/// Serves the port on a thread of its own, so that probes are answered however long a plan takes.
+pub(crate) fn start(listener: std::net::TcpListener, shared: Arc<Shared>) -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let listener = {
+        let _inside = runtime.enter();
+        TcpListener::from_std(listener)?
+    };
+    std::thread::Builder::new()
+        .name("admin".to_owned())
+        .spawn(move || runtime.block_on(serve(listener, shared)))
+        .map(drop)
+}
+
+async fn serve(listener: TcpListener, shared: Arc<Shared>) {
     let admission = Admission::new(MAX_CONNECTIONS);
     let exposition = Arc::new(tokio::sync::Semaphore::new(2));
     loop {

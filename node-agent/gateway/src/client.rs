@@ -1,6 +1,7 @@
 //! What the requests of one connection share.
 
 use crate::limits::Slot;
+use crate::secrets::Shown;
 use crate::wire::stream::Stream;
 use crate::worker::Worker;
 use bytes::Bytes;
@@ -23,15 +24,23 @@ const DISCARD_PAUSE: u32 = 15;
 /// and for as long as so many pauses.
 const DISCARD_PAUSES: u32 = 6;
 
+/// The certificate of a client of Ingresses.
+pub(crate) enum Certificate {
+    NotAsked,
+    Asked(Option<Box<Shown>>),
+}
+
 /// The client of a connection.
 pub(crate) struct Client {
     pub(crate) worker: Rc<Worker>,
+    /// That of the peer, or the one that the peer has named by the PROXY protocol.
     pub(crate) address: IpAddr,
-    pod_port: u16,
+    pub(crate) pod_port: u16,
     /// The port when the connection began, without its listeners.
     pub(crate) port: Port,
     /// The name of SNI.
     pub(crate) server_name: OnceCell<String>,
+    pub(crate) certificate: Certificate,
     /// The client's address and the public port, as values of headers.
     pub(crate) texts: [HeaderValue; 2],
     /// Requests that wait for a backend, or have time limits of their own. Without any, it is the client's turn.
@@ -44,16 +53,15 @@ pub(crate) struct Client {
     _slot: Slot,
 }
 
+fn without_listeners(port: &Port) -> Port {
+    let (gateway, clients, proxies) = (port.gateway.clone(), port.clients.clone(), port.proxies.clone());
+    Port { gateway, number: port.number, is_tls: port.is_tls, clients, proxies, ..Port::default() }
+}
+
 impl Client {
     /// `None` if the table does not have the port any more.
     pub(crate) fn new(worker: Rc<Worker>, address: IpAddr, pod_port: u16, slot: Slot) -> Option<Self> {
-        let port = worker.routing().table.ports.get(&pod_port).map(|port| Port {
-            gateway: port.gateway.clone(),
-            number: port.number,
-            is_tls: port.is_tls,
-            clients: port.clients.clone(),
-            ..Port::default()
-        })?;
+        let port = without_listeners(worker.routing().table.ports.get(&pod_port)?);
         Some(Client {
             texts: [address.to_string().parse().ok()?, port.number.into()],
             worker,
@@ -61,12 +69,26 @@ impl Client {
             pod_port,
             port,
             server_name: OnceCell::new(),
+            certificate: Certificate::NotAsked,
             busy: Cell::new(0),
             progress: Cell::new(None),
             tunnel: Cell::new(None),
             credit: Cell::new(MAX_CANCELLED),
             _slot: slot,
         })
+    }
+
+    pub(crate) fn set_address(&mut self, address: IpAddr) {
+        if let Ok(text) = address.to_string().parse() {
+            (self.address, self.texts[0]) = (address, text);
+        }
+    }
+
+    /// Notes the name of SNI, which chooses the port among those that share one.
+    pub(crate) fn set_server_name(&mut self, name: String) -> Option<Arc<Port>> {
+        let port = self.worker.routing().table.serving(self.pod_port, &name)?.clone();
+        (self.port, self.server_name) = (without_listeners(&port), name.into());
+        Some(port).filter(|port| port.is_tls)
     }
 
     /// The port in a table, unless it has become another Gateway's, or may not admit this client any more.
@@ -81,7 +103,10 @@ impl Client {
             (&port.gateway, port.number, port.is_tls) == (&own.gateway, own.number, own.is_tls)
                 && port.clients.as_ref().is_none_or(admits)
         };
-        table.ports.get(&self.pod_port).filter(is_same)
+        match self.server_name.get() {
+            Some(name) => table.serving(self.pod_port, name).filter(is_same),
+            None => table.ports.get(&self.pod_port).filter(is_same),
+        }
     }
 
     pub(crate) fn is_stale(&self) -> bool {
@@ -91,10 +116,6 @@ impl Client {
     /// Whether the client should connect again for further requests.
     pub(crate) fn should_leave(&self) -> bool {
         self.worker.shared.is_draining.load(Relaxed) || self.is_stale()
-    }
-
-    pub(crate) fn scheme(&self) -> &'static str {
-        if self.port.is_tls { "https" } else { "http" }
     }
 
     /// Changes the number of requests that the client may still cancel.

@@ -7,6 +7,7 @@ use skep_object::well_known::SERVICE_NAME;
 use skep_routes::Name;
 use skep_routes::table::Upstream;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -119,6 +120,17 @@ impl Endpoints {
     pub(crate) fn find(&self, upstream: &Upstream, token: u64) -> Option<Lease> {
         let is_it = |endpoint: &&Arc<Endpoint>| endpoint.token == token && !endpoint.is_avoided();
         self.with(upstream, |group| group.endpoints.iter().find(is_it).map(Lease::new))
+    }
+
+    /// The endpoint for a hash, which stays while others come and go.
+    pub(crate) fn by_hash(&self, upstream: &Upstream, hash: u64) -> Option<Lease> {
+        let score = |endpoint: &&Arc<Endpoint>| {
+            (
+                !endpoint.is_avoided(),
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((endpoint.token, hash)),
+            )
+        };
+        self.with(upstream, |group| group.endpoints.iter().max_by_key(score).map(Lease::new))
     }
 
     pub(crate) fn addresses(&self, upstream: &Upstream) -> Vec<SocketAddr> {
@@ -324,7 +336,7 @@ mod tests {
     }
 
     fn port(name: &str) -> Upstream {
-        Upstream { service: Name::new("n", "s"), port: name.into(), is_http2: false, tls: None }
+        Upstream::of(Name::new("n", "s"), name)
     }
 
     #[test]

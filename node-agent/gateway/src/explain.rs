@@ -5,11 +5,10 @@ use crate::routing::NO_ROUTE;
 use crate::target;
 use crate::worker::Shared;
 use http::request::Parts;
-use rustls::server::ParsedCertificate;
 use skep_observe::{TraceReport, TraceStep};
 use skep_routes::Name;
 use skep_routes::path::Path;
-use skep_routes::table::{Entry, Filter, Listener, Mode, PathMatch, Rule};
+use skep_routes::table::{Entry, Filter, Mode, PathMatch, Rule};
 
 /// The steps of a request to a port of the pod. The report's destination is an endpoint of the backend with the highest weight.
 pub(crate) fn trace(shared: &Shared, pod_port: u16, head: &Parts) -> TraceReport {
@@ -35,10 +34,11 @@ fn add_steps(
         target::host(head.uri.authority().map_or("", |authority| authority.as_str())).map_err(refused)?;
     let routing = shared.routing.borrow().clone();
     let is_tls = head.uri.scheme_str() == Some("https");
-    let port = routing.table.ports.get(&pod_port).filter(|port| port.is_tls == is_tls).ok_or_else(|| {
-        let finding = format!("the port has no listener for {}", if is_tls { "HTTPS" } else { "HTTP" });
-        TraceStep::fail("listener", finding, "change the URL, or the listeners of the Gateway")
-    })?;
+    let port =
+        routing.table.serving(pod_port, &host).filter(|port| port.is_tls == is_tls).ok_or_else(|| {
+            let finding = format!("the port has no listener for {}", if is_tls { "HTTPS" } else { "HTTP" });
+            TraceStep::fail("listener", finding, "change the URL, or the listeners of the Gateway")
+        })?;
     let found = port.listener(&host);
     let (listener, finding) = match (&port.gateway, found) {
         (Some(name), Some(one)) => {
@@ -61,7 +61,7 @@ fn add_steps(
     };
     report.steps.push(TraceStep::pass("listener", finding));
     if is_tls && listener.mode != Mode::Passthrough {
-        report.steps.push(certificate(shared, listener, &host));
+        report.steps.push(certificate(shared, listener.certificates.iter().chain(&port.certificates), &host));
     }
     let entry = match listener.mode {
         Mode::Http => routing
@@ -89,8 +89,8 @@ fn matched(entry: &Entry) -> String {
     format!("{} matches by the {kind} {text}{more}", entry.rule.route)
 }
 
-/// The best certificate of a listener for a host.
-fn certificate(shared: &Shared, listener: &Listener, host: &str) -> TraceStep {
+/// The best of some certificates for a host.
+fn certificate<'a>(shared: &Shared, secrets: impl Iterator<Item = &'a Name>, host: &str) -> TraceStep {
     const STAGE: &str = "certificate";
     let of = |name: &Name| {
         let fail = |fault: &str| {
@@ -98,17 +98,13 @@ fn certificate(shared: &Shared, listener: &Listener, host: &str) -> TraceStep {
             TraceStep::fail(STAGE, format!("Secret {name} {fault}"), remedy)
         };
         let pair = shared.secrets.certificate(name);
-        let der = pair.as_ref().and_then(|pair| pair.cert.first());
-        let parsed = der.and_then(|der| Some((der, x509_parser::parse_x509_certificate(der).ok()?.1)));
-        let (der, parsed) = parsed.ok_or_else(|| fail("is missing or has no usable certificate yet"))?;
-        let fits = || {
-            rustls::client::verify_server_name(
-                &ParsedCertificate::try_from(der).ok()?,
-                &host.try_into().ok()?,
-            )
-            .ok()
-        };
-        fits().ok_or_else(|| fail(&format!("has a certificate that is not for {host}")))?;
+        let parsed = pair
+            .as_ref()
+            .and_then(|pair| Some((pair, x509_parser::parse_x509_certificate(pair.0.cert.first()?).ok()?.1)));
+        let (pair, parsed) = parsed.ok_or_else(|| fail("is missing or has no usable certificate yet"))?;
+        if !pair.is_for(host) {
+            return Err(fail(&format!("has a certificate that is not for {host}")));
+        }
         let end = jiff::Timestamp::from_second(parsed.validity().not_after.timestamp()).unwrap_or_default();
         if !parsed.validity().is_valid() {
             return Err(fail(&format!("has a certificate that is not valid now; its end is {end}")));
@@ -118,7 +114,7 @@ fn certificate(shared: &Shared, listener: &Listener, host: &str) -> TraceStep {
             format!("Secret {name} has a certificate of {} until {end}", parsed.issuer()),
         ))
     };
-    let best = listener.certificates.iter().map(of).reduce(Result::or);
+    let best = secrets.map(of).reduce(Result::or);
     best.map(|step| step.unwrap_or_else(|failure| failure)).unwrap_or_else(|| {
         let remedy = "add the annotation gateway.skep.dev/acme=true, or name a Secret";
         TraceStep::fail(STAGE, format!("{host} has no certificate"), remedy)
@@ -143,7 +139,17 @@ fn add_rule(shared: &Shared, rule: &Rule, report: &mut TraceReport) -> Result<()
             Filter::Sources(_) => "only some addresses of clients are admitted",
             Filter::RateLimit(_) => "the rate of requests is limited",
             Filter::BodyLimit(_) => "the size of the body is limited",
-            Filter::CollectBody(_) => continue,
+            Filter::CollectBody(_) | Filter::HashBy(_) => continue,
+            Filter::Answer(answer) => {
+                return Err(TraceStep::pass("filter", format!("the answer is {}", answer.status)).into());
+            }
+            Filter::ClientCertificate(_) => "the client's certificate is checked",
+            Filter::Block(_) if filter.is_guard() => {
+                "a snippet, a Middleware or a check of the host may answer the request"
+            }
+            Filter::Block(_) | Filter::Header(_) | Filter::RewriteTarget(_) => {
+                "headers or the path may be changed"
+            }
             Filter::Cors(_) => "the gateway decides about cross-origin requests",
             Filter::BasicAuth(_) => "the client needs a password",
             Filter::ExternalAuth(_) => "another server authenticates the client",
@@ -174,6 +180,13 @@ fn add_rule(shared: &Shared, rule: &Rule, report: &mut TraceReport) -> Result<()
             ));
             continue;
         };
+        if let Some((host, port)) = &upstream.external {
+            report.steps.push(TraceStep::pass(
+                "backend",
+                format!("{host}:{port} gets {share}, by the ExternalName {}", upstream.service),
+            ));
+            continue;
+        }
         let (service, endpoints) = (&upstream.service, shared.endpoints.addresses(upstream));
         report.destination = report.destination.or(endpoints.first().copied());
         report.steps.push(match endpoints.len() {

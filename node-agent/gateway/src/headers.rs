@@ -4,6 +4,7 @@ use crate::refusal::Refusal;
 use http::header::{CONNECTION, COOKIE, HOST, TE, UPGRADE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
+use std::borrow::Cow;
 
 pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -34,6 +35,16 @@ pub(crate) fn hops(headers: &HeaderMap) -> Result<u8, Refusal> {
 /// The elements of a header whose values are lists.
 pub(crate) fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     headers.get_all(name).into_iter().flat_map(|value| list(value.as_bytes()))
+}
+
+/// The value of a header. Repeated ones mean the same as one with commas.
+pub(crate) fn joined<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<Cow<'a, [u8]>> {
+    let mut values = headers.get_all(name).into_iter().map(HeaderValue::as_bytes);
+    let first = Cow::Borrowed(values.next()?);
+    Some(values.fold(first, |mut all, value| {
+        all.to_mut().extend(b",".iter().chain(value));
+        all
+    }))
 }
 
 /// Whether such a header has an element, in any case.
@@ -149,4 +160,12 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]>
 /// Whether a header of a request is written by the connection to the backend alone.
 pub(crate) fn is_framing(name: &HeaderName) -> bool {
     name == HOST || name == http::header::CONTENT_LENGTH || is_hop_by_hop(name.as_str())
+}
+
+/// Sets a header of a request, or removes it if the value is empty. A client could otherwise send `X_User` beside the route's `X-User`.
+pub(crate) fn replace(headers: &mut HeaderMap, name: &HeaderName, value: HeaderValue) {
+    remove(headers, |other| is_alias(name.as_str(), other));
+    if !value.is_empty() {
+        headers.insert(name, value);
+    }
 }

@@ -14,9 +14,11 @@ mod follow;
 mod headers;
 mod limits;
 mod metrics;
+mod origin;
 mod random;
 pub mod refusal;
 mod request;
+mod resolver;
 mod routing;
 mod secrets;
 mod server;
@@ -99,12 +101,10 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
     let mut server =
         server::Server::start(options, flags.access_log.then(|| Box::new(std::io::stdout()) as _))?;
     let shared = server.shared.clone();
-    let admin =
-        server::listen((flags.address, flags.admin_port).into()).and_then(tokio::net::TcpListener::from_std);
-    let admin = admin.with_context(|| {
+    let admin = server::listen((flags.address, flags.admin_port).into());
+    admin.and_then(|listener| admin::start(listener, shared.clone())).with_context(|| {
         format!("cannot listen on port {}: choose another --admin-port", flags.admin_port)
     })?;
-    tokio::spawn(admin::serve(admin, shared.clone()));
 
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let drained = async {

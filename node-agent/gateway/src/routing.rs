@@ -6,7 +6,7 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use skep_routes::path::Path;
-use skep_routes::table::{Condition, Entry, Filter, Host, Listener, PathMatch, Table, ValueMatch};
+use skep_routes::table::{Condition, Entry, Host, Listener, PathMatch, Table, ValueMatch};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use std::sync::Arc;
 const FEW: usize = 8;
 
 pub(crate) const NO_ROUTE: Refusal = Refusal::new(StatusCode::NOT_FOUND, "no route matches the request");
-const AMBIGUOUS: Refusal = Refusal::bad_request("backends may read this path as that of another route");
+pub(crate) const AMBIGUOUS: Refusal =
+    Refusal::bad_request("backends may read this path as that of another route");
 
 /// A table with the indexes of its large hosts.
 #[derive(Default)]
@@ -132,10 +133,7 @@ impl Routing {
 
 /// Whether an entry checks its clients in a way in which another one does not.
 fn is_guarded_otherwise(entry: &Entry, other: &Entry) -> bool {
-    use Filter::{BasicAuth, ExternalAuth, Respond, Sources};
-    let is_guard =
-        |filter: &&Filter| matches!(filter, BasicAuth(_) | ExternalAuth(_) | Respond(_) | Sources(_));
-    entry.rule.filters.iter().filter(is_guard).any(|guard| !other.rule.filters.contains(guard))
+    entry.rule.filters.iter().any(|guard| guard.is_guard() && !other.rule.filters.contains(guard))
 }
 
 fn matches_path(wanted: &PathMatch, path: &str) -> bool {
@@ -161,15 +159,8 @@ fn holds(condition: &Condition, head: &Parts) -> bool {
     };
     match condition {
         Condition::Method(method) => head.method == method,
-        // Repeated headers mean the same as one with commas.
         Condition::Header(name, wanted) => {
-            let mut values = head.headers.get_all(name).into_iter().map(|value| value.as_bytes());
-            match (values.next(), values.next()) {
-                (Some(first), Some(second)) => {
-                    is(wanted, &[first, second].into_iter().chain(values).collect::<Vec<_>>().join(&b','))
-                }
-                (only, _) => only.is_some_and(|value| is(wanted, value)),
-            }
+            headers::joined(&head.headers, name).is_some_and(|value| is(wanted, &value))
         }
         Condition::Query(name, wanted) => {
             let mut pairs = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());

@@ -22,6 +22,8 @@ use tokio::runtime::{Builder, Handle, LocalOptions};
 use tokio::sync::mpsc;
 
 const BACKLOG: i32 = 4096;
+/// The threads of one worker for passwords, files and DNS lookups, which may take seconds.
+const MAX_BLOCKING: usize = 32;
 /// After SIGTERM, nodes may send new connections for this long.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
@@ -87,7 +89,7 @@ impl Server {
             threads.push(std::thread::Builder::new().name(format!("worker-{number}")).spawn(move || {
                 match Builder::new_current_thread()
                     .enable_all()
-                    .max_blocking_threads(4)
+                    .max_blocking_threads(MAX_BLOCKING)
                     .build_local(LocalOptions::default())
                 {
                     Ok(runtime) => {

@@ -1,15 +1,15 @@
 //! The state of the gateway: what all threads share, and what each worker has for itself.
 
 use crate::access_log::{self, Line};
-use crate::endpoints::{Endpoint, Endpoints};
+use crate::endpoints::Endpoints;
 use crate::limits::{Admission, Buckets};
 use crate::metrics::{Metrics, Tally};
 use crate::random::Random;
+use crate::resolver::Resolver;
 use crate::routing::Routing;
 use crate::secrets::Secrets;
 use crate::upstream::Pools;
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) struct Options {
     pub(crate) max_body_mib: u32,
     /// How long a client may be idle or stalled. The other time limits for clients are fractions of it.
     pub(crate) client_timeout: Duration,
-    /// Whether a server of external authentication may have a loopback or link-local address; for tests.
+    /// Whether a name of a server may have a loopback or link-local address; for tests.
     pub(crate) allows_local_servers: bool,
 }
 
@@ -73,9 +73,6 @@ impl Shared {
     }
 }
 
-/// The addresses of a host and port, with the time at which they expire.
-pub(crate) type Resolved = (Vec<Arc<Endpoint>>, Instant);
-
 /// A thread with a runtime of its own. A connection stays on one worker, with its requests and their connections to backends.
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
@@ -84,7 +81,7 @@ pub(crate) struct Worker {
     pub(crate) random: Random,
     /// Copies of requests that are in progress.
     pub(crate) mirrors: Cell<u32>,
-    pub(crate) resolved: RefCell<HashMap<(String, u16), Resolved>>,
+    pub(crate) resolver: Resolver,
     routing: RefCell<(watch::Receiver<Arc<Routing>>, Arc<Routing>)>,
     log: Option<SyncSender<Vec<u8>>>,
     /// Lines that are not handed over yet.
@@ -99,11 +96,11 @@ impl Worker {
         changes.mark_changed();
         Worker {
             tally: shared.metrics.new_tally(),
+            resolver: Resolver::new(shared.options.allows_local_servers),
             shared,
             pools: Pools::default(),
             random: Random::seeded(RandomState::new().hash_one(())),
             mirrors: Cell::new(0),
-            resolved: RefCell::default(),
             routing: RefCell::new((changes, Arc::default())),
             log,
             batch: RefCell::default(),
@@ -159,7 +156,7 @@ impl Worker {
         // Releases an old table.
         drop(self.routing());
         self.pools.sweep();
-        self.resolved.borrow_mut().retain(|_, (_, expiry)| *expiry > Instant::now());
+        self.resolver.sweep();
         self.flush_log();
     }
 }

@@ -2,12 +2,14 @@
 
 use crate::json::Fields;
 use crate::problem::Problem;
+use crate::services::{Service, ServicePort, no_port};
 use crate::{Key, Kind, Name, pod};
 use serde_json::{Map, Value, json};
 use skep_object::Object;
 use skep_object::well_known::INGRESS_CLASS;
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::rc::Rc;
 
 /// The prefix of Skep's own annotations on routes and Ingresses.
 pub(crate) const OWN_PREFIX: &str = "gateway.skep.dev/";
@@ -20,19 +22,27 @@ pub(crate) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The annotation of the IngressClass for Ingresses that name none.
 pub(crate) const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 
+/// The domains of the annotations of other ingress controllers: AWS, Azure, Contour, F5, Google, HAProxy, Kong, OpenShift, Skipper, Traefik
+/// and others.
+const CONTROLLERS: &str = "apisix.apache.org appprotect.f5.com appprotectdos.f5.com contour.heptio.com getambassador.io \
+    haproxy-ingress.github.io haproxy.com haproxy.org higress.io ingress.appscode.com ingress.bluemix.net ingress.cilium.io \
+    ingress.citrix.com ingress.kubernetes.io ingress.pomerium.io konghq.com k8s.ngrok.com networking.gke.io nginx.com nginx.org \
+    oci-native-ingress.oraclecloud.com projectcontour.io router.openshift.io virtual-server.f5.com zalando.org";
+
+/// Whether an annotation is for an ingress controller. That includes ingress-nginx.
+pub(crate) fn is_of_controller(key: &str) -> bool {
+    let domain = key.split_once('/').unwrap_or_default().0;
+    let is_within =
+        |known| domain.strip_suffix(known).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    CONTROLLERS.split(' ').any(is_within) || key == "kubernetes.io/ingress.allow-http"
+}
+
 fn reduce(kind: Kind, object: &Object) -> Box<str> {
     let tree = if kind == Kind::Namespace { Value::Null } else { object.value() };
     let (metadata, spec) = (&tree["metadata"], &tree["spec"]);
     let mut reduced = match kind {
         Kind::Namespace => json!(object.meta().labels),
-        Kind::Service => {
-            let port = |port: &Value| {
-                let name = port.text("name");
-                json!([name, port["port"], port.text_or("protocol", "TCP"), port.text("appProtocol")])
-            };
-            let ports: Vec<Value> = spec.items("ports").iter().map(port).collect();
-            if spec["type"] == "ExternalName" { Value::Null } else { ports.into() }
-        }
+        Kind::Service => Service::reduce(&tree),
         _ => json!({"created": metadata["creationTimestamp"], "spec": spec}),
     };
     match kind {
@@ -45,6 +55,7 @@ fn reduce(kind: Kind, object: &Object) -> Box<str> {
     }
     let is_read = |key: &str| {
         [OWN_PREFIX, NGINX_PREFIX, INGRESS_CLASS, DEFAULT_CLASS].iter().any(|read| key.starts_with(read))
+            || kind == Kind::Ingress && is_of_controller(key)
     };
     let annotations = metadata["annotations"].as_object().into_iter().flatten();
     let annotations: Map<_, _> = annotations
@@ -141,33 +152,11 @@ impl Inputs {
         all
     }
 
-    /// The ports of a Service.
-    pub(crate) fn ports(&self, service: &Name) -> Result<Vec<ServicePort>, Problem> {
-        let Some(text) = self.objects.get(&Key { kind: Kind::Service, name: service.clone() }) else {
-            let message = format!("The Service {service} does not exist; create it or correct the name");
-            return Err(Problem::new("BackendNotFound", message));
-        };
-        // The name could lead to any address that the gateway reaches, also in other namespaces (CVE-2021-25740).
-        let ports: Vec<_> = serde_json::from_str(text).map_err(|_| {
-            let message = format!("The Service {service} is an ExternalName; use one with EndpointSlices");
-            Problem::new("InvalidKind", message)
-        })?;
-        let port =
-            |(name, number, protocol, application)| ServicePort { name, number, protocol, application };
-        Ok(ports.into_iter().map(port).collect())
-    }
-}
-
-pub(crate) struct ServicePort {
-    pub(crate) name: String,
-    pub(crate) number: u16,
-    pub(crate) protocol: String,
-    application: String,
-}
-
-impl ServicePort {
-    pub(crate) fn is_http2(&self) -> bool {
-        matches!(&*self.application, "kubernetes.io/h2c" | "h2c" | "grpc")
+    pub(crate) fn service(&self, name: &Name) -> Result<Service, Problem> {
+        Service::new(
+            name,
+            self.objects.get(&Key { kind: Kind::Service, name: name.clone() }).map(|text| &**text),
+        )
     }
 }
 
@@ -199,11 +188,13 @@ impl Dependencies {
 pub(crate) struct Reader<'a> {
     inputs: &'a Inputs,
     read: Vec<Dependency>,
+    /// Many paths may name a Service with many ports.
+    services: BTreeMap<Name, Result<Rc<Service>, Problem>>,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(inputs: &'a Inputs) -> Self {
-        Reader { inputs, read: Vec::new() }
+        Reader { inputs, read: Vec::new(), services: BTreeMap::new() }
     }
 
     pub(crate) fn note(&mut self, key: &Key) {
@@ -228,22 +219,32 @@ impl<'a> Reader<'a> {
         self.inputs.objects.get(&key).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    /// The first port of a Service that fits.
+    pub(crate) fn get(&mut self, kind: Kind, name: &Name) -> Option<Value> {
+        let key = Key { kind, name: name.clone() };
+        self.note(&key);
+        self.inputs.get(&key)
+    }
+
+    pub(crate) fn service(&mut self, name: &Name) -> Result<Rc<Service>, Problem> {
+        self.note(&Key { kind: Kind::Service, name: name.clone() });
+        self.services.entry(name.clone()).or_insert_with(|| self.inputs.service(name).map(Rc::new)).clone()
+    }
+
+    /// The first port of a Service with endpoints that fits.
     pub(crate) fn port(
         &mut self,
-        service: &Name,
+        name: &Name,
         wanted: &Value,
         protocol: &str,
     ) -> Result<ServicePort, Problem> {
-        self.note(&Key { kind: Kind::Service, name: service.clone() });
-        let fits = |port: &ServicePort| {
-            port.protocol == protocol && (*wanted == port.number || *wanted == port.name)
-        };
-        self.inputs.ports(service)?.into_iter().find(fits).ok_or_else(|| {
-            let message =
-                format!("The Service {service} has no {protocol} port {wanted}; name one of its ports");
-            Problem::new("BackendNotFound", message)
-        })
+        let service = self.service(name)?;
+        if service.external_name.is_some() {
+            return Err(Problem::new(
+                "InvalidKind",
+                format!("The Service {name} is an ExternalName; use one with EndpointSlices"),
+            ));
+        }
+        service.port(wanted, protocol).cloned().ok_or_else(|| no_port(name, wanted, protocol))
     }
 
     /// The object that a reference of Gateway API names. It must be of the given kind, or else the problem has the given reason.

@@ -29,3 +29,8 @@ impl Fields for Value {
         self[key].as_u64()?.try_into().ok()
     }
 }
+
+/// The items of a text with commas.
+pub(crate) fn list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}

@@ -78,6 +78,7 @@ kinds! {
     Service = "Service", "", "services";
     IngressClass = "IngressClass", "networking.k8s.io", "ingressclasses";
     Ingress = "Ingress", "networking.k8s.io", "ingresses";
+    Middleware = "Middleware", "traefik.io", "middlewares";
     GatewayClass = "GatewayClass", GATEWAY_API, "gatewayclasses";
     Gateway = "Gateway", GATEWAY_API, "gateways";
     ListenerSet = "ListenerSet", GATEWAY_API, "listenersets";
@@ -122,12 +123,12 @@ impl Kind {
 
     /// Whether the kind exists only once somebody has applied its definition.
     pub fn is_custom(self) -> bool {
-        self.group() == GATEWAY_API
+        self.group() == GATEWAY_API || self == Kind::Middleware
     }
 
     /// The collection in all namespaces.
     pub fn collection(self) -> Collection {
-        Collection::of(self.group(), "v1", self.row().2)
+        Collection::of(self.group(), if self == Kind::Middleware { "v1alpha1" } else { "v1" }, self.row().2)
     }
 
     /// An object of this kind.

@@ -3,6 +3,7 @@
 //! The controller and each gateway pod feed the same objects to a [`Plan`] of their own, so no table is stored or sent. A pod serves the
 //! plan's [`table`]; the controller writes the statuses and the objects that the plan asks for.
 
+mod class;
 pub mod control;
 mod gateways;
 mod ingresses;
@@ -15,6 +16,7 @@ mod plan;
 pub mod pod;
 mod problem;
 mod rate_limit;
+mod services;
 pub mod table;
 #[cfg(test)]
 mod tests;

@@ -81,12 +81,20 @@ impl Plan {
         let changed: HashSet<Dependency> = pending.iter().filter(is_read).map(Dependency::on).collect();
         self.ingresses.update(&self.inputs, &pending, &changed, &mut self.outputs);
         self.gateways.update(&self.inputs, &pending, changed, &mut self.outputs);
+        if !self.outputs.table.shared.is_empty() {
+            self.ingresses.open_ports(&mut self.outputs);
+        }
         std::mem::take(&mut self.outputs.changed)
     }
 
     /// The table as of the last update.
     pub fn table(&self) -> &Table {
         &self.outputs.table
+    }
+
+    /// The Ingresses of Skep's classes, sorted.
+    pub fn ingresses(&self) -> impl Iterator<Item = &Key> {
+        self.ingresses.own()
     }
 
     /// The Secrets and ConfigMaps that gateway pods need, sorted.
@@ -114,6 +122,9 @@ impl Plan {
     pub(crate) fn readers(&self, of: &Key) -> Vec<Key> {
         let readers = self.named_by(of).iter();
         let mut readers: Vec<Key> = readers.flat_map(|reader| self.gateways.family(reader)).collect();
+        if readers.iter().any(|reader| reader.kind == Kind::IngressClass) {
+            readers.extend(self.ingresses.own().cloned());
+        }
         if of.kind == Kind::ConfigMap {
             readers.extend(self.inputs.keys(Kind::BackendTlsPolicy, Some(&of.name.namespace)).cloned());
         }

@@ -1,6 +1,7 @@
 //! Trusted certificates, and the verifiers of servers and clients that use them.
 
 use crate::chain::{self, Purpose};
+use crate::pair::unmarked;
 use crate::signature::{self, ALGORITHMS};
 use crate::{Error, provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -16,10 +17,11 @@ use std::sync::Arc;
 /// Variable that names another file with the system's CA certificates.
 const BUNDLE: &str = "SSL_CERT_FILE";
 /// Files with the system's CA certificates in several distributions; the first existing one is used.
-const BUNDLES: [&str; 4] = [
+const BUNDLES: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
 
@@ -36,7 +38,7 @@ impl Authorities {
     /// # Errors
     /// If all are damaged.
     pub fn from_pem(pem: &[u8]) -> Result<Self, Error> {
-        Self::new(CertificateDer::pem_slice_iter(pem).map(|der| Ok(der?)))
+        Self::new(CertificateDer::pem_slice_iter(unmarked(pem)).map(|der| Ok(der?)))
     }
 
     /// One certificate.

@@ -5,12 +5,16 @@
 
 mod authorities;
 mod chain;
+mod pair;
+mod revocations;
 pub mod signature;
 #[cfg(test)]
 mod tests;
 pub mod unverified;
 
 pub use authorities::Authorities;
+pub use pair::Pair;
+pub use revocations::Revocations;
 pub use unverified::{AnyServer, unverified};
 
 use rustls::client::WantsClientCert;

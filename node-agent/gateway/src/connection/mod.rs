@@ -3,8 +3,10 @@
 mod http1;
 mod http2;
 
-use crate::client::Client;
+use crate::client::{Certificate, Client};
+use crate::origin::Preamble;
 use crate::request;
+use crate::secrets::Shown;
 use crate::upstream::{CONNECT_TIMEOUT, Peer};
 use crate::wire::batch::Batched;
 use crate::wire::link::Link;
@@ -28,6 +30,9 @@ use tokio_rustls::server::StartHandshake;
 
 /// Maximum size of a ClientHello with its records, in bytes.
 const MAX_HELLO: usize = 32 << 10;
+/// Maximum size of a header of the PROXY protocol in bytes, and the time after which an incomplete one is looked at again.
+const MAX_PREAMBLE: usize = 4 << 10;
+const PREAMBLE_INTERVAL: Duration = Duration::from_millis(10);
 /// The fatal alert `unrecognized_name`.
 const UNRECOGNIZED_NAME: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
@@ -40,35 +45,68 @@ const TICK: u32 = 75;
 /// So many more requests may be cancelled after each interval.
 const CREDIT_PER_TICK: i32 = 25;
 
-/// What follows the TLS handshake.
+/// What a connection turns out to be.
 enum Opened {
     Http1(Stream),
     Http2(Stream),
     Terminated(Stream, Arc<Rule>),
     /// With the bytes that were read.
     Passed(Stream, Vec<u8>, Arc<Rule>),
+    /// The client has left without a byte.
+    Nothing,
 }
 
 /// Serves a connection until it ends. Each protocol's state is boxed, so that a connection pays for its own only.
-pub(crate) async fn serve(client: Client, socket: TcpStream) {
-    let client = Rc::new(client);
+pub(crate) async fn serve(mut client: Client, socket: TcpStream) {
     let patience = client.worker.shared.options.client_timeout / SHORT;
-    if !client.port.is_tls {
-        let mut start = [0; 3];
-        return match timeout(patience, socket.peek(&mut start)).await {
-            Ok(Ok(3)) if start == *b"PRI" => Box::pin(serve_http2(&client, Stream::Plain(socket))).await,
-            Ok(Ok(1..)) => Box::pin(serve_http1(&client, Stream::Plain(socket))).await,
-            Ok(_) => {}
-            Err(_) => client.drop_for("timeout"),
-        };
-    }
-    match timeout(patience, Box::pin(open(&client, socket))).await.unwrap_or(Err("timeout")) {
-        Ok(Opened::Http2(stream)) => Box::pin(serve_http2(&client, stream)).await,
+    let opened = timeout(patience, open(&mut client, socket)).await.unwrap_or(Err("timeout"));
+    let client = Rc::new(client);
+    match opened {
         Ok(Opened::Http1(stream)) => Box::pin(serve_http1(&client, stream)).await,
+        Ok(Opened::Http2(stream)) => Box::pin(serve_http2(&client, stream)).await,
         Ok(Opened::Terminated(stream, rule)) => Box::pin(relay(&client, stream, &[], &rule)).await,
         Ok(Opened::Passed(socket, hello, rule)) => Box::pin(relay(&client, socket, &hello, &rule)).await,
+        Ok(Opened::Nothing) => {}
         Err(reason) => client.drop_for(reason),
     }
+}
+
+/// # Errors
+/// With the reason for the metric.
+async fn open(client: &mut Client, mut socket: TcpStream) -> Result<Opened, &'static str> {
+    if client
+        .port
+        .proxies
+        .as_ref()
+        .is_some_and(|proxies| proxies.has_protocol && proxies.include(client.address))
+    {
+        Box::pin(read_preamble(client, &mut socket)).await.ok_or("proxy_protocol")?;
+    }
+    if client.port.is_tls {
+        return Box::pin(open_tls(client, socket)).await;
+    }
+    let mut start = [0; 3];
+    Ok(match socket.peek(&mut start).await {
+        Ok(3) if start == *b"PRI" => Opened::Http2(Stream::Plain(socket)),
+        Ok(1..) => Opened::Http1(Stream::Plain(socket)),
+        _ => Opened::Nothing,
+    })
+}
+
+/// Takes a header of the PROXY protocol from the socket, if that begins with one.
+async fn read_preamble(client: &mut Client, socket: &mut TcpStream) -> Option<()> {
+    let mut bytes = [0; MAX_PREAMBLE];
+    while let Ok(size @ 1..) = socket.peek(&mut bytes).await {
+        match Preamble::of(&bytes[..size]) {
+            Preamble::Incomplete if size < MAX_PREAMBLE => tokio::time::sleep(PREAMBLE_INTERVAL).await,
+            Preamble::Header(length, address) => {
+                address.into_iter().for_each(|address| client.set_address(address));
+                return socket.read_exact(&mut bytes[..length]).await.ok().map(drop);
+            }
+            _ => return None,
+        }
+    }
+    Some(())
 }
 
 /// Reads the ClientHello with rustls, and keeps its bytes for a backend.
@@ -96,14 +134,12 @@ async fn read_hello(socket: &mut TcpStream) -> Option<(Accepted, Vec<u8>)> {
     None
 }
 
-/// # Errors
-/// With the reason for the metric.
-async fn open(client: &Client, mut socket: TcpStream) -> Result<Opened, &'static str> {
+async fn open_tls(client: &mut Client, mut socket: TcpStream) -> Result<Opened, &'static str> {
     let (accepted, hello) = read_hello(&mut socket).await.ok_or("handshake")?;
     let name =
         accepted.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
-    let name = client.server_name.get_or_init(|| name);
-    let port = client.port_in(&client.worker.routing().table).cloned().ok_or("no_route")?;
+    let port = client.set_server_name(name.clone()).ok_or("no_route")?;
+    let name = &name;
     let listener = port.listener(name);
     let mode = listener.map_or(Mode::Http, |listener| listener.mode);
     let entry =
@@ -125,11 +161,17 @@ async fn open(client: &Client, mut socket: TcpStream) -> Result<Opened, &'static
         Some(rule) if mode == Mode::Passthrough => Ok(Opened::Passed(Stream::Plain(socket), hello, rule)),
         rule => {
             let config = client.worker.shared.secrets.acceptor(&port, listener.map(|listener| &**listener));
+            let asks = listener.is_some_and(|listener| !listener.client_authorities.is_empty());
             // A slow client must not keep an old table in memory.
             drop((port, hello));
             let handshake = StartHandshake::from_parts(accepted, socket)
                 .into_stream(Arc::new(config.ok_or("handshake")?));
             let stream = handshake.await.map_err(|_| "handshake")?;
+            if asks {
+                client.certificate = Certificate::Asked(
+                    stream.get_ref().1.peer_certificates().and_then(Shown::new).map(Box::new),
+                );
+            }
             let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
             let stream = Stream::Tls(Box::new(stream.into()));
             Ok(match rule {
@@ -224,7 +266,7 @@ async fn relay(client: &Client, stream: Stream, first: &[u8], rule: &Arc<Rule>) 
         let tls =
             if first.is_empty() { request::connector(worker, upstream, own.as_ref()).ok()? } else { None };
         while tried.len() < 3 {
-            let lease = worker.shared.endpoints.choose(upstream, &tried)?;
+            let lease = request::choose_endpoint(worker, upstream, &tried).await?;
             tried.push(lease.0.address);
             let peer = Peer {
                 endpoint: &lease.0,

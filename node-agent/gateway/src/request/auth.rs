@@ -1,30 +1,31 @@
 //! Basic authentication, and authentication by another server.
 
 use super::filters::Call;
-use crate::endpoints::Endpoint;
-use crate::headers;
+use super::forward::choose_endpoint;
 use crate::refusal::Refusal;
 use crate::upload::Upload;
 use crate::upstream::{CONNECT_TIMEOUT, Outgoing, Peer, Reach};
-use crate::worker::Worker;
+use crate::{headers, target};
 use base64::Engine as _;
+use http::StatusCode;
 use http::header::{AUTHORIZATION, LOCATION, SET_COOKIE, UPGRADE, WWW_AUTHENTICATE};
 use http::response::Parts;
-use http::{HeaderValue, StatusCode};
-use skep_routes::table::{BackendTls, BasicAuth, ExternalAuth, Trust, UrlPart};
-use std::net::IpAddr;
+use http::uri::PathAndQuery;
+use skep_routes::Name;
+use skep_routes::table::{BackendTls, BasicAuth, ExternalAuth, Part, Trust, Upstream};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Time limit of a server's answer.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the addresses of a server are used.
-const ADDRESS_LIFETIME: Duration = Duration::from_secs(10);
 
 const UNAUTHORIZED: Refusal = Refusal::new(StatusCode::UNAUTHORIZED, "the route needs authentication");
 const FAILED: Refusal =
     Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the authentication server gave no verdict");
+const PRIVATE: Refusal = Refusal::new(
+    StatusCode::INTERNAL_SERVER_ERROR,
+    "the authentication server has a private address: list it in gateway.skep.dev/auth-servers of the IngressClass",
+);
 
 /// The backend does not get the password.
 pub(super) async fn basic(call: &mut Call<'_>, policy: &BasicAuth) -> Result<(), Refusal> {
@@ -51,7 +52,7 @@ pub(super) async fn external(call: &mut Call<'_>, policy: &ExternalAuth) -> Resu
     headers::remove(call.headers, |name| {
         copied.iter().any(|copied| headers::is_alias(copied.as_str(), name))
     });
-    let verdict = tokio::time::timeout(TIMEOUT, ask(call, policy)).await.ok().flatten().ok_or(FAILED)?;
+    let verdict = tokio::time::timeout(TIMEOUT, ask(call, policy)).await.unwrap_or(Err(FAILED))?;
     let mut pass_on = |name| {
         verdict
             .headers
@@ -63,7 +64,8 @@ pub(super) async fn external(call: &mut Call<'_>, policy: &ExternalAuth) -> Resu
     match (verdict.status, &policy.sign_in) {
         (status, _) if status.is_success() => {}
         (StatusCode::UNAUTHORIZED, Some(parts)) => {
-            let location = url(call, parts).ok_or(FAILED)?;
+            call.changes.verdict = Some(Box::new(verdict.headers));
+            let location = call.expand_line(parts)?;
             call.changes.append(LOCATION, location);
             return Err(Refusal::new(StatusCode::FOUND, "redirect to sign in"));
         }
@@ -81,46 +83,36 @@ pub(super) async fn external(call: &mut Call<'_>, policy: &ExternalAuth) -> Resu
     {
         call.headers.append(name, value.clone());
     }
+    call.changes.verdict = Some(Box::new(verdict.headers));
     Ok(())
 }
 
-fn url(call: &Call<'_>, parts: &[UrlPart]) -> Option<HeaderValue> {
-    let (mut url, target) = (String::new(), call.original().target());
-    for part in parts {
-        match part {
-            UrlPart::Text(text) => url.push_str(text),
-            UrlPart::Scheme => url.push_str(call.client.scheme()),
-            UrlPart::Method => url.push_str(call.method.as_str()),
-            UrlPart::Host => url.push_str(call.authority.to_str().ok()?),
-            UrlPart::Target => url.push_str(&target),
-            UrlPart::EscapedTarget => url.extend(form_urlencoded::byte_serialize(target.as_bytes())),
-        }
-    }
-    url.try_into().ok()
-}
-
 /// The head of the server's response. As in ingress-nginx, its certificate is not checked.
-async fn ask(call: &Call<'_>, policy: &ExternalAuth) -> Option<Parts> {
-    let (worker, server) = (&call.client.worker, &policy.url);
+async fn ask(call: &mut Call<'_>, policy: &ExternalAuth) -> Result<Parts, Refusal> {
+    let (worker, server) = (&call.client.worker, &policy.server);
     let mut headers = call.headers.clone();
     headers.remove(UPGRADE);
-    let whole = [UrlPart::Scheme, UrlPart::Text("://".to_owned()), UrlPart::Host, UrlPart::Target];
-    let target = url(call, &whole[3..])?;
-    headers.insert("x-original-url", url(call, &whole)?);
-    headers.insert("x-original-method", call.method.as_str().parse().ok()?);
-    headers.insert("x-forwarded-method", call.method.as_str().parse().ok()?);
-    headers.insert("x-original-uri", target.clone());
-    headers.insert("x-auth-request-redirect", target);
-    let (authority, host) = match policy.is_at_own_host {
-        true => (call.host, call.host),
-        false => (server.authority()?.as_str(), server.host()?.trim_matches(['[', ']'])),
+    let whole = [Part::Scheme, Part::Text("://".to_owned()), Part::Authority, Part::Target];
+    let (original, method) = (call.expand_line(&whole[3..])?, call.expand_line(&[Part::Method])?);
+    headers.insert("x-original-url", call.expand_line(&whole)?);
+    headers.insert("x-original-method", method.clone());
+    headers.insert("x-forwarded-method", method);
+    headers.insert("x-original-uri", original.clone());
+    headers.insert("x-auth-request-redirect", original);
+    for header in &policy.headers {
+        headers::replace(&mut headers, &header.name, call.expand_line(&header.value)?);
+    }
+    let target =
+        PathAndQuery::try_from(target::escaped(&call.expand(&policy.target)?)).map_err(|_| FAILED)?;
+    let (authority, host) = match (policy.is_at_own_host, server.authority()) {
+        (false, Some(authority)) => (authority.as_str(), authority.host().trim_matches(['[', ']'])),
+        _ => (call.host, call.host),
     };
-    let authority = &authority.parse().ok()?;
     let request = Outgoing {
         method: &policy.method,
-        authority,
-        path: server.path(),
-        query: server.query(),
+        authority: &authority.parse().map_err(|_| FAILED)?,
+        path: target.path(),
+        query: target.query(),
         sent_target: None,
         headers: &headers,
         has_length: policy.method != http::Method::GET,
@@ -133,70 +125,38 @@ async fn ask(call: &Call<'_>, policy: &ExternalAuth) -> Option<Parts> {
         alternative_names: Vec::new(),
         trust: Trust::Anybody,
     });
-    let tls = match tls {
-        Some(tls) => Some(worker.shared.secrets.connector(&Arc::new(tls), false, None)?),
-        None => None,
-    };
-    let endpoints = resolve(worker, host, server.port_u16().unwrap_or(if is_tls { 443 } else { 80 })).await;
-    for (attempt, endpoint) in endpoints.iter().cycle().take(3).enumerate() {
+    let tls = tls
+        .map(|tls| worker.shared.secrets.connector(&Arc::new(tls), false, None).ok_or(FAILED))
+        .transpose()?;
+    let upstream = policy.service.clone().unwrap_or_else(|| Upstream {
+        external: Some((host.into(), server.port_u16().unwrap_or(if is_tls { 443 } else { 80 }))),
+        ..Upstream::of(Name::default(), "")
+    });
+    let mut tried = Vec::new();
+    while tried.len() < 3 {
+        let lease = choose_endpoint(worker, &upstream, &tried).await.ok_or(FAILED)?;
+        if policy.service.is_none()
+            && !policy.may_be_private
+            && !ExternalAuth::is_public(lease.0.address.ip())
+        {
+            return Err(PRIVATE);
+        }
         let peer = Peer {
-            endpoint,
+            endpoint: &lease.0,
             is_http2: false,
             tls: tls.as_ref(),
             connect_timeout: CONNECT_TIMEOUT,
-            is_retry: attempt > 0,
+            is_retry: !tried.is_empty(),
         };
         match worker.pools.send(&peer, &request, Upload::default()).await {
             Ok(response) => {
                 let (head, body) = response.into_parts();
                 body.discard();
-                return Some(head);
+                return Ok(head);
             }
             Err(failure) if failure.reach == Reach::Answered => break,
-            Err(_) => {}
+            Err(_) => tried.push(lease.0.address),
         }
     }
-    None
-}
-
-/// The author of a route reaches neither the gateway's own loopback ports nor the metadata service of a cloud.
-fn is_local(address: IpAddr) -> bool {
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.is_loopback() || address.is_link_local() || address.octets()[0] == 0,
-        IpAddr::V6(address) => {
-            address.is_loopback() || address.is_unicast_link_local() || address.is_unspecified()
-        }
-    }
-}
-
-async fn resolve(worker: &Worker, host: &str, port: u16) -> Vec<Arc<Endpoint>> {
-    let key = (host.to_owned(), port);
-    if let Some((endpoints, _)) = worker.resolved.borrow().get(&key) {
-        return endpoints.clone();
-    }
-    let found = tokio::net::lookup_host((host, port)).await;
-    let found =
-        found.inspect_err(|error| tracing::debug!(host, %error, "cannot resolve an authentication server"));
-    let allowed = found
-        .into_iter()
-        .flatten()
-        .filter(|address| worker.shared.options.allows_local_servers || !is_local(address.ip()));
-    let endpoints: Vec<_> = allowed.map(Endpoint::new).collect();
-    // A failure is kept until the next sweep.
-    let lifetime = if endpoints.is_empty() { Duration::ZERO } else { ADDRESS_LIFETIME };
-    worker.resolved.borrow_mut().insert(key, (endpoints.clone(), Instant::now() + lifetime));
-    endpoints
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn loopback_and_link_local_addresses_are_local() {
-        let is_local = |address: &str| super::is_local(address.parse().unwrap());
-        assert_eq!(
-            ["127.0.0.2", "0.0.0.0", "169.254.0.9", "::1", "::", "::ffff:127.0.0.1", "fe80::1"].map(is_local),
-            [true; 7]
-        );
-        assert_eq!(["10.96.0.9", "fd00::1"].map(is_local), [false; 2]);
-    }
+    Err(FAILED)
 }

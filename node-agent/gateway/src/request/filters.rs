@@ -1,20 +1,25 @@
 //! Applies the filters of a rule to a request.
 
-use super::{auth, cors, rewrite};
+use super::{auth, certificate, cors, rewrite};
 use crate::client::Client;
 use crate::headers;
+use crate::origin::Origin;
 use crate::refusal::Refusal;
 use crate::upstream::Outgoing;
 use crate::wire::request::Form;
 use http::header::{LOCATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use skep_routes::Name;
-use skep_routes::table::{Collection, Entry, Filter, HeaderEdit, Sources, Upstream};
+use skep_routes::table::{Collection, Entry, Filter, HeaderEdit, Place, Sources, Upstream};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
+
+const ANSWERED: &str = "the route answers this request itself";
 
 /// A routed request.
 pub(super) struct Call<'a> {
     pub(super) client: &'a Client,
+    pub(super) origin: Origin,
     pub(super) entry: &'a Entry,
     /// The Secret of the gateway's certificate for backends.
     pub(super) certificate: Option<Name>,
@@ -27,6 +32,8 @@ pub(super) struct Call<'a> {
     pub(super) host: &'a str,
     /// In its normal form.
     pub(super) path: &'a str,
+    /// See [`skep_routes::path::Path::lenient`].
+    pub(super) lenient: Option<&'a str>,
     /// As the client sent it, unless a backend could read that as the path of another rule.
     pub(super) sent_path: &'a str,
     pub(super) query: Option<&'a str>,
@@ -46,13 +53,22 @@ pub(super) struct Changes<'a> {
     pub(super) body_limit: Option<u64>,
     pub(super) collection: Option<Collection>,
     pub(super) mirrors: Vec<&'a Upstream>,
+    /// Chooses the endpoint.
+    pub(super) hash: Option<u64>,
     pub(super) of_response: Vec<Later<'a>>,
+    /// The body of the gateway's own answer.
+    pub(super) body: Option<Vec<u8>>,
+    /// For texts: the headers of the server of authentication, the groups of the last expression, and the bytes of all variables so far.
+    pub(super) verdict: Option<Box<HeaderMap>>,
+    pub(super) captures: Vec<Vec<u8>>,
+    pub(super) expanded: usize,
 }
 
 /// A change of the response's headers.
 pub(super) enum Later<'a> {
     Edit(&'a HeaderEdit),
     Append(HeaderName, HeaderValue),
+    Put(&'a HeaderName, HeaderValue, Place),
     /// The route decides about cross-origin requests, not the backend.
     RemoveCors,
 }
@@ -62,11 +78,20 @@ impl Changes<'_> {
         self.of_response.push(Later::Append(name, value));
     }
 
-    pub(super) fn finish(self, headers: &mut HeaderMap) {
+    pub(super) fn finish(self, status: StatusCode, headers: &mut HeaderMap) {
         for change in self.of_response {
             match change {
                 Later::Edit(changes) => edit(headers, changes),
                 Later::Append(name, value) => _ = headers.append(name, value),
+                Later::Put(name, value, place) => {
+                    if place == Place::Response {
+                        headers.remove(name);
+                    }
+                    if !value.is_empty() && (place != Place::GoodResponse || status < StatusCode::BAD_REQUEST)
+                    {
+                        headers.append(name, value);
+                    }
+                }
                 Later::RemoveCors => headers::remove(headers, |name| name.starts_with("access-control-")),
             }
         }
@@ -113,7 +138,7 @@ impl<'a> Call<'a> {
                     self.changes.append(LOCATION, location);
                     return Err(Refusal::new(redirect.status, "redirect"));
                 }
-                Filter::Sources(sources) if !admits(sources, self.client.address) => {
+                Filter::Sources(sources) if !admits(sources, self.origin.address) => {
                     return Err(Refusal::new(
                         StatusCode::FORBIDDEN,
                         "the route does not admit the client's address",
@@ -123,7 +148,7 @@ impl<'a> Call<'a> {
                 Filter::RateLimit(limit) => {
                     let (shared, route) = (&self.client.worker.shared, &self.entry.rule.route);
                     if let Err(wait) =
-                        shared.buckets.take(route, limit, self.client.address, shared.started.elapsed())
+                        shared.buckets.take(route, limit, self.origin.address, shared.started.elapsed())
                     {
                         self.changes.append(RETRY_AFTER, (wait.as_secs() + 1).into());
                         return Err(Refusal::new(limit.status, "the rate limit of the route is exceeded"));
@@ -134,6 +159,38 @@ impl<'a> Call<'a> {
                 Filter::Cors(policy) => cors::apply(self, policy)?,
                 Filter::BasicAuth(policy) => Box::pin(auth::basic(self, policy)).await?,
                 Filter::ExternalAuth(policy) => Box::pin(auth::external(self, policy)).await?,
+                Filter::ClientCertificate(check) => certificate::check(self, check)?,
+                Filter::Block(block) => {
+                    if block.test.as_ref().map_or(Ok(true), |test| self.test(test))? != block.is_negated {
+                        Box::pin(self.filter(&block.filters)).await?;
+                    }
+                }
+                Filter::Answer(answer) if answer.text.is_empty() => {
+                    return Err(Refusal::new(answer.status, ANSWERED));
+                }
+                Filter::Answer(answer) => {
+                    if answer.status.is_redirection() {
+                        let location = self.expand_line(&answer.text)?;
+                        self.changes.append(LOCATION, location);
+                    } else if answer.status != StatusCode::NO_CONTENT {
+                        self.changes.body = Some(self.expand(&answer.text)?);
+                    }
+                    return Err(Refusal::new(answer.status, ANSWERED));
+                }
+                Filter::Header(header) => match self.expand_line(&header.value)? {
+                    value if header.place == Place::Request => {
+                        headers::replace(self.headers, &header.name, value)
+                    }
+                    value => self.changes.of_response.push(Later::Put(&header.name, value, header.place)),
+                },
+                Filter::RewriteTarget(_) if self.changes.target.is_some() => {}
+                Filter::RewriteTarget(parts) => {
+                    self.changes.target = Some(rewrite::checked(self.expand(parts)?, None)?)
+                }
+                Filter::HashBy(parts) => {
+                    self.changes.hash =
+                        Some(BuildHasherDefault::<DefaultHasher>::new().hash_one(self.expand(parts)?));
+                }
                 Filter::RequestHeaders(changes) => edit(self.headers, changes),
                 Filter::ResponseHeaders(changes) => self.changes.of_response.push(Later::Edit(changes)),
                 Filter::RewriteHost(host) => self.changes.authority = Some(host),

@@ -45,6 +45,19 @@ pub(crate) fn choose_backend<'a>(worker: &Worker, rule: &'a Rule) -> Option<&'a 
         .find(|backend| point.checked_sub(backend.weight.into()).map(|rest| point = rest).is_none())
 }
 
+/// An endpoint for a request that has `tried` some without success.
+pub(crate) async fn choose_endpoint(
+    worker: &Worker,
+    upstream: &Upstream,
+    tried: &[SocketAddr],
+) -> Option<Lease> {
+    let Some((host, port)) = &upstream.external else {
+        return worker.shared.endpoints.choose(upstream, tried);
+    };
+    let all = Box::pin(worker.resolver.resolve(host, *port)).await;
+    all.iter().find(|endpoint| !tried.contains(&endpoint.address)).or(all.first()).map(Lease::new)
+}
+
 /// TLS to the endpoints of a Service, with the gateway's certificate from a Secret.
 pub(crate) fn connector(
     worker: &Worker,
@@ -104,9 +117,12 @@ pub(super) async fn forward(
         // An endpoint that is chosen now may be gone at the end of the body.
         record.lease = None;
         let is_required = collection == Collection::Required;
-        let collected = Box::pin(spool::collect(&worker.shared, call.client.address, upload, is_required));
+        let collected = Box::pin(spool::collect(&worker.shared, call.origin.address, upload, is_required));
         upload = Upload::new(collected.await?, bounds)?;
         record.lease = token.and_then(|token| worker.shared.endpoints.find(upstream, token));
+    }
+    if let (None, Some(hash)) = (&record.lease, call.changes.hash) {
+        record.lease = worker.shared.endpoints.by_hash(upstream, hash);
     }
     // Copies need the whole body, which arrives as fast as the backend takes it.
     mirror(call, &upload);
@@ -114,7 +130,7 @@ pub(super) async fn forward(
     mirror(call, &upload);
     if let (Some(affinity), Some(Lease(endpoint)), Ok(_)) = (&rule.affinity, &record.lease, &outcome)
         && token != Some(endpoint.token)
-        && let Ok(cookie) = cookie(affinity, endpoint.token, call.client.port.is_tls).try_into()
+        && let Ok(cookie) = cookie(affinity, endpoint.token, call.origin.is_https).try_into()
     {
         call.changes.append(SET_COOKIE, cookie);
     }
@@ -144,7 +160,10 @@ async fn attempts(
         (SAFE_RETRIES, rule.retry.as_ref().filter(|_| call.may_multiply()).map_or(0, |retry| retry.attempts));
     let mut body = upload.reader().unwrap_or_default();
     loop {
-        let lease = record.lease.take().or_else(|| worker.shared.endpoints.choose(upstream, &tried));
+        let lease = match record.lease.take() {
+            None => choose_endpoint(worker, upstream, &tried).await,
+            chosen => chosen,
+        };
         let endpoint = &record.lease.insert(lease.ok_or(NO_ENDPOINT)?).0;
         let peer = Peer {
             endpoint,

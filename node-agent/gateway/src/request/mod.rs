@@ -1,18 +1,21 @@
 //! One request: it is checked and routed, passes the filters of its rule, and goes to a backend.
 
 mod auth;
+mod certificate;
 mod cors;
 mod filters;
 mod forward;
 mod reply;
 mod rewrite;
+mod template;
 
 pub(crate) use filters::admits;
-pub(crate) use forward::{choose_backend, connector};
+pub(crate) use forward::{choose_backend, choose_endpoint, connector};
 pub(crate) use reply::Reply;
 
 use crate::client::Client;
 use crate::headers;
+use crate::origin::Origin;
 use crate::refusal::Refusal;
 use crate::routing::{self, NO_ROUTE};
 use crate::target;
@@ -82,10 +85,15 @@ async fn respond(
 ) -> Result<Response<Content>, Refusal> {
     let client = record.client.clone();
     let hops = headers::hops(&head.headers)?;
+    let proxies =
+        client.worker.routing().table.ports.get(&client.pod_port).and_then(|port| port.proxies.clone());
+    let direct = record.origin;
+    let origin = proxies.map_or(direct, |proxies| direct.behind(&proxies, &head.headers));
+    record.origin = origin;
     // Each needs a connection or stream to a backend, as a connection of HTTP/1.1 does.
     if head.version == Version::HTTP_2 {
         target::check_length(head.uri.path_and_query().map_or(&[], |target| target.as_str().as_bytes()))?;
-        record.slot = Some(client.worker.shared.streams.admit(client.address).ok_or(CROWDED)?);
+        record.slot = Some(client.worker.shared.streams.admit(origin.address).ok_or(CROWDED)?);
     }
     // HTTP/2 tells an empty body by a flag.
     let is_flagged =
@@ -94,13 +102,16 @@ async fn respond(
     headers::clean(head, body.is_some())?;
     let authority = target::authority(head)?;
     let host = target::host(authority.to_str().unwrap_or_default())?;
-    let [address, port] = &client.texts;
+    let [address, port] = match origin == direct {
+        true => client.texts.clone(),
+        false => [origin.address.to_string().parse().map_err(|_| NO_ROUTE)?, origin.port.into()],
+    };
     head.headers.reserve(headers::ADDED);
     head.headers.insert(headers::FORWARDED_FOR, address.clone());
-    head.headers.insert(headers::REAL_IP, address.clone());
+    head.headers.insert(headers::REAL_IP, address);
     head.headers.insert(headers::FORWARDED_HOST, authority.clone());
-    head.headers.insert(headers::FORWARDED_PORT, port.clone());
-    head.headers.insert(headers::FORWARDED_PROTO, HeaderValue::from_static(client.scheme()));
+    head.headers.insert(headers::FORWARDED_PORT, port);
+    head.headers.insert(headers::FORWARDED_PROTO, HeaderValue::from_static(origin.scheme()));
     let path = Path::new(head.uri.path())?;
     if let Some(answer) = challenge(&client, &host, &path.normal) {
         record.cause = "ACME challenge";
@@ -108,12 +119,13 @@ async fn respond(
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         return Ok(named(response));
     }
-    let (entry, sent_path, certificate) = route(&client, &host, &path, head)?;
+    let (entry, sent_path, certificate) = route(&client, origin, &host, &path, head)?;
     record.entry = Some(entry.clone());
     head.headers.remove(HOST);
 
     let mut call = Call {
         client: &client,
+        origin,
         entry: &entry,
         certificate,
         is_grpc,
@@ -122,6 +134,7 @@ async fn respond(
         authority: &authority,
         host: &host,
         path: &path.normal,
+        lenient: path.lenient.as_deref(),
         sent_path,
         query: head.uri.query(),
         form,
@@ -134,7 +147,11 @@ async fn respond(
         Ok(response) => named(passed_on(record, response)),
         Err(refusal) => refuse(record, refusal, is_grpc),
     };
-    call.changes.finish(response.headers_mut());
+    if let Some(text) = call.changes.body.take().filter(|_| !is_grpc) {
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+        *response.body_mut() = Content::Own(text.into());
+    }
+    call.changes.finish(response.status(), response.headers_mut());
     Ok(response)
 }
 
@@ -144,19 +161,34 @@ fn challenge(client: &Client, host: &str, path: &str) -> Option<String> {
     let token = path.strip_prefix(pod::ACME_PATH)?;
     let routing = client.worker.routing();
     let mut ports = routing.table.ports.values();
-    let secure = ports.find(|port| port.number == 443 && port.gateway == client.port.gateway)?;
+    let secure = match client.pod_port {
+        pod::HTTP_PORT | pod::HTTPS_PORT => routing.table.serving(pod::HTTPS_PORT, host)?,
+        _ => ports.find(|port| port.number == 443 && port.gateway == client.port.gateway)?,
+    };
     client.worker.shared.secrets.challenge(secure.listener(host)?, token)
 }
 
 /// The entry for a request, the path for its backend, and the Secret of the certificate for that.
 fn route<'a>(
     client: &Client,
+    origin: Origin,
     host: &str,
     path: &'a Path<'_>,
     head: &Parts,
 ) -> Result<(Arc<Entry>, &'a str, Option<Name>), Refusal> {
     let routing = client.worker.routing();
-    let port = client.port_in(&routing.table).ok_or(MISDIRECTED)?;
+    let own = client.port_in(&routing.table).ok_or(MISDIRECTED)?;
+    let mut port = routing.table.serving(client.pod_port, host).ok_or(MISDIRECTED)?;
+    if own.is_tls && !Arc::ptr_eq(own, port) {
+        return Err(MISDIRECTED);
+    }
+    // Ingresses serve a request by the scheme with which it has reached the first proxy.
+    if port.gateway.is_none() && origin.is_https != port.is_tls {
+        let other = routing.table.ports.get(&if origin.is_https { pod::HTTPS_PORT } else { pod::HTTP_PORT });
+        port = other
+            .filter(|other| other.listener(host).is_some_and(|one| one.mode == Mode::Http))
+            .unwrap_or(port);
+    }
     let listener = port.listener(host).ok_or(NO_ROUTE)?;
     // A Gateway's listeners are apart. The hosts of Ingresses share a connection, as they do in ingress-nginx.
     let is_other =

@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::endpoints::Lease;
 use crate::limits::Slot;
+use crate::origin::Origin;
 use crate::refusal::Refusal;
 use crate::upstream::Download;
 use crate::wire::spelling::Spelling;
@@ -37,6 +38,7 @@ struct Logged {
 /// A request in progress, which is counted and logged when this is dropped.
 pub(super) struct Record {
     pub(super) client: Rc<Client>,
+    pub(super) origin: Origin,
     pub(super) began: Instant,
     pub(super) entry: Option<Arc<Entry>>,
     pub(super) lease: Option<Lease>,
@@ -70,6 +72,7 @@ impl Record {
             Default::default();
         let began = Instant::now();
         let mut record = Record {
+            origin: Origin::direct(client.address, &client.port),
             client,
             began,
             entry,
@@ -116,9 +119,9 @@ impl Drop for Record {
         let host = request.host.as_ref().map(HeaderValue::as_bytes);
         let host = host.or(request.uri.authority().map(|authority| authority.as_str().as_bytes()));
         worker.log(|line| {
-            line.word("client", Some(self.client.address))
+            line.word("client", Some(self.origin.address))
                 .text("method", request.method.as_str().as_bytes())
-                .word("scheme", Some(self.client.scheme()))
+                .word("scheme", Some(self.origin.scheme()))
                 .text("host", host.unwrap_or_default())
                 .text("path", request.uri.path().as_bytes())
                 .word("protocol", Some(format_args!("{:?}", request.version)))

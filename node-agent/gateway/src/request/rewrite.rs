@@ -27,7 +27,7 @@ pub(super) fn target(
     query: Option<&str>,
     edit: &PathEdit,
 ) -> Result<Target, Refusal> {
-    let mut text = b"/".to_vec();
+    let mut text = Vec::new();
     match (edit, matched) {
         (PathEdit::Captures(template), PathMatch::Pattern(pattern)) => {
             pattern.0.captures(path.as_bytes()).ok_or(INVALID)?.expand(template.as_bytes(), &mut text);
@@ -39,7 +39,15 @@ pub(super) fn target(
             text.extend(new.bytes())
         }
     }
-    let text = String::from_utf8(text).map_err(|_| INVALID)?;
+    checked(text, query)
+}
+
+/// A new path with or without a query, followed by another query.
+///
+/// # Errors
+/// As [`target`].
+pub(super) fn checked(text: Vec<u8>, query: Option<&str>) -> Result<Target, Refusal> {
+    let text = format!("/{}", String::from_utf8(text).map_err(|_| INVALID)?);
     let (path, added) = text.split_once('?').map_or((&*text, None), |(path, query)| (path, Some(query)));
     let is_dots = |segment: &str| matches!(&*segment.to_ascii_lowercase().replace("%2e", "."), "." | "..");
     if path.split('/').any(is_dots)
@@ -60,10 +68,10 @@ pub(super) fn location(call: &Call<'_>, location: &Location) -> Result<HeaderVal
         Location::Fixed(value) => return Ok(value.clone()),
         Location::Edited { is_https, host, port, path } => (is_https, host, port, path),
     };
-    let own = &call.client.port;
-    let (name, default_port) = if scheme.unwrap_or(own.is_tls) { ("https", 443) } else { ("http", 80) };
+    let own = call.origin;
+    let (name, default_port) = if scheme.unwrap_or(own.is_https) { ("https", 443) } else { ("http", 80) };
     let mut url = format!("{name}://{}", host.as_deref().unwrap_or(call.host));
-    let port = port.unwrap_or(if scheme.is_some() { default_port } else { own.number });
+    let port = port.unwrap_or(if scheme.is_some() { default_port } else { own.port });
     if port != default_port {
         let _ = write!(url, ":{port}");
     }

@@ -1,37 +1,39 @@
 //! The Secrets and ConfigMaps that the table names, and what is made of them: configurations of TLS, and the users of basic authentication.
 
+mod clients;
 mod password;
 mod users;
 mod verifiers;
 
+pub(crate) use clients::{ClientAuthority, Shown};
 pub(crate) use users::Users;
 
 use anyhow::Context as _;
 use base64::Engine as _;
 use parking_lot::{Mutex, RwLock};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{
-    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
-};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use serde::Deserialize;
 use skep_object::Object;
 use skep_routes::table::{BackendTls, BasicAuth, Listener, Mode, Port, Trust};
 use skep_routes::{Key, Kind, Name, pod};
-use skep_tls::Authorities;
+use skep_tls::{Authorities, Pair};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 /// So many configurations are kept; those of deleted routes go when the limit is reached.
 const MAX_CONFIGURATIONS: usize = 1024;
 
+/// So many CAs are named to a client, in a message of at most 64 KiB.
+const MAX_HINTS: usize = 50;
+
 /// A Secret or ConfigMap.
 enum Content {
-    Certificate(Arc<CertifiedKey>),
+    Certificate(Pair),
     Users { of_file: Arc<Users>, of_keys: Arc<Users> },
     Authorities(String),
 }
@@ -53,30 +55,19 @@ fn texts(kind: Kind, object: &Object) -> BTreeMap<String, String> {
 }
 
 impl Content {
-    fn of(kind: Kind, mut data: BTreeMap<String, String>, provider: &CryptoProvider) -> anyhow::Result<Self> {
+    fn of(kind: Kind, mut data: BTreeMap<String, String>) -> anyhow::Result<Self> {
         if kind == Kind::ConfigMap {
             return data.remove("ca.crt").map(Content::Authorities).context("the key ca.crt is missing");
         }
         let (Some(chain), Some(key)) = (data.get("tls.crt"), data.get("tls.key")) else {
-            let lines = data.get("auth").into_iter().flat_map(|file| file.lines());
+            let lines = pod::USERS.iter().filter_map(|key| data.get(*key)).flat_map(|file| file.lines());
             let of_file = Users::new(lines.filter_map(|line| line.split_once(':')));
             let of_keys = Users::new(data.iter().map(|(user, hash)| (&**user, &**hash)));
             return Ok(Content::Users { of_file, of_keys });
         };
-        let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>();
-        let key =
-            PrivateKeyDer::from_pem_slice(key.as_bytes()).ok().context("tls.key is no private key in PEM")?;
-        let key = provider
-            .key_provider
-            .load_private_key(key)
-            .context("tls.key is not of RSA (2048 to 4096 bits), P-256, P-384 or Ed25519")?;
-        let pair = CertifiedKey::new(chain.context("tls.crt is not in PEM")?, key);
-        // The check fails in other ways for certificates of version 1, which clients may accept.
-        match pair.keys_match() {
-            Err(rustls::Error::InconsistentKeys(_)) => anyhow::bail!("tls.key does not belong to tls.crt"),
-            Err(rustls::Error::NoCertificatesPresented) => anyhow::bail!("tls.crt has no certificate"),
-            _ => Ok(Content::Certificate(Arc::new(pair))),
-        }
+        Pair::from_pem(chain.as_bytes(), key.as_bytes())
+            .map(Content::Certificate)
+            .map_err(|fault| anyhow::anyhow!("it {fault}"))
     }
 }
 
@@ -94,11 +85,13 @@ pub(crate) struct Secrets {
     contents: RwLock<HashMap<Key, Content>>,
     /// The answers to ACME challenges, by Secret.
     challenges: RwLock<HashMap<Key, String>>,
+    /// The Secrets with `ca.crt`, which may have a certificate as well.
+    client_authorities: RwLock<HashMap<Name, Arc<ClientAuthority>>>,
     /// For Ingresses without a certificate, so that a browser shows a warning that says so.
-    placeholder: Arc<CertifiedKey>,
+    placeholder: Pair,
     /// For ports that ask for no client certificate.
     open: ServerConfig,
-    /// For the other ports, by their CAs. Each has its own ticket key, so that no session of another one can be resumed.
+    /// For the other ports and hosts, by the objects with their CAs, and whether a client may go without. Each has its own ticket key, so that no session of another one can be resumed.
     closed: Mutex<HashMap<(Vec<Name>, bool), ServerConfig>>,
     connectors: Mutex<HashMap<ConnectorKey, Arc<Connector>>>,
 }
@@ -115,12 +108,13 @@ impl Secrets {
         let placeholder =
             CertifiedKey::from_der(chain, PrivateKeyDer::Pkcs8(key.serialize_der().into()), &provider)?;
         let open = server(&provider, WebPkiClientVerifier::no_client_auth())?;
-        let (contents, challenges, closed, connectors) = Default::default();
+        let (contents, challenges, client_authorities, closed, connectors) = Default::default();
         Ok(Secrets {
             provider,
             contents,
             challenges,
-            placeholder: Arc::new(placeholder),
+            client_authorities,
+            placeholder: Pair(Arc::new(placeholder)),
             open,
             closed,
             connectors,
@@ -134,16 +128,27 @@ impl Secrets {
             Some(answers) => self.challenges.write().insert(key.clone(), answers),
             None => self.challenges.write().remove(key),
         };
+        if key.kind == Kind::Secret {
+            let read = |data: &BTreeMap<String, String>| {
+                ClientAuthority::new(data.get("ca.crt")?, data.get("ca.crl").map_or("", |text| text))
+            };
+            match data.as_ref().and_then(read) {
+                Some(authority) => {
+                    self.client_authorities.write().insert(key.name.clone(), Arc::new(authority))
+                }
+                None => self.client_authorities.write().remove(&key.name),
+            };
+        }
         // Its first certificate is being ordered.
         let data = data.filter(|data| data.get("tls.crt").is_none_or(|chain| !chain.is_empty()));
-        let content = data.map(|data| Content::of(key.kind, data, &self.provider)).transpose();
+        let content = data.map(|data| Content::of(key.kind, data)).transpose();
         match content.inspect_err(|error| tracing::warn!("cannot use {key}: {error}")) {
             Ok(Some(content)) => self.contents.write().insert(key.clone(), content),
             Err(_) if key.kind == Kind::Secret && self.certificate(&key.name).is_some() => return,
             _ => self.contents.write().remove(key),
         };
         let is_bundle = key.kind == Kind::ConfigMap;
-        self.closed.lock().retain(|(bundles, _), _| !(is_bundle && bundles.contains(&key.name)));
+        self.closed.lock().retain(|(bundles, _), _| !bundles.contains(&key.name));
         self.connectors.lock().retain(|(tls, _, own), _| match &tls.trust {
             Trust::ConfigMaps(bundles) if is_bundle => !bundles.contains(&key.name),
             _ => own.as_ref() != Some(&key.name),
@@ -161,11 +166,15 @@ impl Secrets {
             .map(str::to_owned)
     }
 
-    pub(crate) fn certificate(&self, name: &Name) -> Option<Arc<CertifiedKey>> {
+    pub(crate) fn certificate(&self, name: &Name) -> Option<Pair> {
         match self.contents.read().get(&Key { kind: Kind::Secret, name: name.clone() })? {
             Content::Certificate(pair) => Some(pair.clone()),
             _ => None,
         }
+    }
+
+    pub(crate) fn client_authority(&self, name: &Name) -> Option<Arc<ClientAuthority>> {
+        self.client_authorities.read().get(name).cloned()
     }
 
     fn authorities(&self, bundles: &[Name]) -> Option<Authorities> {
@@ -188,11 +197,23 @@ impl Secrets {
     pub(crate) fn acceptor(&self, port: &Port, listener: Option<&Listener>) -> Option<ServerConfig> {
         let is_http = listener.is_none_or(|listener| listener.mode == Mode::Http);
         let mut config = match port.clients.as_ref().filter(|_| is_http) {
-            None => self.open.clone(),
+            None => {
+                match listener.map(|listener| &listener.client_authorities).filter(|names| !names.is_empty())
+                {
+                    None => self.open.clone(),
+                    // Each request is checked by its own rule.
+                    Some(names) => cached(&self.closed, (names.clone(), true), || {
+                        let authorities = names.iter().filter_map(|name| self.client_authority(name));
+                        let subjects =
+                            authorities.flat_map(|one| one.subjects().to_vec()).take(MAX_HINTS).collect();
+                        server(&self.provider, Arc::new(verifiers::AnyClient(subjects))).ok()
+                    })?,
+                }
+            }
             Some(clients) => {
                 cached(&self.closed, (clients.authorities.clone(), clients.is_optional), || {
                     let verifier = match clients.is_optional {
-                        true => Arc::new(verifiers::AnyClient),
+                        true => Arc::new(verifiers::AnyClient(Vec::new())),
                         false => {
                             verifiers::mandatory(self.authorities(&clients.authorities)?.of_clients().ok()?)
                         }
@@ -201,7 +222,7 @@ impl Secrets {
                 })?
             }
         };
-        let names = listener.iter().flat_map(|listener| &listener.certificates);
+        let names = listener.iter().flat_map(|listener| &listener.certificates).chain(&port.certificates);
         let mut pairs: Vec<_> = names.filter_map(|name| self.certificate(name)).collect();
         if pairs.is_empty() && port.gateway.is_none() {
             pairs.push(self.placeholder.clone());
@@ -231,7 +252,7 @@ impl Secrets {
             let mut config = match own {
                 Some(name) => builder
                     .ok()?
-                    .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(self.certificate(name)?))),
+                    .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(self.certificate(name)?.0))),
                 None => builder.ok()?.with_no_client_auth(),
             };
             config.enable_sni = !tls.server_name.is_empty();
@@ -273,18 +294,16 @@ fn server(
 
 /// The certificates of a listener. The first one that suits the client's algorithms and the name is used, or else the algorithms alone.
 #[derive(Debug)]
-struct Choice(Vec<Arc<CertifiedKey>>);
+struct Choice(Vec<Pair>);
 
 impl ResolvesServerCert for Choice {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         if let [only] = &self.0[..] {
-            return Some(only.clone());
+            return Some(only.0.clone());
         }
-        let has_name = |pair: &CertifiedKey| {
-            let parsed = ParsedCertificate::try_from(pair.cert.first()?).ok()?;
-            rustls::client::verify_server_name(&parsed, &hello.server_name()?.try_into().ok()?).ok()
-        };
-        let usable = self.0.iter().filter(|pair| pair.key.choose_scheme(hello.signature_schemes()).is_some());
-        usable.min_by_key(|pair| has_name(pair).is_none()).cloned()
+        let usable =
+            self.0.iter().filter(|pair| pair.0.key.choose_scheme(hello.signature_schemes()).is_some());
+        let name = hello.server_name().unwrap_or_default();
+        usable.clone().find(|pair| pair.is_for(name)).or(usable.clone().next()).map(|pair| pair.0.clone())
     }
 }

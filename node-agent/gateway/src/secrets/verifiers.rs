@@ -77,9 +77,9 @@ fn has_name(certificate: &CertificateDer<'_>, name: &AlternativeName) -> Option<
     Some(parsed.subject_alternative_name().ok()??.value.general_names.contains(&wanted))
 }
 
-/// Asks clients for a certificate, and accepts any or none.
+/// Asks clients for a certificate, and accepts any or none. It has the names of the CAs whose certificates are wanted.
 #[derive(Debug)]
-pub(super) struct AnyClient;
+pub(super) struct AnyClient(pub(super) Vec<DistinguishedName>);
 
 impl ClientCertVerifier for AnyClient {
     fn client_auth_mandatory(&self) -> bool {
@@ -87,7 +87,7 @@ impl ClientCertVerifier for AnyClient {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &[]
+        &self.0
     }
 
     fn verify_client_cert(

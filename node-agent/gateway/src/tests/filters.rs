@@ -152,11 +152,15 @@ async fn basic_authentication_follows_its_secret() {
 async fn an_authentication_server_decides_unless_it_is_on_the_gateways_loopback() {
     let judge = Echo::start("judge", None).await;
     let auth = ExternalAuth {
-        url: format!("http://{}/check", judge.address).parse().unwrap(),
+        server: format!("http://{}", judge.address).parse().unwrap(),
+        target: [Part::Text("/check".to_owned())].into(),
+        service: None,
+        may_be_private: true,
+        headers: Vec::new(),
         is_at_own_host: false,
         method: http::Method::GET,
         response_headers: vec!["x-user".parse().unwrap(), "x-group".parse().unwrap()],
-        sign_in: Some(vec![UrlPart::Text("https://login/?rd=".to_owned()), UrlPart::EscapedTarget]),
+        sign_in: Some([Part::Text("https://login/?rd=".to_owned()), Part::EscapedTarget].into()),
     };
     let guarded = to(upstream("web"), [Filter::ExternalAuth(Arc::new(auth))]);
     let mut gateway = Gateway::with(|options| options.allows_local_servers = false, None);

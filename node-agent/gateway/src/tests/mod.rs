@@ -4,6 +4,7 @@ mod api;
 mod bodies;
 mod filters;
 mod hostile;
+mod ingresses;
 mod lossless;
 mod nginx;
 mod protocols;
@@ -66,7 +67,8 @@ impl Gateway {
     }
 
     fn serve(&mut self, port: Port) {
-        self.server.set_table(Table { ports: [(self.address.port(), Arc::new(port))].into() });
+        self.server
+            .set_table(Table { ports: [(self.address.port(), Arc::new(port))].into(), ..Table::default() });
         self.server.listen().unwrap();
     }
 
@@ -112,7 +114,7 @@ impl Gateway {
 }
 
 fn upstream(service: &str) -> Upstream {
-    Upstream { service: Name::new("n", service), port: "".into(), is_http2: false, tls: None }
+    Upstream::of(Name::new("n", service), "")
 }
 
 fn backend(weight: u32, upstream: Upstream) -> Backend {

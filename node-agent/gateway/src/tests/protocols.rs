@@ -227,7 +227,7 @@ async fn challenges_are_answered_only_for_the_hosts_and_the_gateway_of_their_sec
         };
         let http = port([("", listener([("", rule("web"))]))]);
         let ports = [(gateway.address.port(), Arc::new(http)), (secure.port(), Arc::new(https))];
-        gateway.server.set_table(Table { ports: ports.into() });
+        gateway.server.set_table(Table { ports: ports.into(), ..Table::default() });
         gateway.server.listen().unwrap();
         let response = gateway.ask(&format!("GET /.well-known/acme-challenge/{token}"), "").await;
         let own = (response.header("x-user") != "web").then_some(response.body.as_str());

@@ -6,24 +6,47 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::client::TlsStream;
 
-struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(super) struct Authority(pub(super) CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, in PEM.
-struct Pair(String, String);
+pub(super) struct Pair(String, String);
 
 impl Authority {
-    fn new(name: &str) -> Self {
+    pub(super) fn new(name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         Authority(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    fn issue(&self, name: &str) -> Pair {
+    pub(super) fn issue(&self, name: &str) -> Pair {
         let (mut params, key) =
             (CertificateParams::new([name.to_owned()]).unwrap(), KeyPair::generate().unwrap());
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.subject_alt_names.push(rcgen::SanType::URI(format!("spiffe://{name}").try_into().unwrap()));
         Pair(params.signed_by(&key, &self.0).unwrap().pem(), key.serialize_pem())
+    }
+
+    /// A revocation list in PEM.
+    pub(super) fn revoke(&self, pair: &Pair) -> String {
+        let (chain, time) = (pair.der().0, rcgen::date_time_ymd(2020, 1, 1));
+        let serial_number =
+            x509_parser::parse_x509_certificate(&chain[0]).unwrap().1.raw_serial().to_vec().into();
+        let revoked = rcgen::RevokedCertParams {
+            serial_number,
+            revocation_time: time,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = rcgen::CertificateRevocationListParams {
+            this_update: time,
+            next_update: rcgen::date_time_ymd(2021, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![revoked],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.0).unwrap().pem().unwrap()
     }
 
     fn trusted(&self) -> skep_tls::Authorities {
@@ -31,7 +54,7 @@ impl Authority {
     }
 
     /// Connects to a server whose certificate this CA must have issued.
-    async fn connect(
+    pub(super) async fn connect(
         &self,
         gateway: &Gateway,
         name: &str,
@@ -49,7 +72,7 @@ impl Authority {
             .await
     }
 
-    async fn get(&self, gateway: &Gateway, name: &str, own: Option<&Pair>) -> Answer {
+    pub(super) async fn get(&self, gateway: &Gateway, name: &str, own: Option<&Pair>) -> Answer {
         match self.connect(gateway, name, own, "http/1.1").await {
             Ok(mut stream) => exchange(&mut stream, &GET.replace("site", name)).await,
             Err(_) => Answer::default(),
@@ -65,7 +88,7 @@ impl Pair {
         )
     }
 
-    fn store(&self, gateway: &Gateway, name: &str) {
+    pub(super) fn store(&self, gateway: &Gateway, name: &str) {
         gateway.store(Kind::Secret, name, &[("tls.crt", &self.0), ("tls.key", &self.1)]);
     }
 

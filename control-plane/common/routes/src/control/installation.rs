@@ -29,9 +29,10 @@ pub(super) fn objects(plan: &Plan, cluster: &dyn Cluster) -> Objects {
     objects.want(DAEMON_SETS, "DaemonSet", &pods(), daemon_set());
     objects.want(SERVICES, "Service", &pods(), pod_service(plan, cluster));
     // It takes no address before the first Ingress, and keeps its address after the last one.
-    if plan.ingresses.own().next().is_some() {
+    if plan.ingresses.own().next().is_some() || plan.gateways.shared().next().is_some() {
         let spec = json!({
-            "type": "LoadBalancer", "externalTrafficPolicy": "Local", "selector": {pod::LABEL: pod::NAME},
+            "type": "LoadBalancer", "externalTrafficPolicy": "Local", "ipFamilyPolicy": "PreferDualStack",
+            "selector": {pod::LABEL: pod::NAME},
             "ports": [
                 {"name": "http", "protocol": "TCP", "port": 80, "targetPort": pod::HTTP_PORT},
                 {"name": "https", "protocol": "TCP", "port": 443, "targetPort": pod::HTTPS_PORT},

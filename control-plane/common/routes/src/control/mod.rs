@@ -2,6 +2,7 @@
 
 mod installation;
 mod orders;
+mod secrets;
 mod services;
 mod status;
 
@@ -14,6 +15,7 @@ use skep_client::Collection;
 use skep_object::Object;
 use skep_object::well_known::{GATEWAY_MANAGED as MANAGED, SERVICE_NAME};
 use skep_views::collections::{CONFIG_MAPS, DAEMON_SETS, ENDPOINT_SLICES, SERVICE_ACCOUNTS, SERVICES};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
@@ -151,12 +153,14 @@ impl Plan {
             (Some(kind @ (Kind::Secret | Kind::ConfigMap)), _) => self.readers(&Key { kind, name }),
             (Some(Kind::Service), _) if name == installation::ingress_service() => {
                 tasks.push(Task::Installation);
-                self.ingresses.own().cloned().collect()
+                let shared: BTreeSet<&Name> = self.gateways.shared().map(|(gateway, _)| gateway).collect();
+                self.ingresses.own().cloned().chain(shared.into_iter().flat_map(family)).collect()
             }
             (Some(kind @ (Kind::GatewayClass | Kind::IngressClass)), _) => {
                 tasks.push(Task::Installation);
                 vec![Key { kind, name }]
             }
+            (Some(Kind::Middleware), _) => Vec::new(),
             (Some(kind), _) if kind.is_custom() || kind == Kind::Ingress => vec![Key { kind, name }],
             _ if *collection == ENDPOINT_SLICES => {
                 let service = Name::new(&name.namespace, label(object, SERVICE_NAME).unwrap_or_default());

@@ -1,7 +1,7 @@
 //! The Services of a Gateway. They are in its namespace, where quotas and the rules of address pools apply, and so cannot select the
 //! gateway pods: their EndpointSlices are copies of those of other Services.
 
-use super::{Cluster, MANAGED, Objects, SERVICE_NAME, is_managed, pods, slices};
+use super::{Cluster, MANAGED, Objects, SERVICE_NAME, installation, is_managed, pods, slices};
 use crate::gateways::gateway::{Gateway, Listener, Protocol};
 use crate::json::Fields;
 use crate::table::Upstream;
@@ -30,19 +30,27 @@ fn protocol(listener: &Listener) -> &'static str {
     if listener.protocol == Some(Protocol::Udp) { "UDP" } else { "TCP" }
 }
 
-/// The Services that a Gateway needs.
+/// The Services that a Gateway needs; that of the Ingresses has no ports here.
 pub(super) fn of<'a>(name: &Name, gateway: &'a Gateway) -> Vec<Service<'a>> {
     let service = |(suffix, is_proxied): (&str, bool)| {
         let own = Some(format!("{}-{suffix}", name.name)).filter(|own| dns1035_label(own, false).is_empty());
         let own = own.unwrap_or_else(|| format!("gateway-{}-{suffix}", gateway.uid));
-        let listeners = gateway.accepted().filter(|(_, listener)| listener.is_proxied() == is_proxied);
+        let listeners = gateway
+            .accepted()
+            .filter(|(_, listener)| listener.is_proxied() == is_proxied && !listener.is_shared);
         let port = |(at, listener): (usize, &'a Listener)| {
             (format!("{}-{}", protocol(listener).to_lowercase(), listener.port), (at, listener))
         };
         Service { name: Name::new(&name.namespace, &own), is_proxied, ports: listeners.map(port).collect() }
     };
     let services = [("skep", true), ("skep-direct", false)].into_iter().map(service);
-    services.filter(|service| !service.ports.is_empty()).collect()
+    let shared = gateway.accepted().any(|(_, listener)| listener.is_shared);
+    let shared = shared.then(|| Service {
+        name: installation::ingress_service(),
+        is_proxied: true,
+        ports: BTreeMap::new(),
+    });
+    shared.into_iter().chain(services.filter(|service| !service.ports.is_empty())).collect()
 }
 
 /// The Gateway for which the controller has made an object.
@@ -74,7 +82,7 @@ pub(super) fn objects(plan: &Plan, name: &Name, cluster: &dyn Cluster) -> Object
     if let Some(gateway) = plan.gateways.all.get(name) {
         let services = of(name, gateway);
         let is_shared = services.iter().any(|service| !service.is_proxied);
-        for service in &services {
+        for service in services.iter().filter(|service| !service.ports.is_empty()) {
             let metadata = metadata(name, gateway);
             // The endpoints exist before the address does.
             for (suffix, mut slice) in copies(plan, name, service, cluster) {
@@ -134,7 +142,7 @@ fn tree(service: &Service, gateway: &Gateway, mut metadata: Value, is_shared: bo
         "type": "LoadBalancer", "externalTrafficPolicy": if service.is_proxied { "Local" } else { "Cluster" },
         "ports": service.ports.iter().map(port).collect::<Vec<_>>(),
     });
-    if gateway.addresses.iter().any(IpAddr::is_ipv6) {
+    if gateway.addresses.is_empty() || gateway.addresses.iter().any(IpAddr::is_ipv6) {
         spec["ipFamilyPolicy"] = "PreferDualStack".into();
     }
     json!({"metadata": metadata, "spec": spec})

@@ -1,18 +1,16 @@
 //! Statuses and warnings.
 
 use super::installation::MAX_PORTS;
-use super::{Cluster, addresses, has_ready_pod, installation, orders, pods, services};
+use super::{Cluster, addresses, has_ready_pod, installation, orders, pods, secrets, services};
+use crate::class::Class;
 use crate::gateways::gateway::{Gateway, Listener, Protocol, class_refusal};
 use crate::gateways::policy;
 use crate::gateways::route::intersect;
+use crate::ingresses::Purpose;
 use crate::json::Fields;
 use crate::table::Mode;
 use crate::{GATEWAY_API, Key, Kind, Name, Plan, Problem, pod};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
 use skep_object::Object;
 use skep_object::conditions::{self, Condition};
@@ -48,27 +46,6 @@ fn unless(kind: &'static str, problem: Option<Problem>) -> Condition {
 /// A condition that is true because of a problem.
 fn because(kind: &'static str, Problem { reason, message }: Problem) -> Condition {
     Condition { kind, status: "True", reason, message }
-}
-
-/// Whether a Secret or ConfigMap has what TLS needs. The problem has the given reason.
-fn check(cluster: &dyn Cluster, kind: Kind, name: &Name, reason: &'static str) -> Result<(), Problem> {
-    let data = cluster.get(&kind.collection(), name).map(|object| object.value()["data"].take());
-    let decoded = |data: &Value, key: &str| STANDARD.decode(data.text(key)).unwrap_or_default();
-    let has_certificate = |pem: &[u8]| CertificateDer::from_pem_slice(pem).is_ok();
-    let fault = match (kind, &data) {
-        (_, None) => "does not exist",
-        (Kind::Secret, Some(data)) if !has_certificate(&decoded(data, "tls.crt")) => {
-            "needs a PEM certificate in tls.crt"
-        }
-        (Kind::Secret, Some(data)) if PrivateKeyDer::from_pem_slice(&decoded(data, "tls.key")).is_err() => {
-            "needs a PEM key in tls.key"
-        }
-        (Kind::ConfigMap, Some(data)) if !has_certificate(data.text("ca.crt").as_bytes()) => {
-            "needs a PEM certificate in ca.crt"
-        }
-        _ => return Ok(()),
-    };
-    Err(Problem::new(reason, format!("The {} {name} {fault}", kind.name())))
 }
 
 impl Plan {
@@ -115,16 +92,25 @@ impl Plan {
                 warnings.push(Problem::new("CertificateImpossible", message));
             }
         }
-        let ordered = self.ordered_by(key);
-        let secrets =
-            self.ingresses.secrets(key).into_iter().filter(|secret| !ordered.contains(&secret.name));
-        let missing = secrets.filter(|secret| cluster.get(&secret.kind.collection(), &secret.name).is_none());
-        warnings.extend(missing.map(|secret| {
-            Problem::new(
-                "SecretNotFound",
-                format!("The {secret} does not exist; create it or correct the name"),
-            )
-        }));
+        match key.kind {
+            Kind::Ingress => warnings.extend(self.secret_problems(key, cluster)),
+            Kind::IngressClass | Kind::GatewayClass => {
+                let input = self.inputs.get(key).unwrap_or_default();
+                if ["controller", "controllerName"]
+                    .iter()
+                    .any(|field| input["spec"][field] == pod::CONTROLLER)
+                {
+                    let class = Class(&input["annotations"]);
+                    warnings.extend(class.problems(key.kind == Kind::IngressClass));
+                    warnings.extend(
+                        class
+                            .certificate()
+                            .and_then(|name| secrets::problem(cluster, &name, Purpose::Certificate)),
+                    );
+                }
+            }
+            _ => {}
+        }
         warnings
     }
 }
@@ -196,7 +182,7 @@ impl Writer<'_> {
 
     fn references(&self, names: &[Result<Name, Problem>], kind: Kind, reason: &'static str) -> References {
         let problem = |name: &Result<Name, Problem>| {
-            name.clone().and_then(|name| check(self.cluster, kind, &name, reason)).err()
+            name.clone().and_then(|name| secrets::check(self.cluster, kind, &name, reason)).err()
         };
         let problems: Vec<Problem> = names.iter().filter_map(problem).collect();
         let are_all_invalid = !names.is_empty() && problems.len() == names.len();
@@ -405,7 +391,12 @@ impl Writer<'_> {
                 format!("{address} must be free in an AddressPool; {events}"),
             ))
         } else if common.is_empty() {
-            Some(Problem::new("AddressNotAssigned", format!("An AddressPool needs a free address; {events}")))
+            Some(Problem::new(
+                "AddressNotAssigned",
+                format!(
+                    "An AddressPool needs a free address; {events}. If the Ingresses have the ports, add the annotation gateway.skep.dev/share-ports=true"
+                ),
+            ))
         } else if services.iter().any(|service| service.is_proxied) && !has_ready_pod(self.cluster) {
             Some(Problem::new("Pending", format!("No pod of the DaemonSet {} is ready", pods())))
         } else {

@@ -1,16 +1,11 @@
 //! The filters of HTTPRoutes and GRPCRoutes that refer to no other object. Errors are phrases for the route's status.
 
 use crate::json::Fields;
-use crate::table::{Cors, Filter, HeaderEdit, Location, PathEdit, Redirect};
+use crate::table::{Cors, Filter, HeaderEdit, Location, PathEdit, Redirect, is_reserved};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::Value;
 use std::sync::Arc;
-
-/// Headers that say where a message ends or where it goes. A route that changed them could make a backend read another request than the
-/// gateway has read.
-const RESERVED: &[&str] =
-    &["connection", "content-length", "host", "keep-alive", "te", "transfer-encoding", "upgrade"];
 
 pub(super) fn header_name(name: &str) -> Result<HeaderName, String> {
     name.parse().map_err(|_| format!("{name:?} is no valid name of a header"))
@@ -22,7 +17,7 @@ fn header_value(value: &str) -> Result<HeaderValue, String> {
 
 pub(super) fn header_edit(edit: &Value) -> Result<Box<HeaderEdit>, String> {
     let name = |name: &str| match header_name(name)? {
-        name if RESERVED.contains(&name.as_str()) => Err(format!("the header {name} cannot be changed")),
+        name if is_reserved(&name) => Err(format!("the header {name} cannot be changed")),
         name => Ok(name),
     };
     let pair = |header: &Value| Ok((name(header.text("name"))?, header_value(header.text("value"))?));

@@ -1,9 +1,10 @@
 //! Gateways with their listeners, among them those of ListenerSets.
 
+use crate::class::Class;
 use crate::inputs::{Inputs, Reader, is_acme};
 use crate::json::Fields;
 use crate::problem::Problem;
-use crate::table::{self, ClientValidation, Mode, Port};
+use crate::table::{self, ClientValidation, Mode, Port, Proxies};
 use crate::{Key, Kind, Name, pod};
 use serde_json::Value;
 use skep_object::LabelSelector;
@@ -13,6 +14,9 @@ use std::sync::Arc;
 
 /// The ports of a Gateway, together with its ListenerSets. Each is a socket in all gateway pods.
 const MAX_PORTS: usize = 64;
+
+/// The annotation by which a Gateway asks to be served at the address and the ports of the Ingresses.
+const SHARE_PORTS: &str = "gateway.skep.dev/share-ports";
 
 /// A Gateway of one of Skep's classes.
 #[derive(Debug, PartialEq)]
@@ -24,6 +28,7 @@ pub(crate) struct Gateway {
     /// Labels and annotations for its Services.
     pub(crate) infrastructure: Value,
     pub(crate) client_certificate: Option<Result<Name, Problem>>,
+    pub(crate) proxies: Option<Arc<Proxies>>,
     /// The ListenerSets that name it, and whether it allows them.
     pub(crate) sets: Vec<(Key, bool)>,
     /// Its own, then those of the allowed ListenerSets.
@@ -51,6 +56,8 @@ pub(crate) struct Listener {
     pub(crate) clients: Option<Clients>,
     /// Its port in the gateway pods, once the controller has allocated one.
     pub(crate) pod_port: Option<u16>,
+    /// Whether clients reach it by a port of the Ingresses.
+    pub(crate) is_shared: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,7 +153,10 @@ pub(crate) fn all(inputs: &Inputs) -> BTreeMap<Name, Gateway> {
             let mut gateway = Gateway::new(&key, &input, &sets, &mut Reader::new(inputs));
             for listener in gateway.listeners.iter_mut().filter(|listener| listener.is_proxied()) {
                 listener.pod_port = pod_ports.get(&port_name(&gateway.uid, listener.port)).copied();
+                let fits = listener.port == if listener.protocol == Some(Protocol::Http) { 80 } else { 443 };
+                listener.is_shared = fits && input["annotations"][SHARE_PORTS] == "true";
             }
+            gateway.proxies = Class::proxies(&[Class(&class["annotations"])]).map(Arc::new);
             (name, gateway)
         })
     };
@@ -168,7 +178,8 @@ pub(crate) fn port_name(uid: &str, port: u16) -> String {
 
 /// The allocated ports of the gateway pods by their names.
 pub(crate) fn pod_ports(inputs: &Inputs) -> BTreeMap<String, u16> {
-    let ports = inputs.ports(&pod::service().name).unwrap_or_default().into_iter();
+    let ports =
+        inputs.service(&pod::service().name).map(|service| service.ports).unwrap_or_default().into_iter();
     ports
         .filter(|port| pod::GATEWAY_PORTS.contains(&port.number))
         .map(|port| (port.name, port.number))
@@ -217,6 +228,7 @@ impl Gateway {
             infrastructure: spec["infrastructure"].clone(),
             client_certificate: client_certificate
                 .map(|secret| reader.resolve(key, secret, Kind::Secret, "InvalidClientCertificateRef")),
+            proxies: None,
             sets: sets.iter().map(|(set, _)| set.clone()).zip(is_allowed).collect(),
             listeners,
         }
@@ -239,6 +251,7 @@ impl Gateway {
                 number: listener.port,
                 is_tls: listener.protocol != Some(Protocol::Http),
                 client_certificate: self.client_certificate.clone().and_then(Result::ok),
+                proxies: self.proxies.clone(),
                 ..Port::default()
             });
             if let Some(Clients { authorities, is_optional }) = &listener.clients {
@@ -316,6 +329,7 @@ impl Listener {
             is_acme: false,
             clients,
             pod_port: None,
+            is_shared: false,
         }
     }
 

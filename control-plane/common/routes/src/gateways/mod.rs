@@ -90,6 +90,8 @@ impl Gateways {
             outputs.table.ports.extend(ports.map(|(number, port)| (number, Arc::new(port))));
             slots.extend(self.attached_to(name).map(|(slot, _)| slot.clone()));
         }
+        let shared: BTreeSet<u16> = self.shared().filter_map(|(_, listener)| listener.pod_port).collect();
+        outputs.table.shared = shared.into_iter().collect();
         let sets =
             self.all.iter().flat_map(|(name, gateway)| gateway.sets.iter().map(move |(set, _)| (set, name)));
         self.sets = sets.map(|(set, name)| (set.name.clone(), name.clone())).collect();
@@ -150,6 +152,13 @@ impl Gateways {
         let attached =
             self.attached.range((first, None)..).take_while(move |(slot, _)| slot.gateway == *gateway);
         attached.filter_map(|(slot, key)| Some((slot, key.as_ref()?)))
+    }
+
+    /// The listeners that clients reach by the ports of the Ingresses, each with its Gateway.
+    pub(crate) fn shared(&self) -> impl Iterator<Item = (&Name, &gateway::Listener)> {
+        let listeners =
+            self.all.iter().flat_map(|(name, gateway)| gateway.accepted().map(move |(_, one)| (name, one)));
+        listeners.filter(|(_, listener)| listener.is_shared)
     }
 
     /// The Gateway itself, or that of a ListenerSet.

@@ -1,12 +1,12 @@
 //! The listeners of a host, from the Ingresses that hold it.
 
 use super::annotations::Canary;
-use super::ingress::{Ingress, OPERATORS, Path, PathKind, Site, is_challenge, redirect, refusal};
-use crate::Key;
+use super::ingress::{Ingress, OPERATORS, Path, PathKind, Purpose, Site, is_challenge, redirect, refusal};
 use crate::table::{
-    Backend, Condition, Entry, Filter, Host, Listener, Location, Mode, PathEdit, PathMatch, Pattern, Rule,
-    Upstream,
+    Backend, Block, Condition, Entry, Filter, Host, Listener, Location, Mode, PathEdit, PathMatch, Pattern,
+    Rule, Upstream,
 };
+use crate::{Key, Name};
 use http::StatusCode;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +31,37 @@ impl<'a> Claim<'a> {
     }
 }
 
+/// The Secrets of a host that are tried in each handshake.
+const MAX_CERTIFICATES: usize = 4;
+
+/// The Secrets with the certificates of a host. Those that name the host for TLS come first.
+pub(super) fn certificates(claims: &[Claim]) -> Vec<Name> {
+    let mut claims: Vec<&Claim> = claims.iter().filter(|claim| !claim.ingress.switches.is_canary).collect();
+    claims.sort_by_key(|claim| (claim.ingress.is_outpost, !claim.site.has_tls));
+    let mut names = Vec::new();
+    for name in claims.iter().filter_map(|claim| claim.site.certificate.as_ref()) {
+        if names.len() < MAX_CERTIFICATES && !names.contains(name) {
+            names.push(name.clone());
+        }
+    }
+    names
+}
+
+/// The filter that all rules of a scope begin with.
+fn common<'a>(claims: &[Claim<'a>]) -> BTreeMap<&'a str, Filter> {
+    let mut scopes: BTreeMap<&str, Vec<Filter>> = BTreeMap::new();
+    for (scope, filter) in
+        claims.iter().filter_map(|claim| Some((claim.scope(), claim.ingress.of_host.as_ref()?)))
+    {
+        let filters = scopes.entry(scope).or_default();
+        // The Ingresses of one chart often have the same.
+        if filters.last() != Some(filter) {
+            filters.push(filter.clone());
+        }
+    }
+    scopes.into_iter().filter_map(|(scope, filters)| Some((scope, Block::of(filters)?))).collect()
+}
+
 /// The listeners for HTTP and HTTPS. Of equal paths, that of the first claim wins.
 pub(super) fn listeners(name: &Arc<str>, claims: &[Claim]) -> [Listener; 2] {
     let (canaries, claims): (Vec<Claim>, Vec<Claim>) =
@@ -39,7 +70,7 @@ pub(super) fn listeners(name: &Arc<str>, claims: &[Claim]) -> [Listener; 2] {
         |has: fn(&Claim) -> bool| claims.iter().filter(|claim| has(claim)).map(Claim::scope).collect();
     let with_regex: BTreeSet<&str> = scopes(|claim| claim.ingress.switches.uses_regex);
     let with_tls: BTreeSet<&str> = scopes(|claim| claim.site.has_tls);
-    let closed: BTreeSet<&str> = scopes(|claim| claim.ingress.switches.closes_hosts);
+    let closed: BTreeSet<&str> = scopes(|claim| claim.ingress.closes_hosts);
     let mut alternatives = BTreeMap::new();
     for claim in canaries.iter().rev() {
         for (canary, path) in
@@ -59,7 +90,35 @@ pub(super) fn listeners(name: &Arc<str>, claims: &[Claim]) -> [Listener; 2] {
             && with_regex.contains(claim.scope())
     };
     // Each entry with its place in the order (expressions of one length by descending text), and whether HTTP is redirected.
-    let mut entries = Vec::new();
+    let (mut entries, common) = (Vec::new(), common(&claims));
+    let with_common = |claim: &Claim, rule: Arc<Rule>| match common.get(claim.scope()) {
+        Some(first) => Arc::new(Rule {
+            filters: [first].into_iter().chain(&rule.filters).cloned().collect(),
+            ..Rule::clone(&rule)
+        }),
+        None => rule,
+    };
+    let is_redirected =
+        |claim: &Claim| claim.ingress.switches.redirects.unwrap_or(with_tls.contains(claim.scope()));
+    for claim in claims.iter().filter(|claim| !closed.contains(claim.scope())) {
+        for (path, is_preferred, rule) in &claim.ingress.locations {
+            let order = match path {
+                PathMatch::Exact(_) => Order::Root,
+                PathMatch::Pattern(_) => Order::Location,
+                PathMatch::Start(text) | PathMatch::Prefix(text) if *is_preferred => {
+                    Order::Preferred(Reverse(text.len()))
+                }
+                PathMatch::Start(text) | PathMatch::Prefix(text) => Order::Length(Reverse(text.len())),
+            };
+            let entry = Entry {
+                path: path.clone(),
+                conditions: Box::default(),
+                rule: with_common(claim, rule.clone()),
+            };
+            entries.push(((true, order, None), is_redirected(claim), Arc::new(entry)));
+        }
+    }
+    let has_locations = !entries.is_empty();
     for (claim, path) in paths {
         let mut matched = if is_regex(claim, path) { as_regex(path) } else { as_text(path) };
         // ingress-nginx also has the prefix of an Ingress without expressions with a final slash, which makes it longer.
@@ -70,7 +129,7 @@ pub(super) fn listeners(name: &Arc<str>, claims: &[Claim]) -> [Listener; 2] {
                 .extend(pattern.map(|pattern| (Order::Length(Reverse(path.text.len() + 1)), pattern, None)));
         }
         let text = Reverse(is_regex(claim, path).then_some(&path.text));
-        let redirects = claim.ingress.switches.redirects.unwrap_or(with_tls.contains(claim.scope()));
+        let is_ordinary = !is_challenge(&path.text);
         let alternative = alternatives.get(&(claim.namespace(), &path.text, path.kind));
         for (order, matcher, own) in matched {
             let rules = match (own, alternative) {
@@ -80,9 +139,14 @@ pub(super) fn listeners(name: &Arc<str>, claims: &[Claim]) -> [Listener; 2] {
                 (None, None) => vec![(None, path.rule.clone())],
             };
             for (condition, rule) in rules {
+                let rule = if is_ordinary { with_common(claim, rule) } else { rule };
                 let entry =
                     Entry { path: matcher.clone(), conditions: condition.into_iter().collect(), rule };
-                entries.push(((order, text), redirects && !is_challenge(&path.text), Arc::new(entry)));
+                entries.push((
+                    (is_ordinary || !has_locations, order, Some(text)),
+                    is_ordinary && is_redirected(claim),
+                    Arc::new(entry),
+                ));
             }
         }
     }
@@ -97,11 +161,20 @@ pub(super) fn listeners(name: &Arc<str>, claims: &[Claim]) -> [Listener; 2] {
         hosts: [("", host)].into_iter().collect(),
         ..Listener::default()
     };
-    let https = match passthrough(&claims, &closed) {
+    let https = match passthrough(&claims, !closed.is_empty() || common.values().any(Filter::is_guard)) {
         Some(entry) => listener(Mode::Passthrough, Arc::new([Arc::new(entry)])),
         None => {
-            let certificate = claims.iter().find_map(|claim| claim.site.certificate.clone());
-            Listener { certificates: certificate.into_iter().collect(), ..listener(Mode::Http, secure) }
+            let secrets = claims.iter().flat_map(|claim| &claim.ingress.secrets);
+            let authorities: BTreeSet<&Name> = secrets
+                .filter(|(_, purpose)| *purpose == Purpose::Authorities)
+                .map(|(name, _)| name)
+                .collect();
+            let client_authorities = authorities.into_iter().cloned().collect();
+            Listener {
+                certificates: certificates(&claims),
+                client_authorities,
+                ..listener(Mode::Http, secure)
+            }
         }
     };
     [listener(Mode::Http, plain.collect()), https]
@@ -114,6 +187,9 @@ enum Order {
     Exact,
     /// The redirect to a path with a final slash.
     Slash,
+    /// The locations of snippets: prefixes that win against expressions, and expressions.
+    Preferred(Reverse<usize>),
+    Location,
     Length(Reverse<usize>),
     Last,
 }
@@ -170,10 +246,11 @@ fn as_regex(path: &Path) -> Matched {
 /// The variants of a rule that has a canary, which has all settings of the rule but its Service.
 fn with_canary(rule: &Arc<Rule>, canary: &Canary, other: &Rule) -> Vec<(Option<Condition>, Arc<Rule>)> {
     let upstream = |rule: &Rule| rule.backends.first()?.upstream.clone();
-    let (Some(main), Some(Upstream { service, port, .. })) = (upstream(rule), upstream(other)) else {
+    let (Some(main), Some(Upstream { service, port, external, .. })) = (upstream(rule), upstream(other))
+    else {
         return vec![(None, rule.clone())];
     };
-    let alternative = Upstream { service, port, ..main.clone() };
+    let alternative = Upstream { service, port, external, ..main.clone() };
     let weighted = |weight: u32| {
         let shares = [(canary.total - weight, &main), (weight, &alternative)].into_iter();
         let backend = |(weight, upstream): (u32, &Upstream)| Backend {
@@ -200,14 +277,13 @@ fn to_https(entry: &Entry) -> Arc<Entry> {
 }
 
 /// The entry for `ssl-passthrough`: the rule of the root path. Checks of requests cannot be made, so they close the connection.
-fn passthrough(claims: &[Claim], closed: &BTreeSet<&str>) -> Option<Entry> {
+fn passthrough(claims: &[Claim], is_closed: bool) -> Option<Entry> {
     let asking =
         claims.iter().filter(|claim| claim.ingress.switches.is_passthrough && !claim.site.host.is_empty());
     let is_root = |path: &&Path| &*path.text == "/" && !matches!(path.kind, PathKind::Root | PathKind::Alias);
     let rule = &asking.flat_map(|claim| &claim.site.paths).find(is_root)?.rule;
     let authenticates =
-        rule.filters.iter().any(|filter| matches!(filter, Filter::BasicAuth(_) | Filter::ExternalAuth(_)));
-    let rule =
-        if authenticates || !closed.is_empty() { Arc::new(refusal(&rule.route)) } else { rule.clone() };
+        rule.filters.iter().any(|filter| filter.is_guard() && !matches!(filter, Filter::Sources(_)));
+    let rule = if authenticates || is_closed { Arc::new(refusal(&rule.route)) } else { rule.clone() };
     Some(Entry { path: PathMatch::Prefix("".into()), conditions: Box::default(), rule })
 }

@@ -1,19 +1,32 @@
 //! One Ingress: its hosts and their paths, regardless of other Ingresses.
 
-use super::annotations::{self, Canary, SHARE, Settings, Switches};
+use super::annotations::{self, Canary, Context, SHARE, Settings, Switches};
+use crate::class::{Class, EXTERNAL_NAMES};
 use crate::inputs::{DEFAULT_CLASS, Dependencies, Inputs, Reader, created, is_exact};
-use crate::json::Fields;
+use crate::json::{Fields, list};
 use crate::problem::Problem;
-use crate::table::{Backend, Filter, Location, MAX_PATTERNS, PathEdit, Pattern, Redirect, Rule, Upstream};
+use crate::services::{SHARE_SERVICE, Service, no_port, service_named};
+use crate::table::{
+    Backend, Block, Filter, Location, MAX_PATTERNS, PathEdit, PathMatch, Pattern, Redirect, Rule, Upstream,
+};
 use crate::{Key, Kind, Name, pod};
 use http::StatusCode;
 use serde_json::Value;
 use skep_object::well_known::INGRESS_CLASS;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
 /// The paths of one Ingress.
 const MAX_PATHS: usize = 1000;
+/// The namespaces with which an Ingress shares its hosts.
+const MAX_SHARES: usize = 1000;
+/// The hosts of an Ingress, times the locations of its snippets.
+const MAX_LOCATIONS: usize = 2000;
+/// The warnings about the paths of one Ingress.
+const MAX_WARNINGS: usize = 20;
+/// Where authentik's outposts serve logins, at the hosts of the applications that they guard.
+const OUTPOST: &str = "/outpost.goauthentik.io";
 /// What makes a path more than a text if it is read as a regular expression, apart from dots.
 pub(super) const OPERATORS: [char; 10] = ['\\', '^', '$', '*', '+', '?', '(', '[', '{', '|'];
 
@@ -26,14 +39,35 @@ pub(crate) struct Ingress {
     /// Whether its status has an address, which it gets only while it holds all its hosts.
     pub(super) has_address: bool,
     /// The other namespaces that may use its hosts, or `*`.
-    pub(super) shares: Vec<String>,
+    pub(super) shares: BTreeSet<String>,
     pub(super) switches: Switches,
     pub(super) canary: Option<Box<Canary>>,
-    /// The Secret with its passwords.
-    pub(super) passwords: Option<Name>,
+    /// Whether all its paths are those of an outpost. It then joins the hosts of Ingresses whose logins its namespace checks.
+    pub(super) is_outpost: bool,
+    /// The namespace of the Service that checks its logins.
+    pub(super) judge: Option<Arc<str>>,
+    /// Whether an annotation for the whole host is not fulfilled.
+    pub(super) closes_hosts: bool,
+    /// The filter for all paths of its hosts.
+    pub(super) of_host: Option<Filter>,
+    /// The locations of its snippets, each with whether it wins against regular expressions.
+    pub(super) locations: Vec<(PathMatch, bool, Arc<Rule>)>,
+    /// The Secrets that its filters read.
+    pub(super) secrets: Vec<(Name, Purpose)>,
     /// Sorted by host.
     pub(super) sites: Box<[Site]>,
     pub(super) warnings: Vec<Problem>,
+}
+
+/// What a Secret of an Ingress is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Purpose {
+    Certificate,
+    /// A file of htpasswd.
+    Users,
+    /// Hashes by user.
+    UserMap,
+    Authorities,
 }
 
 /// What an Ingress has for one host.
@@ -44,12 +78,14 @@ pub(super) struct Site {
     pub(super) since: u64,
     /// Whether the claim is granted.
     pub(super) is_held: bool,
+    /// Whether its Secret is the first one of the host.
+    pub(super) is_certifying: bool,
     pub(super) paths: Vec<Path>,
     pub(super) has_tls: bool,
     pub(super) certificate: Option<Name>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Path {
     pub(super) text: Box<str>,
     pub(super) kind: PathKind,
@@ -97,30 +133,45 @@ pub(super) fn refusal(route: &Key) -> Rule {
     Rule::answering(route.clone(), Filter::Respond(StatusCode::SERVICE_UNAVAILABLE))
 }
 
-fn is_own(input: &Value, reader: &mut Reader) -> bool {
+fn is_outpost(path: &str) -> bool {
+    path.strip_prefix(OUTPOST).is_some_and(|rest| rest.is_empty() || rest == "/")
+}
+
+/// The class of an Ingress, if that is one of Skep's.
+fn own_class(input: &Value, reader: &mut Reader) -> Option<Value> {
     let named = input["spec"]["ingressClassName"].as_str().or(input["annotations"][INGRESS_CLASS].as_str());
     let classes = reader.naming(Kind::IngressClass, "", "");
-    let is_meant = |(name, class): &&(Name, Value)| match named {
+    let is_meant = |(name, class): &(Name, Value)| match named {
         Some(named) => named == &*name.name,
         None => class["annotations"][DEFAULT_CLASS] == "true",
     };
     // Of several default classes, the newest counts, as in admission.
-    classes.iter().rfind(is_meant).is_some_and(|(_, class)| class["spec"]["controller"] == pod::CONTROLLER)
+    classes
+        .into_iter()
+        .rfind(is_meant)
+        .map(|(_, class)| class)
+        .filter(|class| class["spec"]["controller"] == pod::CONTROLLER)
 }
 
 impl Ingress {
     /// None if the Ingress does not exist.
     pub(super) fn new(key: &Key, inputs: &Inputs) -> Option<Self> {
-        let (input, mut reader) = (inputs.get(key)?, Reader::new(inputs));
-        if !is_own(&input, &mut reader) {
+        let (mut input, mut reader) = (inputs.get(key)?, Reader::new(inputs));
+        let Some(class) = own_class(&input, &mut reader) else {
             return Some(Ingress { dependencies: reader.finish(), ..Ingress::default() });
-        }
+        };
+        let (class, is_for_nginx) = (Class(&class["annotations"]), annotations::is_for_nginx(&input));
+        input["annotations"] = annotations::with_defaults(&input["annotations"], class);
         let (spec, mut warnings) = (&input["spec"], Vec::new());
-        let (switches, mut settings) = annotations::read(&key.name, &input, &mut warnings);
+        let mut context = Context { name: &key.name, input: &input, class, reader: &mut reader };
+        let (switches, mut settings) = annotations::read(&mut context, is_for_nginx, &mut warnings);
+        let (names, locations) =
+            settings.as_ref().map_or((1, 0), |one| (1 + one.aliases.len(), one.locations.len()));
         let paths = || spec.items("rules").iter().flat_map(|rule| rule["http"].items("paths"));
         let patterns = paths().filter(|path| path.text("path").contains(OPERATORS)).count();
         let is_too_large = paths().count() + spec.items("rules").len() > 2 * MAX_PATHS
-            || paths().count() > MAX_PATHS
+            || paths().count() * names > MAX_PATHS
+            || (spec.items("rules").len() + names) * locations > MAX_LOCATIONS
             || patterns > MAX_PATTERNS;
         if is_too_large {
             settings = Err(format!(
@@ -130,7 +181,7 @@ impl Ingress {
         if let Err(error) = &settings {
             warnings.push(Problem::new("Refused", format!("Requests for this Ingress get 503: {error}")));
         }
-        let mut builder = Builder { key, switches, settings: settings.ok(), reader, warnings };
+        let mut builder = Builder { key, class, switches, settings: settings.ok(), reader, warnings };
         let sites = builder.sites(spec, is_too_large);
         let Builder { settings, reader, mut warnings, .. } = builder;
         for path in sites.iter().flat_map(|site| &site.paths).filter(|path| path.text.contains(OPERATORS)) {
@@ -140,24 +191,59 @@ impl Ingress {
             }
         }
         warnings.dedup();
-        let passwords = settings.iter().flat_map(|settings| &settings.guards).find_map(|guard| match guard {
-            Filter::BasicAuth(auth) => Some(auth.secret.clone()),
-            _ => None,
-        });
-        let shares =
-            input["annotations"].text(SHARE).split(',').map(str::trim).filter(|name| !name.is_empty());
-        Some(Ingress {
+        warnings.truncate(MAX_WARNINGS);
+        let mut shares: BTreeSet<String> =
+            list(input["annotations"].text(SHARE)).take(MAX_SHARES + 1).map(str::to_owned).collect();
+        if shares.len() > MAX_SHARES {
+            shares.clear();
+            warnings.push(Problem::new(
+                "AnnotationIgnored",
+                format!("{SHARE} has more than {MAX_SHARES} names; use fewer, or *"),
+            ));
+        }
+        let mut ingress = Ingress {
             dependencies: reader.finish(),
             is_own: true,
             created: created(&input),
             has_address: input["hasAddress"] == true,
-            shares: shares.map(str::to_owned).collect(),
+            shares,
             switches,
-            canary: settings.and_then(|settings| settings.canary),
-            passwords,
+            closes_hosts: switches.guards_hosts && settings.is_none(),
             sites,
             warnings,
-        })
+            ..Ingress::default()
+        };
+        settings.into_iter().for_each(|settings| ingress.keep(key, settings));
+        Some(ingress)
+    }
+
+    /// Keeps the settings that its rules do not have.
+    fn keep(&mut self, key: &Key, settings: Settings) {
+        for filter in settings.guards.iter().chain(&settings.of_host) {
+            filter.visit(&mut |filter| match filter {
+                Filter::BasicAuth(auth) => self
+                    .secrets
+                    .push((auth.secret.clone(), if auth.is_map { Purpose::UserMap } else { Purpose::Users })),
+                Filter::ClientCertificate(check) => {
+                    self.secrets.push((check.secret.clone(), Purpose::Authorities))
+                }
+                Filter::ExternalAuth(auth) => {
+                    self.judge = auth.service.as_ref().map(|one| one.service.namespace.clone())
+                }
+                _ => {}
+            });
+        }
+        let mut paths = self.sites.iter().flat_map(|site| &site.paths).peekable();
+        let is_plain =
+            settings.of_host.is_empty() && settings.locations.is_empty() && !self.switches.uses_regex;
+        self.is_outpost = is_plain && paths.peek().is_some() && paths.all(|path| is_outpost(&path.text));
+        let rule = |filters: Vec<Filter>| Arc::new(Rule { filters: filters.into(), ..Rule::of(key.clone()) });
+        self.locations = settings
+            .locations
+            .into_iter()
+            .map(|one| (one.path, one.is_preferred, rule(one.filters)))
+            .collect();
+        (self.of_host, self.canary) = (Block::of(settings.of_host), settings.canary);
     }
 
     pub(super) fn site(&self, host: &str) -> Option<usize> {
@@ -172,6 +258,7 @@ pub(super) fn wildcard(host: &str) -> Option<String> {
 
 struct Builder<'a> {
     key: &'a Key,
+    class: Class<'a>,
     switches: Switches,
     /// None if the Ingress is refused.
     settings: Option<Settings>,
@@ -202,6 +289,10 @@ impl Builder<'_> {
             let rule = Rule { filters, ..Rule::of(self.key.clone()) };
             let without_paths = hosts.values_mut().filter(|paths| paths.is_empty());
             without_paths.for_each(|paths| paths.push(Path::new("/", PathKind::Default, rule.clone())));
+        }
+        let first = spec.items("rules").first().and_then(|rule| hosts.get(rule.text("host"))).cloned();
+        for alias in self.settings.iter().flat_map(|settings| &settings.aliases) {
+            hosts.entry(alias.clone()).or_insert_with(|| first.clone().unwrap_or_default());
         }
         if let Some(root) = self.settings.as_ref().and_then(|settings| settings.app_root.as_ref()) {
             let rule = Rule::answering(self.key.clone(), root.clone());
@@ -234,7 +325,7 @@ impl Builder<'_> {
             let secret = secrets.get(&*host).or_else(|| secrets.get(&*wildcard(&host)?)).or(secrets.get(""));
             let certificate = secret.filter(|name| !name.is_empty());
             let ordered = (switches.is_acme && is_exact(&host)).then_some(&*own_secret);
-            let has_tls = secret.is_some() || ordered.is_some();
+            let has_tls = secret.is_some() || ordered.is_some() || switches.is_secure;
             // The certificate may cover hosts that its entry does not list.
             let certificate = certificate.copied().or(ordered).or(first.filter(|_| secret.is_none()));
             let certificate = certificate.map(|name| Name::new(&self.key.name.namespace, name));
@@ -253,14 +344,55 @@ impl Builder<'_> {
         Path::new(text, kind, self.rule(&spec["backend"], text, true))
     }
 
+    /// Where the requests for a path go. An ExternalName for a Service of the cluster stands for that Service.
+    fn upstream(&mut self, backend: &Value, path: &str) -> Result<Upstream, Problem> {
+        let (own, port) = (&*self.key.name.namespace, &backend["service"]["port"]);
+        let wanted = port.get("name").filter(|name| *name != "").or(port.get("number"));
+        let wanted =
+            wanted.ok_or_else(|| Problem::new("InvalidKind", "A backend is a resource; use a Service"))?;
+        let mut name = Name::new(own, backend["service"].text("name"));
+        let (mut service, mut wanted) = (self.reader.service(&name)?, wanted.clone());
+        if let Some(host) = service.external_name.clone() {
+            let listed = service.port(&wanted, "TCP").map(|port| port.target.unwrap_or(port.number));
+            let number = listed.or(wanted.as_u64().and_then(|number| number.try_into().ok()));
+            let number = number.ok_or_else(|| no_port(&name, &wanted, "TCP"))?;
+            let inner = service_named(&host).and_then(|name| Some((self.reader.service(&name).ok()?, name)));
+            let is_unchanged = |settings: &Settings| {
+                let rewrites = |filter: &Filter| filter.any(&|one| matches!(one, Filter::RewriteTarget(_)));
+                settings.rewrite.is_none()
+                    && settings.of_host.is_empty()
+                    && !settings.guards.iter().any(rewrites)
+            };
+            let is_login = is_outpost(path)
+                && !self.switches.uses_regex
+                && self.settings.as_ref().is_some_and(is_unchanged);
+            let is_allowed = |(service, name): &(Rc<Service>, Name)| {
+                service.external_name.is_none()
+                    && (&*name.namespace == own
+                        || service.is_shared_with(own)
+                        || is_login && ["outpost", "authentik"].iter().any(|word| name.name.contains(word)))
+            };
+            match inner.filter(is_allowed) {
+                Some(inner) => ((service, name), wanted) = (inner, number.into()),
+                None if self.class.allows_external_names() => {
+                    return Ok(Upstream { external: Some((host.into(), number)), ..Upstream::of(name, "") });
+                }
+                None => {
+                    let message = format!(
+                        "The Service {name} is an ExternalName; set {EXTERNAL_NAMES} of the IngressClass to true, or list this \
+                         namespace in {SHARE_SERVICE} of the Service to which it leads"
+                    );
+                    return Err(Problem::new("InvalidKind", message));
+                }
+            }
+        }
+        let port = service.port_or_target(&wanted).ok_or_else(|| no_port(&name, &wanted, "TCP"))?;
+        Ok(Upstream { is_http2: port.is_http2(), ..Upstream::of(name, &port.name) })
+    }
+
     fn rule(&mut self, backend: &Value, path: &str, may_rewrite: bool) -> Rule {
+        let upstream = self.upstream(backend, path);
         let Some(settings) = &self.settings else { return refusal(self.key) };
-        let service = Name::new(&self.key.name.namespace, backend["service"].text("name"));
-        let port = &backend["service"]["port"];
-        let port = match port.get("name").filter(|name| *name != "").or(port.get("number")) {
-            Some(port) => self.reader.port(&service, port, "TCP"),
-            None => Err(Problem::new("InvalidKind", "A backend is a resource; use a Service")),
-        };
         let mut filters = if is_challenge(path) { Vec::new() } else { settings.guards.clone() };
         filters.extend(settings.filters.iter().cloned());
         let is_change = |rewrite: &Filter| *rewrite != Filter::RewritePath(PathEdit::Captures(path.into()));
@@ -271,9 +403,12 @@ impl Builder<'_> {
         {
             affinity.path = annotations::cookie_attribute(path);
         }
-        let backend = port.map(|port| {
-            let (is_http2, tls) = (settings.is_http2 || port.is_http2(), settings.tls.clone());
-            let upstream = Upstream { service, port: port.name.into(), is_http2, tls };
+        let backend = upstream.map(|upstream| {
+            let upstream = Upstream {
+                is_http2: settings.is_http2 || upstream.is_http2,
+                tls: settings.tls.clone(),
+                ..upstream
+            };
             Backend { weight: 1, upstream: Some(upstream), filters: Box::default() }
         });
         if let Err(problem) = &backend {

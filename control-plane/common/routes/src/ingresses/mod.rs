@@ -9,8 +9,10 @@ mod annotations;
 mod host;
 mod ingress;
 
-use crate::inputs::is_exact;
-use crate::inputs::{Dependency, Inputs};
+pub(crate) use ingress::Purpose;
+
+use crate::class::Class;
+use crate::inputs::{Dependency, Inputs, is_exact};
 use crate::outputs::Outputs;
 use crate::problem::Problem;
 use crate::table::Port;
@@ -30,6 +32,8 @@ pub(crate) struct Ingresses {
     /// The same as the controller has recorded it.
     recorded: BTreeMap<Arc<str>, Arc<str>>,
     updates: u64,
+    /// What the classes say about both ports.
+    port: Port,
 }
 
 impl Ingresses {
@@ -46,6 +50,10 @@ impl Ingresses {
         if !changed.is_empty() {
             let dependent = self.all.iter().filter(|(_, ingress)| ingress.dependencies.include_any(changed));
             keys.extend(dependent.map(|(key, _)| key.clone()));
+        }
+        let classes: Vec<&Key> = pending.iter().filter(|key| key.kind == Kind::IngressClass).collect();
+        if !classes.is_empty() {
+            self.update_classes(&classes, inputs, outputs);
         }
         let mut hosts = BTreeSet::new();
         keys.iter().for_each(|key| self.update_ingress(key, inputs, &mut hosts));
@@ -65,8 +73,39 @@ impl Ingresses {
         }
         hosts.iter().for_each(|host| self.update_host(host, &mut keys, outputs));
         for key in keys {
-            outputs.refer(&key, self.secrets(&key));
+            let secrets = self
+                .secrets(&key)
+                .into_iter()
+                .map(|(name, _)| Key { kind: Kind::Secret, name: name.clone() });
+            outputs.refer(&key, secrets.collect());
             outputs.changed.insert(key);
+        }
+    }
+
+    fn update_classes(&mut self, changed: &[&Key], inputs: &Inputs, outputs: &mut Outputs) {
+        let mut own = inputs.all(Kind::IngressClass, None);
+        own.retain(|(_, class)| class["spec"]["controller"] == pod::CONTROLLER);
+        for key in changed {
+            let class = own.iter().find(|(name, _)| *name == key.name);
+            let secret = class.and_then(|(_, class)| Class(&class["annotations"]).certificate());
+            outputs.refer(key, secret.map(|name| Key { kind: Kind::Secret, name }).into_iter().collect());
+            outputs.changed.insert((*key).clone());
+        }
+        let classes: Vec<Class> = own.iter().map(|(_, class)| Class(&class["annotations"])).collect();
+        self.port.certificates = classes.iter().filter_map(|class| class.certificate()).collect();
+        self.port.certificates.dedup();
+        self.port.proxies = Class::proxies(&classes).map(Arc::new);
+        for port in outputs.table.ports.values_mut().filter(|port| port.gateway.is_none()).map(Arc::make_mut)
+        {
+            (port.certificates, port.proxies) = (self.port.certificates.clone(), self.port.proxies.clone());
+        }
+    }
+
+    /// Adds the ports for HTTP and HTTPS to the table, unless it has them.
+    pub(crate) fn open_ports(&self, outputs: &mut Outputs) {
+        for (pod_port, number) in [(pod::HTTP_PORT, 80), (pod::HTTPS_PORT, 443)] {
+            let new = || Arc::new(Port { number, is_tls: number == 443, ..self.port.clone() });
+            outputs.table.ports.entry(pod_port).or_insert_with(new);
         }
     }
 
@@ -88,23 +127,26 @@ impl Ingresses {
     /// Grants a host, and gives it its listeners. Adds the Ingresses that gain or lose it to `keys`.
     fn update_host(&mut self, host: &Arc<str>, keys: &mut BTreeSet<Key>, outputs: &mut Outputs) {
         let claims = self.claims(host);
-        let (namespaces, owner) = self.grants(host, &claims);
-        let is_granted = |claim: &Claim| admits(&namespaces, claim);
-        let verdicts = claims.iter().map(|claim| (claim, is_granted(claim)));
-        let different = verdicts.filter(|(claim, is_held)| claim.site.is_held != *is_held);
-        let different: Vec<(Key, bool)> =
-            different.map(|(claim, is_held)| (claim.key.clone(), is_held)).collect();
+        let (holder, owner) = self.grants(host, &claims);
+        let is_granted =
+            |claim: &Claim| host.is_empty() || holder.as_ref().is_some_and(|holder| holder.admits(claim));
         let mut granted: Vec<Claim> = claims.iter().copied().filter(is_granted).collect();
         granted.sort_by_key(|claim| (claim.ingress.created, claim.key));
+        let first = host::certificates(&granted).into_iter().next();
+        let verdict = |claim: &Claim| {
+            let (is_held, site) = (is_granted(claim), claim.site);
+            let verdict = (is_held, is_held && site.certificate == first);
+            (verdict != (site.is_held, site.is_certifying)).then(|| (claim.key.clone(), verdict))
+        };
+        let different: Vec<_> = claims.iter().filter_map(verdict).collect();
 
+        self.open_ports(outputs);
         let listeners =
             host::listeners(host, &granted).map(|listener| (!granted.is_empty()).then(|| Arc::new(listener)));
-        for ((pod_port, number), listener) in
-            [(pod::HTTP_PORT, 80), (pod::HTTPS_PORT, 443)].into_iter().zip(listeners)
-        {
-            let new = || Arc::new(Port { number, is_tls: number == 443, ..Port::default() });
-            let port = outputs.table.ports.entry(pod_port).or_insert_with(new);
-            if port.listeners.get(host) != listener.as_ref() {
+        for (pod_port, listener) in [pod::HTTP_PORT, pod::HTTPS_PORT].iter().zip(listeners) {
+            if let Some(port) = outputs.table.ports.get_mut(pod_port)
+                && port.listeners.get(host) != listener.as_ref()
+            {
                 Arc::make_mut(port).listeners.set(host, listener);
             }
         }
@@ -112,11 +154,12 @@ impl Ingresses {
             Some(owner) => self.owners.insert(host.clone(), owner),
             None => self.owners.remove(host),
         };
-        for (key, is_held) in different {
+        for (key, verdict) in different {
             if let Some(ingress) = self.all.get_mut(&key)
                 && let Some(at) = ingress.site(host)
             {
-                ingress.sites[at].is_held = is_held;
+                let site = &mut ingress.sites[at];
+                (site.is_held, site.is_certifying) = verdict;
             }
             keys.insert(key);
         }
@@ -136,47 +179,56 @@ impl Ingresses {
     }
 
     /// The lesser one came first.
-    fn seniority(&self, host: &str, claim: &Claim) -> (bool, u64, bool) {
+    fn seniority(&self, host: &str, claim: &Claim) -> (bool, bool, u64, bool) {
         let is_recorded = self.recorded.get(host).is_some_and(|owner| &**owner == claim.namespace());
-        (!is_recorded, claim.site.since, !claim.ingress.has_address)
+        (claim.ingress.is_outpost, !is_recorded, claim.site.since, !claim.ingress.has_address)
     }
 
-    /// The namespaces whose claims of a host are granted, and the one that came first if there are several.
-    fn grants(&self, host: &str, claims: &[Claim]) -> (BTreeSet<String>, Option<Arc<str>>) {
-        if host.is_empty() {
-            return (["*".to_owned()].into(), None);
-        }
+    /// Who holds a host, and the namespace that came first if there are several.
+    fn grants<'a>(&self, host: &str, claims: &[Claim<'a>]) -> (Option<Holder<'a>>, Option<Arc<str>>) {
         let wide = wildcard(host).map(|wildcard| self.claims(&wildcard)).unwrap_or_default();
         let rank = |claim: &Claim| {
             (self.seniority(host, claim), if claim.ingress.has_address { 0 } else { claim.ingress.created })
         };
         let cover = |claim: &Claim| wide.first().filter(|first| rank(first) < rank(claim));
+        let above = wide.first().map(|first| Holder::new(first, &wide));
         let is_covered =
-            |claim: &Claim| cover(claim).is_some_and(|first| !admits(&admitted(first, &wide), claim));
+            |claim: &Claim| cover(claim).and(above.as_ref()).is_some_and(|above| !above.admits(claim));
         let holder = claims.iter().find(|claim| !is_covered(claim));
         let first = claims.first().map(|first| cover(first).unwrap_or(first));
         let has_rival = |first: &&Claim| {
             claims.iter().chain(wide.first()).any(|one| one.namespace() != first.namespace())
         };
         let owner = first.filter(has_rival).map(|first| first.key.name.namespace.clone());
-        (holder.map(|holder| admitted(holder, claims)).unwrap_or_default(), owner)
+        (holder.map(|holder| Holder::new(holder, claims)), owner.filter(|_| !host.is_empty()))
     }
 
     /// The Secrets that an Ingress needs for the hosts that it holds.
-    pub(crate) fn secrets(&self, key: &Key) -> Vec<Key> {
-        let Some(ingress) = self.all.get(key) else { return Vec::new() };
+    pub(crate) fn secrets(&self, key: &Key) -> BTreeSet<(&Name, Purpose)> {
+        let Some(ingress) = self.all.get(key) else { return BTreeSet::new() };
         let held = ingress.sites.iter().filter(|site| site.is_held);
-        let names: BTreeSet<_> =
-            held.flat_map(|site| site.certificate.iter().chain(&ingress.passwords)).collect();
-        names.into_iter().map(|name| Key { kind: Kind::Secret, name: name.clone() }).collect()
+        let holds_any = held.clone().next().is_some();
+        let others = ingress.secrets.iter().filter(|_| holds_any).map(|(name, purpose)| (name, *purpose));
+        // No certificate is ordered for a host that another Secret serves.
+        let used = held.filter(|site| site.is_certifying || !ingress.switches.is_acme);
+        used.filter_map(|site| Some((site.certificate.as_ref()?, Purpose::Certificate)))
+            .chain(others)
+            .collect()
     }
 
     /// The hosts for which an Ingress orders certificates, each with its Secret.
     pub(crate) fn ordered(&self, key: &Key) -> impl Iterator<Item = (&str, &Name)> + use<'_> {
         let ingress = self.all.get(key).filter(|ingress| ingress.switches.is_acme);
         let sites = ingress.into_iter().flat_map(|ingress| &ingress.sites);
-        let held = sites.filter(|site| site.is_held && is_exact(&site.host));
+        let held = sites.filter(|site| site.is_certifying && is_exact(&site.host));
         held.filter_map(|site| Some((&*site.host, site.certificate.as_ref()?)))
+    }
+
+    /// The hosts of an Ingress at which the gateway ends TLS.
+    pub(crate) fn secured(&self, key: &Key) -> impl Iterator<Item = &str> + use<'_> {
+        let ingress = self.all.get(key).filter(|ingress| !ingress.switches.is_passthrough);
+        let sites = ingress.into_iter().flat_map(|ingress| &ingress.sites);
+        sites.filter(|site| site.is_held && site.has_tls).map(|site| &*site.host)
     }
 
     /// The Ingresses of Skep's classes.
@@ -201,12 +253,29 @@ impl Ingresses {
     }
 }
 
-/// The namespace of the owner of a host, and those with which the claims of that namespace share the host.
-fn admitted(owner: &Claim, claims: &[Claim]) -> BTreeSet<String> {
-    let own = claims.iter().filter(|claim| claim.namespace() == owner.namespace());
-    own.flat_map(|claim| claim.ingress.shares.iter().cloned()).chain([owner.namespace().to_owned()]).collect()
+/// The namespace that has a host, with those of its claims that let others in.
+struct Holder<'a> {
+    namespace: &'a str,
+    sharing: Vec<&'a Ingress>,
 }
 
-fn admits(namespaces: &BTreeSet<String>, claim: &Claim) -> bool {
-    namespaces.contains("*") || namespaces.contains(claim.namespace())
+impl<'a> Holder<'a> {
+    fn new(first: &Claim<'a>, claims: &[Claim<'a>]) -> Self {
+        let own =
+            claims.iter().filter(|claim| claim.namespace() == first.namespace()).map(|claim| claim.ingress);
+        Holder {
+            namespace: first.namespace(),
+            sharing: own.filter(|one| !one.shares.is_empty() || one.judge.is_some()).collect(),
+        }
+    }
+
+    fn admits(&self, claim: &Claim) -> bool {
+        let guest = claim.namespace();
+        let admits = |own: &&Ingress| {
+            own.shares.contains("*")
+                || own.shares.contains(guest)
+                || claim.ingress.is_outpost && own.judge.as_deref() == Some(guest)
+        };
+        guest == self.namespace || self.sharing.iter().any(admits)
+    }
 }

@@ -4,17 +4,46 @@
 //! their `Arc` from one table to the next.
 
 mod rule;
+mod template;
 
 use crate::Name;
+use http::HeaderName;
 pub use rule::*;
+use skep_base::cidr::IpNet;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
+pub use template::*;
 
 /// Everything that a gateway pod serves.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Table {
     /// By the TCP port in the pod.
     pub ports: BTreeMap<u16, Arc<Port>>,
+    /// Those of Gateways that clients reach by the ports of the Ingresses.
+    pub shared: Vec<u16>,
+}
+
+impl Table {
+    /// The port that serves a host for clients of a port in the pod. At the ports of the Ingresses, those that name the host come first,
+    /// then the Gateways that name it or have a route for it, and then the Ingresses without a host.
+    pub fn serving(&self, entrance: u16, host: &str) -> Option<&Arc<Port>> {
+        let own = self.ports.get(&entrance)?;
+        if own.gateway.is_some()
+            || self.shared.is_empty()
+            || own.listener(host).is_some_and(|one| !one.name.is_empty())
+        {
+            return Some(own);
+        }
+        let wants = |port: &&Arc<Port>| {
+            let is_named = |listener| port.listeners.get("").is_none_or(|any| !Arc::ptr_eq(any, listener));
+            port.number == own.number
+                && port
+                    .listener(host)
+                    .is_some_and(|one| is_named(one) || one.hosts_for(host).next().is_some())
+        };
+        self.shared.iter().filter_map(|number| self.ports.get(number)).find(wants).or(Some(own))
+    }
 }
 
 /// One port of one Gateway, or of all Ingresses.
@@ -30,6 +59,10 @@ pub struct Port {
     pub clients: Option<ClientValidation>,
     /// The Secret with the certificate that the gateway presents to backends.
     pub client_certificate: Option<Name>,
+    /// Secrets with certificates for the hosts whose listeners have none.
+    pub certificates: Vec<Name>,
+    /// Whose word about clients counts.
+    pub proxies: Option<Arc<Proxies>>,
     /// By host name.
     pub listeners: ByHost<Arc<Listener>>,
 }
@@ -40,6 +73,24 @@ impl Port {
         // The wildcard of an Ingress stands for one label, that of a Gateway for any number.
         let labels = if self.gateway.is_some() { usize::MAX } else { 1 };
         self.listeners.matching(host, labels).next()
+    }
+}
+
+/// Proxies and load balancers between clients and the gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proxies {
+    /// Their addresses.
+    pub trusted: Vec<IpNet>,
+    /// The header in which they name the client, each after what it has got.
+    pub header: HeaderName,
+    /// Whether their connections may begin with a header of the PROXY protocol.
+    pub has_protocol: bool,
+}
+
+impl Proxies {
+    /// Whether an address is that of a proxy.
+    pub fn include(&self, address: IpAddr) -> bool {
+        self.trusted.iter().any(|range| range.contains(&address))
     }
 }
 
@@ -61,6 +112,8 @@ pub struct Listener {
     pub mode: Mode,
     /// Secrets with `tls.crt` and `tls.key`; they may be missing.
     pub certificates: Vec<Name>,
+    /// The Secrets of the [`Filter::ClientCertificate`] in its rules. With any, clients are asked for a certificate.
+    pub client_authorities: Vec<Name>,
     /// The entries by the host names of routes.
     pub hosts: ByHost<Host>,
 }

@@ -1,9 +1,12 @@
 //! Which requests an entry matches, and what its rule does with them.
 
+use super::{Answer, Block, Header, Template};
+use crate::json::list;
 use crate::{Key, Name};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use regex::bytes::{Regex, RegexBuilder};
-use skep_base::cidr::IpNet;
+use skep_base::cidr::{self, IpNet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -179,6 +182,15 @@ pub struct Upstream {
     pub is_http2: bool,
     /// TLS to the endpoints.
     pub tls: Option<Arc<BackendTls>>,
+    /// For a Service of type ExternalName: the host and port that stand for its endpoints.
+    pub external: Option<(Box<str>, u16)>,
+}
+
+impl Upstream {
+    /// HTTP/1.1 to a port of a Service.
+    pub fn of(service: Name, port: &str) -> Self {
+        Upstream { service, port: port.into(), is_http2: false, tls: None, external: None }
+    }
 }
 
 /// TLS to a backend.
@@ -231,6 +243,18 @@ pub enum Filter {
     BasicAuth(Arc<BasicAuth>),
     /// Asks another server.
     ExternalAuth(Arc<ExternalAuth>),
+    /// Checks the client's certificate, and tells the backend about it.
+    ClientCertificate(Arc<ClientCertificate>),
+    /// Applies further filters.
+    Block(Arc<Block>),
+    /// Answers with a text.
+    Answer(Arc<Answer>),
+    /// Sets a header.
+    Header(Arc<Header>),
+    /// Replaces path and query, unless an earlier filter has.
+    RewriteTarget(Template),
+    /// Sends requests with the same text to the same endpoint.
+    HashBy(Template),
     /// Changes the headers of the request.
     RequestHeaders(Box<HeaderEdit>),
     /// Changes the headers of the response.
@@ -241,6 +265,34 @@ pub enum Filter {
     RewritePath(PathEdit),
     /// Sends copies of requests to another backend, and ignores its responses.
     Mirror(Box<Mirror>),
+}
+
+impl Filter {
+    /// Calls a function for this filter and for those within it.
+    pub(crate) fn visit<'a>(&'a self, call: &mut dyn FnMut(&'a Filter)) {
+        call(self);
+        if let Filter::Block(block) = self {
+            block.filters.iter().for_each(|filter| filter.visit(call));
+        }
+    }
+
+    /// Whether this filter, or one within it, meets a condition.
+    pub(crate) fn any(&self, meets: &dyn Fn(&Filter) -> bool) -> bool {
+        let mut is_met = false;
+        self.visit(&mut |filter| is_met |= meets(filter));
+        is_met
+    }
+
+    /// Whether the filter keeps some clients or requests from the backend.
+    pub fn is_guard(&self) -> bool {
+        use Filter::{Answer, BasicAuth, ClientCertificate, ExternalAuth, Respond, Sources};
+        self.any(&|one| {
+            matches!(
+                one,
+                Answer(_) | BasicAuth(_) | ClientCertificate(_) | ExternalAuth(_) | Respond(_) | Sources(_)
+            )
+        })
+    }
 }
 
 /// What happens to a body that is to be collected, if the gateway has no room for it.
@@ -291,12 +343,18 @@ pub enum Location {
 }
 
 /// Client addresses that may use a route.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sources {
     /// Only these; all if empty.
     pub allowed: Vec<IpNet>,
     /// But not these.
     pub denied: Vec<IpNet>,
+}
+
+/// A list of addresses and CIDRs that is not empty.
+pub(crate) fn networks(text: &str) -> Option<Vec<IpNet>> {
+    let network = |item: &str| cidr::parse(item).or_else(|| item.parse::<IpAddr>().ok().map(IpNet::from));
+    list(text).map(network).collect::<Option<Vec<_>>>().filter(|networks| !networks.is_empty())
 }
 
 /// A token bucket in each gateway pod. All rules of a route share the buckets of equal limits.
@@ -343,7 +401,7 @@ impl Cors {
 /// HTTP basic authentication. The answer is 503 while the Secret is missing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BasicAuth {
-    /// The Secret, whose key `auth` is a file of htpasswd.
+    /// The Secret, with a file of htpasswd under one of [`crate::pod::USERS`].
     pub secret: Name,
     /// Whether the keys of the Secret are users instead, and its values their hashes.
     pub is_map: bool,
@@ -351,36 +409,88 @@ pub struct BasicAuth {
     pub challenge: HeaderValue,
 }
 
+impl BasicAuth {
+    /// None if the realm is no line of text.
+    pub(crate) fn new(secret: Name, is_map: bool, realm: &str) -> Option<Self> {
+        let challenge = format!("Basic realm=\"{}\"", realm.replace(['"', '\\'], "")).parse().ok()?;
+        Some(BasicAuth { secret, is_map, challenge })
+    }
+}
+
+/// The check of a client's certificate, which fails with 400. The answer is 503 while the Secret is missing.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ClientCertificate {
+    /// The Secret with the CAs in `ca.crt`, and perhaps revocation lists in `ca.crl`.
+    pub secret: Name,
+    /// What a client needs.
+    pub demand: Demand,
+    /// The number of intermediate certificates that a chain may have.
+    pub depth: u32,
+    /// What the subject must match, in the form of RFC 2253; otherwise the answer is 403.
+    pub subject: Option<Pattern>,
+    /// The target of a redirect instead of 400.
+    pub error_page: Option<HeaderValue>,
+    /// Whether the backend gets the certificate itself.
+    pub is_passed: bool,
+}
+
+/// Which certificate a client needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Demand {
+    /// A valid one.
+    Valid,
+    /// A valid one, if it has any.
+    ValidOrNone,
+    /// None; the backend decides.
+    Nothing,
+}
+
 /// A request with the client's headers and no body to another server. 2xx allows the request, 401 and 403 go to the client, all else is 500.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExternalAuth {
-    /// An absolute URL with `http` or `https`.
-    pub url: Uri,
+    /// The scheme, `http` or `https`, and the authority.
+    pub server: Uri,
     /// Whether the host of the request replaces that of the URL. All hosts of the rule are exact names then.
     pub is_at_own_host: bool,
+    /// The Service for which the host stands. Without one, the host is resolved.
+    pub service: Option<Upstream>,
+    /// Whether the host may resolve to an address that is not [public](ExternalAuth::is_public).
+    pub may_be_private: bool,
     /// The method.
     pub method: Method,
+    /// Path and query.
+    pub target: Template,
+    /// Further headers of the request.
+    pub headers: Vec<Arc<Header>>,
     /// Headers of the server's response that replace those of the request; the client's own are always removed.
     pub response_headers: Vec<HeaderName>,
     /// The target of a 302 instead of 401.
-    pub sign_in: Option<Vec<UrlPart>>,
+    pub sign_in: Option<Template>,
 }
 
-/// A part of a URL that depends on the request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UrlPart {
-    /// This text.
-    Text(String),
-    /// `http` or `https`.
-    Scheme,
-    /// The method.
-    Method,
-    /// The host.
-    Host,
-    /// Path and query.
-    Target,
-    /// Path and query, percent-encoded as a value in a query.
-    EscapedTarget,
+impl ExternalAuth {
+    /// Whether an address is on the internet, and so neither a pod's nor that of a metadata service. Pods may have any of IPv6.
+    pub fn is_public(address: IpAddr) -> bool {
+        let IpAddr::V4(address) = address.to_canonical() else { return false };
+        let is_special = matches!(
+            address.octets(),
+            [0 | 127 | 224.., ..]
+                | [100, 64..128, ..]
+                | [198, 18 | 19, ..]
+                | [192, 0, 0, _]
+                | [168, 63, 129, 16]
+        );
+        !is_special && !address.is_private() && !address.is_link_local()
+    }
+}
+
+/// Whether a header says where a message ends or where it goes. A route that changed it could make a backend read another request than
+/// the gateway has read.
+pub(crate) fn is_reserved(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection" | "content-length" | "host" | "keep-alive" | "te" | "transfer-encoding" | "upgrade"
+    )
 }
 
 /// Changes of headers, none of which is about framing or the connection.

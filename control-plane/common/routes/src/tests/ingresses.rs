@@ -6,7 +6,7 @@ use crate::{Kind, Name};
 use serde_json::{Value, json};
 
 /// An Ingress with prefixes and their Services, and with annotations of ingress-nginx.
-fn ingress(host: &str, paths: &[(&str, &str)], annotations: &[(&str, &str)]) -> Value {
+pub(super) fn ingress(host: &str, paths: &[(&str, &str)], annotations: &[(&str, &str)]) -> Value {
     let path = |(path, service): &(&str, &str)| json!({"path": path, "pathType": "Prefix", "backend": {"service": {"name": service, "port": {"number": 80}}}});
     let annotations: Value =
         annotations.iter().map(|(key, value)| (format!("{NGINX_PREFIX}{key}"), *value)).collect();
@@ -36,9 +36,12 @@ fn the_longest_prefix_wins_and_a_wildcard_is_one_label() {
 #[test]
 fn a_refused_path_does_not_fall_through() {
     for annotation in [
-        ("configuration-snippet", "deny all;"),
+        ("configuration-snippet", "auth_basic on;"),
+        ("configuration-snippet", "rewrite ^/a/(.*) /$1 last;"),
+        ("configuration-snippet", "proxy_set_header Content-Length 0;"),
+        ("server-snippet", "location / { proxy_pass http://b; }"),
         ("whitelist-source-range", "10.0.0.0/33"),
-        ("auth-tls-secret", "a/ca"),
+        ("auth-tls-secret", "b/ca"),
         ("auth-type", "digest"),
     ] {
         let mut world = World::new();
@@ -146,10 +149,13 @@ fn annotations_that_restrict_nothing_are_reported_or_have_no_effect() {
         (("proxy-body-size", "100Mi"), true),
         (("affinity", "none"), true),
         (("force-ssl-redirect", "yes"), true),
-        (("auth-cache-duration", "200 1m"), true),
+        (("auth-cache-duration", "200 1m"), false),
+        (("proxy-buffer-size", "16k"), false),
+        (("configuration-snippet", "sub_filter a b;"), true),
         (("auth-snippet", "proxy_set_header X-Forwarded-Host $http_host;\n"), true),
         (("auth-tls-verify-depth", "1"), true),
-        (("proxy-ssl-verify", "off"), true),
+        (("proxy-ssl-verify", "off"), false),
+        (("proxy-ssl-verify", "on"), true),
         (("cors-allow-origins", "https://example.com"), true),
     ] {
         let mut world = World::new();

@@ -1,6 +1,8 @@
 //! Objects in; the table, statuses and wanted objects out.
 
 mod gateways;
+mod growth;
+mod guards;
 mod ingresses;
 
 use crate::control::{Cluster, Task};
@@ -94,6 +96,10 @@ impl World {
         written.unwrap_or_else(|| object.value())["status"].take()
     }
 
+    fn reasons(&self, key: &Key) -> Vec<&'static str> {
+        self.plan.warnings(key, self).iter().map(|warning| warning.reason).collect()
+    }
+
     fn references(&self) -> Vec<String> {
         self.plan.references().map(Key::to_string).collect()
     }
@@ -115,6 +121,7 @@ impl World {
             Filter::Respond(status) => Some(status.as_str()),
             Filter::Redirect(redirect) => Some(redirect.status.as_str()),
             Filter::BasicAuth(_) => Some("401"),
+            Filter::Answer(answer) => Some(answer.status.as_str()),
             _ => None,
         });
         let backend = || Some(entry.rule.backends.first()?.upstream.as_ref()?.service.to_string());

@@ -1,22 +1,33 @@
 //! The annotations of ingress-nginx, in that controller's meaning. Errors are phrases for an event.
 
-use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, is_acme, is_exact};
-use crate::json::Fields;
+mod auth;
+mod foreign;
+mod snippet;
+mod template;
+mod unknown;
+
+pub(super) use snippet::Location as SnippetLocation;
+
+use crate::class::{Class, HSTS};
+use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader, is_acme, is_of_controller};
+use crate::json::{Fields, list};
 use crate::problem::Problem;
 use crate::table::{
-    Affinity, BackendTls, BasicAuth, Collection, Condition, Cors, ExternalAuth, Filter, HeaderEdit, Location,
-    PathEdit, Pattern, RateLimit, Redirect, Sources, Timeouts, Trust, UrlPart, ValueMatch,
+    Affinity, BackendTls, Block, Collection, Condition, Cors, Filter, Header, HeaderEdit, Location, Part,
+    PathEdit, Pattern, Place, RateLimit, Redirect, Sources, Test, Timeouts, Trust, ValueMatch, networks,
 };
 use crate::{Name, rate_limit};
-use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
+use foreign::Foreign;
+use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use serde_json::Value;
-use skep_base::cidr::{self, IpNet};
+use skep_object::names::dns1123_subdomain;
 use skep_object::well_known::INGRESS_CLASS;
+use snippet::{Snippet, Snippets};
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
+use unknown::Loss;
 
 /// The namespaces that may use the hosts of an Ingress as well.
 pub(super) const SHARE: &str = "gateway.skep.dev/share-hosts-with";
@@ -26,36 +37,19 @@ const MAX_COPIED: usize = 1024;
 /// Maximum number of captures in a new path.
 const MAX_CAPTURES: usize = 9;
 
-/// An unknown annotation with one of these words may restrict access, or protect the connection to the backend.
-const RESTRICTING: &[&str] = &[
-    "allow",
-    "auth",
-    "deny",
-    "list",
-    "modsecurity",
-    "owasp",
-    "proxy-ssl",
-    "satisfy",
-    "snippet",
-    "source-range",
-];
-/// These have such a word but restrict nothing, by prefix.
-const HARMLESS: &[&str] = &[
-    "auth-always-set-cookie",
-    "auth-cache-",
-    "auth-keepalive",
-    "auth-realm",
-    "auth-request-redirect",
-    "auth-secret-type",
-    "canary-",
-    "cors-",
-    "enable-global-auth",
-    "limit-allowlist",
-    "limit-whitelist",
-    "modsecurity-transaction-id",
-];
-/// These apply to all Ingresses of a host.
-const OF_HOST: &[&str] = &["auth-tls-", "server-snippet"];
+/// Maximum number of further names of a host.
+const MAX_ALIASES: usize = 32;
+
+/// The annotations that apply to all Ingresses of a host.
+const OF_HOST: [&str; 2] = ["auth-tls-secret", "server-snippet"];
+
+/// An Ingress, and what its annotations may refer to.
+pub(super) struct Context<'a, 'r> {
+    pub(super) name: &'a Name,
+    pub(super) input: &'a Value,
+    pub(super) class: Class<'a>,
+    pub(super) reader: &'a mut Reader<'r>,
+}
 
 /// What the annotations of an Ingress ask for.
 #[derive(Debug, Default, PartialEq)]
@@ -63,6 +57,11 @@ pub(super) struct Settings {
     /// Filters that decide about access, and then the others.
     pub(super) guards: Vec<Filter>,
     pub(super) filters: Vec<Filter>,
+    /// Filters for all paths of its hosts, also those of other Ingresses.
+    pub(super) of_host: Vec<Filter>,
+    pub(super) locations: Vec<SnippetLocation>,
+    /// Further names of its first host.
+    pub(super) aliases: Vec<String>,
     pub(super) timeouts: Timeouts,
     pub(super) affinity: Option<Box<Affinity>>,
     pub(super) is_http2: bool,
@@ -84,8 +83,10 @@ pub(super) struct Switches {
     pub(super) is_passthrough: bool,
     pub(super) is_canary: bool,
     pub(super) is_acme: bool,
-    /// Whether an annotation for the whole host is refused.
-    pub(super) closes_hosts: bool,
+    /// Whether its hosts have TLS even without `spec.tls`.
+    pub(super) is_secure: bool,
+    /// Whether it has an annotation for the whole host. If the Ingress is refused, so is the host.
+    pub(super) guards_hosts: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -96,67 +97,94 @@ pub(super) struct Canary {
     pub(super) total: u32,
 }
 
-/// The annotations that have not been read yet, without their prefix.
+/// The annotations of ingress-nginx that have not been read yet, without their prefix.
 struct Annotations<'a>(BTreeMap<&'a str, &'a str>);
+
+/// The annotations of an Ingress, and the defaults of its class.
+pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
+    let has = |name: &str| own.get(format!("{NGINX_PREFIX}{name}"));
+    // Annotations that belong together come from the same object.
+    let has_login =
+        has("auth-url").is_some() || has("enable-global-auth").is_some_and(|value| value == "false");
+    let has_list = has("allowlist-source-range").or(has("whitelist-source-range")).is_some();
+    let is_replaced = |key: &str| match key.trim_start_matches(NGINX_PREFIX) {
+        "allowlist-source-range" | "whitelist-source-range" => has_list,
+        "auth-url" | "auth-method" | "auth-response-headers" | "auth-snippet" => has_login,
+        name => has_login && name.starts_with("auth-signin"),
+    };
+    let mut all: Value = class.defaults().filter(|(key, _)| !is_replaced(key)).collect();
+    own.as_object().into_iter().flatten().for_each(|(key, value)| all[key] = value.clone());
+    all
+}
+
+/// Whether an Ingress was written for ingress-nginx, by its own annotations and the name of its class.
+pub(super) fn is_for_nginx(input: &Value) -> bool {
+    let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
+    let mut annotations = input["annotations"].as_object().into_iter().flatten();
+    class.contains("nginx") || annotations.any(|(key, value)| key.starts_with(NGINX_PREFIX) && value != "")
+}
 
 /// Reads the annotations of an Ingress, and adds warnings about the ignored ones. Without settings, the Ingress is refused.
 pub(super) fn read(
-    name: &Name,
-    input: &Value,
+    context: &mut Context<'_, '_>,
+    is_for_nginx: bool,
     warnings: &mut Vec<Problem>,
 ) -> (Switches, Result<Settings, String>) {
-    let all = || input["annotations"].as_object().into_iter().flatten();
-    let nginx =
-        all().filter_map(|(key, value)| Some((key.strip_prefix(NGINX_PREFIX)?, value.as_str()?.trim())));
+    let input = context.input;
+    let all = input["annotations"].as_object().into_iter().flatten();
+    let all = all.filter_map(|(key, value)| Some((&**key, value.as_str()?.trim())));
     // An empty value counts as missing, but an empty list of clients admits nobody.
-    let is_set = |(key, value): &(&str, &str)| !value.is_empty() || key.ends_with("list-source-range");
-    let mut annotations = Annotations(nginx.filter(is_set).collect());
-    // The Ingress API has no redirect to HTTPS, but an Ingress that was written for ingress-nginx expects one.
-    let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
-    let is_for_nginx = class.contains("nginx") || !annotations.0.is_empty();
-    let switches = annotations.switches(is_for_nginx, is_acme(input), &input["spec"]);
-    let settings = annotations.settings(name, input, switches, is_for_nginx).and_then(|settings| {
-        let is_own = |key: &str| {
-            let is_switch = key == ACME && matches!(input["annotations"].text(ACME), "true" | "false");
-            is_switch || key == SHARE || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key)
-        };
-        let own = all().map(|(key, _)| key).filter(|key| key.starts_with(OWN_PREFIX) && !is_own(key));
-        let mut ignored: Vec<String> = own.cloned().collect();
-        for key in annotations.0.keys() {
-            if annotations.may_restrict(key) {
-                return Err(format!(
-                    "{NGINX_PREFIX}{key} is not supported and may restrict access; remove it"
-                ));
-            }
-            ignored.push(format!("{NGINX_PREFIX}{key}"));
+    let all = all.filter(|(key, value)| !value.is_empty() || key.ends_with("list-source-range"));
+    let (mut nginx, mut others, mut ignored) = (Annotations(BTreeMap::new()), BTreeMap::new(), Vec::new());
+    for (key, value) in all {
+        let is_own = key == ACME && matches!(value, "true" | "false")
+            || [SHARE, HSTS].contains(&key)
+            || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key);
+        match key.strip_prefix(NGINX_PREFIX) {
+            Some(name) => _ = nginx.0.insert(name, value),
+            None if is_of_controller(key) => _ = others.insert(key, value),
+            None if key.starts_with(OWN_PREFIX) && !is_own => ignored.push(key.to_owned()),
+            None => {}
         }
-        if switches.is_canary && !settings.guards.is_empty() {
-            let message = "A canary has the authentication, source ranges, rate limits and CORS of its main Ingress; set them there";
-            warnings.push(Problem::new("AnnotationIgnored", message.to_owned()));
+    }
+    let (mut foreign, mut snippets) = (Foreign::new(&mut others), Snippets::default());
+    let middlewares = foreign.add_middlewares(&mut others, context);
+    let switches = nginx.switches(is_for_nginx, foreign.is_secure, input);
+    let settings = middlewares.and_then(|()| {
+        let settings = nginx.settings(context, switches, is_for_nginx, foreign, &mut snippets)?;
+        let rest = nginx.0.iter().map(|(name, value)| (format!("{NGINX_PREFIX}{name}"), value));
+        for (key, value) in rest.chain(others.iter().map(|(key, value)| ((*key).to_owned(), value))) {
+            match unknown::loss(&key, value, |name| nginx.0.get(name).copied()) {
+                Loss::Nothing => {}
+                Loss::Feature => ignored.push(key),
+                Loss::Protection => return Err(format!("{key} is not supported and may restrict access; replace or remove it")),
+            }
+        }
+        let mut warn = |message: String| warnings.push(Problem::new("AnnotationIgnored", message));
+        if switches.is_canary && !settings.guards.is_empty() && has_own_guards(context) {
+            warn("A canary has the authentication, source ranges, rate limits and CORS of its main Ingress; set them there".to_owned());
         }
         if !ignored.is_empty() {
-            let message = format!(
-                "These annotations are unknown, invalid or without effect; change or remove them: {}",
-                ignored.join(", ")
-            );
-            warnings.push(Problem::new("AnnotationIgnored", message));
+            warn(format!("These annotations are unknown, invalid or without effect; change or remove them: {}", ignored.join(", ")));
+        }
+        if !snippets.ignored.is_empty() {
+            warn(format!("These directives of snippets have no effect; remove them: {}", snippets.ignored.join(", ")));
         }
         Ok(settings)
     });
     (switches, settings)
 }
 
+/// Whether an Ingress has further annotations than those of a canary and of its class.
+fn has_own_guards(context: &Context<'_, '_>) -> bool {
+    let mut annotations = context.input["annotations"].as_object().into_iter().flatten();
+    annotations.any(|(key, value)| {
+        !key.contains("/canary") && key != INGRESS_CLASS && context.class.0.get(key) != Some(value)
+    })
+}
+
 fn invalid(key: &str, text: &str, wanted: &str) -> String {
     format!("{NGINX_PREFIX}{key} is {text:?}; it must be {wanted}")
-}
-
-fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
-}
-
-fn networks(text: &str) -> Option<Vec<IpNet>> {
-    let network = |item: &str| cidr::parse(item).or_else(|| item.parse::<IpAddr>().ok().map(IpNet::from));
-    list(text).map(network).collect::<Option<Vec<_>>>().filter(|networks| !networks.is_empty())
 }
 
 /// A size in the syntax of nginx.
@@ -209,41 +237,22 @@ fn rewrite(target: &str) -> Option<Filter> {
     redirect_to(&format!("{scheme}://{authority}"), StatusCode::FOUND, Some(edit(path)?))
 }
 
-/// Whether a snippet only sets headers that the gateway sends to a server of authentication anyway.
-fn is_redundant(snippet: &str) -> bool {
-    let known = ["X-Forwarded-Host $http_host", "X-Forwarded-Method $request_method"];
-    let mut commands = snippet.split(';').map(str::trim).filter(|command| !command.is_empty());
-    commands
-        .all(|command| command.strip_prefix("proxy_set_header ").is_some_and(|rest| known.contains(&rest)))
-}
-
-/// The URL of `auth-signin`, with a parameter that leads back to the request.
-fn sign_in(text: &str, parameter: &str) -> Option<Vec<UrlPart>> {
-    let variables = [
-        ("scheme", UrlPart::Scheme),
-        ("pass_access_scheme", UrlPart::Scheme),
-        ("request_method", UrlPart::Method),
-        ("host", UrlPart::Host),
-        ("http_host", UrlPart::Host),
-        ("best_http_host", UrlPart::Host),
-        ("request_uri", UrlPart::Target),
-        ("escaped_request_uri", UrlPart::EscapedTarget),
-    ];
-    let mut text = text.to_owned();
-    if !text.contains(&format!("?{parameter}=")) && !text.contains(&format!("&{parameter}=")) {
-        let separator = if text.contains('?') { '&' } else { '?' };
-        text += &format!("{separator}{parameter}=$scheme://$http_host$escaped_request_uri");
+/// The filter for the header `Strict-Transport-Security`.
+fn hsts(input: &Value) -> Result<Option<Filter>, String> {
+    let Some(text) = input["annotations"][HSTS].as_str().map(str::trim).filter(|text| !text.is_empty())
+    else {
+        return Ok(None);
+    };
+    if !text.starts_with("max-age=") || text.len() > MAX_COPIED || plain(text).is_none() {
+        return Err(format!("{HSTS} is {text:?}; write it like \"max-age=31536000; includeSubDomains\""));
     }
-    HeaderValue::from_str(&text).ok()?;
-    let mut pieces = text.split('$');
-    let mut parts = vec![UrlPart::Text(pieces.next()?.to_owned())];
-    for piece in pieces {
-        let end = piece.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
-        let (name, rest) = piece.split_at(end.unwrap_or(piece.len()));
-        let (_, part) = variables.iter().find(|(known, _)| *known == name)?;
-        parts.extend([part.clone(), UrlPart::Text(rest.to_owned())]);
-    }
-    Some(parts)
+    let (name, value) = (http::header::STRICT_TRANSPORT_SECURITY, [Part::Text(text.to_owned())].into());
+    let header = Filter::Header(Arc::new(Header { name, value, place: Place::Response }));
+    Ok(Some(Block::filter(
+        Some(Test::Equals([Part::Scheme].into(), "https".to_owned())),
+        false,
+        vec![header],
+    )))
 }
 
 impl<'a> Annotations<'a> {
@@ -290,32 +299,20 @@ impl<'a> Annotations<'a> {
         self.count(key).map(|seconds| Duration::from_secs(seconds.into()))
     }
 
-    /// Whether an annotation that is not supported may restrict access, or protect the connection to the backend.
-    fn may_restrict(&self, key: &str) -> bool {
-        let value = |key: &str| self.0.get(key).copied().unwrap_or_default();
-        match key {
-            "satisfy" => value(key) != "all",
-            "enable-modsecurity" | "enable-owasp-core-rules" => value(key) != "false",
-            "auth-snippet" => !is_redundant(value(key)),
-            // Without their Secret, ingress-nginx ignores them.
-            _ if key.starts_with("proxy-ssl-") => !value("proxy-ssl-secret").is_empty(),
-            _ if key.starts_with("auth-tls-") => {
-                let verifies =
-                    value("auth-tls-verify-client") != "off" || !value("auth-tls-match-cn").is_empty();
-                verifies && !value("auth-tls-secret").is_empty()
-            }
-            _ if HARMLESS.iter().any(|prefix| key.starts_with(prefix)) => false,
-            _ => RESTRICTING.iter().any(|word| key.contains(word)),
-        }
+    fn snippet(&mut self, key: &str, snippets: &mut Snippets) -> Result<Snippet, String> {
+        snippets
+            .read(self.take(key).unwrap_or_default())
+            .map_err(|fault| format!("{NGINX_PREFIX}{key} {fault}"))
     }
 
-    fn switches(&mut self, is_for_nginx: bool, is_acme: bool, spec: &Value) -> Switches {
+    fn switches(&mut self, is_for_nginx: bool, is_secure: bool, input: &Value) -> Switches {
+        let (spec, is_acme) = (&input["spec"], is_acme(input));
         let mut paths = spec.items("rules").iter().flat_map(|rule| rule["http"].items("paths"));
         let rewrites =
             self.0.get("rewrite-target").is_some_and(|target| paths.any(|one| one["path"] != *target));
-        let is_of_host = |key: &&&str| OF_HOST.iter().any(|prefix| key.starts_with(prefix));
+        // The Ingress API has no redirect to HTTPS, but an Ingress that was written for ingress-nginx expects one.
         let redirects = self.switch("ssl-redirect").unwrap_or(is_for_nginx || is_acme);
-        let is_forced = self.switch("force-ssl-redirect") == Some(true);
+        let is_forced = self.switch("force-ssl-redirect") == Some(true) || is_secure;
         Switches {
             uses_regex: self.switch("use-regex") == Some(true) || rewrites,
             redirects: (is_forced || !redirects).then_some(is_forced),
@@ -323,23 +320,73 @@ impl<'a> Annotations<'a> {
             is_passthrough: self.switch("ssl-passthrough") == Some(true),
             is_canary: self.switch("canary") == Some(true),
             is_acme,
-            closes_hosts: self.0.keys().filter(is_of_host).any(|key| self.may_restrict(key)),
+            is_secure,
+            guards_hosts: OF_HOST.iter().any(|key| self.0.contains_key(key)),
         }
+    }
+
+    /// The filters that decide about access, in the order of nginx. Preflight requests come without credentials.
+    fn guards(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        snippets: &mut Snippets,
+    ) -> Result<Vec<Filter>, String> {
+        let (mut sources, limits, cors) = (self.sources()?, self.rate_limits()?, self.cors()?);
+        let mut logins: Vec<Filter> =
+            self.basic_auth(context)?.into_iter().chain(self.external_auth(context, snippets)?).collect();
+        if logins.len() <= 1
+            && self.tuning("satisfy", |text| (text == "any").then_some(())).is_some()
+            && !logins.is_empty()
+            && !sources.allowed.is_empty()
+        {
+            // Clients of the list need no login, but must not forge the headers of one.
+            let forged = logins.iter().flat_map(|login| match login {
+                Filter::ExternalAuth(auth) => &auth.response_headers[..],
+                _ => &[],
+            });
+            let remove = Filter::RequestHeaders(Box::new(HeaderEdit {
+                remove: forged.cloned().collect(),
+                ..HeaderEdit::default()
+            }));
+            let listed = Test::From(Arc::new(Sources {
+                allowed: std::mem::take(&mut sources.allowed),
+                denied: Vec::new(),
+            }));
+            logins = Block::of(vec![remove, Block::filter(Some(listed), true, logins)]).into_iter().collect();
+        }
+        let sources = (sources != Sources::default()).then(|| Filter::Sources(Arc::new(sources)));
+        Ok(sources
+            .into_iter()
+            .chain(limits)
+            .chain(rate_limit::filters(context.input)?)
+            .chain(cors)
+            .chain(logins)
+            .collect())
     }
 
     fn settings(
         &mut self,
-        name: &Name,
-        input: &Value,
+        context: &mut Context<'_, '_>,
         switches: Switches,
         is_for_nginx: bool,
+        foreign: Foreign,
+        snippets: &mut Snippets,
     ) -> Result<Settings, String> {
-        // Preflight requests come without credentials.
-        let mut guards: Vec<Filter> = self.sources()?.into_iter().chain(self.rate_limits()?).collect();
-        guards.extend(rate_limit::filters(input)?);
-        guards.extend(
-            [self.cors()?, self.basic_auth(name)?, self.external_auth(&input["spec"])?].into_iter().flatten(),
-        );
+        let mut server = self.snippet("server-snippet", snippets)?;
+        let mut own = self.snippet("configuration-snippet", snippets)?;
+        let of_host = self.client_certificate(context)?.into_iter().chain(server.take_filters()).collect();
+        let early =
+            hsts(context.input)?.into_iter().chain(own.take_guards()).chain(foreign.filters).collect();
+        let guards = Block::of(early).into_iter().chain(self.guards(context, snippets)?).collect();
+        let hash = self.tuning("upstream-hash-by", |text| {
+            snippets.variables.read(text).ok().filter(|_| text.len() <= MAX_COPIED)
+        });
+        let aliases = self.tuning("server-alias", |text| {
+            let is_host =
+                |name: &str| dns1123_subdomain(name.strip_prefix("*.").unwrap_or(name), false).is_empty();
+            let names: Vec<String> = list(text).take(MAX_ALIASES + 1).map(str::to_owned).collect();
+            (names.len() <= MAX_ALIASES && names.iter().all(|name| is_host(name))).then_some(names)
+        });
         let limit = self.tuning("proxy-body-size", size).filter(|bytes| *bytes > 0);
         let host = self.parsed("upstream-vhost", "a host name", plain)?;
         let prefix = self.tuning("x-forwarded-prefix", plain).map(|prefix| {
@@ -359,6 +406,8 @@ impl<'a> Annotations<'a> {
             collection.map(Filter::CollectBody),
             host.map(Filter::RewriteHost),
             prefix,
+            hash.map(Filter::HashBy),
+            Block::of(own.late),
             redirect,
         ];
         let protocol = |text: &str| match &*text.to_ascii_uppercase() {
@@ -381,6 +430,9 @@ impl<'a> Annotations<'a> {
         Ok(Settings {
             guards,
             filters: filters.into_iter().flatten().collect(),
+            of_host,
+            locations: server.locations.into_iter().chain(own.locations).collect(),
+            aliases: aliases.unwrap_or_default(),
             timeouts: Timeouts {
                 connect: self.seconds("proxy-connect-timeout"),
                 idle: read.max(send.filter(|send| read.is_some() || *send > Timeouts::HEAD)),
@@ -388,7 +440,8 @@ impl<'a> Annotations<'a> {
             },
             affinity: self.affinity(),
             is_http2,
-            tls: (is_tls || switches.is_passthrough).then(|| Arc::new(unchecked())),
+            tls: (is_tls || foreign.has_tls_backend || switches.is_passthrough)
+                .then(|| Arc::new(unchecked())),
             rewrite: self.parsed(
                 "rewrite-target",
                 "a path or URL of at most 1 KiB, with up to nine of $1 to $9",
@@ -400,14 +453,11 @@ impl<'a> Annotations<'a> {
         })
     }
 
-    fn sources(&mut self) -> Result<Option<Filter>, String> {
+    fn sources(&mut self) -> Result<Sources, String> {
         let mut read = |key| self.parsed(key, "a list of addresses and CIDRs", networks);
         let (allowed, older) = (read("allowlist-source-range")?, read("whitelist-source-range")?);
         let (allowed, denied) = (allowed.or(older), read("denylist-source-range")?);
-        Ok((allowed.is_some() || denied.is_some()).then(|| {
-            let (allowed, denied) = (allowed.unwrap_or_default(), denied.unwrap_or_default());
-            Filter::Sources(Arc::new(Sources { allowed, denied }))
-        }))
+        Ok(Sources { allowed: allowed.unwrap_or_default(), denied: denied.unwrap_or_default() })
     }
 
     fn rate_limits(&mut self) -> Result<Vec<Filter>, String> {
@@ -446,56 +496,6 @@ impl<'a> Annotations<'a> {
             exposed,
             credentials: self.switch("cors-allow-credentials") != Some(false) && !is_any,
             max_age: self.count("cors-max-age").unwrap_or(1_728_000),
-        }))))
-    }
-
-    fn basic_auth(&mut self, ingress: &Name) -> Result<Option<Filter>, String> {
-        if self.parsed("auth-type", "basic", |text| (text == "basic").then_some(()))?.is_none() {
-            return Ok(None);
-        }
-        let text = self.take("auth-secret").unwrap_or_default();
-        let (namespace, name) = text.split_once('/').unwrap_or((&ingress.namespace, text));
-        if name.is_empty() || namespace != &*ingress.namespace {
-            return Err(invalid("auth-secret", text, "a Secret in the namespace of the Ingress"));
-        }
-        let is_map = |text: &str| ["auth-file", "auth-map"].contains(&text).then_some(text == "auth-map");
-        let is_map = self.parsed("auth-secret-type", "auth-file or auth-map", is_map)?.unwrap_or_default();
-        let realm = self.take("auth-realm").unwrap_or_default();
-        let challenge = format!("Basic realm=\"{}\"", realm.replace(['"', '\\'], "")).parse();
-        let challenge = challenge.map_err(|_| invalid("auth-realm", realm, "one line of text"))?;
-        Ok(Some(Filter::BasicAuth(Arc::new(BasicAuth {
-            secret: Name::new(namespace, name),
-            is_map,
-            challenge,
-        }))))
-    }
-
-    fn external_auth(&mut self, spec: &Value) -> Result<Option<Filter>, String> {
-        // The client must not choose the server.
-        let is_fixed = spec.items("rules").iter().all(|rule| is_exact(rule.text("host")))
-            && !spec.items("rules").is_empty();
-        let server = |text: &str| {
-            let variables = ["://$host/", "://$http_host/", "://$best_http_host/"];
-            let own = variables.into_iter().find(|variable| is_fixed && text.contains(variable));
-            Some((url(&own.map_or(text.to_owned(), |own| text.replacen(own, "://host/", 1)))?, own.is_some()))
-        };
-        let wanted = "a URL of HTTP or HTTPS whose only variable is $host, in an Ingress without wildcards";
-        let Some((url, is_at_own_host)) = self.parsed("auth-url", wanted, server)? else {
-            return Ok(None);
-        };
-        let names =
-            |text: &str| list(text).map(|name| name.parse().ok()).collect::<Option<Vec<HeaderName>>>();
-        let parameter = self.take("auth-signin-redirect-param").unwrap_or("rd");
-        let wanted =
-            "a URL with no other variables than $scheme, $host, $request_uri and $escaped_request_uri";
-        Ok(Some(Filter::ExternalAuth(Arc::new(ExternalAuth {
-            url,
-            is_at_own_host,
-            method: self.value("auth-method", "a method")?.unwrap_or(Method::GET),
-            response_headers: self
-                .parsed("auth-response-headers", "a list of names", names)?
-                .unwrap_or_default(),
-            sign_in: self.parsed("auth-signin", wanted, |text| sign_in(text, parameter))?,
         }))))
     }
 

@@ -1,0 +1,188 @@
+//! The annotations by which clients are authenticated: by passwords, by another server, or by certificates.
+
+use super::snippet::Snippets;
+use super::{Annotations, Context, invalid, plain, url};
+use crate::Name;
+use crate::class::{AUTH_SERVERS, SHARED_SECRETS};
+use crate::inputs::{NGINX_PREFIX, is_exact};
+use crate::json::{Fields, list};
+use crate::services::{SHARE_SERVICE, service_named};
+use crate::table::{
+    BasicAuth, ClientCertificate, Demand, ExternalAuth, Filter, Part, Pattern, Place, Template, Upstream,
+};
+use http::{HeaderName, Method, Uri};
+use std::sync::Arc;
+
+/// The paths at which Authelia, authentik, oauth2-proxy, Tinyauth and Vouch give their verdicts. A GET request there changes nothing, so
+/// any Ingress may have it sent anywhere.
+const VERDICTS: &str = "/akprox/auth/nginx /api/auth/nginx /api/authz/auth-request /api/authz/auth-request/basic /api/verify /auth \
+    /oauth2/auth /outpost.goauthentik.io/auth/nginx /validate /verify";
+
+/// Each is compared with each header of each request.
+const MAX_COPIED_HEADERS: usize = 500;
+
+impl Annotations<'_> {
+    /// The Secret that an annotation names.
+    fn secret(&mut self, key: &str, context: &Context<'_, '_>) -> Result<Name, String> {
+        let (text, own) = (self.take(key).unwrap_or_default(), &*context.name.namespace);
+        let (namespace, name) = text.split_once('/').unwrap_or((own, text));
+        let secret = Name::new(namespace, name);
+        if name.is_empty() || namespace != own && !context.class.shares(&secret) {
+            let wanted = format!(
+                "a Secret in the namespace of the Ingress, or one that {SHARED_SECRETS} of the IngressClass lists"
+            );
+            return Err(invalid(key, text, &wanted));
+        }
+        Ok(secret)
+    }
+
+    pub(super) fn basic_auth(&mut self, context: &Context<'_, '_>) -> Result<Option<Filter>, String> {
+        if self.parsed("auth-type", "basic", |text| (text == "basic").then_some(()))?.is_none() {
+            return Ok(None);
+        }
+        let secret = self.secret("auth-secret", context)?;
+        let is_map = |text: &str| ["auth-file", "auth-map"].contains(&text).then_some(text == "auth-map");
+        let is_map = self.parsed("auth-secret-type", "auth-file or auth-map", is_map)?.unwrap_or_default();
+        let realm = self.take("auth-realm").unwrap_or_default();
+        let auth = BasicAuth::new(secret, is_map, realm)
+            .ok_or_else(|| invalid("auth-realm", realm, "one line of text"))?;
+        Ok(Some(Filter::BasicAuth(Arc::new(auth))))
+    }
+
+    pub(super) fn client_certificate(&mut self, context: &Context<'_, '_>) -> Result<Option<Filter>, String> {
+        // Without their Secret, ingress-nginx ignores the others.
+        if !self.0.contains_key("auth-tls-secret") {
+            return Ok(None);
+        }
+        let demand = |text: &str| match text {
+            "on" => Some(Some(Demand::Valid)),
+            "optional" => Some(Some(Demand::ValidOrNone)),
+            "optional_no_ca" => Some(Some(Demand::Nothing)),
+            "off" => Some(None),
+            _ => None,
+        };
+        let demand = self.parsed("auth-tls-verify-client", "on, off, optional or optional_no_ca", demand)?;
+        let subject =
+            self.parsed("auth-tls-match-cn", "a regular expression", |text| Pattern::new(text).ok())?;
+        let error_page = self.tuning("auth-tls-error-page", |text| url(text).and(plain(text)));
+        let depth = self.count("auth-tls-verify-depth").filter(|depth| *depth > 0).unwrap_or(1);
+        let is_passed = self.switch("auth-tls-pass-certificate-to-upstream") == Some(true);
+        let Some(demand) =
+            demand.unwrap_or(Some(Demand::Valid)).or(subject.is_some().then_some(Demand::Valid))
+        else {
+            self.take("auth-tls-secret");
+            return Ok(None);
+        };
+        let secret = self.secret("auth-tls-secret", context)?;
+        Ok(Some(Filter::ClientCertificate(Arc::new(ClientCertificate {
+            secret,
+            demand,
+            depth,
+            subject,
+            error_page,
+            is_passed,
+        }))))
+    }
+
+    pub(super) fn external_auth(
+        &mut self,
+        context: &mut Context<'_, '_>,
+        snippets: &mut Snippets,
+    ) -> Result<Option<Filter>, String> {
+        let Some(text) = self.take("auth-url") else { return Ok(None) };
+        let mut snippet = self.snippet("auth-snippet", snippets)?;
+        let headers = snippet.take_filters().into_iter().map(|filter| match filter {
+            Filter::Header(header) if header.place == Place::Request => Some(header),
+            _ => None,
+        });
+        let headers = headers.collect::<Option<_>>().filter(|_| snippet.locations.is_empty());
+        let headers = headers
+            .ok_or(format!("{NGINX_PREFIX}auth-snippet may only set variables and headers of the request"))?;
+
+        // The client must not choose the server.
+        let rules = context.input["spec"].items("rules");
+        let is_fixed = !rules.is_empty() && rules.iter().all(|rule| is_exact(rule.text("host")));
+        let wanted =
+            "a URL of HTTP or HTTPS with a fixed host, or with $host in an Ingress without wildcards";
+        let (server, is_at_own_host, target) =
+            split(text, is_fixed).ok_or_else(|| invalid("auth-url", text, wanted))?;
+        let target_parts = snippets
+            .variables
+            .read_line(&target)
+            .map_err(|fault| format!("{NGINX_PREFIX}auth-url {fault}"))?;
+        let method = self.value("auth-method", "a method")?.unwrap_or(Method::GET);
+        let path = target.split('?').next().unwrap_or_default();
+        let is_open = matches!(method, Method::GET | Method::HEAD)
+            && VERDICTS.split(' ').any(|known| known == path)
+            || context.class.trusts_server(server.host().unwrap_or_default());
+        let service = service(&server, is_open, context)?.filter(|_| !is_at_own_host);
+
+        let names = |text: &str| {
+            list(text)
+                .map(|name| name.parse().ok())
+                .collect::<Option<Vec<HeaderName>>>()
+                .filter(|names| names.len() <= MAX_COPIED_HEADERS)
+        };
+        Ok(Some(Filter::ExternalAuth(Arc::new(ExternalAuth {
+            server,
+            is_at_own_host,
+            service,
+            may_be_private: is_open,
+            method,
+            target: target_parts,
+            headers,
+            response_headers: self
+                .parsed("auth-response-headers", "a list of up to 500 names", names)?
+                .unwrap_or_default(),
+            sign_in: self.sign_in(snippets)?,
+        }))))
+    }
+
+    /// The URL of `auth-signin`, with a parameter that leads back to the request.
+    fn sign_in(&mut self, snippets: &Snippets) -> Result<Option<Template>, String> {
+        let parameter = self.take("auth-signin-redirect-param").unwrap_or("rd");
+        let Some(mut text) = self.take("auth-signin").map(str::to_owned) else { return Ok(None) };
+        if !text.contains(&format!("?{parameter}=")) && !text.contains(&format!("&{parameter}=")) {
+            let separator = if text.contains('?') { '&' } else { '?' };
+            text += &format!("{separator}{parameter}=$scheme://$http_host$escaped_request_uri");
+        }
+        // The way back needs the port.
+        let mut variables = snippets.variables.clone();
+        variables.0.insert("host".to_owned(), Part::Authority);
+        variables.read_line(&text).map(Some).map_err(|fault| format!("{NGINX_PREFIX}auth-signin {fault}"))
+    }
+}
+
+/// The origin of a URL, whether that stands for the host of the request, and the rest.
+fn split(text: &str, may_be_own: bool) -> Option<(Uri, bool, String)> {
+    let (scheme, rest) = text.split_once("://")?;
+    let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let is_own = may_be_own && ["$host", "$http_host", "$best_http_host"].contains(&authority);
+    let origin = url(&format!("{scheme}://{}", if is_own { "host.invalid" } else { authority }))?;
+    let target = format!("{}{target}", if target.starts_with('/') { "" } else { "/" });
+    target.bytes().all(|byte| byte.is_ascii_graphic()).then_some((origin, is_own, target))
+}
+
+/// The port of a Service that a server's name stands for. The gateway's requests pass the network policies that admit the gateway, so
+/// unless `is_open`, a server in the cluster must be of the same namespace or consent.
+fn service(server: &Uri, is_open: bool, context: &mut Context<'_, '_>) -> Result<Option<Upstream>, String> {
+    let host = server.host().unwrap_or_default();
+    let number = server.port_u16().unwrap_or(if server.scheme_str() == Some("https") { 443 } else { 80 });
+    let named = service_named(host).and_then(|name| Some((context.reader.service(&name).ok()?, name)));
+    let named = named.filter(|(service, _)| service.external_name.is_none());
+    let is_private = host.contains(".svc")
+        || host.trim_matches(['[', ']']).parse().is_ok_and(|address| !ExternalAuth::is_public(address));
+    let is_allowed = match &named {
+        Some((service, name)) => {
+            name.namespace == context.name.namespace || service.is_shared_with(&context.name.namespace)
+        }
+        None => !is_private,
+    };
+    if !is_open && !is_allowed {
+        return Err(format!(
+            "{NGINX_PREFIX}auth-url leads to {host}, which is no Service of this namespace; list the namespace in the annotation \
+             {SHARE_SERVICE} of that Service, or the host in {AUTH_SERVERS} of the IngressClass"
+        ));
+    }
+    Ok(named.and_then(|(service, name)| Some(Upstream::of(name, &service.port(&number.into(), "TCP")?.name))))
+}

@@ -1,0 +1,154 @@
+//! The annotations of other controllers than ingress-nginx that the gateway fulfils. Errors are phrases for an event.
+
+use super::Context;
+use crate::json::{Fields, list};
+use crate::table::{BasicAuth, Block, Filter, Header, Part, Pattern, Place, Sources, Test, networks};
+use crate::{Kind, Name};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
+/// The Middlewares of one Ingress, with those of chains.
+const MAX_MIDDLEWARES: usize = 16;
+/// The prefixes of one `stripPrefix`, and the length of each.
+const MAX_PREFIXES: (usize, usize) = (8, 256);
+
+/// What these annotations ask for.
+#[derive(Default)]
+pub(super) struct Foreign {
+    /// Whether the Ingress is served by HTTPS, and HTTP is redirected.
+    pub(super) is_secure: bool,
+    /// Whether the backend speaks TLS.
+    pub(super) has_tls_backend: bool,
+    pub(super) filters: Vec<Filter>,
+}
+
+impl Foreign {
+    /// Takes the annotations that say where TLS is used.
+    pub(super) fn new(annotations: &mut BTreeMap<&str, &str>) -> Self {
+        let mut foreign = Foreign::default();
+        annotations.retain(|key, value| {
+            let is_secure = |point| matches!(point, "websecure" | "https");
+            match (key.split_once('/').unwrap_or_default().1, &*value.to_ascii_lowercase()) {
+                ("ssl-redirect" | "force-ssl-redirect" | "redirect-to-https" | "router.tls", "true")
+                | ("ingress.allow-http", "false") => foreign.is_secure = true,
+                ("ssl-redirect" | "force-ssl-redirect" | "redirect-to-https" | "router.tls", "false") => {}
+                ("router.entrypoints", points)
+                    if list(points).all(|one| is_secure(one) || matches!(one, "web" | "http")) =>
+                {
+                    foreign.is_secure |= list(points).all(is_secure);
+                }
+                ("protocol" | "service.serversscheme", scheme @ ("http" | "https")) => {
+                    foreign.has_tls_backend = scheme == "https"
+                }
+                _ => return true,
+            }
+            false
+        });
+        foreign
+    }
+
+    /// Takes the annotation with Traefik's Middlewares.
+    pub(super) fn add_middlewares(
+        &mut self,
+        annotations: &mut BTreeMap<&str, &str>,
+        context: &mut Context<'_, '_>,
+    ) -> Result<(), String> {
+        let mut room = MAX_MIDDLEWARES;
+        let mut references = list(annotations.remove(MIDDLEWARES).unwrap_or_default());
+        let outcome = references.try_for_each(|one| self.add(one, None, context, &mut room));
+        outcome.map_err(|fault| {
+            format!(
+                "{MIDDLEWARES} may restrict access, and {fault}; use the annotations of ingress-nginx instead"
+            )
+        })
+    }
+
+    /// Adds a Middleware by its reference, which in a chain may be a name in a namespace.
+    fn add(
+        &mut self,
+        reference: &str,
+        namespace: Option<&str>,
+        context: &mut Context<'_, '_>,
+        room: &mut usize,
+    ) -> Result<(), String> {
+        *room = room.checked_sub(1).ok_or(format!("it has more than {MAX_MIDDLEWARES} Middlewares"))?;
+        // Traefik joins namespace and name with a dash. Of several that fit, the oldest counts.
+        let names: Vec<Name> = match (reference.strip_suffix("@kubernetescrd"), namespace) {
+            (Some(joined), _) => joined
+                .match_indices('-')
+                .take(32)
+                .map(|(at, _)| Name::new(&joined[..at], &joined[at + 1..]))
+                .collect(),
+            (None, namespace) => {
+                namespace.map(|namespace| Name::new(namespace, reference)).into_iter().collect()
+            }
+        };
+        let found =
+            names.into_iter().filter_map(|name| Some((context.reader.get(Kind::Middleware, &name)?, name)));
+        let found = found.min_by_key(|(input, _)| crate::inputs::created(input));
+        let (input, name) =
+            found.ok_or(format!("{reference} is no Middleware of traefik.io in this cluster"))?;
+        for (kind, spec) in input["spec"].as_object().into_iter().flatten() {
+            if kind == "chain" {
+                for link in spec.items("middlewares") {
+                    self.add(
+                        link.text("name"),
+                        Some(link.text_or("namespace", &name.namespace)),
+                        context,
+                        room,
+                    )?;
+                }
+            } else if self.add_kind(kind, spec, &name).is_none() {
+                return Err(format!("the Middleware {name} has `{kind}` in a form that is not supported"));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_kind(&mut self, kind: &str, spec: &Value, name: &Name) -> Option<()> {
+        let has_only = |fields: &[&str]| {
+            spec.as_object().is_some_and(|all| all.keys().all(|key| fields.contains(&&**key)))
+        };
+        match kind {
+            "compress" => {}
+            "redirectScheme" if spec["scheme"] == "https" && spec.text_or("port", "443") == "443" => {
+                self.is_secure = true
+            }
+            "ipAllowList" | "ipWhiteList" if has_only(&["sourceRange"]) => {
+                let allowed = networks(&spec.texts("sourceRange").join(","))?;
+                self.filters.push(Filter::Sources(Arc::new(Sources { allowed, denied: Vec::new() })));
+            }
+            "basicAuth" if has_only(&["secret", "realm", "removeHeader"]) => {
+                let secret = Name::new(&name.namespace, spec["secret"].as_str()?);
+                self.filters.push(Filter::BasicAuth(Arc::new(BasicAuth::new(
+                    secret,
+                    false,
+                    spec.text("realm"),
+                )?)));
+            }
+            "stripPrefix" if spec.items("prefixes").len() <= MAX_PREFIXES.0 => {
+                for prefix in spec.texts("prefixes") {
+                    let prefix = Some(prefix).filter(|prefix| prefix.len() <= MAX_PREFIXES.1)?;
+                    let pattern = Pattern::new(&format!("^({})/?(.*)", regex::escape(prefix))).ok()?;
+                    let rest =
+                        [Part::Text("/".to_owned()), Part::Capture(2), Part::BeforeQuery("?"), Part::Query];
+                    let told = Header {
+                        name: "x-forwarded-prefix".parse().ok()?,
+                        value: [Part::Capture(1)].into(),
+                        place: Place::Request,
+                    };
+                    let filters = vec![Filter::RewriteTarget(rest.into()), Filter::Header(Arc::new(told))];
+                    self.filters.push(Block::filter(
+                        Some(Test::Matches([Part::Path].into(), pattern)),
+                        false,
+                        filters,
+                    ));
+                }
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,103 @@
+//! Services as backends.
+
+use crate::json::{Fields, list};
+use crate::{Name, Problem};
+use serde_json::{Value, json};
+
+/// The annotation of a Service with the namespaces whose Ingresses may send requests to it, or `*`.
+pub(crate) const SHARE_SERVICE: &str = "gateway.skep.dev/share-with";
+
+/// What the plan knows of a Service.
+pub(crate) struct Service {
+    pub(crate) ports: Vec<ServicePort>,
+    /// The name for which it stands. That could lead to any address that the gateway reaches, also in other namespaces (CVE-2021-25740).
+    pub(crate) external_name: Option<String>,
+    shares: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct ServicePort {
+    pub(crate) name: String,
+    pub(crate) number: u16,
+    /// The number of `targetPort`.
+    pub(crate) target: Option<u16>,
+    protocol: String,
+    application: String,
+}
+
+impl ServicePort {
+    pub(crate) fn is_http2(&self) -> bool {
+        matches!(&*self.application, "kubernetes.io/h2c" | "h2c" | "grpc")
+    }
+}
+
+impl Service {
+    /// The form in which a Service is kept.
+    pub(crate) fn reduce(tree: &Value) -> Value {
+        let port = |port: &Value| {
+            let target = port.number::<u16>("targetPort");
+            json!([
+                port.text("name"),
+                port["port"],
+                target,
+                port.text_or("protocol", "TCP"),
+                port.text("appProtocol")
+            ])
+        };
+        let (spec, shares) = (&tree["spec"], tree["metadata"]["annotations"].text(SHARE_SERVICE));
+        let external_name = (spec["type"] == "ExternalName").then(|| spec.text("externalName"));
+        json!([spec.items("ports").iter().map(port).collect::<Value>(), external_name, shares])
+    }
+
+    /// From the text of that form.
+    pub(crate) fn new(name: &Name, reduced: Option<&str>) -> Result<Self, Problem> {
+        let parsed: Option<(Vec<_>, _, _)> = reduced.and_then(|text| serde_json::from_str(text).ok());
+        let (ports, external_name, shares) = parsed.ok_or_else(|| {
+            Problem::new(
+                "BackendNotFound",
+                format!("The Service {name} does not exist; create it or correct the name"),
+            )
+        })?;
+        let port = |(name, number, target, protocol, application)| ServicePort {
+            name,
+            number,
+            target,
+            protocol,
+            application,
+        };
+        Ok(Service { ports: ports.into_iter().map(port).collect(), external_name, shares })
+    }
+
+    /// The first port with a name or a number.
+    pub(crate) fn port(&self, wanted: &Value, protocol: &str) -> Option<&ServicePort> {
+        self.ports
+            .iter()
+            .find(|port| port.protocol == protocol && (*wanted == port.number || *wanted == port.name))
+    }
+
+    /// The same for an Ingress, for which ingress-nginx also accepts the number of a `targetPort`.
+    pub(crate) fn port_or_target(&self, wanted: &Value) -> Option<&ServicePort> {
+        let is_target = |port: &&ServicePort| {
+            port.protocol == "TCP" && port.target.is_some_and(|target| *wanted == target)
+        };
+        self.port(wanted, "TCP").or_else(|| self.ports.iter().find(is_target))
+    }
+
+    pub(crate) fn is_shared_with(&self, namespace: &str) -> bool {
+        list(&self.shares).any(|one| one == "*" || one == namespace)
+    }
+}
+
+pub(crate) fn no_port(service: &Name, wanted: &Value, protocol: &str) -> Problem {
+    Problem::new(
+        "BackendNotFound",
+        format!("The Service {service} has no {protocol} port {wanted}; name one of its ports"),
+    )
+}
+
+/// The Service for which a DNS name may stand: `NAME.NAMESPACE`, with or without `.svc` and the cluster's domain.
+pub(crate) fn service_named(host: &str) -> Option<Name> {
+    let mut labels = host.trim_end_matches('.').split('.');
+    let (name, namespace) = (labels.next()?, labels.next()?);
+    labels.next().is_none_or(|label| label == "svc").then(|| Name::new(namespace, name))
+}

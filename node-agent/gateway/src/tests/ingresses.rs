@@ -1,0 +1,277 @@
+//! Ingresses with their annotations, from the plan to the client.
+
+use super::tls::Authority;
+use super::*;
+use skep_routes::{Plan, pod};
+
+const NGINX: &str = "nginx.ingress.kubernetes.io/";
+
+/// A gateway whose ports of Ingresses are at an address of this process's own.
+struct Site {
+    gateway: Gateway,
+    plan: Plan,
+    _web: Echo,
+}
+
+fn annotations(pairs: &[(&str, &str)]) -> Value {
+    let key = |key: &str| if key.contains('/') { key.to_owned() } else { format!("{NGINX}{key}") };
+    pairs.iter().map(|(name, value)| (key(name), *value)).collect()
+}
+
+impl Site {
+    /// The class has these annotations.
+    async fn new(class: &[(&str, &str)]) -> Self {
+        let [_, high, middle, low] = std::process::id().to_be_bytes();
+        let address = Ipv4Addr::new(127, high | 128, middle, low);
+        let mut gateway = Gateway::with(|options| options.address = address.into(), None);
+        gateway.address = (address, pod::HTTP_PORT).into();
+        let mut site = Site { _web: gateway.echo("web").await, gateway, plan: Plan::default() };
+        site.put(Kind::IngressClass, "/skep", annotations(class), json!({"controller": pod::CONTROLLER}));
+        site.put(Kind::Service, "n/web", json!({}), json!({"ports": [{"port": 80}]}));
+        site
+    }
+
+    fn put(&mut self, kind: Kind, name: &str, annotations: Value, spec: Value) {
+        let (namespace, name) = name.split_once('/').unwrap();
+        let tree = json!({"metadata": {"namespace": namespace, "name": name, "uid": name, "annotations": annotations}, "spec": spec});
+        self.plan.set(kind, &Object::from_value(tree, 1, &[]).unwrap());
+        self.plan.update();
+        self.gateway.server.set_table(self.plan.table().clone());
+        self.gateway.server.listen().unwrap();
+    }
+
+    /// Creates or replaces the Ingress of a host, whose `tls` names no Secret.
+    fn ingress(&mut self, host: &str, pairs: &[(&str, &str)]) {
+        let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "web", "port": {"number": 80}}}});
+        let spec = json!({"ingressClassName": "skep", "tls": [{"hosts": [host]}], "rules": [{"host": host, "http": {"paths": [path]}}]});
+        self.put(Kind::Ingress, &format!("n/{host}"), annotations(pairs), spec);
+    }
+
+    /// The same for the host `site`, without the redirect to HTTPS.
+    fn plain(&mut self, pairs: &[(&str, &str)]) {
+        self.ingress("site", &[pairs, &[("ssl-redirect", "false")]].concat());
+    }
+
+    fn use_https(&mut self) -> &Gateway {
+        self.gateway.address.set_port(pod::HTTPS_PORT);
+        &self.gateway
+    }
+}
+
+#[tokio::test]
+async fn snippets_set_headers_deny_paths_and_redirect() {
+    let mut site = Site::new(&[]).await;
+    let own = r#"more_set_headers "X-User: $request_method"; add_header X-Good 1; add_header X-Any $arg_a always;
+        proxy_set_header X-From $remote_addr; proxy_set_header X-Gone ""; proxy_set_header Upgrade $http_upgrade;
+        if ($request_uri ~* "^/private") { return 403; }  if ($http_x_say) { return 200 "said $http_x_say"; }
+        rewrite ^/old/(.*) https://$host/new/$1 permanent; rewrite ^/v1/(.*) /api/$1 break;"#;
+    let server = "location /metrics { deny all; } location ~* \\.bak$ { return 404; } location = /dav { return 301 $scheme://$host/d; }";
+    site.plain(&[("configuration-snippet", own), ("server-snippet", server)]);
+    let gateway = &site.gateway;
+    let answer = gateway.ask("GET /v1/a?a=b", "X_From: forged\r\nX-Gone: 1\r\n").await;
+    let (seen, names) = (answer.seen(), ["x-user", "x-good", "x-any"]);
+    assert_eq!(
+        (&seen["line"], names.map(|name| answer.header(name))),
+        (&json!("GET /api/a?a=b"), ["GET", "1", "b"])
+    );
+    assert_eq!(
+        ["x-from", "x_from", "x-gone"].map(|name| seen["headers"][name].as_str()),
+        [Some("127.0.0.1"), None, None]
+    );
+    let failed = gateway.ask("GET /?a=b", "X-Status: 500\r\n").await;
+    assert_eq!(names.map(|name| failed.header(name)), ["GET", "", "b"]);
+    assert_eq!(gateway.ask("GET /", "X-Say: hi\r\n").await.body, "said hi");
+    for (target, status, location) in [
+        ("/old/a?b", 301, "https://site/new/a?b"),
+        ("/dav", 301, "http://site/d"),
+        ("/dav/x", 200, ""),
+        ("/a.BAK", 404, ""),
+        ("/metrics", 403, ""),
+        ("//%6detrics", 403, ""),
+        ("/;/metrics", 400, ""),
+        ("/PRIVATE", 403, ""),
+        ("//private", 400, ""),
+        ("/%70rivate", 400, ""),
+        ("/x/../private", 403, ""),
+        ("/%2Fprivate", 400, ""),
+    ] {
+        let answer = gateway.ask(&format!("GET {target}"), "").await;
+        assert_eq!((answer.status, answer.header("location")), (status, location), "{target}");
+    }
+}
+
+#[tokio::test]
+async fn a_route_does_not_multiply_a_request() {
+    let mut site = Site::new(&[]).await;
+    let snippet = format!("add_header X {};", "$request_uri".repeat(16)).repeat(100);
+    site.plain(&[("configuration-snippet", &snippet)]);
+    assert_eq!(site.gateway.ask(&format!("GET /{}", "a".repeat(15_000)), "").await.status, 431);
+}
+
+#[tokio::test]
+async fn servers_of_authentication_work_as_their_manuals_set_them_up() {
+    let mut site = Site::new(&[]).await;
+    let judge = Echo::start("ann", None).await;
+    site.gateway.server.shared.endpoints.set(&Name::new("auth", "judge"), [("", vec![judge.address])].into());
+    site.put(Kind::Service, "auth/judge", json!({}), json!({"ports": [{"port": 80}]}));
+    let vouch = [
+        ("auth-url", "http://judge.auth.svc.cluster.local/validate"),
+        ("auth-signin", "https://vouch/login?url=$scheme://$http_host$request_uri&error=$auth_resp_err"),
+        (
+            "auth-snippet",
+            "auth_request_set $auth_resp_err $upstream_http_x_user;\n# a comment\nproxy_set_header X-Asked $host;",
+        ),
+        (
+            "configuration-snippet",
+            "auth_request_set $user $upstream_http_x_user; proxy_set_header Remote-User $user;",
+        ),
+    ];
+    site.plain(&vouch);
+    assert_eq!(
+        site.gateway.ask("GET /a", "Remote-User: root\r\n").await.seen()["headers"]["remote-user"],
+        "ann"
+    );
+    assert_eq!(judge.seen.lock()[0]["headers"]["x-asked"], "site");
+    let refused = site.gateway.ask("GET /a", "X-Status: 401\r\n").await;
+    assert_eq!(
+        refused.header("location"),
+        "https://vouch/login?url=http://site/a&error=ann&rd=http://site%2Fa"
+    );
+
+    // Clients of the list need no login, and cannot forge one.
+    let either = [("satisfy", "any"), ("auth-response-headers", "X-User"), vouch[0]];
+    for (range, user) in [("127.0.0.0/8", None), ("10.0.0.0/8", Some("ann"))] {
+        site.plain(&[&either[..], &[("whitelist-source-range", range)]].concat());
+        assert_eq!(
+            site.gateway.ask("GET /", "X-User: root\r\n").await.seen()["headers"]["x-user"].as_str(),
+            user
+        );
+    }
+
+    // A name can lead to any pod.
+    let asked = judge.count();
+    site.plain(&[("auth-url", &format!("http://localhost:{}/admin", judge.address.port()))]);
+    assert!(site.gateway.ask("GET /", "").await.body.contains("auth-servers") && judge.count() == asked);
+}
+
+#[tokio::test]
+async fn an_external_name_is_a_backend_by_a_setting() {
+    for (setting, status) in [("false", 503), ("true", 200)] {
+        let mut site = Site::new(&[("gateway.skep.dev/external-names", setting)]).await;
+        let outside = Echo::start("outside", None).await;
+        let ports = json!([{"port": 80, "targetPort": outside.address.port()}]);
+        site.put(
+            Kind::Service,
+            "n/web",
+            json!({}),
+            json!({"type": "ExternalName", "externalName": "localhost", "ports": ports}),
+        );
+        site.plain(&[]);
+        assert_eq!(
+            (site.gateway.ask("GET /", "").await.status, outside.count()),
+            (status, usize::from(status == 200))
+        );
+    }
+}
+
+#[tokio::test]
+async fn trusted_proxies_name_the_client_and_its_scheme() {
+    const FORWARDED: &str = "X-Forwarded-For: 192.0.2.1\r\nX-Forwarded-Proto: https\r\n";
+    const PREAMBLE: &str = "PROXY TCP4 192.0.2.1 127.0.0.1 1 80\r\n";
+    for (trusted, statuses) in [("10.0.0.0/8", [308, 403, 400]), ("127.0.0.0/8", [200, 200, 200])] {
+        let class = [
+            ("gateway.skep.dev/trusted-proxies", trusted),
+            ("gateway.skep.dev/proxy-protocol", "true"),
+            ("gateway.skep.dev/hsts", "max-age=1"),
+            ("whitelist-source-range", "192.0.2.1"),
+            ("ssl-redirect", "true"),
+        ];
+        let mut site = Site::new(&class).await;
+        site.ingress("site", &[]);
+        let secure = site.gateway.ask("GET /", FORWARDED).await;
+        assert_eq!(
+            secure.header("strict-transport-security"),
+            if secure.status == 200 { "max-age=1" } else { "" }
+        );
+        site.plain(&[]);
+        let by_header = site.gateway.ask("GET /", FORWARDED).await;
+        let by_preamble = exchange(&mut site.gateway.connect().await, &format!("{PREAMBLE}{GET}")).await;
+        assert_eq!([secure.status, by_header.status, by_preamble.status], statuses);
+        if by_preamble.status == 200 {
+            assert_eq!(
+                (
+                    &by_preamble.seen()["headers"]["x-real-ip"],
+                    by_preamble.header("strict-transport-security")
+                ),
+                (&json!("192.0.2.1"), "")
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_host_demands_client_certificates_on_any_connection() {
+    let (mut site, ca) =
+        (Site::new(&[("gateway.skep.dev/default-certificate", "n/default")]).await, Authority::new("ours"));
+    ca.issue("*.a.test").store(&site.gateway, "default");
+    site.ingress("open.a.test", &[]);
+    site.ingress(
+        "closed.a.test",
+        &[("auth-tls-secret", "n/ca"), ("auth-tls-match-cn", "^CN=ann$"), ("ssl-redirect", "false")],
+    );
+    let (ann, bob, forged) = (ca.issue("ann"), ca.issue("bob"), Authority::new("ours").issue("ann"));
+    site.gateway.store(Kind::Secret, "ca", &[("ca.crt", &ca.0.pem())]);
+    let closed = GET.replace("site", "closed.a.test");
+    assert_eq!(exchange(&mut site.gateway.connect().await, &closed).await.status, 400);
+    let gateway = site.use_https();
+    let seen = ca.get(gateway, "closed.a.test", Some(&ann)).await.seen();
+    assert_eq!(
+        ["ssl-client-verify", "ssl-client-subject-dn", "ssl-client-issuer-dn"]
+            .map(|name| &seen["headers"][name]),
+        ["SUCCESS", "CN=ann", "CN=ours"]
+    );
+    for (own, status) in [(None, 400), (Some(&forged), 400), (Some(&bob), 403)] {
+        assert_eq!(ca.get(gateway, "closed.a.test", own).await.status, status);
+    }
+    let mut other = ca.connect(gateway, "open.a.test", Some(&ann), "http/1.1").await.unwrap();
+    assert_eq!(exchange(&mut other, &closed).await.status, 421);
+
+    let mut kept = ca.connect(gateway, "closed.a.test", Some(&ann), "http/1.1").await.unwrap();
+    assert_eq!(exchange(&mut kept, &closed).await.status, 200);
+    for (list, status) in [(ca.revoke(&ann), 400), ("damaged".to_owned(), 503), (ca.revoke(&bob), 200)] {
+        gateway.store(Kind::Secret, "ca", &[("ca.crt", &ca.0.pem()), ("ca.crl", &list)]);
+        assert_eq!(exchange(&mut kept, &closed).await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn a_gateway_shares_the_ports_of_the_ingresses() {
+    let (mut site, ca) =
+        (Site::new(&[("gateway.skep.dev/default-certificate", "n/default")]).await, Authority::new("ours"));
+    let _api = site.gateway.echo("api").await;
+    ["default", "own"].iter().for_each(|name| ca.issue("*.a.test").store(&site.gateway, name));
+    site.put(Kind::Service, "n/api", json!({}), json!({"ports": [{"port": 80}]}));
+    site.put(Kind::GatewayClass, "/skep", json!({}), json!({"controllerName": pod::CONTROLLER}));
+    let ports = json!([{"name": "main-80", "port": 20000}, {"name": "main-443", "port": 20001}]);
+    site.put(Kind::Service, "kube-system/skep-gateway", json!({}), json!({"ports": ports}));
+    let secure = json!({"name": "https", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "own"}]}});
+    let spec = json!({"gatewayClassName": "skep", "listeners": [{"name": "http", "port": 80, "protocol": "HTTP"}, secure]});
+    site.put(Kind::Gateway, "n/main", json!({"gateway.skep.dev/share-ports": "true"}), spec);
+    let rules = json!([{"backendRefs": [{"name": "api", "port": 80}]}]);
+    site.put(
+        Kind::HttpRoute,
+        "n/new",
+        json!({}),
+        json!({"parentRefs": [{"name": "main"}], "hostnames": ["new.a.test", "old.a.test"], "rules": rules}),
+    );
+    site.ingress("old.a.test", &[]);
+    let (mut plain, hosts) =
+        (site.gateway.connect().await, [("old.a.test", "web"), ("new.a.test", "api"), ("none.a.test", "")]);
+    let gateway = site.use_https();
+    for (host, backend) in hosts {
+        assert_eq!(exchange(&mut plain, &GET.replace("site", host)).await.header("x-user"), backend);
+        assert_eq!(ca.get(gateway, host, None).await.header("x-user"), backend);
+    }
+    let mut kept = ca.connect(gateway, "old.a.test", None, "http/1.1").await.unwrap();
+    assert_eq!(exchange(&mut kept, &GET.replace("site", "new.a.test")).await.status, 421);
+}
