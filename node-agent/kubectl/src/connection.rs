@@ -27,7 +27,7 @@ pub(crate) struct ConnectionOptions {
     user: Option<String>,
     /// Namespace for object names that have no namespace; default: the context's namespace.
     #[arg(short, long, global = true, value_name = "NAME", value_parser = namespace)]
-    namespace: Option<String>,
+    pub(crate) namespace: Option<String>,
     /// URL of the API server.
     #[arg(short = 's', long = "server", global = true, value_name = "URL")]
     api_server: Option<String>,

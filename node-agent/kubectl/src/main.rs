@@ -1,6 +1,7 @@
 //! kubectl-skep: plugin that provides `kubectl skep`.
 
 mod agents;
+mod check;
 mod connection;
 mod flows;
 mod holders;
@@ -73,6 +74,9 @@ enum Command {
     /// Evaluates the scheduler's filters and scores for the pod now: the nodes that each filter removes, the best scores, and the changes
     /// that would make a node feasible. Requires permission to get the pod. Names and details of nodes need permission to list nodes.
     Why(why::Options),
+    /// Show what Skep would make of the objects of any cluster.
+    #[command(subcommand)]
+    Check(check::Subject),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -85,24 +89,37 @@ enum Output {
 
 fn main() -> Result<()> {
     let flags = Flags::parse();
+    let namespace = flags.connection.namespace.clone();
+    let namespace = namespace.as_deref();
+    if let Command::Check(check::Subject::Ingresses(options)) = &flags.command
+        && !options.files.is_empty()
+    {
+        return check::of_files(options, namespace);
+    }
     let names_server = flags.connection.names_server();
     let config = flags.connection.config()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let Some(cache) = cache(&config.server).filter(|_| !names_server) else {
-            return run(flags.command, &config, &client(&config)?).await;
+            return run(flags.command, &config, &client(&config)?, namespace).await;
         };
         let client = connect(&config, AGENT, &cache).await?;
-        futures::future::join(run(flags.command, &config, &client), remember(&client, &cache)).await.0
+        futures::future::join(run(flags.command, &config, &client, namespace), remember(&client, &cache))
+            .await
+            .0
     })
 }
 
-async fn run(command: Command, config: &Config, client: &HttpClient) -> Result<()> {
+/// `namespace` is that of the command line.
+async fn run(command: Command, config: &Config, client: &HttpClient, namespace: Option<&str>) -> Result<()> {
     match command {
         Command::Status { nodes, output } => {
             let shown = show_status(&fetch_reports(client, nodes).await?, output);
             warn_of_pod_cidrs(client).await;
             shown
+        }
+        Command::Check(check::Subject::Ingresses(options)) => {
+            check::of_cluster(client, &options, namespace).await
         }
         Command::Flows(options) => flows::run(config, client, &options).await,
         Command::Map(options) => map::run(client, &options).await,
