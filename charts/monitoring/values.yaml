@@ -67,6 +67,18 @@ additionalPrometheusRulesMap:
         labels: {severity: warning}
         annotations:
           description: 'A scheduled snapshot has failed. The log of skep-server says why.'
+      - alert: SkepCertificateFails
+        expr: 'skep_certificate_order_failures > 0'
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          description: 'The Secret {{ $labels.secret_namespace }}/{{ $labels.secret }} gets no certificate for some of its hosts. Run kubectl skep status.'
+      - alert: SkepCertificateExpires
+        expr: 'skep_certificate_expiration_timestamp_seconds - time() < 3 * 86400 and skep_certificate_order_failures > 0'
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          description: 'The certificate in the Secret {{ $labels.secret_namespace }}/{{ $labels.secret }} is not renewed, and expires within three days. Run kubectl skep status.'
       - alert: SkepControllerFails
         expr: 'sum by (name) (rate(workqueue_retries_total{job="apiserver"}[10m])) > 1'
         for: 30m

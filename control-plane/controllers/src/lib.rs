@@ -51,6 +51,7 @@ mod volume;
 
 pub use authority::{AccountToken, Authority};
 pub use dns::ClusterDns;
+pub use gateway::expose_certificates;
 pub use loadbalancer::LoadBalancer;
 pub use nodes::check_cluster_cidr;
 pub use nodes::ipam::expose_pod_cidrs;

@@ -18,7 +18,9 @@ use connection::ConnectionOptions;
 use futures::StreamExt as _;
 use render::NodeResponse;
 use skep_client::servers::short_lived::{connect, remember};
-use skep_client::{Client as _, Collection, Config, ConfigError, HttpClient, pod_cidrs};
+use skep_client::{Client as _, Collection, Config, ConfigError, HttpClient, ListOptions, pod_cidrs};
+use skep_object::well_known::GATEWAY_MANAGED;
+use skep_routes::{Name, pod};
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
@@ -116,6 +118,7 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
         Command::Status { nodes, output } => {
             let shown = show_status(&fetch_reports(client, nodes).await?, output);
             warn_of_pod_cidrs(client).await;
+            warn_of_certificates(client).await;
             shown
         }
         Command::Check(check::Subject::Ingresses(options)) => {
@@ -153,6 +156,19 @@ async fn warn_of_pod_cidrs(client: &HttpClient) {
     let Ok(map) = client.get(&target).await else { return };
     if let Some(warning) = pod_cidrs::shortage(&map.value()) {
         eprint!("{}", output::wrapped(&format!("Warning: {}\n", output::printable_line(warning))));
+    }
+}
+
+/// Prints why orders of certificates fail, if the user may list Secrets.
+async fn warn_of_certificates(client: &HttpClient) {
+    let managed = ListOptions::labels(format!("{}={}", GATEWAY_MANAGED.0, GATEWAY_MANAGED.1));
+    for secret in
+        client.list(&Collection::core("secrets"), &managed).await.into_iter().flat_map(|list| list.items)
+    {
+        if let Some(cause) = secret.value()["metadata"]["annotations"][pod::ACME_FAILURE].as_str() {
+            let warning = output::printable_line(&format!("Secret {}: {cause}.", Name::of(&secret)));
+            eprintln!("{}", output::fill("Warning: ", &warning));
+        }
     }
 }
 

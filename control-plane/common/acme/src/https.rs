@@ -1,31 +1,136 @@
-//! Requests to the ACME server, which must have a certificate that this machine trusts.
+//! Requests to the ACME server, which must have a certificate that this machine trusts. They are repeated while the server is busy.
 
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::{Request, Response};
+use http::header::RETRY_AFTER;
+use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
-use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
+use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use skep_client::net::{Dialer, Proxy};
+use std::net::IpAddr;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE: usize = 256 << 10;
+/// So many times a request is repeated, each time after at most so long.
+const REPEATS: (u32, Duration) = (6, Duration::from_secs(20));
 
-pub(crate) struct Client(legacy::Client<HttpsConnector<HttpConnector>, BodyWrapper<Bytes>>);
+/// The server asks for a pause.
+#[derive(Debug)]
+pub(crate) struct Busy {
+    pub(crate) pause: Option<Duration>,
+    pub(crate) detail: String,
+}
+
+impl std::fmt::Display for Busy {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(&self.detail)
+    }
+}
+
+impl std::error::Error for Busy {}
+
+#[derive(Clone)]
+pub(crate) struct Client(legacy::Client<HttpsConnector<Dialer>, Full<Bytes>>);
+
+/// The pause that a response asks for, in seconds or until a date.
+pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    let until = || {
+        let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
+        Some(date.duration_since(jiff::Timestamp::now()).try_into().unwrap_or_default())
+    };
+    text.parse().map(Duration::from_secs).ok().or_else(until)
+}
+
+/// Whether a list in the form of `NO_PROXY` has a host.
+fn is_exempt(host: &str, list: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    list.split(',').map(|item| item.trim().trim_start_matches("*.").trim_start_matches('.')).any(|item| {
+        let is_within = host.strip_suffix(item).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+        item == "*"
+            || is_within
+            || skep_base::cidr::parse(item)
+                .zip(address)
+                .is_some_and(|(range, address)| range.contains(&address))
+    })
+}
 
 impl Client {
-    pub(crate) fn new() -> anyhow::Result<Self> {
+    /// A client for the server of a directory, by the proxy in `HTTPS_PROXY`.
+    pub(crate) fn new(directory: &Uri) -> Result<Self> {
         let bundle = skep_tls::Authorities::system_bundle();
         anyhow::ensure!(
             !bundle.is_empty(),
             "the server's machine trusts no CA; install ca-certificates there"
         );
+        let variable = |name: &str| {
+            [name.to_owned(), name.to_lowercase()]
+                .iter()
+                .find_map(|name| std::env::var(name).ok())
+                .unwrap_or_default()
+        };
+        let proxy = Some(variable("HTTPS_PROXY")).filter(|url| {
+            !url.is_empty() && !is_exempt(directory.host().unwrap_or_default(), &variable("NO_PROXY"))
+        });
+        let proxy = proxy
+            .map(|url| Proxy::parse(&url))
+            .transpose()
+            .map_err(|_| anyhow!("https-proxy must begin with http:// or socks5://"))?;
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
         let tls = skep_tls::client(skep_tls::Authorities::from_pem(&bundle)?)?.with_no_client_auth();
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
-        Ok(Client(legacy::Client::builder(TokioExecutor::new()).build(connector)))
+        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1();
+        Ok(Client(
+            legacy::Client::builder(TokioExecutor::new())
+                .build(connector.wrap_connector(Dialer::new(tcp, proxy.as_ref()))),
+        ))
+    }
+
+    async fn once(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
+        let whole = async {
+            let (head, body) = self.0.request(request.map(Full::new)).await?.into_parts();
+            let body = Limited::new(body, MAX_RESPONSE).collect().await.map_err(anyhow::Error::from_boxed)?;
+            Ok(Response::from_parts(head, body.to_bytes()))
+        };
+        tokio::time::timeout(TIMEOUT, whole).await.context("no answer")?
+    }
+
+    /// Sends a request. If the server has seen its nonce before, it says so, and the caller signs the request again.
+    pub(crate) async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Error> {
+        let mut repeats = 0;
+        loop {
+            let outcome = self.once(request.clone()).await;
+            let response = outcome
+                .map_err(|error| Error::Other(format!("{}: {}", request.uri(), error.root_cause()).into()));
+            let (is_limited, pause) = match &response {
+                Ok(response) if matches!(response.status().as_u16(), 429 | 502..=504) => {
+                    (response.status() == StatusCode::TOO_MANY_REQUESTS, retry_after(response.headers()))
+                }
+                // A connection may have been closed while it was idle.
+                Err(_) if repeats == 0 => (false, Some(Duration::ZERO)),
+                _ => return response,
+            };
+            match pause.or((!is_limited).then(|| Duration::from_millis(250 << repeats))) {
+                Some(pause) if repeats < REPEATS.0 && pause <= REPEATS.1 => tokio::time::sleep(pause).await,
+                _ => {
+                    let response = response?;
+                    let detail = serde_json::from_slice::<Problem>(response.body())
+                        .ok()
+                        .and_then(|problem| problem.detail);
+                    return Err(Error::Other(Box::new(Busy {
+                        pause,
+                        detail: detail.unwrap_or_else(|| response.status().to_string()),
+                    })));
+                }
+            }
+            repeats += 1;
+        }
     }
 }
 
@@ -34,15 +139,33 @@ impl HttpClient for Client {
         &self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> BoxFuture<'static, Result<BytesResponse, Error>> {
-        let (url, response) = (request.uri().clone(), self.0.request(request));
-        let whole = async {
-            let (head, body) = response.await?.into_parts();
-            let body = Limited::new(body, MAX_RESPONSE).collect().await.map_err(anyhow::Error::from_boxed)?;
-            anyhow::Ok(Response::from_parts(head, Full::new(body.to_bytes())).into())
-        };
+        let (client, (head, body)) = (self.clone(), request.into_parts());
         Box::pin(async move {
-            let outcome = tokio::time::timeout(TIMEOUT, whole).await.unwrap_or_else(|late| Err(late.into()));
-            outcome.map_err(|error| Error::Other(format!("{url}: {}", error.root_cause()).into()))
+            let Ok(body) = body.collect().await;
+            Ok(client.send(Request::from_parts(head, body.to_bytes())).await?.map(Full::new).into())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exceptions_from_the_proxy_are_names_domains_and_ranges() {
+        let hosts = ["ca.lan", "a.ca.lan", "10.0.0.1", "[fd00::1]", "orca.lan", "example.com"];
+        assert_eq!(
+            hosts.map(|host| is_exempt(host, ".ca.lan, 10.0.0.0/8,fd00::/8,")),
+            [true, true, true, true, false, false]
+        );
+    }
+
+    #[test]
+    fn a_pause_is_in_seconds_or_until_a_date() {
+        let pause = |text: &str| retry_after(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect());
+        assert_eq!(
+            [pause("7"), pause("Sun, 06 Nov 1994 08:49:37 GMT"), pause("soon")],
+            [Some(Duration::from_secs(7)), Some(Duration::ZERO), None]
+        );
     }
 }

@@ -23,6 +23,8 @@ pub const GATEWAY_PORTS: std::ops::Range<u16> = 20000..30000;
 pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
 /// The key of a certificate's Secret with the answers to its challenges, one in each line.
 pub const CHALLENGES: &str = "acme-challenges";
+/// Its annotation with the cause and remedy of the last failure, while orders fail.
+pub const ACME_FAILURE: &str = "gateway.skep.dev/acme-failure";
 /// The keys of a Secret under which ingress-nginx and Traefik expect a file of htpasswd.
 pub const USERS: [&str; 2] = ["auth", "users"];
 /// The ConfigMap in [`NAMESPACE`] with the CAs that the servers' system trusts. The image has none, which would become outdated.

@@ -532,7 +532,7 @@ pub const KEYS: &[Key] = &[
     ),
     machine("registry-mirrors", Kind::Mirrors).help("Mirrors to try before the registry itself"),
     machine("http-proxy", Kind::Text).value("URL").help("Proxy for registries without TLS"),
-    machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS"),
+    machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS, and for the ACME server"),
     machine("no-proxy", Kind::Joined).help(
         "Hosts, domains and CIDRs to reach without the proxy; those of the cluster are added \
          automatically",

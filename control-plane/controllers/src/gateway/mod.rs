@@ -1,7 +1,10 @@
 //! The gateway controller: installs the gateway's pods, gives Gateways and Ingresses their Services and statuses, and lets the pods read
 //! the Secrets that they need. [`skep_routes::Plan`] decides all of it.
 
+mod accounts;
 mod certificates;
+
+pub use certificates::expose_certificates;
 
 use crate::runtime::{Key, Outcome, Queue, work};
 use crate::{Context, GATEWAY, ManagedResource};
@@ -39,9 +42,7 @@ struct Controller {
     acme_directory: String,
     /// The Secrets that may need a certificate. An order takes seconds, so they have workers of their own.
     orders: Queue,
-    attempts: Mutex<HashMap<Key, certificates::Attempt>>,
-    /// The recorded obstacles of orders.
-    waiting: Mutex<HashMap<Key, String>>,
+    certificates: Arc<certificates::Certificates>,
 }
 
 /// Starts the controller if the gateway is on. Otherwise removes what the controller has made earlier.
@@ -67,8 +68,7 @@ pub(crate) fn start(context: &Context) {
         warned: Mutex::default(),
         acme_directory: context.config.acme_directory.clone(),
         orders: Queue::default(),
-        attempts: Mutex::default(),
-        waiting: Mutex::default(),
+        certificates: certificates::Certificates::new(),
     });
     let read = Kind::followed().chain([Kind::Secret, Kind::ConfigMap]).map(Kind::collection);
     let is_built_in = |collection: &Collection| !Kind::of(collection).is_some_and(Kind::is_custom);
@@ -154,7 +154,7 @@ impl Controller {
         let controller = self.clone();
         work("gateway", &self.queue, 4, move |key| controller.clone().reconcile(key));
         let controller = self.clone();
-        work("gateway-certificates", &self.orders, 4, move |key| controller.clone().certify(key));
+        work("gateway-certificates", &self.orders, 8, move |key| controller.clone().certify(key));
         while resources.changed().await.is_ok() {
             self.follow_custom().await;
         }

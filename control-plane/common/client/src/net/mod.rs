@@ -24,6 +24,7 @@ pub use lines::{LineStream, lines};
 pub use list::parse as parse_list;
 pub use overrides::Overrides;
 pub use plugin::Plugin;
+pub use proxy::{Dialer, Proxy};
 pub use request::{delete_body, list_path, watch_path, write_path};
 pub use response::{MAX_RESPONSE, collect, read_error};
 pub use watch::events as watch_events;

@@ -1,4 +1,4 @@
-//! TCP connections, which may go through the proxy of a kubeconfig.
+//! TCP connections, which may go through a proxy.
 
 use super::exchange::root_cause;
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -13,7 +13,7 @@ use tower::{BoxError, Service};
 
 /// A proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Proxy {
+pub struct Proxy {
     /// `http://host:port`, also for SOCKS.
     address: Uri,
     is_socks: bool,
@@ -23,7 +23,10 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// Reads a `proxy-url`.
-    pub(super) fn parse(url: &str) -> Result<Self, String> {
+    ///
+    /// # Errors
+    /// If it is no URL of HTTP or SOCKS 5.
+    pub fn parse(url: &str) -> Result<Self, String> {
         let invalid = || "proxy-url must be a URL that begins with http:// or socks5://".to_owned();
         let uri = url.parse::<Uri>().map_err(|_| invalid())?;
         let (is_socks, port) = match uri.scheme_str() {
@@ -65,7 +68,7 @@ type Stream = <HttpConnector as Service<Uri>>::Response;
 
 /// Makes TCP connections.
 #[derive(Clone)]
-pub(super) enum Dialer {
+pub enum Dialer {
     /// To the server itself.
     Direct(HttpConnector),
     /// By the method CONNECT of HTTP.
@@ -75,7 +78,8 @@ pub(super) enum Dialer {
 }
 
 impl Dialer {
-    pub(super) fn new(tcp: HttpConnector, proxy: Option<&Proxy>) -> Self {
+    /// Makes them with `tcp`, through a proxy if there is one.
+    pub fn new(tcp: HttpConnector, proxy: Option<&Proxy>) -> Self {
         let Some(Proxy { address, is_socks, login }) = proxy else { return Dialer::Direct(tcp) };
         if *is_socks {
             let socks = SocksV5::new(address.clone(), tcp);
@@ -118,5 +122,5 @@ impl Service<Uri> for Dialer {
 
 /// An error that would otherwise seem to be the server's.
 fn of_proxy<E: Error>(error: E) -> BoxError {
-    BoxError::from(format!("the proxy of the kubeconfig: {}", root_cause(&error)))
+    BoxError::from(format!("the proxy: {}", root_cause(&error)))
 }

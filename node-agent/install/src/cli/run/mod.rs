@@ -76,6 +76,9 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
                 );
             }
             peer_address::add(paths, &mut settings, &record)?;
+            let proxy =
+                crate::proxy::environment(&settings, &record.cluster, node, |name| std::env::var(name).ok());
+            variables.extend(proxy.into_iter().map(|(name, value)| (name, value.into())));
             exec_daemon(paths, "skep-server", &commands::server(&paths.data(), &settings), &variables)
         }
         Program::Dns => {
