@@ -123,11 +123,11 @@ impl Discovery {
         (message, [u16::from_ne_bytes([1, 1]), mac[0], mac[1], mac[2]])
     }
 
-    /// Its meaning for [`Discovery::target`]. The hop limit shows that no router has forwarded it.
+    /// Its meaning for [`Discovery::target`]. The hop limit shows that no router has forwarded it. Nodes also ask each other for
+    /// IPv4 addresses this way, in their mapped form, because switches limit the rate of ARP.
     #[inline(always)]
     pub const fn meaning(&self) -> Meaning {
         match (self.payload, self.kind) {
-            _ if self.target.is_v4() => Meaning::Nothing,
             ([_, _, proto::ICMPV6, 255], Self::SOLICITATION) => Meaning::Question,
             ([_, _, proto::ICMPV6, 255], Self::ADVERTISEMENT) => Meaning::Statement,
             _ => Meaning::Nothing,

@@ -14,13 +14,17 @@ const BROADCAST: MacAddr = [0xffff; 3];
 pub(crate) fn frame(address: Addr, entry: &PoolAddress, message: Message) -> Vec<u8> {
     let mark = Mark::new(entry.role, entry.asked);
     let ethernet = |all: MacAddr, ethertype: u16, parts: [&[u8]; 2]| {
-        let to = if let Message::Question(Some(holder)) = message { holder } else { all };
+        let to = if let Message::Question(Some(holder)) | Message::Probe(Some(holder)) = message {
+            holder
+        } else {
+            all
+        };
         let header =
             [to, entry.mac].concat().into_iter().chain([ethertype.to_be()]).flat_map(u16::to_ne_bytes);
         header.chain(parts.concat()).collect()
     };
     let is_announcement = message == Message::Announcement;
-    if let Some(target) = address.as_v4() {
+    if let Some(target) = address.as_v4().filter(|_| !matches!(message, Message::Probe(_))) {
         let arp = Arp::request(entry.mac, if is_announcement { target } else { 0 }, target);
         return ethernet(BROADCAST, 0x0806, [bytes_of(&arp), bytes_of(&mark)]);
     }
@@ -35,7 +39,12 @@ pub(crate) fn frame(address: Addr, entry: &PoolAddress, message: Message) -> Vec
     let group = if is_announcement { discovery.dst } else { solicited_node(&address) };
     let [a, b, c, d] = group.words[3].to_ne_bytes();
     let options: Vec<u8> = options.into_iter().flat_map(u16::to_ne_bytes).collect();
-    ethernet(mac([0x33, 0x33, a, b, c, d]), 0x86dd, [bytes_of(&discovery), &options])
+    // No interface joins the group of an IPv4 address.
+    ethernet(
+        if address.is_v4() { BROADCAST } else { mac([0x33, 0x33, a, b, c, d]) },
+        0x86dd,
+        [bytes_of(&discovery), &options],
+    )
 }
 
 /// The link-local address for a MAC address (RFC 4291, appendix A). The interface need not have it: the programs read the answers.

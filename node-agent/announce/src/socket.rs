@@ -1,37 +1,70 @@
-//! A packet socket that only sends.
+//! Packet sockets: one that only sends, and one that tells whether anything arrives.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use nix::sys::socket::{
+    AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike as _, bind, recvfrom, sendto, socket,
+};
+
+fn open() -> io::Result<OwnedFd> {
+    Ok(socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?)
+}
+
+/// An interface, and the ethertype that a socket receives there.
+fn address(ifindex: u32, protocol: u16) -> io::Result<LinkAddr> {
+    let raw = libc::sockaddr_ll {
+        sll_family: libc::AF_PACKET as u16,
+        sll_ifindex: ifindex as i32,
+        sll_protocol: protocol.to_be(),
+        sll_hatype: 0,
+        sll_pkttype: 0,
+        sll_halen: 0,
+        sll_addr: [0; 8],
+    };
+    // SAFETY: the call copies the address, which has this length.
+    #[allow(unsafe_code)]
+    let address = unsafe { LinkAddr::from_raw((&raw const raw).cast(), Some(size_of_val(&raw) as u32)) };
+    address.ok_or(io::ErrorKind::InvalidInput.into())
+}
 
 /// Sends Ethernet frames. It has no protocol, so the kernel passes no packet to it.
 pub(crate) struct Socket(OwnedFd);
 
 impl Socket {
     pub(crate) fn open() -> io::Result<Self> {
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        Ok(Self(socket(AddressFamily::Packet, SockType::Raw, flags, None)?))
+        open().map(Self)
     }
 
     /// Sends a frame out of an interface. A full queue is an error.
     pub(crate) fn send(&self, ifindex: u32, frame: &[u8]) -> io::Result<()> {
-        let to = libc::sockaddr_ll {
-            sll_family: libc::AF_PACKET as u16,
-            sll_ifindex: ifindex as i32,
-            // The kernel takes it from the frame.
-            sll_protocol: 0,
-            sll_hatype: 0,
-            sll_pkttype: 0,
-            sll_halen: 0,
-            sll_addr: [0; 8],
-        };
-        let (address, length) = ((&raw const to).cast(), size_of_val(&to) as u32);
-        // SAFETY: the call reads the frame and the address, each with its length.
-        #[allow(unsafe_code)]
-        let sent = unsafe {
-            libc::sendto(self.0.as_raw_fd(), frame.as_ptr().cast(), frame.len(), 0, address, length)
-        };
-        if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+        // The kernel takes the protocol from the frame.
+        sendto(self.0.as_raw_fd(), frame, &address(ifindex, 0)?, MsgFlags::empty())?;
+        Ok(())
+    }
+}
+
+/// Gets a copy of each frame of an interface, so it is open only until one arrives.
+pub(crate) struct Tap(pub(crate) OwnedFd);
+
+impl Tap {
+    pub(crate) fn open(ifindex: u32) -> io::Result<Self> {
+        let socket = open()?;
+        bind(socket.as_raw_fd(), &address(ifindex, libc::ETH_P_ALL as u16)?)?;
+        Ok(Self(socket))
+    }
+
+    /// Whether another host has sent ARP or IP since the last call. A blocked port still gets the switch's own protocols.
+    pub(crate) fn has_received(&self) -> bool {
+        /// More than the socket's buffer holds.
+        const MAX_FRAMES: usize = 1000;
+        let frames = std::iter::repeat_with(|| {
+            let mut header = [0; 14];
+            let (_, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), &mut header).ok()?;
+            let is_incoming = from.is_some_and(|from| from.pkttype() != libc::PACKET_OUTGOING)
+                && header[..6] != header[6..12];
+            Some(is_incoming && matches!(header[12..], [0x08, 0x00 | 0x06] | [0x86, 0xdd]))
+        });
+        frames.take(MAX_FRAMES).map_while(|frame| frame).filter(|is_of_host| *is_of_host).count() > 0
     }
 }

@@ -1,6 +1,6 @@
 //! The thread that runs the elections of all addresses: it reads sightings, writes entries and sends frames.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::{ErrorKind, Read as _};
 use std::os::fd::AsFd as _;
@@ -12,13 +12,15 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use skep_abi::{Addr, PoolAddress};
 use skep_dataplane::{Dataplane, PoolAddresses, Sightings};
 
-use crate::election::{Election, Millis, NEVER};
+use crate::election::{Election, Millis, NEVER, Node};
 use crate::frames::frame;
-use crate::socket::Socket;
+use crate::socket::{Socket, Tap};
 use crate::{Interest, Link, Listener, Mac, Status, Wish, Wishes};
 
 /// Delay after a failure.
 const RETRY: Millis = 1_000;
+/// Interval at which the multicast groups are joined again: a network manager may remove the addresses that keep them.
+const REJOIN: Millis = 10_000;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
@@ -39,6 +41,11 @@ pub(crate) struct Table {
     removed: Vec<Addr>,
     /// Opened for the first address, since the mapping of the buffer costs memory.
     wire: Option<(Socket, Sightings)>,
+    /// By interface.
+    taps: BTreeMap<u32, Tap>,
+    node: Node,
+    /// When the groups are to be joined again.
+    rejoin: Millis,
     listener: Box<dyn Listener>,
     began: Instant,
     /// No row has work before this time.
@@ -59,7 +66,21 @@ impl Table {
         };
         let rows = map.all()?.into_iter().map(adopt).collect();
         let (removed, began) = (Vec::new(), Instant::now());
-        Ok(Self { dataplane, map, rows, removed, wire: None, listener, began, due: 0, failure: None })
+        let (taps, node) = Default::default();
+        Ok(Self {
+            dataplane,
+            map,
+            rows,
+            removed,
+            wire: None,
+            taps,
+            node,
+            rejoin: 0,
+            listener,
+            began,
+            due: 0,
+            failure: None,
+        })
     }
 
     /// Runs until the other end of `woken` is closed.
@@ -79,9 +100,14 @@ impl Table {
                     self.listener.failed(failure);
                 }
             }
+            self.set_taps();
+            let taps = self.taps.values().map(|tap| tap.0.as_fd());
             let sightings = self.wire.as_ref().map(|(_, sightings)| sightings.as_fd());
-            let readable =
-                [woken.as_fd()].into_iter().chain(sightings).map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+            let readable = [woken.as_fd()]
+                .into_iter()
+                .chain(sightings)
+                .chain(taps)
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
             let timeout =
                 PollTimeout::try_from(self.due.saturating_sub(self.now())).unwrap_or(PollTimeout::NONE);
             let _ = poll(&mut readable.collect::<Vec<_>>(), timeout);
@@ -110,6 +136,12 @@ impl Table {
 
     fn listen(&mut self) {
         let (now, mut was_divided) = (self.now(), false);
+        for (ifindex, _) in self.taps.iter().filter(|(_, tap)| tap.has_received()) {
+            for row in self.rows.values_mut().filter(|row| row.election.listens_on() == Some(*ifindex)) {
+                row.election.reach(now);
+                self.due = self.due.min(row.election.due());
+            }
+        }
         let Some((_, sightings)) = &mut self.wire else { return };
         for seen in sightings.take(Sightings::CAPACITY) {
             let Some(row) = self.rows.get_mut(&seen.address) else { continue };
@@ -120,6 +152,15 @@ impl Table {
             self.rows.values_mut().for_each(|row| row.election.hurry());
             self.due = now;
         }
+    }
+
+    /// Opens the taps that elections need, and closes the others. Without a tap, a node stays in doubt.
+    fn set_taps(&mut self) {
+        let needed: BTreeSet<u32> = self.rows.values().filter_map(|row| row.election.listens_on()).collect();
+        self.taps.retain(|ifindex, _| needed.contains(ifindex));
+        let missing: Vec<u32> =
+            needed.into_iter().filter(|ifindex| !self.taps.contains_key(ifindex)).collect();
+        self.taps.extend(missing.into_iter().filter_map(|ifindex| Some((ifindex, Tap::open(ifindex).ok()?))));
     }
 
     /// Does all work that is due. An address that fails does not hold up the others.
@@ -143,11 +184,15 @@ impl Table {
                 self.wire.insert((socket, self.dataplane.sightings()?))
             }
         };
-        let held = self.rows.values().filter(|row| row.election.is_holding()).count();
+        self.node.held = self.rows.values().filter(|row| row.election.is_holding()).count();
         let (mut result, mut due) = (Ok(()), NEVER);
+        if now >= self.rejoin {
+            self.rejoin = now + REJOIN;
+            self.map.rejoin();
+        }
         for (address, row) in &mut self.rows {
             if row.election.due() <= now || row.entry.is_none() {
-                result = result.and(row.step(*address, &mut self.map, socket, (now, held)));
+                result = result.and(row.step(*address, &mut self.map, socket, now, &mut self.node));
             }
             due = due.min(if row.entry.is_some() { row.election.due() } else { now + RETRY });
             let status = row.election.status();
@@ -166,7 +211,8 @@ impl Row {
         address: Addr,
         map: &mut PoolAddresses,
         socket: &Socket,
-        (now, held): (Millis, usize),
+        now: Millis,
+        node: &mut Node,
     ) -> Result {
         // After a failure, the row has no entry, and begins anew.
         let stored = match self.entry.take() {
@@ -174,7 +220,7 @@ impl Row {
             known => known,
         };
         let mut entry = stored.unwrap_or_default();
-        let message = self.election.step(&mut entry, now, held);
+        let message = self.election.step(&mut entry, now, node);
         if stored != Some(entry) {
             map.set(address, entry)?;
         }

@@ -76,6 +76,13 @@ impl PoolAddresses {
         self.listen(addr, 0)
     }
 
+    /// Joins the multicast groups again. An interface may be gone, which its next entry will say.
+    pub fn rejoin(&self) {
+        for (addr, ifindex) in &self.joined {
+            let _ = multicast::join(*ifindex, solicited_node(addr));
+        }
+    }
+
     /// Receives the solicitations for an address on this interface; on none for 0.
     fn listen(&mut self, addr: Addr, ifindex: u32) -> Result<()> {
         if addr.is_v4() || self.joined.get(&addr).copied().unwrap_or(0) == ifindex {

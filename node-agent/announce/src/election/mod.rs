@@ -28,6 +28,9 @@ const PATIENCE: (u64, u64) = (4, 8);
 const CHECK: Millis = 800;
 /// Shortest interval between such broadcasts of a node, for all its addresses.
 const BROADCAST: Millis = 50;
+/// Shortest interval between those that are [`Message::Question`]. With dynamic ARP inspection, switches disable a port that sends more
+/// than 15 frames of ARP in a second.
+const ARP: Millis = 200;
 /// How long a new holder repeats its announcement, in case a frame is lost.
 const ANNOUNCING: Millis = 5_000;
 /// How long a holder without interest waits for a successor.
@@ -42,8 +45,19 @@ const STRANGER_CHECKS: u64 = 5;
 pub(crate) enum Message {
     /// Asks this host, or all hosts, for the address. It changes no neighbour cache.
     Question(Option<MacAddr>),
+    /// The same for nodes only, always by Neighbor Discovery.
+    Probe(Option<MacAddr>),
     /// Tells all hosts that the address is here.
     Announcement,
+}
+
+/// What the elections of one node share.
+#[derive(Debug, Default)]
+pub(crate) struct Node {
+    /// The number of addresses that it holds.
+    pub(crate) held: usize,
+    /// The end of the pause after its last question as a holder. Some may follow each other at once.
+    pause: Millis,
 }
 
 /// The state of a node for an address, besides its [`PoolAddress`].
@@ -57,6 +71,8 @@ pub(crate) struct Election {
     due: Millis,
     /// When it last sent a message.
     sent: Millis,
+    /// When it may ask strangers again, as the holder.
+    next_question: Millis,
     /// The last word of another holder.
     holder: Option<Sighting>,
     /// A host that is no node and has answered, and when.
@@ -70,16 +86,30 @@ enum Phase {
         unanswered: u64,
         /// Whether the holder is leaving, and this node is to take over.
         is_offered: bool,
+        doubt: Doubt,
     },
     Holding {
         /// When the role last changed.
         since: Millis,
         /// Whether another holder has spoken, so that clients may have its MAC address.
         is_contested: bool,
+        /// None once it is certain that the former holder was lost.
+        doubt: Option<Doubt>,
     },
 }
 
-const WATCHING: Phase = Phase::Watching { unanswered: 0, is_offered: false };
+/// Whether a holder is silent, or this node is cut off: by spanning tree, the failover of a bond, or Wi-Fi.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Doubt {
+    /// No frame of any host has arrived.
+    Deaf,
+    /// One has, and the holder is yet to be asked again.
+    Reached,
+    /// The holder was asked after that.
+    Asked,
+}
+
+const WATCHING: Phase = Phase::Watching { unanswered: 0, is_offered: false, doubt: Doubt::Deaf };
 
 impl Election {
     /// Begins with a new entry, or continues with that of an earlier agent.
@@ -89,9 +119,12 @@ impl Election {
         };
         let jitter =
             address.words.into_iter().fold(wish.link.map_or(0, |link| mac_number(&link.mac.0)), mix) >> 32;
-        let phase =
-            if entry.is_held() { Phase::Holding { since: now, is_contested: false } } else { WATCHING };
-        Self { wish, jitter, phase, due: now, sent: 0, holder: None, stranger: None }
+        let phase = if entry.is_held() {
+            Phase::Holding { since: now, is_contested: false, doubt: None }
+        } else {
+            WATCHING
+        };
+        Self { wish, jitter, phase, due: now, sent: 0, next_question: 0, holder: None, stranger: None }
     }
 
     pub(crate) const fn due(&self) -> Millis {
@@ -100,6 +133,26 @@ impl Election {
 
     pub(crate) const fn is_holding(&self) -> bool {
         matches!(self.phase, Phase::Holding { .. })
+    }
+
+    /// The interface, if any frame that arrives there from now on is to be [reported](Election::reach).
+    pub(crate) fn listens_on(&self) -> Option<u32> {
+        let is_in_doubt = match self.phase {
+            Phase::Watching { unanswered, doubt, .. } => {
+                unanswered >= 2 && doubt == Doubt::Deaf && self.holder.is_some()
+            }
+            Phase::Holding { doubt, .. } => doubt == Some(Doubt::Deaf),
+        };
+        self.wish.link.map(|link| link.ifindex).filter(|_| is_in_doubt)
+    }
+
+    /// Handles a frame of any other host.
+    pub(crate) fn reach(&mut self, now: Millis) {
+        match (self.listens_on(), &mut self.phase) {
+            (None, _) => {}
+            (_, Phase::Watching { doubt, .. }) => *doubt = Doubt::Reached,
+            (_, Phase::Holding { doubt, .. }) => (*doubt, self.due) = (Some(Doubt::Reached), now),
+        }
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -133,7 +186,8 @@ impl Election {
                 *is_contested = true;
                 self.due = self.due.min(now.max(self.sent + TURN));
             }
-            (_, Phase::Watching { unanswered, is_offered }) => {
+            (_, Phase::Watching { unanswered, is_offered, doubt }) => {
+                *doubt = Doubt::Deaf;
                 if std::mem::take(unanswered) > 0 {
                     // The holder has answered about one question of each other node since the last one of this node.
                     let before = self.holder.filter(|holder| holder.mac == seen.mac);
@@ -164,10 +218,12 @@ impl Election {
     }
 
     /// Does the work that is due: updates the entry, which the programs may have changed, and returns what to send after that has been
-    /// written. The node holds `held` addresses in all.
-    pub(crate) fn step(&mut self, entry: &mut PoolAddress, now: Millis, held: usize) -> Option<Message> {
-        let check = CHECK.max(held as u64 * BROADCAST);
-        let silence = STRANGER_CHECKS * check.max(self.slowest());
+    /// written.
+    pub(crate) fn step(&mut self, entry: &mut PoolAddress, now: Millis, node: &mut Node) -> Option<Message> {
+        let held = node.held as u64;
+        let (check, for_strangers) =
+            (CHECK.max(held * BROADCAST), held * CHECK.max(held * BROADCAST) / (CHECK / ARP));
+        let silence = STRANGER_CHECKS * check.max(for_strangers).max(self.slowest());
         self.stranger.take_if(|(_, seen)| now > *seen + silence);
         let link = self.wish.link.map(|link| (link.ifindex, link.mac.0));
         let has_waited = matches!(self.phase, Phase::Holding { since, .. } if now >= since + HANDOVER);
@@ -190,36 +246,75 @@ impl Election {
         self.sent = now;
         let patience = self.patience();
         match &mut self.phase {
-            Phase::Watching { unanswered, is_offered } if *unanswered < patience && !*is_offered => {
+            Phase::Watching { unanswered, is_offered: false, doubt } if *unanswered < patience => {
                 *unanswered += 1;
                 self.due = on_tick(now + TICK);
-                // The announcement of a new holder may have been lost.
-                let to = self.holder.filter(|_| *unanswered <= 2);
-                return Some(Message::Question(to.map(|holder| holder.mac)));
+                if *doubt == Doubt::Reached {
+                    *doubt = Doubt::Asked;
+                }
+                // The announcement of a new holder may have been lost, and a network may drop IPv6.
+                let to = self.holder.filter(|_| *unanswered <= 2).map(|holder| holder.mac);
+                return Some(if to.is_some() && *unanswered == 1 {
+                    Message::Probe(to)
+                } else {
+                    Message::Question(to)
+                });
             }
-            Phase::Watching { .. } => {
-                entry.asked = self.holder.map_or(0, |holder| holder.asked.wrapping_add(HEAD_START))
+            Phase::Watching { is_offered, doubt, .. } => {
+                // A node in doubt takes over as well, but yields to a holder that turns out to be there.
+                let doubt = Some(*doubt)
+                    .filter(|doubt| *doubt != Doubt::Asked && !*is_offered && self.holder.is_some());
+                let asked = |holder: Sighting| {
+                    if doubt.is_some() {
+                        holder.asked.saturating_sub(1)
+                    } else {
+                        holder.asked.wrapping_add(HEAD_START)
+                    }
+                };
+                (entry.asked, entry.role) = (self.holder.map_or(0, asked), self.role());
+                (self.phase, self.due) =
+                    (Phase::Holding { since: now, is_contested: false, doubt }, on_tick(now + TICK));
+                return Some(Message::Announcement);
             }
             Phase::Holding { .. } => {}
         }
-        Some(self.hold(entry, now, check))
+        Some(self.hold(entry, now, check).unwrap_or_else(|| {
+            if now < self.next_question || node.pause >= now + CHECK {
+                return Message::Probe(None);
+            }
+            (self.next_question, node.pause) = (now + for_strangers, node.pause.max(now) + ARP);
+            Message::Question(None)
+        }))
     }
 
-    fn hold(&mut self, entry: &mut PoolAddress, now: Millis, check: Millis) -> Message {
-        let role = if self.wish.interest == Interest::Willing { role::HOLDER } else { role::LEAVING };
-        let (since, is_contested) = match self.phase {
-            Phase::Holding { since, is_contested } if entry.role == role => (since, is_contested),
-            _ => (now, false),
-        };
-        entry.role = role;
-        self.phase = Phase::Holding { since, is_contested: false };
-        let is_new = now < since + ANNOUNCING;
-        self.due = match now - since {
+    fn role(&self) -> u8 {
+        if self.wish.interest == Interest::Willing { role::HOLDER } else { role::LEAVING }
+    }
+
+    /// The message of a holder, unless that is the regular check.
+    fn hold(&mut self, entry: &mut PoolAddress, now: Millis, check: Millis) -> Option<Message> {
+        let role = self.role();
+        let Phase::Holding { since, is_contested, doubt } = &mut self.phase else { return None };
+        let is_contested = std::mem::take(is_contested);
+        if std::mem::replace(&mut entry.role, role) != role {
+            *since = now;
+        }
+        match doubt {
+            Some(Doubt::Reached) => {
+                (*doubt, self.due) = (Some(Doubt::Asked), on_tick(now + TICK));
+                return Some(if is_contested { Message::Announcement } else { Message::Question(None) });
+            }
+            Some(Doubt::Asked) => (*doubt, entry.asked) = (None, entry.asked.wrapping_add(1 + HEAD_START)),
+            _ => {}
+        }
+        let is_new = now < *since + ANNOUNCING;
+        self.due = match now - *since {
             0 => on_tick(now + TICK),
             _ if is_new => on_tick(now + CHECK),
             _ => on_tick(now + check),
         };
-        if is_new || is_contested { Message::Announcement } else { Message::Question(None) }
+        // When a gap ends, an announcement would lead the clients away from the holder.
+        (is_contested || now == *since || is_new && doubt.is_none()).then_some(Message::Announcement)
     }
 
     fn patience(&self) -> u64 {

@@ -7,17 +7,20 @@ use crate::Link;
 
 const ADDRESS: Addr = Addr::v4(0x0102_0304);
 
-struct Node {
+struct Host {
     wish: Wish,
     entry: PoolAddress,
     /// `None` while the agent is down.
     agent: Option<Election>,
     /// Frames reach only nodes on the same side.
     side: usize,
+    shared: Node,
+    /// The frames of ARP that it has sent.
+    frames: u64,
 }
 
 struct Network {
-    nodes: Vec<Node>,
+    nodes: Vec<Host>,
     now: Millis,
     /// Where a client on side 0 sends its packets.
     client: Option<MacAddr>,
@@ -25,6 +28,7 @@ struct Network {
     stranger: Option<MacAddr>,
     /// Frames that the holders have received.
     questions: u64,
+    passes_ipv6: bool,
 }
 
 impl Network {
@@ -39,7 +43,14 @@ impl Network {
         let node = |index: usize| {
             let link = Link { ifindex: 2, mac: Mac([2, seed as u16, index as u16]) };
             let wish = Wish { interest: Interest::Willing, link: Some(link), nodes: count };
-            Node { wish, entry: PoolAddress::default(), agent: None, side: 0 }
+            Host {
+                wish,
+                entry: PoolAddress::default(),
+                agent: None,
+                side: 0,
+                shared: Node { held: 1, pause: 0 },
+                frames: 0,
+            }
         };
         let mut network = Self {
             nodes: (0..count).map(node).collect(),
@@ -47,6 +58,7 @@ impl Network {
             client: None,
             stranger: None,
             questions: 0,
+            passes_ipv6: true,
         };
         (0..count).for_each(|index| network.start_agent(index));
         network
@@ -85,12 +97,18 @@ impl Network {
         while self.now < end {
             for index in 0..self.nodes.len() {
                 let (now, node) = (self.clock(index), &mut self.nodes[index]);
+                // The client sends all the time.
+                if node.side == 0 && self.client == Some(node.entry.mac) {
+                    node.agent.iter_mut().for_each(|agent| agent.reach(now));
+                }
                 let agent = node.agent.as_mut().filter(|agent| agent.due() <= now);
-                if let Some(message) = agent.and_then(|agent| agent.step(&mut node.entry, now, 1)) {
+                if let Some(message) =
+                    agent.and_then(|agent| agent.step(&mut node.entry, now, &mut node.shared))
+                {
                     self.send(index, message);
                 }
             }
-            let wait = |(index, node): (usize, &Node)| {
+            let wait = |(index, node): (usize, &Host)| {
                 Some(node.agent.as_ref()?.due().saturating_sub(self.clock(index)))
             };
             self.now += self
@@ -105,7 +123,7 @@ impl Network {
     }
 
     fn send(&mut self, from: usize, message: Message) {
-        let Node { entry, side, .. } = self.nodes[from];
+        let Host { entry, side, .. } = self.nodes[from];
         let seen = |entry: &PoolAddress, role| Sighting {
             address: ADDRESS,
             asked: entry.asked,
@@ -114,9 +132,12 @@ impl Network {
             reserved: 0,
         };
         let (meaning, to) = match message {
-            Message::Question(to) => (Meaning::Question, to),
+            Message::Probe(_) if !self.passes_ipv6 => return,
+            Message::Question(to) | Message::Probe(to) => (Meaning::Question, to),
             Message::Announcement => (Meaning::Statement, None),
         };
+        let is_arp = u64::from(!matches!(message, Message::Probe(_)));
+        self.nodes[from].frames += is_arp;
         if side == 0 && meaning == Meaning::Statement {
             self.client = Some(entry.mac);
         }
@@ -135,6 +156,7 @@ impl Network {
             let answer = self.receive(index, meaning, &seen(&entry, entry.role));
             if answer != role::NONE {
                 self.questions += 1;
+                self.nodes[index].frames += is_arp;
                 self.receive(from, Meaning::Statement, &seen(&self.nodes[index].entry, answer));
             }
         }
@@ -146,6 +168,7 @@ impl Network {
         if node.entry.ifindex == 0 {
             return role::NONE;
         }
+        node.agent.iter_mut().for_each(|agent| agent.reach(now));
         let reaction = node.entry.hear(meaning, seen);
         if let Some(agent) = node.agent.as_mut().filter(|_| reaction.report) {
             agent.hear(seen, now);
@@ -226,7 +249,7 @@ fn one_holder_remains_a_second_after_a_partition() {
             network.nodes[alone].side = 0;
             network.run(950);
             let holder = network.holder();
-            assert!(holder == of_clients[0] || network.nodes.len() == 2, "the node that was alone has won");
+            assert!(holder == of_clients[0], "the node that was alone has won");
         });
     }
 }
@@ -296,5 +319,73 @@ fn many_nodes_take_turns_to_ask() {
         network.power_off(lost);
         network.run(950);
         assert_ne!(network.holder(), lost);
+    }
+}
+
+#[test]
+fn a_gap_at_another_node_leaves_the_address_and_its_clients_with_the_holder() {
+    for gap in [1_000, 1_450, 3_000, 7_000] {
+        each(|mut network| {
+            let holder = network.holder();
+            let other = (holder + 1) % network.nodes.len();
+            network.nodes[other].side = 1;
+            network.run(gap);
+            // Just before it takes over, a node cannot tell the end of a gap from the loss of the holder.
+            while network.nodes[other]
+                .agent
+                .as_ref()
+                .is_some_and(|agent| agent.listens_on().is_some() && !agent.is_holding())
+            {
+                network.run(10);
+            }
+            network.nodes[other].side = 0;
+            for _ in 0..200 {
+                network.run(10);
+                assert!(
+                    network.nodes[holder].entry.is_held()
+                        && network.client == Some(network.nodes[holder].entry.mac)
+                );
+            }
+            assert_eq!(network.holder(), holder);
+        });
+    }
+}
+
+#[test]
+fn at_rest_only_the_holder_sends_arp_unless_the_network_drops_ipv6() {
+    each(|mut network| {
+        let holder = network.holder();
+        network.nodes.iter_mut().for_each(|node| node.frames = 0);
+        network.run(8_000);
+        assert!((9..=11).contains(&network.nodes.iter().map(|node| node.frames).sum::<u64>()));
+        network.passes_ipv6 = false;
+        network.run(8_000);
+        assert_eq!(network.holder(), holder);
+    });
+}
+
+#[test]
+fn a_holder_of_many_addresses_asks_for_each_in_turn_with_fewer_than_ten_frames_a_second() {
+    for count in [1, 10, 100] {
+        let link = Link { ifindex: 2, mac: Mac([2, 0, 1]) };
+        let wish = Wish { interest: Interest::Willing, link: Some(link), nodes: 1 };
+        let entry = PoolAddress { ifindex: 2, mac: link.mac.0, role: role::HOLDER, ..PoolAddress::default() };
+        let mut all: Vec<_> =
+            (0..count).map(|at| (Election::new(Addr::v4(at), wish, &entry, 0), entry, 0)).collect();
+        let (mut node, mut times) = (Node { held: all.len(), pause: 0 }, Vec::new());
+        for now in (0..200_000).step_by(TICK as usize) {
+            for (election, entry, asked) in all.iter_mut().filter(|(election, ..)| election.due() <= now) {
+                if !matches!(election.step(entry, now, &mut node), Some(Message::Probe(_)))
+                    && now > ANNOUNCING
+                {
+                    *asked += 1;
+                    times.push(now);
+                }
+            }
+        }
+        assert!(
+            times.windows(10).all(|ten| ten[9] - ten[0] > 1_000) && all.iter().all(|(.., asked)| *asked > 0),
+            "{count}"
+        );
     }
 }
