@@ -57,10 +57,22 @@ fn run(software: Software) -> Result<()> {
     }
     restarts_change_no_route(&cluster, &mut router)?;
 
-    cluster.kubectl(&["cordon", "node-2"])?;
+    // Only the label withdraws routes.
+    cluster.kubectl(&["cordon", "node-1"])?;
+    cluster.kubectl(&[
+        "label",
+        "node",
+        "node-2",
+        "node.kubernetes.io/exclude-from-external-load-balancers=",
+    ])?;
     wait_for_nodes(&cluster, &router, &addresses, &[1])?;
-    answers(&cluster, &client, (pods[1].ips[0], 8080).into()).context("a pod of the cordoned node")?;
-    cluster.kubectl(&["uncordon", "node-2"])?;
+    answers(&cluster, &client, (pods[1].ips[0], 8080).into()).context("a pod of the excluded node")?;
+    cluster.kubectl(&[
+        "label",
+        "node",
+        "node-2",
+        "node.kubernetes.io/exclude-from-external-load-balancers-",
+    ])?;
     wait_for_nodes(&cluster, &router, &addresses, &[1, 2])?;
     // The restart time is longer than the test waits.
     cluster.kubectl(&["delete", "bgppeer", "router-1"])?;

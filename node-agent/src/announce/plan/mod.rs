@@ -19,9 +19,9 @@ use std::sync::Arc;
 pub(crate) struct Served {
     pub(crate) address: IpAddr,
     pub(crate) pool: Arc<Pool>,
-    /// Whether the node should get the address's traffic.
+    /// Whether routers should send the address's traffic here. A cordon changes nothing, since the node may be the only one that can serve it.
     pub(crate) attracts: bool,
-    /// Whether it would get it otherwise, too.
+    /// Whether the node wants to hold it on its network.
     pub(super) interest: Interest,
     /// At most how many nodes want it, if that is not all.
     pub(super) nodes: Option<usize>,
@@ -49,6 +49,8 @@ pub(super) fn served(view: &ServiceView, pools: &[Arc<Pool>], node: Option<&Obje
         }
     }
     let of_node = node.map_or(Interest::None, interest_of_node);
+    // A cordoned node hands its addresses over, but a cluster whose nodes are all cordoned keeps them.
+    let is_cordoned = node.is_some_and(|node| node.value()["spec"]["unschedulable"] == true);
     let one = |(address, (pool, mut services)): (IpAddr, (&Arc<Pool>, Vec<&ServiceSpec>))| {
         services.dedup_by_key(|service| std::ptr::from_ref(*service));
         let is_selected = node.is_some_and(|node| pool.node_selector.matches(&node.meta().labels));
@@ -61,7 +63,7 @@ pub(super) fn served(view: &ServiceView, pools: &[Arc<Pool>], node: Option<&Obje
             address,
             pool: pool.clone(),
             attracts: interest == Interest::Willing,
-            interest,
+            interest: if is_cordoned { interest.min(Interest::LastResort) } else { interest },
             nodes: local.map(|service| ready(service, address).count()).filter(|count| *count > 0).min(),
             services: services
                 .iter()
@@ -86,7 +88,6 @@ fn addresses_of(service: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
     service.load_balancer_ips.iter().chain(&service.external_ips).copied()
 }
 
-/// A cordoned node hands its addresses over, but a cluster whose nodes are all cordoned keeps them.
 fn interest_of_node(node: &Object) -> Interest {
     let value = node.value();
     let says_shutdown = |condition: &Value| {
@@ -96,7 +97,7 @@ fn interest_of_node(node: &Object) -> Interest {
     let is_shutting_down = value["status"]["conditions"].as_array().into_iter().flatten().any(says_shutdown);
     if node.meta().labels.contains_key(EXCLUDE_FROM_LOAD_BALANCERS) {
         Interest::None
-    } else if is_shutting_down || value["spec"]["unschedulable"] == true {
+    } else if is_shutting_down {
         Interest::LastResort
     } else {
         Interest::Willing

@@ -88,6 +88,9 @@ fn nodes_that_leave_or_are_not_selected_hand_over() {
     let pools = pool(json!({"nodeSelector": {"matchLabels": {"edge": "yes"}}}));
     for (parts, expected) in cases {
         assert_eq!(interests(vec![service(None)], &pools, Some(&node(parts.clone()))), [expected], "{parts}");
+        let view = ServiceView::from_iter([service(None)]);
+        let is_routed = expected == Willing || parts["spec"]["unschedulable"] == true;
+        assert_eq!(served(&view, &pools, Some(&node(parts.clone())))[0].attracts, is_routed, "{parts}");
     }
     assert_eq!(interests(vec![service(None)], &pool(json!({})), None), [NONE], "a deleted node");
 }
