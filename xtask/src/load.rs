@@ -45,7 +45,7 @@ static STOP: AtomicBool = AtomicBool::new(false);
 /// Without root, when the compiler or the verifier fails, and when an interface or cgroup does not exist.
 pub fn load(args: LoadArgs) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
-        bail!("loading eBPF needs root: run `sudo -E env PATH=\"$PATH\" cargo xtask load`");
+        bail!("loading eBPF needs root: run `sudo env HOME=\"$HOME\" PATH=\"$PATH\" cargo xtask load`");
     }
     let object = match args.object {
         Some(object) => object,

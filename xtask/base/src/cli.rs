@@ -231,7 +231,7 @@ fn remove_cluster(dir: &Path, keep_data: bool) -> Result<ExitCode> {
     };
     if !nix::unistd::geteuid().is_root() {
         bail!(
-            "removing a cluster needs root: run `sudo -E env PATH=\"$PATH\" cargo xtask down --dir {}`",
+            "removing a cluster needs root: run `sudo env HOME=\"$HOME\" PATH=\"$PATH\" cargo xtask down --dir {}`",
             dir.display()
         );
     }

@@ -294,7 +294,7 @@ pub fn install(packages: &BTreeSet<&str>) -> Result<()> {
 pub fn kernel_ready() -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!(
-            "this command needs root for containers, eBPF and network namespaces: run it with `sudo -E env PATH=\"$PATH\" cargo xtask …`"
+            "this command needs root for containers, eBPF and network namespaces: run it with `sudo env HOME=\"$HOME\" PATH=\"$PATH\" cargo xtask …`"
         );
     }
     if kernel::mounted("cgroup2").is_none() {
