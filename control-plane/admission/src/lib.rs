@@ -13,6 +13,7 @@ mod event_rate;
 mod external_ips;
 mod image_pulls;
 mod limits;
+mod load_balancers;
 mod namespace;
 mod node;
 mod noderestriction;
@@ -288,6 +289,10 @@ impl Admission for BuiltIn {
             let namespace = self.find("", "namespaces", "", request.namespace)?;
             devices::check(request, field, namespace.as_deref())?;
         }
+        load_balancers::check_status(request, new, old, |access| {
+            self.authorizer.decide(request.user, access).is_ok()
+        })?;
+        load_balancers::check_pool(request, new, old, || self.all("", "services", None))?;
         devices::check_status(request, new, old, &self.authorizer)?;
         let of_certificates = match request.subresource {
             "approval" => Plugin::CertificateApproval,

@@ -658,3 +658,46 @@ fn whole_pods_are_resized_only_by_agents_that_can() {
                available on node \"n\"";
     assert_eq!(resize("2", Value::Null), Err(why.to_owned()));
 }
+
+fn balanced(address: &str) -> Value {
+    json!({"metadata": {"namespace": "d", "name": "web"}, "status": {"loadBalancer": {"ingress": [{"ip": address}]}}})
+}
+
+#[test]
+fn a_new_address_in_a_status_needs_rights_in_all_namespaces() {
+    let old = object(balanced("192.0.2.1"));
+    let is_allowed = |address, has_rights| {
+        write(&root(), Operation::Update, "/services/status", "web", |request| {
+            super::load_balancers::check_status(request, &balanced(address), Some(&old), |_| has_rights)
+                .is_ok()
+        })
+    };
+    assert_eq!(
+        [is_allowed("192.0.2.1", false), is_allowed("192.0.2.2", false), is_allowed("192.0.2.2", true)],
+        [true, false, true]
+    );
+}
+
+#[test]
+fn a_pool_loses_an_address_in_use_only_on_request() {
+    let pool = |spec: Value| json!({"metadata": {"name": "p"}, "spec": spec});
+    let old = object(pool(json!({"addresses": ["192.0.2.0/29"]})));
+    let is_allowed = |new: &Value| {
+        write(&root(), Operation::Update, "network.skep.dev/addresspools", "p", |request| {
+            super::load_balancers::check_pool(request, new, Some(&old), || {
+                vec![object(balanced("192.0.2.5"))]
+            })
+            .is_ok()
+        })
+    };
+    assert!(is_allowed(&pool(json!({"addresses": ["192.0.2.4/30"]}))));
+    for spec in [
+        json!({"addresses": ["192.0.2.0/30"]}),
+        json!({"addresses": ["192.0.2.0/29"], "namespaces": ["other"]}),
+    ] {
+        let mut new = pool(spec);
+        assert!(!is_allowed(&new));
+        new["metadata"]["annotations"] = json!({"network.skep.dev/release-addresses": "true"});
+        assert!(is_allowed(&new));
+    }
+}

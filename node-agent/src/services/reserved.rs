@@ -1,4 +1,4 @@
-//! Keeps `externalIPs` from taking the ports by which the cluster's machines are reached. Whoever may write a Service chooses these
+//! Keeps `externalIPs` and the addresses in a status from taking the ports by which the cluster's machines are reached. Whoever may write a Service chooses these
 //! addresses, and this node would redirect the connections of its pods and programs to them.
 
 use crate::addresses;
@@ -49,7 +49,12 @@ impl Machines {
             RESERVED.contains(&name.as_str()) || self.ports.contains(&name)
         };
         let mut withheld = Vec::new();
-        for ip in service.external_ips.iter().filter(|ip| self.addresses.contains(ip)) {
+        for ip in service
+            .external_ips
+            .iter()
+            .chain(&service.load_balancer_ips)
+            .filter(|ip| self.addresses.contains(ip))
+        {
             withheld
                 .extend(service.ports.iter().filter(is_reserved).map(|port| (*ip, port.port, port.protocol)));
         }
@@ -66,7 +71,7 @@ pub(super) fn explain(service: &ServiceSpec) -> impl Iterator<Item = String> {
     service.withheld.iter().map(|(ip, port, protocol)| {
         format!(
             "address conflict: {}/{} {ip}:{port} {protocol:?} is reserved for the machine with that address; use another port, or \
-             remove the address from externalIPs",
+             remove the address from externalIPs or the status",
             service.namespace, service.name
         )
     })
@@ -89,7 +94,8 @@ mod tests {
         let reserved = [(Protocol::Tcp, 22), (Protocol::Tcp, 8443), (Protocol::Udp, 4789)];
         let free = [(Protocol::Tcp, 443), (Protocol::Udp, 22), (Protocol::Tcp, 4789)];
         let mut service = Arc::new(ServiceSpec {
-            external_ips: vec![node, server, other],
+            external_ips: vec![node],
+            load_balancer_ips: vec![server, other],
             ports: reserved
                 .iter()
                 .chain(&free)

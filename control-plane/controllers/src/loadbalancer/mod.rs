@@ -242,13 +242,13 @@ impl Controller {
         let pools = self.pools.list().iter().filter_map(|pool| Pool::of(pool)).collect();
         let mut cluster = Cluster { pools, ..Cluster::default() };
         if !cluster.pools.is_empty() {
-            cluster
-                .reserved
-                .extend(self.server_addresses.iter().map(|ip| (*ip, "the API server".to_owned())));
             for node in self.nodes.list() {
                 let owner = |ip| (ip, format!("the node {}", node.meta().name));
                 cluster.reserved.extend(addresses_of_node(&node).into_iter().map(owner));
             }
+            cluster
+                .reserved
+                .extend(self.server_addresses.iter().map(|ip| (*ip, plan::API_SERVER.to_owned())));
         }
         if self.mode == LoadBalancer::Nodes {
             cluster.nodes = self.nodes.list().iter().filter_map(|node| Node::read(node)).collect();
@@ -269,8 +269,9 @@ impl Controller {
             let Some(pool) = pool.and_then(|pool| self.pools.get("", &pool.name)) else { continue };
             reported.insert(*ip);
             if !before.contains(ip) {
-                let message =
-                    format!("{ip} belongs to {owner}, so no Service gets it: remove it from the pool");
+                let message = format!(
+                    "{ip} belongs to {owner}, so no further Service gets it: remove it from the pool, or give the node another address"
+                );
                 self.events.warning(
                     &Reference::to("network.skep.dev/v1", "AddressPool", &pool),
                     "AddressInUse",

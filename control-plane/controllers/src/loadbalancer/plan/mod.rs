@@ -3,6 +3,8 @@
 mod nodes;
 mod pools;
 
+pub(super) use pools::API_SERVER;
+
 pub(super) use pools::Usage;
 
 use super::LoadBalancer;

@@ -180,6 +180,9 @@ impl<'a> Users<'a> {
     }
 }
 
+/// The owner of the reserved addresses that are no node's.
+pub(in crate::loadbalancer) const API_SERVER: &str = "the API server";
+
 /// Who has which address.
 struct Ledger<'a> {
     cluster: &'a Cluster,
@@ -205,7 +208,9 @@ impl<'a> Ledger<'a> {
         let is_wanted = service.has_family(ip)
             && !kept.iter().any(|other| family(*other) == family(ip))
             && !service.request.addresses.iter().any(is_other);
-        if is_wanted && self.check(key, service, ip).is_ok() {
+        // Any node can name any address as its own, so that displaces nobody.
+        let is_of_server = self.cluster.reserved.get(&ip).is_some_and(|owner| owner == API_SERVER);
+        if is_wanted && !is_of_server && self.check_use(key, service, ip).is_ok() {
             self.enter(key, service, ip);
             kept.push(ip);
         }
@@ -254,8 +259,14 @@ impl<'a> Ledger<'a> {
         if pool.admits(&key.namespace) { Ok(pool) } else { Err(Refusal::NotAdmitted(name.to_owned())) }
     }
 
-    /// Checks that a Service may have an address.
+    /// Checks that a Service may get an address.
     fn check(&self, key: &Key, service: &Service, ip: IpAddr) -> Result<(), Refusal> {
+        self.check_use(key, service, ip)?;
+        self.cluster.reserved.get(&ip).map_or(Ok(()), |owner| Err(Refusal::Reserved(ip, owner.clone())))
+    }
+
+    /// The same regardless of the addresses of machines.
+    fn check_use(&self, key: &Key, service: &Service, ip: IpAddr) -> Result<(), Refusal> {
         let pool = match &service.request.pool {
             Some(name) => Some(self.named(key, name)?).filter(|pool| pool.contains(ip)),
             // Pools overlap only if they were written at the same time.
@@ -265,9 +276,6 @@ impl<'a> Ledger<'a> {
         let pool = pool.ok_or_else(|| Refusal::Outside(ip, service.request.pool.clone()))?;
         if !pool.admits(&key.namespace) {
             return Err(Refusal::NotAdmitted(pool.name.clone()));
-        }
-        if let Some(owner) = self.cluster.reserved.get(&ip) {
-            return Err(Refusal::Reserved(ip, owner.clone()));
         }
         let occupant = self.occupied.get(&ip).and_then(|keys| keys.iter().find(|other| **other != key));
         let objection = self.users.get(&ip).and_then(|users| users.objection(key, service, pool));
@@ -331,7 +339,13 @@ impl<'a> Ledger<'a> {
             |all: &mut dyn Iterator<Item = &IpAddr>| all.filter(|ip| pool.contains(**ip)).count() as u128;
         let occupied = self.occupied.keys().filter(|ip| !self.users.contains_key(ip));
         let assigned = count(&mut self.users.keys().chain(occupied));
-        let reserved = count(&mut self.cluster.reserved.keys().filter(|ip| !self.occupied.contains_key(ip)));
+        let reserved = count(
+            &mut self
+                .cluster
+                .reserved
+                .keys()
+                .filter(|ip| !self.occupied.contains_key(ip) && !self.users.contains_key(ip)),
+        );
         let size = pool.ranges.iter().map(Range::size).fold(0, u128::saturating_add);
         Usage { pool: pool.name.clone(), assigned, available: size.saturating_sub(assigned + reserved) }
     }

@@ -101,6 +101,15 @@ fn services_get_the_lowest_addresses_that_nobody_has_or_asks_for() {
 }
 
 #[test]
+fn a_node_takes_no_address_from_a_service_by_naming_it() {
+    for (owner, outcome) in [("the node n", "10.0.0.2"), (API_SERVER, "10.0.0.1")] {
+        let mut cluster = with_pool(&["10.0.0.1-10.0.0.2"]);
+        cluster.reserved.insert(ip(2), owner.to_owned());
+        assert_eq!(outcomes(&[("a", having(2, any()))], &cluster), [outcome]);
+    }
+}
+
+#[test]
 fn each_refusal_names_its_cause() {
     let mut cluster = with_pool(&["10.0.0.1-10.0.0.2"]);
     cluster.pools.push(pool("theirs", json!({"addresses": ["10.0.0.9"], "namespaces": ["other"]})));
