@@ -1,7 +1,7 @@
 //! What the requests of one connection share.
 
 use crate::limits::Slot;
-use crate::secrets::Shown;
+use crate::secrets::ClientChain;
 use crate::wire::stream::Stream;
 use crate::worker::Worker;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ const DISCARD_PAUSES: u32 = 6;
 /// The certificate of a client of Ingresses.
 pub(crate) enum Certificate {
     NotAsked,
-    Asked(Option<Box<Shown>>),
+    Asked(Option<Box<ClientChain>>),
 }
 
 /// The client of a connection.

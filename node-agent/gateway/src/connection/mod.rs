@@ -6,7 +6,7 @@ mod http2;
 use crate::client::{Certificate, Client};
 use crate::origin::Preamble;
 use crate::request;
-use crate::secrets::Shown;
+use crate::secrets::ClientChain;
 use crate::upstream::{CONNECT_TIMEOUT, Peer};
 use crate::wire::batch::Batched;
 use crate::wire::link::Link;
@@ -169,7 +169,7 @@ async fn open_tls(client: &mut Client, mut socket: TcpStream) -> Result<Opened, 
             let stream = handshake.await.map_err(|_| "handshake")?;
             if asks {
                 client.certificate = Certificate::Asked(
-                    stream.get_ref().1.peer_certificates().and_then(Shown::new).map(Box::new),
+                    stream.get_ref().1.peer_certificates().and_then(ClientChain::new).map(Box::new),
                 );
             }
             let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");

@@ -10,7 +10,7 @@ use crate::wire::request::Form;
 use http::header::{LOCATION, RETRY_AFTER};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use skep_routes::Name;
-use skep_routes::table::{Collection, Entry, Filter, HeaderEdit, Place, Sources, Upstream};
+use skep_routes::table::{Collection, Entry, Filter, HeaderEdit, HeaderTarget, Sources, Upstream};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 
@@ -68,7 +68,7 @@ pub(super) struct Changes<'a> {
 pub(super) enum Later<'a> {
     Edit(&'a HeaderEdit),
     Append(HeaderName, HeaderValue),
-    Put(&'a HeaderName, HeaderValue, Place),
+    Put(&'a HeaderName, HeaderValue, HeaderTarget),
     /// The route decides about cross-origin requests, not the backend.
     RemoveCors,
 }
@@ -84,10 +84,11 @@ impl Changes<'_> {
                 Later::Edit(changes) => edit(headers, changes),
                 Later::Append(name, value) => _ = headers.append(name, value),
                 Later::Put(name, value, place) => {
-                    if place == Place::Response {
+                    if place == HeaderTarget::Response {
                         headers.remove(name);
                     }
-                    if !value.is_empty() && (place != Place::GoodResponse || status < StatusCode::BAD_REQUEST)
+                    if !value.is_empty()
+                        && (place != HeaderTarget::GoodResponse || status < StatusCode::BAD_REQUEST)
                     {
                         headers.append(name, value);
                     }
@@ -178,7 +179,7 @@ impl<'a> Call<'a> {
                     return Err(Refusal::new(answer.status, ANSWERED));
                 }
                 Filter::Header(header) => match self.expand_line(&header.value)? {
-                    value if header.place == Place::Request => {
+                    value if header.place == HeaderTarget::Request => {
                         headers::replace(self.headers, &header.name, value)
                     }
                     value => self.changes.of_response.push(Later::Put(&header.name, value, header.place)),

@@ -30,7 +30,7 @@ impl ClientAuthority {
 }
 
 /// A chain whose key the client has. It is not verified yet.
-pub(crate) struct Shown {
+pub(crate) struct ClientChain {
     chain: Vec<CertificateDer<'static>>,
     pub(crate) subject: String,
     pub(crate) issuer: String,
@@ -71,7 +71,7 @@ fn distinguished(name: &X509Name<'_>) -> String {
     text
 }
 
-impl Shown {
+impl ClientChain {
     pub(crate) fn new(chain: &[CertificateDer<'static>]) -> Option<Self> {
         let own = chain.first()?;
         let names = x509_parser::parse_x509_certificate(own)
@@ -86,7 +86,7 @@ impl Shown {
             "-----BEGIN%20CERTIFICATE-----%0A{}-----END%20CERTIFICATE-----%0A",
             lines.collect::<String>()
         );
-        Some(Shown { chain: chain.to_vec(), subject, issuer, escaped, verdict: RefCell::default() })
+        Some(ClientChain { chain: chain.to_vec(), subject, issuer, escaped, verdict: RefCell::default() })
     }
 
     /// Whether the chain leads to one of some CAs within `depth` intermediate certificates, none of which is revoked.

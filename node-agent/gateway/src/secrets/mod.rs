@@ -5,7 +5,7 @@ mod password;
 mod users;
 mod verifiers;
 
-pub(crate) use clients::{ClientAuthority, Shown};
+pub(crate) use clients::{ClientAuthority, ClientChain};
 pub(crate) use users::Users;
 
 use anyhow::Context as _;

@@ -138,6 +138,41 @@ async fn servers_of_authentication_work_as_their_manuals_set_them_up() {
         "https://vouch/login?url=http://site/a&error=ann&rd=http://site%2Fa"
     );
 
+    // Authelia, authentik and oauth2-proxy.
+    for (path, snippet, signin, location) in [
+        (
+            "/api/authz/auth-request",
+            "proxy_set_header X-Forwarded-Method $request_method;",
+            "https://login?rm=$request_method",
+            "https://login?rm=POST&rd=http://site%2Fa",
+        ),
+        (
+            "/outpost.goauthentik.io/auth/nginx",
+            "proxy_set_header X-Forwarded-Host $http_host;",
+            "https://site/outpost.goauthentik.io/start?rd=$scheme://$http_host$escaped_request_uri",
+            "https://site/outpost.goauthentik.io/start?rd=http://site%2Fa",
+        ),
+        (
+            "/oauth2/auth",
+            "# nothing",
+            "https://login/oauth2/start?rd=$scheme://$best_http_host$request_uri",
+            "https://login/oauth2/start?rd=http://site/a",
+        ),
+    ] {
+        site.plain(&[
+            ("auth-url", &format!("http://judge.auth.svc.cluster.local{path}")),
+            ("auth-method", "GET"),
+            ("auth-signin", signin),
+            ("auth-snippet", snippet),
+            ("auth-response-headers", "Set-Cookie, X-User"),
+        ]);
+        let passed = site.gateway.ask("GET /a", "X-User: root\r\n").await;
+        assert_eq!(passed.seen()["headers"]["x-user"], "ann", "{path}");
+        let refused = site.gateway.ask("POST /a", "X-Status: 401\r\n").await;
+        assert_eq!((refused.status, refused.header("location")), (302, location));
+        assert_eq!(judge.seen.lock().last().unwrap()["line"], format!("GET {path}"));
+    }
+
     // Clients of the list need no login, and cannot forge one.
     let either = [("satisfy", "any"), ("auth-response-headers", "X-User"), vouch[0]];
     for (range, user) in [("127.0.0.0/8", None), ("10.0.0.0/8", Some("ann"))] {

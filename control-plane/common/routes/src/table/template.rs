@@ -96,12 +96,12 @@ pub struct Header {
     /// The value.
     pub value: Template,
     /// Where it goes.
-    pub place: Place,
+    pub place: HeaderTarget,
 }
 
 /// The message that gets a [`Header`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum HeaderTarget {
     /// The request, instead of the client's values.
     Request,
     /// The response, instead of the backend's values.

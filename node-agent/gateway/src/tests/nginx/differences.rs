@@ -1,18 +1,18 @@
 //! Where the gateway differs from nginx on purpose, each with its reason.
 
 use super::cases::{Case, Protocol};
-use super::{Message, Seen};
+use super::{Message, Transcript};
 
 fn remove(message: &mut Message, meets: impl Fn(&str) -> bool) {
     message.headers.retain(|(name, _)| !meets(&name.to_ascii_lowercase()));
 }
 
 /// What the gateway's and nginx's ends have seen, without the known differences.
-pub(super) fn without(case: &Case, own: Seen, theirs: Seen) -> (Seen, Seen) {
+pub(super) fn without(case: &Case, own: Transcript, theirs: Transcript) -> (Transcript, Transcript) {
     let mut both = [own, theirs];
     let is_refused = both[1].request.is_none();
     let is_bad_gateway = both[1].response.line.starts_with("502");
-    for Seen { request, response } in &mut both {
+    for Transcript { request, response } in &mut both {
         // Each proxy has its own name, time and state of the connection, and its own words for errors.
         remove(response, |name| {
             matches!(name, "connection" | "date") || name == "server" && !case.response.contains("Server:")

@@ -22,7 +22,7 @@ struct Message {
 
 /// What one case looks like at both ends; no request if the proxy has answered itself.
 #[derive(Clone, Debug, PartialEq)]
-struct Seen {
+struct Transcript {
     request: Option<Message>,
     response: Message,
 }
@@ -204,7 +204,7 @@ async fn backend_and_client_see_the_same_as_through_nginx() {
                 Protocol::Http2 => by_http2(&case, proxy).await,
                 _ => by_http1(&case, proxy).await,
             };
-            Seen { request: script.lock().request.take(), response }
+            Transcript { request: script.lock().request.take(), response }
         };
         let own = through(gateway.address).await;
         let theirs = through(nginx.addresses[usize::from(case.protocol == Protocol::Http2)]).await;

@@ -8,7 +8,8 @@ use crate::inputs::{NGINX_PREFIX, is_exact};
 use crate::json::{Fields, list};
 use crate::services::{SHARE_SERVICE, service_named};
 use crate::table::{
-    BasicAuth, ClientCertificate, Demand, ExternalAuth, Filter, Part, Pattern, Place, Template, Upstream,
+    BasicAuth, ClientCertificate, Demand, ExternalAuth, Filter, HeaderTarget, Part, Pattern, Template,
+    Upstream,
 };
 use http::{HeaderName, Method, Uri};
 use std::sync::Arc;
@@ -92,7 +93,7 @@ impl Annotations<'_> {
         let Some(text) = self.take("auth-url") else { return Ok(None) };
         let mut snippet = self.snippet("auth-snippet", snippets)?;
         let headers = snippet.take_filters().into_iter().map(|filter| match filter {
-            Filter::Header(header) if header.place == Place::Request => Some(header),
+            Filter::Header(header) if header.place == HeaderTarget::Request => Some(header),
             _ => None,
         });
         let headers = headers.collect::<Option<_>>().filter(|_| snippet.locations.is_empty());

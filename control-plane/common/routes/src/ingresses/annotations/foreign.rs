@@ -2,7 +2,7 @@
 
 use super::Context;
 use crate::json::{Fields, list};
-use crate::table::{BasicAuth, Block, Filter, Header, Part, Pattern, Place, Sources, Test, networks};
+use crate::table::{BasicAuth, Block, Filter, Header, HeaderTarget, Part, Pattern, Sources, Test, networks};
 use crate::{Kind, Name};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -137,7 +137,7 @@ impl Foreign {
                     let told = Header {
                         name: "x-forwarded-prefix".parse().ok()?,
                         value: [Part::Capture(1)].into(),
-                        place: Place::Request,
+                        place: HeaderTarget::Request,
                     };
                     let filters = vec![Filter::RewriteTarget(rest.into()), Filter::Header(Arc::new(told))];
                     self.filters.push(Block::filter(

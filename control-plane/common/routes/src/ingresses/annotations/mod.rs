@@ -13,8 +13,9 @@ use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader, is_acme, is_of_contr
 use crate::json::{Fields, list};
 use crate::problem::Problem;
 use crate::table::{
-    Affinity, BackendTls, Block, Collection, Condition, Cors, Filter, Header, HeaderEdit, Location, Part,
-    PathEdit, Pattern, Place, RateLimit, Redirect, Sources, Test, Timeouts, Trust, ValueMatch, networks,
+    Affinity, BackendTls, Block, Collection, Condition, Cors, Filter, Header, HeaderEdit, HeaderTarget,
+    Location, Part, PathEdit, Pattern, RateLimit, Redirect, Sources, Test, Timeouts, Trust, ValueMatch,
+    networks,
 };
 use crate::{Name, rate_limit};
 use foreign::Foreign;
@@ -247,7 +248,7 @@ fn hsts(input: &Value) -> Result<Option<Filter>, String> {
         return Err(format!("{HSTS} is {text:?}; write it like \"max-age=31536000; includeSubDomains\""));
     }
     let (name, value) = (http::header::STRICT_TRANSPORT_SECURITY, [Part::Text(text.to_owned())].into());
-    let header = Filter::Header(Arc::new(Header { name, value, place: Place::Response }));
+    let header = Filter::Header(Arc::new(Header { name, value, place: HeaderTarget::Response }));
     Ok(Some(Block::filter(
         Some(Test::Equals([Part::Scheme].into(), "https".to_owned())),
         false,

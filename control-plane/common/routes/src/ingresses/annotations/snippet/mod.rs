@@ -5,8 +5,8 @@ mod syntax;
 
 use super::template::{self, Variables};
 use crate::table::{
-    Answer, Block, Filter, Header, Part, PathMatch, Pattern, Place, Sources, Template, Test, is_reserved,
-    networks,
+    Answer, Block, Filter, Header, HeaderTarget, Part, PathMatch, Pattern, Sources, Template, Test,
+    is_reserved, networks,
 };
 use http::{HeaderName, StatusCode};
 use std::sync::Arc;
@@ -151,11 +151,13 @@ impl Snippets {
     fn directive(&mut self, words: &[&str], snippet: &mut Snippet) -> Result<bool, String> {
         match *words {
             ["proxy_set_header" | "grpc_set_header", name, value] => {
-                self.header(name, value, Place::Request, snippet)?
+                self.header(name, value, HeaderTarget::Request, snippet)?
             }
-            ["add_header", name, value] => self.header(name, value, Place::GoodResponse, snippet)?,
-            ["add_header", name, value, "always"] => self.header(name, value, Place::AnyResponse, snippet)?,
-            ["proxy_hide_header", name] => self.header(name, "", Place::Response, snippet)?,
+            ["add_header", name, value] => self.header(name, value, HeaderTarget::GoodResponse, snippet)?,
+            ["add_header", name, value, "always"] => {
+                self.header(name, value, HeaderTarget::AnyResponse, snippet)?
+            }
+            ["proxy_hide_header", name] => self.header(name, "", HeaderTarget::Response, snippet)?,
             [
                 name @ ("more_set_headers"
                 | "more_clear_headers"
@@ -166,7 +168,8 @@ impl Snippets {
                 .iter()
                 .any(|line| line.starts_with('-') || line.ends_with('*') && !line.contains(':')) =>
             {
-                let place = if name.contains("input") { Place::Request } else { Place::Response };
+                let place =
+                    if name.contains("input") { HeaderTarget::Request } else { HeaderTarget::Response };
                 for line in lines {
                     let (header, value) = line.split_once(':').unwrap_or((line, ""));
                     self.header(
@@ -214,13 +217,19 @@ impl Snippets {
         Ok(true)
     }
 
-    fn header(&self, name: &str, value: &str, place: Place, snippet: &mut Snippet) -> Result<(), String> {
+    fn header(
+        &self,
+        name: &str,
+        value: &str,
+        place: HeaderTarget,
+        snippet: &mut Snippet,
+    ) -> Result<(), String> {
         let name: HeaderName = name.parse().map_err(|_| format!("has the invalid header {name:?}"))?;
         if is_reserved(&name) {
             match (place, name.as_str(), value) {
-                (Place::Request, "host", "$host" | "$http_host" | "$best_http_host")
-                | (Place::Request, "upgrade" | "connection", _) => {}
-                (Place::Request, "host", _) if !value.is_empty() && !value.contains('$') => {
+                (HeaderTarget::Request, "host", "$host" | "$http_host" | "$best_http_host")
+                | (HeaderTarget::Request, "upgrade" | "connection", _) => {}
+                (HeaderTarget::Request, "host", _) if !value.is_empty() && !value.contains('$') => {
                     snippet.late.push(Filter::RewriteHost(value.parse().map_err(|_| "has an invalid Host")?));
                 }
                 _ => return Err(format!("changes the header {name}, which the gateway writes itself")),
@@ -228,7 +237,7 @@ impl Snippets {
             return Ok(());
         }
         let value = self.variables.read_line(value)?;
-        let filters = if place == Place::Request || has_verdict(&value) {
+        let filters = if place == HeaderTarget::Request || has_verdict(&value) {
             &mut snippet.late
         } else {
             &mut snippet.responses
