@@ -125,7 +125,7 @@ mod tests {
         let peer = json!({"address": "10.0.0.1", "port": 1179, "peerAS": 65000, "localAS": 4_200_000_000_u32,
             "nodeSelector": selector, "sourceAddress": "10.0.0.2", "passwordKey": "a", "holdTimeSeconds": 3,
             "gracefulRestartSeconds": 0, "communities": ["1:2"], "announcePodCIDRs": true,
-            "noSNAT": ["10.0.0.0/8"]});
+            "noSNAT": ["10.0.0.0/8"], "addressPools": ["a"], "announceAPIAddress": false});
         let table = crate::table();
         for (plural, spec, cells) in [
             (

@@ -160,13 +160,14 @@ fn routes(peer: &BgpPeer, destinations: &Destinations<'_>) -> Routes {
         Arc::new(all)
     };
     let (mut routes, mut of_pools, own) = (Routes::new(), BTreeMap::new(), with(&[]));
-    for Served { address, pool, .. } in
-        destinations.served.iter().filter(|served| served.attracts && served.pool.bgp)
-    {
+    let is_for_peer = |name: &String| peer.pools.is_empty() || peer.pools.contains(name);
+    let served = destinations.served.iter().filter(|served| served.attracts && served.pool.bgp);
+    for Served { address, pool, .. } in served.filter(|served| is_for_peer(&served.pool.name)) {
         let communities = of_pools.entry(&pool.name).or_insert_with(|| with(&pool.communities));
         routes.insert((*address).into(), communities.clone());
     }
-    let api = destinations.api.iter().filter(|api| api.is_ready).map(|api| IpNet::from(api.address));
+    let api = destinations.api.iter().filter(|api| api.is_ready && peer.announce_api);
+    let api = api.map(|api| IpNet::from(api.address));
     let pods = destinations.pods.iter().copied().filter(|_| peer.announce_pods);
     routes.extend(api.chain(pods).map(|prefix| (prefix, own.clone())));
     routes
@@ -216,6 +217,12 @@ mod tests {
             announced(json!({"announcePodCIDRs": true, "communities": ["0:7"]})),
             ["10.0.0.1/32 {7} {[1, 2, 3]}", "10.1.0.1/32 {7} {}", "fd00::/64 {7} {}"]
         );
+        for (spec, expected) in [
+            (json!({"addressPools": ["BGP"], "announceAPIAddress": false}), "10.0.0.1/32 {} {[1, 2, 3]}"),
+            (json!({"addressPools": ["Layer2"]}), "10.1.0.1/32 {} {}"),
+        ] {
+            assert_eq!(announced(spec), [expected]);
+        }
     }
 
     #[test]

@@ -42,6 +42,10 @@ pub struct BgpPeer {
     pub restart_seconds: u16,
     /// The communities of all routes to this router.
     pub communities: Vec<Community>,
+    /// The names of the AddressPools whose addresses this router gets; empty for all.
+    pub pools: Vec<String>,
+    /// Whether it gets the API address.
+    pub announce_api: bool,
     /// Whether each node announces its pod ranges.
     pub announce_pods: bool,
     /// The networks that pods then reach without SNAT.
@@ -67,6 +71,8 @@ impl BgpPeer {
             hold_seconds: number(&mut errors, &spec.get("holdTimeSeconds"), 3..=u16::MAX, 9),
             restart_seconds: number(&mut errors, &spec.get("gracefulRestartSeconds"), 0..=4095, 120),
             communities: fields::communities(&mut errors, &spec),
+            pools: fields::list(&mut errors, &spec.get("addressPools"), |name| Ok(name.to_owned())),
+            announce_api: spec.get("announceAPIAddress").value() != Some(&Value::Bool(false)),
             announce_pods: spec.get("announcePodCIDRs").is_true(),
             no_snat: fields::list(&mut errors, &spec.get("noSNAT"), fields::network),
         };
