@@ -67,6 +67,8 @@ pub(crate) struct Serve {
     #[arg(long)]
     pub(crate) service_cluster_ip_range: String,
     #[arg(long)]
+    pub(crate) service_node_port_range: skep_apiserver::alloc::PortRange,
+    #[arg(long)]
     pub(crate) cluster_cidr: String,
     #[arg(long)]
     pub(crate) node_cidr_mask_size_ipv4: u8,

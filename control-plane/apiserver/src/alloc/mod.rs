@@ -3,11 +3,13 @@
 //! whose IPAddress object was created by someone else is not allocated.
 
 mod plan;
+mod ports;
 mod range;
 #[cfg(test)]
 mod tests;
 
-pub use plan::{Claim, Plan, PortRange, plan};
+pub use plan::{Claim, Plan, plan};
+pub use ports::PortRange;
 pub use range::{CidrError, Pools, Ranges, ServiceRange};
 
 use bytes::Bytes;
@@ -32,6 +34,12 @@ impl Services {
     /// A transaction hook that allocates addresses from `ranges` and the ServiceCIDR objects, and node ports from 30000 to 32767.
     pub fn new(caches: Arc<Caches>, ranges: Ranges) -> Self {
         Services { caches, ranges, ports: PortRange::default() }
+    }
+
+    /// The same with other node ports.
+    #[must_use]
+    pub fn with_node_ports(self, ports: PortRange) -> Self {
+        Services { ports, ..self }
     }
 
     fn pools(&self) -> Pools {

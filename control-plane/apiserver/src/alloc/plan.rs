@@ -1,12 +1,12 @@
 //! Computes the allocations of a Service from its old and new version and the allocated addresses and ports.
 
+use super::ports::PortRange;
 use super::{Pools, ServiceRange};
 use serde_json::{Value, json};
 use skep_kinds::service::families;
 use skep_object::FieldError;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 
 /// An address or port that only one Service at a time can hold.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,16 +24,6 @@ pub struct Plan {
     pub claim: Vec<Claim>,
     /// To be released.
     pub release: Vec<Claim>,
-}
-
-/// The NodePort range.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortRange(pub RangeInclusive<u16>);
-
-impl Default for PortRange {
-    fn default() -> Self {
-        PortRange(30_000..=32_767)
-    }
 }
 
 fn text<'a>(service: &'a Value, key: &str) -> &'a str {
@@ -268,21 +258,16 @@ fn allocate_ip(
 
 /// The requested node port, if it is free; any free one if none is requested (0).
 fn node_port(explicit: i64, range: &PortRange, search: &Search<'_>) -> Result<u16, String> {
-    let (low, high) = (*range.0.start(), *range.0.end());
     if explicit == 0 {
-        let count = u64::from(high - low) + 1;
-        return match search.dynamic(count, |n| Claim::Port(low + n as u16)) {
+        return match search.dynamic(range.count(), |n| Claim::Port(range.nth(n))) {
             Some(Claim::Port(port)) => Ok(port),
             _ => Err("failed to allocate a nodePort: range is full".into()),
         };
     }
-    match u16::try_from(explicit).ok().filter(|port| range.0.contains(port)) {
-        Some(port) if search.free(&Claim::Port(port)) => Ok(port),
-        Some(_) => Err("provided port is already allocated".into()),
-        None => {
-            Err(format!("provided port is not in the valid range. The range of valid ports is {low}-{high}"))
-        }
-    }
+    // A Service keeps its ports if the range is changed.
+    let kept = u16::try_from(explicit).ok().filter(|port| search.had.contains(&Claim::Port(*port)));
+    let port = kept.map_or_else(|| range.check(explicit), Ok)?;
+    if search.free(&Claim::Port(port)) { Ok(port) } else { Err("provided port is already allocated".into()) }
 }
 
 fn node_port_numbers(

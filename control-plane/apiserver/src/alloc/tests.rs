@@ -343,7 +343,7 @@ fn random_writes_never_allocate_twice() {
         }
         let mut new = service(spec);
         prepare(&mut new, old.as_ref());
-        let ports = PortRange(30_000..=30_400);
+        let ports = PortRange::new(30_000..=30_400);
         match plan(&mut new, old.as_ref(), &pools, &ports, draw(u64::MAX), |c| claims.contains_key(c)) {
             Err(_) => full += 1,
             Ok(plan) => {
@@ -435,4 +435,21 @@ mod with_store {
         assert_eq!(refused.code, 422, "{}", refused.body);
         assert!(refused.body["message"].as_str().unwrap().contains("provided IP is already allocated"));
     }
+}
+
+#[test]
+fn a_service_keeps_its_node_port_outside_a_changed_range() {
+    let with = |port: u16| {
+        let mut new = service(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": port}]}));
+        prepare(&mut new, None);
+        new
+    };
+    let pools = Pools::new(&range(), &[]);
+    let planned = |new: &mut Value, old: Option<&Value>, range: &str| {
+        plan(new, old, &pools, &range.parse().unwrap(), 7, |_| false).is_ok()
+    };
+    let mut old = with(443);
+    assert!(planned(&mut old, None, "80-32767"));
+    assert!(planned(&mut old.clone(), Some(&old), "30000-32767"));
+    assert!(!planned(&mut with(443), None, "30000-32767"));
 }

@@ -80,6 +80,10 @@ pub const KEYS: &[Key] = &[
             "CIDR of ClusterIPs, or one for IPv4 and one for IPv6 with the default family first, such as \
              10.96.0.0/16,fd00:10:96::/112",
         ),
+    server("service-node-port-range", Kind::Text).value("FIRST-LAST").default("30000-32767").help(
+        "Ports that Services get as node ports, except those of SSH and of the cluster itself. Must be the \
+         same on all servers",
+    ),
     server("node-cidr-mask-size-ipv4", Kind::Number(0, 32))
         .value("BITS")
         .default("24")
@@ -514,6 +518,10 @@ pub const KEYS: &[Key] = &[
     dns("stub-domains", Kind::Pairs).value("ZONE=SERVER,…").help(
         "DNS server, as IP or IP:PORT, for all names in a zone outside the cluster, such as \
          corp.example=192.0.2.53; repeat the zone to add a server",
+    ),
+    dns("dns-hosts", Kind::Pairs).value("NAME=TARGET,…").help(
+        "IP address or other name that pods get for a name outside the cluster, such as \
+         nas.example=192.0.2.7; *.example stands for all names below example",
     ),
     dns("http-address", Kind::Address)
         .default("127.0.0.1")
