@@ -1,6 +1,6 @@
 //! Command-line flags of skep-dns.
 
-use crate::core::{Domain, resolv};
+use crate::core::{Domain, Host, resolv};
 use crate::user::User;
 use anyhow::ensure;
 use clap::Parser;
@@ -38,6 +38,8 @@ pub struct Flags {
     pub upstreams: Vec<SocketAddr>,
     #[arg(long, value_delimiter = ',', value_parser = stub_domain)]
     pub stub_domains: Vec<(Name, SocketAddr)>,
+    #[arg(long, value_delimiter = ',')]
+    pub dns_hosts: Vec<Host>,
     #[arg(long, default_value = "/etc/resolv.conf")]
     pub resolv_conf: PathBuf,
     #[arg(long)]

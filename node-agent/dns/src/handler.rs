@@ -3,7 +3,7 @@
 use crate::access::Access;
 use crate::clients::Exchange;
 use crate::core::cost::{self, HEADER};
-use crate::core::{Answer, Domain, Reply, answer, resolv, rotate};
+use crate::core::{Answer, Domain, Hosts, Reply, answer, resolv, rotate};
 use crate::domains::PolicyDomains;
 use crate::forward::{Forwarder, QueryFlags};
 use crate::metrics::{AnsweredBy, Metrics};
@@ -80,6 +80,8 @@ pub struct Handler {
     pub access: Access,
     /// Name of the zone.
     pub domain: Domain,
+    /// Answers for names outside of it that are set by hand.
+    pub hosts: Hosts,
     /// Data of the zone.
     pub view: Arc<View>,
     /// Forwarder for other names.
@@ -185,22 +187,22 @@ impl Handler {
         peer: SocketAddr,
     ) -> Action {
         let answered = {
-            let guard = self.view.lock();
-            match guard.zone() {
+            let (guard, kind) = (self.view.lock(), query.query_type());
+            let in_cluster = |name: &Name| match guard.zone() {
                 Some(zone) => {
-                    let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-                    let answered = answer(zone, &self.domain, query.name(), query.query_type(), turn);
-                    context.is_search_attempt = matches!(&answered, Answer::Reply(reply) if reply.code == ResponseCode::NXDomain)
-                        && self.domain.is_search_attempt(zone, query.name());
-                    answered
+                    answer(zone, &self.domain, name, kind, self.turn.fetch_add(1, Ordering::Relaxed))
                 }
-                None if self.domain.holds(query.name()) => {
-                    // It is unknown whether the name exists.
-                    response.metadata.response_code = ResponseCode::ServFail;
-                    return self.send(response, &context, AnsweredBy::Zone).into();
-                }
+                // It is unknown whether the name exists.
+                None if self.domain.holds(name) => Answer::Reply(Reply::failure()),
                 None => Answer::Forward,
-            }
+            };
+            let answered = match in_cluster(query.name()) {
+                Answer::Forward => self.hosts.answer(query.name(), kind, in_cluster),
+                answered => answered,
+            };
+            context.is_search_attempt = matches!(&answered, Answer::Reply(reply) if reply.code == ResponseCode::NXDomain)
+                && guard.zone().is_some_and(|zone| self.domain.is_search_attempt(zone, query.name()));
+            answered
         };
         let (chain, query) = match answered {
             Answer::Reply(reply) => {
@@ -308,7 +310,7 @@ impl Handler {
 }
 
 fn fill(response: &mut Message, reply: Reply) {
-    response.metadata.authoritative = true;
+    response.metadata.authoritative = reply.code != ResponseCode::ServFail;
     response.metadata.response_code = reply.code;
     response.add_answers(reply.answers);
     response.add_authorities(reply.authorities);

@@ -174,6 +174,7 @@ mod tests {
         let handler = Arc::new(Handler {
             access: Access::new(vec!["10.244.0.0/16".parse().unwrap()]),
             domain: Domain::default(),
+            hosts: crate::core::Hosts::default(),
             view: Arc::new(view),
             forwarder: Forwarder::new(upstreams, 0, metrics.clone()),
             policy_domains: Arc::new(PolicyDomains::open(Path::new("/nonexistent"))),

@@ -49,6 +49,8 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let stub_domains = flags.servers_of_stub_domains()?;
+    let hosts = core::Hosts::new(&flags.dns_hosts, &flags.cluster_domain);
+    let hosts = hosts.map_err(anyhow::Error::msg).context("invalid --dns-hosts")?;
     std::fs::create_dir_all(&flags.data_dir)
         .with_context(|| format!("--data-dir {}", flags.data_dir.display()))?;
     let at: Vec<SocketAddr> =
@@ -95,6 +97,7 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
             &files.data_dir,
         )),
         domain: flags.cluster_domain.clone(),
+        hosts,
         view: view.clone(),
         forwarder: Forwarder::new(upstreams, flags.cache_mib << 20, metrics.clone())
             .with_stub_domains(stub_domains)

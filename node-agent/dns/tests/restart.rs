@@ -114,10 +114,17 @@ async fn stub_domains_need_no_other_server() {
     let none = dir.path().join("resolv.conf");
     std::fs::write(&none, "").unwrap();
     let stub_domain = format!("example={}", upstream.at);
-    let flags = ["--resolv-conf", none.to_str().unwrap(), "--stub-domains", &stub_domain];
+    let flags = [
+        "--resolv-conf",
+        none.to_str().unwrap(),
+        "--stub-domains",
+        &stub_domain,
+        "--dns-hosts=nas.example=192.0.2.7",
+    ];
     let (_program, at, http) = start(dir.path(), &flags);
     wait_until_started(http).await;
     assert_eq!(addresses(&over_udp(at, "a.example", RecordType::A).await), ["192.0.2.1"]);
+    assert_eq!(addresses(&over_udp(at, "nas.example", RecordType::A).await), ["192.0.2.7"]);
     assert_eq!(over_udp(at, "a.test", RecordType::A).await.metadata.response_code, ResponseCode::ServFail);
 }
 

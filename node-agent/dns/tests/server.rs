@@ -42,6 +42,16 @@ async fn resolves_cluster_names_over_udp_and_tcp() {
 }
 
 #[tokio::test]
+async fn a_name_of_the_settings_leads_to_a_service() {
+    let known = server(Some(zone()), Vec::new()).await;
+    let answer = over_udp(known.at, "shop.example", A).await;
+    let data: Vec<String> = answer.answers.iter().map(|record| record.data.to_string()).collect();
+    assert_eq!(data, ["web.default.svc.cluster.local.", "10.96.0.7"]);
+    let unknown = server(None, Vec::new()).await;
+    assert_eq!(over_udp(unknown.at, "shop.example", A).await.metadata.response_code, ResponseCode::ServFail);
+}
+
+#[tokio::test]
 async fn several_queries_per_connection() {
     let upstream = FakeUpstream::start().await;
     let server = server(Some(zone()), vec![upstream.at]).await;

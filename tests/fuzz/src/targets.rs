@@ -247,6 +247,7 @@ static NAMES: LazyLock<Handler> = LazyLock::new(|| {
     Handler {
         access: Access::new(Vec::new()),
         domain: Domain::default(),
+        hosts: skep_dns::core::Hosts::default(),
         view: Arc::new(view),
         forwarder: Forwarder::new(upstreams, 0, metrics.clone()),
         policy_domains: Arc::new(PolicyDomains::open(Path::new("/nonexistent"))),

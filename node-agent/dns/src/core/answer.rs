@@ -45,7 +45,7 @@ pub enum Answer {
 /// Code and sections of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// NOERROR or NXDOMAIN.
+    /// NOERROR, NXDOMAIN or SERVFAIL.
     pub code: ResponseCode,
     /// Answers.
     pub answers: Vec<Record>,
@@ -53,6 +53,18 @@ pub struct Reply {
     pub authorities: Vec<Record>,
     /// Address records of the answers' targets.
     pub additionals: Vec<Record>,
+}
+
+impl Reply {
+    /// SERVFAIL.
+    pub fn failure() -> Self {
+        Reply {
+            code: ResponseCode::ServFail,
+            answers: Vec::new(),
+            authorities: Vec::new(),
+            additionals: Vec::new(),
+        }
+    }
 }
 
 /// An address that a Service name resolves to.

@@ -6,6 +6,7 @@ pub mod addresses;
 pub mod answer;
 pub mod cache;
 pub mod cost;
+pub mod hosts;
 pub mod name;
 pub mod objects;
 pub mod queues;
@@ -14,6 +15,7 @@ pub mod zone;
 
 pub use addresses::{addresses_of, rotate};
 pub use answer::{Answer, Domain, Reply, answer};
+pub use hosts::{Host, Hosts};
 pub use objects::{Endpoint, Port, Protocol, Service, Slice};
 pub use zone::{Snapshot, Zone};
 

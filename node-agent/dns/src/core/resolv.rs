@@ -41,14 +41,19 @@ pub fn parse(text: &str) -> Option<SocketAddr> {
 /// Parses `ZONE=SERVER`: the zone of a stub domain, and one of its servers as in [`parse`].
 pub fn stub_domain(text: &str) -> Option<(Name, SocketAddr)> {
     let (zone, server) = text.split_once('=')?;
-    let zone = zone.strip_suffix('.').unwrap_or(zone);
+    Some((name(zone)?, parse(server)?))
+}
+
+/// Parses a name in a setting.
+pub(super) fn name(text: &str) -> Option<Name> {
+    let text = text.strip_suffix('.').unwrap_or(text);
     let is_part = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    if !zone.split('.').all(|label| !label.is_empty() && label.bytes().all(is_part)) {
+    if !text.split('.').all(|label| !label.is_empty() && label.bytes().all(is_part)) {
         return None;
     }
-    let mut zone = Name::from_ascii(zone.to_ascii_lowercase()).ok()?;
-    zone.set_fqdn(true);
-    Some((zone, parse(server)?))
+    let mut name = Name::from_ascii(text.to_ascii_lowercase()).ok()?;
+    name.set_fqdn(true);
+    Some(name)
 }
 
 /// Whether a server is this one: its address is in `listening`, where an unspecified address stands for all

@@ -10,7 +10,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::rdata::SOA;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use skep_dns::access::Access;
-use skep_dns::core::{Domain, Zone, objects};
+use skep_dns::core::{Domain, Hosts, Zone, objects};
 use skep_dns::domains::PolicyDomains;
 use skep_dns::forward::Forwarder;
 use skep_dns::handler::Handler;
@@ -121,6 +121,11 @@ pub async fn server_changed(
     let handler = Arc::new(Handler {
         access: Access::new(vec!["10.244.0.0/16".parse().unwrap()]),
         domain: Domain::new("cluster.local").unwrap(),
+        hosts: Hosts::new(
+            &["shop.example=web.default.svc.cluster.local".parse().unwrap()],
+            &Domain::default(),
+        )
+        .unwrap(),
         view: Arc::new(view),
         forwarder: change(forwarder),
         policy_domains: Arc::new(PolicyDomains::open(dir.path()).with_limit(AGENT_LIMIT)),
