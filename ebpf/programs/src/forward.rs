@@ -4,7 +4,7 @@
 //! - [`flags::HOST_ROUTING`], where no rule of the host applies to such packets. The programs forward what the kernel would
 //!   forward unchanged, and leave all other packets to it: fragments, IP options, and sources that it may refuse.
 //! - [`flags::BYPASS_FORWARD`], where the FORWARD hook would drop them, as with Docker, ufw and firewalld. The programs forward
-//!   all packets but replies to those that the kernel has handled ([`crate::stack`]).
+//!   all packets but those of strangers to a pod's address, and replies to those that the kernel has handled ([`crate::stack`]).
 //!
 //! In both modes the kernel gets the packets that need an ICMP error: those with an expired TTL, and those that exceed the MTU.
 
@@ -27,7 +27,7 @@ use crate::{stack, to_pod};
 /// Redirects a packet to the interface of a pod on this node, through its qdisc and tc program, as the stack would.
 #[inline(always)]
 pub(crate) fn to_pod(ctx: &TcContext, config: &Config, packet: &Packet, ifindex: u32) -> i32 {
-    if config.flags & flags::BYPASS_FORWARD == 0 { NEXT } else { to_interface(ctx, packet, ifindex, None) }
+    if config.flags & flags::BYPASS_FORWARD == 0 { NEXT } else { to_pod_interface(ctx, packet, ifindex) }
 }
 
 /// Redirects a translated packet from outside or from another node: to a pod of this node, or by the host's routes if
@@ -49,7 +49,7 @@ pub(crate) fn from_outside<F: Family>(ctx: &TcContext, config: &Config, packet: 
         || endpoint.flags & endpoint_flags::RATE_LIMITED != 0
         || stack::is_tracked::<F>(config, packet) && packet.opens();
     if needs_interface {
-        to_interface(ctx, packet, endpoint.ifindex, None)
+        to_pod_interface(ctx, packet, endpoint.ifindex)
     } else {
         to_pod::directly::<F>(ctx, config, packet, endpoint)
     }
@@ -97,6 +97,13 @@ fn by_route<F: Family>(ctx: &TcContext, packet: &Packet, route: &Entry) -> i32 {
         return NEXT;
     }
     to_interface(ctx, packet, route.output, (route.hop.family != 0).then_some(&route.hop))
+}
+
+/// Sends a packet to the interface of its destination. The next hop is given because a lookup makes kernels before 6.18 leak the
+/// metadata of each packet that has come through VXLAN.
+#[inline(never)]
+fn to_pod_interface(ctx: &TcContext, packet: &Packet, ifindex: u32) -> i32 {
+    to_interface(ctx, packet, ifindex, Some(&NextHop::at(&packet.tuple.dst)))
 }
 
 /// Sends a packet out of an interface. Without a next hop, the kernel looks one up.

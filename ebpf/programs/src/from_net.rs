@@ -93,15 +93,21 @@ fn to_pod_address<F: Family>(
     config: &Config,
     packet: &mut Packet,
 ) -> Result<(), DropReason> {
+    // SAFETY: the context is valid for the program's run.
+    let is_translated = unsafe { (*ctx.skb.skb).tc_index } == TRANSLATED;
+    let checks_source = config.flags & flags::BYPASS_FORWARD != 0 && !is_translated;
     if !packet.has_ports() {
+        // Routers send ICMP errors about connections that conntrack has not seen.
+        if checks_source && packet.tuple.proto != F::ICMP && !packet.is_later_fragment() {
+            stack::require_for_stranger(packet);
+        }
         return Ok(());
     }
     let has_options = packet.l4 > packet.l3 + F::HEADER_LEN;
     if has_options && direct_return::accept::<F>(ctx, config, packet).unpack()? != 0 {
         return Ok(());
     }
-    // SAFETY: the context is valid for the program's run.
-    if packet.opens() && unsafe { (*ctx.skb.skb).tc_index } != TRANSLATED {
+    if packet.opens() && !is_translated {
         if packet.tuple.proto == proto::UDP {
             dnat::leave_replies_alone(packet);
         } else {
@@ -109,11 +115,14 @@ fn to_pod_address<F: Family>(
             dnat::replaces_ended(packet);
         }
     }
-    track_direct(packet).unpack().map(drop)
+    if track_direct(packet).unpack()? == 0 && checks_source {
+        stack::require_for_stranger(packet);
+    }
+    Ok(())
 }
 
 /// Tracks a connection that an external client opens to a pod's own address: its replies must leave without SNAT. Not
-/// for connections that another node forwarded here, and not for addresses without a pod.
+/// for addresses without a pod, and not for connections that another node forwarded here; for these it returns 1, else 0.
 #[inline(never)]
 fn track_direct(packet: &mut Packet) -> Packed {
     let tuple = &packet.tuple;
@@ -125,8 +134,11 @@ fn track_direct(packet: &mut Packet) -> Packed {
         return Packed::ok(0);
     }
     // SAFETY: the value is not read.
-    if unsafe { ENDPOINTS.get(&tuple.dst) }.is_none() || direct_return::was_forwarded(packet, now) {
+    if unsafe { ENDPOINTS.get(&tuple.dst) }.is_none() {
         return Packed::ok(0);
+    }
+    if direct_return::was_forwarded(packet, now) {
+        return Packed::ok(1);
     }
     let entry = CtEntry { state: state::OPENING, last_seen: now, created: now, ..CtEntry::default() };
     match CONNTRACK.insert(key, entry, u64::from(BPF_ANY)) {

@@ -111,9 +111,16 @@ fn other_port(ctx: &TcContext, packet: &mut Packet, side: End) -> Packed {
     packed(written)
 }
 
-/// Replaces a port, and updates the checksum at `check`.
+/// Replaces a port or another field of its size, and updates the checksum at `check`.
 #[inline(always)]
-fn port(ctx: &TcContext, check: usize, at: u32, old: u16, new: u16, flags: u64) -> Result<(), i64> {
+pub(crate) fn port(
+    ctx: &TcContext,
+    check: usize,
+    at: u32,
+    old: u16,
+    new: u16,
+    flags: u64,
+) -> Result<(), i64> {
     ctx.l4_csum_replace(check, u64::from(old), u64::from(new), flags | 2)?;
     ctx.store(at as usize, &new, 0)
 }

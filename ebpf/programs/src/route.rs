@@ -41,6 +41,13 @@ pub(crate) struct NextHop {
     addr: [u32; 4],
 }
 
+impl NextHop {
+    #[inline(always)]
+    pub(crate) fn at(addr: &Addr) -> Self {
+        Self { family: if addr.is_v4() { AF_INET } else { AF_INET6 }.into(), addr: words(addr) }
+    }
+}
+
 impl Route {
     /// Result of [`Self::lookup`] for a route into a tunnel (`BPF_FIB_LKUP_RET_UNSUPP_LWT`); the interface is not
     /// filled in.

@@ -3,13 +3,14 @@
 
 use aya_ebpf::bindings::{BPF_ANY, BPF_F_INGRESS};
 use aya_ebpf::helpers::bpf_redirect;
+use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::programs::TcContext;
 use skep_abi::config::flags;
 use skep_abi::conntrack::{Sender, state};
-use skep_abi::{Config, CtEntry, CtKind};
+use skep_abi::{Addr, Config, CtEntry, CtKind};
 
 use crate::family::Family;
-use crate::maps::CONNTRACK;
+use crate::maps::{CONNTRACK, NO_SNAT};
 use crate::packet::Packet;
 use crate::{balance, fragment, icmp_error, skb};
 
@@ -120,6 +121,16 @@ pub(crate) fn find<F: Family>(ctx: &TcContext, packet: &mut Packet) {
         }
     } else if let Some(entry) = CONNTRACK.get_ptr_mut(packet.tuple.key(CtKind::Stack)) {
         renew(entry, packet, Sender::Server);
+        packet.by_stack = 1;
+    }
+}
+
+/// Leaves a packet for a pod's own address to the host's firewall, unless it comes from a node, or from a network that pods reach without
+/// SNAT.
+#[inline(never)]
+pub(crate) fn require_for_stranger(packet: &mut Packet) {
+    let src = &packet.tuple.src;
+    if !balance::is_any_node(src) && NO_SNAT.get(Key::new(Addr::BITS, *src)).is_none() {
         packet.by_stack = 1;
     }
 }

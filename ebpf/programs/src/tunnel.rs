@@ -9,6 +9,7 @@
 use aya_ebpf::helpers::bpf_skb_get_tunnel_key;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
+use skep_abi::conntrack::tcp_flags;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, DIR_TX};
 use skep_abi::{Addr, Config, DropReason, Uplink, config::flags, proto};
@@ -16,10 +17,10 @@ use skep_abi::{Addr, Config, DropReason, Uplink, config::flags, proto};
 use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
-use crate::maps::config;
+use crate::maps::{TUNNEL, config};
 use crate::packet::Packet;
 use crate::skb::{self, DROP, NEXT};
-use crate::{balance, dnat, drops, forward, record, reorder, snat, stack};
+use crate::{balance, dnat, drops, forward, record, reorder, rewrite, snat, stack};
 
 /// The `tc_index` of a packet in the tunnel, which it keeps when it gets its outer headers.
 const ENCAPSULATED: u32 = 0x5302;
@@ -182,7 +183,37 @@ fn to_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<(), DropReas
     if !packet.has_ports() && dnat::from_backend_without_ports::<F>(ctx, packet).unpack()? != 0 {
         return Ok(());
     }
+    clamp_mss::<F>(ctx, packet);
     snat::snat::<F>(ctx, config, packet, F::tunnel(config))
+}
+
+/// Lowers the MSS in a SYN to what fits into the tunnel: clients outside the cluster often get no ICMP errors.
+#[inline(always)]
+fn clamp_mss<F: Family>(ctx: &TcContext, packet: &Packet) {
+    if packet.tcp_flags & tcp_flags::SYN != 0 {
+        lower_mss(ctx, packet, F::HEADER_LEN);
+    }
+}
+
+/// Only the first option is read: all common systems put the MSS there. Returns 1 if the packet was changed, else 0.
+#[inline(never)]
+fn lower_mss(ctx: &TcContext, packet: &Packet, ip_header: u32) -> u32 {
+    const HEADER: u32 = 20;
+    const OPTION: u16 = u16::from_ne_bytes([2, 4]);
+    if packet.tuple.proto != proto::TCP || !packet.has(HEADER + 4) {
+        return 0;
+    }
+    // From the data offset to the end of the first option.
+    let Ok([offset, _, _, _, OPTION, mss]) = ctx.load::<[u16; 6]>(packet.l4 as usize + 12) else { return 0 };
+    let Some(most) = TUNNEL.get(0).and_then(|tunnel| tunnel.mtu.checked_sub(ip_header + HEADER)) else {
+        return 0;
+    };
+    let has_options = u32::from(u16::from_be(offset) >> 12) * 4 > HEADER;
+    if !has_options || u32::from(u16::from_be(mss)) <= most {
+        return 0;
+    }
+    let (check, at) = (packet.l4 as usize + 16, packet.l4 + HEADER + 2);
+    u32::from(rewrite::port(ctx, check, at, mss, (most as u16).to_be(), 0).is_ok())
 }
 
 /// A packet from another node.
@@ -199,5 +230,6 @@ fn from_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<i32, DropR
     {
         dnat::to_backend_without_ports::<F>(ctx, packet).unpack()?;
     }
+    clamp_mss::<F>(ctx, packet);
     Ok(forward::from_outside::<F>(ctx, config, packet))
 }

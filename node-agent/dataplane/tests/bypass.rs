@@ -6,7 +6,7 @@ use crate::common;
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::process::Command;
@@ -140,11 +140,44 @@ fn pods_answer_connections_that_netfilter_has_translated() {
         publish(p, 8080, server);
         let outside = (Some(&node.world), p.world);
         check(outside, (p.node, 8080).into(), (&node.pods[0], server), p.world);
-        // The same socket also reaches the pod's own address, past FORWARD.
+        // The same socket of a node also reaches the pod's own address, past FORWARD.
+        node.dataplane.sync_nodes(&[p.world].into()).unwrap();
         let (client, pod) = (Peer::new(&node.world, p.world, 0), Peer::new(&node.pods[0], p.pods[0], 80));
         for to in [(p.node, 8080).into(), server, (p.node, 8080).into()] {
             client.ask(to, &pod, 10, Fragments::ByKernel);
         }
+    });
+}
+
+#[test]
+fn forward_rules_decide_about_strangers_that_address_a_pod() {
+    both(|sandbox, p| {
+        let Some(node) = bypassing(sandbox, p) else { return };
+        far_pod(&node, p);
+        let (there, [_, peer]) = (add_second_uplink(p), second(p));
+        node.dataplane.sync_uplinks(&both_uplinks()).unwrap();
+        there.run(move || wire::route(wire::index("eth0"), p.any, 0, Some(second(p)[0])));
+        let server = SocketAddr::from((p.pods[0], 80));
+        let listeners =
+            [(&node.pods[0], server), (&node.world, (p.far_pod, 80).into())].map(|(place, at)| {
+                let listener = place.run(move || TcpListener::bind(at).unwrap());
+                let refused = there.run(move || TcpStream::connect_timeout(&at, WAIT.unwrap()));
+                assert_eq!(refused.unwrap_err().kind(), ErrorKind::ConnectionRefused, "{at}");
+                listener
+            });
+        drop(listeners);
+        let reach = || check((Some(&there), peer), server, (&node.pods[0], server), peer);
+
+        node.dataplane.sync_nodes(&[peer].into()).unwrap();
+        reach();
+        node.dataplane.sync_nodes(&[].into()).unwrap();
+        node.dataplane.sync_no_snat(&[skep_dataplane::Network { addr: peer, prefix: p.bits }]).unwrap();
+        reach();
+        node.dataplane.sync_no_snat(&[]).unwrap();
+        // The rules of ufw, with one that the administrator has added.
+        iptables(p, &format!("-I FORWARD -s {peer} -m conntrack --ctstate NEW -j ACCEPT"));
+        iptables(p, "-I FORWARD -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT");
+        reach();
     });
 }
 

@@ -282,6 +282,42 @@ fn bypass_uses_the_tunnel_up_to_its_mtu() {
 }
 
 #[test]
+fn syns_of_clients_outside_get_the_mss_of_the_tunnel() {
+    both(|sandbox, p| {
+        let node = node(sandbox, p, TcMode::Probe);
+        connect_by_tunnel(&node, p);
+        let (tunnel, fits) = (wire::index("tunnel"), if p.node.is_ipv4() { 1410 } else { 1390 });
+        let segment = |ip, (sport, dport), flags, offset, mss: u16| {
+            let mut l4 = common::packet::segment(sport, dport, flags);
+            l4[12] = offset;
+            l4[20..].copy_from_slice(&[[2, 4], mss.to_be_bytes()].concat());
+            Packet::with_extensions(ip, &[], 6, &l4).seal(16)
+        };
+        let pass = |program, packet: Packet| {
+            let passed = run(sandbox, program, tunnel, &packet).1;
+            passed.check();
+            (u16::from_be_bytes(*passed.payload().last_chunk().unwrap()), passed)
+        };
+        // The last two have data that looks like the option, and an option without a SYN.
+        for (syn, offset, offered, expected) in [
+            (2, 0x60, 1460, fits),
+            (2, 0x60, 65535, fits),
+            (2, 0x60, 1200, 1200),
+            (2, 0x50, 1460, 1460),
+            (0, 0x60, 1460, 1460),
+        ] {
+            let request = segment(Ip::new(p.world, p.far_pod), (40_000, 80), syn, offset, offered);
+            let (mss, sent) = pass("skep_to_tunnel", request);
+            assert_eq!(mss, expected);
+            let reply =
+                segment(Ip::new(p.far_pod, sent.src()), (80, sent.ports().0), syn | 0x10, offset, offered);
+            let (mss, received) = pass("skep_from_tunnel", reply);
+            assert_eq!((mss, received.dst()), (expected, p.world));
+        }
+    });
+}
+
+#[test]
 fn with_encryption_no_packet_of_a_remote_pod_passes_an_uplink() {
     both(|sandbox, p| {
         let node = node(sandbox, p, TcMode::Probe);
