@@ -2,6 +2,7 @@
 
 use super::stats::{ContainerStats, PodStats, Stats};
 use super::{traffic, volume_stats};
+use crate::cgroup::usage::Usage;
 use crate::prober::ProbeCounters;
 use skep_metrics::{Exposition, Kind as Metric};
 
@@ -145,46 +146,57 @@ pub(super) fn cadvisor_labels<'a>(pod: &'a PodStats, one: &'a ContainerStats) ->
     ]
 }
 
-/// `/metrics/cadvisor`: the containers, the network of pods, and the machine. `sandbox_image` is the image of sandboxes.
-pub fn cadvisor(f: &Stats, sandbox_image: &str) -> String {
+/// `/metrics/cadvisor`: the node, pods and their network, containers, and the machine. `sandbox_image` is the image of sandboxes, and
+/// `usage_of` reads a cgroup.
+pub fn cadvisor(f: &Stats, sandbox_image: &str, usage_of: impl Fn(&str) -> Usage) -> String {
+    let whole = |id, namespace, pod| {
+        [("container", ""), ("id", id), ("image", ""), ("name", ""), ("namespace", namespace), ("pod", pod)]
+    };
+    let mut measured = vec![(whole("/", "", ""), f.node.usage)];
+    for pod in &f.pods {
+        // The cgroup of a pod that has ended is gone.
+        let usage = (!pod.cgroup.is_empty()).then(|| usage_of(&pod.cgroup)).filter(|usage| usage.memory > 0);
+        measured.extend(usage.map(|usage| (whole(&pod.cgroup, &pod.namespace, &pod.name), usage)));
+        for one in &pod.containers {
+            let ContainerStats { cpu_nanos, memory, working_set, rss, .. } = *one;
+            measured
+                .push((cadvisor_labels(pod, one), Usage { cpu_nanos, memory, working_set, rss, swap: 0 }));
+        }
+    }
     let mut out = Exposition::default();
-    type Value = fn(&ContainerStats) -> f64;
-    let families: [(&str, Metric, &str, Value); 6] = [
-        (
-            "container_cpu_usage_seconds_total",
-            Metric::Counter,
-            "Cumulative cpu time consumed in seconds.",
-            |c| seconds(c.cpu_nanos),
-        ),
-        (
-            "container_memory_usage_bytes",
-            Metric::Gauge,
-            "Current memory usage in bytes, including all memory.",
-            |c| c.memory as f64,
-        ),
-        ("container_memory_working_set_bytes", Metric::Gauge, "Current working set in bytes.", |c| {
-            c.working_set as f64
+    let help = "Cumulative cpu time consumed in seconds.";
+    let mut family = out.family("container_cpu_usage_seconds_total", Metric::Counter, help);
+    for (labels, usage) in &measured {
+        family.sample(&[&labels[..], &[("cpu", "total")]].concat(), seconds(usage.cpu_nanos));
+    }
+    type Bytes = fn(&Usage) -> u64;
+    let memory: [(&str, &str, Bytes); 3] = [
+        ("container_memory_usage_bytes", "Current memory usage in bytes, including all memory.", |u| {
+            u.memory
         }),
-        ("container_memory_rss", Metric::Gauge, "Size of RSS in bytes.", |c| c.rss as f64),
-        (
-            "container_fs_usage_bytes",
-            Metric::Gauge,
-            "Number of bytes that are consumed by the container.",
-            |c| c.written as f64,
-        ),
-        (
-            "container_start_time_seconds",
-            Metric::Gauge,
-            "Start time of the container since unix epoch in seconds.",
-            |c| c.began as f64 / 1e9,
-        ),
+        ("container_memory_working_set_bytes", "Current working set in bytes.", |u| u.working_set),
+        ("container_memory_rss", "Size of RSS in bytes.", |u| u.rss),
     ];
-    for (name, kind, help, value) in families {
-        let mut family = out.family(name, kind, help);
-        let cpu = if name == "container_cpu_usage_seconds_total" { &[("cpu", "total")][..] } else { &[] };
+    for (name, help, bytes) in memory {
+        let mut family = out.family(name, Metric::Gauge, help);
+        for (labels, usage) in &measured {
+            family.sample(labels, bytes(usage));
+        }
+    }
+    type Value = fn(&ContainerStats) -> f64;
+    let of_containers: [(&str, &str, Value); 2] = [
+        ("container_fs_usage_bytes", "Number of bytes that are consumed by the container.", |c| {
+            c.written as f64
+        }),
+        ("container_start_time_seconds", "Start time of the container since unix epoch in seconds.", |c| {
+            c.began as f64 / 1e9
+        }),
+    ];
+    for (name, help, value) in of_containers {
+        let mut family = out.family(name, Metric::Gauge, help);
         for pod in &f.pods {
             for one in &pod.containers {
-                family.sample(&[&cadvisor_labels(pod, one)[..], cpu].concat(), value(one));
+                family.sample(&cadvisor_labels(pod, one), value(one));
             }
         }
     }
@@ -288,8 +300,17 @@ mod tests {
         let mut stats = sample();
         let sent = InterfaceTraffic { sent_bytes: 20, ..InterfaceTraffic::default() };
         stats.add_traffic(&HashMap::from([("u".to_owned(), sent)]));
-        let containers = cadvisor(&stats, "pause:1");
+        stats.pods[0].cgroup = "/kubepods/podu".to_owned();
+        let containers =
+            cadvisor(&stats, "pause:1", |_| Usage { memory: 9, working_set: 7, ..Usage::default() });
         check(&containers);
+        for line in [
+            r#"container_memory_working_set_bytes{container="",id="/",image="",name="",namespace="",pod=""} 4000"#,
+            r#"container_memory_working_set_bytes{container="",id="/kubepods/podu",image="",name="",namespace="d",pod="p"} 7"#,
+        ] {
+            assert!(containers.lines().any(|one| one == line), "{containers}");
+        }
+        assert!(!cadvisor(&stats, "pause:1", |_| Usage::default()).contains(r#"id="/kubepods/podu","#));
         let line = r#"container_last_seen{container="a",id="",image="",name="a",namespace="d",pod="p"} 160"#;
         assert!(containers.lines().any(|one| one == line), "{containers}");
         let line = r#"container_network_transmit_bytes_total{container="",id="/kubepods/podu/s",image="pause:1",interface="eth0",name="s",namespace="d",pod="p"} 20"#;

@@ -224,10 +224,11 @@ impl Server {
                 let cx = self.pods.context().clone();
                 let image = cx.rt.sandbox_image().await.unwrap_or_default();
                 let stats = self.gather_with_traffic().await;
-                let mut out = metrics::cadvisor(&stats, &image);
-                let read = move || cgroup_metrics::metrics(&stats, &cx.cgroups);
-                out.push_str(&tokio::task::spawn_blocking(read).await.unwrap_or_default());
-                prometheus(&out)
+                let read = move || {
+                    metrics::cadvisor(&stats, &image, |path| crate::cgroup::usage::read(&cx.cgroups, path))
+                        + &cgroup_metrics::metrics(&stats, &cx.cgroups)
+                };
+                prometheus(&tokio::task::spawn_blocking(read).await.unwrap_or_default())
             }
             ["metrics", "resource"] => {
                 prometheus(&metrics::resource(&stats::gather(&self.pods, &self.rates).await))
