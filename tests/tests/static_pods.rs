@@ -86,7 +86,11 @@ fn static_pod_follows_its_manifest(cluster: &TestCluster) -> Result<()> {
 }
 
 fn containers_are_started_and_restarted_without_a_server(cluster: &TestCluster) -> Result<()> {
-    cluster.create(PODS, &server("web", port(0)))?;
+    let secret = json!({"metadata": {"name": "key"}, "stringData": {"KEY": "a=b\n$(HOME)"}});
+    cluster.create("/api/v1/namespaces/default/secrets", &secret)?;
+    let mut web = server("web", port(0));
+    web["spec"]["containers"][0]["envFrom"] = json!([{"secretRef": {"name": "key"}}]);
+    cluster.create(PODS, &web)?;
     let before = cluster.wait_pod_ready("web")?;
     cluster.kill("skep-server")?;
     cluster.kill("skep-agent")?;
@@ -98,6 +102,9 @@ fn containers_are_started_and_restarted_without_a_server(cluster: &TestCluster) 
     fs::write(manifests(cluster)?.join("first.json"), of_host.to_string())?;
     cluster.start_agent()?;
     cluster.wait("the container to be restarted", || process(port(0)).is_some_and(|pid| pid != former))?;
+    let restarted = process(port(0)).context("the restarted container has ended")?;
+    let environment = fs::read_to_string(format!("/proc/{}/environ", restarted.pid))?;
+    assert!(environment.split('\0').any(|variable| variable == "KEY=a=b\n$(HOME)"), "{environment}");
     cluster.wait("the static pod", || process(port(1)).is_some())?;
 
     cluster.start_server()?;

@@ -288,6 +288,18 @@ impl Runtime {
         out.status.ok_or(CriError::empty("ContainerStatus"))
     }
 
+    /// The environment with which a container was created, if the runtime reports it.
+    pub async fn environment(&self, id: &str) -> Option<Vec<(String, String)>> {
+        let r = cri::ContainerStatusRequest { container_id: id.into(), verbose: true };
+        let out: cri::ContainerStatusResponse =
+            call!(self.rt, container_status, "ContainerStatus", SHORT, r).ok()?;
+        let info: serde_json::Value = serde_json::from_str(out.info.get("info")?).ok()?;
+        let variable = |text: &serde_json::Value| {
+            text.as_str()?.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()))
+        };
+        info["runtimeSpec"]["process"]["env"].as_array()?.iter().map(variable).collect()
+    }
+
     /// Creates and starts a sandbox; returns its id.
     pub async fn run_sandbox(&self, mut config: cri::PodSandboxConfig, handler: &str) -> Result<String> {
         if self.kind() == RuntimeKind::CriO {

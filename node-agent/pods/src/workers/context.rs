@@ -123,7 +123,7 @@ impl Context {
     }
 
     /// ConfigMaps, Secrets, Services and other sources for the environment variables of a container.
-    pub async fn sources(&self, pod: &Pod, c: &Container, ips: &[String]) -> Result<Sources, String> {
+    pub async fn sources(&self, pod: &Pod, c: &Container, ips: &[String]) -> Result<Sources, SourceError> {
         let ns = pod.metadata.namespace.as_deref().unwrap_or_default();
         let mut out = Sources {
             services: self.known_services(pod)?,
@@ -153,12 +153,29 @@ impl Context {
         }
         objects.dedup();
         for (kind, name) in objects {
-            let data = self.api.data(kind, ns, name).await.map_err(|e| e.message.clone())?;
+            let data = self.api.data(kind, ns, name).await;
+            let data =
+                data.map_err(|e| SourceError { is_outage: e.code >= 500, message: e.message.clone() })?;
             if let Some(d) = data {
                 let map = if kind == ObjectKind::Secret { &mut out.secrets } else { &mut out.config_maps };
                 map.insert(name.to_owned(), d);
             }
         }
         Ok(out)
+    }
+}
+
+/// Why the sources of a container's variables are unknown.
+#[derive(Debug)]
+pub struct SourceError {
+    /// For the event.
+    pub message: String,
+    /// Whether the API server has not answered.
+    pub is_outage: bool,
+}
+
+impl From<String> for SourceError {
+    fn from(message: String) -> Self {
+        SourceError { message, is_outage: false }
     }
 }

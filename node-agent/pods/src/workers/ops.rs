@@ -151,6 +151,16 @@ pub struct Start {
     pub guard: Arc<StartGuard>,
 }
 
+/// The environment of a container. If neither the API server nor the cache has its ConfigMaps and Secrets, it is that of the container
+/// before, which the runtime still knows: so the agent need not store Secrets.
+async fn variables(cx: &Context, s: &Start, c: &Container) -> Result<Vec<(String, String)>, String> {
+    match (cx.sources(&s.pod, c, &s.ips).await, s.ids.get(&c.name)) {
+        (Ok(sources), _) => env::build(&s.pod, c, &sources).map_err(|e| e.to_string()),
+        (Err(e), Some(before)) if e.is_outage => cx.rt.environment(before).await.ok_or(e.message),
+        (Err(e), _) => Err(e.message),
+    }
+}
+
 /// Pulls, creates and starts a container, and runs its post-start hook.
 pub async fn start(cx: Context, s: Start) -> OpResult {
     let pod = &s.pod;
@@ -180,13 +190,9 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
     if is_debugger && let Err(e) = cx.volumes.set_up(pod, Some(&c), &s.ips).await {
         return fail("CreateContainerConfigError", "Failed", e.to_string());
     }
-    let sources = match cx.sources(pod, &c, &s.ips).await {
-        Ok(x) => x,
-        Err(e) => return fail("CreateContainerConfigError", "Failed", e),
-    };
-    let vars = match env::build(pod, &c, &sources) {
+    let vars = match variables(&cx, &s, &c).await {
         Ok(v) => v,
-        Err(e) => return fail("CreateContainerConfigError", "Failed", e.to_string()),
+        Err(e) => return fail("CreateContainerConfigError", "Failed", e),
     };
     let assigned = match cx.assignments.prepare(pod, &c.name).await {
         Ok(assigned) => assigned,
