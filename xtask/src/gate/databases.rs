@@ -70,7 +70,11 @@ impl Database {
     /// # Errors
     /// When the packages cannot be downloaded.
     pub fn files(&self, layout: &Layout) -> Result<PathBuf> {
-        let root = layout.tools().join("databases").join(self.name);
+        let all = layout.tools().join("databases");
+        fs::create_dir_all(&all)?;
+        // Two downloads would delete each other's packages.
+        let _lock = crate::file::lock(&all)?;
+        let root = all.join(self.name);
         if !root.is_dir() {
             let step = Step::begin(format!("downloading {} from Debian's {SUITE} suite", self.name));
             self.fetch(layout, &root).with_context(|| format!("cannot download {}", self.name))?;
