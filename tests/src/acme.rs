@@ -5,12 +5,16 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use serde_json::Value;
 use xtask::at_end::AtEnd;
 use xtask::cluster::lan;
 use xtask::run::{captured, command, text};
 use xtask::{pebble, proc};
 
 use crate::TestCluster;
+
+/// The id and the key of an external account binding.
+pub const BINDING: (&str, &str) = ("skep", "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY");
 
 /// Pebble, and the DNS server that it asks. All names have the first address of the cluster's pool.
 pub struct AcmeServer {
@@ -27,6 +31,30 @@ impl AcmeServer {
     /// # Errors
     /// When it cannot be downloaded or started.
     pub fn start(cluster: &TestCluster, seconds: u32, host: &str) -> Result<Self> {
+        Self::launch(cluster, seconds, host, false)
+    }
+
+    /// The same behind a proxy with the limits and outages of Let's Encrypt. Accounts need the [`BINDING`].
+    ///
+    /// # Errors
+    /// As [`AcmeServer::start`].
+    pub fn start_limited(cluster: &TestCluster, seconds: u32, host: &str) -> Result<Self> {
+        Self::launch(cluster, seconds, host, true)
+    }
+
+    /// What that proxy has counted.
+    ///
+    /// # Errors
+    /// When it does not answer.
+    pub fn counts(&self, cluster: &TestCluster) -> Result<Value> {
+        let own = cluster.config.lan.context("no network")?.external_client();
+        let mut curl = self.curl(&format!("https://{own}:14000/counts"));
+        Ok(serde_json::from_str(&text(
+            curl.arg("--cacert").arg(cluster.config.dir.join(pebble::CERTIFICATE)),
+        )?)?)
+    }
+
+    fn launch(cluster: &TestCluster, seconds: u32, host: &str, is_limited: bool) -> Result<Self> {
         let (config, programs) = (&cluster.config, pebble::programs(&cluster.layout)?);
         let lan = config.lan.context("the nodes are not in network namespaces")?;
         let (own, gateway) = (lan.external_client(), lan.pool().0);
@@ -50,7 +78,22 @@ impl AcmeServer {
             ("PEBBLE_WFE_NONCEREJECT", "0"),
             ("PEBBLE_AUTHZREUSE", "0"),
         ]);
-        for (name, program) in [("pebble-dns", names), ("pebble", issuer)] {
+        let mut programs = vec![("pebble-dns", names), ("pebble", issuer)];
+        if is_limited {
+            let file = config.dir.join(pebble::CONFIGURATION);
+            let mut all: Value = serde_json::from_slice(&fs::read(&file)?)?;
+            all["pebble"]["listenAddress"] = format!("{own}:14001").into();
+            all["pebble"]["externalAccountBindingRequired"] = true.into();
+            all["pebble"]["externalAccountMACKeys"][BINDING.0] = BINDING.1.into();
+            fs::write(file, all.to_string())?;
+            let mut proxy = server.command("python3");
+            proxy
+                .arg(cluster.layout.root.join("tests/fixtures/acme_limits.py"))
+                .arg(own.to_string())
+                .current_dir(&config.dir);
+            programs.push(("acme-limits", proxy));
+        }
+        for (name, program) in programs {
             let process = proc::daemon(&program, &config.log(name))?;
             server._ends.push(AtEnd::new(move || process.kill_with_descendants())?);
         }
@@ -58,6 +101,7 @@ impl AcmeServer {
         root.arg("--cacert").arg(config.dir.join(pebble::CERTIFICATE));
         cluster.wait("pebble", || text(&mut root).map(|root| server.root = root).is_ok())?;
         cluster.wait("its DNS server", || server.resolve(host, &gateway.to_string()).is_ok())?;
+        cluster.wait("the proxy", || !is_limited || server.counts(cluster).is_ok())?;
         fs::write(config.dir.join("root.crt"), &server.root)?;
         let options =
             format!("silent\nshow-error\nnoproxy = *\ncacert = root.crt\nresolve = {host}:443:{gateway}\n");

@@ -1,10 +1,10 @@
-//! Certificates from Pebble, with three servers and two gateway pods.
+//! Certificates from Pebble.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use skep_tests::TestCluster;
-use skep_tests::acme::AcmeServer;
+use skep_tests::acme::{AcmeServer, BINDING};
 use xtask::cluster::servers;
 use xtask::proc::Process;
 
@@ -108,5 +108,63 @@ fn faults_are_named_and_harm_nobody(cluster: &TestCluster, acme: &AcmeServer) ->
     }
     assert_eq!(cluster.api.get(&format!("{SECRETS}/taken-tls"))?.success()?, own);
     assert_eq!(cluster.api.list(&SECRETS.replace("default", "thief"))?, [] as [Value; 0]);
+    Ok(())
+}
+
+#[test]
+fn thirty_namespaces_get_and_renew_certificates_within_the_limits_despite_a_dead_host() -> Result<()> {
+    const NAMESPACES: usize = 30;
+    let cluster = TestCluster::start_gateway(1, "basic")?;
+    // The proxy's advice is to renew after half of this life.
+    let acme = AcmeServer::start_limited(&cluster, 90, HOST)?;
+    let holder = json!({"email": "admin@example.com", "eab-key-id": BINDING.0, "eab-hmac-key": BINDING.1});
+    cluster.create(
+        &SECRETS.replace("default", "kube-system"),
+        &json!({"metadata": {"name": "skep-acme"}, "stringData": holder}),
+    )?;
+    acme.resolve("dead.example.com", "127.0.0.1")?;
+    for namespace in (0..NAMESPACES).map(|number| format!("n{number}")) {
+        cluster.create("/api/v1/namespaces", &json!({"metadata": {"name": namespace}}))?;
+        let mut site = site("site", &format!("{namespace}.example.com"));
+        let further = [("n0", "dead.example.com"), ("n1", "dying.example.com")]
+            .into_iter()
+            .filter(|(own, _)| *own == namespace);
+        site["spec"]["rules"]
+            .as_array_mut()
+            .context("no rules")?
+            .extend(further.map(|(_, host)| json!({"host": host})));
+        cluster.create(&INGRESSES.replace("default", &namespace), &site)?;
+    }
+    let certificates = || -> Vec<Value> {
+        let all =
+            cluster.api.list("/api/v1/secrets?fieldSelector=metadata.name%3Dsite-tls").unwrap_or_default();
+        all.into_iter()
+            .map(|mut secret| secret["data"]["tls.crt"].take())
+            .filter(|chain| chain != "")
+            .collect()
+    };
+    cluster.wait("the first certificates", || certificates().len() == NAMESPACES)?;
+    let first = certificates();
+    acme.resolve("dying.example.com", "127.0.0.1")?;
+    cluster.wait("the renewals", || {
+        certificates().iter().filter(|one| !first.contains(one)).count() == NAMESPACES
+    })?;
+    let failures = r#"skep_certificate_order_failures{secret_namespace="n1",secret="site-tls"}"#;
+    cluster.wait("the metric and the status", || {
+        let metrics = cluster.kubectl(&["get", "--raw", "/metrics"]).unwrap_or_default();
+        let status = cluster.shell("kubectl skep status").map(|output| output.stdout).unwrap_or_default();
+        let names = ["Secret n0/site-tls", "dead.example.com", "Secret n1/site-tls", "dying.example.com"];
+        names.iter().all(|name| status.contains(name))
+            && metrics.contains(failures)
+            && !metrics.contains(&format!("{failures} 0"))
+    })?;
+
+    let counts = acme.counts(&cluster)?;
+    let number = |name: &str| counts[name].as_u64().unwrap_or_default();
+    ensure!(number("accounts") == 1 && number("refused") == 0 && number("outages") > 0, "{counts}");
+    ensure!(
+        number("replacements") >= NAMESPACES as u64 && number("certificates ['n9.example.com']") == 1,
+        "{counts}"
+    );
     Ok(())
 }

@@ -20,6 +20,10 @@ const TESTS: &[(&str, &str)] = &[
     ("tests/tests/agent_kill.rs", "requests_succeed_while_the_agent_is_killed"),
     ("tests/tests/gateway/acme.rs", "certificates_are_issued_despite_a_change_of_leader_and_renewed_in_time"),
     (
+        "tests/tests/gateway/acme.rs",
+        "thirty_namespaces_get_and_renew_certificates_within_the_limits_despite_a_dead_host",
+    ),
+    (
         "tests/tests/gateway/updates.rs",
         "no_request_fails_while_backends_routes_certificates_and_the_gateway_change",
     ),
