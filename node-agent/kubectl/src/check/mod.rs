@@ -43,7 +43,10 @@ pub(crate) struct Options {
 }
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("write it as KEY=VALUE")
+    // A key without its prefix would have no effect.
+    let pair = text.split_once('=').filter(|(key, _)| key.contains('/'));
+    pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
+        .ok_or("write it as KEY=VALUE with the whole key, such as gateway.skep.dev/external-names=true")
 }
 
 /// Checks files. Objects without a namespace are in `namespace`.
