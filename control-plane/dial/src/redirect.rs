@@ -1,10 +1,25 @@
-//! Where the redirects of other servers lead.
+//! Where the redirects of other servers lead, and the paths that need none.
 
 use http::header::LOCATION;
 use http::{HeaderMap, Uri};
 
 /// The number of requests after which Go's client gives up.
 pub const MAX_REDIRECTS: usize = 10;
+
+/// Normalizes a path: removes `.`, `..`, empty segments and a trailing slash.
+pub fn clean(path: &str) -> String {
+    let mut out: Vec<&str> = Vec::new();
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => {
+                out.pop();
+            }
+            part => out.push(part),
+        }
+    }
+    format!("/{}", out.join("/"))
+}
 
 /// The URL in the `Location` header of the response to a request for `base`; none if there is no valid one.
 pub fn location(base: &Uri, headers: &HeaderMap) -> Option<Uri> {

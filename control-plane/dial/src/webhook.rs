@@ -1,6 +1,6 @@
 //! Webhook client: posts JSON over HTTPS.
 
-use crate::redirect::{MAX_REDIRECTS, is_same_server, location};
+use crate::redirect::{MAX_REDIRECTS, clean, is_same_server, location};
 use crate::{Destination, Dialer, Endpoint, Services};
 use base64::Engine;
 use futures::future::BoxFuture;
@@ -142,12 +142,11 @@ impl Target {
         let authorities = bundle.map_err(|e| malformed(&e))?.trim_ascii().to_vec();
         if let Some(service) = config.get("service").filter(|s| !s.is_null()) {
             let port = service.get("port").and_then(Value::as_u64).unwrap_or(443);
-            let path = text(service, "path");
             let address = Address::Service {
                 namespace: text(service, "namespace"),
                 name: text(service, "name"),
                 port: u16::try_from(port).map_err(|e| malformed(&e))?,
-                path: if path.starts_with('/') { path } else { format!("/{path}") },
+                path: clean(&text(service, "path")),
             };
             return Ok(Target { authorities, address });
         }
@@ -173,13 +172,14 @@ impl Target {
             if namespace == "default" && name == "kubernetes")
     }
 
-    /// Host name for certificate verification, port and path.
+    /// Host name for certificate verification, port and path. Upstream normalizes the path, and envtest relies on that: it registers
+    /// `https://HOST//PATH`.
     fn parts(&self) -> (String, u16, String) {
         match &self.address {
             Address::Url(url) => {
-                let path = url.path_and_query().map_or("/", |p| p.as_str());
+                let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
                 let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-                (host.to_owned(), url.port_u16().unwrap_or(443), path.to_owned())
+                (host.to_owned(), url.port_u16().unwrap_or(443), clean(url.path()) + &query)
             }
             Address::Service { namespace, name, port, path } => {
                 (format!("{name}.{namespace}.svc"), *port, path.clone())
@@ -403,6 +403,10 @@ mod tests {
             parts(json!({"url": "https://127.0.0.1:8443/a/b?c=d"})).unwrap(),
             ("127.0.0.1".into(), 8443, "/a/b?c=d".into())
         );
+        for (path, called) in [("//a", "/a"), ("/a/", "/a"), ("/a/./b/../c", "/a/c")] {
+            assert_eq!(parts(json!({"url": format!("https://h{path}")})).unwrap().2, called);
+            assert_eq!(parts(json!({"service": {"path": path}})).unwrap().2, called);
+        }
         let is_own = |service: Value| Target::read(&json!({"service": service})).unwrap().is_own_service();
         assert!(is_own(json!({"namespace": "default", "name": "kubernetes", "path": "/apis/g/v1/reviews"})));
         assert!(!is_own(json!({"namespace": "default", "name": "kubernetes", "port": 8443})));

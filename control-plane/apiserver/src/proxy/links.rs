@@ -1,6 +1,6 @@
 //! Rewrites links of a proxied page: those to the target lead through the proxy.
 
-use super::path::clean;
+use skep_dial::redirect::clean;
 
 /// Rewrites the links of one response.
 #[derive(Clone, Debug)]

@@ -1,5 +1,6 @@
 //! Splits the path of a proxied request into the proxy's own path and the target's.
 
+use skep_dial::redirect::clean;
 use skep_registry::request::decode;
 
 /// The path of a proxied request.
@@ -31,21 +32,6 @@ impl Route {
     pub(super) fn line(&self) -> String {
         if self.inner.is_empty() { "/".to_owned() } else { encode(&self.inner) }
     }
-}
-
-/// Normalizes a path: removes `.`, `..`, empty segments and a trailing slash.
-pub(super) fn clean(path: &str) -> String {
-    let mut out: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => {
-                out.pop();
-            }
-            part => out.push(part),
-        }
-    }
-    format!("/{}", out.join("/"))
 }
 
 /// Percent-encodes a path by the rules of Go's `net/url`.
