@@ -70,3 +70,26 @@ pub fn drop_nulls(schema: Option<&Structural>, value: &mut Value) {
         _ => {}
     }
 }
+
+/// See [`Normalizer::required_nulls`](crate::schema::Normalizer::required_nulls).
+pub(super) fn required_nulls(schema: &Structural, value: &Value) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    let within = |step: &str, (parent, name): (String, String)| {
+        (format!("/{}{parent}", step.replace('~', "~0").replace('/', "~1")), name)
+    };
+    for (name, value) in value.as_object().into_iter().flatten() {
+        let Some(field) = schema.field(name) else { continue };
+        let is_untyped = field.kind == super::structural::Kind::Any && !field.int_or_string;
+        if value.is_null() && is_untyped && schema.limits.required.contains(name) {
+            found.push((String::new(), name.clone()));
+        }
+        found.extend(required_nulls(field, value).into_iter().map(|null| within(name, null)));
+    }
+    if let (Some(items), Some(list)) = (&schema.items, value.as_array()) {
+        for (index, item) in list.iter().enumerate() {
+            found
+                .extend(required_nulls(items, item).into_iter().map(|null| within(&index.to_string(), null)));
+        }
+    }
+    found
+}

@@ -53,6 +53,10 @@ impl Normalizer for ByStructure {
         self.cleaned(value, Malformed::Refuse)
     }
 
+    fn required_nulls(&self, value: &Value) -> Vec<(String, String)> {
+        self.schema.as_ref().map_or_else(Vec::new, |schema| super::defaults::required_nulls(schema, value))
+    }
+
     fn apply_defaults(&self, value: &mut Value) {
         if let Some(schema) = &self.schema {
             apply_defaults(schema, value);

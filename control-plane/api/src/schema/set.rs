@@ -296,6 +296,10 @@ pub trait Normalizer: fmt::Debug + Send + Sync {
     /// fields. Fails for metadata of a wrong type, with Go's message.
     fn clean(&self, value: &mut Value) -> Result<Vec<String>, String>;
 
+    /// The required fields without a type that are null, each as the JSON pointer of its parent and its name. [`Self::clean`] drops them,
+    /// but upstream accepts them in an apply.
+    fn required_nulls(&self, value: &Value) -> Vec<(String, String)>;
+
     /// Sets the schema's defaults.
     fn apply_defaults(&self, value: &mut Value);
 

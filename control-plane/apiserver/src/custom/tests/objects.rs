@@ -209,3 +209,19 @@ async fn deprecated_versions_return_a_warning() {
     assert_eq!(warnings(&answer), [want]);
     assert!(warnings(&server.get(&path("old.example.com", "v1", "")).await).is_empty());
 }
+
+#[tokio::test]
+async fn only_an_apply_may_have_null_in_a_required_field_without_a_type() {
+    let server = served().await;
+    let fields = json!({"a/b": {"x-kubernetes-preserve-unknown-fields": true}, "text": {"type": "string"}});
+    let item = json!({"type": "object", "required": ["a/b", "text"], "properties": fields});
+    let spec = json!({"x/y": {"type": "array", "items": item}});
+    define(&server, crontabs(GROUP, json!([version("v1", true, spec)]))).await;
+    let object = |text: Value| crontab(GROUP, "v1", "a", json!({"x/y": [{"a/b": null, "text": text}]}));
+    assert_eq!(server.json("POST", &path(GROUP, "v1", ""), object("t".into())).await.code, 422);
+    for (text, code) in [(Value::Null, 422), ("t".into(), 201), ("u".into(), 200)] {
+        let place = path(GROUP, "v1", "/a?fieldManager=one");
+        let applied = server.send("PATCH", &place, APPLY, object(text).to_string()).await;
+        assert_eq!(applied.code, code, "{}", applied.body);
+    }
+}
