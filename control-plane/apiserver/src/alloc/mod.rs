@@ -95,7 +95,9 @@ impl TxnHook for Services {
         let taken = |claim: &Claim| held(&claim.key()) || address_key(claim).as_ref().is_some_and(held);
         let plan = match new {
             Some(new) => {
-                let plan = plan(new, old.as_ref(), &self.pools(), &self.ports, seed, taken)
+                let for_dry_run = request.dry_run.then(|| self.ports.for_dry_run());
+                let ports = for_dry_run.as_ref().unwrap_or(&self.ports);
+                let plan = plan(new, old.as_ref(), &self.pools(), ports, seed, taken)
                     .map_err(|errors| Status::invalid(&request.resource.gvk, request.name, &errors))?;
                 // Validation reports duplicates in a new Service; like upstream, an update reports them before that.
                 if let Some(port) = plan::duplicate_node_port(new).filter(|_| old.is_some()) {

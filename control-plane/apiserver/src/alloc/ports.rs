@@ -11,6 +11,8 @@ pub struct PortRange {
     range: RangeInclusive<u16>,
     /// Those in the range that no Service gets.
     reserved: BTreeSet<u16>,
+    /// Whether requested ports may be outside the range.
+    grants_others: bool,
 }
 
 impl Default for PortRange {
@@ -39,7 +41,7 @@ impl FromStr for PortRange {
 impl PortRange {
     pub(super) fn new(range: RangeInclusive<u16>) -> Self {
         let reserved = RESERVED.iter().filter_map(|name| name.split_once('/')?.0.parse().ok());
-        PortRange { range, reserved: BTreeSet::new() }.without(reserved)
+        PortRange { range, reserved: BTreeSet::new(), grants_others: false }.without(reserved)
     }
 
     /// The same, with more ports that no Service gets.
@@ -47,6 +49,11 @@ impl PortRange {
     pub fn without(mut self, ports: impl IntoIterator<Item = u16>) -> Self {
         self.reserved.extend(ports.into_iter().filter(|port| self.range.contains(port)));
         self
+    }
+
+    /// The range for a dry run, in which upstream does not check it.
+    pub(super) fn for_dry_run(&self) -> Self {
+        PortRange { grants_others: true, ..self.clone() }
     }
 
     pub(super) fn count(&self) -> u64 {
@@ -61,7 +68,7 @@ impl PortRange {
 
     /// A requested port, or why no Service gets it.
     pub(super) fn check(&self, port: i64) -> Result<u16, String> {
-        match u16::try_from(port).ok().filter(|port| self.range.contains(port)) {
+        match u16::try_from(port).ok().filter(|port| self.grants_others || self.range.contains(port)) {
             Some(port) if self.reserved.contains(&port) => {
                 Err("provided port is reserved for SSH or the cluster itself: choose another one".into())
             }
@@ -97,6 +104,7 @@ mod tests {
             let granted: Vec<u16> = (-1..=65536).filter_map(|port| range.check(port).ok()).collect();
             assert_eq!(chosen, granted);
             assert_eq!(range.range.len() - chosen.len(), left_out, "{text}");
+            assert_eq!(range.for_dry_run().check(80), Ok(80));
             assert!([22, 6443, 7443, 10250].iter().all(|port| !chosen.contains(port)));
         }
     }
