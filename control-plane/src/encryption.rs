@@ -47,6 +47,7 @@ impl EncryptionFlags {
         replication: Option<Replication>,
         timing: Timing,
         history_bytes: usize,
+        keeps_reserve: bool,
     ) -> anyhow::Result<(Store, Vec<Check>)> {
         let reload = self.encryption_provider_config_automatic_reload;
         ensure!(
@@ -61,7 +62,7 @@ impl EncryptionFlags {
             timing,
             history_bytes,
             lasting_history,
-            reserve_bytes: RESERVE_BYTES,
+            reserve_bytes: if keeps_reserve { RESERVE_BYTES } else { 0 },
             ..Config::new(data_dir.join("store"))
         };
         match encryption::open(&settings, config).await {

@@ -125,7 +125,8 @@ async fn open_store(
 ) -> anyhow::Result<(Store, Vec<Check>)> {
     let (replication, timing) =
         (peers.map(|peers| peers.replication(joins)), Timing::of_election_timeout(flags.election_timeout));
-    flags.encryption.open_store(&flags.data_dir, replication, timing, flags.capacity.history_bytes()).await
+    let history = flags.capacity.history_bytes();
+    flags.encryption.open_store(&flags.data_dir, replication, timing, history, !flags.is_for_tests).await
 }
 
 /// Prepares a server whose store cannot be opened to get the data from the others. Fails with `error` and a remedy where that is impossible.

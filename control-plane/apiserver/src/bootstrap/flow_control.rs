@@ -28,10 +28,11 @@ pub(crate) async fn maintain(client: Arc<dyn Client>) {
 pub(super) async fn ensure_all(client: &Arc<dyn Client>) -> Result<(), Status> {
     let (suggested, mandatory) = (flow::suggested(), flow::mandatory());
     for (all, is_mandatory) in [(&suggested, false), (&mandatory, true)] {
-        for desired in all {
+        let writes = all.iter().map(|desired| async move {
             let collection = objects::flow_collection(desired);
-            ensure(client, &collection, desired.clone(), |have| revise(have, desired, is_mandatory)).await?;
-        }
+            ensure(client, &collection, desired.clone(), |have| revise(have, desired, is_mandatory)).await
+        });
+        futures::future::try_join_all(writes).await?;
     }
     let defaults = [suggested, mandatory].concat();
     for resource in ["flowschemas", "prioritylevelconfigurations"] {

@@ -9,6 +9,7 @@ mod tests;
 pub(crate) use flow_control::maintain as maintain_flow_control;
 
 use crate::administrators;
+use futures::future::try_join_all;
 use futures::{TryStreamExt, stream};
 use serde_json::Value;
 use skep_auth::authz::defaults;
@@ -38,15 +39,17 @@ pub struct Config {
 }
 
 /// Number of objects that are reconciled concurrently.
-const CONCURRENCY: usize = 16;
+const CONCURRENCY: usize = 64;
 
 /// Creates or reconciles all objects: namespaces, priority classes, default roles and bindings, flow control, the Service CIDR,
 /// and the `kubernetes` Service. `client` needs full permissions.
 pub async fn run(client: &Arc<dyn Client>, config: &Config) -> Result<(), Status> {
     let namespaces = Collection::core("namespaces");
-    for name in objects::NAMESPACES {
-        ensure(client, &namespaces, objects::namespace(name), |_| None).await?;
-    }
+    // Concurrent writes share one sync of the log.
+    try_join_all(
+        objects::NAMESPACES.map(|name| ensure(client, &namespaces, objects::namespace(name), |_| None)),
+    )
+    .await?;
     let roles = defaults::all().map_err(Status::internal)?;
     stream::iter(roles.into_iter().map(Ok::<_, Status>))
         .try_for_each_concurrent(CONCURRENCY, |default| async move {
@@ -65,9 +68,10 @@ pub async fn run(client: &Arc<dyn Client>, config: &Config) -> Result<(), Status
         .await?;
     ensure(client, &administrators::bindings(), administrators::new_binding(), |_| None).await?;
     let classes = Collection::of("scheduling.k8s.io", "v1", "priorityclasses");
-    for class in objects::priority_classes() {
-        ensure(client, &classes, class, |_| None).await?;
-    }
+    try_join_all(
+        objects::priority_classes().into_iter().map(|class| ensure(client, &classes, class, |_| None)),
+    )
+    .await?;
     flow_control::ensure_all(client).await?;
     service_range(client, &config.service_ranges).await?;
     ensure_fields(client, objects::kubernetes(config)).await
