@@ -78,9 +78,11 @@ fn size_of(key: &Bytes, value: Option<&Bytes>) -> u64 {
     value.map_or(0, |value| (key.len() + value.len()) as u64)
 }
 
-/// Estimated memory of an event in the history, without the live value.
+/// Estimated memory of an event in the history, without the live value. A deleted key also keeps its entries in the maps of keys, and its
+/// list of versions.
 fn event_cost(event: &Event) -> usize {
-    256 + event.key.len() + event.prev.as_ref().map_or(0, |prev| prev.value.len())
+    let fixed = if event.kind == EventKind::Delete { 1024 } else { 256 };
+    fixed + event.key.len() + event.prev.as_ref().map_or(0, |prev| prev.value.len())
 }
 
 /// The keys changed since the last checkpoint, each with the revision of the version that the checkpoint holds, if it has the key.
