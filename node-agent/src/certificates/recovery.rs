@@ -11,7 +11,7 @@ use std::path::PathBuf;
 pub(super) const CONTACT: SignedDuration = SignedDuration::from_secs(20);
 
 /// Whether a start at `now` may bring another certificate than that at `issued`. The clock may have been set before the agent was ready to
-/// notice it.
+/// notice it. With a right clock, this makes the agent try again every ten minutes; pods are not affected.
 fn is_other_time(issued: Timestamp, now: Timestamp) -> bool {
     now.duration_since(issued).abs() > SignedDuration::from_mins(10)
 }

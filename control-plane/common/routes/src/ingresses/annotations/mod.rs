@@ -121,18 +121,19 @@ pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
     all
 }
 
-/// Whether an Ingress was written for ingress-nginx, by its own annotations and the name of its class.
-pub(super) fn is_for_nginx(input: &Value) -> bool {
+/// Whether an Ingress was written for a controller, by the name of its class and the prefix of its own annotations.
+fn is_for(input: &Value, controller: &str, prefix: &str) -> bool {
     let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
     let mut annotations = input["annotations"].as_object().into_iter().flatten();
-    class.contains("nginx") || annotations.any(|(key, value)| key.starts_with(NGINX_PREFIX) && value != "")
+    class.contains(controller) || annotations.any(|(key, value)| key.starts_with(prefix) && value != "")
 }
 
-/// The same for Traefik.
+pub(super) fn is_for_nginx(input: &Value) -> bool {
+    is_for(input, "nginx", NGINX_PREFIX)
+}
+
 pub(super) fn is_for_traefik(input: &Value) -> bool {
-    let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
-    let mut annotations = input["annotations"].as_object().into_iter().flatten();
-    class.contains("traefik") || annotations.any(|(key, _)| key.starts_with(TRAEFIK_PREFIX))
+    is_for(input, "traefik", TRAEFIK_PREFIX)
 }
 
 /// TLS to a backend whose certificate is not checked.
