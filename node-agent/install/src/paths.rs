@@ -30,7 +30,13 @@ impl Paths {
     /// Whether this is a container of the node image.
     #[must_use]
     pub fn is_container(&self) -> bool {
-        self.at("/usr/lib/skep/node-image").exists()
+        self.image_defaults().exists()
+    }
+
+    /// The settings whose defaults are other ones in the node image. Machines do not have this file.
+    #[must_use]
+    pub fn image_defaults(&self) -> PathBuf {
+        self.at("/usr/lib/skep/node-image.yaml")
     }
 
     /// The user's settings; there may be more in `config.yaml.d`.

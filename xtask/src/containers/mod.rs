@@ -24,8 +24,12 @@ const SCENARIOS: &[(&str, &str)] = &[
     ("refusals", "containers that cannot be nodes say why"),
     ("compose", "the Compose file, beside a second cluster"),
     ("podman", "two nodes in Podman"),
-    ("kind", "kind with two nodes, a port mapping, labels and a loaded image"),
+    (
+        "kind",
+        "kind with two nodes, a port mapping, labels, a loaded image and a restart of Docker; then with IPv6",
+    ),
     ("older_kind", "the same with the kind of Debian 13"),
+    ("k3s", "the flags and the manifests folder of k3s"),
     ("testcontainers", "the module k3s of Testcontainers"),
 ];
 /// Time limit of a scenario, in seconds.

@@ -47,11 +47,16 @@ isolate() {
 use_docker() {
     ENGINE=docker
     isolate
+    start_docker
+    docker load --input "$ARCHIVE"
+}
+
+start_docker() {
     echo '{}' >daemon.json
     dockerd --config-file daemon.json --data-root "$PWD/data" --cgroup-parent "/$CGROUP" --exec-opt native.cgroupdriver=cgroupfs \
         >"../$SCENARIO-dockerd.log" 2>&1 &
+    DOCKERD=$!
     await dockerd docker info
-    docker load --input "$ARCHIVE"
 }
 
 use_podman() {
@@ -218,11 +223,15 @@ containerdConfigPatches:
     kind load docker-image loaded:1 || fail "kind load"
     web 2 loaded:1 | kubectl create --filename -
     serves 2
-    docker restart kind-worker kind-control-plane
+    kill "$DOCKERD" && wait "$DOCKERD"
+    start_docker
     serves 2
+    kind export logs logs || fail "kind export logs"
     kind delete cluster
     expect AllAlpha=true kind create cluster --image $IMAGE --config <(config 'featureGates: {AllAlpha: true}')
-    kind create cluster --image $IMAGE --wait 3m || fail "kind with one node"
+    kind create cluster --image $IMAGE --wait 3m --config <(config 'networking: {ipFamily: ipv6}') || fail "kind with IPv6"
+    web 1 | kubectl create --filename -
+    await "the Service by its name" by_name
     expect skep.dev/local kubectl get storageclass standard
 }
 
@@ -232,6 +241,24 @@ scenario_kind() {
 }
 
 scenario_older_kind() { PATH=$TOOLS/kind-trixie/usr/bin:$PATH scenario_kind; }
+
+scenario_k3s() {
+    use_docker
+    mkdir manifests out
+    web 1 | sed s/NodePort/LoadBalancer/ >manifests/web.yaml
+    echo '{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {name: a}}' >manifests/unknown.yaml
+    docker run --detach --privileged --name k3s --publish 127.0.0.1:6443:6443 --publish 127.0.0.1:8080:80 --volume "$PWD/out:/out" \
+        --volume "$PWD/manifests:/var/lib/rancher/k3s/server/manifests" --env K3S_KUBECONFIG_OUTPUT=/out/config $IMAGE \
+        server --disable=traefik,metrics-server --write-kubeconfig-mode 644 --kubelet-arg max-pods=7
+    await "the start" prints 'Node controller sync successful' docker logs k3s
+    expect HelmChart docker logs k3s
+    expect 644 stat --format %a out/config
+    export KUBECONFIG=out/config
+    expect '"pods": "7"' kubectl get nodes --output json
+    expect skep.dev/local kubectl get storageclass local-path
+    await "the load balancer" prints web- "$BIN/skep-demo" get 127.0.0.1:8080
+    expect "$DEMO" docker exec k3s ctr images list
+}
 
 scenario_testcontainers() {
     use_docker

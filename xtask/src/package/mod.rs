@@ -1,5 +1,5 @@
-//! `cargo xtask package`: `.deb`, `.rpm`, tarball and container images. Builds are reproducible: all files have the time of the
-//! last commit, and programs contain no paths of this machine.
+//! `cargo xtask package`: `.deb`, `.rpm`, tarball and container images. All files have the time of the last commit, and programs
+//! contain no paths of this machine. So builds are reproducible, except for the node image, which has the newest programs of Debian.
 
 mod contents;
 mod deb;

@@ -52,8 +52,16 @@ const LINKS: &[(&str, &str)] = &[
 ];
 /// Small files, with their content.
 const FILES: &[(&str, &str)] = &[
-    ("usr/lib/skep/node-image", ""),
+    (
+        "usr/lib/skep/node-image.yaml",
+        include_str!("../../../node-agent/install/packaging/node/defaults.yaml"),
+    ),
     ("usr/bin/bash", "#!/bin/sh\nexec sh \"$@\"\n"),
+    // `kind export logs` fails without the list of images.
+    (
+        "usr/bin/crictl",
+        "#!/bin/sh\n[ \"$1\" != images ] || exec ctr images list\necho 'only `crictl images` works here: use ctr or kubectl' >&2\nexit 1\n",
+    ),
     (
         "etc/passwd",
         "root:x:0:0::/root:/bin/sh\nskep-dns:x:999:999::/:/bin/false\nnobody:x:65534:65534::/:/bin/false\n",
@@ -85,7 +93,7 @@ pub(super) fn archive(layout: &Layout, package: &Package) -> Result<PathBuf> {
         fs::create_dir_all(tree.join(dir))?;
     }
     set_modes(&tree)?;
-    for (mode, path) in [("755", "usr/bin/bash"), ("1777", "tmp")] {
+    for (mode, path) in [("755", "usr/bin/bash"), ("755", "usr/bin/crictl"), ("1777", "tmp")] {
         captured(command("chmod").arg(mode).arg(tree.join(path)))?;
     }
     let commands = COMMANDS.split(' ').map(|name| (format!("usr/bin/{name}"), "busybox"));
@@ -99,7 +107,7 @@ pub(super) fn archive(layout: &Layout, package: &Package) -> Result<PathBuf> {
         Image { reference: &references[0], files: Files::Tree(&tree), entrypoint, cmd: &[], user: "", path };
     const SECOND: u64 = 1_000_000_000;
     let more = json!({
-        "Env": [format!("PATH={path}"), "KUBECONFIG=/etc/kubernetes/admin.conf", "container=docker"],
+        "Env": [format!("PATH={path}"), "KUBECONFIG=/etc/kubernetes/admin.conf", "CONTAINERD_NAMESPACE=k8s.io", "container=docker"],
         // Images cannot be unpacked onto the engine's own overlay.
         "Volumes": {"/var": {}},
         "ExposedPorts": {"6443/tcp": {}},

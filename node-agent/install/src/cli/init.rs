@@ -46,7 +46,7 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
         Some(record) if record.complete => return start_again(paths, record, &flags),
         _ => {}
     }
-    let mut settings = Settings::read(&paths.config())?;
+    let mut settings = Settings::of_machine(paths)?;
     settings.extend(flags.clone());
     let has_gateway = settings.text_or_default("gateway") == "true";
     let has_addresses =
@@ -101,13 +101,13 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     pool.map(|pool| pool.create(&api)).transpose()?;
     run::link_admin(paths)?;
     api_address::await_holder(paths);
+    let join = (!paths.is_container()).then(|| token::new_join_command(paths, &api, &record)).transpose()?;
     record.complete = true;
     record.write(paths)?;
-    if paths.is_container() {
+    let Some(join) = join else {
         println!("The cluster is ready: `docker exec CONTAINER skep kubeconfig` prints its kubeconfig.");
         return Ok(());
-    }
-    let join = token::new_join_command(paths, &api, &record)?;
+    };
     println!(
         "\nThe cluster is ready. Use it with kubectl:\n\n  export KUBECONFIG={}\n  kubectl get nodes\n\n\
          Add other machines, as root, within 24 hours (later: `skep token create --print-join-command`):\n\n  {join}\n\n\
@@ -187,14 +187,17 @@ pub(super) fn save_flags(paths: &Paths, flags: Settings) -> Result<()> {
     files::replace(&file, text.as_bytes(), secrets::mode(&text))
 }
 
+/// The host name, in lowercase.
+pub(super) fn host_name() -> Result<String> {
+    Ok(nix::unistd::gethostname().context("cannot read the host name")?.to_string_lossy().to_lowercase())
+}
+
 /// The name of this machine's node. One that exists, with the record `before`, keeps its name when the host name changes.
 pub(super) fn node_name(settings: &Settings, before: Option<&Record>) -> Result<String> {
     let former = before.map(|record| record.node.name.clone());
     let name = match settings.text("node-name").or_else(|| former.clone()) {
         Some(name) => name,
-        None => {
-            nix::unistd::gethostname().context("cannot read the host name")?.to_string_lossy().to_lowercase()
-        }
+        None => host_name()?,
     };
     if former.is_some_and(|former| former == name) {
         return Ok(name);

@@ -115,6 +115,11 @@ impl Record {
         Ok(())
     }
 
+    /// The units that run on this machine.
+    pub(super) fn units(&self) -> &'static [&'static str] {
+        if self.role == Role::Server { super::units::ALL } else { super::units::OF_WORKER }
+    }
+
     /// Whether this machine's `skep init` created the cluster.
     pub(super) fn is_founder(&self) -> bool {
         self.role == Role::Server && self.joined.is_none()
@@ -128,7 +133,7 @@ impl Record {
                 .set(hardening::KEY, [level])
                 .context("the cluster has a level of hardening that this version does not know")?;
         }
-        settings.extend(Settings::read(&paths.config())?);
+        settings.extend(Settings::of_machine(paths)?);
         Ok(settings)
     }
 

@@ -53,8 +53,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     let role = if record.role == Role::Server { "server and node" } else { "node" };
     let node = present_node(paths, record);
     report.facts.push(("Machine", format!("{} ({}), {role}", node.name, node.ip_list())));
-    let units: &[&str] = if record.role == Role::Server { units::ALL } else { units::OF_WORKER };
-    report.units = units::states(units);
+    report.units = units::states(record.units());
     if let Ok(Some(runtime)) = MachineRuntime::recorded(paths) {
         report.facts.push(("Runtime", format!("{} at {}", runtime.name, runtime.socket.display())));
         report.units.retain(|unit| unit.name != units::CONTAINERD);
@@ -102,7 +101,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
             Err(_) => {}
         }
     }
-    let settings = Settings::read(&paths.config());
+    let settings = Settings::of_machine(paths);
     match settings.and_then(|settings| record.cluster(&settings).map(|cluster| (settings, cluster))) {
         Ok((settings, cluster)) => {
             let found = check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
@@ -130,7 +129,7 @@ fn storage_problem(store: &Value) -> Option<String> {
 /// The node as its programs would start now, with the present addresses of the machine.
 fn present_node(paths: &Paths, record: &Record) -> Node {
     let both = record.cluster.cluster_cidr.contains(',');
-    let ips = Settings::read(&paths.config())
+    let ips = Settings::of_machine(paths)
         .and_then(|settings| address::of_node(paths, &settings, record.role, &record.node.ips, both));
     Node { ips: ips.unwrap_or_else(|_| record.node.ips.clone()), ..record.node.clone() }
 }

@@ -98,7 +98,7 @@ pub(super) fn run(paths: &Paths, action: &Action) -> Result<()> {
 
 /// Prints what keeps further servers from reaching this machine's one. While that is alone, nothing else looks for it.
 fn warn_of_firewall(paths: &Paths) -> Result<()> {
-    let settings = Settings::read(&paths.config())?;
+    let settings = Settings::of_machine(paths)?;
     let cluster = Record::existing(paths)?.cluster(&settings)?;
     let found = check::for_further_servers(paths, &settings, &cluster);
     found.iter().for_each(|problem| terminal::report("warning", &problem.message));

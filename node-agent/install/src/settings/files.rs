@@ -7,6 +7,17 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 impl Settings {
+    /// Reads the settings of this machine, or of this container of the node image.
+    ///
+    /// # Errors
+    /// Names file, line and key.
+    pub fn of_machine(paths: &crate::Paths) -> Result<Self> {
+        let mut settings = Settings::default();
+        settings.add_file(&paths.image_defaults())?;
+        settings.extend(Settings::read(&paths.config())?);
+        Ok(settings)
+    }
+
     /// Reads a file, and then the files in `FILE.d` that end in `.yaml`, by name. Later files take precedence. Missing files are
     /// ignored.
     ///
@@ -99,6 +110,20 @@ mod tests {
         std::os::unix::fs::symlink("/nonexistent/config.yaml", &file).unwrap();
         let error = Settings::read(&file).unwrap_err().to_string();
         assert!(error.contains("config.yaml, which is a link"), "{error}");
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn the_settings_of_a_container_take_precedence_over_the_defaults_of_the_image() {
+        let dir = std::env::temp_dir().join(format!("skep-image-{}", std::process::id()));
+        let paths = crate::Paths::below(&dir);
+        let tunnel = || Settings::of_machine(&paths).unwrap().text("tunnel");
+        assert_eq!(tunnel(), None);
+        let defaults = include_bytes!("../../packaging/node/defaults.yaml");
+        crate::files::replace(&paths.image_defaults(), defaults, 0o644).unwrap();
+        assert_eq!(tunnel().unwrap(), "always");
+        crate::files::replace(&paths.config(), b"tunnel: never", 0o644).unwrap();
+        assert_eq!(tunnel().unwrap(), "never");
         std::fs::remove_dir_all(dir).unwrap();
     }
 }

@@ -65,7 +65,7 @@ fn contents(paths: &Paths) -> Vec<(String, String)> {
     let mut add = |path: &str, text: String| all.push((path.to_owned(), text));
     add("version", format!("skep {}\n", env!("CARGO_PKG_VERSION")));
     add("status", status::text(paths).unwrap_or_else(|error| format!("{error:#}\n")));
-    let settings = Settings::read(&paths.config());
+    let settings = Settings::of_machine(paths);
     let problems = settings.map(|settings| check::run(paths, &settings, Part::Node));
     add(
         "check",

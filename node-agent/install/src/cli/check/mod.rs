@@ -158,7 +158,7 @@ pub(super) fn report(problems: &[Problem]) -> Result<()> {
 /// `skep check`; with `join` for a machine that joins a cluster, and with `server` for one that becomes a further server of it. With
 /// `cis`, or on a machine of that level, it also reports the controls of the benchmark.
 pub(super) fn command(paths: &Paths, join: bool, server: bool, cis: bool) -> Result<()> {
-    let settings = Settings::read(&paths.config())?;
+    let settings = Settings::of_machine(paths)?;
     let record = if cis { Some(Record::existing(paths)?) } else { Record::read(paths).ok().flatten() };
     let part = match &record {
         _ if server => Part::Server,

@@ -3,7 +3,7 @@
 
 use super::setup;
 use crate::cli::join::Target;
-use crate::settings::find;
+use crate::settings::{Kind, find};
 use crate::{Paths, Settings, files, text};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use jiff::SignedDuration;
@@ -22,13 +22,14 @@ const RENAMED: &[(&str, &str)] = &[
     ("nodeRegistration.name", "node-name"),
     ("KubeletConfiguration.imageGCHighThresholdPercent", "image-gc-high-threshold"),
 ];
-/// Beginnings of the keys that change nothing. The node finds its addresses itself, because they change at a restart.
+/// Beginnings of the keys that change nothing.
 const IGNORED: &str = "kubernetesVersion clusterName localAPIEndpoint.advertiseAddress nodeRegistration.criSocket \
-    nodeRegistration.kubeletExtraArgs.node-ip nodeRegistration.ignorePreflightErrors discovery. bootstrapTokens \
+    imageRepository etcd.local. KubeProxyConfiguration.metricsBindAddress nodeRegistration.ignorePreflightErrors discovery. bootstrapTokens \
     controllerManager.extraArgs.enable-hostpath-provisioner controllerManager.extraArgs.bind-address scheduler.extraArgs.bind-address \
     KubeletConfiguration.cgroup KubeletConfiguration.failSwapOn KubeletConfiguration.address KubeletConfiguration.healthzBindAddress \
     KubeletConfiguration.serverTLSBootstrap KubeProxyConfiguration.mode KubeProxyConfiguration.iptables. KubeProxyConfiguration.ipvs. \
     KubeProxyConfiguration.conntrack.";
+const TAINTS: &str = "nodeRegistration.taints";
 /// kind's token is the same in all clusters, and is needed only while it creates one.
 const TOKEN_TTL: SignedDuration = SignedDuration::from_mins(15);
 
@@ -41,8 +42,11 @@ pub(super) fn run(paths: &Paths, arguments: &[String]) -> Result<()> {
         Some("join") => true,
         _ => bail!("this image has kubeadm only for `kind create cluster`: use `skep --help`"),
     };
-    let keys = read(&text::read(&paths.at("/kind/kubeadm.conf"))?, joins)?;
-    let mut flags = settings(&keys, joins)?;
+    let mut keys = read(&text::read(&paths.at("/kind/kubeadm.conf"))?, joins)?;
+    // As with kubeadm. kind removes the taint from the only node, and fails if it is missing.
+    let taints = if joins { json!([]) } else { json!([{"key": CONTROL_PLANE, "effect": "NoSchedule"}]) };
+    keys.entry(TAINTS.to_owned()).or_insert(taints);
+    let mut flags = settings(&keys).context("kind's configuration")?;
     containerd_patches(paths, &mut flags)?;
     let get = |key: &str| keys.get(key).with_context(|| format!("kind's configuration lacks {key}"));
     let token = |value: &Value| plain(value).parse().map_err(|error: String| anyhow!(error));
@@ -114,13 +118,27 @@ fn kebab(name: &str) -> String {
     name.chars().flat_map(dashed).collect()
 }
 
-fn settings(keys: &Keys, joins: bool) -> Result<Settings> {
+/// The settings for flags of Kubernetes' programs, each in the form `NAME=VALUE`.
+pub(super) fn of_flags(flags: &[String]) -> Result<Settings> {
+    let split = flags.iter().map(|flag| flag.split_once('=').unwrap_or((flag, "true")));
+    settings(
+        &split
+            .map(|(name, value)| (format!("extraArgs.{}", name.trim_start_matches('-')), value.into()))
+            .collect(),
+    )
+}
+
+/// The setting of pairs and the name within it, for a key such as `KubeletConfiguration.systemReserved.memory`.
+fn pair(key: &str) -> Option<(String, &str)> {
+    let (field, name) = key.strip_prefix("KubeletConfiguration.")?.split_once('.')?;
+    Some((kebab(field), name)).filter(|(setting, _)| find(setting).is_some_and(|key| key.kind == Kind::Pairs))
+}
+
+fn settings(keys: &Keys) -> Result<Settings> {
     let mut lists = BTreeMap::<String, Vec<String>>::new();
     let mut add = |name: &str, values: Vec<String>| lists.entry(name.to_owned()).or_default().extend(values);
     let mut refused = Vec::new();
-    // As with kubeadm. kind removes the taint from the only node, and fails if it is missing.
-    let default = if joins { json!([]) } else { json!([{"key": CONTROL_PLANE, "effect": "NoSchedule"}]) };
-    let taints = keys.get("nodeRegistration.taints").unwrap_or(&default).as_array().into_iter().flatten();
+    let taints = keys.get(TAINTS).and_then(Value::as_array).into_iter().flatten();
     let taint =
         |it: &Value| format!("{}={}:{}", plain(&it["key"]), plain(&it["value"]), plain(&it["effect"]));
     add("register-with-taints", taints.map(taint).collect());
@@ -136,6 +154,10 @@ fn settings(keys: &Keys, joins: bool) -> Result<Settings> {
             refused.extend(feature_gates::check(&format!("{gate}={text}")).err());
         } else if let Some(signal) = key.strip_prefix("KubeletConfiguration.evictionHard.") {
             add("eviction-hard", Vec::from_iter((text != "0%").then(|| format!("{signal}<{text}"))));
+        } else if let Some((setting, name)) = pair(key) {
+            add(&setting, vec![format!("{name}={text}")]);
+        } else if name == "node-ip" && !text.split(',').next().is_some_and(|first| first.contains(':')) {
+            // The node finds it, and follows it when it changes at a restart.
         } else if text.is_empty() || IGNORED.split(' ').any(|start| key.starts_with(start)) {
             // Nothing to do.
         } else if find(&name).is_some() {
@@ -143,7 +165,10 @@ fn settings(keys: &Keys, joins: bool) -> Result<Settings> {
         } else {
             let is_in_place = |volume: &Value| volume["hostPath"] == volume["mountPath"];
             match (&**key, &*name) {
-                ("nodeRegistration.taints", _) | ("skipPhases", _) if !text.contains("kube-proxy") => {}
+                (TAINTS, _) | ("skipPhases", _) if !text.contains("kube-proxy") => {}
+                (_, "v") => {}
+                (_, "runtime-config")
+                    if text.split(',').all(|it| ["api/alpha=false", "api/beta=false"].contains(&it)) => {}
                 ("controlPlaneEndpoint", _) if !text.contains("-external-load-balancer:") => {}
                 ("controlPlaneEndpoint", _) => {
                     refused.push("Skep in kind has one control-plane node: remove the others".into())
@@ -157,8 +182,7 @@ fn settings(keys: &Keys, joins: bool) -> Result<Settings> {
                 (_, flag) if flag.starts_with("oidc-") => {
                     add("server-args", vec![format!("--{flag}={text}")])
                 }
-                _ => refused
-                    .push(format!("Skep cannot honour {key} ({text}): remove it from kind's configuration")),
+                _ => refused.push(format!("Skep cannot honour {key} ({text}): remove it")),
             }
         }
     }
@@ -167,7 +191,7 @@ fn settings(keys: &Keys, joins: bool) -> Result<Settings> {
     ensure!(refused.is_empty(), "{}", refused.join("\n"));
     let mut settings = Settings::default();
     for (name, values) in lists.into_iter().filter(|(_, values)| !values.is_empty()) {
-        settings.set(&name, values).context("kind's configuration")?;
+        settings.set(&name, values)?;
     }
     Ok(settings)
 }
@@ -211,7 +235,7 @@ mod tests {
             "{{kind: ClusterConfiguration, clusterName: a, {cluster}}}\n---\n{{kind: KubeletConfiguration, {kubelet}}}\n---\n\
              {{kind: JoinConfiguration, nodeRegistration: {{name: other}}}}\n"
         );
-        let settings = settings(&read(&text, false).unwrap(), false);
+        let settings = settings(&read(&text, false).unwrap());
         settings.map(|settings| settings.to_yaml()).map_err(|error| format!("{error:#}"))
     }
 
@@ -220,9 +244,10 @@ mod tests {
         let maps =
             "apiServer: {extraArgs: {runtime-config: '', service-node-port-range: 80-90, oidc-client-id: a}}";
         let lists = "apiServer: {extraArgs: [{name: service-node-port-range, value: 80-90}, {name: oidc-client-id, value: a}]}";
-        let kubelet = "maxPods: 7, evictionHard: {nodefs.available: 0%}, featureGates: {AllAlpha: false}";
-        let expected = "max-pods: \"7\"\nregister-with-taints: [\"node-role.kubernetes.io/control-plane=:NoSchedule\"]\n\
-                        server-args: [\"--oidc-client-id=a\"]\nservice-node-port-range: \"80-90\"\n";
+        let kubelet = "maxPods: 7, systemReserved: {cpu: 1, memory: 1Gi}, evictionHard: {nodefs.available: 0%}, featureGates: {AllAlpha: false}";
+        let expected = "max-pods: \"7\"\n\
+                        server-args: [\"--oidc-client-id=a\"]\nservice-node-port-range: \"80-90\"\n\
+                        system-reserved: [\"cpu=1\", \"memory=1Gi\"]\n";
         for cluster in [maps, lists] {
             assert_eq!(translated(cluster, kubelet).as_deref(), Ok(expected));
         }
@@ -237,7 +262,7 @@ mod tests {
                 "",
                 "runtime-config (api/alpha=true)",
             ),
-            ("etcd: {local: {dataDir: /tmp}}", "", "etcd.local.dataDir"),
+            ("etcd: {external: {endpoints: [a]}}", "", "etcd.external.endpoints"),
             ("apiServer: {extraVolumes: [{hostPath: /a, mountPath: /b}]}", "", "extraVolumes"),
             ("skipPhases: [addon/kube-proxy]", "", "kubeProxyMode"),
             ("", "featureGates: {AllAlpha: true}", "AllAlpha=true"),
@@ -247,5 +272,11 @@ mod tests {
             let error = translated(cluster, kubelet).unwrap_err();
             assert!(error.contains(name), "{error}");
         }
+    }
+
+    #[test]
+    fn only_a_node_with_ipv6_first_keeps_the_addresses_that_kind_names() {
+        let is_kept = |ips: &str| of_flags(&[format!("node-ip={ips}")]).unwrap().text("node-ip").is_some();
+        assert_eq!(["10.0.0.1", "10.0.0.1,fd00::1", "fd00::1,10.0.0.1"].map(is_kept), [false, false, true]);
     }
 }

@@ -1,19 +1,47 @@
 //! `skep container`: a node in a privileged container of the node image, with `skep` as process 1 instead of systemd.
 
 mod control;
+mod k3s;
 mod kubeadm;
 mod prepare;
 mod setup;
 mod supervisor;
 
-pub(super) use setup::Start;
-
-use crate::Paths;
+use super::flags::{AllSettings, JoinSettings};
+use super::join::Target;
+use super::join::secret::Token;
+use super::record::Record;
+use super::{init, units};
+use crate::{Paths, Settings};
 use anyhow::{Context, Result, ensure};
+use jiff::SignedDuration;
 use std::process::Command;
 
 /// The variable that marks the child which sets the node up. Process 1 cannot do that itself, because it reaps all of its children.
 const SETS_UP: &str = "SKEP_CONTAINER_SETUP";
+
+/// What a container becomes.
+#[derive(Debug, clap::Subcommand)]
+pub(super) enum Start {
+    /// Create a cluster; this is the default
+    Init {
+        /// Token with which other containers join; it does not expire
+        #[arg(long, value_name = "ID.SECRET")]
+        token: Option<Token>,
+        #[command(flatten)]
+        settings: AllSettings,
+    },
+    /// Become a node of a cluster
+    #[command(mut_arg("pins", |pins| pins.required(false)))]
+    Join {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        settings: JoinSettings,
+    },
+    /// Create a cluster for Testcontainers' module k3s
+    Server(k3s::Flags),
+}
 
 /// Prepares the container, sets the node up, and runs its programs until the container is stopped.
 pub(super) fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
@@ -22,13 +50,42 @@ pub(super) fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
         "this command is the entry point of the node image: on a machine, run `skep init`"
     );
     if std::env::var_os(SETS_UP).is_some() {
-        return setup::run(paths, start);
+        return set_up(paths, start);
     }
     ensure!(!control::is_served(), "this container runs a node already: see `skep status`");
     prepare::container(paths)?;
     let mut setup = Command::new(std::env::current_exe().context("cannot determine the path of skep")?);
     setup.args(std::env::args_os().skip(1)).env(SETS_UP, "1");
-    supervisor::run(setup)
+    supervisor::run(setup)?;
+    if start.is_none() && is_of_kind(paths) {
+        // The exit code of systemd. When Docker starts, it restarts only those of kind's containers that have failed.
+        std::process::exit(130);
+    }
+    Ok(())
+}
+
+/// The work of the child that sets the node up.
+fn set_up(paths: &Paths, start: Option<Start>) -> Result<()> {
+    match start {
+        Some(Start::Init { token, settings }) => {
+            setup::init(paths, settings.0, token.map(|it| (it, SignedDuration::ZERO)))
+        }
+        Some(Start::Join { target, settings }) => setup::join(paths, &target, settings.0),
+        Some(Start::Server(flags)) => k3s::run(paths, &flags),
+        None if is_of_kind(paths) => {
+            // kind waits for systemd's message, and then calls `kubeadm`.
+            println!("Reached target Multi-User System.");
+            Record::read(paths)?.map_or(Ok(()), |record| units::start(record.units()))
+        }
+        None => setup::init(paths, Settings::default(), None),
+    }
+}
+
+/// Whether kind has made this container. It passes no argument and no variable, but names its nodes alike, and mounts the kernel's modules.
+fn is_of_kind(paths: &Paths) -> bool {
+    let name = init::host_name().unwrap_or_default();
+    let role = name.trim_end_matches(|c: char| c.is_ascii_digit());
+    (role.ends_with("-control-plane") || role.ends_with("-worker")) && paths.at("/lib/modules").exists()
 }
 
 /// Acts as the program `name`, if the node image has a link of that name to `skep`.

@@ -26,6 +26,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const END_TIMEOUTS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(5), Duration::from_secs(3)];
 /// Lines that are kept of each unit's log.
 const LOG_LINES: usize = 2000;
+/// Longest line of a log, and longest request.
+const MAX_BYTES: u64 = 16 << 10;
 
 #[derive(Default)]
 struct Unit {
@@ -139,14 +141,23 @@ fn launch(name: &'static str) {
 
 /// Copies the output of a unit to the container's log, and keeps its end.
 fn collect(name: &'static str, output: impl Read) {
-    for line in BufReader::new(output).split(b'\n').map_while(Result::ok) {
-        let line = String::from_utf8_lossy(&line).into_owned();
+    for line in lines(output) {
         say(&format!("{name}: {line}"));
         with_unit(name, |unit| {
             unit.log.drain(..unit.log.len().saturating_sub(LOG_LINES - 1));
             unit.log.push_back(line);
         });
     }
+}
+
+/// The lines of an output. Those beyond [`MAX_BYTES`] are divided.
+fn lines(output: impl Read) -> impl Iterator<Item = String> {
+    let mut output = BufReader::new(output);
+    std::iter::from_fn(move || {
+        let mut line = Vec::new();
+        output.by_ref().take(MAX_BYTES).read_until(b'\n', &mut line).ok().filter(|bytes| *bytes > 0)?;
+        Some(String::from_utf8_lossy(line.strip_suffix(b"\n").unwrap_or(&line)).into_owned())
+    })
 }
 
 /// Writes a line to the container's log. Process 1 must not end if that is closed.
@@ -202,7 +213,8 @@ fn containers() -> Vec<Pid> {
 }
 
 fn serve(mut stream: UnixStream) {
-    let request = serde_json::from_reader(BufReader::new(&stream)).map_err(|error| error.to_string());
+    let request =
+        serde_json::from_reader(BufReader::new((&stream).take(MAX_BYTES))).map_err(|error| error.to_string());
     let _ = stream.write_all(&serde_json::to_vec(&request.map(answer)).unwrap_or_default());
 }
 
@@ -262,4 +274,23 @@ fn properties(name: &str, unit: &Unit) -> String {
         "Id={name}\nLoadState=loaded\nActiveState={active}\nSubState={sub}\nNRestarts={}\n{memory}\n",
         unit.restarts
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lines_are_divided_and_long_requests_refused() {
+        let long = "x".repeat(10 * MAX_BYTES as usize + 1);
+        let read: Vec<String> = lines(format!("a\n\n{long}\nb").as_bytes()).collect();
+        assert_eq!((read.len(), read.concat()), (14, format!("a{long}b")));
+
+        let (mut client, server) = UnixStream::pair().unwrap();
+        write!(client, r#"{{"verb": "Nothing", "units": ["{}"]}}"#, &long[..2 * MAX_BYTES as usize]).unwrap();
+        serve(server);
+        let mut answer = [0; 7];
+        client.read_exact(&mut answer).unwrap();
+        assert_eq!(&answer, br#"{"Err":"#);
+    }
 }

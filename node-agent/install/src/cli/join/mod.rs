@@ -44,7 +44,7 @@ pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Resul
         if target.server || was_server { (Role::Server, Part::Server) } else { (Role::Worker, Part::Node) };
     // A node can become a server later.
     let becomes_server = role == Role::Server && !was_server;
-    let mut settings = Settings::read(&paths.config())?;
+    let mut settings = Settings::of_machine(paths)?;
     settings.extend(flags.clone());
     if before.is_none() || becomes_server {
         eprintln!("Checking this machine");
@@ -170,7 +170,7 @@ fn has_lost_servers(paths: &Paths, record: &Record, target: &Target) -> bool {
 fn start_again(paths: &Paths, record: &Record) -> Result<()> {
     machine_runtime::adopt(paths, &record.settings(paths)?)?;
     system_files::write(paths, &system_files::own_program()?)?;
-    units::start(if record.role == Role::Server { units::ALL } else { units::OF_WORKER })?;
+    units::start(record.units())?;
     println!(
         "This machine is in the cluster of {} already, as {}: see `skep status`.",
         record.joined.as_ref().unwrap_or(&record.server),

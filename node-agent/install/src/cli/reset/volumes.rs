@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// The directories that may contain local volumes: the one in the settings and the default one.
 pub(super) fn directories(paths: &Paths) -> Vec<PathBuf> {
     // Damaged settings must not prevent the reset.
-    let set = Settings::read(&paths.config()).ok().and_then(|settings| settings.text("local-volumes-dir"));
+    let set = Settings::of_machine(paths).ok().and_then(|settings| settings.text("local-volumes-dir"));
     let set = set.filter(|dir| !dir.is_empty()).map(|dir| paths.at(&dir));
     let default = paths.local_volumes();
     set.into_iter().filter(|dir| *dir != default).chain([default.clone()]).collect()

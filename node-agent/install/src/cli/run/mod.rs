@@ -76,6 +76,12 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
                 );
             }
             peer_address::add(paths, &mut settings, &record)?;
+            if paths.is_container() {
+                // Other containers find this one by its name, also after it has got another address.
+                let name =
+                    super::init::host_name().ok().filter(|name| crate::settings::value::is_dns_name(name));
+                settings.set("tls-san", [settings.values("tls-san"), name.as_slice()].concat())?;
+            }
             let proxy =
                 crate::proxy::environment(&settings, &record.cluster, node, |name| std::env::var(name).ok());
             variables.extend(proxy.into_iter().map(|(name, value)| (name, value.into())));
