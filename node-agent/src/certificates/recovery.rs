@@ -59,17 +59,18 @@ impl Certificates {
         Ok(true)
     }
 
-    /// Checks the client certificate while the API server is out of reach. Completes if the agent should exit, because it gets a new
-    /// certificate at its start.
+    /// Checks the client certificate regularly, also while a connection from before a jump of the clock still works. Completes if the agent
+    /// should exit, because it gets a new certificate at its start.
     pub(crate) async fn lost(&self) -> anyhow::Error {
         let issued = std::env::var(skep_settings::ISSUED_AT_START).ok();
         let issued = issued.map(|time| time.parse().unwrap_or_else(|_| Timestamp::now()));
-        let is_valid = || self.use_valid(Timestamp::now()).unwrap_or(false);
+        let now = || self.clocks.of_server(CONTACT).unwrap_or_else(Timestamp::now);
+        let is_valid = || self.use_valid(now()).unwrap_or(false);
         // If the start has brought no valid one, another start helps only at another time.
         let (mut was_valid, began) = (is_valid(), skep_base::clock::Clocks::now());
         loop {
             tokio::time::sleep(JUMP_CHECK).await;
-            if self.clocks.of_server(CONTACT).is_some() || is_valid() {
+            if is_valid() {
                 was_valid = true;
             } else if issued
                 .is_some_and(|at| was_valid || began.has_jumped() || is_other_time(at, Timestamp::now()))
