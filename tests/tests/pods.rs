@@ -50,7 +50,8 @@ fn agent_admits_and_ends_pods() -> Result<()> {
     end_is_reported_while_another_pod_changes_constantly(&cluster)?;
     pods_that_do_not_fit_are_rejected_and_running_ones_stay(&cluster)?;
     // At the same time, because they mostly wait for their own pods.
-    let independent: [fn(&TestCluster) -> Result<()>; 5] = [
+    let independent: [fn(&TestCluster) -> Result<()>; 6] = [
+        a_status_is_restored_each_time_that_it_is_overwritten,
         variables_are_read_from_files,
         containers_end_by_the_signal_in_their_spec,
         liveness_is_not_probed_while_a_pod_ends,
@@ -59,6 +60,18 @@ fn agent_admits_and_ends_pods() -> Result<()> {
     ];
     in_parallel(&independent, |check| check(&cluster)).with_context(|| cluster.logs())?;
     assert_eq!(cluster.stop(), Vec::<String>::new());
+    Ok(())
+}
+
+fn a_status_is_restored_each_time_that_it_is_overwritten(cluster: &TestCluster) -> Result<()> {
+    cluster.create(PODS, &server("overwritten", &json!({})))?;
+    let mut stale = container(&cluster.wait_pod_ready("overwritten")?).clone();
+    stale["ready"] = false.into();
+    for _ in 0..3 {
+        let change = json!({"status": {"containerStatuses": [stale]}});
+        cluster.api.merge(&format!("{PODS}/overwritten/status"), &change)?.success()?;
+        cluster.wait("the restored status", || container(&get(cluster, "overwritten"))["ready"] == true)?;
+    }
     Ok(())
 }
 

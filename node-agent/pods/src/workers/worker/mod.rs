@@ -112,7 +112,7 @@ pub struct Worker {
     read_at: Instant,
     /// Whether the status stays in the agent: that of a static pod, or of one that the API server has not listed yet.
     keeps_status: bool,
-    /// Last status change that was sent to the API.
+    /// Last status change that was sent to the API. It is not repeated if the server has only dropped a part of it.
     sent: Option<serde_json::Value>,
     refresh_at: Timestamp,
     refreshed_at: Timestamp,
@@ -286,6 +286,8 @@ impl Worker {
         match m {
             Message::Pod(p) => {
                 self.state.is_unreported = false;
+                // Somebody may have undone that change: also an earlier write of this agent that a server has completed late.
+                self.sent.take_if(|_| p.status != self.raw.status);
                 if std::mem::take(&mut self.keeps_status) {
                     // Whatever its version is: the cluster may have been restored from an older snapshot.
                     self.raw = p;
