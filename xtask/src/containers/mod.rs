@@ -26,7 +26,7 @@ const SCENARIOS: &[(&str, &str)] = &[
     ("podman", "two nodes in Podman"),
     (
         "kind",
-        "kind with two nodes, a port mapping, labels, a loaded image and a restart of Docker; then with IPv6",
+        "kind with two nodes, a port mapping, labels, a loaded image and a restart of Docker; then with dual stack",
     ),
     ("older_kind", "the same with the kind of Debian 13"),
     ("k3s", "the flags and the manifests folder of k3s"),

@@ -229,7 +229,8 @@ containerdConfigPatches:
     kind export logs logs || fail "kind export logs"
     kind delete cluster
     expect AllAlpha=true kind create cluster --image $IMAGE --config <(config 'featureGates: {AllAlpha: true}')
-    kind create cluster --image $IMAGE --wait 3m --config <(config 'networking: {ipFamily: ipv6}') || fail "kind with IPv6"
+    expect 'needs IPv4' kind create cluster --image $IMAGE --config <(config 'networking: {ipFamily: ipv6}')
+    kind create cluster --image $IMAGE --wait 3m --config <(config 'networking: {ipFamily: dual}') || fail "kind with dual stack"
     web 1 | kubectl create --filename -
     await "the Service by its name" by_name
     expect skep.dev/local kubectl get storageclass standard

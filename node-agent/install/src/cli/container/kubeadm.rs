@@ -22,9 +22,9 @@ const RENAMED: &[(&str, &str)] = &[
     ("nodeRegistration.name", "node-name"),
     ("KubeletConfiguration.imageGCHighThresholdPercent", "image-gc-high-threshold"),
 ];
-/// Beginnings of the keys that change nothing.
+/// Beginnings of the keys that change nothing. The node finds its addresses itself, because they change at a restart.
 const IGNORED: &str = "kubernetesVersion clusterName localAPIEndpoint.advertiseAddress nodeRegistration.criSocket \
-    imageRepository etcd.local. KubeProxyConfiguration.metricsBindAddress nodeRegistration.ignorePreflightErrors discovery. bootstrapTokens \
+    nodeRegistration.kubeletExtraArgs.node-ip imageRepository etcd.local. KubeProxyConfiguration.metricsBindAddress nodeRegistration.ignorePreflightErrors discovery. bootstrapTokens \
     controllerManager.extraArgs.enable-hostpath-provisioner controllerManager.extraArgs.bind-address scheduler.extraArgs.bind-address \
     KubeletConfiguration.cgroup KubeletConfiguration.failSwapOn KubeletConfiguration.address KubeletConfiguration.healthzBindAddress \
     KubeletConfiguration.serverTLSBootstrap KubeProxyConfiguration.mode KubeProxyConfiguration.iptables. KubeProxyConfiguration.ipvs. \
@@ -156,8 +156,8 @@ fn settings(keys: &Keys) -> Result<Settings> {
             add("eviction-hard", Vec::from_iter((text != "0%").then(|| format!("{signal}<{text}"))));
         } else if let Some((setting, name)) = pair(key) {
             add(&setting, vec![format!("{name}={text}")]);
-        } else if name == "node-ip" && !text.split(',').next().is_some_and(|first| first.contains(':')) {
-            // The node finds it, and follows it when it changes at a restart.
+        } else if key.ends_with("Subnet") && text.split(',').next().is_some_and(|first| first.contains(':')) {
+            refused.push("Skep needs IPv4 as the first family: use `ipFamily: ipv4`, or `dual` with the IPv4 subnets first".into());
         } else if text.is_empty() || IGNORED.split(' ').any(|start| key.starts_with(start)) {
             // Nothing to do.
         } else if find(&name).is_some() {
@@ -264,6 +264,7 @@ mod tests {
             ),
             ("etcd: {external: {endpoints: [a]}}", "", "etcd.external.endpoints"),
             ("apiServer: {extraVolumes: [{hostPath: /a, mountPath: /b}]}", "", "extraVolumes"),
+            ("networking: {podSubnet: 'fd00::/56,10.244.0.0/16'}", "", "ipFamily"),
             ("skipPhases: [addon/kube-proxy]", "", "kubeProxyMode"),
             ("", "featureGates: {AllAlpha: true}", "AllAlpha=true"),
             ("", "readOnlyPort: 10255", "readOnlyPort"),
@@ -272,11 +273,5 @@ mod tests {
             let error = translated(cluster, kubelet).unwrap_err();
             assert!(error.contains(name), "{error}");
         }
-    }
-
-    #[test]
-    fn only_a_node_with_ipv6_first_keeps_the_addresses_that_kind_names() {
-        let is_kept = |ips: &str| of_flags(&[format!("node-ip={ips}")]).unwrap().text("node-ip").is_some();
-        assert_eq!(["10.0.0.1", "10.0.0.1,fd00::1", "fd00::1,10.0.0.1"].map(is_kept), [false, false, true]);
     }
 }
