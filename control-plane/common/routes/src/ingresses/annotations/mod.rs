@@ -121,19 +121,20 @@ pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
     all
 }
 
-/// Whether an Ingress was written for a controller, by the name of its class and the prefix of its own annotations.
-fn is_for(input: &Value, controller: &str, prefix: &str) -> bool {
+/// Whether an Ingress was written for a controller, by the name of its class or by one of its own annotations.
+fn is_for(input: &Value, controller: &str, is_own: impl Fn(&str, &Value) -> bool) -> bool {
     let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
     let mut annotations = input["annotations"].as_object().into_iter().flatten();
-    class.contains(controller) || annotations.any(|(key, value)| key.starts_with(prefix) && value != "")
+    class.contains(controller) || annotations.any(|(key, value)| is_own(key, value))
 }
 
 pub(super) fn is_for_nginx(input: &Value) -> bool {
-    is_for(input, "nginx", NGINX_PREFIX)
+    is_for(input, "nginx", |key, value| key.starts_with(NGINX_PREFIX) && value != "")
 }
 
+/// An empty annotation counts, too.
 pub(super) fn is_for_traefik(input: &Value) -> bool {
-    is_for(input, "traefik", TRAEFIK_PREFIX)
+    is_for(input, "traefik", |key, _| key.starts_with(TRAEFIK_PREFIX))
 }
 
 /// TLS to a backend whose certificate is not checked.
@@ -590,4 +591,16 @@ fn fixed(status: StatusCode, target: HeaderValue) -> Filter {
 /// A text that can be the value of an attribute of a cookie.
 pub(super) fn cookie_attribute(text: &str) -> Option<String> {
     plain(text).filter(|_| text.len() <= MAX_COPIED && !text.contains(';')).map(|_| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn empty_annotation_marks_an_ingress_only_for_traefik() {
+        let input = |prefix: &str| serde_json::json!({"annotations": {format!("{prefix}a"): ""}});
+        assert!(
+            super::is_for_traefik(&input(super::TRAEFIK_PREFIX))
+                && !super::is_for_nginx(&input(super::NGINX_PREFIX))
+        );
+    }
 }
