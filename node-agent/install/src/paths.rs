@@ -33,7 +33,7 @@ impl Paths {
         self.image_defaults().exists()
     }
 
-    /// The settings whose defaults are other ones in the node image. Machines do not have this file.
+    /// The file with the defaults that differ in the node image. It exists only in that image.
     #[must_use]
     pub fn image_defaults(&self) -> PathBuf {
         self.at("/usr/lib/skep/node-image.yaml")

@@ -168,7 +168,7 @@ pub(crate) fn decide(found: Option<&Certificate>, template: &Template, now: Time
             "the current certificate is not valid for the node's address {name}"
         ));
     }
-    // Not the agent's own one: the server's clock may be the wrong one. See `Certificates::lost`.
+    // `Certificates::lost` handles the agent's client certificate, because the server's clock may be the wrong one.
     if now.as_second() < found.starts && template.signer != signers::KUBELET_CLIENT {
         return Decision::Renew("the current certificate is not valid yet".to_owned());
     }

@@ -49,7 +49,7 @@ pub(in crate::cli) struct Flags {
     /// No effect
     #[arg(long = "snapshotter", visible_aliases = ["flannel-backend", "token"], value_name = "VALUE")]
     _replaced: Vec<String>,
-    /// No effect
+    /// No effect; network policies stay enforced
     #[arg(long = "disable-helm-controller", visible_aliases = ["disable-cloud-controller", "disable-network-policy"], action = clap::ArgAction::Count)]
     _absent: u8,
     #[command(flatten)]
@@ -85,10 +85,14 @@ impl Flags {
     }
 }
 
+fn file_mode(text: &str) -> Result<u32> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+    mode.context("the mode of the kubeconfig must be an octal number up to 777, such as 644")
+}
+
 pub(super) fn run(paths: &Paths, flags: &Flags) -> Result<()> {
     let mode = flags.write_kubeconfig_mode.clone().or_else(|| std::env::var("K3S_KUBECONFIG_MODE").ok());
-    let mode = mode.map_or(Ok(0o600), |mode| u32::from_str_radix(&mode, 8));
-    let mode = mode.context("the mode of the kubeconfig must be an octal number, such as 644")?;
+    let mode = mode.as_deref().map_or(Ok(0o600), file_mode)?;
     let further =
         flags.write_kubeconfig.clone().or_else(|| Some(std::env::var_os("K3S_KUBECONFIG_OUTPUT")?.into()));
     setup::init(paths, flags.settings(&Settings::of_machine(paths)?)?, None)?;
@@ -107,7 +111,7 @@ pub(super) fn run(paths: &Paths, flags: &Flags) -> Result<()> {
 
 /// Manifests for k3s know the StorageClass by this name.
 fn add_storage_class(paths: &Paths) -> Result<()> {
-    let class = json!({"metadata": {"name": "local-path"}, "provisioner": "skep.dev/local", "volumeBindingMode": "WaitForFirstConsumer"});
+    let class = json!({"metadata": {"name": "local-path"}, "provisioner": skep_object::local_volumes::PROVISIONER, "volumeBindingMode": "WaitForFirstConsumer"});
     match api::administrator(paths)?.call(
         Method::POST,
         "/apis/storage.k8s.io/v1/storageclasses",
@@ -163,5 +167,13 @@ mod tests {
         ] {
             assert!(translated(line).unwrap_err().contains(name), "{line}");
         }
+    }
+
+    #[test]
+    fn mode_of_the_kubeconfig_has_only_permissions() {
+        assert_eq!(
+            ["644", "0600", "4755", "688", "rw", ""].map(|text| file_mode(text).ok()),
+            [Some(0o644), Some(0o600), None, None, None, None]
+        );
     }
 }

@@ -24,7 +24,8 @@ const RENAMED: &[(&str, &str)] = &[
 ];
 /// Beginnings of the keys that change nothing. The node finds its addresses itself, because they change at a restart.
 const IGNORED: &str = "kubernetesVersion clusterName localAPIEndpoint.advertiseAddress nodeRegistration.criSocket \
-    nodeRegistration.kubeletExtraArgs.node-ip imageRepository etcd.local. KubeProxyConfiguration.metricsBindAddress nodeRegistration.ignorePreflightErrors discovery. bootstrapTokens \
+    nodeRegistration.kubeletExtraArgs.node-ip imageRepository etcd.local. KubeProxyConfiguration.metricsBindAddress \
+    nodeRegistration.ignorePreflightErrors discovery. bootstrapTokens \
     controllerManager.extraArgs.enable-hostpath-provisioner controllerManager.extraArgs.bind-address scheduler.extraArgs.bind-address \
     KubeletConfiguration.cgroup KubeletConfiguration.failSwapOn KubeletConfiguration.address KubeletConfiguration.healthzBindAddress \
     KubeletConfiguration.serverTLSBootstrap KubeProxyConfiguration.mode KubeProxyConfiguration.iptables. KubeProxyConfiguration.ipvs. \
@@ -273,5 +274,13 @@ mod tests {
             let error = translated(cluster, kubelet).unwrap_err();
             assert!(error.contains(name), "{error}");
         }
+    }
+
+    #[test]
+    fn only_a_control_plane_node_has_a_taint_by_default() {
+        let text = "{kind: InitConfiguration}\n---\n{kind: JoinConfiguration}\n";
+        let has_taint =
+            |joins| settings(&read(text, joins).unwrap()).unwrap().to_yaml().contains(CONTROL_PLANE);
+        assert_eq!([false, true].map(has_taint), [true, false]);
     }
 }

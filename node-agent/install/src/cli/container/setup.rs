@@ -9,8 +9,8 @@ use anyhow::Result;
 use jiff::SignedDuration;
 use std::time::Duration;
 
-/// Saves the flags and leaves none, if this is a later start, at which `skep init` and `skep join` take none: the container may be a new
-/// one with the same volume. Tells whether it is a later start.
+/// Returns whether the volume already has a node. If so, moves the flags into the saved settings: `skep init` and `skep join` accept no
+/// flags for an existing node, but a new container with the same volume may have other ones.
 fn save_at_restart(paths: &Paths, flags: &mut Settings) -> Result<bool> {
     let Some(record) = Record::read(paths)?.filter(|record| record.complete) else { return Ok(false) };
     let mut settings = record.settings(paths)?;
