@@ -8,10 +8,10 @@ use crate::dataplane::DataplaneHandle;
 use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
 use crate::gateway;
-use crate::http_metrics::HttpMetrics;
 use crate::pod_interfaces::PodInterfaces;
 use crate::policies::{DOMAIN_FILE, DomainSettings, IsolatingPolicies, Policies};
 use crate::proxy_health::ProxyHealth;
+use crate::requests::{self, RequestMetrics};
 use crate::role::Role;
 use crate::service_translation::ServiceTranslation;
 use crate::services::{self, Informers};
@@ -55,7 +55,7 @@ pub(crate) struct Agent {
     pub(crate) status: AgentStatus,
     pub(crate) events: NodeEvents,
     pub(crate) traffic: Traffic,
-    pub(crate) http: HttpMetrics,
+    pub(crate) requests: RequestMetrics,
     pub(crate) cgroups: Arc<Cgroups>,
     /// The node's root cgroup, relative to the cgroup2 mount.
     pub(crate) cgroup: String,
@@ -126,14 +126,17 @@ impl Agent {
         let events = NodeEvents::new(client.clone(), &flags.node_name);
         let policies = Policies::new(flags.allow_any_source);
         let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
-        let http = HttpMetrics::start(&dataplane, informers.pods.clone(), status.clone());
-        let requests = http.clone();
+        let settings =
+            requests::Settings { is_everywhere: flags.request_metrics, object: flags.bpf_object.clone() };
+        let requests =
+            RequestMetrics::start(settings, &dataplane, &client, informers.pods.clone(), status.clone());
         let settings = traffic::Settings {
             node: flags.node_name.clone(),
             pods: pod_cidrs.clone(),
             dns: flags.dns_http_address,
             policies: Box::new(move |ifindex, direction| isolating.names(ifindex, direction)),
-            http: Box::new(move |now| requests.by_client(now)),
+            requests: Arc::new(requests.clone()),
+            data_dir: flags.data_dir.clone(),
             gateways: gateway::among(informers.pods.clone()),
         };
         let traffic = Traffic::start(settings, &dataplane, informers.clone(), status.clone());
@@ -152,7 +155,7 @@ impl Agent {
             status,
             events,
             traffic,
-            http,
+            requests,
             cgroups,
             cgroup,
         })

@@ -2,6 +2,7 @@
 
 use crate::addresses::{NodeIps, Ranges};
 use crate::firewall::HostRouting;
+use crate::otlp_flags::OtlpFlags;
 use crate::pod_flags::PodFlags;
 use crate::policies::AnySource;
 use crate::role::{Role, RoleFlags, empty_pod_ranges};
@@ -159,6 +160,10 @@ pub(crate) struct Flags {
     pub(crate) pod_encryption: Encryption,
     #[arg(long, value_enum)]
     pub(crate) allow_any_source: AnySource,
+    #[arg(long, action = clap::ArgAction::Set)]
+    pub(crate) request_metrics: bool,
+    #[command(flatten)]
+    pub(crate) otlp: OtlpFlags,
     #[arg(long, value_parser = clap::value_parser!(u32).range(576..=65535))]
     pub(crate) mtu: Option<u32>,
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]

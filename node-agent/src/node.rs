@@ -169,11 +169,12 @@ pub(crate) async fn run(
         applied: agent.applied(),
         addresses: agent.addresses.clone(),
         traffic: agent.traffic.clone(),
-        http: agent.http.clone(),
+        requests: agent.requests.clone(),
         node: flags.node_name.clone(),
         certificates: Some(certificates.clone()),
         tracer: Arc::new(Tracer::new(&agent, Some(network.clone()))),
     };
+    crate::otlp::spawn(&agent, &reporter);
     Server::new(pods.clone(), Arc::new(reporter)).spawn(listener, tls);
     tasks::spawn(reconcile_network(network.clone(), rt.clone()));
     let collector = ImageCollector::new(pods.clone(), garbage_collection);

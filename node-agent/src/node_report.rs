@@ -3,8 +3,8 @@
 use crate::announce::Addresses;
 use crate::certificates::Certificates;
 use crate::dataplane::DataplaneHandle;
-use crate::http_metrics::HttpMetrics;
 use crate::plain_http::Answer;
+use crate::requests::RequestMetrics;
 use crate::status::AgentStatus;
 use crate::trace::Tracer;
 use crate::traffic::Traffic;
@@ -30,8 +30,8 @@ pub(crate) struct NodeReporter {
     pub(crate) addresses: Addresses,
     /// The connections of workloads.
     pub(crate) traffic: Traffic,
-    /// The HTTP requests that pods serve.
-    pub(crate) http: HttpMetrics,
+    /// The requests that pods serve.
+    pub(crate) requests: RequestMetrics,
     /// Name of the node.
     pub(crate) node: String,
     /// Its certificates; `None` beside a kubelet, which has its own.
@@ -120,7 +120,7 @@ impl AgentEndpoints for NodeReporter {
             out.push_str(&certificates.metrics());
         }
         out.push_str(&self.traffic.metrics());
-        out.push_str(&self.http.metrics());
+        out.push_str(&self.requests.metrics());
         out
     }
 

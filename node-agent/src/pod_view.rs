@@ -27,6 +27,8 @@ pub(crate) struct Status {
     phase: Option<Box<str>>,
     #[serde(rename = "podIPs")]
     pod_ips: Option<Vec<PodIp>>,
+    #[serde(rename = "startTime")]
+    start_time: Option<Box<str>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -39,6 +41,11 @@ impl Status {
     /// Whether the pod is in a terminal phase.
     pub(crate) fn has_ended(&self) -> bool {
         matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    /// When its node has started the pod.
+    pub(crate) fn started(&self) -> Option<jiff::Timestamp> {
+        self.start_time.as_ref()?.parse().ok()
     }
 
     /// The valid IP addresses of the pod.

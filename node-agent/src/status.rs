@@ -48,8 +48,12 @@ pub(crate) enum Subject {
     Metrics,
     /// The counters of connections between workloads.
     Traffic,
-    /// The counters of HTTP requests.
+    /// The counters of requests.
     HttpMetrics,
+    /// The export of metrics by OTLP.
+    OtlpMetrics,
+    /// The export of flows by OTLP.
+    OtlpFlows,
     /// Routes to pods on other nodes.
     Routes,
     /// Whether packets between pods on different nodes arrive.
@@ -91,6 +95,8 @@ impl Subject {
             Self::Metrics => "metrics",
             Self::Traffic => "traffic",
             Self::HttpMetrics => "http metrics",
+            Self::OtlpMetrics => "otlp metrics",
+            Self::OtlpFlows => "otlp flows",
             Self::Routes => "routes",
             Self::Reachability => "reachability",
             Self::Uplinks => "uplinks",

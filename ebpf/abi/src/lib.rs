@@ -14,6 +14,7 @@
 
 pub mod addr;
 pub mod checksum;
+pub mod cidr;
 pub mod config;
 pub mod conntrack;
 pub mod dsr;
@@ -31,6 +32,7 @@ pub mod quota;
 pub mod reject;
 pub mod reject6;
 pub mod sctp;
+pub mod segment;
 pub mod service;
 pub mod snat;
 pub mod socket;
@@ -64,6 +66,16 @@ pub mod proto {
     pub const ICMPV6: u8 = 58;
     /// Stream Control Transmission Protocol.
     pub const SCTP: u8 = 132;
+
+    /// The protocol in a field of the Kubernetes API; absent means TCP.
+    pub fn from_api(name: Option<&str>) -> Option<u8> {
+        match name {
+            None | Some("TCP") => Some(TCP),
+            Some("UDP") => Some(UDP),
+            Some("SCTP") => Some(SCTP),
+            Some(_) => None,
+        }
+    }
 
     /// Whether its connections begin and end with a handshake.
     #[inline(always)]
@@ -143,6 +155,9 @@ plain! {
     Event = 88,
     Stream = 16,
     HttpMessage = 184,
+    segment::Ends = 36,
+    segment::Observed = 8,
+    segment::Segment = 64,
     HeldFragment = 9272,
     PoolAddress = 16,
     Sighting = 28,

@@ -70,3 +70,7 @@ pub const EDGES: u32 = 16_384;
 pub const EVENTS: u32 = 1 << 20;
 /// `HTTP_MESSAGES`: bytes of the ring buffer, for about 2,700 messages.
 pub const HTTP_MESSAGES: u32 = 1 << 19;
+/// `SEGMENTS`: bytes of the ring buffer, for about 30,000 short segments.
+pub const SEGMENTS: u32 = 4 << 20;
+/// `OBSERVED`: connections of the pods whose calls are counted.
+pub const OBSERVED: u32 = 16_384;

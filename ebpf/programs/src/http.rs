@@ -18,16 +18,13 @@ use crate::event;
 use crate::maps::{HTTP_MESSAGES, HTTP_OMITTED};
 
 /// Result of the programs: the packet passes.
-const PASS: i32 = 1;
+pub(crate) const PASS: i32 = 1;
 
 /// Packets to the sockets of a pod.
 #[cgroup_skb(ingress)]
 fn skep_http_request(ctx: SkBuffContext) -> i32 {
-    if let Some(segment) = Segment::read(&ctx)
-        && may_be_request(segment.start)
-    {
-        let (client, server) = ((&segment.src, segment.tcp.sport), (&segment.dst, segment.tcp.dport));
-        report(&ctx, &segment, client, server);
+    if let Some(segment) = Segment::read(&ctx) {
+        request(&ctx, &segment);
     }
     PASS
 }
@@ -35,30 +32,43 @@ fn skep_http_request(ctx: SkBuffContext) -> i32 {
 /// Packets from the sockets of a pod.
 #[cgroup_skb(egress)]
 fn skep_http_response(ctx: SkBuffContext) -> i32 {
-    if let Some(segment) = Segment::read(&ctx)
-        && may_be_response(segment.start)
-    {
-        let (client, server) = ((&segment.dst, segment.tcp.dport), (&segment.src, segment.tcp.sport));
-        report(&ctx, &segment, client, server);
+    if let Some(segment) = Segment::read(&ctx) {
+        response(&ctx, &segment);
     }
     PASS
 }
 
-/// A TCP segment with payload.
-struct Segment {
-    src: Addr,
-    dst: Addr,
-    tcp: TcpStart,
+/// Reports a segment to the pod if it begins like a request.
+#[inline(always)]
+pub(crate) fn request(ctx: &SkBuffContext, segment: &Segment) {
+    if may_be_request(segment.start) {
+        report(ctx, segment, (&segment.src, segment.tcp.sport), (&segment.dst, segment.tcp.dport));
+    }
+}
+
+/// Reports a segment from the pod if it begins like a response.
+#[inline(always)]
+pub(crate) fn response(ctx: &SkBuffContext, segment: &Segment) {
+    if may_be_response(segment.start) {
+        report(ctx, segment, (&segment.dst, segment.tcp.dport), (&segment.src, segment.tcp.sport));
+    }
+}
+
+/// A TCP segment.
+pub(crate) struct Segment {
+    pub(crate) src: Addr,
+    pub(crate) dst: Addr,
+    pub(crate) tcp: TcpStart,
     /// Offset of the payload.
-    payload: u32,
-    /// Its first bytes.
-    start: [u8; 4],
+    pub(crate) payload: u32,
+    /// Its first bytes; zeros if it is shorter.
+    pub(crate) start: [u8; 4],
 }
 
 impl Segment {
     /// `None` for other packets, for those with IPv6 extension headers, and for those within the pod.
     #[inline(always)]
-    fn read(ctx: &SkBuffContext) -> Option<Self> {
+    pub(crate) fn read(ctx: &SkBuffContext) -> Option<Self> {
         let (src, dst, l4) = match ctx.skb.protocol() {
             ETH_P_IP_BE => {
                 let ip = ctx.load::<Ipv4Header>(0).ok()?;
@@ -82,7 +92,7 @@ impl Segment {
         }
         let tcp = ctx.load::<TcpStart>(l4 as usize).ok()?;
         let payload = l4 + u32::from(tcp.offset >> 4) * 4;
-        let start = ctx.load::<[u8; 4]>(payload as usize).ok()?;
+        let start = ctx.load::<[u8; 4]>(payload as usize).unwrap_or([0; 4]);
         Some(Self { src, dst, tcp, payload, start })
     }
 }

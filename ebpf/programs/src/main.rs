@@ -15,6 +15,7 @@
 #![allow(clippy::needless_borrows_for_generic_args)]
 
 mod balance;
+mod calls;
 mod connect;
 mod count;
 mod direct_return;

@@ -1,6 +1,6 @@
 //! HTTP/1 messages of single pods: attaches the programs that report them, and reads the ring buffer `HTTP_MESSAGES`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -11,17 +11,27 @@ use skep_abi::HttpMessage;
 
 use crate::error::{Error, Result};
 use crate::maps::{map_error, open};
-use crate::pins::{AttachPoint, HOOKS, Pins, file};
+use crate::pins::{AttachPoint, CALL_HOOKS, HOOKS, Pins, file};
 use crate::{attach, batch};
 
-/// See [`crate::Dataplane::report_http`].
-pub(crate) fn sync(pins: &Pins, cgroups: &BTreeSet<PathBuf>) -> Result<()> {
+/// What the programs report of a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observation {
+    /// HTTP/1 messages.
+    Http,
+    /// Those, and the segments of other protocols. It needs [`crate::Dataplane::segments`] first.
+    Calls,
+}
+
+/// See [`crate::Dataplane::observe`].
+pub(crate) fn sync(pins: &Pins, cgroups: &BTreeMap<PathBuf, Observation>) -> Result<()> {
     let mut current = BTreeSet::new();
     let mut failure = None;
-    for path in cgroups {
+    for (path, observation) in cgroups {
         // The pod may have terminated.
         let Ok(cgroup) = fs::metadata(path) else { continue };
-        for hook in HOOKS.iter().filter(|hook| matches!(hook.point, AttachPoint::PodCgroup(_))) {
+        let hooks = if *observation == Observation::Calls { CALL_HOOKS } else { HOOKS };
+        for hook in hooks.iter().filter(|hook| matches!(hook.point, AttachPoint::PodCgroup(_))) {
             let link = pins.http_link(cgroup.ino(), hook);
             let attached = if pins.program(hook.program).exists() {
                 attach::cgroup(pins, hook, &link, path).map(drop)

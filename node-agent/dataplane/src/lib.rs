@@ -58,6 +58,7 @@ mod report;
 mod room;
 mod route_netlink;
 pub mod rows;
+mod segments;
 mod service_addresses;
 mod services;
 mod sock_diag;
@@ -80,7 +81,7 @@ pub use dataplane::{Dataplane, counters_from_pins, remove_all, status_from_pins,
 pub use drain::Drain;
 pub use error::{Error, Result};
 pub use events::Events;
-pub use http::HttpMessages;
+pub use http::{HttpMessages, Observation};
 pub use model::{Endpoint, Hint, HostPort, Network, PortSpec, Protocol, ServiceSpec, ServiceView};
 pub use open_connections::OpenConnection;
 pub use policy_tables::PolicyTables;
@@ -89,6 +90,7 @@ pub use report::{
     AttachedPod, Counters, Drops, MapStatus, OpenReport, PodAttachment, PodTraffic, PolicyReport,
     ProgramStatus, Shortage, Status, SyncReport,
 };
-pub use skep_abi::{DropReason, Traffic};
+pub use segments::Segments;
+pub use skep_abi::{DropReason, LAYOUT, Traffic};
 pub use socket_scope::SocketScope;
 pub use stale_sockets::SocketCleanup;

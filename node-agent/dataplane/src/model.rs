@@ -1,6 +1,6 @@
 //! The Services of a cluster as plain values: addresses, ports and endpoints.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Transport protocol of a Service port.
@@ -28,12 +28,8 @@ impl Protocol {
     /// The protocol of an API field; absent means TCP (core/v1 `ServicePort.protocol`).
     #[must_use]
     pub fn from_api(name: Option<&str>) -> Option<Self> {
-        match name {
-            None | Some("TCP") => Some(Self::Tcp),
-            Some("UDP") => Some(Self::Udp),
-            Some("SCTP") => Some(Self::Sctp),
-            Some(_) => None,
-        }
+        let number = skep_abi::proto::from_api(name)?;
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.number() == number)
     }
 }
 
@@ -117,38 +113,11 @@ pub struct Network {
 }
 
 impl Network {
-    /// Parses a network such as `192.0.2.0/24`, with optional surrounding white space. As in the API, numbers may begin with
-    /// zeros, which do not make them octal, and an IPv4 network may have the form `::ffff:192.0.2.0/120`.
+    /// See [`skep_abi::cidr::network`].
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (addr, prefix) = text.trim().split_once('/')?;
-        let (addr, prefix) = (address(addr)?, number(prefix)?);
-        let (bits, before) = match addr {
-            IpAddr::V4(ip) => (ip.to_ipv6_mapped().to_bits(), 96),
-            IpAddr::V6(ip) => (ip.to_bits(), 0),
-        };
-        let length = prefix.checked_add(before).filter(|length| *length <= 128)?;
-        let mask = u128::MAX.checked_shl(128 - u32::from(length)).unwrap_or(0);
-        let first = Ipv6Addr::from_bits(bits & mask);
-        Some(match first.to_ipv4_mapped().filter(|_| length >= 96) {
-            Some(ip) => Self { addr: ip.into(), prefix: length - 96 },
-            None => Self { addr: first.into(), prefix: length },
-        })
+        skep_abi::cidr::network(text).map(|(addr, prefix)| Self { addr, prefix })
     }
-}
-
-/// Parses an address, as [`Network::parse`] does.
-pub(crate) fn address(text: &str) -> Option<IpAddr> {
-    let with_zeros = || -> Option<IpAddr> {
-        let octets: Option<Vec<u8>> = text.split('.').map(number).collect();
-        Some(<[u8; 4]>::try_from(octets?).ok()?.into())
-    };
-    text.parse().ok().or_else(with_zeros)
-}
-
-/// A decimal number without a sign.
-fn number(text: &str) -> Option<u8> {
-    text.parse().ok().filter(|_| !text.starts_with('+'))
 }
 
 /// A Service with ClusterIPs.

@@ -13,7 +13,7 @@ use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use crate::error::{Error, Result};
 use crate::sys;
 
-/// Every map of the object, by its name, which is also the name of its pin.
+/// Every map that a node always has, by its name, which is also the name of its pin.
 pub(crate) const MAPS: &[&str] = &[
     "CONFIG",
     "META",
@@ -132,7 +132,7 @@ const fn http(program: &'static str, at: bpf_attach_type, label: &'static str) -
 /// How the names of links begin that [`Pins::http_link`] returns.
 const HTTP_LINK: &str = "http_";
 
-/// All programs of the object.
+/// The programs that are always loaded.
 pub(crate) const HOOKS: &[Hook] = &[
     cgroup("skep_connect4", bpf_attach_type::BPF_CGROUP_INET4_CONNECT, "connect4"),
     cgroup("skep_connect6", bpf_attach_type::BPF_CGROUP_INET6_CONNECT, "connect6"),
@@ -152,6 +152,12 @@ pub(crate) const HOOKS: &[Hook] = &[
     Hook { program: "skep_from_wire", point: AttachPoint::Xdp, label: "xdp" },
     http("skep_http_request", bpf_attach_type::BPF_CGROUP_INET_INGRESS, "ingress"),
     http("skep_http_response", bpf_attach_type::BPF_CGROUP_INET_EGRESS, "egress"),
+];
+
+/// The programs that replace those for HTTP/1 on pods whose other calls are counted, too. They are loaded on demand.
+pub(crate) const CALL_HOOKS: &[Hook] = &[
+    http("skep_calls_in", bpf_attach_type::BPF_CGROUP_INET_INGRESS, "ingress"),
+    http("skep_calls_out", bpf_attach_type::BPF_CGROUP_INET_EGRESS, "egress"),
 ];
 
 /// The pins of a node in one layout.

@@ -88,9 +88,10 @@ impl Trial {
     /// error.
     pub fn load(object: &Path, only: Option<&str>) -> Result<Self> {
         let bytes = fs::read(object).map_err(|source| Error::Object { path: object.to_owned(), source })?;
-        let hooks: Vec<&Hook> = HOOKS.iter().filter(|h| only.is_none_or(|name| h.program == name)).collect();
+        let all = || HOOKS.iter().chain(crate::pins::CALL_HOOKS);
+        let hooks: Vec<&Hook> = all().filter(|h| only.is_none_or(|name| h.program == name)).collect();
         if hooks.is_empty() {
-            let names: Vec<&str> = HOOKS.iter().map(|h| h.program).collect();
+            let names: Vec<&str> = all().map(|h| h.program).collect();
             let name = only.unwrap_or_default();
             return Err(Error::Invalid(format!(
                 "there is no program {name:?}; there are {}",

@@ -3,7 +3,7 @@
 use crate::access::Access;
 use crate::clients::Exchange;
 use crate::core::cost::{self, HEADER};
-use crate::core::{Answer, Domain, Hosts, Reply, answer, resolv, rotate};
+use crate::core::{Answer, Domain, Hosts, Reply, addresses_of, answer, resolv, rotate};
 use crate::domains::PolicyDomains;
 use crate::forward::{Forwarder, QueryFlags};
 use crate::metrics::{AnsweredBy, Metrics};
@@ -286,6 +286,7 @@ impl Handler {
         // Names in CNAME records of upstream servers do not count: anybody can claim to be an alias of them, with other addresses.
         let names = response.queries.iter().map(Query::name).chain(&context.target);
         let unapplied = self.policy_domains.report(context.client.ip(), names, &response.answers);
+        self.keep_outside_name(context, &response);
         let clients = &self.metrics.clients;
         let has_failed = code != ResponseCode::NoError && !context.is_search_attempt;
         let query = response.queries.first().filter(|_| has_failed || clients.are_followed()).cloned();
@@ -306,6 +307,17 @@ impl Handler {
             clients.publish(exchange);
         }
         Response { bytes, unapplied }
+    }
+
+    /// Keeps the addresses of a name outside the cluster, so that the agent can name the client's connections.
+    fn keep_outside_name(&self, context: &QueryContext, response: &Message) {
+        let name = context.target.as_ref().or(response.queries.first().map(Query::name));
+        if let Some(name) = name.filter(|name| !self.domain.holds(name))
+            && let Some((addresses, _)) = addresses_of(name, &response.answers)
+        {
+            let (name, mut answers) = (name.to_ascii(), self.metrics.answers.lock());
+            addresses.into_iter().for_each(|address| answers.add(context.client.ip(), address, &name));
+        }
     }
 }
 

@@ -24,7 +24,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request: thousands of names and clients.
 const MAX_REQUEST: usize = 4 << 20;
 /// The paths that tell or change something about pods.
-const FOR_AGENT: [&str; 4] = ["/clients", "/failures", "/queries", "/domains"];
+const FOR_AGENT: [&str; 5] = ["/answers", "/clients", "/failures", "/queries", "/domains"];
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -45,6 +45,10 @@ fn page(path: &str, handler: &Handler) -> (StatusCode, String) {
         "/clients" => {
             (StatusCode::OK, serde_json::to_string(&handler.metrics.clients.reports()).unwrap_or_default())
         }
+        "/answers" => (
+            StatusCode::OK,
+            serde_json::to_string(&handler.metrics.answers.lock().take()).unwrap_or_default(),
+        ),
         "/failures" => {
             let failures = std::mem::take(&mut *handler.metrics.failures.lock());
             (StatusCode::OK, serde_json::to_string(&failures.into_events()).unwrap_or_default())

@@ -7,6 +7,7 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
+use skep_observe::OutsideNames;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -62,6 +63,8 @@ pub struct Metrics {
     pub clients: Clients,
     /// Failed lookups, for `/failures`.
     pub(crate) failures: Mutex<Failures>,
+    /// The addresses that clients have got for names outside the cluster, for `/answers`.
+    pub(crate) answers: Mutex<OutsideNames>,
 }
 
 fn add(counter: &AtomicU64, by: u64) {

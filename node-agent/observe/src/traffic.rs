@@ -26,6 +26,9 @@ pub struct Peer {
     /// Name of the Service, if the address is a ClusterIP: there was no endpoint for the client, or packets are translated later.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub service: String,
+    /// For a server outside the cluster: the name by which the client has found it, from DNS or from its TLS handshake.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub domain: String,
 }
 
 /// A Service that a client connected to.
@@ -96,13 +99,32 @@ pub struct TrafficReport {
     pub omitted: u64,
     /// Connections that network policies have lately refused on this node.
     pub refusals: Vec<RefusalReport>,
-    /// HTTP requests to those pods of this node that ask for it.
+    /// HTTP/1 requests to those pods of this node that ask for it.
     pub http: Vec<HttpReport>,
+    /// Calls of other protocols to those pods.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub calls: Vec<CallReport>,
     /// Requests that the gateway's pods on this node have routed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteReport>,
     /// The endpoints of the Service `default/kubernetes`.
     pub api_servers: Vec<SocketAddr>,
+}
+
+/// Calls of one client to one pod in one protocol.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CallReport {
+    /// `http2`, `grpc`, `postgresql`, `mysql` or `redis`; `encrypted` for connections whose calls cannot be counted for that reason.
+    pub protocol: String,
+    /// The sums. Outside of HTTP, all calls that have failed are errors.
+    #[serde(flatten)]
+    pub sums: HttpReport,
+}
+
+impl CallReport {
+    /// The protocol of the sums in [`TrafficReport::http`].
+    pub const HTTP: &str = "http";
 }
 
 /// Requests for one Ingress or route that one gateway pod has sent to one endpoint.

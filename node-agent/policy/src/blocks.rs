@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv6Addr};
 
 use skep_abi::Addr;
-use skep_dataplane::Network;
 
 /// The addresses with a common prefix. Shorter prefixes are less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -22,7 +21,7 @@ impl Block {
 
     /// Parses a CIDR. Bits after the prefix are ignored.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let Network { addr, prefix } = Network::parse(text)?;
+        let (addr, prefix) = skep_abi::cidr::network(text)?;
         let length = u32::from(prefix) + if addr.is_ipv4() { Self::IPV4.length } else { 0 };
         Some(Self { length, base: Self::from(addr).base & mask(length) })
     }

@@ -17,7 +17,7 @@ use crate::selection::PodSelectors;
 use crate::{Cluster, Labels, NamedPort, Pod};
 
 /// The port on which clients expect DNS.
-pub(crate) const DNS_PORT: u16 = 53;
+pub const DNS_PORT: u16 = 53;
 
 /// The classes of all addresses, as far as rules distinguish them: by the peers to which an address belongs, and by the ports with
 /// names that rules have.
@@ -219,7 +219,8 @@ fn domain_peers(
 }
 
 /// What policies take a DNS server for.
-fn dns_pod() -> Pod {
+#[must_use]
+pub fn dns_pod() -> Pod {
     let port = |name: &str, protocol| NamedPort { name: name.into(), protocol, port: DNS_PORT };
     Pod {
         namespace: "kube-system".into(),

@@ -64,8 +64,7 @@ impl Compiler {
     pub fn update(&mut self, cluster: &Cluster) -> Update {
         self.read_policies(cluster);
         let mut policies: Vec<&Policy> = self.policies.values().map(|(_, policy)| policy).collect();
-        // The API leaves it open which of two policies with the same priority decides.
-        policies.sort_unstable_by(|a, b| (a.tier, a.priority, &a.name).cmp(&(b.tier, b.priority, &b.name)));
+        policies.sort_unstable_by(|a, b| a.precedence(b));
 
         let (new, domains) = tables(cluster, &policies);
         let isolated = new.pods.values().filter(|pod| pod.ingress.max(pod.egress) >= rule_set::FIRST).count();

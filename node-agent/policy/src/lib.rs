@@ -2,26 +2,37 @@
 //! result to the maps.
 //!
 //! [`Compiler::update`] reads the policies, joins those of each pod on this node to rule sets, divides all addresses into classes that
-//! these rules distinguish, and computes the verdicts of each rule set for each class.
+//! these rules distinguish, and computes the verdicts of each rule set for each class. [`Verdicts`] decides single connections by the same
+//! rule sets, and is also available without the feature `kernel`, for clients.
+#![cfg_attr(not(feature = "kernel"), allow(dead_code))]
 
 pub mod cluster;
 
 mod blocks;
 mod classes;
+#[cfg(feature = "kernel")]
 mod compiler;
 mod digest;
 mod peer;
 mod policy;
+#[cfg(feature = "kernel")]
 mod prefixes;
 mod read;
 mod rule_set;
 mod selection;
+#[cfg(feature = "kernel")]
 mod tables;
 #[cfg(test)]
 mod tests;
 mod traffic;
+#[cfg(feature = "kernel")]
 mod transition;
+mod verdicts;
 
+pub use classes::{DNS_PORT, dns_pod};
 pub use cluster::{Cluster, Labels, LocalPod, NamedPort, Pod, Server};
+#[cfg(feature = "kernel")]
 pub use compiler::{Compiler, Update, compile};
+#[cfg(feature = "kernel")]
 pub use tables::DomainRules;
+pub use verdicts::{Connection, Party, Refusal, Verdicts};

@@ -45,6 +45,11 @@ impl Policy {
         Self { tier, priority: 0, name, subject, ingress: None, egress: None, problems: Vec::new() }
     }
 
+    /// The order in which policies decide. The API leaves it open for two with the same priority.
+    pub(crate) fn precedence(&self, other: &Self) -> std::cmp::Ordering {
+        (self.tier, self.priority, &self.name).cmp(&(other.tier, other.priority, &other.name))
+    }
+
     /// Notes that something cannot be read.
     pub(crate) fn report(&mut self, problem: &str) {
         self.problems.push(format!("{}: {problem}", self.name));

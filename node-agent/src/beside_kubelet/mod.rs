@@ -82,11 +82,12 @@ pub(crate) async fn run(
         applied: agent.applied(),
         addresses: agent.addresses.clone(),
         traffic: agent.traffic.clone(),
-        http: agent.http.clone(),
+        requests: agent.requests.clone(),
         node: flags.node_name.clone(),
         certificates: None,
         tracer: Arc::new(Tracer::new(&agent, pod_network)),
     };
+    crate::otlp::spawn(&agent, &reporter);
     let listener = listen(flags, &agent.status).await;
     let (role, role_flags) = (flags.role(), flags.role.clone());
     let server = plain_http::serve_guarded(

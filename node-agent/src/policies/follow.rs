@@ -22,7 +22,7 @@ const KEPT_FOR: Duration = Duration::from_secs(60);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Follows all objects of a collection.
-pub(super) fn in_pages(client: &Arc<dyn Client>, collection: Collection) -> Follower {
+pub(crate) fn in_pages(client: &Arc<dyn Client>, collection: Collection) -> Follower {
     Follower::new(client.clone(), collection, ListOptions { limit: PAGE, ..ListOptions::default() })
 }
 

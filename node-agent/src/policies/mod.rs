@@ -4,7 +4,6 @@
 //! Namespaces are followed only while there are policies; the pods of other nodes and addresses of DNS names (`resolve`) only where the
 //! policies for this node's pods refer to them.
 
-mod collected;
 mod decision;
 mod domains;
 mod enforce;
@@ -18,16 +17,17 @@ mod state;
 mod tests;
 
 pub(crate) use decision::Decision;
+pub(crate) use follow::in_pages;
 pub(crate) use isolating::IsolatingPolicies;
-pub(crate) use pods::AnySource;
+pub(crate) use pods::{AnySource, named_ports};
 pub(crate) use resolve::{DOMAIN_FILE, DomainSettings};
 
 use crate::addresses::NodeIps;
+use crate::collected::Collected;
 use crate::dataplane::DataplaneHandle;
 use crate::services::Informers;
 use crate::status::{AgentStatus, Subject};
 use crate::tasks;
-use collected::Collected;
 use enforce::{Enforced, PolicyWriter};
 use parking_lot::Mutex;
 use resolve::DomainFile;

@@ -72,6 +72,11 @@ impl Spec {
     }
 }
 
+/// The named ports of a pod.
+pub(crate) fn named_ports(pod: &Object) -> Arc<[NamedPort]> {
+    pod.read::<PodView<Spec>>().unwrap_or_default().spec.named_ports()
+}
+
 impl Port {
     fn named(self) -> Option<NamedPort> {
         Some(NamedPort {

@@ -1,9 +1,9 @@
 //! What policies are computed from, as far as it is known. Pure: no clock or I/O.
 
-use super::collected::Collected;
 use super::domains::DomainAddresses;
 use super::objects::{PeerScope, dns_servers, peer_scopes};
 use super::pods::{AnySource, OwnPod, Peer, SharedPods, by_address};
+use crate::collected::Collected;
 use crate::optional::is_refusal;
 use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::Method;
 use serde::de::DeserializeOwned;
-use skep_observe::{DnsReport, FlowEvent};
+use skep_observe::{DnsReport, FlowEvent, OutsideName};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before the next attempt to follow queries.
 const RETRY: Duration = Duration::from_secs(5);
-/// Maximum size of a list of clients or failures, which has 1,024 of them.
+/// Maximum size of a list: 1,024 clients or failures, or 4,096 answers.
 const MAX_LIST: usize = 2 << 20;
 /// Maximum length of a line; a name has at most 255 bytes, escaped four times as many.
 const MAX_LINE: usize = 16 << 10;
@@ -57,6 +57,11 @@ impl DnsServer {
     /// The failed lookups since the last call, likewise.
     pub(super) async fn take_failures(&self) -> Option<Vec<FlowEvent>> {
         self.list("/failures").await
+    }
+
+    /// The addresses that clients have got for names outside the cluster since the last call.
+    pub(super) async fn take_answers(&self) -> Option<Vec<OutsideName>> {
+        self.list("/answers").await
     }
 
     async fn list<T: DeserializeOwned>(&self, path: &str) -> Option<Vec<T>> {

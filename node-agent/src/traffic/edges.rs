@@ -3,7 +3,7 @@
 use super::events;
 use super::names::{Names, Owner};
 use super::sums::{WorkloadSums, pair};
-use skep_abi::{Edge, EdgeKey, limits};
+use skep_abi::{Edge, EdgeKey, limits, proto};
 use skep_dataplane::OpenConnection;
 use skep_observe::{EdgeCounts, EdgeReport, OpenTraffic, ServiceName};
 use std::collections::HashMap;
@@ -169,6 +169,16 @@ impl EdgeTable {
         self.omitted.opened + self.omitted.failed
     }
 
+    /// The edges with a connection that is open, or was within this period.
+    pub(super) fn used(&self, period: Duration, now: Duration) -> Vec<EdgeReport> {
+        let is_used = |(key, edge): &(&EdgeKey, &NamedEdge)| {
+            let Edge { opened, closed, .. } = edge.counts;
+            // The end of a UDP socket is not known.
+            opened > 0 && (edge.idle(now) <= period || key.proto == proto::TCP && opened > closed)
+        };
+        self.edges.iter().flatten().filter(is_used).map(|(key, edge)| edge.report(key, now)).collect()
+    }
+
     /// All edges, in no order.
     pub(super) fn reports(&self, now: Duration) -> Vec<EdgeReport> {
         self.edges.iter().flatten().map(|(key, edge)| edge.report(key, now)).collect()
@@ -209,7 +219,7 @@ impl NamedEdge {
 mod tests {
     use super::super::names::tests::{cluster, replace_pod};
     use super::*;
-    use skep_abi::{Addr, proto};
+    use skep_abi::Addr;
     use skep_observe::WorkloadTraffic;
 
     /// An edge from a pod of this node, or another client, to the pod `shop/api-7d9f8c6b5d-x2k4z`.

@@ -2,16 +2,19 @@
 //!
 //! The eBPF programs count connections by client and server. `edges` has these counts as they were last read, with the traffic of open
 //! connections, `names` knows who has an address, and `sums` adds up by workload. `records` reads single connections and drops, `flows` sends
-//! them to listeners, and `history` keeps the failures. `dns` adds what the node's DNS server knows, and `dns_sums` adds that up.
+//! them to listeners, and `history` keeps the failures. `dns` adds what the node's DNS server knows, and `dns_sums` adds that up. `domains`
+//! has the names of servers outside the cluster, and `seen` remembers for weeks which workloads were connected.
 
 mod dns;
 mod dns_sums;
+mod domains;
 mod edges;
 mod events;
 mod flows;
 mod history;
 mod names;
 mod records;
+mod seen;
 mod source;
 mod sums;
 #[cfg(test)]
@@ -27,6 +30,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use dns::DnsServer;
 use dns_sums::DnsSums;
+use domains::{Domains, Origin};
 use edges::EdgeTable;
 use events::Clocks;
 use flows::{FlowKind, Flows};
@@ -37,15 +41,18 @@ use names::Names;
 pub(crate) use names::workload;
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
+use seen::SeenRecords;
 use skep_client::Informer;
 use skep_client::PodCidrs;
 use skep_dataplane::trace::Direction;
 use skep_observe::{
-    DnsReport, FlowEvent, HttpReport, Peer, ServiceName, TrafficReport, dns_metrics, workload_metrics,
+    CallReport, DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport,
+    dns_metrics, workload_metrics,
 };
 use source::ConnectionSource;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use sums::WorkloadSums;
@@ -63,8 +70,15 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// Returns the network policies that isolate the pod with an interface in a direction, as `namespace/name`.
 pub(crate) type PolicyNames = Box<dyn Fn(u32, Direction) -> Vec<String> + Send + Sync>;
 
-/// Returns the HTTP requests by client and server, with addresses but no names, at a time of the programs' clock.
-pub(crate) type HttpClients = Box<dyn Fn(Duration) -> Vec<HttpReport> + Send + Sync>;
+/// What is known of the requests to this node's pods. Times are those of the programs' clock.
+pub(crate) trait RequestSource: Send + Sync {
+    /// The requests by client, server and protocol, with addresses but no names.
+    fn by_client(&self, now: Duration) -> Vec<CallReport>;
+    /// The server names in the TLS handshakes of pods since the last call.
+    fn take_server_names(&self) -> Vec<OutsideName>;
+    /// Forgets what is old.
+    fn expire(&self, now: Duration);
+}
 
 /// Settings of [`Traffic::start`].
 pub(crate) struct Settings {
@@ -76,8 +90,10 @@ pub(crate) struct Settings {
     pub(crate) dns: Option<SocketAddr>,
     /// Names of policies, for dropped packets.
     pub(crate) policies: PolicyNames,
-    /// HTTP requests, for `/skep/edges`.
-    pub(crate) http: HttpClients,
+    /// Requests, for `/skep/edges`.
+    pub(crate) requests: Arc<dyn RequestSource>,
+    /// The directory for the connections that were seen.
+    pub(crate) data_dir: PathBuf,
     /// The pods whose requests by route are in `/skep/edges`.
     pub(crate) gateways: Gateways,
 }
@@ -97,12 +113,14 @@ struct Shared {
     response: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     flows: Flows,
     history: Mutex<History>,
-    /// Held while a response is made of the history, which takes some megabytes.
+    /// Held while a response is made of the history or the records, which takes some megabytes, and while the records are saved.
     history_reader: tokio::sync::Mutex<()>,
     dns: DnsServer,
     policies: PolicyNames,
-    http: HttpClients,
+    requests: Arc<dyn RequestSource>,
     gateways: Gateways,
+    domains: Mutex<Domains>,
+    seen: Mutex<SeenRecords>,
 }
 
 /// What was read of the connections.
@@ -154,16 +172,17 @@ impl Traffic {
 
     /// Response of `/skep/edges`.
     pub(crate) async fn edges(&self) -> Answer {
-        match self.0.clone().encoded_report(MIN_INTERVAL).await {
-            Ok(report) => plain_http::answer(StatusCode::OK, "application/json", report),
-            Err(error) => unavailable(&format!("{error:#}")),
-        }
+        json(self.0.clone().encoded_report(MIN_INTERVAL).await)
     }
 
-    /// Response of `/skep/flows` for these query parameters: a stream, or with `since` what was kept.
+    /// Response of `/skep/flows` for these query parameters: a stream, with `since` the failures that were kept, or with `seen` the
+    /// connections between workloads.
     pub(crate) async fn flows(&self, query: &str) -> Answer {
+        if query.split('&').any(|parameter| parameter.split('=').next() == Some("seen")) {
+            return json(self.0.clone().encoded_seen().await.map(Bytes::from));
+        }
         let Some(since) = query.split('&').find_map(|parameter| parameter.strip_prefix("since=")) else {
-            return match self.0.flows.listen() {
+            return match self.listen() {
                 Ok(lines) => plain_http::stream("application/x-ndjson", lines),
                 Err(why) => unavailable(&why),
             };
@@ -174,10 +193,22 @@ impl Traffic {
                 "since must be a number of seconds, such as 600\n",
             );
         };
-        match self.0.clone().encoded_history(SignedDuration::from_secs(seconds.into())).await {
-            Ok(history) => plain_http::answer(StatusCode::OK, "application/json", history),
-            Err(error) => unavailable(&format!("{error:#}")),
-        }
+        json(self.0.clone().encoded_history(SignedDuration::from_secs(seconds.into())).await.map(Bytes::from))
+    }
+
+    /// Events from now on, as lines of JSON.
+    ///
+    /// # Errors
+    /// When there are too many listeners, or the last streams have failed.
+    pub(crate) fn listen(&self) -> Result<impl futures::Stream<Item = Bytes> + Send + use<>, String> {
+        self.0.flows.listen()
+    }
+}
+
+fn json(encoded: anyhow::Result<Bytes>) -> Answer {
+    match encoded {
+        Ok(body) => plain_http::answer(StatusCode::OK, "application/json", body),
+        Err(error) => unavailable(&format!("{error:#}")),
     }
 }
 
@@ -187,7 +218,9 @@ fn unavailable(why: &str) -> Answer {
 
 impl Shared {
     fn new(settings: Settings, source: Arc<dyn ConnectionSource>) -> Self {
-        let Settings { node, pods, dns, policies, http, gateways } = settings;
+        let Settings { node, pods, dns, policies, requests, data_dir, gateways } = settings;
+        let mut domains = Domains::default();
+        let seen = SeenRecords::open(&data_dir, pods.clone(), &mut domains, Timestamp::now().as_second());
         Shared {
             source,
             names: Mutex::new(Names::new(pods)),
@@ -199,8 +232,10 @@ impl Shared {
             history_reader: tokio::sync::Mutex::default(),
             dns: DnsServer { address: dns },
             policies,
-            http,
+            requests,
             gateways,
+            domains: Mutex::new(domains),
+            seen: Mutex::new(seen),
         }
     }
 
@@ -287,6 +322,7 @@ impl Shared {
             readings.dns.update(reports, &names, now.unwrap_or_default());
         }
         names.forget_deleted();
+        self.requests.expire(now.unwrap_or_default());
         let problem = readings.as_mut().and_then(|readings| readings.problem.take());
         problem.map_or(Ok(()), Err)
     }
@@ -300,6 +336,7 @@ impl Shared {
             return Ok(report.clone());
         }
         let dns = self.dns.clients().await.unwrap_or_default();
+        self.keep_domains().await;
         let mut routes = Vec::new();
         for gateway in (self.gateways)() {
             routes.extend(gateway.routes().await);
@@ -318,14 +355,23 @@ impl Shared {
     /// The report with the clients of the DNS server, which have no names yet.
     fn report(&self, mut dns: Vec<DnsReport>, max_age: Duration) -> anyhow::Result<TrafficReport> {
         let clocks = read_clocks()?;
-        let (mut http, refusals) = ((self.http)(clocks.monotonic), self.history.lock().refusals(clocks.now));
+        let (mut calls, mut refusals) =
+            (self.requests.by_client(clocks.monotonic), self.history.lock().refusals(clocks.now));
         let api_servers = {
             let names = self.names.lock();
-            let sides = http.iter_mut().flat_map(|report| [&mut report.client, &mut report.server]);
+            let sides =
+                calls.iter_mut().flat_map(|report| [&mut report.sums.client, &mut report.sums.server]);
             sides.chain(dns.iter_mut().map(|report| &mut report.client)).for_each(|peer| name(peer, &names));
             names.api_servers()
         };
-        self.read(max_age, |readings| TrafficReport {
+        let http = calls
+            .extract_if(.., |report| report.protocol == CallReport::HTTP)
+            .map(|report| report.sums)
+            .collect();
+        refusals
+            .iter_mut()
+            .for_each(|refusal| self.domains.lock().complete(&refusal.client, &mut refusal.server));
+        let mut report = self.read(max_age, |readings| TrafficReport {
             node: self.flows.node().to_owned(),
             at: readings.last.map(|last| format!("{:.6}", last.now)).unwrap_or_default(),
             edges: readings.last.map(|last| readings.edges.reports(last.monotonic)).unwrap_or_default(),
@@ -333,9 +379,59 @@ impl Shared {
             omitted: readings.edges.omitted(),
             refusals,
             http,
+            calls,
             routes: Vec::new(),
             api_servers,
+        })?;
+        let domains = self.domains.lock();
+        report.edges.iter_mut().for_each(|edge| domains.complete(&edge.client, &mut edge.server));
+        Ok(report)
+    }
+
+    /// Takes over the names that pods have used for servers outside the cluster.
+    async fn keep_domains(&self) {
+        let (answers, handshakes) =
+            (self.dns.take_answers().await.unwrap_or_default(), self.requests.take_server_names());
+        let mut domains = self.domains.lock();
+        domains.add(Origin::Dns, answers);
+        domains.add(Origin::Tls, handshakes);
+    }
+
+    /// Records the connections that were in use, after their names, and saves the records if that is due.
+    async fn keep_seen(self: &Arc<Self>) -> anyhow::Result<()> {
+        let (shared, now) = (self.clone(), Timestamp::now().as_second());
+        let (edges, omitted) = tokio::task::spawn_blocking(move || {
+            let period = shared.seen.lock().period(now);
+            shared.read(MIN_INTERVAL, |Readings { edges, last, .. }| {
+                (last.map(|last| edges.used(period, last.monotonic)).unwrap_or_default(), edges.omitted())
+            })
         })
+        .await??;
+        self.keep_domains().await;
+        let shared = self.clone();
+        tokio::task::spawn_blocking(move || {
+            shared.seen.lock().record(edges, omitted, &mut shared.domains.lock(), now);
+            let save = shared.seen.lock().save();
+            save.map_or(Ok(()), |save| save()).inspect_err(|_| shared.seen.lock().mark_unsaved())
+        })
+        .await?
+    }
+
+    /// The connections that were seen until now, as JSON.
+    async fn encoded_seen(self: Arc<Self>) -> anyhow::Result<Vec<u8>> {
+        let _turn = self.history_reader.lock().await;
+        // The regular readings report a failure, and the records say until when they reach.
+        let _ = self.keep_seen().await;
+        let api_servers = self.names.lock().api_servers();
+        let report = SeenTraffic { api_servers, ..self.seen.lock().report() };
+        serde_json::to_vec(&report).context("cannot encode the records")
+    }
+
+    fn pod_changed(&self, change: &skep_client::Change) {
+        self.names.lock().pod_changed(change);
+        if let Some(pod) = change.latest() {
+            self.seen.lock().pod_changed(pod, change.new.is_none(), Timestamp::now().as_second());
+        }
     }
 
     /// The failures and drops of this time before now, as JSON.
@@ -367,8 +463,10 @@ impl Shared {
         let [mut pods, mut nodes, mut slices, mut services] = kinds.map(Informer::subscribe);
         informers.synced().await;
         while let Ok(change) = pods.try_recv() {
-            self.names.lock().pod_changed(&change);
+            self.pod_changed(&change);
         }
+        let exists = |namespace: &str, name: &str| informers.pods.get(namespace, name).is_some();
+        self.seen.lock().end_pods(exists, Timestamp::now().as_second());
         while let Ok(change) = nodes.try_recv() {
             self.names.lock().node_changed(&change);
         }
@@ -384,7 +482,7 @@ impl Shared {
         let mut cidrs = self.names.lock().ranges.clone();
         loop {
             tokio::select! {
-                Some(change) = pods.recv() => self.names.lock().pod_changed(&change),
+                Some(change) = pods.recv() => self.pod_changed(&change),
                 Some(change) = nodes.recv() => {
                     self.names.lock().node_changed(&change);
                     // Nodes come in batches.
@@ -422,7 +520,11 @@ impl Shared {
             let dns = self.dns.clients().await;
             let shared = self.clone();
             let read = tokio::task::spawn_blocking(move || shared.read_all(dns)).await;
-            let problem = read.map_err(anyhow::Error::from).flatten().err().map(|error| format!("{error:#}"));
+            let turn = self.history_reader.lock().await;
+            let kept = self.keep_seen().await;
+            drop(turn);
+            let problem =
+                read.map_err(anyhow::Error::from).flatten().and(kept).err().map(|error| format!("{error:#}"));
             if let Some(problem) = &problem {
                 tracing::debug!("{problem}");
             }

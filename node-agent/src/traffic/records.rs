@@ -5,6 +5,7 @@ use super::events::{self, Clocks};
 use super::flows::FlowKind;
 use super::source::{ConnectionSource, EventReader};
 use super::{Shared, read_clocks, service_name, sums};
+use crate::tasks;
 use anyhow::Context;
 use parking_lot::Mutex;
 use skep_abi::{DropReason, Event};
@@ -15,7 +16,6 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{sleep, timeout};
 
@@ -92,6 +92,7 @@ impl RecordConverter {
 
     fn event(&mut self, record: &Event, clocks: &Clocks) -> Option<FlowEvent> {
         let mut event = events::flow_event(record, clocks, &self.shared.names.lock())?;
+        self.shared.domains.lock().complete(&event.client, &mut event.server);
         if let Some(service) = self.service(record.edge.service) {
             event.service = Some(service);
         }
@@ -137,9 +138,7 @@ impl Records {
     fn open(shared: Arc<Shared>) -> anyhow::Result<Self> {
         let reader = shared.source.events()?;
         let fd = reader.as_fd().try_clone_to_owned()?;
-        // SAFETY: an `OwnedFd` stays open and the same until it is dropped.
-        #[allow(unsafe_code)]
-        let readable = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) }?;
+        let readable = tasks::readable(fd)?;
         let converter =
             RecordConverter { shared, services: HashMap::new(), interfaces: (HashMap::new(), None) };
         Ok(Records { readable, batch: Arc::new(Mutex::new((reader, converter))) })

@@ -117,6 +117,25 @@ impl Maps {
 }
 
 /// An agent that knows the cluster, with a DNS server at an address.
+/// The HTTP requests of one client.
+struct OneClient;
+
+impl RequestSource for OneClient {
+    fn by_client(&self, _: Duration) -> Vec<CallReport> {
+        let client = Peer { address: "10.244.1.7".into(), ..Peer::default() };
+        vec![CallReport {
+            protocol: CallReport::HTTP.into(),
+            sums: skep_observe::HttpReport { client, ..Default::default() },
+        }]
+    }
+
+    fn take_server_names(&self) -> Vec<OutsideName> {
+        Vec::new()
+    }
+
+    fn expire(&self, _: Duration) {}
+}
+
 fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
     let (sender, receiver) = UnixStream::pair().unwrap();
     receiver.set_nonblocking(true).unwrap();
@@ -136,15 +155,13 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
     });
     let policies: PolicyNames =
         Box::new(|ifindex, direction| vec![format!("shop/{ifindex}-{direction:?}").to_lowercase()]);
-    let client = Peer { address: "10.244.1.7".into(), ..Peer::default() };
-    let http: HttpClients =
-        Box::new(move |_| vec![HttpReport { client: client.clone(), ..HttpReport::default() }]);
     let settings = Settings {
         node: "n1".to_owned(),
         pods: Vec::new().into(),
         dns,
         policies,
-        http,
+        requests: Arc::new(OneClient),
+        data_dir: "/nonexistent".into(),
         gateways: Arc::new(Vec::new),
     };
     let shared = Shared::new(settings, maps.clone());

@@ -314,6 +314,21 @@ pub const KEYS: &[Key] = &[
              skep.dev/allow-any-source=true. The hardening levels basic and cis set \
              \"labelled-namespaces\"",
         ),
+    agent("request-metrics", SWITCH).default("false").help(
+        "Count the HTTP, gRPC, PostgreSQL, MySQL and Redis requests that all pods serve. The annotation \
+         skep.dev/request-metrics of a pod or namespace takes precedence",
+    ),
+    agent("otlp-metrics-url", Kind::Text).value("URL").help(
+        "Send the metrics of traffic and requests to this URL by OTLP over HTTP, such as \
+         http://collector.monitoring.svc:4318/v1/metrics",
+    ),
+    agent("otlp-flows-url", Kind::Text).value("URL").help(
+        "Send connections, drops and DNS queries to this URL as OTLP log records, such as \
+         http://collector.monitoring.svc:4318/v1/logs",
+    ),
+    agent("otlp-headers-file", Kind::File).help(
+        "File with headers for both URLs, one \"Name: value\" on each line. It is read for each request",
+    ),
     agent("cpu-cfs-quota", SWITCH).default("true").help("Throttle containers that exceed their CPU limit"),
     agent("single-process-oom-kill", SWITCH).default("false").help(
         "Let the OOM killer kill single processes of a container instead of all, which restarts the \

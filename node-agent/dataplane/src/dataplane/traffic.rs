@@ -1,8 +1,8 @@
 //! Who talks to whom.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use skep_abi::config::flags;
 use skep_abi::{Edge, EdgeKey};
@@ -10,8 +10,9 @@ use skep_abi::{Edge, EdgeKey};
 use super::Dataplane;
 use crate::error::Result;
 use crate::events::Events;
-use crate::http::{self, HttpMessages};
+use crate::http::{self, HttpMessages, Observation};
 use crate::open_connections::{self, OpenConnection};
+use crate::segments::{self, Segments};
 use crate::{edges, kernel_config};
 
 impl Dataplane {
@@ -91,12 +92,12 @@ impl Dataplane {
         Events::open(&self.pins, &self.events_are_read)
     }
 
-    /// Lets the programs report HTTP/1 messages of the sockets in these cgroups, each of a pod, and of no others. The setting
+    /// Lets the programs report the traffic of the sockets in these cgroups, each of a pod, and of no others. The setting
     /// is kept over restarts. A cgroup that does not exist any more is left out.
     ///
     /// # Errors
     /// When the kernel refuses; all other cgroups are as they should be.
-    pub fn report_http(&self, cgroups: &BTreeSet<PathBuf>) -> Result<()> {
+    pub fn observe(&self, cgroups: &BTreeMap<PathBuf, Observation>) -> Result<()> {
         http::sync(&self.pins, cgroups)
     }
 
@@ -107,5 +108,22 @@ impl Dataplane {
     /// When the buffer cannot be opened.
     pub fn http_messages(&self) -> Result<HttpMessages> {
         HttpMessages::open(&self.pins)
+    }
+
+    /// Reads the segments of pods with [`Observation::Calls`], like [`Self::http_messages`]. Their programs are loaded from `object` if
+    /// they are missing.
+    ///
+    /// # Errors
+    /// When the object cannot be read, or the kernel refuses it.
+    pub fn segments(&self, object: &Path) -> Result<Segments> {
+        Segments::open(&self.pins, object)
+    }
+
+    /// Frees the programs and maps of [`Self::segments`], as soon as no pod and no reader uses them.
+    ///
+    /// # Errors
+    /// When a pin cannot be removed.
+    pub fn remove_segments(&self) -> Result<()> {
+        segments::remove(&self.pins)
     }
 }

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::Deserialize;
 
-use crate::model::{self, Endpoint, Hint, Network, PortSpec, Protocol, ServiceSpec};
+use crate::model::{Endpoint, Hint, Network, PortSpec, Protocol, ServiceSpec};
 
 /// The label of a slice with the name of its Service (discovery/v1 `LabelServiceName`).
 pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
@@ -291,7 +291,7 @@ fn digits(time: &str) -> u64 {
 
 /// An address in any form that other Service proxies accept.
 fn address(text: &str) -> Option<IpAddr> {
-    model::address(text).map(|ip| ip.to_canonical())
+    skep_abi::cidr::address(text).map(|ip| ip.to_canonical())
 }
 
 fn addresses<'a>(texts: impl Iterator<Item = &'a String>) -> Vec<IpAddr> {

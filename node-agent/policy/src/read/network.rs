@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use skep_dataplane::Protocol;
+use skep_abi::proto;
 use skep_object::Object;
 
 use super::{cidr, domain_peer, items, port, port_range, selector};
@@ -130,17 +130,17 @@ fn read_peer(peer: &Value, namespace: &str) -> Result<Arc<Peer>, String> {
 
 fn read_ports(value: &Value) -> Result<Ports, String> {
     let name = value["protocol"].as_str();
-    let protocol = Protocol::from_api(name)
-        .ok_or_else(|| format!("{} is none of TCP, UDP and SCTP", value["protocol"]))?;
+    let protocol =
+        proto::from_api(name).ok_or_else(|| format!("{} is none of TCP, UDP and SCTP", value["protocol"]))?;
     let (first, last) = (&value["port"], &value["endPort"]);
     let range = match (first, last) {
         (Value::Null, Value::Null) => ALL_PORTS,
-        (Value::String(name), Value::Null) => return Ok(Ports::named(name, Some(protocol.number()))),
+        (Value::String(name), Value::Null) => return Ok(Ports::named(name, Some(protocol))),
         (first, Value::Null) => {
             let port = port(first)?;
             (port, port)
         }
         (first, last) => port_range(first, last)?,
     };
-    Ok(Traffic::range(protocol.number(), range).into())
+    Ok(Traffic::range(protocol, range).into())
 }

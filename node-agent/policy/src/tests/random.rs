@@ -12,7 +12,7 @@ use skep_testing::Random;
 use super::model::Model;
 use super::replay::replay;
 use super::{Connection, Direction, allowed, cluster_policy, labels, network_policy, port};
-use crate::{Cluster, Compiler, Labels, LocalPod, Pod, Server};
+use crate::{Cluster, Compiler, Labels, LocalPod, Party, Pod, Server, Verdicts};
 
 /// Clusters by default, and with `SKEP_TEST_LONG`: then there are 100,000 states.
 const CLUSTERS: (u64, u64) = (30, 20_000);
@@ -268,6 +268,30 @@ impl Generator {
     }
 }
 
+/// What [`Verdicts`] says; `None` for what only a node knows: its DNS server, and pods and namespaces that have not arrived.
+fn verdict(verdicts: &Verdicts, cluster: &Cluster, connection: &Connection) -> Option<bool> {
+    let pod = cluster.local.iter().find(|local| local.ifindex == connection.pod)?.pod.as_deref()?;
+    if connection.peer == IpAddr::from(NODE) || !cluster.namespaces.contains_key(&pod.namespace) {
+        return None;
+    }
+    let own = Party { address: NODE.into(), pod: Some(pod), domain: None };
+    let other = Party {
+        address: connection.peer,
+        pod: cluster.addresses.get(&connection.peer).map(|pod| &**pod),
+        domain: None,
+    };
+    let between = |client, server| crate::Connection {
+        client,
+        server,
+        protocol: connection.proto,
+        port: connection.port,
+    };
+    Some(match connection.direction {
+        Direction::Ingress => verdicts.ingress(&between(other, own)).is_none(),
+        Direction::Egress => verdicts.egress(&between(own, other)).is_none(),
+    })
+}
+
 /// Compares the states of a cluster with the model. Returns how many updates had how many steps.
 fn compare(seed: u64) -> [usize; 5] {
     let mut steps = [0; 5];
@@ -281,8 +305,15 @@ fn compare(seed: u64) -> [usize; 5] {
         let sample: Vec<Connection> = (0..8).filter_map(|_| random.connection(&cluster)).collect();
         replay(&mut tables, &update.steps, &sample);
         steps[update.steps.len()] += 1;
-        let model = Model::new(&cluster);
+        let (model, verdicts) = (Model::new(&cluster), Verdicts::new(&cluster));
         for connection in (0..CONNECTIONS).filter_map(|_| random.connection(&cluster)) {
+            if let Some(is_allowed) = verdict(&verdicts, &cluster, &connection) {
+                assert_eq!(
+                    is_allowed,
+                    model.allows(&connection),
+                    "seed {seed}, state {state}: {connection:?}\n{cluster:#?}"
+                );
+            }
             assert_eq!(
                 allowed(&tables, &connection),
                 model.allows(&connection),

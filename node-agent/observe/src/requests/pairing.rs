@@ -1,15 +1,17 @@
-//! Finds the response of each request of a connection.
+//! Finds the response of each HTTP/1 request of a connection.
 //!
 //! A client acknowledges what it has received with each request, so the response begins with the byte that the request expects
 //! next. Otherwise there were other responses in between, and the time until this one says little.
 
-use std::collections::{HashMap, VecDeque};
-use std::mem;
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_abi::{Addr, HttpMessage};
+use skep_protocols::http1::{FirstLine, parse};
+use skep_protocols::{Call, Code, Operation, Outcome, Protocol};
 
-use super::first_line::{FirstLine, parse};
+use crate::Recent;
 
 /// Maximum number of connections; those that were not used for the longest time are forgotten.
 const MAX_CONNECTIONS: usize = 16_384;
@@ -25,7 +27,7 @@ const CONNECT: &str = "CONNECT";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Exchange {
     pub(super) method: &'static str,
-    pub(super) route: Box<str>,
+    pub(super) route: Arc<str>,
     pub(super) code: u16,
     /// Time from the beginning of the request to that of the response; `None` if it is not known.
     pub(super) duration: Option<Duration>,
@@ -35,6 +37,13 @@ impl Exchange {
     /// Whether the connection carries another protocol from now on.
     fn ends_http(&self) -> bool {
         self.code == SWITCHING_PROTOCOLS || self.method == CONNECT && (200..300).contains(&self.code)
+    }
+}
+
+impl From<Exchange> for Call {
+    fn from(Exchange { method, route, code, duration }: Exchange) -> Self {
+        let operation = Operation { protocol: Protocol::Http1, verb: method, path: Some(route) };
+        Call { operation, code: Code::Number(code), outcome: Outcome::of_http(code), duration }
     }
 }
 
@@ -50,7 +59,7 @@ struct ConnectionKey {
 #[derive(Debug)]
 struct PendingRequest {
     method: &'static str,
-    route: Box<str>,
+    route: Arc<str>,
     at: u64,
     /// Sequence number with which the response begins; `None` after an interim response.
     expected: Option<u32>,
@@ -99,12 +108,13 @@ impl Connection {
 }
 
 /// Connections with their pending requests.
-#[derive(Debug, Default)]
-pub(super) struct Connections {
-    /// The most recently used entries, at most half of the maximum.
-    recent: HashMap<ConnectionKey, Connection>,
-    /// The entries that were in `recent` when it was last full, and have not been used since.
-    older: HashMap<ConnectionKey, Connection>,
+#[derive(Debug)]
+pub(super) struct Connections(Recent<ConnectionKey, Connection>);
+
+impl Default for Connections {
+    fn default() -> Self {
+        Self(Recent::new(MAX_CONNECTIONS, |_| 1))
+    }
 }
 
 impl Connections {
@@ -115,32 +125,20 @@ impl Connections {
         match parse(message.text())? {
             FirstLine::Request { method, route } => {
                 let request = PendingRequest { method, route, at, expected: Some(ack), is_pipelined: false };
-                self.connection(key).request(request, seq);
+                self.0.update(key, Connection::default, |connection| connection.request(request, seq));
                 None
             }
             FirstLine::Response(code) => {
-                if !self.recent.contains_key(&key) && !self.older.contains_key(&key) {
-                    return None;
-                }
-                let exchange = self.connection(key).response(code, seq, at)?;
+                self.0.get(&key)?;
+                let exchange = self
+                    .0
+                    .update(key, Connection::default, |connection| connection.response(code, seq, at))?;
                 if exchange.ends_http() {
-                    self.recent.remove(&key);
+                    self.0.remove(&key);
                 }
                 Some(exchange)
             }
         }
-    }
-
-    /// The connection with this key, which is now the one that was used last.
-    fn connection(&mut self, key: ConnectionKey) -> &mut Connection {
-        if !self.recent.contains_key(&key) {
-            let known = self.older.remove(&key).unwrap_or_default();
-            if self.recent.len() >= MAX_CONNECTIONS / 2 {
-                self.older = mem::take(&mut self.recent);
-            }
-            self.recent.insert(key, known);
-        }
-        self.recent.entry(key).or_default()
     }
 }
 
@@ -180,7 +178,7 @@ pub(super) mod tests {
     fn exchanges(connections: &mut Connections, messages: &[HttpMessage]) -> Vec<(String, u16, Option<u64>)> {
         let found = messages.iter().filter_map(|message| connections.read(message));
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap();
-        found.map(|one| (one.route.into(), one.code, one.duration.map(nanos))).collect()
+        found.map(|one| (one.route.to_string(), one.code, one.duration.map(nanos))).collect()
     }
 
     fn read(messages: &[HttpMessage]) -> Vec<(String, u16, Option<u64>)> {
@@ -262,7 +260,7 @@ pub(super) mod tests {
             let mut connections = Connections::default();
             let request = message(&format!("{request} HTTP/1.1\r\n"), (100, 500), 10);
             assert_eq!(exchanges(&mut connections, &[request, answer(code, (500, 150), 12)]).len(), 1);
-            assert!(connections.recent.is_empty(), "{code}");
+            assert!(connections.0.values().next().is_none(), "{code}");
             assert!(exchanges(&mut connections, &[answer(200, (600, 150), 20)]).is_empty());
         }
     }
@@ -274,15 +272,15 @@ pub(super) mod tests {
         let late = HttpMessage { client_port: 0, ..answer(200, (500, 150), 12) };
         for port in 0..=u16::MAX {
             connections.read(&from(port));
-            assert!(connections.recent.len() + connections.older.len() <= MAX_CONNECTIONS);
         }
+        assert!(connections.0.values().count() <= MAX_CONNECTIONS);
         assert_eq!(connections.read(&late), None, "it was forgotten");
         let last = HttpMessage { client_port: u16::MAX, ..late };
         assert!(connections.read(&last).is_some());
 
         let requests = (0..10_000).map(|number| get("/a", (number, 500), 10));
         requests.for_each(|request| assert_eq!(connections.read(&request), None));
-        let longest = connections.recent.values().map(|connection| connection.pending.len()).max();
+        let longest = connections.0.values().map(|connection| connection.pending.len()).max();
         assert!(longest <= Some(MAX_PENDING), "{longest:?}");
     }
 }

@@ -1,30 +1,33 @@
 //! The first line of an HTTP/1 message (RFC 9112). Only its beginning may be known, and it may be anything else.
 
-use super::route::route;
+use std::sync::Arc;
 
-/// The methods that are labels; all others are [`OTHER_METHOD`].
+use crate::call::OTHER_VERB;
+use crate::route::route;
+
+/// The methods that are labels; all others are [`OTHER_VERB`].
 const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
-const OTHER_METHOD: &str = "OTHER";
 /// Maximum length of another method.
 const MAX_METHOD: usize = 24;
 const VERSION: &[u8] = b"HTTP/1.";
 
 /// What a message is.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum FirstLine {
+pub enum FirstLine {
     /// A request.
     Request {
-        /// Its method, or [`OTHER_METHOD`].
+        /// Its method, or `OTHER`.
         method: &'static str,
-        /// See [`route`].
-        route: Box<str>,
+        /// Its path without the variable parts.
+        route: Arc<str>,
     },
     /// A response with this status code, from 100 to 599.
     Response(u16),
 }
 
 /// Reads the beginning of a message; `None` if it is not HTTP/1.
-pub(super) fn parse(text: &[u8]) -> Option<FirstLine> {
+#[must_use]
+pub fn parse(text: &[u8]) -> Option<FirstLine> {
     match text.strip_prefix(VERSION) {
         Some(rest) => response(rest),
         None => request(text),
@@ -52,13 +55,18 @@ fn request(text: &[u8]) -> Option<FirstLine> {
     let has_version = version.is_some_and(|version| version.starts_with(VERSION));
     // The text may end anywhere in the line.
     let may_have_version = end.is_none() && version.is_none_or(|part| VERSION.starts_with(part));
-    let method = match METHODS.into_iter().find(|known| known.as_bytes() == method) {
+    let method = match known_method(method) {
         Some(known) if has_version || may_have_version => known,
         // Other protocols begin with words, too.
-        None if has_version && is_method(method) => OTHER_METHOD,
+        None if has_version && is_method(method) => OTHER_VERB,
         _ => return None,
     };
     Some(FirstLine::Request { method, route: route(target, version.is_some() || end.is_some()) })
+}
+
+/// The method as a label, if it is one of RFC 9110 or `PATCH`.
+pub(crate) fn known_method(word: &[u8]) -> Option<&'static str> {
+    METHODS.into_iter().find(|known| known.as_bytes() == word)
 }
 
 fn is_method(word: &[u8]) -> bool {
@@ -72,7 +80,7 @@ mod tests {
 
     fn request(text: &str) -> Option<(&'static str, String)> {
         match parse(text.as_bytes())? {
-            FirstLine::Request { method, route } => Some((method, route.into())),
+            FirstLine::Request { method, route } => Some((method, route.to_string())),
             FirstLine::Response(code) => panic!("{code}"),
         }
     }

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Values by the namespace and name of their objects.
-pub(super) struct Collected<T> {
+pub(crate) struct Collected<T> {
     values: BTreeMap<Box<str>, T>,
     /// Values of a list whose last page is not known yet.
     listed: BTreeMap<Box<str>, T>,
     /// Whether a list was complete once.
-    pub(super) is_complete: bool,
+    pub(crate) is_complete: bool,
 }
 
 impl<T> Default for Collected<T> {
@@ -22,7 +22,7 @@ impl<T> Default for Collected<T> {
 
 impl<T: PartialEq> Collected<T> {
     /// Applies an update; returns whether that makes a difference. `read` returns the value of an object, if it has one.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         update: CollectionUpdate,
         mut read: impl FnMut(&Arc<Object>) -> Option<T>,
@@ -50,7 +50,7 @@ impl<T: PartialEq> Collected<T> {
     }
 
     /// Applies a change that an informer reports; returns whether that makes a difference.
-    pub(super) fn change(
+    pub(crate) fn change(
         &mut self,
         change: &Change,
         mut read: impl FnMut(&Arc<Object>) -> Option<T>,
@@ -71,7 +71,7 @@ impl<T: PartialEq> Collected<T> {
     }
 
     /// Records that the resource does not exist; returns whether that makes a difference.
-    pub(super) fn set_absent(&mut self) -> bool {
+    pub(crate) fn set_absent(&mut self) -> bool {
         let differs = !self.is_complete || !self.values.is_empty();
         *self = Self { is_complete: true, ..Self::default() };
         differs
@@ -80,27 +80,27 @@ impl<T: PartialEq> Collected<T> {
 
 impl<T> Collected<T> {
     /// All values.
-    pub(super) fn values(&self) -> impl Iterator<Item = &T> + Clone {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &T> + Clone {
         self.values.values()
     }
 
     /// All values with the names of their objects, which are cluster-scoped.
-    pub(super) fn named(&self) -> impl Iterator<Item = (&str, &T)> {
+    pub(crate) fn named(&self) -> impl Iterator<Item = (&str, &T)> {
         self.values.iter().map(|(name, value)| (&**name, value))
     }
 
     /// The value of a cluster-scoped object.
-    pub(super) fn by_name(&self, name: &str) -> Option<&T> {
+    pub(crate) fn by_name(&self, name: &str) -> Option<&T> {
         self.values.get(name)
     }
 
     /// The value of an object.
-    pub(super) fn get(&self, namespace: &str, name: &str) -> Option<&T> {
+    pub(crate) fn get(&self, namespace: &str, name: &str) -> Option<&T> {
         self.values.get(format!("{namespace}/{name}").as_str())
     }
 
     /// Number of values.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.values.len()
     }
 }

@@ -1,7 +1,9 @@
 //! The route of a request: the path without its variable parts, so that the number of routes stays small.
 
+use std::sync::Arc;
+
 /// The route of requests that have none, and of those beyond a limit.
-pub(super) const OTHER: &str = "other";
+pub const OTHER_ROUTE: &str = "other";
 /// Replaces a segment that names a single thing.
 const ID: &str = "{id}";
 /// Ends a route that is not complete.
@@ -16,8 +18,8 @@ const MIN_HASH: usize = 8;
 
 /// The route of a request target. It has only visible ASCII characters. `is_whole` tells whether the target ends where `target`
 /// does.
-pub(super) fn route(target: &[u8], is_whole: bool) -> Box<str> {
-    let Some(path) = path_of(target) else { return OTHER.into() };
+pub(crate) fn route(target: &[u8], is_whole: bool) -> Arc<str> {
+    let Some(path) = path_of(target) else { return OTHER_ROUTE.into() };
     let end = path.iter().position(|byte| matches!(byte, b'?' | b'#'));
     let is_whole = is_whole || end.is_some();
     let mut path = &path[..end.unwrap_or(path.len())];

@@ -1,7 +1,7 @@
 //! Finds the cgroups of pods, whether this agent or a kubelet has made them.
 
 use skep_pods::pod::cgroups::{Driver, uid};
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 /// Levels below the cgroup of all pods: guaranteed pods are on the first, and those of the other classes below their class.
 const LEVELS: usize = 2;
 
-/// The cgroups of the pods with these UIDs, below the one of all pods. Each has its inode number, which changes when it is made anew.
-pub(super) fn of_pods(all: &Path, uids: &HashSet<Box<str>>) -> BTreeMap<PathBuf, u64> {
+/// The cgroups of the pods with these UIDs, below the one of all pods. Each has the value of its UID, and its inode number, which changes
+/// when it is made anew.
+pub(super) fn of_pods<T: Copy>(all: &Path, uids: &HashMap<Box<str>, T>) -> BTreeMap<PathBuf, (T, u64)> {
     let mut found = BTreeMap::new();
     let mut level = vec![all.to_owned()];
     for _ in 0..LEVELS {
@@ -21,10 +22,9 @@ pub(super) fn of_pods(all: &Path, uids: &HashSet<Box<str>>) -> BTreeMap<PathBuf,
             let name = name.to_string_lossy();
             let driver = if name.ends_with(".slice") { Driver::Systemd } else { Driver::Cgroupfs };
             match uid(driver, &name) {
-                Some(uid) if uids.contains(uid.as_str()) => {
-                    found.insert(entry.path(), entry.ino());
+                Some(uid) => {
+                    found.extend(uids.get(uid.as_str()).map(|value| (entry.path(), (*value, entry.ino()))))
                 }
-                Some(_) => {}
                 None => classes.push(entry.path()),
             }
         }
@@ -46,7 +46,7 @@ mod tests {
         make("kubepods/besteffort/pod3-c");
         make("kubepods.slice/kubepods-pod1_a.slice/cri-containerd-9.scope");
         make("kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod2_b.slice");
-        let uids = HashSet::from(["1-a".into(), "2-b".into(), "4-d".into()]);
+        let uids = HashMap::from(["1-a", "2-b", "4-d"].map(|uid| (uid.into(), ())));
         let names = |all: &str| -> Vec<String> {
             let all = root.path().join(all);
             let found = of_pods(&all, &uids).into_keys();
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn cgroup_that_is_made_anew_differs() {
         let root = tempfile::tempdir().unwrap();
-        let (pod, uids) = (root.path().join("pod1"), HashSet::from(["1".into()]));
+        let (pod, uids) = (root.path().join("pod1"), HashMap::from([("1".into(), ())]));
         fs::create_dir(&pod).unwrap();
         let before = of_pods(root.path(), &uids);
         fs::rename(&pod, root.path().join("old")).unwrap();

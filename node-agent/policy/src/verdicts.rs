@@ -1,0 +1,134 @@
+//! What policies say about single connections, without tables.
+
+use std::net::IpAddr;
+
+use skep_object::domain;
+
+use crate::digest::Id;
+use crate::peer::{Members, Namespaces, Peer, PodSelector, Scope};
+use crate::policy::{Policy, Rule};
+use crate::read::{cluster_network_policy, network_policy};
+use crate::rule_set::RuleSet;
+use crate::{Cluster, Pod};
+
+/// A side of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Party<'a> {
+    /// Its address.
+    pub address: IpAddr,
+    /// The pod with that address.
+    pub pod: Option<&'a Pod>,
+    /// The name for which the cluster's DNS server has returned that address.
+    pub domain: Option<&'a str>,
+}
+
+/// A new connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection<'a> {
+    /// The side that opens it.
+    pub client: Party<'a>,
+    /// The other side.
+    pub server: Party<'a>,
+    /// IP protocol number.
+    pub protocol: u8,
+    /// The server's port.
+    pub port: u16,
+}
+
+/// The names of the policies that apply to a pod, of which none allows the connection.
+pub type Refusal<'a> = Vec<&'a str>;
+
+/// The policies of a cluster.
+#[derive(Debug)]
+pub struct Verdicts {
+    /// In the order in which they decide.
+    policies: Vec<Policy>,
+    namespaces: Namespaces,
+}
+
+impl Verdicts {
+    /// Reads the policies and namespaces of a cluster.
+    #[must_use]
+    pub fn new(cluster: &Cluster) -> Self {
+        let global = cluster.cluster_policies.iter().map(|object| cluster_network_policy(object));
+        let mut policies: Vec<Policy> =
+            cluster.policies.iter().map(|object| network_policy(object)).chain(global).collect();
+        policies.sort_unstable_by(Policy::precedence);
+        Self { policies, namespaces: cluster.namespaces.clone() }
+    }
+
+    /// What cannot be read in the policies, in a sentence each.
+    pub fn problems(&self) -> impl Iterator<Item = &str> {
+        self.policies.iter().flat_map(|policy| &policy.problems).map(String::as_str)
+    }
+
+    /// Whether any policy applies to a pod.
+    #[must_use]
+    pub fn applies_to(&self, pod: &Pod) -> bool {
+        self.policies.iter().any(|policy| self.selects(&policy.subject, pod))
+    }
+
+    /// Why the client may not open a connection, if it is a pod that may not.
+    #[must_use]
+    pub fn egress(&self, connection: &Connection<'_>) -> Option<Refusal<'_>> {
+        self.refusal(
+            connection.client.pod?,
+            |policy| policy.egress.as_deref(),
+            &connection.server,
+            connection,
+        )
+    }
+
+    /// Why the server may not accept a connection, likewise.
+    #[must_use]
+    pub fn ingress(&self, connection: &Connection<'_>) -> Option<Refusal<'_>> {
+        self.refusal(
+            connection.server.pod?,
+            |policy| policy.ingress.as_deref(),
+            &connection.client,
+            connection,
+        )
+    }
+
+    fn refusal(
+        &self,
+        pod: &Pod,
+        rules: fn(&Policy) -> Option<&[Rule]>,
+        other: &Party<'_>,
+        connection: &Connection<'_>,
+    ) -> Option<Refusal<'_>> {
+        let applies = |policy: &&Policy| rules(policy).is_some() && self.selects(&policy.subject, pod);
+        let policies: Vec<&Policy> = self.policies.iter().filter(applies).collect();
+        let set =
+            RuleSet::new(policies.iter().filter_map(|policy| Some((policy.tier, rules(policy)?))), None)?;
+        let peers: Vec<Id> =
+            set.peers.values().filter(|peer| self.is_member(peer, other)).map(|peer| peer.id).collect();
+        let ports: Vec<_> = connection.server.pod.iter().flat_map(|server| server.ports.iter()).collect();
+        let is_allowed = set.allowed(&peers, &ports).contains(connection.protocol, connection.port);
+        (!is_allowed).then(|| policies.iter().map(|policy| policy.name.as_str()).collect())
+    }
+
+    fn selects(&self, selector: &PodSelector, pod: &Pod) -> bool {
+        let is_in_scope = match &selector.scope {
+            Scope::Named(name) => *name == pod.namespace,
+            Scope::Selected(labels) => self
+                .namespaces
+                .get(&pod.namespace)
+                .map_or(labels.is_everything(), |found| labels.matches(found)),
+        };
+        is_in_scope && selector.pods.matches(&pod.labels)
+    }
+
+    fn is_member(&self, peer: &Peer, party: &Party<'_>) -> bool {
+        match &peer.members {
+            Members::Pods(selector) => party.pod.is_some_and(|pod| self.selects(selector, pod)),
+            Members::Block(block, except) => {
+                block.contains(party.address.into())
+                    && !except.iter().any(|block| block.contains(party.address.into()))
+            }
+            Members::Domain(pattern) => {
+                party.domain.is_some_and(|name| domain::patterns_of(name).any(|other| other == **pattern))
+            }
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! HTTP/2 without TLS (RFC 9113), and gRPC over it. This file follows the frames, `fields` their headers, and `streams` the calls.
+//!
+//! Each direction goes on by itself after a gap, at the next segment that consists of whole frames.
+
+mod fields;
+mod streams;
+
+use std::mem;
+
+use fields::{MAX_BLOCK, TABLE, Table};
+use streams::Streams;
+
+use crate::call::Findings;
+use crate::decoder::{Decoder, Recognizer, Result, Side, Stop};
+use crate::frames::{Frames, Size, are_whole};
+
+/// Lengths of the client's preface, and of the header of a frame.
+const PREFACE: usize = 24;
+const HEADER: usize = 9;
+/// Types of frames.
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const PRIORITY: u8 = 2;
+const RESET: u8 = 3;
+const SETTINGS: u8 = 4;
+const PUSH_PROMISE: u8 = 5;
+const PING: u8 = 6;
+const GO_AWAY: u8 = 7;
+const WINDOW_UPDATE: u8 = 8;
+const CONTINUATION: u8 = 9;
+/// Flags of frames.
+const END_STREAM: u8 = 0x01;
+const END_HEADERS: u8 = 0x04;
+const PADDED: u8 = 0x08;
+const HAS_PRIORITY: u8 = 0x20;
+
+pub(crate) const RECOGNIZER: Recognizer = Recognizer {
+    begins: |side, start| side == Side::Client && start == *b"PRI * ",
+    resumes: begins_with_frames,
+    decoder: |resumed| Box::new(Http2::new(resumed.is_some())),
+};
+
+#[derive(Clone, Copy, Debug)]
+struct Header {
+    length: usize,
+    kind: u8,
+    flags: u8,
+    stream: u32,
+}
+
+impl Header {
+    fn of([a, b, c, kind, flags, stream @ ..]: [u8; HEADER]) -> Self {
+        Self {
+            length: u32::from_be_bytes([0, a, b, c]) as usize,
+            kind,
+            flags,
+            stream: u32::from_be_bytes(stream),
+        }
+    }
+
+    /// Whether a usual client or server would send it. Other bytes rarely look like such a frame.
+    fn is_plausible(self) -> bool {
+        let Self { length, kind, flags, stream } = self;
+        let is_call = stream % 2 == 1 && stream < 1 << 31;
+        match kind {
+            DATA => is_call && flags & !(END_STREAM | PADDED) == 0,
+            HEADERS => {
+                is_call && length > 0 && flags & !(END_STREAM | END_HEADERS | PADDED | HAS_PRIORITY) == 0
+            }
+            PRIORITY => length == 5 && flags == 0,
+            RESET | WINDOW_UPDATE => length == 4 && flags == 0,
+            SETTINGS => stream == 0 && length % 6 == 0 && flags <= 1,
+            PING => stream == 0 && length == 8 && flags <= 1,
+            GO_AWAY => stream == 0 && length >= 8 && flags == 0,
+            _ => false,
+        }
+    }
+}
+
+fn measure(header: [u8; HEADER]) -> Result<Size> {
+    let Header { length, kind, .. } = Header::of(header);
+    match kind {
+        HEADERS | PUSH_PROMISE | CONTINUATION if length > MAX_BLOCK => Err(Stop::Lost),
+        HEADERS | PUSH_PROMISE | CONTINUATION => Ok(Size { length, kept: length }),
+        _ => Ok(Size { length, kept: 0 }),
+    }
+}
+
+fn begins_with_frames(bytes: &[u8]) -> bool {
+    are_whole(
+        bytes,
+        |header| if Header::of(header).is_plausible() { measure(header) } else { Err(Stop::Lost) },
+    )
+}
+
+/// The part of a frame that belongs to a block of fields.
+fn fragment(header: Header, mut payload: &[u8]) -> Option<&[u8]> {
+    if header.kind == CONTINUATION {
+        return Some(payload);
+    }
+    if header.flags & PADDED != 0 {
+        let (&padding, rest) = payload.split_first()?;
+        payload = rest.get(..rest.len().checked_sub(padding.into())?)?;
+    }
+    let before =
+        if header.kind == PUSH_PROMISE { 4 } else { 5 * usize::from(header.flags & HAS_PRIORITY != 0) };
+    payload.get(before..)
+}
+
+/// The frames of one side.
+struct Direction {
+    /// `None` after a gap, until the beginning of a frame is found.
+    frames: Option<Frames>,
+    table: Table,
+    /// A block that is continued: the header of its first frame, and its bytes.
+    block: Option<(Header, Vec<u8>)>,
+}
+
+impl Direction {
+    fn new(preface: usize) -> Self {
+        Self { frames: Some(Frames::after(preface)), table: Table::new(), block: None }
+    }
+
+    fn unknown() -> Self {
+        Self { frames: None, table: Table::unknown(), block: None }
+    }
+}
+
+struct Http2 {
+    /// By side.
+    directions: [Direction; 2],
+    streams: Streams,
+}
+
+impl Http2 {
+    fn new(is_resumed: bool) -> Self {
+        let directions = [PREFACE, 0]
+            .map(|preface| if is_resumed { Direction::unknown() } else { Direction::new(preface) });
+        Self { directions, streams: Streams::default() }
+    }
+
+    fn frame(&mut self, side: Side, header: Header, payload: &[u8], out: &mut Findings) -> Result {
+        let Direction { table, block, .. } = &mut self.directions[side as usize];
+        let fragment = || fragment(header, payload).ok_or(Stop::Lost);
+        let is_complete = header.flags & END_HEADERS != 0;
+        let (first, fields) = match (header.kind, mem::take(block)) {
+            (HEADERS | PUSH_PROMISE, None) if is_complete => (header, table.decode(fragment()?)?),
+            (HEADERS | PUSH_PROMISE, None) => {
+                *block = Some((header, fragment()?.to_vec()));
+                return Ok(());
+            }
+            (CONTINUATION, Some((first, mut bytes))) if bytes.len() + payload.len() <= MAX_BLOCK => {
+                bytes.extend_from_slice(payload);
+                if !is_complete {
+                    *block = Some((first, bytes));
+                    return Ok(());
+                }
+                (first, table.decode(&bytes)?)
+            }
+            (CONTINUATION, _) | (_, Some(_)) => return Err(Stop::Lost),
+            (kind, None) => {
+                match kind {
+                    DATA if side == Side::Server && header.flags & END_STREAM != 0 => {
+                        self.streams.end(header.stream, out)
+                    }
+                    RESET => self.streams.reset(header.stream, side, out),
+                    _ => {}
+                }
+                return Ok(());
+            }
+        };
+        match (first.kind, side) {
+            (HEADERS, Side::Client) => self.streams.request(first.stream, &fields, out),
+            (HEADERS, Side::Server) => {
+                self.streams.response(first.stream, &fields, first.flags & END_STREAM != 0, out)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Decoder for Http2 {
+    fn read(&mut self, side: Side, mut bytes: &[u8], out: &mut Findings) -> Result {
+        if self.directions[side as usize].frames.is_none() && !begins_with_frames(bytes) {
+            out.missed_bytes += bytes.len() as u64;
+            self.streams.interrupt(side, out);
+            return Ok(());
+        }
+        while let Some(frame) =
+            self.directions[side as usize].frames.get_or_insert_default().next(&mut bytes, measure)?
+        {
+            let (header, payload) = frame.split_first_chunk().ok_or(Stop::Lost)?;
+            self.frame(side, Header::of(*header), payload, out)?;
+        }
+        Ok(())
+    }
+
+    fn interrupt(&mut self, side: Side, out: &mut Findings) -> bool {
+        let direction = &mut self.directions[side as usize];
+        if direction.frames.is_some() {
+            *direction = Direction::unknown();
+        }
+        self.streams.interrupt(side, out);
+        true
+    }
+
+    fn close(&mut self, out: &mut Findings) {
+        self.streams.close(out);
+    }
+
+    fn weight(&self) -> usize {
+        let of = |Direction { frames, block, .. }: &Direction| {
+            TABLE
+                + frames.as_ref().map_or(0, Frames::weight)
+                + block.as_ref().map_or(0, |(_, bytes)| bytes.capacity())
+        };
+        size_of::<Self>() + self.directions.iter().map(of).sum::<usize>() + self.streams.weight()
+    }
+}

@@ -1,0 +1,68 @@
+//! Converts the events of `/skep/flows` to log records of OTLP. Pure.
+
+use super::messages::{AnyValue, Attribute, LogRecord, Value};
+use jiff::Timestamp;
+use serde_json::Value as Json;
+
+/// `SEVERITY_NUMBER_INFO` and `SEVERITY_NUMBER_WARN`.
+const SEVERITIES: (i32, i32) = (9, 13);
+
+/// The record of a line. Its body is the kind of the event, and its attributes are the fields that are not empty, such as `client.pod`.
+pub(super) fn record(line: &[u8]) -> Option<LogRecord> {
+    let Json::Object(mut fields) = serde_json::from_slice(line).ok()? else { return None };
+    let time = fields.remove("at")?.as_str()?.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()?;
+    let kind = fields.get("kind")?.as_str()?.to_owned();
+    let severity =
+        if matches!(&*kind, "failed" | "dropped" | "omitted") { SEVERITIES.1 } else { SEVERITIES.0 };
+    let mut attributes = Vec::new();
+    fields.into_iter().for_each(|(key, value)| flatten(&key, value, &mut attributes));
+    Some(LogRecord { time, severity, body: AnyValue { value: Some(Value::Text(kind)) }, attributes })
+}
+
+fn flatten(key: &str, value: Json, out: &mut Vec<Attribute>) {
+    let value = match value {
+        Json::Object(fields) => {
+            return fields
+                .into_iter()
+                .for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, out));
+        }
+        Json::String(text) if !text.is_empty() => Value::Text(text),
+        Json::Array(names) => {
+            Value::Text(names.iter().filter_map(Json::as_str).collect::<Vec<_>>().join(","))
+        }
+        Json::Number(number) if number.as_f64() != Some(0.0) => {
+            number.as_i64().map_or_else(|| Value::Number(number.as_f64().unwrap_or_default()), Value::Integer)
+        }
+        _ => return,
+    };
+    out.push(Attribute::new(key, value));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_observe::{FlowEvent, Peer};
+
+    #[test]
+    fn fields_with_a_value_become_attributes() {
+        let event = FlowEvent {
+            at: "1970-01-01T00:00:01.000002Z".into(),
+            kind: "dropped".into(),
+            client: Peer { pod: "web-0".into(), ..Peer::default() },
+            server_port: 80,
+            policies: vec!["a/b".into(), "a/c".into()],
+            ..FlowEvent::default()
+        };
+        let record = record(&serde_json::to_vec(&event).unwrap()).unwrap();
+        assert_eq!(
+            (record.time, record.severity, record.body.as_text()),
+            (1_000_002_000, SEVERITIES.1, Some("dropped"))
+        );
+        let texts = [("client.pod", "web-0"), ("kind", "dropped"), ("policies", "a/b,a/c")]
+            .map(|(key, text)| Attribute::text(key, text));
+        assert_eq!(
+            record.attributes,
+            [&texts[..], &[Attribute::new("serverPort", Value::Integer(80))]].concat()
+        );
+    }
+}
