@@ -5,9 +5,11 @@ mod check;
 mod connection;
 mod flows;
 mod holders;
+mod manifests;
 mod map;
 mod output;
 mod pods;
+mod policy;
 mod render;
 mod trace;
 mod why;
@@ -60,10 +62,18 @@ enum Command {
     Flows(flows::Options),
     /// Show the traffic between workloads as a map in the browser.
     ///
-    /// The map shows workloads and Services with connections, bytes, HTTP requests, their times, errors and refusals. The page is served on
+    /// The map shows workloads and Services with connections, bytes, requests, their times, errors and refusals. The page is served on
     /// 127.0.0.1 until Ctrl-C is pressed. Requires permission to list nodes and to get nodes/traffic. With permission to list pods, more
     /// addresses are shown as pod names.
     Map(map::Options),
+    /// Show workloads by requests, errors, latency and bytes.
+    ///
+    /// On a terminal, the table is updated until Ctrl-C is pressed; otherwise it is printed once. Requests are those that a workload serves,
+    /// if its pods or namespace have the annotation skep.dev/request-metrics=true. Requires the same permissions as map.
+    Top(map::top::Options),
+    /// Suggest or check network policies by the connections that were seen.
+    #[command(subcommand)]
+    Policy(policy::Action),
     /// Show why a connection or a URL works or fails.
     ///
     /// Prints one line for each step of the connection's first packet, with the Service, policy, route or process that decides the step. No
@@ -126,6 +136,8 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
         }
         Command::Flows(options) => flows::run(config, client, &options).await,
         Command::Map(options) => map::run(client, &options).await,
+        Command::Top(options) => map::top::run(client, &options).await,
+        Command::Policy(action) => policy::run(client, &config.namespace, &action).await,
         Command::Trace(options) => trace::run(client, &config.namespace, &options).await,
         Command::Why(options) => why::run(client, &config.namespace, &options).await,
     }

@@ -4,6 +4,7 @@ mod files;
 mod verdict;
 
 use crate::Output;
+use crate::manifests::{self, Manifests};
 use crate::output::{self, fill, printable_line};
 use anyhow::{Context as _, Result, bail};
 use serde_json::{Value, json};
@@ -51,11 +52,9 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
 
 /// Checks files. Objects without a namespace are in `namespace`.
 pub(crate) fn of_files(options: &Options, namespace: Option<&str>) -> Result<()> {
-    let mut objects = Objects::default();
-    options
-        .files
-        .iter()
-        .try_for_each(|path| files::read(path, namespace.unwrap_or("default"), &mut objects))?;
+    let mut found = Manifests::default();
+    options.files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
+    let mut objects = files::objects(found, namespace.unwrap_or("default"));
     objects.assume_backends();
     let plan = objects.plan(&options.classes, &options.annotations);
     show(&objects.report(&plan, None), options.output)

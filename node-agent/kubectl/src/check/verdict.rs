@@ -225,8 +225,9 @@ mod tests {
             ingress("d", "haproxy.org/ssl-redirect: true"),
         ];
         let outcomes = |annotations: &[(String, String)]| {
-            let mut objects = Objects::default();
-            super::super::files::add_text(&text.concat(), "n", &mut objects).unwrap();
+            let mut found = crate::manifests::Manifests::default();
+            crate::manifests::add_text(&text.concat(), &mut found).unwrap();
+            let mut objects = super::super::files::objects(found, "n");
             objects.assume_backends();
             let plan = objects.plan(&[], annotations);
             let report = objects.report(&plan, None);

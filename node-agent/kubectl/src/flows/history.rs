@@ -14,7 +14,7 @@ use std::collections::HashMap;
 const SAME_POD: SignedDuration = SignedDuration::from_secs(130);
 
 /// Parses the value of `--since`, in seconds.
-pub(super) fn seconds(text: &str) -> Result<u32, &'static str> {
+pub(crate) fn seconds(text: &str) -> Result<u32, &'static str> {
     let seconds = duration::parse(text).ok().and_then(|time| time.as_secs().try_into().ok());
     seconds.filter(|seconds| *seconds > 0).ok_or("expected a duration such as 30s, 10m or 1h")
 }

@@ -116,7 +116,7 @@ pub(super) fn trace_command(event: &FlowEvent) -> Option<String> {
     Some(printable_line(&format!("kubectl skep trace {client} {server}:{server_port}{protocol}")))
 }
 
-/// The name of a side: a pod, a node, or an address.
+/// The name of a side: a pod, a node, a DNS name, or an address.
 fn name(side: &Peer, is_short: bool) -> String {
     if !side.pod.is_empty() {
         let short = format!("{}…{}", side.workload, suffix(&side.pod));
@@ -128,6 +128,9 @@ fn name(side: &Peer, is_short: bool) -> String {
     }
     if !side.node.is_empty() {
         return format!("node {}", side.node);
+    }
+    if !side.domain.is_empty() {
+        return side.domain.clone();
     }
     if side.address.is_empty() { "others".to_owned() } else { side.address.clone() }
 }

@@ -2,7 +2,7 @@
 
 mod filter;
 mod followers;
-mod history;
+pub(crate) mod history;
 mod line;
 
 use crate::agents::{self, Failure, Node};

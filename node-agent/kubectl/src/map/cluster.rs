@@ -74,6 +74,11 @@ impl Cluster {
 
     /// The data for a page.
     pub(super) async fn graph(&self, selected: &str) -> Graph {
+        self.show(|traffic, now| Graph::of(traffic, selected, now)).await
+    }
+
+    /// Shows the traffic with the present time. The nodes are asked while this is called regularly.
+    pub(super) async fn show<T>(&self, show: impl FnOnce(&Traffic, f64) -> T) -> T {
         let before = self.visited.lock().replace(Instant::now());
         if before.is_none_or(|at| at.elapsed() > CLOSED) {
             self.is_complete.send_replace(false);
@@ -81,7 +86,7 @@ impl Cluster {
         }
         let mut is_complete = self.is_complete.subscribe();
         let _ = timeout(FIRST_ANSWER, is_complete.wait_for(|complete| *complete)).await;
-        Graph::of(&self.traffic.lock(), selected, self.now())
+        show(&self.traffic.lock(), self.now())
     }
 
     fn now(&self) -> f64 {

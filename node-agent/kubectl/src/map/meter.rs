@@ -63,9 +63,14 @@ impl Coverage {
         self.0 = self.0 * left + 1.0 - left;
     }
 
+    /// Whether there were two reports, so that rates are known.
+    pub(super) fn has_rates(self) -> bool {
+        self.0 > 0.0
+    }
+
     /// Corrects a rate.
     pub(super) fn correct(self, rate: f64) -> f64 {
-        if self.0 > 0.0 { rate / self.0 } else { 0.0 }
+        if self.has_rates() { rate / self.0 } else { 0.0 }
     }
 }
 

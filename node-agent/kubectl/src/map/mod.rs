@@ -1,12 +1,14 @@
 //! `kubectl skep map`: a page that shows in the browser who talks to whom.
 //!
 //! [`cluster`] asks the nodes while a page is open, [`traffic`] computes rates from their sums, and [`graph`] adds them up by workload
-//! and Service. The page's own code is in the folder `page`; its files are part of this program.
+//! and Service. The page's own code is in the folder `page`; its files are part of this program. [`top`] shows the same figures
+//! in the terminal.
 
 mod cluster;
 mod graph;
 mod meter;
 mod serve;
+pub(crate) mod top;
 mod traffic;
 mod vertex;
 

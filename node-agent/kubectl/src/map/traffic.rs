@@ -4,7 +4,8 @@ use super::meter::{Coverage, Meter};
 use super::vertex::{End, Known, Side, Vertex};
 use jiff::Timestamp;
 use skep_observe::{
-    DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, RouteReport, ServiceName, TrafficReport,
+    CallReport, DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, RouteReport, ServiceName,
+    TrafficReport,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -132,7 +133,7 @@ impl Edge {
         Edge { meter: Meter::starting_at([0.0; FIGURES]), client, service: None, server, changed: 0.0 }
     }
 
-    /// Whether it leads to no pod without a name.
+    /// Whether both ends have their names.
     fn is_known(&self) -> bool {
         self.client.is_known() && self.server.as_ref().is_none_or(End::is_known)
     }
@@ -192,6 +193,15 @@ pub(super) struct Routed {
     pub(super) meter: Meter<HTTP_FIGURES>,
 }
 
+/// The requests of one client to one pod in one protocol.
+#[derive(Clone, Debug)]
+pub(super) struct Served {
+    /// The pod.
+    pub(super) server: End,
+    /// The requests.
+    pub(super) meter: Meter<HTTP_FIGURES>,
+}
+
 /// DNS queries of one client.
 #[derive(Clone, Debug)]
 pub(super) struct DnsClient {
@@ -213,8 +223,8 @@ pub(super) struct NodeTraffic {
     pub(super) edges: HashMap<EdgeKey, Edge>,
     /// What its policies have lately refused.
     pub(super) refusals: Vec<Refusal>,
-    /// HTTP requests to its pods.
-    pub(super) http: HashMap<Pair, Meter<HTTP_FIGURES>>,
+    /// Requests to its pods, also by protocol.
+    pub(super) served: HashMap<(Pair, String), Served>,
     /// Requests that its pods of the gateway have routed.
     pub(super) routes: HashMap<(Vertex, Pair), Routed>,
     /// DNS queries of its pods, by address.
@@ -251,11 +261,14 @@ impl NodeTraffic {
         let namer = Namer { known, api_servers: &report.api_servers };
         self.add_edges(&report.edges, seconds, namer, now);
         self.refusals = report.refusals.iter().map(|refusal| Refusal::of(refusal, namer, now)).collect();
-        let mut http = std::mem::take(&mut self.http);
-        for requests in &report.http {
-            let pair = Pair::new(&requests.client, &requests.server, requests.port, "TCP");
-            let meter = advance(http.remove(&pair), http_sums_of(requests), seconds);
-            self.http.insert(pair, meter);
+        let mut before = std::mem::take(&mut self.served);
+        let http = report.http.iter().map(|sums| (CallReport::HTTP, sums));
+        for (protocol, sums) in
+            http.chain(report.calls.iter().map(|calls| (calls.protocol.as_str(), &calls.sums)))
+        {
+            let key = (Pair::new(&sums.client, &sums.server, sums.port, "TCP"), protocol.to_owned());
+            let meter = advance(before.remove(&key).map(|served| served.meter), http_sums_of(sums), seconds);
+            self.served.insert(key, Served { server: End::of(&sums.server, Side::Server, known), meter });
         }
         self.add_routes(&report.routes, seconds, namer, now);
         let mut dns = std::mem::take(&mut self.dns);

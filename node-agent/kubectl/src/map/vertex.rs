@@ -23,6 +23,8 @@ pub(super) enum Vertex {
     Nodes(Side),
     /// Pods whose names are not known, for example because they were deleted.
     Pods(Side),
+    /// Servers outside the cluster with this name.
+    Domain(String),
     /// Everything else.
     Outside(Side),
 }
@@ -53,6 +55,7 @@ impl fmt::Display for Vertex {
             Vertex::ApiServer(side) => write!(f, "apiserver/{}", side.name()),
             Vertex::Nodes(side) => write!(f, "nodes/{}", side.name()),
             Vertex::Pods(side) => write!(f, "pods/{}", side.name()),
+            Vertex::Domain(name) => write!(f, "domain/{name}"),
             Vertex::Outside(side) => write!(f, "outside/{}", side.name()),
         }
     }
@@ -82,6 +85,7 @@ impl FromStr for Vertex {
             ["apiserver", name] => Vertex::ApiServer(side(name).ok_or(())?),
             ["nodes", name] => Vertex::Nodes(side(name).ok_or(())?),
             ["pods", name] => Vertex::Pods(side(name).ok_or(())?),
+            ["domain", name] => Vertex::Domain(name.to_owned()),
             ["outside", name] => Vertex::Outside(side(name).ok_or(())?),
             _ => return Err(()),
         })
@@ -132,7 +136,11 @@ impl End {
         if address.is_ok_and(|address| known.ranges.iter().any(|range| range.contains(&address))) {
             return end(Vertex::Pods(side), "", &peer.address);
         }
-        end(Vertex::Outside(side), "", &peer.address)
+        end(
+            if peer.domain.is_empty() { Vertex::Outside(side) } else { Vertex::Domain(peer.domain.clone()) },
+            "",
+            &peer.address,
+        )
     }
 
     /// The same machine as an API server.
@@ -140,9 +148,9 @@ impl End {
         End { vertex: Vertex::ApiServer(side), kind: String::new(), ..self }
     }
 
-    /// Whether it is no pod without a name.
+    /// Whether it is no pod or server outside whose name may still arrive.
     pub(super) fn is_known(&self) -> bool {
-        !matches!(self.vertex, Vertex::Pods(_))
+        !matches!(self.vertex, Vertex::Pods(_) | Vertex::Outside(Side::Server))
     }
 }
 
@@ -162,6 +170,7 @@ mod tests {
             "nodes/server",
             "pods/server",
             "outside/client",
+            "domain/example.com",
         ] {
             assert_eq!(id.parse::<Vertex>().unwrap().to_string(), id);
         }

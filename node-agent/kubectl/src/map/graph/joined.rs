@@ -15,10 +15,10 @@ const NONE: f64 = 0.005;
 
 /// Sums over several edges.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Totals {
+pub(in crate::map) struct Totals {
     /// Rates of connections.
-    pub(super) rates: [f64; FIGURES],
-    /// Rates of HTTP requests.
+    pub(in crate::map) rates: [f64; FIGURES],
+    /// Rates of requests.
     pub(super) http: [f64; HTTP_FIGURES],
     /// Connections that are open now.
     pub(super) open: f64,
@@ -61,17 +61,19 @@ impl Totals {
 }
 
 /// An edge with all that the cluster knows about it.
-pub(super) struct Joined<'a> {
+pub(in crate::map) struct Joined<'a> {
     /// Its addresses.
     pub(super) pair: &'a Pair,
     /// Its ends.
-    pub(super) edge: &'a Edge,
+    pub(in crate::map) edge: &'a Edge,
     /// Its figures as the client has them.
-    pub(super) totals: Totals,
+    pub(in crate::map) totals: Totals,
     /// Seconds since it has changed; 0 while a connection is open.
     pub(super) idle: f64,
     /// The policies that refuse it.
     pub(super) policies: &'a [String],
+    /// The protocols of its requests, as [`skep_observe::CallReport`] names them.
+    pub(super) protocols: Vec<&'a str>,
     /// Whether its failures are caused by who the client is, so that they say nothing about the server.
     is_refused: bool,
 }
@@ -79,7 +81,7 @@ pub(super) struct Joined<'a> {
 impl<'a> Joined<'a> {
     fn new(pair: &'a Pair, edge: &'a Edge, totals: Totals, now: f64) -> Self {
         let idle = if totals.open > 0.0 { 0.0 } else { now - edge.changed };
-        Joined { pair, edge, totals, idle, policies: &[], is_refused: false }
+        Joined { pair, edge, totals, idle, policies: &[], protocols: Vec::new(), is_refused: false }
     }
 
     /// Its figures as the server has them.
@@ -94,7 +96,7 @@ impl<'a> Joined<'a> {
 }
 
 /// The edges that are shown at a time.
-pub(super) fn edges(traffic: &Traffic, now: f64) -> Vec<Joined<'_>> {
+pub(in crate::map) fn edges(traffic: &Traffic, now: f64) -> Vec<Joined<'_>> {
     let mut all = Vec::new();
     for node in traffic.nodes.values() {
         let joined = node
@@ -130,20 +132,24 @@ fn add_refusals<'a>(all: &mut Vec<Joined<'a>>, traffic: &'a Traffic, now: f64) {
     }
 }
 
-fn add_requests(all: &mut [Joined<'_>], traffic: &Traffic) {
-    let mut requests = HashMap::new();
+fn add_requests<'a>(all: &mut [Joined<'a>], traffic: &'a Traffic) {
+    let mut requests: HashMap<&Pair, (Totals, Vec<&str>)> = HashMap::new();
     for node in traffic.nodes.values().filter(|node| node.problem.is_none()) {
-        requests.extend(
-            node.http
-                .iter()
-                .map(|(pair, meter)| (pair, meter.rates().map(|rate| node.coverage.correct(rate)))),
-        );
+        for ((pair, protocol), served) in &node.served {
+            let (totals, protocols) = requests.entry(pair).or_default();
+            totals.add(&Totals {
+                http: served.meter.rates().map(|rate| node.coverage.correct(rate)),
+                ..Totals::default()
+            });
+            protocols.push(protocol);
+        }
     }
     // A client may reach the same pod through several Services, of which the server knows nothing. The busiest gets the requests.
     let mut served: Vec<_> = all.iter_mut().filter(|joined| requests.contains_key(joined.pair)).collect();
     served.sort_by(|a, b| b.totals.bytes().total_cmp(&a.totals.bytes()));
     for joined in served {
-        joined.totals.http = requests.remove(joined.pair).unwrap_or_default();
+        (Totals { http: joined.totals.http, .. }, joined.protocols) =
+            requests.remove(joined.pair).unwrap_or_default();
     }
 }
 

@@ -1,15 +1,18 @@
 //! The page's data: vertices and links with their figures, and the pods behind the selected vertex. Pure: no clock or I/O.
 
-mod joined;
+pub(super) mod joined;
 
 use super::traffic::{Edge, NodeTraffic, Traffic};
-use super::vertex::{End, Vertex};
+use super::vertex::{End, Side, Vertex};
 use joined::{Joined, Totals};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of pods or addresses that are shown behind a vertex, the busiest ones.
 const MAX_PODS: usize = 100;
+
+/// Maximum number of names outside the cluster that have their own vertex: those with the most connections.
+const MAX_DOMAINS: usize = 12;
 
 /// Maximum number of ports that are named for a link.
 const MAX_PORTS: usize = 4;
@@ -63,6 +66,8 @@ struct Link {
     idle: f64,
     /// The network policies that refuse the client.
     policies: Vec<String>,
+    /// The protocols of its requests, and `encrypted`.
+    protocols: Vec<String>,
     #[serde(flatten)]
     figures: Figures,
 }
@@ -82,9 +87,9 @@ struct Figures {
     connect_seconds: Option<f64>,
     /// Mean round-trip time of connections, while they are in use and at their end.
     rtt_seconds: Option<f64>,
-    /// HTTP requests, if the server's pods count them.
+    /// Requests, if the server's pods count them.
     requests: f64,
-    /// Those with a status code from 500.
+    /// Those that have failed; with HTTP, with a status code from 500.
     errors: f64,
     /// Mean time until their response began.
     request_seconds: Option<f64>,
@@ -142,6 +147,7 @@ struct LinkTotals<'a> {
     totals: Totals,
     ports: BTreeSet<(u16, &'a str)>,
     policies: BTreeSet<&'a String>,
+    protocols: BTreeSet<&'a str>,
     dns: bool,
     idle: f64,
 }
@@ -176,8 +182,10 @@ impl Graph {
         let mut vertices: BTreeMap<&Vertex, Members<'_>> = BTreeMap::new();
         let mut links: BTreeMap<(&Vertex, &Vertex), LinkTotals<'_>> = BTreeMap::new();
         let mut roles: BTreeMap<&str, Roles> = BTreeMap::new();
-        for joined in joined::edges(traffic, now) {
-            let (path, at_server) = (path_of(joined.edge), joined.at_server());
+        let edges = joined::edges(traffic, now);
+        let domains = busiest_domains(&edges);
+        for joined in edges {
+            let (path, at_server) = (path_of(joined.edge, &domains), joined.at_server());
             // A refusal belongs to the client and its link alone.
             let totals_at = |index| if index == 0 { &joined.totals } else { &at_server };
             for (index, ends) in path.windows(2).enumerate() {
@@ -185,6 +193,7 @@ impl Graph {
                     totals: Totals::default(),
                     ports: BTreeSet::new(),
                     policies: BTreeSet::new(),
+                    protocols: BTreeSet::new(),
                     dns: true,
                     idle: joined.idle,
                 });
@@ -193,6 +202,7 @@ impl Graph {
                 link.ports
                     .extend(Some((joined.pair.port, &*joined.pair.protocol)).filter(|(port, _)| *port > 0));
                 link.policies.extend(joined.policies.iter().filter(|_| index == 0));
+                link.protocols.extend(&joined.protocols);
                 link.dns &= is_dns(&joined);
                 link.idle = link.idle.min(joined.idle);
             }
@@ -230,11 +240,27 @@ impl Graph {
     }
 }
 
-/// The vertices that an edge connects, each with the end behind it.
-fn path_of(edge: &Edge) -> Vec<(&Vertex, Option<&End>)> {
+/// The names outside the cluster that get a vertex.
+fn busiest_domains<'a>(edges: &[Joined<'a>]) -> Vec<&'a Vertex> {
+    let mut opened: BTreeMap<&Vertex, f64> = BTreeMap::new();
+    for Joined { edge, .. } in edges {
+        if let Some(End { vertex: vertex @ Vertex::Domain(_), .. }) = &edge.server {
+            *opened.entry(vertex).or_default() += edge.meter.sums()[0];
+        }
+    }
+    let mut domains: Vec<&Vertex> = opened.keys().copied().collect();
+    domains.sort_by(|a, b| opened[b].total_cmp(&opened[a]));
+    domains.truncate(MAX_DOMAINS);
+    domains
+}
+
+/// The vertices that an edge connects, each with the end behind it. Other names than `domains` are part of the outside.
+fn path_of<'a>(edge: &'a Edge, domains: &[&Vertex]) -> Vec<(&'a Vertex, Option<&'a End>)> {
+    static OUTSIDE: Vertex = Vertex::Outside(Side::Server);
+    let is_hidden = |vertex: &Vertex| matches!(vertex, Vertex::Domain(_)) && !domains.contains(&vertex);
     let server = edge.server.as_ref();
     let service = edge.service.iter().map(|service| (service, server));
-    let last = server.map(|end| (&end.vertex, server));
+    let last = server.map(|end| (if is_hidden(&end.vertex) { &OUTSIDE } else { &end.vertex }, server));
     [(&edge.client.vertex, Some(&edge.client))].into_iter().chain(service).chain(last).collect()
 }
 
@@ -243,6 +269,7 @@ fn vertex_row(vertex: &Vertex, members: &Members<'_>) -> VertexRow {
         Vertex::Workload { namespace, name }
         | Vertex::Service { namespace, name }
         | Vertex::Route { namespace, name, .. } => (namespace.clone(), name.clone()),
+        Vertex::Domain(name) => (String::new(), name.clone()),
         Vertex::ApiServer(_) | Vertex::Nodes(_) | Vertex::Pods(_) | Vertex::Outside(_) => {
             (String::new(), String::new())
         }
@@ -262,6 +289,7 @@ fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {
         dns: link.dns && link.policies.is_empty(),
         idle: link.idle,
         policies: link.policies.into_iter().cloned().collect(),
+        protocols: link.protocols.into_iter().map(str::to_owned).collect(),
         figures: Figures::of(&link.totals),
     }
 }

@@ -393,3 +393,43 @@ fn routes_lie_between_the_gateway_and_their_pods() {
     }
     assert!(link(&graph, gateway, api).is_null());
 }
+
+#[test]
+fn calls_of_all_protocols_are_added_and_named() {
+    let mut cluster = Cluster::default();
+    for (second, requests) in [(0, 0), (2, 20)] {
+        let EdgeReport { client, server, port, .. } = edge(0);
+        let sums = HttpReport { client, server, port, requests, ..HttpReport::default() };
+        let calls = vec![skep_observe::CallReport { protocol: "grpc".into(), sums: sums.clone() }];
+        let edges = [EdgeReport { closed: 0, ..edge(1) }];
+        cluster.add(
+            "a",
+            Ok(&TrafficReport { http: vec![sums], calls, ..report(second, &edges) }),
+            second.into(),
+        );
+    }
+    let graph = cluster.graph(2.0);
+    let link = link(&graph, WEB, SERVICE);
+    assert!(
+        near(&link["requests"], 20.0) && link["protocols"] == serde_json::json!(["grpc", "http"]),
+        "{link}"
+    );
+}
+
+#[test]
+fn only_the_busiest_names_outside_have_vertices() {
+    let to = |number: u64| {
+        let server = Peer {
+            address: format!("192.0.2.{number}"),
+            domain: format!("n{number}.example"),
+            ..Peer::default()
+        };
+        EdgeReport { server, service: None, ..edge(number) }
+    };
+    let mut cluster = Cluster::default();
+    cluster.report("a", 0, &(1..=120).map(to).collect::<Vec<_>>());
+    let graph = cluster.graph(0.0);
+    assert_eq!(graph["links"].as_array().unwrap().len(), super::MAX_DOMAINS + 1);
+    link(&graph, WEB, "domain/n120.example");
+    link(&graph, WEB, "outside/server");
+}

@@ -14,7 +14,7 @@ const FIGURES = [
   ["Sent", (link) => bytesText(link.sentBytes), (link) => link.sentBytes],
   ["Received", (link) => bytesText(link.receivedBytes), (link) => link.receivedBytes],
   ["Requests", (link) => (link.requests >= NONE ? rateText(link.requests) : "–"), (link) => link.requests],
-  ["5xx", (link) => shareText(errorShare(link)) || "–", errorShare],
+  ["Errors", (link) => shareText(errorShare(link)) || "–", errorShare],
   ["Duration", (link) => timeText(link.requestSeconds), (link) => link.requestSeconds ?? -1],
 ];
 
@@ -191,7 +191,7 @@ function createDetails(select) {
       showText(byId("details-policies"), policies.size > 0 ? `Connections are refused by ${[...policies].join(", ")}` : "");
       showLinks(byId("calls"), links.filter(({ from }) => from === vertex.id), "to", byName);
       showLinks(byId("callers"), links.filter(({ to }) => to === vertex.id), "from", byName);
-      const titles = { apiserver: "Servers", nodes: "Nodes", pods: "Addresses", outside: "Addresses" };
+      const titles = { apiserver: "Servers", nodes: "Nodes", pods: "Addresses", outside: "Addresses", domain: "Addresses" };
       setText(byId("members-title"), titles[typeOf(vertex.id)] ?? "Pods");
       showMembers(selected);
     },

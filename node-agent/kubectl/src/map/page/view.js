@@ -6,7 +6,8 @@
  * @typedef {{opened: number, failed: number, retransmitted: number, sentBytes: number, receivedBytes: number, open: number,
  *   connectSeconds: number | null, rttSeconds: number | null, requests: number, errors: number,
  *   requestSeconds: number | null}} Figures
- * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number, policies: string[]}} Link
+ * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number, policies: string[],
+ *   protocols?: string[]}} Link
  * @typedef {{id: string, kind: string, namespace: string, name: string, members: number}} VertexRow
  * @typedef {{name: string, client: Figures | null, server: Figures | null}} Member
  * @typedef {{id: string, members: Member[], more: number, dns: Record<string, number>, dnsSeconds: number | null}} Selected
@@ -65,7 +66,7 @@ function bytesText(rate) {
 /** The part of connections that fail, from 0 to 1. */
 const failedShare = ({ opened, failed }) => (failed >= NONE ? failed / (opened + failed) : 0);
 
-/** The part of HTTP requests whose response has a code of 500 or more. */
+/** The part of requests that have failed; with HTTP, whose response has a code of 500 or more. */
 const errorShare = ({ requests, errors }) => (errors >= NONE ? errors / requests : 0);
 
 /** A share and what it counts, such as `4 % failed`; empty for none. */
@@ -96,7 +97,7 @@ function widthOf(link) {
 }
 
 /**
- * The rate and time of a link: of HTTP requests where they are counted, else of new connections, else of the open ones.
+ * The rate and time of a link: of requests where they are counted, else of new connections, else of the open ones.
  * @param {Link} link
  */
 function activityText(link) {
@@ -112,14 +113,22 @@ function activityText(link) {
   return rate < NONE ? "quiet" : rateText(rate) + after(link.connectSeconds);
 }
 
+/** The names of protocols. */
+const PROTOCOLS = new Map([["http", "HTTP"], ["http2", "HTTP/2"], ["grpc", "gRPC"], ["postgresql", "PostgreSQL"], ["mysql", "MySQL"], ["redis", "Redis"]]);
+
+/** @param {Link} link */
+const protocolsText = ({ protocols = [] }) => protocols.map((protocol) => PROTOCOLS.get(protocol) ?? protocol).join(", ");
+
 /**
- * The rows of a link's label: activity, bytes and failures, as far as there are any.
+ * The rows of a link's label: protocols other than HTTP/1, activity, bytes and failures, as far as there are any.
  * @param {Link} link
  */
 function labelLines(link) {
   const bytes = allBytes(link) >= 0.5 ? bytesText(allBytes(link)) : "";
-  const failures = shareText(failedShare(link), "failed") || shareText(errorShare(link), "5xx");
-  return [activityText(link), bytes, failures].filter((line) => line !== "");
+  const protocols = protocolsText(link) === "HTTP" ? "" : protocolsText(link);
+  const errors = (link.protocols ?? []).every((protocol) => protocol.startsWith("http")) ? "5xx" : "errors";
+  const failures = shareText(failedShare(link), "failed") || shareText(errorShare(link), errors);
+  return [protocols, activityText(link), bytes, failures].filter((line) => line !== "");
 }
 
 /**
@@ -154,6 +163,8 @@ function wordsFor({ id, kind, name, members }) {
       return { name, detail: id === "service/default/kubernetes" ? "Service" : `Service · ${pods}` };
     case "route":
       return { name, detail: kind };
+    case "domain":
+      return { name, detail: `Outside · ${countText(members, "address", "addresses")}` };
     case "nodes":
       return { name: "Nodes", detail: countText(members, "node", "nodes") };
     case "pods":
@@ -220,6 +231,7 @@ function mergedLink(links) {
     requestSeconds: mean("requestSeconds", (link) => link.requests),
     ports: union("ports"),
     policies: union("policies"),
+    protocols: union("protocols").filter(Boolean),
     idle: Math.min(...links.map(({ idle }) => idle)),
   };
 }

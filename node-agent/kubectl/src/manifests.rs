@@ -1,0 +1,66 @@
+//! Objects from files of YAML or JSON, as kubectl reads them.
+
+use anyhow::{Context as _, Result};
+use serde_json::Value;
+use skep_object::decode::{Format, decode};
+use std::path::Path;
+
+/// The contents of files.
+#[derive(Default)]
+pub(crate) struct Manifests {
+    /// The objects, also those in lists.
+    pub(crate) objects: Vec<Value>,
+    /// Why files of a directory were left out.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Reads a file, the standard input, or the manifests below a directory.
+pub(crate) fn read(path: &Path, found: &mut Manifests) -> Result<()> {
+    let unreadable = || format!("cannot read {}", path.display());
+    if path.is_dir() {
+        let mut entries =
+            path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>).with_context(unreadable)?;
+        entries.sort_by_key(std::fs::DirEntry::file_name);
+        for entry in entries {
+            let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
+            let is_manifest = path.is_file()
+                && path
+                    .extension()
+                    .is_some_and(|end| ["json", "yaml", "yml"].iter().any(|known| end == *known));
+            // A repository has other files too, such as templates.
+            if (is_dir || is_manifest)
+                && !entry.file_name().as_encoded_bytes().starts_with(b".")
+                && let Err(error) = read(&path, found)
+            {
+                found.notes.push(format!("{error:#}."));
+            }
+        }
+        return Ok(());
+    }
+    let text =
+        if path == "-" { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
+    add_text(&text.with_context(unreadable)?, found).with_context(unreadable)
+}
+
+pub(crate) fn add_text(text: &str, found: &mut Manifests) -> Result<()> {
+    let mut documents = vec![(1, String::new())];
+    for (at, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+        match documents.last_mut() {
+            Some((_, document)) if !line.starts_with("---") => document.extend([line, "\n"]),
+            _ => documents.push((at + 2, String::new())),
+        }
+    }
+    for (line, document) in documents.iter().filter(|(_, document)| document.contains("kind")) {
+        let decoded = decode(document.as_bytes(), Format::Yaml)
+            .with_context(|| format!("in the document at line {line}"))?;
+        add(decoded.value, found);
+    }
+    Ok(())
+}
+
+fn add(mut tree: Value, found: &mut Manifests) {
+    match tree.get_mut("items").map(Value::take) {
+        Some(Value::Array(items)) => items.into_iter().for_each(|item| add(item, found)),
+        _ => found.objects.push(tree),
+    }
+}

@@ -1,0 +1,209 @@
+//! Finds the seen connections that new policies would refuse. Pure.
+
+use super::records::{End, Link, NEVER_SEEN, Records, time};
+use crate::output::{fill, printable_line};
+use anyhow::{Context as _, Result, ensure};
+use serde::Serialize;
+use serde_json::Value;
+use skep_object::Object;
+use skep_observe::SeenPod;
+use skep_policy::{Cluster, Connection, NamedPort, Party, Pod, Verdicts, dns_pod};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+/// The policies among the objects of files; those without a namespace are in `namespace`.
+pub(super) fn policies(objects: Vec<Value>, namespace: &str) -> Result<Cluster> {
+    let mut found = Cluster::default();
+    for mut tree in objects {
+        let kind =
+            (tree["kind"].as_str().unwrap_or_default(), tree["apiVersion"].as_str().unwrap_or_default());
+        let is_global = match kind {
+            ("NetworkPolicy", "networking.k8s.io/v1") => false,
+            ("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2") => true,
+            (kind, version) if kind.ends_with("NetworkPolicy") => anyhow::bail!(
+                "Skep does not enforce the kind {kind:?} of {version:?}; remove it from the files"
+            ),
+            _ => continue,
+        };
+        ensure!(tree["metadata"]["name"].is_string(), "a policy has no metadata.name");
+        if !is_global && tree["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
+            tree["metadata"]["namespace"] = namespace.into();
+        }
+        let object =
+            Arc::new(Object::from_value(tree, 1, &[]).context("the metadata of a policy are invalid")?);
+        if is_global { &mut found.cluster_policies } else { &mut found.policies }.push(object);
+    }
+    ensure!(
+        !found.policies.is_empty() || !found.cluster_policies.is_empty(),
+        "the files have no NetworkPolicy or ClusterNetworkPolicy"
+    );
+    Ok(found)
+}
+
+/// The objects after the new ones were applied.
+fn applied(present: &[Arc<Object>], new: Vec<Arc<Object>>) -> Vec<Arc<Object>> {
+    let by_name: BTreeMap<_, _> =
+        present.iter().cloned().chain(new).map(|object| (object.meta().key(), object)).collect();
+    by_name.into_values().collect()
+}
+
+/// Connections that would be refused.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Refused {
+    pub(super) client: String,
+    pub(super) server: String,
+    pub(super) port: u16,
+    protocol: String,
+    /// `egress` of the client, or `ingress` of the server.
+    pub(super) direction: &'static str,
+    /// The policies that apply there.
+    policies: Vec<String>,
+    last_seen: String,
+}
+
+/// The result of a check.
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    period: String,
+    /// Number of different connections that were checked.
+    checked: usize,
+    pub(super) refused: Vec<Refused>,
+    pub(super) notes: Vec<String>,
+}
+
+fn pod(seen: &SeenPod) -> Pod {
+    let ports = seen.ports.iter().map(|(name, protocol, port)| NamedPort {
+        name: name.clone(),
+        protocol: *protocol,
+        port: *port,
+    });
+    Pod {
+        namespace: seen.namespace.as_str().into(),
+        labels: Arc::new(seen.labels.clone()),
+        ports: ports.collect(),
+    }
+}
+
+/// A side with each of its addresses, and how it is called then.
+fn parties<'a>(end: &End<'a>, pod: Option<&'a Pod>) -> Vec<(Party<'a>, String)> {
+    let at = |address: Option<IpAddr>| Party {
+        address: address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+        pod,
+        domain: None,
+    };
+    match end {
+        End::Pod(seen) => vec![(at(seen.addresses.first().copied()), end.to_string())],
+        End::Dns => vec![(at(None), end.to_string())],
+        End::Domain(name, address) => vec![(Party { domain: Some(name), ..at(*address) }, end.to_string())],
+        End::Machines { addresses, .. } => {
+            addresses.iter().map(|address| (at(Some(*address)), format!("{address} ({end})"))).collect()
+        }
+        End::Unknown(_) => Vec::new(),
+    }
+}
+
+impl Report {
+    /// What the `new` policies would refuse, and the `present` ones do not.
+    pub(super) fn of(records: &Records, present: &Cluster, new: Cluster) -> Self {
+        let policies = applied(&present.policies, new.policies);
+        let after = Cluster {
+            policies,
+            cluster_policies: applied(&present.cluster_policies, new.cluster_policies),
+            ..present.clone()
+        };
+        let (before, after) = (Verdicts::new(present), Verdicts::new(&after));
+        let is_new = |problem: &&str| before.problems().all(|old| old != *problem);
+        let mut notes: BTreeSet<String> =
+            after.problems().filter(is_new).map(|problem| format!("{problem}.")).collect();
+        let (mut checked, mut refused) = (BTreeSet::new(), BTreeMap::new());
+        let mut links = records.links();
+        links.sort_by_key(|link| link.last);
+        for link in &links {
+            let Link { client, server, port, protocol, last } = link;
+            let pods =
+                [client, server].map(|end| end.pod().map(pod).or_else(|| (*end == End::Dns).then(dns_pod)));
+            let Some(number) = skep_abi::proto::from_api(Some(protocol)) else { continue };
+            if pods.iter().flatten().any(|pod| after.applies_to(pod)) {
+                notes.extend(link.gap());
+            }
+            let servers = parties(server, pods[1].as_ref());
+            for (from, client) in parties(client, pods[0].as_ref()) {
+                for (to, name) in &servers {
+                    let connection = Connection { client: from, server: *to, protocol: number, port: *port };
+                    let key = (client.clone(), name.clone(), *port, *protocol);
+                    checked.insert(key.clone());
+                    // The DNS servers are no pods, so nothing isolates them.
+                    let refusal = |verdicts: &Verdicts| {
+                        let ingress = || {
+                            Some(("ingress", verdicts.ingress(&connection).filter(|_| *server != End::Dns)?))
+                        };
+                        let (direction, policies) = verdicts
+                            .egress(&connection)
+                            .map(|policies| ("egress", policies))
+                            .or_else(ingress)?;
+                        Some((direction, policies.into_iter().map(str::to_owned).collect::<Vec<_>>()))
+                    };
+                    if let Some((direction, policies)) =
+                        refusal(&after).filter(|_| refusal(&before).is_none())
+                    {
+                        let (client, server, protocol) =
+                            (client.clone(), name.clone(), (*protocol).to_owned());
+                        refused.insert(
+                            key,
+                            Refused {
+                                client,
+                                server,
+                                port: *port,
+                                protocol,
+                                direction,
+                                policies,
+                                last_seen: time(*last),
+                            },
+                        );
+                    }
+                }
+            }
+        }
+        let notes = records.notes().into_iter().chain(notes).collect();
+        Self {
+            period: records.period(),
+            checked: checked.len(),
+            refused: refused.into_values().collect(),
+            notes,
+        }
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut text = String::new();
+        for Refused { client, server, port, protocol, direction, policies, last_seen } in &self.refused {
+            text += &format!(
+                "{}\n",
+                fill("REFUSED  ", &printable_line(&format!("{client} → {server}, {port}/{protocol}")))
+            );
+            text += &format!(
+                "{}\n",
+                fill(
+                    "         ",
+                    &printable_line(&format!(
+                        "by the {direction} of {}; last seen {last_seen}",
+                        policies.join(", ")
+                    ))
+                )
+            );
+        }
+        let summary = format!(
+            "The policies would refuse {} of the {} connections that were seen {}.",
+            self.refused.len(),
+            self.checked,
+            self.period
+        );
+        text += &format!("{}\n{}\n", fill("", &summary), fill("", NEVER_SEEN));
+        text + &self
+            .notes
+            .iter()
+            .map(|note| fill("Warning: ", &printable_line(note)) + "\n")
+            .collect::<String>()
+    }
+}

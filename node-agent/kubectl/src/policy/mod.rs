@@ -1,0 +1,143 @@
+//! `kubectl skep policy`: network policies from the connections that the nodes have seen, and what policies would do to those.
+//!
+//! [`records`] joins the nodes' records, [`selectors`] chooses labels, [`suggest`] writes policies, and [`check`] evaluates them.
+
+mod check;
+mod records;
+mod selectors;
+mod suggest;
+#[cfg(test)]
+mod tests;
+
+use crate::manifests::{self, Manifests};
+use crate::output::{self, fill, printable_line};
+use crate::{AT_ONCE, Output, agents, flows};
+use anyhow::{Result, bail, ensure};
+use futures::StreamExt as _;
+use records::Records;
+use skep_client::{Client as _, Collection, HttpClient, ListOptions};
+use skep_policy::Cluster;
+use std::io::{IsTerminal as _, stdout};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Action {
+    /// Print policies that allow what was seen in a namespace.
+    ///
+    /// Prints one NetworkPolicy for each workload, and changes nothing. Comments say which period they cover and what is missing. Exits
+    /// with code 1 if a node does not answer. Requires permission to list nodes and to get nodes/traffic.
+    Suggest(Period),
+    /// List the seen connections that policies would refuse.
+    ///
+    /// Evaluates the policies in the files together with those of the cluster, as after `kubectl apply`, and changes nothing. Exits with
+    /// code 1 if a connection would be refused, or a node does not answer. Requires permission to list nodes, namespaces and
+    /// networkpolicies, and to get nodes/traffic.
+    Check {
+        /// File or directory with NetworkPolicies or ClusterNetworkPolicies, or - for standard input; can be repeated.
+        #[arg(short, long = "filename", value_name = "PATH", required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        period: Period,
+        /// Output format.
+        #[arg(short, long, default_value = "table")]
+        output: Output,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Period {
+    /// Use only the connections of this time before now, such as 30m or 168h. Default: all records, which reach back 45 days at most.
+    #[arg(long, value_name = "TIME", value_parser = flows::history::seconds)]
+    since: Option<u32>,
+}
+
+/// `namespace` is that of the command line or the context.
+pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -> Result<()> {
+    match action {
+        Action::Suggest(period) => {
+            let records = read_records(client, period).await?;
+            let Some((text, notes)) = suggest::policies(&records, namespace) else {
+                warn(&records.notes());
+                bail!(
+                    "no pod with its own network has run in the namespace {namespace}; choose another one with -n"
+                );
+            };
+            output::write(&mut stdout(), &text)?;
+            if !stdout().is_terminal() {
+                warn(&notes);
+            }
+            records.ensure_all_nodes()
+        }
+        Action::Check { files, period, output } => {
+            let mut found = Manifests::default();
+            files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
+            let new = check::policies(found.objects, namespace)?;
+            let (records, present) = (read_records(client, period).await?, read_policies(client).await?);
+            let mut report = check::Report::of(&records, &present, new);
+            report.notes.extend(found.notes);
+            let text = if *output == Output::Json {
+                serde_json::to_string_pretty(&report)? + "\n"
+            } else {
+                report.text()
+            };
+            output::write(&mut stdout(), &text)?;
+            ensure!(
+                report.refused.is_empty(),
+                "the policies would refuse connections that were seen; add rules for those that are needed"
+            );
+            records.ensure_all_nodes()
+        }
+    }
+}
+
+fn warn(notes: &[String]) {
+    notes.iter().for_each(|note| eprintln!("{}", fill("Warning: ", &printable_line(note))));
+}
+
+async fn read_records(client: &HttpClient, period: &Period) -> Result<Records> {
+    let ask = |node: agents::Node| async move {
+        let answer = agents::read(client, &node.name, "/skep/flows?seen").await;
+        (node.name, answer.map_err(|failure| failure.message))
+    };
+    let answers =
+        futures::stream::iter(agents::nodes(client).await?).map(ask).buffered(AT_ONCE).collect().await;
+    Ok(Records::new(answers, period.since))
+}
+
+/// The policies and namespaces of the cluster.
+async fn read_policies(client: &HttpClient) -> Result<Cluster> {
+    let list = async |collection: Collection| match client.list(&collection, &ListOptions::default()).await {
+        Ok(list) => Ok(list.items),
+        // ClusterNetworkPolicy need not be installed.
+        Err(status) if status.code == 404 => Ok(Vec::new()),
+        Err(status) => Err(status),
+    };
+    let needed = |status: skep_object::Status| {
+        anyhow::anyhow!("cannot read the present policies and namespaces: {}", status.message)
+    };
+    let namespaces = list(Collection::core("namespaces")).await.map_err(needed)?;
+    Ok(Cluster {
+        policies: list(Collection::of("networking.k8s.io", "v1", "networkpolicies")).await.map_err(needed)?,
+        // RBAC refuses the list whether or not the kind is installed, and few may read it.
+        cluster_policies: match list(Collection::of(
+            "policy.networking.k8s.io",
+            "v1alpha2",
+            "clusternetworkpolicies",
+        ))
+        .await
+        {
+            Err(status) if status.code == 403 => {
+                warn(&["You may not list ClusterNetworkPolicies, so those of the cluster are left out."
+                    .to_owned()]);
+                Vec::new()
+            }
+            listed => listed.map_err(needed)?,
+        },
+        namespaces: namespaces
+            .iter()
+            .map(|one| (one.meta().name.clone(), Arc::new(one.meta().labels.clone())))
+            .collect(),
+        ..Cluster::default()
+    })
+}

@@ -1,0 +1,253 @@
+//! From the records of nodes to policies, and back.
+
+use super::check::{Report, policies};
+use super::records::Records;
+use super::selectors::selector;
+use super::suggest;
+use crate::manifests::{self, Manifests};
+use skep_observe::{Peer, SeenConnection, SeenPod, SeenTraffic, ServiceName};
+use skep_policy::Cluster;
+use std::sync::Arc;
+
+/// A pod at 10.244.0.`host`, with labels as `KEY=VALUE` between spaces.
+fn pod(name: &str, host: u8, labels: &str) -> SeenPod {
+    let (namespace, workload) = name.split_once('/').unwrap();
+    let labels = labels
+        .split(' ')
+        .filter_map(|label| label.split_once('='))
+        .map(|(key, value)| (key.into(), value.into()))
+        .collect();
+    let (name, addresses) = (format!("{workload}-{host}"), vec![[10, 244, 0, host].into()]);
+    SeenPod {
+        namespace: namespace.into(),
+        name,
+        workload: workload.into(),
+        labels,
+        addresses,
+        ..SeenPod::default()
+    }
+}
+
+fn at(address: &str) -> Peer {
+    Peer { address: address.into(), ..Peer::default() }
+}
+
+fn peer(pod: &SeenPod) -> Peer {
+    Peer {
+        namespace: pod.namespace.clone(),
+        pod: pod.name.clone(),
+        workload: pod.workload.clone(),
+        ..at(&pod.addresses[0].to_string())
+    }
+}
+
+fn seen(client: Peer, server: Peer, port: u16) -> SeenConnection {
+    let addresses = [&client, &server]
+        .into_iter()
+        .filter(|peer| peer.address.starts_with("192."))
+        .map(|peer| peer.address.parse().unwrap())
+        .collect();
+    SeenConnection {
+        client,
+        server,
+        port,
+        protocol: "TCP".into(),
+        addresses,
+        last: 100_000,
+        ..SeenConnection::default()
+    }
+}
+
+/// A shop, and these further connections of its pod `web`.
+fn shop(more: impl FnOnce(Peer) -> Vec<SeenConnection>) -> SeenTraffic {
+    let pods = vec![
+        pod("shop/web", 1, "app=web pod-template-hash=a app.kubernetes.io/version=1"),
+        SeenPod { ports: vec![("sql".into(), 6, 5432)], ..pod("shop/db", 2, "app=db tier=1.10") },
+        pod("shop/replica", 3, "app=db tier=no"),
+        pod("monitoring/prometheus", 4, "app.kubernetes.io/name=prometheus"),
+    ];
+    let [web, db, _, prometheus] = [0, 1, 2, 3].map(|at| peer(&pods[at]));
+    let node = Peer { node: "n1".into(), ..at("192.168.0.1") };
+    let service =
+        |namespace: &str, name: &str| Some(ServiceName { namespace: namespace.into(), name: name.into() });
+    let mut connections = vec![
+        seen(web.clone(), db, 5432),
+        SeenConnection {
+            service: service("kube-system", "kube-dns"),
+            protocol: "UDP".into(),
+            ..seen(web.clone(), node.clone(), 10053)
+        },
+        SeenConnection { service: service("default", "kubernetes"), ..seen(web.clone(), node, 6443) },
+        seen(web.clone(), Peer { domain: "pay.example.com".into(), ..at("192.0.2.1") }, 443),
+        SeenConnection { has_more: true, ..seen(at("192.0.2.9"), web.clone(), 8080) },
+        // Its node knows only the address.
+        seen(prometheus, at("10.244.0.1"), 8080),
+    ];
+    connections.extend(more(web));
+    let api_servers = vec![([192, 168, 0, 1], 6443).into(), ([192, 168, 0, 2], 6443).into()];
+    SeenTraffic {
+        until: 100_000,
+        connections,
+        pods,
+        api_servers,
+        pod_ranges: vec!["10.244.0.0/16".into()],
+        ..SeenTraffic::default()
+    }
+}
+
+fn records(seen: SeenTraffic) -> Records {
+    Records::new(vec![("n1".into(), Ok(seen))], None)
+}
+
+fn read(yaml: &str) -> Cluster {
+    let mut found = Manifests::default();
+    manifests::add_text(yaml, &mut found).unwrap();
+    let labels =
+        |name: &str| (name.into(), Arc::new([("kubernetes.io/metadata.name".into(), name.into())].into()));
+    Cluster {
+        namespaces: ["shop", "monitoring", "kube-system"].map(labels).into(),
+        ..policies(found.objects, "shop").unwrap()
+    }
+}
+
+/// What would be refused, with these present policies.
+fn refused(records: &Records, present: &str, new: &str) -> Vec<String> {
+    let present =
+        if present.is_empty() { Cluster { policies: Vec::new(), ..read(new) } } else { read(present) };
+    let report = Report::of(records, &present, read(new));
+    assert!(
+        report.text().lines().all(|line| line.chars().count() <= crate::output::WIDTH),
+        "{}",
+        report.text()
+    );
+    report
+        .refused
+        .iter()
+        .map(|one| format!("{} {} {} {}", one.client, one.server, one.port, one.direction))
+        .collect()
+}
+
+#[test]
+fn suggested_policies_allow_what_was_seen_and_nothing_else() {
+    let (text, notes) = suggest::policies(&records(shop(|_| Vec::new())), "shop").unwrap();
+    let web = r#"
+  name: web-seen
+  namespace: shop
+  annotations:
+    skep.dev/egress-domains: >-
+      pay.example.com:443
+spec:
+  podSelector:
+    matchLabels: {app: web}
+  policyTypes: [Ingress, Egress]
+  ingress:
+  - from:
+    - ipBlock: {cidr: "0.0.0.0/0", except: ["10.244.0.0/16"]} # outside
+    - namespaceSelector: # monitoring/prometheus
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+      podSelector:
+        matchLabels: {app.kubernetes.io/name: prometheus}
+    ports: [{port: 8080}]
+  egress:
+  - to:
+    - namespaceSelector: # DNS
+        matchLabels: {kubernetes.io/metadata.name: kube-system}
+      podSelector:
+        matchLabels: {k8s-app: kube-dns}
+    ports: [{port: 53}, {port: 53, protocol: UDP}]
+  - to:
+    - podSelector: # shop/db
+        matchLabels:
+          app: db
+          tier: "1.10"
+    ports: [{port: 5432}]
+  - to:
+    - ipBlock: {cidr: "192.168.0.1/32"} # API server
+    - ipBlock: {cidr: "192.168.0.2/32"} # API server
+    ports: [{port: 6443}]
+"#;
+    assert!(text.ends_with(web) && text.contains("from 1970-01-01 00:00 to"), "{text}");
+    assert!(notes.len() == 2 && notes[1].starts_with("shop/replica had no connections"), "{notes:?}");
+    assert_eq!(refused(&records(shop(|_| Vec::new())), "", &text), [""; 0]);
+
+    let later = shop(|web| {
+        let other = Peer { domain: "other.example.com".into(), ..at("192.0.2.1") };
+        vec![
+            seen(web.clone(), at("10.244.0.3"), 5432),
+            seen(web.clone(), at("10.244.0.2"), 22),
+            seen(web, other, 443),
+            seen(at("10.244.0.4"), at("10.244.0.2"), 5432),
+        ]
+    });
+    let expected = [
+        "monitoring/prometheus shop/db 5432 ingress",
+        "shop/web other.example.com 443 egress",
+        "shop/web shop/db 22 egress",
+        "shop/web shop/replica 5432 egress",
+    ];
+    assert_eq!(refused(&records(later), "", &text), expected);
+}
+
+#[test]
+fn policies_of_the_cluster_count_unless_a_file_replaces_them() {
+    let policy = |name: &str, rules: &str| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: {name}}}, spec: {{podSelector: {{matchLabels: {{app: db}}}}, ingress: {rules}}}}}"
+        )
+    };
+    let (records, allow) = (records(shop(|_| Vec::new())), policy("a", "[{ports: [{port: sql}]}]"));
+    assert_eq!(refused(&records, &allow, &policy("b", "[]")), [""; 0]);
+    assert_eq!(refused(&records, &allow, &policy("a", "[]")), ["shop/web shop/db 5432 ingress"]);
+}
+
+#[test]
+fn gaps_in_the_records_are_named() {
+    let mut first = shop(|web| vec![seen(web, at("10.244.9.9"), 80)]);
+    first.pods.push(pod("shop/report", 9, "batch.kubernetes.io/job-name=report-29000000"));
+    let second =
+        SeenTraffic { since: 90_000, until: 100_000, omitted_at: Some(95_000), ..SeenTraffic::default() };
+    let answers = vec![
+        ("n1".into(), Ok(first)),
+        ("n2".into(), Ok(second)),
+        ("n3".into(), Err("no answer\n\x1b[2J".into())),
+    ];
+    let records = Records::new(answers, None);
+    let (text, notes) = suggest::policies(&records, "shop").unwrap();
+    for part in [
+        "n3 are missing",
+        "n2 begin only at 1970-01-02 01:00",
+        "n2 had no room",
+        "shop/web to 10.244.9.9, 80/TCP",
+        "shop/report has no stable label",
+    ] {
+        assert!(notes.iter().any(|note| note.contains(part)), "{part} in {notes:#?}");
+    }
+    assert!(
+        records.ensure_all_nodes().is_err() && !text.contains('\x1b') && read(&text).policies.len() == 3,
+        "{text}"
+    );
+    assert_eq!(suggest::policies(&records, "other"), None);
+}
+
+#[test]
+fn selectors_have_the_fewest_labels_that_last() {
+    let pods = [
+        pod("a/db", 1, "app=db role=primary statefulset.kubernetes.io/pod-name=db-0"),
+        pod("a/db", 2, "app=db role=replica"),
+        pod(
+            "a/server",
+            3,
+            "app.kubernetes.io/name=argo app.kubernetes.io/component=server helm.sh/chart=argo-1",
+        ),
+        pod("a/worker", 4, "app.kubernetes.io/name=argo"),
+        pod("a/migrate", 5, "batch.kubernetes.io/job-name=migrate job-name=migrate controller-uid=1"),
+    ];
+    let of = |workload| {
+        let found = selector(workload, &pods.each_ref());
+        format!("{:?} {:?}", found.labels, found.also)
+    };
+    assert_eq!(of("db"), r#"{"app": "db"} []"#);
+    assert_eq!(of("server"), r#"{"app.kubernetes.io/component": "server"} []"#);
+    assert_eq!(of("worker"), r#"{"app.kubernetes.io/name": "argo"} ["server"]"#);
+    assert_eq!(of("migrate"), r#"{"batch.kubernetes.io/job-name": "migrate"} []"#);
+}
