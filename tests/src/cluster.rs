@@ -97,6 +97,18 @@ impl TestCluster {
         Self::start_nodes_on_networks(agents, 1)
     }
 
+    /// As [`TestCluster::start_nodes`] with one node, whose DNS server has the address of the external server for `*.example.test`.
+    ///
+    /// # Errors
+    /// As [`TestCluster::start`].
+    pub fn start_node_with_names() -> Result<Self> {
+        Self::start_adjusted(|config| {
+            let config = with_nodes(config, 1, 1)?;
+            let address = config.lan.context("the cluster has no network")?.external_server();
+            Ok(Config { dns_args: vec![format!("--dns-hosts=*.example.test={address}")], ..config })
+        })
+    }
+
     /// As [`TestCluster::start_nodes`], with additional arguments for all agents.
     ///
     /// # Errors

@@ -8,7 +8,6 @@ pub mod browser;
 mod builds;
 mod cluster;
 pub mod connectivity;
-mod databases;
 pub mod differential;
 pub mod dns;
 pub mod drivers;

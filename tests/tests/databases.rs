@@ -5,6 +5,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use skep_testing::run::is_long;
 use skep_tests::{TestCluster, objects};
+use xtask::gate::databases::{POSTGRESQL, REDIS};
 use xtask::proc::{Process, all, command_line};
 
 /// Entries that are added before each fault.
@@ -28,7 +29,7 @@ impl Database {
         let script = format!("for number = 1, {ENTRIES} do redis.call('rpush', 'visits', number) end");
         Ok(Database {
             name: "redis",
-            image: cluster.import_redis()?,
+            image: REDIS.import(&cluster.layout, &cluster.config)?,
             probe: format!("{client} ping"),
             add: format!("{client} eval \"{script}\" 0"),
             count: format!("{client} llen visits"),
@@ -42,7 +43,7 @@ impl Database {
         let table = "set client_min_messages = warning; create table if not exists visits (number int)";
         Ok(Database {
             name: "postgresql",
-            image: cluster.import_postgresql()?,
+            image: POSTGRESQL.import(&cluster.layout, &cluster.config)?,
             probe: format!("pg_isready {at}"),
             add: format!("{client} '{table}; insert into visits select generate_series(1, {ENTRIES})'"),
             count: format!("{client} 'select count(*) from visits'"),

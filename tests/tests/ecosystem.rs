@@ -3,6 +3,7 @@
 
 mod against;
 mod autoscalers;
+mod calls;
 mod charts;
 mod cloud_controller;
 mod deployments;
@@ -10,6 +11,7 @@ mod hcloud;
 mod map;
 mod monitoring;
 mod node_group;
+mod policies;
 mod python;
 
 use std::ops::Deref;
@@ -106,6 +108,17 @@ impl Lab {
     /// Runs a program of conda-forge in a pod with its ServiceAccount and these files in `/config`, behind a Service of its name.
     /// Waits until it answers at the path `ready` of port 8080.
     fn pod(&self, name: &str, arguments: &[&str], files: &Value, ready: &str) -> Result<()> {
+        let mut pod = self.pod_of(&self.programs.bin.join(name), name, arguments, files)?;
+        pod["spec"]["containers"][0]["readinessProbe"] =
+            json!({"httpGet": {"path": ready, "port": 8080}, "periodSeconds": 1});
+        self.create("/api/v1/namespaces/default/pods", &pod)?;
+        self.create("/api/v1/namespaces/default/services", &objects::service(name))?;
+        self.wait_endpoints(name, 1)
+            .with_context(|| self.run(&format!("logs {name} --tail=20")).unwrap_or_default())
+    }
+
+    /// A pod for a program of this machine, with the ServiceAccount of its name and these files in `/config`.
+    fn pod_of(&self, program: &Path, name: &str, arguments: &[&str], files: &Value) -> Result<Value> {
         self.create(
             "/api/v1/namespaces/default/configmaps",
             &json!({"metadata": {"name": name}, "data": files}),
@@ -113,25 +126,23 @@ impl Lab {
         let mut pod = objects::pod(name, arguments, "Always");
         pod["spec"]["serviceAccountName"] = name.into();
         let mut volumes = vec![
-            json!({"name": "programs", "hostPath": {"path": self.programs.bin}}),
+            json!({"name": "programs", "hostPath": {"path": program.parent()}}),
             json!({"name": "config", "configMap": {"name": name}}),
             json!({"name": "tmp", "emptyDir": {}}),
         ];
-        // Some programs need the dynamic loader.
-        let libraries = ["lib", "lib64"].into_iter().filter(|name| Path::new("/").join(name).exists());
-        volumes.extend(libraries.map(|name| json!({"name": name, "hostPath": {"path": format!("/{name}")}})));
+        // Some programs need the dynamic loader, and Argo CD needs git.
+        let folders =
+            ["bin", "lib", "lib64", "usr"].into_iter().filter(|name| Path::new("/").join(name).exists());
+        volumes.extend(folders.map(|name| json!({"name": name, "hostPath": {"path": format!("/{name}")}})));
         let mount =
             |name: &str| json!({"name": name, "mountPath": format!("/{name}"), "readOnly": name != "tmp"});
         let mounts: Value = volumes.iter().filter_map(|volume| volume["name"].as_str()).map(mount).collect();
         pod["spec"]["volumes"] = volumes.into();
         let container = &mut pod["spec"]["containers"][0];
-        container["command"] = json!([format!("/programs/{name}")]);
+        container["command"] =
+            json!([Path::new("/programs").join(program.file_name().context("no file name")?)]);
         container["volumeMounts"] = mounts;
-        container["readinessProbe"] = json!({"httpGet": {"path": ready, "port": 8080}, "periodSeconds": 1});
-        self.create("/api/v1/namespaces/default/pods", &pod)?;
-        self.create("/api/v1/namespaces/default/services", &objects::service(name))?;
-        self.wait_endpoints(name, 1)
-            .with_context(|| self.run(&format!("logs {name} --tail=20")).unwrap_or_default())
+        Ok(pod)
     }
 }
 

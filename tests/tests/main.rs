@@ -5,6 +5,7 @@ mod bad_input;
 mod bandwidth;
 mod beside_kubelet;
 mod bgp;
+mod calls;
 mod clients;
 mod cloud;
 mod connections;

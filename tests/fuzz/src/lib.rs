@@ -4,6 +4,7 @@
 //! them a fixed number of times with deterministic mutations of the seeds.
 
 mod bgp;
+mod calls;
 mod gateway;
 mod targets;
 

@@ -24,7 +24,7 @@ use skep_object::{FieldSelector, LabelSelector, Quantity, Status};
 use skep_registry::registry::Token;
 use skep_registry::request::RequestInfo;
 
-use crate::{bgp, gateway};
+use crate::{bgp, calls, gateway};
 
 /// A parser to test.
 #[derive(Debug)]
@@ -134,6 +134,11 @@ pub static TARGETS: &[Target] = &[
     Target { name: "gateway-target", seeds: gateway::TARGETS, run: gateway::target },
     Target { name: "gateway-request", seeds: gateway::REQUESTS, run: gateway::request },
     Target { name: "gateway-response", seeds: gateway::RESPONSES, run: gateway::response },
+    Target { name: "http2", seeds: calls::HTTP2, run: calls::run },
+    Target { name: "postgresql", seeds: calls::POSTGRESQL, run: calls::run },
+    Target { name: "mysql", seeds: calls::MYSQL, run: calls::run },
+    Target { name: "redis", seeds: calls::REDIS, run: calls::run },
+    Target { name: "tls", seeds: calls::TLS, run: calls::client_hello },
 ];
 
 fn tree(bytes: &[u8], format: Format) -> Option<Value> {

@@ -50,6 +50,11 @@ targets! {
     paths: "path", 50_000;
     dns_queries: "dns", 50_000;
     bgp_messages: "bgp", 5_000;
+    http2: "http2", 10_000;
+    postgresql: "postgresql", 10_000;
+    mysql: "mysql", 10_000;
+    redis: "redis", 10_000;
+    tls: "tls", 10_000;
     gateway_targets: "gateway-target", 10_000;
     gateway_requests: "gateway-request", 5_000;
     gateway_responses: "gateway-response", 5_000;

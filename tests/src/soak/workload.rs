@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use xtask::api::{Api, condition};
 use xtask::cluster::{lan, servers};
+use xtask::gate::databases::POSTGRESQL;
 use xtask::kernel;
 use xtask::run::{command, text};
 
@@ -78,7 +79,8 @@ impl<'a> Workload<'a> {
     pub(super) fn create(cluster: &'a TestCluster) -> Result<Self> {
         let config = &cluster.config;
         let mut database = objects::stateful_set("postgresql", 1, &[]);
-        database["spec"]["template"]["spec"]["containers"][0]["image"] = cluster.import_postgresql()?.into();
+        database["spec"]["template"]["spec"]["containers"][0]["image"] =
+            POSTGRESQL.import(&cluster.layout, &cluster.config)?.into();
         // One pod on each node.
         let mut web = objects::deployment("web", 0);
         web["kind"] = "DaemonSet".into();

@@ -15,7 +15,7 @@ use super::{Lab, given_folder};
 pub(super) struct Project {
     name: &'static str,
     pub(super) manifests: PathBuf,
-    bin: PathBuf,
+    pub(super) bin: PathBuf,
 }
 
 impl Project {

@@ -1,9 +1,10 @@
 //! Traefik, CoreDNS and Argo CD.
 
 use std::fs;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_tests::objects;
 use xtask::run::{captured, command};
 
@@ -71,28 +72,56 @@ fn coredns_takes_over_the_dns_service_and_gives_it_back() -> Result<()> {
     lab.shows(&resolve("web"), &web)
 }
 
+/// The arguments of kubectl that print the state of Argo CD's application.
+pub(super) const APPLICATION: &str = "get application web --output=jsonpath={.status.sync.status},{.status.health.status},{.status.resources[*].kind},{.status.conditions}";
+
+impl Lab {
+    pub(super) fn repository(&self) -> PathBuf {
+        self.config.dir.join("repository")
+    }
+
+    /// Replaces the objects in the repository.
+    pub(super) fn commit(&self, objects: &[&Value]) -> Result<()> {
+        fs::create_dir_all(self.repository())?;
+        fs::write(
+            self.repository().join("all.yaml"),
+            objects.iter().map(|object| format!("---\n{object}\n")).collect::<String>(),
+        )?;
+        let steps = "git init -q && git add . && git -c user.name=test -c user.email=test@example.org commit -qm change";
+        captured(command("sh").args(["-c", steps]).current_dir(self.repository())).map(drop)
+    }
+
+    /// Creates Argo CD's kinds and settings, and the application that applies the repository to a namespace.
+    pub(super) fn prepare_argo_cd(&self, namespace: &str) -> Result<()> {
+        for kind in ["Application", "AppProject"] {
+            self.apply(&definition("argoproj.io", "v1alpha1", kind))?;
+        }
+        self.run("create configmap argocd-cm --from-literal=timeout.reconciliation=3s --from-literal=timeout.reconciliation.jitter=0s")?;
+        self.run("create secret generic argocd-secret --from-literal=server.secretkey=key")?;
+        self.run("label configmap/argocd-cm secret/argocd-secret app.kubernetes.io/part-of=argocd")?;
+        self.run("wait --for=condition=Established customresourcedefinitions --all")?;
+        let object = |kind: &str, name: &str, spec| json!({"apiVersion": "argoproj.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec});
+        self.apply(&object(
+            "AppProject",
+            "default",
+            json!({"sourceRepos": ["*"], "destinations": [{"server": "*", "namespace": "*"}]}),
+        ))?;
+        let spec = json!({
+            "project": "default", "syncPolicy": {"automated": {"prune": true, "selfHeal": true}},
+            "source": {"repoURL": format!("file://{}", self.repository().display()), "path": "."},
+            "destination": {"server": "https://kubernetes.default.svc", "namespace": namespace},
+        });
+        self.apply(&object("Application", "web", spec)).map(drop)
+    }
+}
+
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn argo_cd_syncs_heals_and_prunes() -> Result<()> {
     let mut lab = Lab::start()?;
-    let repository = lab.config.dir.join("repository");
-    let commit = |objects: &[&serde_json::Value]| {
-        fs::create_dir_all(&repository)?;
-        fs::write(
-            repository.join("all.yaml"),
-            objects.iter().map(|object| format!("---\n{object}\n")).collect::<String>(),
-        )?;
-        let steps = "git init -q && git add . && git -c user.name=test -c user.email=test@example.org commit -qm change";
-        captured(command("sh").args(["-c", steps]).current_dir(&repository))
-    };
     let (deployment, service) = (objects::deployment("web", 2), objects::service("web"));
-    commit(&[&deployment, &service])?;
-    for kind in ["Application", "AppProject"] {
-        lab.apply(&definition("argoproj.io", "v1alpha1", kind))?;
-    }
-    lab.run("create configmap argocd-cm --from-literal=timeout.reconciliation=3s --from-literal=timeout.reconciliation.jitter=0s")?;
-    lab.run("create secret generic argocd-secret --from-literal=server.secretkey=key")?;
-    lab.run("label configmap/argocd-cm secret/argocd-secret app.kubernetes.io/part-of=argocd")?;
+    lab.commit(&[&deployment, &service])?;
+    lab.prepare_argo_cd("default")?;
     let redis =
         lab.on_node(&lab.programs.bin.join("redis-server"), &["--bind", "127.0.0.1", "--save", ""])?;
     lab.background("redis", &redis)?;
@@ -111,24 +140,11 @@ fn argo_cd_syncs_heals_and_prunes() -> Result<()> {
             .env("ARGOCD_GPG_ENABLED", "false");
         lab.background(name, program.env("TMPDIR", &lab.config.dir))?;
     }
-    let object = |kind: &str, name: &str, spec| json!({"apiVersion": "argoproj.io/v1alpha1", "kind": kind, "metadata": {"name": name}, "spec": spec});
-    lab.apply(&object(
-        "AppProject",
-        "default",
-        json!({"sourceRepos": ["*"], "destinations": [{"server": "*", "namespace": "*"}]}),
-    ))?;
-    let spec = json!({
-        "project": "default", "syncPolicy": {"automated": {"prune": true, "selfHeal": true}},
-        "source": {"repoURL": format!("file://{}", repository.display()), "path": "."},
-        "destination": {"server": "https://kubernetes.default.svc", "namespace": "default"},
-    });
-    lab.apply(&object("Application", "web", spec))?;
-    let state = "get application web --output=jsonpath={.status.sync.status},{.status.health.status},{.status.resources[*].kind},{.status.conditions}";
-    lab.shows(state, "Synced,Healthy,Service Deployment,")?;
+    lab.shows(APPLICATION, "Synced,Healthy,Service Deployment,")?;
     lab.run("scale deployment web --replicas=1")?;
     lab.shows("get deployment web --output=jsonpath={.spec.replicas}", "2")?;
-    commit(&[&deployment])?;
-    lab.shows(state, "Synced,Healthy,Deployment,")?;
+    lab.commit(&[&deployment])?;
+    lab.shows(APPLICATION, "Synced,Healthy,Deployment,")?;
     assert_eq!(lab.api.get("/api/v1/namespaces/default/services/web")?.status, 404);
     Ok(())
 }

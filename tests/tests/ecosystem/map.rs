@@ -21,6 +21,30 @@ const EXPECTED: [&str; 6] = [
 ];
 
 impl Lab {
+    /// Opens the map, waits until it has these texts, and saves screenshots with this name.
+    pub(super) fn open_map(&mut self, name: &str, expected: &[&str]) -> Result<Browser> {
+        let mut map = plugin(&self.config.kubeconfig());
+        self.background("map", map.arg("map").env("KUBECACHEDIR", self.config.dir.join("cache")))?;
+        let mut url = None;
+        self.wait("the address of the map", || {
+            let log = fs::read_to_string(self.config.dir.join("logs/map.log")).unwrap_or_default();
+            url = xtask::cluster::map::address(&log).map(str::to_owned);
+            url.is_some()
+        })?;
+        let mut browser = Browser::start()?;
+        browser.open(&url.context("the map has no address")?)?;
+        let mut missing = expected.to_vec();
+        let shown = self.wait("the traffic on the map", || {
+            let page = browser.elements().unwrap_or_default();
+            missing = expected.iter().copied().filter(|text| !page.contains(text)).collect();
+            missing.is_empty()
+        });
+        browser.save_screenshots(&self.layout.root.join("target/screenshots"), name)?;
+        shown.with_context(|| format!("missing: {missing:?}"))?;
+        browser.check_geometry()?;
+        Ok(browser)
+    }
+
     /// Starts a pod that sends requests to port 80 of a Service until the test ends.
     fn client(&self, namespace: &str, name: &str, service: &str, options: &str) -> Result<()> {
         let address = self.run(&format!("get service {service} --output=jsonpath={{.spec.clusterIP}}"))?;
@@ -65,25 +89,7 @@ fn map_of_traefik_prometheus_and_a_refused_client_is_readable() -> Result<()> {
     lab.client("billing", "invoices", "orders", "--keep --rate 20")?;
     lab.client("batch", "report", "cache", "--concurrency 1 --rate 1 --timeout-ms 500")?;
 
-    let mut map = plugin(&lab.config.kubeconfig());
-    lab.background("map", map.arg("map").env("KUBECACHEDIR", lab.config.dir.join("cache")))?;
-    let mut url = None;
-    lab.wait("the address of the map", || {
-        let log = fs::read_to_string(lab.config.dir.join("logs/map.log")).unwrap_or_default();
-        url = xtask::cluster::map::address(&log).map(str::to_owned);
-        url.is_some()
-    })?;
-    let mut browser = Browser::start()?;
-    browser.open(&url.context("the map has no address")?)?;
-    let mut missing = EXPECTED.to_vec();
-    let shown = lab.wait("the traffic on the map", || {
-        let page = browser.elements().unwrap_or_default();
-        missing = EXPECTED.into_iter().filter(|text| !page.contains(text)).collect();
-        missing.is_empty()
-    });
-    browser.save_screenshots(&lab.layout.root.join("target/screenshots"), "map")?;
-    shown.with_context(|| format!("missing: {missing:?}"))?;
-    browser.check_geometry()?;
+    let mut browser = lab.open_map("map", &EXPECTED)?;
     let failing =
         "[...document.querySelectorAll('#links [data-trouble=failing]')].map(({ dataset }) => dataset.from)";
     let failing = browser.evaluate(failing)?.to_string();

@@ -5,6 +5,8 @@ use std::fs;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use xtask::api::elements;
+use xtask::calls::{ANNOTATION, Servers};
+use xtask::gate::databases::REDIS;
 
 use super::{Lab, reading};
 
@@ -54,7 +56,7 @@ pub(super) fn start_prometheus(lab: &Lab, mut files: Value) -> Result<()> {
 }
 
 impl Lab {
-    fn prometheus(&self, path: &str) -> Result<Value> {
+    pub(super) fn prometheus(&self, path: &str) -> Result<Value> {
         Ok(self
             .api
             .get(&format!("/api/v1/namespaces/default/services/prometheus:http/proxy/api/v1/{path}"))?
@@ -63,7 +65,7 @@ impl Lab {
     }
 
     /// Waits until all queries have results.
-    fn has_data<'a>(&self, queries: impl IntoIterator<Item = &'a str>) -> Result<()> {
+    pub(super) fn has_data<'a>(&self, queries: impl IntoIterator<Item = &'a str>) -> Result<()> {
         let mut empty: Vec<&str> = queries.into_iter().collect();
         let waited = self.wait("data in Prometheus", || {
             empty.retain(|query| {
@@ -103,6 +105,11 @@ fn prometheus_finds_what_the_usual_rules_ask_for_and_no_false_alarm() -> Result<
     }
     start_prometheus(&lab, files.clone())?;
     lab.serve("web", 1)?;
+    // For the panels of requests.
+    let servers = Servers::new(&lab.layout, &lab.config, "default")?;
+    lab.run(&format!("annotate namespace default {ANNOTATION}=true"))?;
+    servers.start(&REDIS)?;
+    servers.run(&REDIS, "redis-cli -h redis -r 600 -i 0.5 get > /dev/null 2>&1 &")?;
     let dashboard: Value = serde_json::from_str(&shipped("dashboard.json")?)?;
     lab.has_data(
         elements(&dashboard["panels"]).iter().filter_map(|panel| panel["targets"][0]["expr"].as_str()),

@@ -8,6 +8,7 @@ pub mod failover;
 mod gateway;
 mod idle;
 mod interval;
+mod observe;
 mod pause_pods;
 mod pods;
 mod report;
@@ -163,6 +164,11 @@ const BENCHES: &[Bench] = &[
         name: "node-port",
         about: "20,000 new connections a second through a node port to endpoints on other nodes, for --churn MINUTES",
         run: dataplane::node_port::run,
+    },
+    Bench {
+        name: "observe",
+        about: "CPU time, memory and lost throughput for counting the calls of HTTP/2, gRPC, PostgreSQL, MySQL and Redis, after `up`",
+        run: observe::run,
     },
     Bench {
         name: "pods",

@@ -12,7 +12,7 @@ use crate::at_end::AtEnd;
 use crate::cluster::containerd::PAUSE_IMAGE;
 use crate::proc::until;
 
-const NAMESPACE: &str = "bench-pods";
+pub(super) const NAMESPACE: &str = "bench-pods";
 /// Time limit for the start of pods, and for their removal.
 const TIMEOUT: Duration = Duration::from_secs(120);
 

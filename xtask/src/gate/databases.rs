@@ -1,12 +1,15 @@
-//! The databases of the end-to-end tests, as files of Debian's packages.
+//! The databases and other servers of tests and benchmarks, with their clients, as files of Debian's packages.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
 use crate::apt::Suite;
+use crate::cluster::{Config, containerd};
 use crate::layout::Layout;
+use crate::oci::{Files, Image, write_archive};
 use crate::ui::Step;
 
 /// Debian suite of the packages. It is always the same one, because their names contain versions.
@@ -14,15 +17,17 @@ const SUITE: &str = "bookworm";
 /// Package with the shell. It starts PostgreSQL, whose programs call it too, and runs the commands of tests.
 const SHELL: &str = "dash";
 /// User and group of the databases. PostgreSQL does not run as root, and its user must have a name.
-pub const USER: &str = "999:999";
+const USER: &str = "999:999";
 const PASSWD: &str = "database:x:999:999::/:/bin/sh\n";
 
 /// A database. Its data is in the volume at `/data`.
 pub struct Database {
     /// Its name, also that of the image.
     pub name: &'static str,
-    /// Package with the server.
-    server: &'static str,
+    /// Packages with the server and its clients.
+    packages: &'static [&'static str],
+    /// The server's port.
+    pub port: u16,
     /// Beginnings of the names of packages that the server and its clients need at run time.
     dependencies: &'static [&'static str],
     /// Those among them that are left out.
@@ -30,15 +35,16 @@ pub struct Database {
     /// Files that do not work without the optional packages.
     unusable: &'static [&'static str],
     /// Value of `PATH`.
-    pub path: &'static str,
+    path: &'static str,
     /// The command that starts it.
-    pub entrypoint: &'static [&'static str],
+    entrypoint: &'static [&'static str],
 }
 
 /// PostgreSQL, a download of 50 MiB.
 pub const POSTGRESQL: Database = Database {
     name: "postgresql",
-    server: "postgresql-15",
+    packages: &["postgresql-15"],
+    port: 5432,
     dependencies: &["postgresql-client-15", "lib", "zlib1g", "tzdata"],
     // For just-in-time compilation. They are as large as everything else.
     optional: &["libllvm", "libz3"],
@@ -47,22 +53,88 @@ pub const POSTGRESQL: Database = Database {
     entrypoint: &["/bin/sh", "-c", START_POSTGRESQL],
 };
 
-/// Creates a database if there is none, and serves it. The user `postgres` needs no password on the loopback interface.
+/// Creates a database if there is none, and serves it. The user `postgres` needs no password.
 const START_POSTGRESQL: &str = "set -e
 test -s /data/db/PG_VERSION || initdb --pgdata=/data/db --username=postgres --auth=trust --encoding=UTF8 --locale=C
+printf 'host all postgres all trust\\nhost all all all password\\n' > /data/db/pg_hba.conf
 exec postgres -D /data/db -c listen_addresses='*' -c unix_socket_directories=";
 
 /// Redis.
 pub const REDIS: Database = Database {
     name: "redis",
-    server: "redis-server",
+    packages: &["redis-server"],
+    port: 6379,
     dependencies: &["redis-tools", "lib"],
     optional: &[],
     unusable: &[],
     path: "/usr/bin:/bin",
     // Like PostgreSQL, it answers a write when the disk has it.
-    entrypoint: &["redis-server", "--dir", "/data", "--appendonly", "yes", "--appendfsync", "always"],
+    entrypoint: &[
+        "redis-server",
+        "--dir",
+        "/data",
+        "--appendonly",
+        "yes",
+        "--appendfsync",
+        "always",
+        "--protected-mode",
+        "no",
+    ],
 };
+
+/// MariaDB, without users.
+pub const MARIADB: Database = Database {
+    name: "mariadb",
+    packages: &["mariadb-server-core", "mariadb-client"],
+    port: 3306,
+    dependencies: &["mariadb-client-core", "lib", "zlib1g"],
+    optional: &["libconfig", "liblist"],
+    unusable: &[],
+    path: "/usr/sbin:/usr/bin:/bin",
+    entrypoint: &[
+        "mariadbd",
+        "--no-defaults",
+        "--datadir=/data",
+        "--tmpdir=/data",
+        "--socket=/data/socket",
+        "--skip-grant-tables",
+        "--skip-name-resolve",
+    ],
+};
+
+/// etcd, which serves gRPC.
+pub const ETCD: Database = Database {
+    name: "etcd",
+    packages: &["etcd-server", "etcd-client", "nghttp2-client"],
+    port: 2379,
+    dependencies: &["lib", "zlib1g"],
+    optional: &[],
+    unusable: &[],
+    path: "/usr/bin:/bin",
+    entrypoint: &[
+        "etcd",
+        "--data-dir=/data/etcd",
+        "--listen-client-urls=http://0.0.0.0:2379",
+        "--advertise-client-urls=http://etcd:2379",
+    ],
+};
+
+/// nginx with HTTP/2, and h2load. It answers `/fail` with 503.
+pub const NGINX: Database = Database {
+    name: "nginx",
+    packages: &["nginx", "nghttp2-client"],
+    port: 8080,
+    dependencies: &["lib", "zlib1g"],
+    optional: &[],
+    unusable: &[],
+    path: "/usr/sbin:/usr/bin:/bin",
+    entrypoint: &["/bin/sh", "-c", START_NGINX],
+};
+
+const START_NGINX: &str = "echo \"daemon off; pid /data/pid; events {} http { access_log off; keepalive_requests 100000000;
+$(for kind in client_body proxy fastcgi uwsgi scgi; do echo ${kind}_temp_path '/data;'; done)
+server { listen 8080 http2; location / { return 200 hunter2; } location /fail { return 503; } } }\" > /data/nginx.conf
+exec nginx -e stderr -c /data/nginx.conf";
 
 impl Database {
     /// The directory with its files; downloads them if they are missing.
@@ -83,15 +155,39 @@ impl Database {
         Ok(root)
     }
 
+    /// Imports its image on all nodes of a cluster; returns its reference.
+    ///
+    /// # Errors
+    /// When the packages cannot be downloaded or the image cannot be imported.
+    pub fn import(&self, layout: &Layout, config: &Config) -> Result<String> {
+        let (root, reference) =
+            (self.files(layout)?, format!("localhost/{}:{}", self.name, env!("CARGO_PKG_VERSION")));
+        let image = Image {
+            reference: &reference,
+            files: Files::Tree(&root),
+            entrypoint: self.entrypoint,
+            cmd: &[],
+            user: USER,
+            path: self.path,
+        };
+        let archives = [config.dir.join("database.tar")];
+        write_archive(&image, fs::File::create(&archives[0])?)?;
+        containerd::import(config, &archives)?;
+        fs::remove_file(&archives[0])?;
+        Ok(reference)
+    }
+
     /// Unpacks its packages into `root`.
     fn fetch(&self, layout: &Layout, root: &Path) -> Result<()> {
         let work = layout.tools().join("databases").join("packages");
         let _ = fs::remove_dir_all(&work);
         let tree = work.join("tree");
         let suite = Suite::open(&work.join("apt"), SUITE)?;
-        let mut packages = suite.closure(self.server, self.dependencies)?;
+        let closures = self.packages.iter().map(|package| suite.closure(package, self.dependencies));
+        let mut packages: BTreeSet<String> =
+            closures.collect::<Result<Vec<_>>>()?.into_iter().flatten().collect();
         packages.retain(|package| !self.optional.iter().any(|part| package.starts_with(part)));
-        packages.push(SHELL.to_owned());
+        packages.insert(SHELL.to_owned());
         for package in &packages {
             suite.unpack(package, &tree)?;
         }

@@ -334,7 +334,7 @@ mod tests {
     /// Beginnings of the names of tests that compare the machine before and after a cluster.
     const ALONE: &str = "containerd|down|dual_stack|networks|nodes|rotation|servers";
     /// Those of tests whose nodes are in network namespaces. The tests of the operator have such nodes, too.
-    const IN_NAMESPACES: &str = "beside_kubelet|bgp|cloud|csi|gateway|helm|isolation|kubectl|matrix|network_policy::policies|pools|pressure\
+    const IN_NAMESPACES: &str = "beside_kubelet|bgp|calls|cloud|csi|gateway|helm|isolation|kubectl|matrix|network_policy::policies|pools|pressure\
         |server_kill|services::load|services::rolling|soak|static_pods|trace|tutorial|volumes";
 
     #[test]
