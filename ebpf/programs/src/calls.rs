@@ -65,7 +65,11 @@ fn observe(ctx: &SkBuffContext, segment: &Segment, mut head: Head) {
     head.seq = u32::from_be(tcp.seq);
     if tcp.flags & SYN != 0 {
         if tcp.flags & ACK == 0 {
-            let new = Observed { origin: head.seq.wrapping_add(1), is_client: is_sent.into(), ..Observed::default() };
+            let new = Observed {
+                origin: head.seq.wrapping_add(1),
+                is_client: is_sent.into(),
+                ..Observed::default()
+            };
             let _ = OBSERVED.insert(&head.ends, &new, u64::from(BPF_ANY));
         }
         return;
