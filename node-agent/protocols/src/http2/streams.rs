@@ -62,11 +62,11 @@ impl Streams {
         }
         let may_be_grpc = fields.is_incomplete && fields.method.is_none_or(|method| method == "POST");
         let http = (fields.is_grpc != Some(true)).then(|| {
-            let path = fields.route().unwrap_or_else(|| UNKNOWN.into());
+            let path = fields.route.clone().unwrap_or_else(|| UNKNOWN.into());
             Operation { protocol: Protocol::Http2, verb: fields.method.unwrap_or(UNKNOWN), path: Some(path) }
         });
         let grpc = fields.is_grpc.unwrap_or(may_be_grpc).then(|| {
-            let path = fields.grpc_method();
+            let path = fields.grpc_method.clone();
             Operation { protocol: Protocol::Grpc, verb: if path.is_some() { "" } else { UNKNOWN }, path }
         });
         if self.open.len() >= MAX_STREAMS {
