@@ -43,6 +43,7 @@ mod command {
     pub(super) const SEND_DATA: u8 = 0x18;
     pub(super) const CLOSE: u8 = 0x19;
     pub(super) const FETCH: u8 = 0x1c;
+    pub(super) const RESET_STATEMENT: u8 = 0x1a;
     pub(super) const RESET: u8 = 0x1f;
     pub(super) const EXECUTE_MANY: u8 = 0xfa;
 }
@@ -188,7 +189,7 @@ impl Mysql {
             command::LIST_PROCESSES => Request::Query("SHOW"),
             command::PING => Request::Plain("PING"),
             command::USE => Request::Plain("USE"),
-            command::RESET => Request::Plain("RESET"),
+            command::RESET | command::RESET_STATEMENT => Request::Plain("RESET"),
             _ if command::REPLICATE.contains(&kind) => return Err(Stop::Unread(Unread::Unsupported)),
             _ => Request::Plain(OTHER_VERB),
         };

@@ -173,7 +173,13 @@ impl Postgresql {
                 // The tag names the verb of a statement that was prepared earlier.
                 let verb = if verb == UNKNOWN && kind == b'C' { sql::verb(body) } else { verb };
                 let (_, began) = self.waiting.pop()?;
-                self.waiting.finish(verb, began, Code::OK, out);
+                match self.waiting.first() {
+                    // Sync commits, which belongs to the last execution and may still fail.
+                    Some(Request::Sync { has_prepared: false }) => {
+                        self.waiting.replace_first(Request::Query(verb), began)?
+                    }
+                    _ => self.waiting.finish(verb, began, Code::OK, out),
+                }
             }
             (b'C' | b'I' | b's', None | Some(Request::Sync { .. })) => return Err(Stop::Lost),
             (b'E', first) => {
@@ -205,7 +211,7 @@ impl Postgresql {
     /// Ends the first request with the error that was received, or else with this code.
     fn finish_first(&mut self, otherwise: Code, out: &mut Findings) -> Result {
         let ((request, began), error) = (self.waiting.pop()?, self.error.take());
-        // Sync commits, and deferred constraints may fail then.
+        // A Sync that the client has sent later commits, and deferred constraints may fail then.
         if let Some(verb) = request.verb().or(error.map(|_| "COMMIT")) {
             self.waiting.finish(verb, began, error.unwrap_or(otherwise), out);
         }

@@ -27,8 +27,11 @@ pub(crate) fn route(target: &[u8], is_whole: bool) -> Arc<str> {
         // The last segment may go on.
         path = &path[..path.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
     }
-    let mut segments = path.split(|byte| *byte == b'/').filter(|segment| !segment.is_empty());
-    let mut route = String::new();
+    // Parameters follow a semicolon, as the sessions of Java's servers do.
+    let names =
+        path.split(|byte| *byte == b'/').filter_map(|segment| segment.split(|byte| *byte == b';').next());
+    let mut segments = names.filter(|segment| !segment.is_empty());
+    let mut route = String::with_capacity(64);
     for segment in segments.by_ref().take(MAX_SEGMENTS) {
         route.push('/');
         route.push_str(name(segment).unwrap_or(ID));
@@ -53,7 +56,7 @@ fn path_of(target: &[u8]) -> Option<&[u8]> {
 /// The text of a segment; `None` if it names a single thing, or is no plain text.
 fn name(segment: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(segment).ok()?;
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && !b"%\"\\".contains(&byte));
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && !b"%\"\\@=".contains(&byte));
     if !is_plain || text.len() > MAX_LENGTH {
         return None;
     }
@@ -82,6 +85,8 @@ mod tests {
             ("/names/J%C3%BCrgen", "/names/{id}"),
             ("//a///b/", "/a/b"),
             ("/a#b", "/a"),
+            ("/a;session=b/c", "/a/c"),
+            ("/users/bob@example.com/key=b", "/users/{id}/{id}"),
             ("/1/2/3/4/5/6/7/8", "/{id}/{id}/{id}/{id}/{id}/{id}/{id}/{id}"),
             ("/a/b/c/d/e/f/g/h/i", "/a/b/c/d/e/f/g/h/..."),
             ("http://example.com/a?b", "/a"),

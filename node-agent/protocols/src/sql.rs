@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::call::{OTHER_VERB, UNKNOWN};
 
 /// Bytes of a statement in which the verb is searched for. Comments may precede it.
-pub(crate) const KEPT: usize = 512;
+pub(crate) const KEPT: usize = 1024;
 /// The verb of logging in.
 pub(crate) const CONNECT: &str = "CONNECT";
 /// The verb of preparing a statement.
@@ -17,7 +17,7 @@ const VERBS: &[&str] = &[
     "SELECT", "UPDATE", "INSERT", "BEGIN", "COMMIT", "END", "DELETE", "WITH", "SET", "ROLLBACK", "START", "SHOW", "ALTER", "ANALYZE",
     "CALL", "CLOSE", "COPY", "CREATE", "DEALLOCATE", "DECLARE", "DESCRIBE", "DISCARD", "DO", "DROP", "EXECUTE", "EXPLAIN", "FETCH",
     "GRANT", "LISTEN", "LOAD", "LOCK", "MERGE", "NOTIFY", "PREPARE", "REFRESH", "RELEASE", "REPLACE", "RESET", "REVOKE", "SAVEPOINT",
-    "TRUNCATE", "UNLISTEN", "UNLOCK", "USE", "VACUUM", "VALUES",
+    "TABLE", "TRUNCATE", "UNLISTEN", "UNLOCK", "USE", "VACUUM", "VALUES",
 ];
 
 /// Maximum number of prepared statements of a connection.
@@ -29,6 +29,10 @@ pub(crate) fn verb(mut text: &[u8]) -> &'static str {
         text = match text {
             [b' ' | b'\t' | b'\r' | b'\n' | b'(', rest @ ..] => rest,
             [b'-', b'-', rest @ ..] | [b'#', rest @ ..] => after(rest, b"\n"),
+            // MySQL executes such a comment from the version on with which it begins.
+            [b'/', b'*', b'!', rest @ ..]
+            | [b'/', b'*', b'M', b'!', rest @ ..]
+            | [b'0'..=b'9', rest @ ..] => rest,
             [b'/', b'*', rest @ ..] => after(rest, b"*/"),
             _ => break,
         };
@@ -79,6 +83,7 @@ mod tests {
             ("\n (SELECT*FROM a) union (select 2)", "SELECT"),
             ("-- name: AddUser :one\nInsert into a", "INSERT"),
             ("/* select */ /**/delete from a", "DELETE"),
+            ("/*!40101 SET NAMES utf8 */", "SET"),
             ("/* select", "OTHER"),
             ("selection", "OTHER"),
             ("hunter2", "OTHER"),

@@ -77,6 +77,11 @@ impl<T: Copy + PartialEq> Waiting<T> {
         Ok(first)
     }
 
+    /// Puts a request that was removed in the place of the next one.
+    pub(crate) fn replace_first(&mut self, request: T, at: u64) -> Result {
+        self.pop().map(|_| self.runs.push_front(Run { request, at, count: 1 }))
+    }
+
     /// Removes the requests that will get no response.
     pub(crate) fn retain(&mut self, is_kept: impl Fn(T) -> bool) {
         self.runs.retain(|run| is_kept(run.request));

@@ -35,7 +35,11 @@ const PADDED: u8 = 0x08;
 const HAS_PRIORITY: u8 = 0x20;
 
 pub(crate) const RECOGNIZER: Recognizer = Recognizer {
-    begins: |side, start| side == Side::Client && start == *b"PRI * ",
+    // Many servers send their settings without waiting for the client.
+    begins: |side, start| match side {
+        Side::Client => start == *b"PRI * ",
+        Side::Server => matches!(start, [0, 0, length, SETTINGS, 0, 0] if length % 6 == 0),
+    },
     resumes: begins_with_frames,
     decoder: |resumed| Box::new(Http2::new(resumed.is_some())),
 };

@@ -1,11 +1,12 @@
-//! The protocols RESP2 and RESP3 of Redis. A call is a command, and lasts until its reply begins.
+//! The protocols RESP2 and RESP3 of Redis. A call is a command, and lasts until its reply begins. A transaction has failed if
+//! one of its commands has.
 
 mod words;
 
 use std::borrow::Cow;
 use std::mem;
 
-use crate::call::{Code, Findings, OTHER_VERB, Protocol, Unread};
+use crate::call::{Code, Findings, OTHER_VERB, Operation, Outcome, Protocol, UNKNOWN, Unread};
 use crate::decoder::{Decoder, Recognizer, Result, Side, Stop};
 use crate::frames::take;
 use crate::waiting::Waiting;
@@ -87,6 +88,8 @@ struct Redis {
     /// The last command, which is likely to be the next one.
     last: &'static str,
     is_resp3: bool,
+    /// The status of the reply that is being read.
+    code: Option<Code>,
     waiting: Waiting<&'static str>,
 }
 
@@ -99,20 +102,21 @@ impl Redis {
             word: None,
             last: OTHER_VERB,
             is_resp3: false,
+            code: None,
             waiting: Waiting::new(Protocol::Redis, resumed),
         }
     }
 
-    fn request(&mut self, line: &[u8], now: u64) -> Result {
+    fn request(&mut self, line: &[u8], out: &mut Findings) -> Result {
         if let Some(length) = self.word.take() {
-            return if line.len() == length { self.argument(line, now) } else { Err(Stop::Lost) };
+            return if line.len() == length { self.argument(line, out) } else { Err(Stop::Lost) };
         }
         match (self.client.values, line) {
             (0, []) => {}
             (0, [b'*', digits @ ..]) => {
                 (self.client.values, self.argument) = (count(digits)?.into(), Argument::Command)
             }
-            (0, inline) => self.command(first_word(inline), now)?,
+            (0, inline) => self.command(first_word(inline), out)?,
             (_, [b'$', digits @ ..]) => {
                 self.client.values -= 1;
                 match count(digits)? {
@@ -120,7 +124,7 @@ impl Redis {
                     length if length as usize <= KEPT - 2 => self.word = Some(length as usize),
                     length => {
                         self.client.skip(length);
-                        self.argument(b"", now)?;
+                        self.argument(b"", out)?;
                     }
                 }
             }
@@ -129,29 +133,37 @@ impl Redis {
         Ok(())
     }
 
-    fn argument(&mut self, word: &[u8], now: u64) -> Result {
+    fn argument(&mut self, word: &[u8], out: &mut Findings) -> Result {
         match mem::replace(&mut self.argument, Argument::Other) {
-            Argument::Command => self.command(word, now),
+            Argument::Command => self.command(word, out),
             // It turns replies off.
             _ if word.eq_ignore_ascii_case(b"REPLY") => Err(Stop::Unread(Unread::Unsupported)),
             _ => Ok(()),
         }
     }
 
-    fn command(&mut self, word: &[u8], now: u64) -> Result {
+    fn command(&mut self, word: &[u8], out: &mut Findings) -> Result {
         if !word.eq_ignore_ascii_case(self.last.as_bytes()) {
             self.last = words::command(word).unwrap_or(OTHER_VERB);
         }
         match self.last {
             "CLIENT" => self.argument = Argument::OfClient,
             // RESP3 marks what the server sends by itself, and confirms these commands in that way.
-            verb if verb.ends_with("SUBSCRIBE") && self.is_resp3 => return Ok(()),
+            verb if verb.ends_with("SUBSCRIBE") && self.is_resp3 => {
+                out.add(
+                    Operation { protocol: Protocol::Redis, verb, path: None },
+                    None,
+                    Code::Name(UNKNOWN),
+                    Outcome::Unknown,
+                );
+                return Ok(());
+            }
             verb if verb.ends_with("SUBSCRIBE") || matches!(verb, "MONITOR" | "PSYNC" | "SYNC") => {
                 return Err(Stop::Unread(Unread::Unsupported));
             }
             _ => {}
         }
-        self.waiting.push(self.last, now)
+        self.waiting.push(self.last, out.now)
     }
 
     fn response(&mut self, line: &[u8], out: &mut Findings) -> Result {
@@ -170,10 +182,14 @@ impl Redis {
         self.server.values =
             self.server.values.saturating_sub(u64::from(kind != b'|')).saturating_add(elements);
         if is_reply {
-            let code = match kind {
-                b'-' | b'!' => words::error(first_word(rest)).map_or(Code::OTHER, Code::Name),
-                _ => Code::OK,
-            };
+            self.code = Some(Code::OK);
+        }
+        if matches!(kind, b'-' | b'!') && self.code == Some(Code::OK) {
+            self.code = Some(words::error(first_word(rest)).map_or(Code::OTHER, Code::Name));
+        }
+        if let Some(code) =
+            self.code.take_if(|_| self.server.values == 0 || self.waiting.first() != Some("EXEC"))
+        {
             let (verb, began) = self.waiting.pop()?;
             self.waiting.finish(verb, began, code, out);
         }
@@ -185,7 +201,7 @@ impl Decoder for Redis {
     fn read(&mut self, side: Side, mut bytes: &[u8], out: &mut Findings) -> Result {
         if side == Side::Client {
             while let Some(line) = self.client.next(&mut bytes) {
-                self.request(&line, out.now)?;
+                self.request(&line, out)?;
             }
         } else {
             while let Some(line) = self.server.next(&mut bytes) {

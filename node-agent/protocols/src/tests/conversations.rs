@@ -67,8 +67,7 @@ fn postgresql() -> Conversation {
         "INSERT OK ok",
         "INSERT 23505 error",
         "DELETE aborted error",
-        "INSERT OK ok",
-        "COMMIT 23503 error",
+        "INSERT 23503 error",
         "COPY OK ok",
         "SELECT 57P01 error",
         "COMMIT closed error",
@@ -166,8 +165,9 @@ fn redis() -> Conversation {
         "GET OK ok",
         "OTHER ERR error",
         "OTHER other error",
-        "EXEC OK ok",
+        "EXEC ERR error",
         "HELLO OK ok",
+        "SUBSCRIBE unknown unknown",
         "HGETALL OK ok",
         "BLPOP closed error",
     ];
@@ -239,6 +239,8 @@ fn grpc() -> Conversation {
     let mut fields = |stream, flags, fields: &str| frame(1, flags, stream, &block(&mut server, fields));
     let begin = ":status=200 content-type=application/grpc";
     let mut turns = prefaces();
+    // The servers of grpc-go and grpcio begin.
+    turns.reverse();
     for stream in [1, 3] {
         turns.push((Client, ask(stream, "Get")));
         turns.push((
