@@ -7,7 +7,8 @@ use serde_json::Value as Json;
 /// `SEVERITY_NUMBER_INFO` and `SEVERITY_NUMBER_WARN`.
 const SEVERITIES: (i32, i32) = (9, 13);
 
-/// The record of a line. Its body is the kind of the event, and its attributes are the fields that are not empty, such as `client.pod`.
+/// The record of a line. Its body is the kind of the event, and its attributes are the fields that are not empty, such as
+/// `skep.client.pod`. The prefix keeps them apart from those of OpenTelemetry, such as `service.name`.
 pub(super) fn record(line: &[u8]) -> Option<LogRecord> {
     let Json::Object(mut fields) = serde_json::from_slice(line).ok()? else { return None };
     let time = fields.remove("at")?.as_str()?.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()?;
@@ -15,16 +16,20 @@ pub(super) fn record(line: &[u8]) -> Option<LogRecord> {
     let severity =
         if matches!(&*kind, "failed" | "dropped" | "omitted") { SEVERITIES.1 } else { SEVERITIES.0 };
     let mut attributes = Vec::new();
-    fields.into_iter().for_each(|(key, value)| flatten(&key, value, &mut attributes));
+    fields.into_iter().for_each(|(key, value)| flatten("skep", &key, value, &mut attributes));
     Some(LogRecord { time, severity, body: AnyValue { value: Some(Value::Text(kind)) }, attributes })
 }
 
-fn flatten(key: &str, value: Json, out: &mut Vec<Attribute>) {
+fn flatten(prefix: &str, name: &str, value: Json, out: &mut Vec<Attribute>) {
+    let mut key = format!("{prefix}.");
+    for letter in name.chars() {
+        key.extend(
+            letter.is_ascii_uppercase().then_some('_').into_iter().chain([letter.to_ascii_lowercase()]),
+        );
+    }
     let value = match value {
         Json::Object(fields) => {
-            return fields
-                .into_iter()
-                .for_each(|(name, value)| flatten(&format!("{key}.{name}"), value, out));
+            return fields.into_iter().for_each(|(name, value)| flatten(&key, &name, value, out));
         }
         Json::String(text) if !text.is_empty() => Value::Text(text),
         Json::Array(names) => {
@@ -35,7 +40,7 @@ fn flatten(key: &str, value: Json, out: &mut Vec<Attribute>) {
         }
         _ => return,
     };
-    out.push(Attribute::new(key, value));
+    out.push(Attribute::new(&key, value));
 }
 
 #[cfg(test)]
@@ -58,11 +63,11 @@ mod tests {
             (record.time, record.severity, record.body.as_text()),
             (1_000_002_000, SEVERITIES.1, Some("dropped"))
         );
-        let texts = [("client.pod", "web-0"), ("kind", "dropped"), ("policies", "a/b,a/c")]
+        let texts = [("skep.client.pod", "web-0"), ("skep.kind", "dropped"), ("skep.policies", "a/b,a/c")]
             .map(|(key, text)| Attribute::text(key, text));
         assert_eq!(
             record.attributes,
-            [&texts[..], &[Attribute::new("serverPort", Value::Integer(80))]].concat()
+            [&texts[..], &[Attribute::new("skep.server_port", Value::Integer(80))]].concat()
         );
     }
 }

@@ -344,7 +344,8 @@ impl Shared {
         let shared = self.clone();
         let report = tokio::task::spawn_blocking(move || {
             routes.iter_mut().for_each(|route| name(&mut route.http.server, &shared.names.lock()));
-            let report = TrafficReport { routes, ..shared.report(dns, max_age)? };
+            // The edges are read anew: their time is also that of the requests, from which clients compute rates.
+            let report = TrafficReport { routes, ..shared.report(dns, Duration::ZERO)? };
             serde_json::to_vec(&report).context("cannot encode the report")
         });
         let report = Bytes::from(report.await??);

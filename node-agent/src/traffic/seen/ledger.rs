@@ -87,6 +87,11 @@ impl Ledger {
         Self { since, until, omitted_at, connections, pods, change: Change::Times }
     }
 
+    /// The number of connections and pods.
+    pub(super) fn len(&self) -> usize {
+        self.connections.len() + self.pods.len()
+    }
+
     /// The DNS names in the records, for connections that are still open.
     pub(super) fn domains(&self) -> impl Iterator<Item = OutsideName> {
         let named = self.connections.values().filter(|seen| !seen.server.domain.is_empty());

@@ -21,14 +21,18 @@ use std::time::{Duration, Instant};
 const FILE: &str = "seen-connections.json";
 /// An edge is recorded again for this long after its last use, because its name may arrive later.
 const OVERLAP: Duration = Duration::from_secs(20);
+/// Maximum number of labels and of named ports that are kept of a pod.
+const MAX_OF_POD: usize = 64;
 
-/// The longest time for which a change is not written. Meanwhile the eBPF maps have the connections.
-const fn delay(change: Change) -> Duration {
-    Duration::from_secs(match change {
+/// The time for which a change is not written; meanwhile the eBPF maps have the connections. A large file is written so rarely that the
+/// disk gets about a kilobyte a second.
+fn delay(change: Change, records: usize) -> Duration {
+    let by_change = match change {
         Change::Connections => 0,
         Change::Details => 300,
         Change::Times => 3600,
-    })
+    };
+    Duration::from_secs(by_change.max(records.saturating_sub(50) as u64 / 3))
 }
 
 /// The records, and their file.
@@ -107,9 +111,15 @@ impl SeenRecords {
                 namespace: meta.namespace.to_string(),
                 name: meta.name.to_string(),
                 workload: workload(meta).to_owned(),
-                labels: meta.labels.clone(),
+                labels: meta
+                    .labels
+                    .iter()
+                    .take(MAX_OF_POD)
+                    .map(|(key, value)| (key.clone(), value.clone()))
+                    .collect(),
                 ports: named_ports(pod)
                     .iter()
+                    .take(MAX_OF_POD)
                     .map(|port| (port.name.clone(), port.protocol, port.port))
                     .collect(),
                 addresses,
@@ -134,7 +144,7 @@ impl SeenRecords {
 
     /// Returns the work that writes the file, if that is due. After its failure, call [`Self::mark_unsaved`].
     pub(super) fn save(&mut self) -> Option<impl FnOnce() -> anyhow::Result<()> + use<>> {
-        if self.written.elapsed() < delay(self.ledger.change) {
+        if self.written.elapsed() < delay(self.ledger.change, self.ledger.len()) {
             return None;
         }
         (self.written, self.ledger.change) = (Instant::now(), Change::Times);
