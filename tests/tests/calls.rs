@@ -99,6 +99,11 @@ fn policies_follow_from_what_was_seen(cluster: &TestCluster, servers: &Servers<'
         "{changed:?}"
     );
 
+    let misspelt =
+        cluster.shell(&format!("sed s/matchLabels/matchlabels/ {file} | kubectl skep policy check -f -"))?;
+    assert!(misspelt.code == Some(1) && misspelt.stdout.contains("matchlabels"), "{misspelt:?}");
+    assert_eq!(cluster.kubectl(&["get", "networkpolicies", "--output=name"])?, "");
+
     cluster.kubectl(&["apply", "--filename", &file])?;
     cluster.create("/api/v1/namespaces/default/pods", &objects::pod("stranger", &["sleep"], "Always"))?;
     cluster.wait_pod_ready("stranger")?;

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 use skep_object::decode::{Format, decode};
+use std::io::Read as _;
 use std::path::Path;
 
 /// The contents of files.
@@ -37,8 +38,8 @@ pub(crate) fn read(path: &Path, found: &mut Manifests) -> Result<()> {
         }
         return Ok(());
     }
-    let text =
-        if path == "-" { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) };
+    let bytes = if path == "-" { std::io::stdin().lock().bytes().collect() } else { std::fs::read(path) };
+    let text = skep_client::text::decode(&bytes.with_context(unreadable)?).map_err(anyhow::Error::msg);
     add_text(&text.with_context(unreadable)?, found).with_context(unreadable)
 }
 
@@ -59,8 +60,18 @@ pub(crate) fn add_text(text: &str, found: &mut Manifests) -> Result<()> {
 }
 
 fn add(mut tree: Value, found: &mut Manifests) {
-    match tree.get_mut("items").map(Value::take) {
-        Some(Value::Array(items)) => items.into_iter().for_each(|item| add(item, found)),
-        _ => found.objects.push(tree),
+    let Some(Value::Array(items)) = tree.get_mut("items").map(Value::take) else {
+        return found.objects.push(tree);
+    };
+    for mut item in items.into_iter().filter(Value::is_object) {
+        // The items of a list such as NetworkPolicyList need not repeat their kind.
+        if let Some(kind) = tree["kind"]
+            .as_str()
+            .and_then(|kind| kind.strip_suffix("List"))
+            .filter(|_| item["kind"].is_null())
+        {
+            (item["kind"], item["apiVersion"]) = (kind.into(), tree["apiVersion"].clone());
+        }
+        add(item, found);
     }
 }

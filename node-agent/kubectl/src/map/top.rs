@@ -28,6 +28,9 @@ pub(crate) struct Options {
     /// Show only this namespace; can be repeated. Default: all namespaces.
     #[arg(id = "namespace", short = 'n', long = "namespace", value_name = "NAME", value_parser = namespace)]
     namespaces: Vec<String>,
+    /// Show all namespaces, which is the default.
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
     /// The figure by which workloads are ordered.
     #[arg(long, value_name = "FIGURE", default_value = "requests")]
     sort_by: Order,
@@ -113,10 +116,14 @@ impl Table {
                 row.protocols.insert(protocol.clone());
             }
         }
-        let is_shown =
-            |row: &Row| options.namespaces.is_empty() || options.namespaces.contains(&row.namespace);
-        let mut workloads: Vec<Row> = rows.into_values().filter(is_shown).collect();
         let bytes = |row: &Row| row.sent_bytes + row.received_bytes;
+        let is_chosen = |row: &Row| {
+            options.all_namespaces
+                || options.namespaces.is_empty()
+                || options.namespaces.contains(&row.namespace)
+        };
+        let is_shown = |row: &Row| is_chosen(row) && (bytes(row) >= 0.5 || !row.protocols.is_empty());
+        let mut workloads: Vec<Row> = rows.into_values().filter(is_shown).collect();
         let figure = |row: &Row| match options.sort_by {
             Order::Requests => row.requests,
             Order::Errors => row.errors,
@@ -144,7 +151,9 @@ impl Table {
             .take(3)
             .map(|problem| fill("Warning: ", &printable_line(problem)) + "\n")
             .collect();
-        if self.workloads.iter().all(|row| row.protocols.is_empty()) {
+        if self.workloads.is_empty() {
+            notes += "No workload of these namespaces has traffic.\n";
+        } else if self.workloads.iter().all(|row| row.protocols.is_empty()) {
             let hint = "No workload counts its requests. Turn that on with `kubectl annotate namespace NAME skep.dev/request-metrics=true`";
             notes += &(fill("", hint) + "\n");
         }
@@ -296,7 +305,13 @@ mod tests {
         }
         Table::of(
             &traffic,
-            &Options { namespaces: Vec::new(), sort_by: Order::Requests, once: true, output: Output::Table },
+            &Options {
+                namespaces: Vec::new(),
+                all_namespaces: false,
+                sort_by: Order::Requests,
+                once: true,
+                output: Output::Table,
+            },
             0.0,
         )
     }

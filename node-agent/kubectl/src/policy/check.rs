@@ -21,9 +21,15 @@ pub(super) fn policies(objects: Vec<Value>, namespace: &str) -> Result<Cluster> 
         let is_global = match kind {
             ("NetworkPolicy", "networking.k8s.io/v1") => false,
             ("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2") => true,
-            (kind, version) if kind.ends_with("NetworkPolicy") => anyhow::bail!(
-                "Skep does not enforce the kind {kind:?} of {version:?}; remove it from the files"
-            ),
+            ("Ingress" | "IngressClass" | "IPAddress" | "ServiceCIDR", _) => continue,
+            (kind, version)
+                if kind.to_lowercase().contains("networkpolic")
+                    || version.starts_with("networking.k8s.io/") =>
+            {
+                anyhow::bail!(
+                    "Skep does not know the kind {kind:?} of {version:?}; use NetworkPolicy of networking.k8s.io/v1, or ClusterNetworkPolicy of policy.networking.k8s.io/v1alpha2"
+                )
+            }
             _ => continue,
         };
         ensure!(tree["metadata"]["name"].is_string(), "a policy has no metadata.name");
@@ -104,9 +110,34 @@ fn parties<'a>(end: &End<'a>, pod: Option<&'a Pod>) -> Vec<(Party<'a>, String)> 
     }
 }
 
+/// A note for each new policy that selects no pod, which is usually a mistake.
+fn without_pods(records: &Records, present: &Cluster, new: &Cluster) -> Vec<String> {
+    let pods: Vec<Pod> = records.pods().map(pod).collect();
+    let is_idle = |policies: Vec<_>, cluster_policies: Vec<_>| {
+        let alone = Verdicts::new(&Cluster {
+            policies,
+            cluster_policies,
+            namespaces: present.namespaces.clone(),
+            ..Cluster::default()
+        });
+        !pods.iter().any(|pod| alone.applies_to(pod))
+    };
+    let namespaced = new.policies.iter().filter(|&policy| is_idle(vec![policy.clone()], Vec::new()));
+    let idle = namespaced
+        .chain(new.cluster_policies.iter().filter(|&policy| is_idle(Vec::new(), vec![policy.clone()])));
+    idle.map(|policy| {
+        format!(
+            "The policy {} selects no pod that was seen; check its namespace and labels.",
+            policy.meta().key()
+        )
+    })
+    .collect()
+}
+
 impl Report {
     /// What the `new` policies would refuse, and the `present` ones do not.
     pub(super) fn of(records: &Records, present: &Cluster, new: Cluster) -> Self {
+        let idle = without_pods(records, present, &new);
         let policies = applied(&present.policies, new.policies);
         let after = Cluster {
             policies,
@@ -166,7 +197,7 @@ impl Report {
                 }
             }
         }
-        let notes = records.notes().into_iter().chain(notes).collect();
+        let notes = records.notes().into_iter().chain(idle).chain(notes).collect();
         Self {
             period: records.period(),
             checked: checked.len(),

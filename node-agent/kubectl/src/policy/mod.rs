@@ -15,7 +15,7 @@ use crate::{AT_ONCE, Output, agents, flows};
 use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
 use records::Records;
-use skep_client::{Client as _, Collection, HttpClient, ListOptions};
+use skep_client::{Client as _, Collection, HttpClient, ListOptions, Patch, WriteOptions};
 use skep_policy::Cluster;
 use std::io::{IsTerminal as _, stdout};
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub(crate) enum Action {
     ///
     /// Evaluates the policies in the files together with those of the cluster, as after `kubectl apply`, and changes nothing. Exits with
     /// code 1 if a connection would be refused, or a node does not answer. Requires permission to list nodes, namespaces and
-    /// networkpolicies, and to get nodes/traffic.
+    /// networkpolicies, and to get nodes/traffic. With permission to patch networkpolicies, a dry run finds invalid and misspelt fields.
     Check {
         /// File or directory with NetworkPolicies or ClusterNetworkPolicies, or - for standard input; can be repeated.
         #[arg(short, long = "filename", value_name = "PATH", required = true)]
@@ -47,8 +47,8 @@ pub(crate) enum Action {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Period {
-    /// Use only the connections of this time before now, such as 30m or 168h. Default: all records, which reach back 45 days at most.
-    #[arg(long, value_name = "TIME", value_parser = flows::history::seconds)]
+    /// Use only the connections of this time before now, such as 30m, 12h or 7d. Default: all records, which reach back 45 days at most.
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
     since: Option<u32>,
 }
 
@@ -74,6 +74,7 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
             files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
             let new = check::policies(found.objects, namespace)?;
             let (records, present) = (read_records(client, period).await?, read_policies(client).await?);
+            found.notes.extend(validate(client, &new).await?);
             let mut report = check::Report::of(&records, &present, new);
             report.notes.extend(found.notes);
             let text = if *output == Output::Json {
@@ -89,6 +90,58 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
             records.ensure_all_nodes()
         }
     }
+}
+
+/// Parses the value of `--since`, which may also be a number of days.
+fn seconds(text: &str) -> Result<u32, &'static str> {
+    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()?.checked_mul(86_400));
+    days.filter(|seconds| *seconds > 0)
+        .or_else(|| flows::history::seconds(text).ok())
+        .ok_or("expected a duration such as 30m, 12h or 7d")
+}
+
+fn network_policies() -> Collection {
+    Collection::of("networking.k8s.io", "v1", "networkpolicies")
+}
+
+fn cluster_policies() -> Collection {
+    Collection::of("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies")
+}
+
+/// Lets the API server check policies in a dry run. Returns a note for each that it cannot check.
+async fn validate(client: &HttpClient, new: &Cluster) -> Result<Vec<String>> {
+    let options = WriteOptions { dry_run: true, field_manager: Some(crate::AGENT.to_owned()), force: true };
+    let mut notes = Vec::new();
+    for (collection, policies) in
+        [(network_policies(), &new.policies), (cluster_policies(), &new.cluster_policies)]
+    {
+        for policy in policies {
+            let (meta, mut tree) = (policy.meta(), policy.value());
+            // Files of `kubectl get` have those of another cluster or time.
+            for field in ["resourceVersion", "uid", "managedFields"] {
+                tree["metadata"].as_object_mut().and_then(|metadata| metadata.remove(field));
+            }
+            match client
+                .patch(&collection.item(&meta.namespace, &meta.name), &Patch::Apply(tree), &options)
+                .await
+            {
+                Ok(_) => {}
+                Err(status) if matches!(status.code, 403 | 404) => {
+                    notes.push(format!(
+                        "The fields of the policy {} were not validated: {}.",
+                        meta.key(),
+                        status.message
+                    ));
+                }
+                Err(status) => bail!(
+                    "the API server would refuse the policy {}: {}",
+                    meta.key(),
+                    printable_line(&status.message)
+                ),
+            }
+        }
+    }
+    Ok(notes)
 }
 
 fn warn(notes: &[String]) {
@@ -118,15 +171,9 @@ async fn read_policies(client: &HttpClient) -> Result<Cluster> {
     };
     let namespaces = list(Collection::core("namespaces")).await.map_err(needed)?;
     Ok(Cluster {
-        policies: list(Collection::of("networking.k8s.io", "v1", "networkpolicies")).await.map_err(needed)?,
+        policies: list(network_policies()).await.map_err(needed)?,
         // RBAC refuses the list whether or not the kind is installed, and few may read it.
-        cluster_policies: match list(Collection::of(
-            "policy.networking.k8s.io",
-            "v1alpha2",
-            "clusternetworkpolicies",
-        ))
-        .await
-        {
+        cluster_policies: match list(cluster_policies()).await {
             Err(status) if status.code == 403 => {
                 warn(&["You may not list ClusterNetworkPolicies, so those of the cluster are left out."
                     .to_owned()]);

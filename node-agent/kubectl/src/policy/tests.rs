@@ -251,3 +251,23 @@ fn selectors_have_the_fewest_labels_that_last() {
     assert_eq!(of("worker"), r#"{"app.kubernetes.io/name": "argo"} ["server"]"#);
     assert_eq!(of("migrate"), r#"{"batch.kubernetes.io/job-name": "migrate"} []"#);
 }
+
+#[test]
+fn no_policy_of_a_file_is_passed_over() {
+    let list = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicyList, items: [{metadata: {name: a}, spec: {podSelector: {matchLabels: {app: bd}}}}]}";
+    let notes = Report::of(&records(shop(|_| Vec::new())), &Cluster::default(), read(list)).notes;
+    assert!(notes[0].starts_with("The policy shop/a selects no pod"), "{notes:?}");
+    for (version, kind) in [
+        ("networking.k8s.io/v1", "NetworkPolciy"),
+        ("extensions/v1beta1", "NetworkPolicy"),
+        ("cilium.io/v2", "CiliumNetworkPolicy"),
+    ] {
+        let error =
+            policies(vec![serde_json::json!({"apiVersion": version, "kind": kind})], "shop").unwrap_err();
+        assert!(error.to_string().contains(kind), "{error}");
+    }
+    assert_eq!(
+        ["7d", "90m", "0d", "99999999d"].map(|text| super::seconds(text).ok()),
+        [Some(604_800), Some(5400), None, None]
+    );
+}
