@@ -43,14 +43,19 @@ impl Lab {
         self.create("/apis/apps/v1/namespaces/default/deployments", &deployment).map(drop)
     }
 
-    /// Lets all programs work: Argo CD applies a commit, Prometheus scrapes it, and pgbench changes rows.
-    fn work(&self, servers: &Servers<'_>, round: u32) -> Result<()> {
+    /// Lets Argo CD apply a commit.
+    fn sync(&self, round: u32) -> Result<()> {
         self.commit(&[&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "web"}, "data": {"round": round.to_string()}})])?;
         let synced = self
             .shows("--namespace=apps get configmap web --output=jsonpath={.data.round}", &round.to_string());
         synced.with_context(|| {
             format!("{:?}\n{:?}", self.run(APPLICATION), self.run("logs --tail=10 deployment/argocd"))
-        })?;
+        })
+    }
+
+    /// Lets all programs work: Argo CD applies a commit, Prometheus scrapes it, and pgbench changes rows.
+    fn work(&self, servers: &Servers<'_>, round: u32) -> Result<()> {
+        self.sync(round)?;
         self.has_data(["sum(min_over_time(up[10s])) == 2"])?;
         servers
             .run(
@@ -97,6 +102,8 @@ fn suggested_policies_let_real_programs_work_and_keep_a_stranger_out() -> Result
     lab.work(&servers, 2)?;
     let drops = || succeeds(&lab, "kubectl skep flows --since 1h --drops --json");
     assert_eq!(servers.metrics()?.sum("skep_pod_drop_packets_total", "reason=policy"), 0, "{}", drops()?);
+    map_has_protocols_errors_and_a_refusal(&mut lab, &servers)?;
+
     // New pods have other names and addresses, and open new connections. Packets to the former ones are dropped.
     lab.run("rollout restart deployment/repo-server deployment/argocd")?;
     for name in ["repo-server", "argocd"] {
@@ -121,17 +128,30 @@ fn suggested_policies_let_real_programs_work_and_keep_a_stranger_out() -> Result
             .is_err()
         );
         assert!(
-            servers.metrics()?.sum("skep_pod_drop_packets_total", &format!("reason=policy direction=receive pod={name}")) > 0,
+            servers
+                .metrics()?
+                .sum("skep_pod_drop_packets_total", &format!("reason=policy direction=receive pod={name}"))
+                > 0,
             "{app}"
         );
     }
+    Ok(())
+}
 
-    servers.run(&POSTGRESQL, "PGOPTIONS='-c default_transaction_isolation=serializable' PGUSER=postgres pgbench -h postgresql -c 4 -R 40 -T 90 > log 2>&1 &")?;
-    let words = "load postgresql.default:5432 --requests 1000 --concurrency 1 --rate 1 --timeout-ms 500";
+/// The picture of the README.
+fn map_has_protocols_errors_and_a_refusal(lab: &mut Lab, servers: &Servers<'_>) -> Result<()> {
+    let line = "PGOPTIONS='-c default_transaction_isolation=serializable' PGUSER=postgres pgbench -h postgresql -c 4 -R 40 -T 600 > log 2>&1 & echo $! > pid";
+    servers.run(&POSTGRESQL, line)?;
+    let words = "load redis.default:6379 --requests 1000 --concurrency 1 --rate 1 --timeout-ms 500";
     lab.create(
         "/api/v1/namespaces/apps/pods",
         &objects::pod("report", &words.split(' ').collect::<Vec<_>>(), "Always"),
     )?;
-    lab.open_map("calls", &["gRPC", "Redis", "PostgreSQL", "% errors", "refused by default/postgresql-seen"])
-        .map(drop)
+    let mut browser =
+        lab.open_map("calls", &["gRPC", "Redis", "PostgreSQL", "% errors", "refused by default/redis-seen"])?;
+    // Rates are averages over some seconds.
+    (10..14).try_for_each(|round| lab.sync(round))?;
+    browser.save_screenshots(&lab.layout.root.join("target/screenshots"), "calls")?;
+    lab.run("--namespace=apps delete pod report")?;
+    servers.run(&POSTGRESQL, "read pid < pid; kill $pid").map(drop)
 }

@@ -174,6 +174,8 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
         let step = Step::begin(format!("measuring {name}"));
         let mut found = node.cost(part)?;
         found.extend(node.full_load(part, context.selection.rounds.unwrap_or(ROUNDS), &step)?);
+        // Its readiness probes would run the programs during the next part.
+        node.set_counted(part, false)?;
         figures.extend(
             found.into_iter().map(|figure| Figure { name: format!("{name}: {}", figure.name), ..figure }),
         );
