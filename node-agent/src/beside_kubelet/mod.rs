@@ -16,7 +16,7 @@ use crate::role::{DaemonSet, Role};
 use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
 use crate::trace::Tracer;
-use crate::{bgp, policies, qdiscs, routes, tasks};
+use crate::{bgp, policies, qdiscs, routes, tasks, traffic};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
 use skep_dataplane::{Forwarding, SocketScope};
@@ -208,8 +208,10 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
     let (bpffs, cluster, node) = (&flags.bpffs, &flags.cluster_name, &flags.node_name);
     failures.extend(skep_dataplane::remove_all(bpffs, cluster, node).err().map(|error| error.to_string()));
     failures.extend(qdiscs::remove_empty().await.err().map(|error| format!("cannot remove qdiscs: {error}")));
-    for name in [skep_client::servers::FILE, policies::DOMAIN_FILE] {
-        let _ = std::fs::remove_file(flags.data_dir.join(name));
+    for name in [skep_client::servers::FILE, policies::DOMAIN_FILE, traffic::SEEN_FILE] {
+        let file = flags.data_dir.join(name);
+        let _ = std::fs::remove_file(skep_base::file::unfinished(&file));
+        let _ = std::fs::remove_file(file);
     }
     // Other programs may have files there.
     let _ = std::fs::remove_dir(&flags.data_dir);

@@ -41,6 +41,7 @@ use names::Names;
 pub(crate) use names::workload;
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
+pub(crate) use seen::FILE as SEEN_FILE;
 use seen::SeenRecords;
 use skep_client::Informer;
 use skep_client::PodCidrs;

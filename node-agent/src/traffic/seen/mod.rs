@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Name of the file in the agent's data directory.
-const FILE: &str = "seen-connections.json";
+pub(crate) const FILE: &str = "seen-connections.json";
 /// An edge is recorded again for this long after its last use, because its name may arrive later.
 const OVERLAP: Duration = Duration::from_secs(20);
 /// Maximum number of labels and of named ports that are kept of a pod.
