@@ -19,6 +19,7 @@ use skep_images::load::Outcome;
 use xtask::api::Api;
 use xtask::cluster::program::{DNS, await_process, cgroup_root, on_node, process_name};
 use xtask::cluster::{Config, Node};
+use xtask::gate::databases::REDIS;
 use xtask::kubernetes::search_path;
 use xtask::layout::Layout;
 use xtask::proc::{Process, daemon};
@@ -244,6 +245,29 @@ impl<'a> KubeletNode<'a> {
         }});
         cluster.api.merge(&format!("/api/v1/namespaces/default/pods/{name}/status"), &status)?.success()?;
         Ok(ip)
+    }
+
+    /// Starts Redis in the network namespace of a pod, and in the cgroup that a kubelet makes for the pod.
+    ///
+    /// # Errors
+    /// When there is no such pod, or the server cannot be started.
+    pub fn start_redis(&mut self, name: &str) -> Result<()> {
+        let cluster = self.cluster;
+        let pod = cluster.read(&format!("/api/v1/namespaces/default/pods/{name}"));
+        let root = cgroup_root(&cluster.config, cluster.node(self.number)?)?.context("no cgroup v2")?;
+        let cgroup =
+            root.join(format!("kubepods/pod{}", pod["metadata"]["uid"].as_str().context("no such pod")?));
+        fs::create_dir_all(&cgroup)?;
+        let namespace = self.pods.iter().find(|(pod, ..)| pod == name).context("no such pod")?.1.clone();
+        let line = r#"echo $$ > "$0/cgroup.procs" && exec nsenter --net="$1" --root="$2" /usr/bin/redis-server --protected-mode no --save ''"#;
+        let mut server = command("sh");
+        server.args(["-c", line]).args([&cgroup, &namespace, &REDIS.files(&cluster.layout)?]);
+        self.pods.push((
+            name.to_owned(),
+            namespace,
+            server.stdin(Stdio::null()).stdout(Stdio::null()).spawn()?,
+        ));
+        Ok(())
     }
 
     /// The demo program in the network namespace and root directory of a pod, and in the node's cgroup.

@@ -1,7 +1,7 @@
 //! The agent beside a kubelet: as network of the pods with Services, and with Services alone beside another CNI plugin.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::thread;
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use skep_tests::connectivity::{Server, demo_on, node_reaches, on};
 use skep_tests::kube_proxy::{KubeProxy, Mode};
 use skep_tests::kubelet::{KubeletNode, RELEASE, chart};
 use skep_tests::{LoadClient, TestCluster, objects};
+use xtask::calls::{ANNOTATION, Metrics};
+use xtask::gate::databases::REDIS;
 
 /// Number of times that the agent is killed under load.
 const KILLS: (usize, usize) = (4, 40);
@@ -159,6 +161,23 @@ fn other_plugin(cluster: &TestCluster) -> Result<Value> {
     }))
 }
 
+/// Turns counting on for the pod `web` at this address, and calls Redis there from the node.
+fn calls_are_counted(cluster: &TestCluster, node: &mut KubeletNode<'_>, ip: IpAddr) -> Result<()> {
+    node.start_redis("web")?;
+    cluster.kubectl(&["annotate", "pod", "web", &format!("{ANNOTATION}=true")])?;
+    let client = format!("{} /usr/bin/redis-cli -h {ip}", REDIS.files(&cluster.layout)?.display());
+    let count = |labels| {
+        Metrics(demo_on(cluster, 2, "get 127.0.0.1:10246 /metrics").unwrap_or_default())
+            .sum("skep_calls_total", labels)
+    };
+    cluster.wait("the first call", || {
+        on(cluster, 2, "chroot", &format!("{client} ping")).is_ok() && count("method=PING") > 0
+    })?;
+    on(cluster, 2, "chroot", &format!("{client} -r 20 get a"))?;
+    assert_eq!(count("workload=web method=GET"), 20);
+    Ok(())
+}
+
 #[test]
 fn services_work_beside_another_cni_plugin() -> Result<()> {
     let cluster = TestCluster::start_nodes(2)?;
@@ -177,6 +196,7 @@ fn services_work_beside_another_cni_plugin() -> Result<()> {
     let outcome = node.load_from_pod("web", &[&other_service.to_string(), "--requests", "30"])?;
     assert_eq!((outcome.failed, outcome.responses()), (0, 30), "{outcome:?}");
     find_by_name(&node, &other.name, other_service)?;
+    calls_are_counted(&cluster, &mut node, ip)?;
 
     // Requests go on while another agent replaces a killed one.
     let plan = ["--requests", "50", "--rate", "50"];
