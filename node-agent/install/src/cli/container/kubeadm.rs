@@ -43,10 +43,7 @@ pub(super) fn run(paths: &Paths, arguments: &[String]) -> Result<()> {
         Some("join") => true,
         _ => bail!("this image has kubeadm only for `kind create cluster`: use `skep --help`"),
     };
-    let mut keys = read(&text::read(&paths.at("/kind/kubeadm.conf"))?, joins)?;
-    // As with kubeadm. kind removes the taint from the only node, and fails if it is missing.
-    let taints = if joins { json!([]) } else { json!([{"key": CONTROL_PLANE, "effect": "NoSchedule"}]) };
-    keys.entry(TAINTS.to_owned()).or_insert(taints);
+    let keys = read(&text::read(&paths.at("/kind/kubeadm.conf"))?, joins)?;
     let mut flags = settings(&keys).context("kind's configuration")?;
     containerd_patches(paths, &mut flags)?;
     let get = |key: &str| keys.get(key).with_context(|| format!("kind's configuration lacks {key}"));
@@ -77,6 +74,9 @@ fn read(text: &str, joins: bool) -> Result<Keys> {
             _ => flatten(&format!("{kind}."), document, &mut keys),
         }
     }
+    // As with kubeadm. kind removes the taint from the only node, and fails if it is missing.
+    let taints = if joins { json!([]) } else { json!([{"key": CONTROL_PLANE, "effect": "NoSchedule"}]) };
+    keys.entry(TAINTS.to_owned()).or_insert(taints);
     Ok(keys)
 }
 
@@ -234,6 +234,7 @@ mod tests {
     fn translated(cluster: &str, kubelet: &str) -> Result<String, String> {
         let text = format!(
             "{{kind: ClusterConfiguration, clusterName: a, {cluster}}}\n---\n{{kind: KubeletConfiguration, {kubelet}}}\n---\n\
+             {{kind: InitConfiguration, nodeRegistration: {{taints: []}}}}\n---\n\
              {{kind: JoinConfiguration, nodeRegistration: {{name: other}}}}\n"
         );
         let settings = settings(&read(&text, false).unwrap());
