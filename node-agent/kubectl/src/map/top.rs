@@ -205,7 +205,7 @@ fn shortened(text: &str, width: usize) -> String {
         .collect()
 }
 
-/// A number with at most three digits, in the fitting one of units that are a thousand times larger each.
+/// Formats a number with at most three digits and a unit. Each unit is a thousand times the previous one.
 fn scaled<const N: usize>(mut value: f64, units: [&str; N]) -> String {
     let mut unit = 0;
     while value >= 999.5 && unit + 1 < N {

@@ -117,7 +117,7 @@ async fn validate(client: &HttpClient, new: &Cluster) -> Result<Vec<String>> {
     {
         for policy in policies {
             let (meta, mut tree) = (policy.meta(), policy.value());
-            // Files of `kubectl get` have those of another cluster or time.
+            // The output of `kubectl get` has these fields, and their values may be outdated or from another cluster.
             for field in ["resourceVersion", "uid", "managedFields"] {
                 tree["metadata"].as_object_mut().and_then(|metadata| metadata.remove(field));
             }

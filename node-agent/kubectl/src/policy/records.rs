@@ -13,7 +13,7 @@ const TOLERANCE: i64 = 60;
 /// Records of fewer seconds than this lack the connections of daily jobs.
 const SHORT: i64 = 86_400;
 
-/// What the records never have.
+/// The kinds of traffic that are never recorded.
 pub(super) const NEVER_SEEN: &str = "Not recorded: UDP without a Service, SCTP, ICMP, and connections that are older than Skep on their node.";
 
 /// A side of a connection.
@@ -64,7 +64,7 @@ pub(super) struct Link<'a> {
 }
 
 impl Link<'_> {
-    /// Why nothing can be said about it, if that is so.
+    /// A note for the user if the labels of its client or server are not known.
     pub(super) fn gap(&self) -> Option<String> {
         let is_unknown = [&self.client, &self.server].into_iter().any(|end| matches!(end, End::Unknown(_)));
         let Link { client, server, port, protocol, .. } = self;
