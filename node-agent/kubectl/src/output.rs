@@ -65,6 +65,11 @@ pub(crate) fn fill(before: &str, text: &str) -> String {
     wrapped
 }
 
+/// A warning for the terminal, wrapped and without control characters.
+pub(crate) fn warning(text: &str) -> String {
+    fill("Warning: ", &printable_line(text))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::graph::joined;
 use super::traffic::Traffic;
 use super::vertex::Vertex;
-use crate::output::{self, WIDTH, fill, printable_line};
+use crate::output::{self, WIDTH, fill, printable_line, warning};
 use crate::trace::namespace;
 use crate::{Output, agents, pods};
 use anyhow::{Result, ensure};
@@ -145,12 +145,7 @@ impl Table {
 
     /// At most this many lines of this width.
     fn text(&self, (height, width): (usize, usize)) -> String {
-        let mut notes: String = self
-            .problems
-            .iter()
-            .take(3)
-            .map(|problem| fill("Warning: ", &printable_line(problem)) + "\n")
-            .collect();
+        let mut notes: String = self.problems.iter().take(3).map(|problem| warning(problem) + "\n").collect();
         if self.workloads.is_empty() {
             notes += "No workload of these namespaces has traffic.\n";
         } else if self.workloads.iter().all(|row| row.protocols.is_empty()) {

@@ -1,7 +1,7 @@
 //! Finds the seen connections that new policies would refuse. Pure.
 
 use super::records::{End, Link, NEVER_SEEN, Records, time};
-use crate::output::{fill, printable_line};
+use crate::output::{fill, printable_line, warning};
 use anyhow::{Context as _, Result, ensure};
 use serde::Serialize;
 use serde_json::Value;
@@ -134,6 +134,19 @@ fn without_pods(records: &Records, present: &Cluster, new: &Cluster) -> Vec<Stri
     .collect()
 }
 
+/// The direction in which policies refuse a connection to this server, and their names.
+fn refusal<'a>(
+    verdicts: &'a Verdicts,
+    connection: &Connection<'_>,
+    server: &End<'_>,
+) -> Option<(&'static str, Vec<&'a str>)> {
+    if let Some(policies) = verdicts.egress(connection) {
+        return Some(("egress", policies));
+    }
+    // The DNS servers are not pods, so no policy isolates them.
+    verdicts.ingress(connection).filter(|_| *server != End::Dns).map(|policies| ("ingress", policies))
+}
+
 impl Report {
     /// What the `new` policies would refuse, and the `present` ones do not.
     pub(super) fn of(records: &Records, present: &Cluster, new: Cluster) -> Self {
@@ -165,17 +178,7 @@ impl Report {
                     let connection = Connection { client: from, server: *to, protocol: number, port: *port };
                     let key = (client.clone(), name.clone(), *port, *protocol);
                     checked.insert(key.clone());
-                    // The DNS servers are no pods, so nothing isolates them.
-                    let refusal = |verdicts: &Verdicts| {
-                        let ingress = || {
-                            Some(("ingress", verdicts.ingress(&connection).filter(|_| *server != End::Dns)?))
-                        };
-                        let (direction, policies) = verdicts
-                            .egress(&connection)
-                            .map(|policies| ("egress", policies))
-                            .or_else(ingress)?;
-                        Some((direction, policies.into_iter().map(str::to_owned).collect::<Vec<_>>()))
-                    };
+                    let refusal = |verdicts| refusal(verdicts, &connection, server);
                     if let Some((direction, policies)) =
                         refusal(&after).filter(|_| refusal(&before).is_none())
                     {
@@ -189,7 +192,7 @@ impl Report {
                                 port: *port,
                                 protocol,
                                 direction,
-                                policies,
+                                policies: policies.into_iter().map(str::to_owned).collect(),
                                 last_seen: time(*last),
                             },
                         );
@@ -231,10 +234,6 @@ impl Report {
             self.period
         );
         text += &format!("{}\n{}\n", fill("", &summary), fill("", NEVER_SEEN));
-        text + &self
-            .notes
-            .iter()
-            .map(|note| fill("Warning: ", &printable_line(note)) + "\n")
-            .collect::<String>()
+        text + &self.notes.iter().map(|note| warning(note) + "\n").collect::<String>()
     }
 }

@@ -10,7 +10,7 @@ mod suggest;
 mod tests;
 
 use crate::manifests::{self, Manifests};
-use crate::output::{self, fill, printable_line};
+use crate::output::{self, printable_line, warning};
 use crate::{AT_ONCE, Output, agents, flows};
 use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
@@ -145,7 +145,7 @@ async fn validate(client: &HttpClient, new: &Cluster) -> Result<Vec<String>> {
 }
 
 fn warn(notes: &[String]) {
-    notes.iter().for_each(|note| eprintln!("{}", fill("Warning: ", &printable_line(note))));
+    notes.iter().for_each(|note| eprintln!("{}", warning(note)));
 }
 
 async fn read_records(client: &HttpClient, period: &Period) -> Result<Records> {
