@@ -155,14 +155,14 @@ fn nodes_are_isolated(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-/// eBPF routes until a node gets a rule for forwarded packets. Open connections survive the change.
+/// eBPF routes until a node gets a rule for packets between pods. Open connections survive the change.
 fn new_rules_of_a_host_apply_to_pods(cluster: &TestCluster, client: &Server, server: &Server) -> Result<()> {
     let status = format!("/api/v1/nodes/{}/proxy/skep/status", cluster.node(server.node)?.name);
     let await_routing = |ebpf: bool, reason: &str| {
         cluster
             .wait(reason, || cluster.read(&status)["hostRouting"] == json!({"ebpf": ebpf, "reason": reason}))
     };
-    await_routing(true, "the host has no rules for forwarded packets")?;
+    await_routing(true, "no rule of the host applies to packets of pods")?;
     let target = server.targets().next().context("an address")?;
     let open = client.connect(cluster, target)?;
     open.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -174,8 +174,14 @@ fn new_rules_of_a_host_apply_to_pods(cluster: &TestCluster, client: &Server, ser
 
     let nft = |words: &str| on(cluster, server.node, "nft", words);
     nft("add table inet own { chain pods { type filter hook forward priority 0; }; }")?;
+    nft("add rule inet own pods ip saddr 203.0.113.9 drop")?;
+    await_routing(
+        true,
+        "only between pods: rule 2 `drop`, chain pods of table inet own may apply to their other packets",
+    )?;
+    assert_eq!(ask()?, client.ips[0].to_string());
     nft("add rule inet own pods tcp dport 8080 tcp flags == syn reject")?;
-    await_routing(false, "chain pods of table inet own may apply to packets of pods")?;
+    await_routing(false, "rule 3 `reject`, chain pods of table inet own may apply to packets of pods")?;
     let new = client.connect(cluster, target);
     assert!(new.as_ref().is_err_and(|error| error.to_string().contains("refused")), "{new:?}");
     assert_eq!(ask()?, client.ips[0].to_string());

@@ -87,6 +87,8 @@ pub mod flags {
     pub const HOST_ROUTING: u32 = 4096;
     /// `POOL_ADDRESSES` has entries.
     pub const POOL_ADDRESSES: u32 = 8192;
+    /// As [`HOST_ROUTING`], but only for packets between pods: rules of the host may apply to others.
+    pub const ROUTING_BETWEEN_PODS: u32 = 16_384;
     /// The tunnel is a WireGuard interface, and the only way to pods of other nodes: uplinks drop packets from and to them.
     pub const ENCRYPTED: u32 = 32_768;
     /// The bits with [`super::Config::tunnel_port`].

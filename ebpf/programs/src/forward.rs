@@ -1,12 +1,13 @@
 //! Host routing: packets of pods go from one interface to the next without the kernel's IP forwarding and its netfilter hooks. The
-//! agent selects one of two modes, or neither:
+//! agent selects one of three modes, or none:
 //!
 //! - [`flags::HOST_ROUTING`], where no rule of the host applies to such packets. The programs forward what the kernel would
 //!   forward unchanged, and leave all other packets to it: fragments, IP options, and sources that it may refuse.
+//! - [`flags::ROUTING_BETWEEN_PODS`]: the same, only for packets whose source and destination are pods.
 //! - [`flags::BYPASS_FORWARD`], where the FORWARD hook would drop them, as with Docker, ufw and firewalld. The programs forward
 //!   all packets but those of strangers to a pod's address, and replies to those that the kernel has handled ([`crate::stack`]).
 //!
-//! In both modes the kernel gets the packets that need an ICMP error: those with an expired TTL, and those that exceed the MTU.
+//! In all modes the kernel gets the packets that need an ICMP error: those with an expired TTL, and those that exceed the MTU.
 
 use core::ptr::{from_ref, null_mut};
 
@@ -84,7 +85,7 @@ fn route<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Op
         !stack::is_needed(packet)
     } else {
         // No fragment, because conntrack needs all of them or none.
-        config.flags & flags::HOST_ROUTING != 0
+        is_free_of_rules::<F>(config, packet)
             && skb::is_for_host(ctx)
             && F::is_unicast_host(&packet.tuple.src)
             && packet.l4 == packet.l3 + F::HEADER_LEN
@@ -92,6 +93,14 @@ fn route<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Op
             && !F::has_extensions(packet)
     };
     if may_forward { route_cache::find::<F>(ctx, config, packet) } else { None }
+}
+
+#[inline(always)]
+fn is_free_of_rules<F: Family>(config: &Config, packet: &Packet) -> bool {
+    config.flags & flags::HOST_ROUTING != 0
+        || config.flags & flags::ROUTING_BETWEEN_PODS != 0
+            && F::is_pod(config, &packet.tuple.src)
+            && F::is_pod(config, &packet.tuple.dst)
 }
 
 /// Returns 1 if a packet to a pod has no [`route`] only because the kernel would fragment it, after the FORWARD hook. It is passed on

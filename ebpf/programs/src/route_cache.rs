@@ -38,8 +38,8 @@ pub(crate) struct Entry {
 #[map]
 static ROUTES: PerCpuArray<Entry> = PerCpuArray::with_max_entries(1 << BITS, 0);
 
-/// The answer for a packet. `None` if the kernel has to handle it, because it is malformed, exceeds the MTU or, with
-/// [`flags::HOST_ROUTING`], because of its source.
+/// The answer for a packet. `None` if the kernel has to handle it, because it is malformed, exceeds the MTU or, without
+/// [`flags::BYPASS_FORWARD`], because of its source.
 #[inline(always)]
 pub(crate) fn find<F: Family>(
     ctx: &TcContext,
@@ -80,7 +80,7 @@ fn look_up(ctx: &TcContext, config: &Config, entry: &mut Entry) -> u32 {
     let (tuple, len) = (&entry.tuple, entry.len);
     let (input, Some(tunnel)) = (skb::ifindex(ctx), TUNNEL.get(0)) else { return 0 };
     let mut route = Route::from(input);
-    if config.flags & flags::HOST_ROUTING != 0 {
+    if config.flags & flags::BYPASS_FORWARD == 0 {
         // The strictest form of `rp_filter`: the route to the source leads out of the interface on which the packet has arrived.
         let back = match route.lookup_source(ctx.as_ptr(), tuple) {
             0 | Route::NO_NEIGHBOR => route.ifindex,

@@ -135,6 +135,8 @@ pub enum Forwarding {
     /// The kernel, with all rules of the host.
     #[default]
     Kernel,
+    /// As [`Self::Ebpf`] for packets between pods, and the kernel for all others.
+    BetweenPods,
     /// The programs, for a host without rules that apply to these packets. Fragments, packets with IP options and those whose source
     /// the kernel may refuse are left to the kernel.
     Ebpf,

@@ -68,20 +68,25 @@ fn set_bits(maps: &mut Maps, mask: u32, bits: u32) -> Result<()> {
     if found.flags == flags { Ok(()) } else { maps.set_config(skep_abi::Config { flags, ..found }) }
 }
 
+/// The flags for [`Forwarding`].
+pub(crate) const FORWARDING: u32 = flags::ROUTING_BETWEEN_PODS | flags::HOST_ROUTING | flags::BYPASS_FORWARD;
+
 /// See [`crate::Dataplane::set_forwarding`].
 pub(crate) fn set_forwarding(maps: &mut Maps, forwarding: Forwarding) -> Result<()> {
     let bits = match forwarding {
         Forwarding::Kernel => 0,
+        Forwarding::BetweenPods => flags::ROUTING_BETWEEN_PODS,
         Forwarding::Ebpf => flags::HOST_ROUTING,
         Forwarding::Bypass => flags::BYPASS_FORWARD,
     };
-    set_bits(maps, flags::HOST_ROUTING | flags::BYPASS_FORWARD, bits)
+    set_bits(maps, FORWARDING, bits)
 }
 
 /// See [`crate::Dataplane::forwarding`].
 pub(crate) fn forwarding(maps: &Maps) -> Result<Forwarding> {
-    Ok(match maps.config()?.flags & (flags::HOST_ROUTING | flags::BYPASS_FORWARD) {
+    Ok(match maps.config()?.flags & FORWARDING {
         0 => Forwarding::Kernel,
+        flags::ROUTING_BETWEEN_PODS => Forwarding::BetweenPods,
         flags::HOST_ROUTING => Forwarding::Ebpf,
         _ => Forwarding::Bypass,
     })

@@ -56,9 +56,8 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         uplink_l2_len: found.uplink_l2_len,
         ..kernel_config::of(config)
     };
-    let kept = flags::BYPASS_FORWARD | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
-    desired.flags |=
-        found.flags & (kept | flags::HOST_ROUTING | flags::POOL_ADDRESSES | flags::ADDED_POD_RANGES);
+    let kept = kernel_config::FORWARDING | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
+    desired.flags |= found.flags & (kept | flags::POOL_ADDRESSES | flags::ADDED_POD_RANGES);
     desired.flags |= found.flags & flags::ENCRYPTED;
     if report.maps_created == 0 {
         // The maps that it refers to are complete: older agents, which do not write them, clear the flag.

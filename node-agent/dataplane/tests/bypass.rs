@@ -7,7 +7,6 @@ use crate::common;
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -201,22 +200,6 @@ fn forward_rules_decide_about_strangers_that_address_a_pod() {
     });
 }
 
-/// Creates an interface without Ethernet headers in the network namespace of this thread; the file has its packets.
-fn tun(name: &str, address: IpAddr, prefix: u8) -> File {
-    let file = File::options().read(true).write(true).open("/dev/net/tun").unwrap();
-    // `struct ifreq`: the name, and flags.
-    let mut request = [0_u8; 40];
-    request[..name.len()].copy_from_slice(name.as_bytes());
-    request[16..18].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
-    // SAFETY: the request has the kernel's size.
-    #[allow(unsafe_code)]
-    let done = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, request.as_mut_ptr()) };
-    assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
-    wire::up(wire::index(name));
-    wire::address(wire::index(name), address, prefix);
-    file
-}
-
 /// Passes packets from one such interface to another, until the first one is deleted.
 fn relay(from: &File, to: &File) -> std::thread::JoinHandle<()> {
     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
@@ -234,7 +217,8 @@ fn uplinks_without_ethernet_headers_bypass_forward_in_both_directions() {
         let Some(node) = bypassing(sandbox, p) else { return };
         far_pod(&node, p);
         let (there, [own, peer]) = (Netns::new(), second(p));
-        let ends = [tun("second", own, p.prefix), there.run(move || tun("second", peer, p.prefix))];
+        let ends =
+            [wire::tun("second", own, p.prefix), there.run(move || wire::tun("second", peer, p.prefix))];
         let relays = [relay(&ends[0], &ends[1]), relay(&ends[1], &ends[0])];
         if let IpAddr::V4(own) = own {
             assert_eq!([own, Ipv4Addr::LOCALHOST].map(interface_of), [Some("second".to_owned()), None]);

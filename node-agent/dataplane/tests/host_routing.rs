@@ -47,7 +47,10 @@ fn kernel_forwards_no_packet_of_ordinary_connections() {
             let check = |what: &str, client: &Netns, to: SocketAddr, server, seen: IpAddr| {
                 let before = forwarded();
                 transfer(client, to, server, seen);
-                assert_eq!(forwarded() > before, forwarding == Forwarding::Kernel, "{what}, {forwarding:?}");
+                let is_between_pods = seen == p.pods[0];
+                let by_kernel = forwarding == Forwarding::Kernel
+                    || forwarding == Forwarding::BetweenPods && !is_between_pods;
+                assert_eq!(forwarded() > before, by_kernel, "{what}, {forwarding:?}");
             };
             let (pod, far) = ((&node.pods[0], at(p.pods[0], 8080)), (&node.world, at(p.far_pod, 8080)));
             check("to a pod of another node", pod.0, far.1, far, p.pods[0]);

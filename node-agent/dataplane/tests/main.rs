@@ -9,6 +9,7 @@ mod drain;
 mod edges;
 mod events;
 mod exposed;
+mod firewall;
 mod full;
 mod gateway;
 mod handover;

@@ -17,7 +17,9 @@ pub(crate) enum HostRouting {
 /// What a host does with forwarded packets. Each kind takes precedence over those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
-    /// Rules may apply to them.
+    /// Rules may apply to them, unless they go from a pod to a pod.
+    RulesForOthers,
+    /// Rules may apply to any of them.
     Rules,
     /// The firewall drops them, so pods have a network only if it is bypassed.
     Drop,
@@ -42,7 +44,10 @@ pub(super) fn choose(setting: HostRouting, found: Option<&Finding>) -> (Forwardi
             (Forwarding::Bypass, format!("host-routing is set to ebpf, which bypasses {name}"))
         }
         (HostRouting::Auto, None) => {
-            (Forwarding::Ebpf, "the host has no rules for forwarded packets".to_owned())
+            (Forwarding::Ebpf, "no rule of the host applies to packets of pods".to_owned())
+        }
+        (HostRouting::Auto, Some(Finding { kind: Kind::RulesForOthers, name })) => {
+            (Forwarding::BetweenPods, format!("only between pods: {name} may apply to their other packets"))
         }
         (HostRouting::Auto, Some(Finding { kind: Kind::Drop, name })) => {
             (Forwarding::Bypass, format!("the host's firewall would drop packets of pods ({name})"))
@@ -71,6 +76,11 @@ impl Debounced {
         self.found.as_ref()
     }
 
+    /// Whether only the evaluation of rules keeps packets on the path of the eBPF programs.
+    pub(super) fn relies_on_evaluation(&self) -> bool {
+        self.found.as_ref().is_none_or(|found| found.kind == Kind::RulesForOthers)
+    }
+
     /// Whether another check has to confirm the last one.
     pub(super) fn is_pending(&self) -> bool {
         self.missing_since.is_some()
@@ -80,8 +90,8 @@ impl Debounced {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Forwarding::{Bypass, Ebpf, Kernel};
-    use Kind::{Drop, Encryption, Rules};
+    use Forwarding::{BetweenPods, Bypass, Ebpf, Kernel};
+    use Kind::{Drop, Encryption, Rules, RulesForOthers};
 
     fn finding(kind: Kind) -> Finding {
         Finding { kind, name: "chain a".to_owned() }
@@ -90,12 +100,13 @@ mod tests {
     #[test]
     fn setting_overrides_the_findings() {
         for (setting, expected) in [
-            (HostRouting::Auto, [Ebpf, Kernel, Bypass, Kernel]),
-            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass]),
-            (HostRouting::Kernel, [Kernel; 4]),
+            (HostRouting::Auto, [Ebpf, BetweenPods, Kernel, Bypass, Kernel]),
+            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass, Bypass]),
+            (HostRouting::Kernel, [Kernel; 5]),
         ] {
-            for (kind, expected) in
-                [None, Some(Rules), Some(Drop), Some(Encryption)].into_iter().zip(expected)
+            for (kind, expected) in [None, Some(RulesForOthers), Some(Rules), Some(Drop), Some(Encryption)]
+                .into_iter()
+                .zip(expected)
             {
                 let (path, reason) = choose(setting, kind.map(finding).as_ref());
                 assert_eq!(path, expected, "{setting:?} {kind:?}");

@@ -25,7 +25,7 @@ use skep_observe::RoutingReport;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use survey::Survey;
+use survey::{Survey, Surveyed};
 use tokio::sync::watch;
 
 /// Interval between checks, which start the programs that list rules.
@@ -86,7 +86,7 @@ impl FirewallCheck {
 
     /// The problems while packets of pods take this path.
     fn problems_on(&self, path: Forwarding) -> Vec<String> {
-        let of_pods = self.blocks_pods.iter().filter(|_| path == Forwarding::Kernel);
+        let of_pods = self.blocks_pods.iter().filter(|_| path != Forwarding::Bypass);
         of_pods.chain(&self.problems).cloned().collect()
     }
 }
@@ -185,6 +185,7 @@ impl Firewall {
             loop {
                 let is_due = changes.wait(SURVEY_PERIOD).await
                     || debounced.is_pending()
+                    || debounced.relies_on_evaluation() && !surveyed.1.legacy.is_empty()
                     || checked.elapsed() >= PERIOD;
                 if is_due || self.survey().await != surveyed {
                     break;
@@ -193,21 +194,22 @@ impl Firewall {
         }
     }
 
-    async fn survey(&self) -> Option<Finding> {
+    async fn survey(&self) -> (Survey, Surveyed) {
         let mut interfaces = self.uplinks.borrow().names.clone();
         interfaces.extend(TUNNEL_NAMES.map(str::to_owned));
         let survey = Survey { pods: self.cidrs.all(), interfaces };
-        let failed = |error| Some(Finding { kind: Kind::Rules, name: format!("unknown rules ({error})") });
-        tokio::task::spawn_blocking(move || survey.find()).await.unwrap_or_else(failed)
+        let copy = survey.clone();
+        let surveyed = tokio::task::spawn_blocking(move || copy.run()).await;
+        (survey, surveyed.unwrap_or_else(|error| Surveyed::unreadable("the host", &error.into())))
     }
 
     /// Checks the firewall and sets the path. Returns the problems, and [`FirewallCheck::doubt`].
     async fn apply(
         &self,
-        surveyed: Option<Finding>,
+        surveyed: (Survey, Surveyed),
         debounced: &mut Debounced,
     ) -> anyhow::Result<(Vec<String>, Option<String>)> {
-        let check = self.check().await?;
+        let (check, surveyed) = self.check(surveyed).await?;
         let dropping = check.drops_pods.clone().map(|name| Finding { kind: Kind::Drop, name });
         let found = debounced.update(surveyed.max(dropping), Instant::now());
         let (path, reason) = choice::choose(self.setting, found);
@@ -221,19 +223,26 @@ impl Firewall {
         Ok((check.problems_on(path), check.doubt))
     }
 
-    async fn check(&self) -> anyhow::Result<FirewallCheck> {
-        let (node, each) = (self.traffic.node, self.traffic.for_each_cidr(&self.cidrs));
+    /// Reads and evaluates the rules. Returns what they block, and what else decides the path.
+    async fn check(
+        &self,
+        (survey, surveyed): (Survey, Surveyed),
+    ) -> anyhow::Result<(FirewallCheck, Option<Finding>)> {
+        let (traffic, each) = (self.traffic, self.traffic.for_each_cidr(&self.cidrs));
         let servers = self.slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns");
         // None if the servers are pods in any of the CIDRs.
         let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
         let (uplinks, dataplane) = (self.uplinks.borrow().clone(), self.dataplane.0.clone());
         let check = move || {
-            let Some(rules) = Rules::try_read() else { return Ok(FirewallCheck::without_rules()) };
-            let own = interface_of(node).or_else(|| uplinks.main_name()).unwrap_or_default();
+            let rules = Rules::try_read();
+            let own = interface_of(traffic.node).or_else(|| uplinks.main_name()).unwrap_or_default();
+            let found =
+                survey.find(surveyed, rules.as_ref().unwrap_or(&Rules::default()), &own, traffic.tunnel_port);
+            let Some(rules) = rules else { return Ok((FirewallCheck::without_rules(), found)) };
             let has_tunnel = dataplane.has_tunnel()?;
             let checks =
                 each.iter().map(|traffic| traffic.check(&rules, &own, &uplinks.names, has_tunnel, dns));
-            Ok(checks.fold(FirewallCheck::default(), FirewallCheck::merge))
+            Ok((checks.fold(FirewallCheck::default(), FirewallCheck::merge), found))
         };
         tokio::task::spawn_blocking(check).await?
     }
@@ -252,16 +261,13 @@ mod tests {
             tunnel_port: 4789,
         };
         let filters = |input: &str, forward: &str| {
-            Rules::parse("", &format!("*filter\n:INPUT {input}\n:FORWARD {forward}\nCOMMIT\n"), "")
+            Rules::parse("", &format!("*filter\n:INPUT {input}\n:FORWARD {forward}\nCOMMIT\n"))
         };
         let uplinks = ["eth0", "wg0"].map(str::to_owned);
         let judge = |rules: &Rules, has_tunnel| traffic.check(rules, "wg0", &uplinks, has_tunnel, Some(53));
         assert_eq!(judge(&filters("ACCEPT", "ACCEPT"), true), FirewallCheck::default());
         let forward = judge(&filters("ACCEPT", "DROP"), false);
-        assert_eq!(
-            forward.drops_pods.as_deref(),
-            Some("policy drop, chain FORWARD of table filter (iptables)")
-        );
+        assert_eq!(forward.drops_pods.as_deref(), Some("policy drop, chain FORWARD of table ip filter"));
         assert!(forward.problems_on(Forwarding::Bypass).is_empty(), "{forward:?}");
         assert!(forward.problems_on(Forwarding::Kernel)[0].starts_with("traffic of pods is blocked"));
         let on_one = judge(&filters("ACCEPT", "ACCEPT\n-A FORWARD -i wg0 -j DROP"), false);

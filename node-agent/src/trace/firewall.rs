@@ -40,8 +40,14 @@ impl Tracer {
             network: &network,
         };
         let why = Rules::read().explain_drop(&connection.into());
-        let is_bypassed =
-            interfaces.output.is_some() && maps.forwarding().map_err(text)? != Forwarding::Kernel;
+        let is_bypassed = interfaces.output.is_some()
+            && match maps.forwarding().map_err(text)? {
+                Forwarding::Kernel => false,
+                Forwarding::BetweenPods => {
+                    pods.is_some() && self.pod_cidrs.any(|pods| pods.contains(&connection.destination))
+                }
+                Forwarding::Ebpf | Forwarding::Bypass => true,
+            };
         Ok(Some(explain(&self.flags.node_name, why.as_deref(), is_bypassed)))
     }
 }

@@ -53,7 +53,7 @@ mod tests {
     fn blocked_connection_is_named_with_its_rule() {
         let filters = "*filter\n:INPUT DROP\n:FORWARD ACCEPT\n-A INPUT -p tcp --dport 22 -j ACCEPT\n\
                        -A FORWARD -i skep+ -p udp --dport 53 -j DROP\nCOMMIT\n";
-        let rules = Rules::parse("", filters, "");
+        let rules = Rules::parse("", filters);
         let connection = Connection {
             input: "skep0123456789a",
             output: None,

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::IpNet;
 use nix::net::if_::InterfaceFlags;
 
 use crate::config::Ipv4Cidr;
@@ -9,10 +10,30 @@ use crate::config::Ipv4Cidr;
 /// A hook of netfilter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hook {
+    /// Packets that arrive, before their route is known.
+    Prerouting,
     /// Packets to the host itself.
     Input,
     /// Forwarded packets.
     Forward,
+    /// Packets that leave.
+    Postrouting,
+}
+
+/// A set of packets. A property that is `None` differs among them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Packets<'a> {
+    /// The input interface. With `*` at its end, the name stands for all that begin like it.
+    pub(super) input: &'a str,
+    /// The output interface, named in the same way; `None` for packets to the host itself.
+    pub(super) output: Option<&'a str>,
+    pub(super) source: IpNet,
+    pub(super) destination: IpNet,
+    pub(super) protocol: Option<&'static str>,
+    pub(super) port: Option<u16>,
+    /// The state of their connections in conntrack.
+    pub(super) state: Option<&'static str>,
+    pub(super) mark: Option<u32>,
 }
 
 /// The first packet of a connection.
@@ -33,6 +54,21 @@ pub struct Flow {
     pub(super) port: u16,
     /// The source addresses of such connections, for the remedy.
     pub(super) network: String,
+}
+
+impl Flow {
+    pub(super) fn packets(&self) -> Packets<'_> {
+        Packets {
+            input: &self.input,
+            output: (self.hook == Hook::Forward).then_some(&self.output),
+            source: self.source.into(),
+            destination: self.destination.into(),
+            protocol: Some(self.protocol),
+            port: Some(self.port),
+            state: Some("new"),
+            mark: Some(0),
+        }
+    }
 }
 
 /// A port that a machine of a cluster serves.

@@ -6,6 +6,8 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
+use super::{ChainName, IpFamily};
+
 // Socket options.
 const GET_INFO: libc::c_int = 64;
 const GET_ENTRIES: libc::c_int = 65;
@@ -30,36 +32,31 @@ const ACCEPT: u32 = (-2_i32).cast_unsigned();
 /// The hooks of forwarded packets, with their chains.
 const HOOKS: [(usize, &str); 3] = [(0, "PREROUTING"), (2, "FORWARD"), (4, "POSTROUTING")];
 
-/// A version of IP.
-#[derive(Clone, Copy, Debug)]
-pub enum IpFamily {
-    /// IPv4.
-    V4,
-    /// IPv6.
-    V6,
-}
-
-/// The name of a chain of this network namespace that forwarded packets pass, and that has rules or a policy which drops packets.
+/// The chains of this network namespace that forwarded packets pass, and that have rules or a policy which drops packets.
 ///
 /// # Errors
 /// When the kernel refuses to list them.
-pub fn legacy_chain(family: IpFamily) -> io::Result<Option<String>> {
-    let (prefix, domain, level, entry_len) = match family {
-        IpFamily::V4 => ("ip", AddressFamily::Inet, libc::SOL_IP, 112),
-        IpFamily::V6 => ("ip6", AddressFamily::Inet6, libc::SOL_IPV6, 168),
+pub fn legacy_chains(family: IpFamily) -> io::Result<Vec<ChainName>> {
+    let (domain, level, entry_len) = match family {
+        IpFamily::V4 => (AddressFamily::Inet, libc::SOL_IP, 112),
+        IpFamily::V6 => (AddressFamily::Inet6, libc::SOL_IPV6, 168),
     };
     // A request for any other table would create it.
-    let tables = match std::fs::read_to_string(format!("/proc/thread-self/net/{prefix}_tables_names")) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        tables => tables?,
-    };
+    let tables =
+        match std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.name())) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            tables => tables?,
+        };
+    let mut all = Vec::new();
     for name in tables.lines() {
         let socket = socket(domain, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
-        if let Some(chain) = (Table { name, socket, level, entry_len }).used_chain()? {
-            return Ok(Some(format!("chain {chain} of table {name} ({prefix}tables-legacy)")));
-        }
+        let used = (Table { name, socket, level, entry_len }).used_chains()?;
+        all.extend(
+            used.into_iter()
+                .map(|chain| ChainName { table: family.legacy_table(name), chain: chain.to_owned() }),
+        );
     }
-    Ok(None)
+    Ok(all)
 }
 
 struct Table<'a> {
@@ -72,20 +69,17 @@ struct Table<'a> {
 }
 
 impl Table<'_> {
-    fn used_chain(&self) -> io::Result<Option<&'static str>> {
+    fn used_chains(&self) -> io::Result<Vec<&'static str>> {
         let info = self.get(GET_INFO, vec![0; INFO_LEN])?;
-        let hooks = || HOOKS.into_iter().filter(|(hook, _)| word(&info, VALID_HOOKS) & (1 << hook) != 0);
         let offset = |list: usize, hook: usize| word(&info, list + 4 * hook) as usize;
-        let with_rules = hooks().find(|(hook, _)| offset(FIRST_RULES, *hook) != offset(POLICIES, *hook));
-        if let Some((_, chain)) = with_rules {
-            return Ok(Some(chain));
-        }
         let size = word(&info, SIZE);
         let mut request = [&[0; NAME_LEN][..], &size.to_ne_bytes()].concat();
         request.resize(ENTRIES + size as usize, 0);
         let entries = self.get(GET_ENTRIES, request)?;
         let policy = |hook| word(&entries, ENTRIES + offset(POLICIES, hook) + self.entry_len + VERDICT);
-        Ok(hooks().find(|(hook, _)| policy(*hook) != ACCEPT).map(|(_, chain)| chain))
+        let is_used = |hook| offset(FIRST_RULES, hook) != offset(POLICIES, hook) || policy(hook) != ACCEPT;
+        let hooks = HOOKS.into_iter().filter(|(hook, _)| word(&info, VALID_HOOKS) & (1 << hook) != 0);
+        Ok(hooks.filter(|(hook, _)| is_used(*hook)).map(|(_, chain)| chain).collect())
     }
 
     /// Reads a socket option, whose value the kernel reads first.

@@ -1,8 +1,7 @@
-//! Checks the host's own netfilter rules, which Skep never changes: whether they drop packets that a node needs, and
-//! which rule does.
+//! Evaluates the host's own netfilter rules, which Skep never changes: whether they drop packets that a node needs, and whether they can
+//! affect the packets that the eBPF programs would forward past them.
 //!
-//! [`Rules`] are parsed from the output of `iptables-save` and `nft -j list ruleset`, and evaluated for the first
-//! packet of a connection as in the kernel. If a rule depends on something unknown, both of its results are followed.
+//! [`Rules`] are parsed from the output of `nft` and `iptables-save`.
 
 mod connection;
 mod evaluate;
@@ -10,24 +9,79 @@ mod flow;
 mod iptables;
 mod legacy;
 mod nftables;
+mod pod_traffic;
 mod programs;
 mod rule;
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
 use std::process::Command;
 
-use evaluate::RuleLocation;
+use evaluate::{Outcomes, RuleLocation};
 use rule::Chain;
 
 pub use connection::Connection;
 pub use flow::{Flow, Hook, Machine, Port, interface_of};
-pub use legacy::{IpFamily, legacy_chain};
+pub use legacy::legacy_chains;
+pub use pod_traffic::{Effect, PodTraffic};
 pub use programs::ingress_programs;
 
-/// The rules of a network namespace: chains by table and name.
+/// The programs that list the rules of iptables. They get no arguments: with a table's name, the legacy programs would create that table.
+const IPTABLES: [&str; 4] =
+    ["iptables-save", "ip6tables-save", "iptables-legacy-save", "ip6tables-legacy-save"];
+
+/// A version of IP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpFamily {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+impl IpFamily {
+    fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// Its name in netfilter.
+    fn name(self) -> &'static str {
+        if self == Self::V4 { "ip" } else { "ip6" }
+    }
+
+    fn legacy_table(self, name: &str) -> String {
+        format!("{name} ({}tables-legacy)", self.name())
+    }
+}
+
+/// Where a chain is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChainName {
+    /// `FAMILY NAME` for a table of nftables, or `NAME (iptables-legacy)`.
+    pub table: String,
+    /// Its name in that table.
+    pub chain: String,
+}
+
+impl fmt::Display for ChainName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "chain {} of table {}", self.chain, self.table)
+    }
+}
+
+/// Chains by name.
+type Table = BTreeMap<String, Chain>;
+
+/// The rules of a network namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    chains: BTreeMap<(String, String), Chain>,
+    /// By [`ChainName::table`].
+    tables: BTreeMap<String, Table>,
+    /// Rules of bridges are not evaluated, but they may mark packets.
+    has_bridge_rules: bool,
+    /// A program has reported a problem, so rules or parts of them may be missing.
+    is_incomplete: bool,
 }
 
 impl Rules {
@@ -43,27 +97,43 @@ impl Rules {
     pub fn try_read() -> Option<Self> {
         // `PATH` may lack the directories of system administration programs.
         let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
-        let mut is_installed = false;
+        let (mut is_installed, mut is_incomplete) = (false, false);
         let mut output_of = |program: &str, words: &[&str]| {
-            let output = Command::new(program).args(words).env("PATH", &path).output();
-            is_installed |= output.is_ok();
-            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+            let Ok(output) = Command::new(program).args(words).env("PATH", &path).output() else {
+                return String::new();
+            };
+            // Warnings begin with `#`. A program for a backend that the kernel lacks fails without output.
+            let complains = output
+                .stderr
+                .split(|&byte| byte == b'\n')
+                .any(|line| line.first().is_some_and(|&byte| byte != b'#'));
+            is_incomplete |= !output.stdout.is_empty() && (complains || !output.status.success());
+            is_installed = true;
+            String::from_utf8_lossy(&output.stdout).into_owned()
         };
         // `-t` omits the elements of large sets. `-n` would show numbers instead of states and protocols.
         let nftables = output_of("nft", &["-jt", "list", "ruleset"]);
-        // With a table's name as argument, the legacy program would create that table.
-        let (iptables, legacy) = (output_of("iptables-save", &[]), output_of("iptables-legacy-save", &[]));
-        is_installed.then(|| Self::parse(&nftables, &iptables, &legacy))
+        let iptables = IPTABLES.map(|program| output_of(program, &[])).concat();
+        let mut rules = is_installed.then(|| Self::parse(&nftables, &iptables))?;
+        rules.is_incomplete |= is_incomplete;
+        Some(rules)
     }
 
-    /// Parses the output of `nft -jt list ruleset`, `iptables-save` and `iptables-legacy-save`.
+    /// Parses the output of `nft -jt list ruleset`, and that of `iptables-save` and its variants.
     #[must_use]
-    pub fn parse(nftables: &str, iptables: &str, legacy: &str) -> Self {
+    pub fn parse(nftables: &str, iptables: &str) -> Self {
         let mut rules = Self::default();
         rules.add_nftables(nftables);
         rules.add_iptables(iptables);
-        rules.add_table(legacy, "filter (iptables-legacy)");
         rules
+    }
+
+    fn chain_mut(&mut self, table: &str, name: &str) -> Option<&mut Chain> {
+        self.tables.get_mut(table)?.get_mut(name)
+    }
+
+    fn first_packet(&self, flow: &Flow) -> impl Iterator<Item = Outcomes<'_>> + use<'_> {
+        self.outcomes(flow.packets(), flow.hook).into_iter()
     }
 
     /// One sentence with the rule that drops a connection, and the remedy; `None` if no rule certainly does.
@@ -79,14 +149,15 @@ impl Rules {
         self.certain_drop(flow).map(|rule| rule.to_string())
     }
 
-    fn certain_drop<'a>(&'a self, flow: &'a Flow) -> Option<RuleLocation<'a>> {
-        self.outcomes(flow).find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))
+    fn certain_drop(&self, flow: &Flow) -> Option<RuleLocation<'_>> {
+        self.first_packet(flow).find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))
     }
 
     /// One sentence about the connections that a rule with an unknown condition may drop; `None` if there are none.
     #[must_use]
     pub fn explain_doubt(&self, flows: &[Flow]) -> Option<String> {
-        let doubt = |flow| self.outcomes(flow).find_map(|outcomes| outcomes.dropped.and(outcomes.unknown));
+        let doubt =
+            |flow| self.first_packet(flow).find_map(|outcomes| outcomes.dropped.and(outcomes.unknown));
         let undecided = flows.iter().filter(|flow| self.explain_drop(flow).is_none());
         let doubts: Vec<(&Flow, RuleLocation<'_>)> =
             undecided.filter_map(|flow| Some((flow, doubt(flow)?))).collect();
@@ -107,7 +178,7 @@ impl Rules {
             format!(
                 "run `firewall-cmd --permanent --zone=trusted --add-source={network}` and `firewall-cmd --reload`"
             )
-        } else if self.chains.keys().any(|(_, name)| name.starts_with("ufw-")) {
+        } else if self.tables.values().flat_map(Table::keys).any(|name| name.starts_with("ufw-")) {
             let route = if flow.hook == Hook::Forward { "route " } else { "" };
             format!("run `ufw {route}allow from {network}`")
         } else {

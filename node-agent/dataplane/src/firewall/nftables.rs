@@ -1,77 +1,90 @@
 //! Parses the output of `nft -j list ruleset` (libnftables-json(5)).
 
+use ipnet::IpNet;
 use serde_json::Value as Json;
 
-use super::Rules;
 use super::rule::{Chain, Condition, Field, Rule, Value, Verdict, condition, hook, network, word};
+use super::{IpFamily, Rules};
 
 impl Rules {
     /// Adds the output of `nft -j list ruleset`.
     pub(super) fn add_nftables(&mut self, text: &str) {
         let Ok(all) = serde_json::from_str::<Json>(text) else { return };
+        let table = |of: &Json| Some(format!("{} {}", of["family"].as_str()?, of["table"].as_str()?));
         for item in all["nftables"].as_array().into_iter().flatten() {
-            let of = |what: &Json| {
-                let table = format!("{} {}", what["family"].as_str()?, what["table"].as_str()?);
-                matches!(what["family"].as_str(), Some("ip" | "inet")).then_some(table)
-            };
-            if let Some((table, name)) = of(&item["chain"]).zip(item["chain"]["name"].as_str()) {
-                let chain = &item["chain"];
-                let is_filter = chain["type"] == "filter";
-                let hook = chain["hook"].as_str().and_then(hook).filter(|_| is_filter);
-                let drops = chain["policy"] == "drop";
-                self.chains.insert((table, name.to_owned()), Chain { hook, drops, rules: Vec::new() });
-            }
-            let rule = &item["rule"];
-            if let Some((table, name)) = of(rule).zip(rule["chain"].as_str())
-                && let Some(chain) = self.chains.get_mut(&(table, name.to_owned()))
+            let (chain, rule) = (&item["chain"], &item["rule"]);
+            self.has_bridge_rules |= rule["family"] == "bridge";
+            let family = [IpFamily::V4, IpFamily::V6].into_iter().find(|one| chain["family"] == one.name());
+            if let Some((table, name)) = table(chain).zip(chain["name"].as_str())
+                && (family.is_some() || chain["family"] == "inet")
             {
-                chain.rules.extend(nftables_rules(rule));
+                let (hook, drops) = (chain["hook"].as_str().and_then(hook), chain["policy"] == "drop");
+                let chain = Chain { hook, family, drops, ..Chain::default() };
+                self.tables.entry(table).or_default().insert(name.to_owned(), chain);
+            }
+            if let Some((table, name)) = table(rule).zip(rule["chain"].as_str())
+                && let Some(chain) = self.chain_mut(&table, name)
+            {
+                if rule["expr"].as_array().into_iter().flatten().any(|part| part.get("xt").is_some()) {
+                    chain.with_modules.push(chain.rules.len());
+                }
+                chain.rules.push(nftables_rules(rule));
             }
         }
     }
 }
 
-/// The rules for one nftables rule: one, or one per element of a verdict map.
+/// The rules for one nftables rule: one for each statement, and for each element of a verdict map.
 fn nftables_rules(rule: &Json) -> Vec<Rule> {
-    let made = |conditions: Vec<Condition>, verdict, shown: &str| {
+    let made = |conditions: &[Condition], verdict, shown: &str| {
         let text = format!("rule {} `{shown}`", rule["handle"]);
-        Rule { conditions, verdict, text }
+        Rule { conditions: conditions.to_vec(), verdict, text }
     };
-    let (mut conditions, mut unknown_statement) = (Vec::new(), None);
+    let (mut rules, mut conditions) = (Vec::new(), Vec::new());
+    // What the rule does if it ends without a verdict.
+    let mut last = (Verdict::Act, "counter");
     for part in rule["expr"].as_array().into_iter().flatten() {
         let Some((name, value)) = part.as_object().and_then(|part| part.iter().next()) else { continue };
         match name.as_str() {
             "match" => conditions.extend(nftables_match(value)),
             "vmap" => {
-                let unknown = || vec![condition(Field::Unknown, false, None)];
-                let entries = value["data"]["set"].as_array();
-                let entries = entries.into_iter().flatten().filter_map(|entry| {
-                    let condition = serde_json::json!({"op": "==", "left": value["key"], "right": entry[0]});
-                    let (name, target) = entry[1].as_object()?.iter().next()?;
-                    let conditions = conditions.iter().cloned().chain(nftables_match(&condition)).collect();
-                    Some(made(conditions, nftables_verdict(name, target)?, name))
-                });
-                let entries: Vec<Rule> = entries.collect();
+                let element = |element: &Json| {
+                    let key = serde_json::json!({"op": "==", "left": value["key"], "right": element[0]});
+                    let (name, target) = element[1].as_object()?.iter().next()?;
+                    let conditions = [&conditions[..], &nftables_match(&key)].concat();
+                    Some(made(&conditions, nftables_verdict(name, target)?, name))
+                };
                 // Named maps are not evaluated.
-                return if entries.is_empty() {
-                    vec![made(unknown(), Verdict::Accept, name)]
-                } else {
-                    entries
+                let known = value["data"]["set"].as_array().and_then(|all| all.iter().map(element).collect());
+                rules.extend(
+                    known.unwrap_or_else(|| vec![made(&[Condition::UNKNOWN], Verdict::Unknown, name)]),
+                );
+                return rules;
+            }
+            // With a name, these have a state that other rules share.
+            "counter" if !value.is_string() => {}
+            "limit" if !value.is_string() => conditions.push(Condition::UNKNOWN),
+            "counter" | "log" | "mangle" | "notrack" | "ct helper" => {
+                rules.push(made(&conditions, Verdict::Act, name))
+            }
+            _ => {
+                if let Some(verdict) = nftables_verdict(name, value) {
+                    rules.push(made(&conditions, verdict, name));
+                    return rules;
+                }
+                rules.push(made(&conditions, Verdict::Act, name));
+                conditions.push(Condition::UNKNOWN);
+                // It may be a verdict, as the target of an iptables module is.
+                last = match name.as_str() {
+                    "limit" | "quota" => last,
+                    "xt" if rule["table"] == "nat" => (Verdict::Translate(None), name),
+                    _ => (Verdict::Unknown, name),
                 };
             }
-            "counter" | "log" | "mangle" | "comment" | "notrack" | "ct helper" => {}
-            "limit" | "quota" => conditions.push(condition(Field::Unknown, false, None)),
-            name => match nftables_verdict(name, value) {
-                Some(verdict) => return vec![made(conditions, verdict, name)],
-                None => {
-                    conditions.push(condition(Field::Unknown, false, None));
-                    unknown_statement = Some(name);
-                }
-            },
         }
     }
-    // It may be a verdict, as the target of an iptables module is.
-    unknown_statement.map(|name| made(conditions, Verdict::Accept, name)).into_iter().collect()
+    rules.push(made(&conditions, last.0, last.1));
+    rules
 }
 
 fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
@@ -82,13 +95,20 @@ fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
         "return" => Some(Verdict::Return),
         "jump" => target().map(Verdict::Jump),
         "goto" => target().map(Verdict::Goto),
+        "dnat" | "snat" => Some(Verdict::Translate(nftables_network(&value["addr"]))),
         _ => None,
     }
 }
 
 /// The conditions of a match; a field of a header also requires that header.
 fn nftables_match(value: &Json) -> Vec<Condition> {
-    let (left, right) = (&value["left"], &value["right"]);
+    let (mut left, right) = (&value["left"], &value["right"]);
+    if left["&"][0]["meta"]["key"] == "mark" {
+        left = &left["&"][0];
+    }
+    if left["payload"].get("tunnel").is_some() {
+        return vec![Condition::UNKNOWN];
+    }
     let negated = value["op"] == "!=";
     let payload = |name: &str| left["payload"][name].as_str();
     let header = match payload("protocol") {
@@ -114,11 +134,13 @@ fn nftables_match(value: &Json) -> Vec<Condition> {
         (Some("l4proto"), ..) | (_, _, Some("ip"), Some("protocol")) => Field::Protocol,
         (Some("mark"), ..) | (_, Some("mark"), ..) => Field::Mark,
         (_, Some("state"), ..) => Field::State,
-        (_, Some("status"), ..) => Field::Translated,
+        (_, Some("status"), ..) if right == "dnat" || right == "snat" => Field::Translated,
         (_, _, Some("ip" | "ip6"), Some("saddr")) => Field::Source,
         (_, _, Some("ip" | "ip6"), Some("daddr")) => Field::Destination,
         (_, _, Some(_), Some("dport")) => Field::Port,
-        _ if left["fib"]["result"] == "type" => Field::DestinationType,
+        _ if left["fib"] == serde_json::json!({"result": "type", "flags": ["daddr"]}) => {
+            Field::DestinationType
+        }
         _ => Field::Unknown,
     };
     let all = right["set"].as_array().or_else(|| right.as_array());
@@ -130,17 +152,23 @@ fn nftables_match(value: &Json) -> Vec<Condition> {
     conditions
 }
 
+fn nftables_network(value: &Json) -> Option<IpNet> {
+    match value.get("prefix") {
+        Some(prefix) => network(&format!("{}/{}", prefix["addr"].as_str()?, prefix["len"])),
+        None => network(value.as_str()?),
+    }
+}
+
 fn nftables_value(field: Field, value: &Json) -> Option<Value> {
     let number = |value: &Json| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    if let Some(prefix) = value.get("prefix") {
-        return network(&format!("{}/{}", prefix["addr"].as_str()?, prefix["len"]));
+    if matches!(field, Field::Source | Field::Destination) {
+        return nftables_network(value).map(Value::Net);
     }
     if let Some(range) = value.get("range") {
         return Some(Value::Range(number(&range[0])?, number(&range[1])?));
     }
     match (field, value.as_str()) {
         (_, Some(text)) if text.starts_with('@') => None,
-        (Field::Source | Field::Destination, Some(text)) => network(text),
         (Field::Port | Field::Mark, Some(_)) => None,
         (_, Some(text)) => Some(word(text)),
         (_, None) => number(value).map(|number| Value::Range(number, number)),

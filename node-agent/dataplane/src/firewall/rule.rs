@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use super::{Flow, Hook};
+use ipnet::IpNet;
+
+use super::flow::Packets;
+use super::{Hook, IpFamily};
 
 /// What a condition compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,13 +18,13 @@ pub(super) enum Field {
     Family,
     Protocol,
     Port,
-    /// State of the connection, which is `new`.
+    /// State of the connection in conntrack.
     State,
     /// Whether the kernel applied NAT to the connection, which is false.
     Translated,
     /// Type of the destination address, `local` or `unicast`.
     DestinationType,
-    /// Mark of the packet, which is 0.
+    /// Mark of the packet or of its connection. Only 0 is compared, so masks do not matter.
     Mark,
     Unknown,
 }
@@ -31,7 +34,7 @@ pub(super) enum Value {
     /// A word; with `*` at its end a prefix.
     Word(String),
     /// A network.
-    Net(IpAddr, u8),
+    Net(IpNet),
     /// An inclusive range of numbers.
     Range(u32, u32),
 }
@@ -51,6 +54,12 @@ pub(super) enum Verdict {
     Return,
     Jump(String),
     Goto(String),
+    /// Does something else, such as marking or logging, and continues with the next rule.
+    Act,
+    /// DNAT or SNAT to an address of this network; `None` if that is unknown.
+    Translate(Option<IpNet>),
+    /// May do anything.
+    Unknown,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,59 +74,76 @@ pub(super) struct Rule {
 pub(super) struct Chain {
     /// The hook, for a base chain.
     pub(super) hook: Option<Hook>,
+    /// `None` for a chain that sees both families.
+    pub(super) family: Option<IpFamily>,
     pub(super) drops: bool,
-    pub(super) rules: Vec<Rule>,
+    /// For each rule that a program lists, those that it amounts to.
+    pub(super) rules: Vec<Vec<Rule>>,
+    /// Indexes of the rules that use modules of iptables, whose options `nft` does not show.
+    pub(super) with_modules: Vec<usize>,
 }
 
 impl Condition {
-    /// Whether a connection matches; `None` if that is unknown.
-    pub(super) fn matches(&self, flow: &Flow) -> Option<bool> {
-        let word = |is: &str| {
-            self.values.iter().any(|value| match value {
-                Value::Word(word) => match word.strip_suffix('*') {
-                    Some(start) => is.starts_with(start),
-                    None => word == is,
-                },
-                _ => false,
-            })
-        };
+    /// A condition that may or may not hold.
+    pub(super) const UNKNOWN: Self = Self { field: Field::Unknown, negated: false, values: Vec::new() };
+
+    /// Whether packets match at a hook; `None` if that is unknown, or true only for some of them.
+    pub(super) fn matches(&self, packets: &Packets<'_>, hook: Hook) -> Option<bool> {
+        let word = |is: &str| self.any(|value| value.has_word(is));
         let number =
-            |is: u32| self.values.iter().any(|v| matches!(v, Value::Range(a, b) if (*a..=*b).contains(&is)));
-        let net = |is| {
-            self.values.iter().any(|v| matches!(v, Value::Net(ip, prefix) if contains(*ip, *prefix, is)))
-        };
+            |is| self.any(|value| Some(matches!(value, Value::Range(a, b) if (*a..=*b).contains(&is))));
+        let net = |is| self.any(|value| value.has_network(is));
         let found = match self.field {
-            Field::Input => word(&flow.input),
-            Field::Output => flow.hook == Hook::Forward && word(&flow.output),
-            Field::Source => net(flow.source),
-            Field::Destination => net(flow.destination),
-            Field::Family => word(if flow.source.is_ipv4() { "ipv4" } else { "ipv6" }),
-            Field::Protocol => word(flow.protocol),
-            Field::Port => number(flow.port.into()),
-            Field::State => word("new"),
-            Field::Translated => false,
-            Field::DestinationType => word(if flow.hook == Hook::Input { "local" } else { "unicast" }),
-            Field::Mark => number(0),
-            Field::Unknown => return None,
+            Field::Input => word(packets.input),
+            Field::Output => word(packets.output.filter(|_| hook != Hook::Prerouting).unwrap_or_default()),
+            Field::Source => net(packets.source),
+            Field::Destination => net(packets.destination),
+            Field::Family => word(if packets.source.addr().is_ipv4() { "ipv4" } else { "ipv6" }),
+            Field::Protocol => word(packets.protocol?),
+            Field::Port => number(packets.port?.into()),
+            Field::State => word(packets.state?),
+            Field::Translated => Some(false),
+            Field::DestinationType => word(if packets.output.is_none() { "local" } else { "unicast" }),
+            Field::Mark => number(packets.mark?),
+            Field::Unknown => None,
         };
-        Some(found != self.negated)
+        Some(found? != self.negated)
+    }
+
+    fn any(&self, matches: impl Fn(&Value) -> Option<bool>) -> Option<bool> {
+        let results = || self.values.iter().map(&matches);
+        inclusion(results().any(|one| one == Some(true)), results().any(|one| one.is_none()))
     }
 }
 
-fn contains(net: IpAddr, prefix: u8, ip: IpAddr) -> bool {
-    let (a, b, width) = match (net, ip) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => (u128::from(a.to_bits()), u128::from(b.to_bits()), 32),
-        (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits(), b.to_bits(), 128),
-        _ => return false,
-    };
-    let rest = u32::from(width - prefix.min(width));
-    (a ^ b).checked_shr(rest).unwrap_or(0) == 0
+impl Value {
+    /// Whether it includes a word, or all words with a prefix; `None` if it may include some of them.
+    fn has_word(&self, is: &str) -> Option<bool> {
+        // A number may stand for a protocol or an interface.
+        let Self::Word(word) = self else { return None };
+        let includes = |outer: &str, inner: &str| {
+            outer.strip_suffix('*').map_or(outer == inner, |prefix| inner.starts_with(prefix))
+        };
+        inclusion(includes(word, is), includes(is, word))
+    }
+
+    /// Whether it includes all addresses of a network; `None` if it includes some of them.
+    fn has_network(&self, is: IpNet) -> Option<bool> {
+        let Self::Net(net) = self else { return None };
+        inclusion(net.contains(&is), is.contains(net))
+    }
+}
+
+fn inclusion(has_all: bool, has_some: bool) -> Option<bool> {
+    (has_all || !has_some).then_some(has_all)
 }
 
 pub(super) fn hook(name: &str) -> Option<Hook> {
     match name.to_ascii_lowercase().as_str() {
+        "prerouting" => Some(Hook::Prerouting),
         "input" => Some(Hook::Input),
         "forward" => Some(Hook::Forward),
+        "postrouting" => Some(Hook::Postrouting),
         _ => None,
     }
 }
@@ -126,17 +152,12 @@ pub(super) fn word(text: &str) -> Value {
     Value::Word(text.to_owned())
 }
 
-pub(super) fn network(text: &str) -> Option<Value> {
-    let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
-    let ip: IpAddr = ip.parse().ok()?;
-    let whole = if ip.is_ipv4() { 32 } else { 128 };
-    Some(Value::Net(ip, prefix.map_or(Some(whole), |prefix| prefix.parse().ok())?))
+/// An address, or a network in CIDR notation.
+pub(super) fn network(text: &str) -> Option<IpNet> {
+    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
 /// A condition; unknown if one of its values cannot be parsed.
 pub(super) fn condition(field: Field, negated: bool, values: Option<Vec<Value>>) -> Condition {
-    match values {
-        Some(values) => Condition { field, negated, values },
-        None => Condition { field: Field::Unknown, negated: false, values: Vec::new() },
-    }
+    values.map_or(Condition::UNKNOWN, |values| Condition { field, negated, values })
 }

@@ -28,11 +28,11 @@ fn dns() -> Flow {
 }
 
 fn iptables(text: &str) -> Rules {
-    Rules::parse("", text, "")
+    Rules::parse("", text)
 }
 
 fn nftables(items: serde_json::Value) -> Rules {
-    Rules::parse(&serde_json::json!({ "nftables": items }).to_string(), "", "")
+    Rules::parse(&serde_json::json!({ "nftables": items }).to_string(), "")
 }
 
 /// Docker 20.10.24 after its start.
@@ -50,7 +50,7 @@ fn docker_drops_traffic_of_pods() {
     let text = rules.explain_drop(&outward()).unwrap();
     assert_eq!(
         text,
-        "traffic of pods is blocked by the host's firewall (policy drop, chain FORWARD of table filter (iptables)): \
+        "traffic of pods is blocked by the host's firewall (policy drop, chain FORWARD of table ip filter): \
          accept packets from 10.244.0.0/16 there"
     );
     assert_eq!(rules.explain_drop(&dns()), None);
@@ -74,7 +74,7 @@ fn ufw_drops_dns_queries_to_the_node() {
 
 #[test]
 fn firewalld_rejects_pods_without_a_zone() {
-    let rules = Rules::parse(FIREWALLD, "", "");
+    let rules = Rules::parse(FIREWALLD, "");
     let agent = Flow { port: 10_250, ..machine().received().remove(1) };
     for (flow, chain) in [(outward(), "filter_FWD_public"), (dns(), "filter_IN_public")] {
         let text = rules.explain_drop(&flow).unwrap();
@@ -86,7 +86,7 @@ fn firewalld_rejects_pods_without_a_zone() {
     }
     assert!(rules.explain_drop(&agent).is_some());
     assert_eq!(rules.explain_drop(&machine().received()[1]), None, "SSH is allowed");
-    let rules = Rules::parse(FIREWALLD_OPENED, "", "");
+    let rules = Rules::parse(FIREWALLD_OPENED, "");
     assert_eq!([outward(), dns(), agent.clone()].map(|flow| rules.explain_drop(&flow)), [None, None, None]);
     assert!(rules.explain_drop(&Flow { port: 6443, ..agent }).is_some());
 }
@@ -127,7 +127,7 @@ fn nft_output_is_parsed() {
 fn recorded_firewalls_leave_no_doubt() {
     let flows = [&machine().forwarded()[..], &machine().received()].concat();
     for (nftables, iptables) in [("", DOCKER), ("", UFW), (FIREWALLD, ""), (FIREWALLD_OPENED, "")] {
-        assert_eq!(Rules::parse(nftables, iptables, "").explain_doubt(&flows), None);
+        assert_eq!(Rules::parse(nftables, iptables).explain_doubt(&flows), None);
     }
 }
 
@@ -142,7 +142,7 @@ fn unknown_conditions_give_a_warning_where_a_chain_can_drop() {
     assert_eq!(
         doubt("DROP", "ACCEPT").unwrap(),
         "the host's firewall may block DNS of pods (UDP port 10053); SSH (TCP port 22), depending on a condition that Skep cannot \
-         evaluate (rule `-m set --match-set a src -j ACCEPT`, chain INPUT of table filter (iptables)): if it does, accept packets \
+         evaluate (rule `-m set --match-set a src -j ACCEPT`, chain INPUT of table ip filter): if it does, accept packets \
          from 10.244.0.0/16 there"
     );
     assert!(doubt("ACCEPT", "DROP").is_some());

@@ -1,5 +1,6 @@
 //! Interfaces, addresses and routes in the network namespaces of tests.
 
+use std::fs::File;
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 
@@ -213,4 +214,20 @@ pub fn veth(name: &str, to: &Netns) -> u32 {
     up(index(name));
     to.run(|| up(index("eth0")));
     index(name)
+}
+
+/// Creates an interface without Ethernet headers in the network namespace of this thread; the file has its packets.
+pub fn tun(name: &str, own: IpAddr, prefix: u8) -> File {
+    let file = File::options().read(true).write(true).open("/dev/net/tun").unwrap();
+    // `struct ifreq`: the name, and flags.
+    let mut request = [0_u8; 40];
+    request[..name.len()].copy_from_slice(name.as_bytes());
+    request[16..18].copy_from_slice(&((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes());
+    // SAFETY: the request has the kernel's size.
+    #[allow(unsafe_code)]
+    let done = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, request.as_mut_ptr()) };
+    assert_eq!(done, 0, "{}", std::io::Error::last_os_error());
+    up(index(name));
+    address(index(name), own, prefix);
+    file
 }

@@ -62,7 +62,8 @@ pub const V6: Plan = Plan {
     bits: 128,
     any: v6(0, 0, 0, 0, 0),
 };
-pub const FORWARDINGS: [Forwarding; 3] = [Forwarding::Kernel, Forwarding::Ebpf, Forwarding::Bypass];
+pub const FORWARDINGS: [Forwarding; 4] =
+    [Forwarding::Kernel, Forwarding::BetweenPods, Forwarding::Ebpf, Forwarding::Bypass];
 pub const NODE_PORT: u16 = 30_080;
 pub const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 

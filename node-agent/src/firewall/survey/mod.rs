@@ -1,15 +1,17 @@
-//! Finds what on the host may apply to forwarded packets of pods, and would be skipped by routing in eBPF. Asks only the kernel, because
-//! the image for clusters with a kubelet lacks the programs that list rules.
+//! Finds what on the host may apply to forwarded packets of pods, and would be skipped by routing in eBPF. A survey asks only the kernel,
+//! which is cheap. The chains of netfilter that it finds count unless their rules, as programs list them, prove harmless.
 
 mod ingress;
 mod ipsec;
 mod netlink;
 mod nftables;
+mod routes;
 mod routing_rules;
 
 use super::choice::{Finding, Kind};
+use crate::routes::TUNNEL_NAMES;
 use skep_base::cidr::IpNet;
-use skep_dataplane::firewall::{IpFamily, legacy_chain};
+use skep_dataplane::firewall::{ChainName, IpFamily, PodTraffic, Rules, legacy_chains};
 use std::io;
 
 // Address families, which netfilter numbers alike.
@@ -19,16 +21,12 @@ const IPV6: u8 = 10;
 /// Looks for one kind of rules, and returns the name of the first.
 type Search = fn(&Survey) -> io::Result<Option<String>>;
 
-/// The kinds of rules other than IPsec policies.
-const SEARCHES: [(&str, Search); 5] = [
-    ("nftables", Survey::nftables),
-    ("iptables-legacy", Survey::legacy),
-    ("policy routing", Survey::routing_rules),
-    ("tc", Survey::ingress),
-    ("IPVS", |_| ipvs()),
-];
+/// The kinds of rules other than IPsec policies and netfilter's.
+const SEARCHES: [(&str, Search); 3] =
+    [("policy routing", Survey::routing_rules), ("tc", Survey::ingress), ("IPVS", |_| ipvs())];
 
 /// Where packets of pods can be.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Survey {
     /// The pod CIDRs.
     pub(super) pods: Vec<IpNet>,
@@ -36,13 +34,64 @@ pub(super) struct Survey {
     pub(super) interfaces: Vec<String>,
 }
 
+/// The result of a survey.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Surveyed {
+    /// The finding that takes precedence, apart from chains. Rules that cannot be read count as one.
+    found: Option<Finding>,
+    /// The base chains that forwarded packets pass, of nftables.
+    nftables: Vec<ChainName>,
+    /// Those of iptables-legacy, whose rules change without a notification.
+    pub(super) legacy: Vec<ChainName>,
+}
+
+impl Surveyed {
+    pub(super) fn unreadable(kind: &str, error: &io::Error) -> Self {
+        Self { found: Some(unreadable(kind, error)), ..Self::default() }
+    }
+}
+
 impl Survey {
-    /// The finding that takes precedence in this network namespace. Rules that cannot be read count as one. Whether rules drop packets is
-    /// not evaluated.
-    pub(super) fn find(&self) -> Option<Finding> {
-        self.ipsec()
-            .unwrap_or_else(|error| Some(unreadable("IPsec", &error)))
-            .or_else(|| self.first(&SEARCHES))
+    /// Surveys this network namespace.
+    pub(super) fn run(&self) -> Surveyed {
+        let ipsec = self.ipsec().unwrap_or_else(|error| Some(unreadable("IPsec", &error)));
+        let found = ipsec.or_else(|| self.first(&SEARCHES));
+        match self.nftables().and_then(|nftables| Ok((nftables, self.legacy()?))) {
+            Ok((nftables, legacy)) => Surveyed { found, nftables, legacy },
+            Err(error) => {
+                Surveyed { found: found.or(Some(unreadable("netfilter", &error))), ..Surveyed::default() }
+            }
+        }
+    }
+
+    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address. Whether rules
+    /// certainly drop packets is not evaluated.
+    pub(super) fn find(
+        &self,
+        surveyed: Surveyed,
+        rules: &Rules,
+        own: &str,
+        tunnel_port: u16,
+    ) -> Option<Finding> {
+        let chains = [surveyed.nftables, surveyed.legacy].concat();
+        if surveyed.found.is_some() || chains.is_empty() {
+            return surveyed.found;
+        }
+        // Nodes that join later are reached by the tunnel or by the node's own network.
+        let routed = routes::interfaces_to(&self.pods);
+        let leads_to_pods = |name: &&String| {
+            *name == own
+                || TUNNEL_NAMES.contains(&name.as_str())
+                || routed.as_ref().is_none_or(|all| all.contains(*name))
+        };
+        let to_pods: Vec<String> = self.interfaces.iter().filter(leads_to_pods).cloned().collect();
+        let traffic =
+            PodTraffic { pods: &self.pods, interfaces: &self.interfaces, to_pods: &to_pods, tunnel_port };
+        let effect = rules.effect(&traffic, &chains)?;
+        Some(Finding {
+            kind: if effect.is_between_pods { Kind::Rules } else { Kind::RulesForOthers },
+            name: effect.rule,
+        })
     }
 
     fn first(&self, searches: &[(&str, Search)]) -> Option<Finding> {
@@ -65,15 +114,17 @@ impl Survey {
         Ok(ipsec::policies()?.into_iter().filter(|policy| self.has(policy.family)).map(finding).max())
     }
 
-    fn nftables(&self) -> io::Result<Option<String>> {
-        Ok(nftables::chains()?.into_iter().find(|chain| self.has(chain.family)).map(|chain| chain.name))
+    fn nftables(&self) -> io::Result<Vec<ChainName>> {
+        Ok(nftables::chains()?
+            .into_iter()
+            .filter(|chain| self.has(chain.family))
+            .map(|chain| chain.name)
+            .collect())
     }
 
-    fn legacy(&self) -> io::Result<Option<String>> {
-        match legacy_chain(IpFamily::V4)? {
-            None if self.has(IPV6) => legacy_chain(IpFamily::V6),
-            found => Ok(found),
-        }
+    fn legacy(&self) -> io::Result<Vec<ChainName>> {
+        let v6 = if self.has(IPV6) { legacy_chains(IpFamily::V6)? } else { Vec::new() };
+        Ok([legacy_chains(IpFamily::V4)?, v6].concat())
     }
 
     fn routing_rules(&self) -> io::Result<Option<String>> {
@@ -101,7 +152,11 @@ fn ipvs() -> io::Result<Option<String>> {
 
 /// The name of a chain of nftables that drops the forwarded packets which no rule accepts. For hosts whose rules no program lists.
 pub(super) fn dropping_chain() -> Option<String> {
-    nftables::chains().ok()?.into_iter().find(|chain| chain.drops_forwarded).map(|chain| chain.name)
+    nftables::chains()
+        .ok()?
+        .into_iter()
+        .find(|chain| chain.drops_forwarded)
+        .map(|chain| chain.name.to_string())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use super::netlink::{bytes, dump, text, value};
 use super::{IPV4, IPV6};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use skep_dataplane::firewall::ChainName;
 use std::io;
 
 /// Type of the request for chains: `NFT_MSG_GETCHAIN` of the subsystem nftables.
@@ -36,8 +37,7 @@ const DROP: u32 = 0;
 /// A base chain with rules, or with a policy that drops packets.
 pub(super) struct Chain {
     pub(super) family: u8,
-    /// `chain NAME of table FAMILY NAME`.
-    pub(super) name: String,
+    pub(super) name: ChainName,
     /// Whether it drops the forwarded IPv4 packets that no rule accepts: by its policy, as with Docker and ufw, or by the last rule of
     /// firewalld.
     pub(super) drops_forwarded: bool,
@@ -66,7 +66,7 @@ fn parse(message: &[u8]) -> Option<Chain> {
     let has_rules = number(attributes, USE) != Some(0);
     (drops || has_rules).then(|| Chain {
         family,
-        name: format!("chain {name} of table {family_name} {table}"),
+        name: ChainName { table: format!("{family_name} {table}"), chain: name },
         drops_forwarded: drops && hook == FORWARD && matches!(family, INET | IPV4),
     })
 }

@@ -9,7 +9,8 @@ const FILTER: &str = "bpf bytecode '1,6 0 0 0'";
 
 fn survey(pods: &[&str]) -> Option<Finding> {
     let pods = pods.iter().map(|range| parse_subnet(range).unwrap()).collect();
-    Survey { pods, interfaces: ["gone", "eth0"].map(str::to_owned).into() }.find()
+    let survey = Survey { pods, interfaces: ["gone", "eth0", "eth1"].map(str::to_owned).into() };
+    survey.find(survey.run(), &Rules::read(), "eth0", 4789)
 }
 
 fn run(script: &str) {
@@ -66,10 +67,33 @@ fn rules_for_forwarded_packets_are_found() {
             interface("eth0", "192.0.2.1/24").await;
             run(&script);
             let is_ipv6 = name.contains('6');
-            assert_eq!(survey(DUAL_STACK), Some(Finding { kind: Kind::Rules, name }), "{script}");
+            let found = survey(DUAL_STACK).expect(&script);
+            assert!(found.kind == Kind::Rules && found.name.ends_with(&name), "{script}: {found:?}");
             assert_eq!(survey(&DUAL_STACK[..1]).is_none(), is_ipv6, "{script}");
         });
     }
+}
+
+#[test]
+fn rules_for_an_interface_count_between_pods_if_it_leads_to_pods() {
+    isolated(async || {
+        interface("eth0", "192.0.2.1/24").await;
+        interface("eth1", "198.51.100.1/24").await;
+        run(&chain("inet", "forward", "oifname \"eth1\" drop;"));
+        let kind = || survey(DUAL_STACK).map(|found| found.kind);
+        assert_eq!(kind(), Some(Kind::RulesForOthers));
+        for route in [
+            "10.244.7.0/24 via 198.51.100.2",
+            "default via 198.51.100.2",
+            "fd00:10:244:7::/64 dev eth1",
+            "10.244.7.0/24 nexthop via 192.0.2.2 nexthop via 198.51.100.2",
+        ] {
+            run(&format!("ip route add {route}"));
+            assert_eq!(kind(), Some(Kind::Rules), "{route}");
+            run(&format!("ip route delete {route}"));
+            assert_eq!(kind(), Some(Kind::RulesForOthers), "{route}");
+        }
+    });
 }
 
 #[test]
