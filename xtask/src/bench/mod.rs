@@ -142,8 +142,13 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "dataplane",
-        about: "with --against DIR nginx, wrk and iperf3 in pods, on five paths, compared with kube-proxy; otherwise rates and an agent among many Services, and the delay of network policies",
+        about: "with --against DIR nginx, wrk and iperf3 in pods, on five paths and on hosts with firewall rules, compared with kube-proxy; otherwise rates and an agent among many Services, and the delay of network policies",
         run: dataplane::run,
+    },
+    Bench {
+        name: "definitions",
+        about: "memory and start of a server with 400 generated CustomResourceDefinitions; with --against DIR, with those in its JSON files",
+        run: definitions::run,
     },
     Bench {
         name: "failover",

@@ -10,7 +10,7 @@ use crate::layout::Layout;
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Options of benchmarks with parts")]
 pub struct Selection {
-    /// Measure only these parts; an unknown name lists them [default: all; in `dataplane` with --against the five paths, without it
+    /// Measure only these parts; an unknown name lists them [default: all; in `dataplane` with --against the paths, without it
     /// the others].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     pub(super) only: Vec<String>,

@@ -48,6 +48,10 @@ enum Part {
     NodePort,
     /// The path between isolated pods of one node.
     Isolated,
+    /// The path between nodes of one network, on hosts with a rule that matches no packet between pods.
+    OtherRules,
+    /// The same on hosts with a rule that applies to these packets.
+    PodRules,
     /// Rates beside up to 30,000 Services.
     Services,
     /// The agent's delay, memory and start among many Services.
@@ -117,7 +121,7 @@ mod tests {
             let selected = parts(&Selection { only, ..Selection::default() }, has_against);
             selected.map(|(paths, others)| (paths.len(), others.len()))
         };
-        assert_eq!((counts(&[], true).unwrap(), counts(&[], false).unwrap()), ((5, 0), (0, 3)));
+        assert_eq!((counts(&[], true).unwrap(), counts(&[], false).unwrap()), ((7, 0), (0, 3)));
         assert_eq!(counts(&["agent", "tunnel"], true).unwrap(), (1, 1));
         assert!(counts(&["agents"], true).unwrap_err().to_string().contains("same-node, routed"));
     }

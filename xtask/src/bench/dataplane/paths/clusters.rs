@@ -117,6 +117,13 @@ impl Cluster {
         Ok(())
     }
 
+    /// Why an agent has chosen its host routing; empty if it does not answer.
+    pub(super) fn routing_reason(&self, node: &str) -> String {
+        let status =
+            self.api.get(&format!("/api/v1/nodes/{node}/proxy/skep/status")).and_then(|r| r.success());
+        status.unwrap_or_default()["hostRouting"]["reason"].as_str().unwrap_or_default().to_owned()
+    }
+
     /// Creates an object unless it exists.
     fn create(&self, collection: &str, name: &str, spec: Value) -> Result<()> {
         if self.api.get(&format!("{collection}/{name}"))?.status == 404 {

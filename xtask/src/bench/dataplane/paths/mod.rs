@@ -9,6 +9,7 @@ mod container;
 mod load;
 mod programs;
 mod routes;
+mod rules;
 
 use std::path::Path;
 use std::time::Instant;
@@ -21,6 +22,7 @@ use crate::layout::Layout;
 use clusters::Cluster;
 pub(super) use load::Load;
 use routes::Comparison;
+use rules::Rules;
 
 /// Measures the paths among `parts`. `upstream` is the folder with Kubernetes' programs.
 pub(super) fn measure(
@@ -37,8 +39,25 @@ pub(super) fn measure(
     let kubernetes = Cluster::kubernetes(layout, upstream, &dir.join("kubernetes"), options.keep)?;
     let mut comparisons = routes::deploy(&skep, &kubernetes, &image)?;
     comparisons.retain(|comparison| parts.contains(&comparison.part));
-    checks::verify(&comparisons)?;
+    for rules in Rules::ALL {
+        let now: Vec<_> =
+            comparisons.extract_if(.., |comparison| Rules::of(comparison.part) == rules).collect();
+        if !now.is_empty() {
+            rules.apply(&skep, &kubernetes)?;
+            measure_together(&now, rounds, options, figures)?;
+        }
+    }
+    Ok(())
+}
 
+/// Measures paths that take turns.
+fn measure_together(
+    comparisons: &[Comparison],
+    rounds: usize,
+    options: &Options,
+    figures: &mut Vec<Figure>,
+) -> Result<()> {
+    checks::verify(comparisons)?;
     let loads = if options.load.is_empty() { &Load::ALL } else { &options.load[..] };
     let mut series: Vec<Series<'_>> = comparisons
         .iter()

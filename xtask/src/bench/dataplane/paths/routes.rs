@@ -98,11 +98,16 @@ pub(super) fn deploy(skep: &Cluster, kubernetes: &Cluster, image: &Path) -> Resu
         others: vec![Other { name: "no policy", route: within_node(client, local), least: 0.97 }],
         closed: vec![within_node(client, &isolated_server), within_node(&isolated_client, local)],
     };
+    let with_rules = [(Part::OtherRules, "rules for others", 1.2), (Part::PodRules, "rules for pods", 1.0)];
+    let with_rules = with_rules.map(|(part, name, least)| {
+        let others = vec![Other { name: "kube-proxy", route: theirs[1].clone(), least }];
+        Comparison { part, name, ours: ours[1].clone(), others, closed: Vec::new() }
+    });
     let all = paths.into_iter().zip(ours).zip(theirs).map(|(((part, name, least, limit), ours), route)| {
         let others = [Other { name: "kube-proxy", route, least }].into_iter().chain(limit).collect();
         Comparison { part, name, ours, others, closed: Vec::new() }
     });
-    Ok(all.chain([isolated]).collect())
+    Ok(all.chain([isolated]).chain(with_rules).collect())
 }
 
 /// The routes that both clusters have: to the same node, routed, by tunnel, and through a node port to a pod on that node and on another.
