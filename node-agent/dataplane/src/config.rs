@@ -104,6 +104,8 @@ pub struct Config {
     pub lb: LbMode,
     /// Factor for the sizes of the maps of Services, network policies and nodes; at least 1.
     pub map_scale: u32,
+    /// Memory of the machine in bytes. Small machines get smaller maps.
+    pub memory: u64,
 }
 
 /// An interface to networks outside the cluster. Connections of pods leave it with SNAT, and NodePorts and external

@@ -25,7 +25,8 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         fs::read(&config.object).map_err(|source| Error::Object { path: config.object.clone(), source })?;
     let digest = digest(&object);
     let mut handover = OlderLayouts::find(pins)?.map(|older| older.begin(pins, &object)).transpose()?;
-    map_scale::resize(pins, config.map_scale)?;
+    let sizes = map_scale::sizes(config.map_scale, config.memory);
+    map_scale::resize(pins, sizes)?;
     let mut report = OpenReport::default();
     for name in MAPS {
         if open_pin(&pins.map(name))?.is_some() {
@@ -39,7 +40,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
     if current {
         report.programs_adopted = HOOKS.len();
     } else {
-        load(pins, &object, config.map_scale)?;
+        load(pins, &object, sizes)?;
         report.programs_loaded = HOOKS.len();
     }
     let mut maps = Maps::open(pins)?;
@@ -114,7 +115,7 @@ fn is_current(pins: &Pins, report: &OpenReport, digest: &[u8; 32]) -> Result<boo
 
 /// Loads the object with the pinned maps, creates and pins missing ones, and replaces the pins of programs. Links keep
 /// their current programs.
-fn load(pins: &Pins, object: &[u8], scale: u32) -> Result<()> {
+fn load(pins: &Pins, object: &[u8], sizes: map_scale::MapSizes) -> Result<()> {
     let (has_set_retval, has_netns_cookie) = (probe_set_retval(), probe_netns_cookie());
     let mut ebpf = {
         let mut loader = EbpfLoader::new();
@@ -123,7 +124,7 @@ fn load(pins: &Pins, object: &[u8], scale: u32) -> Result<()> {
         for name in MAPS {
             loader.map_pin_path(name, pins.map(name));
         }
-        for (name, size) in programs::lru_sizes()?.into_iter().chain(map_scale::sizes(scale)) {
+        for (name, size) in programs::lru_sizes()?.into_iter().chain(sizes) {
             loader.map_max_entries(name, size);
         }
         loader.load(object)?

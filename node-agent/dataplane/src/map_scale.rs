@@ -17,8 +17,11 @@ use crate::raw_map::RawMap;
 use crate::room::Entries;
 use crate::sys::{self, MapDef};
 
-/// The maps with their sizes at scale 1.
-const SCALED: [(&str, u32); 8] = [
+/// Maps with their numbers of entries.
+pub(crate) type MapSizes = [(&'static str, u32); 8];
+
+/// The sizes at scale 1.
+const SCALED: MapSizes = [
     ("SERVICES", limits::SERVICES),
     ("SLOTS", limits::SLOTS),
     ("BACKENDS", limits::BACKENDS),
@@ -29,9 +32,13 @@ const SCALED: [(&str, u32); 8] = [
     ("NODES", limits::NODES),
 ];
 
-/// The maps with their sizes at this scale.
-pub(crate) fn sizes(scale: u32) -> [(&'static str, u32); 8] {
-    SCALED.map(|(name, size)| (name, size.saturating_mul(scale)))
+/// Machines with less memory than this, in MiB, divide the sizes at scale 1: the kernel allocates the buckets of a hash map at once.
+const SMALL_MACHINES: [(u64, u32); 2] = [(768, 8), (1536, 4)];
+
+/// The maps with their sizes at a scale, on a machine with this many bytes of memory.
+pub(crate) fn sizes(scale: u32, memory: u64) -> MapSizes {
+    let small = SMALL_MACHINES.into_iter().find(|(below, _)| scale == 1 && memory >> 20 < *below);
+    SCALED.map(|(name, size)| (name, size.saturating_mul(scale) / small.map_or(1, |(_, divisor)| divisor)))
 }
 
 fn pinned(pins: &Pins, name: &'static str) -> Result<Option<RawMap>> {
@@ -39,8 +46,8 @@ fn pinned(pins: &Pins, name: &'static str) -> Result<Option<RawMap>> {
 }
 
 /// Replaces the pinned maps that have another size. A map is not made smaller if its entries would nearly fill it.
-pub(crate) fn resize(pins: &Pins, scale: u32) -> Result<()> {
-    for (name, size) in sizes(scale) {
+pub(crate) fn resize(pins: &Pins, sizes: MapSizes) -> Result<()> {
+    for (name, size) in sizes {
         let Some(old) = pinned(pins, name)?.filter(|map| map.def().max_entries != size) else { continue };
         let entries = old.entries()?;
         if size < old.def().max_entries && entries.len() > (size - size / 8) as usize {
@@ -84,4 +91,18 @@ pub(crate) fn room(pins: &Pins) -> Result<(Entries, Sizes)> {
     };
     let services = Entries::in_maps(size("SERVICES")?, size("SLOTS")?, size("BACKENDS")?, size("RANGES")?);
     Ok((services, Sizes::in_maps(size("PEER_CLASSES")?, size("BLOCK_CLASSES")?, size("VERDICTS")?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_machines_get_small_maps_unless_the_scale_is_raised() {
+        let slots = |scale, mib: u64| sizes(scale, mib << 20)[1].1;
+        assert_eq!(
+            [slots(1, 480), slots(1, 960), slots(1, 1950), slots(2, 480)],
+            [32_768, 65_536, 262_144, 524_288]
+        );
+    }
 }

@@ -127,6 +127,7 @@ impl Sandbox {
             xdp: XdpMode::Off,
             lb: LbMode::Snat,
             map_scale: 1,
+            memory: u64::MAX,
         }
     }
 

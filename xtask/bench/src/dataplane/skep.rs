@@ -124,6 +124,7 @@ impl Skep {
             tc: TcMode::Probe,
             xdp: XdpMode::Off,
             map_scale: 1,
+            memory: u64::MAX,
             lb: LbMode::Snat,
         };
         let dataplane = Some(open(&config, &node.netns, &node.pods)?);
