@@ -1,4 +1,4 @@
-//! Where the redirects of other servers lead, and the paths that need none.
+//! Resolves the redirects of other servers, and normalizes paths so that Go servers do not redirect them.
 
 use http::header::LOCATION;
 use http::{HeaderMap, Uri};

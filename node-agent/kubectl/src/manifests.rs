@@ -45,7 +45,7 @@ pub(crate) fn read(path: &Path, found: &mut Manifests) -> Result<()> {
 
 pub(crate) fn add_text(text: &str, found: &mut Manifests) -> Result<()> {
     let mut documents = vec![(1, String::new())];
-    for (at, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+    for (at, line) in text.lines().enumerate() {
         match documents.last_mut() {
             Some((_, document)) if !line.starts_with("---") => document.extend([line, "\n"]),
             _ => documents.push((at + 2, String::new())),

@@ -57,8 +57,8 @@ pub(super) fn compressed(body: &[u8]) -> Bytes {
 }
 
 fn read_headers(file: &Path) -> Result<HeaderMap> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..);
+    let text = skep_client::text::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let lines = text.lines().map(str::trim).zip(1..);
     let header = |(line, number): (&str, u32)| {
         let parse = |(name, value): (&str, &str)| {
             Some((HeaderName::from_str(name.trim()).ok()?, HeaderValue::from_str(value.trim()).ok()?))

@@ -21,12 +21,7 @@ pub(super) fn record(line: &[u8]) -> Option<LogRecord> {
 }
 
 fn flatten(prefix: &str, name: &str, value: Json, out: &mut Vec<Attribute>) {
-    let mut key = format!("{prefix}.");
-    for letter in name.chars() {
-        key.extend(
-            letter.is_ascii_uppercase().then_some('_').into_iter().chain([letter.to_ascii_lowercase()]),
-        );
-    }
+    let key = format!("{prefix}.{}", skep_object::names::separate_words(name, '_'));
     let value = match value {
         Json::Object(fields) => {
             return fields.into_iter().for_each(|(name, value)| flatten(&key, &name, value, out));

@@ -31,7 +31,7 @@ use crate::tasks;
 use enforce::{Enforced, PolicyWriter};
 use parking_lot::Mutex;
 use resolve::DomainFile;
-use skep_client::{Client, CollectionUpdate, Informer};
+use skep_client::{Client, Collection, CollectionUpdate, Informer};
 use skep_dataplane::PolicyTables;
 use skep_observe::{DomainWatch, PolicyReport};
 use state::{Needs, Source, State};
@@ -212,7 +212,7 @@ pub(crate) async fn count(client: Arc<dyn Client>, dataplane: DataplaneHandle, s
         status.set_problems(Subject::Policies, vec![problem]);
     }
     let mut policies = Collected::default();
-    let mut follower = follow::in_pages(&client, state::network_policies());
+    let mut follower = follow::in_pages(&client, Collection::network_policies());
     loop {
         if let Ok(update) = follower.next_update().await
             && policies.apply(update, |_| Some(()))

@@ -14,11 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// All NetworkPolicies.
-pub(super) fn network_policies() -> Collection {
-    Collection::of("networking.k8s.io", "v1", "networkpolicies")
-}
-
 /// Maximum number of namespaces whose pods are followed separately. Beyond that, one watch of all pods costs the server less.
 const MAX_NAMESPACES: usize = 8;
 
@@ -41,9 +36,9 @@ impl Source {
     /// Where it is read: from the first collection that the API server has and permits.
     pub(super) fn collections(&self) -> Vec<Collection> {
         match self {
-            Self::Policies => vec![network_policies()],
+            Self::Policies => vec![Collection::network_policies()],
             Self::ClusterPolicies => {
-                vec![Collection::of("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies")]
+                vec![Collection::cluster_network_policies()]
             }
             Self::Namespaces => vec![Collection::core("namespaces")],
             // Only Skep's API server has the first one.

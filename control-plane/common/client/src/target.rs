@@ -29,6 +29,16 @@ impl Collection {
         }
     }
 
+    /// All NetworkPolicies.
+    pub fn network_policies() -> Self {
+        Collection::of("networking.k8s.io", "v1", "networkpolicies")
+    }
+
+    /// All ClusterNetworkPolicies.
+    pub fn cluster_network_policies() -> Self {
+        Collection::of("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies")
+    }
+
     /// The same resource in one namespace.
     pub fn within(&self, namespace: impl Into<String>) -> Self {
         Collection { namespace: Some(namespace.into()), ..self.clone() }

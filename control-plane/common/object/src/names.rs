@@ -143,6 +143,13 @@ pub fn path_segment(name: &str, prefix: bool) -> Vec<String> {
     errors
 }
 
+/// A name in camel case as lower-case words with a separator: `maxPods` becomes `max-pods`.
+pub fn separate_words(name: &str, separator: char) -> String {
+    let lowered =
+        |c: char| c.is_ascii_uppercase().then_some(separator).into_iter().chain([c.to_ascii_lowercase()]);
+    name.chars().flat_map(lowered).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -114,12 +114,10 @@ fn parties<'a>(end: &End<'a>, pod: Option<&'a Pod>) -> Vec<(Party<'a>, String)> 
 fn without_pods(records: &Records, present: &Cluster, new: &Cluster) -> Vec<String> {
     let pods: Vec<Pod> = records.pods().map(pod).collect();
     let is_idle = |policies: Vec<_>, cluster_policies: Vec<_>| {
-        let alone = Verdicts::new(&Cluster {
-            policies,
-            cluster_policies,
-            namespaces: present.namespaces.clone(),
-            ..Cluster::default()
-        });
+        // Only ClusterNetworkPolicies select their pods by the labels of namespaces.
+        let namespaces =
+            if cluster_policies.is_empty() { BTreeMap::new() } else { present.namespaces.clone() };
+        let alone = Verdicts::new(&Cluster { policies, cluster_policies, namespaces, ..Cluster::default() });
         !pods.iter().any(|pod| alone.applies_to(pod))
     };
     let namespaced = new.policies.iter().filter(|&policy| is_idle(vec![policy.clone()], Vec::new()));

@@ -16,6 +16,7 @@ use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
 use records::Records;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions, Patch, WriteOptions};
+use skep_object::Object;
 use skep_policy::Cluster;
 use std::io::{IsTerminal as _, stdout};
 use std::path::PathBuf;
@@ -100,48 +101,36 @@ fn seconds(text: &str) -> Result<u32, &'static str> {
         .ok_or("expected a duration such as 30m, 12h or 7d")
 }
 
-fn network_policies() -> Collection {
-    Collection::of("networking.k8s.io", "v1", "networkpolicies")
-}
-
-fn cluster_policies() -> Collection {
-    Collection::of("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies")
-}
-
-/// Lets the API server check policies in a dry run. Returns a note for each that it cannot check.
+/// Lets the API server check policies in dry runs. Returns a note for each that it cannot check.
 async fn validate(client: &HttpClient, new: &Cluster) -> Result<Vec<String>> {
+    let all = [
+        (Collection::network_policies(), &new.policies),
+        (Collection::cluster_network_policies(), &new.cluster_policies),
+    ];
+    let runs = all.iter().flat_map(|(collection, policies)| {
+        policies.iter().map(move |policy| dry_run(client, collection, policy))
+    });
+    let results: Vec<_> = futures::stream::iter(runs).buffered(AT_ONCE).collect().await;
+    results.into_iter().filter_map(Result::transpose).collect()
+}
+
+async fn dry_run(client: &HttpClient, collection: &Collection, policy: &Object) -> Result<Option<String>> {
     let options = WriteOptions { dry_run: true, field_manager: Some(crate::AGENT.to_owned()), force: true };
-    let mut notes = Vec::new();
-    for (collection, policies) in
-        [(network_policies(), &new.policies), (cluster_policies(), &new.cluster_policies)]
-    {
-        for policy in policies {
-            let (meta, mut tree) = (policy.meta(), policy.value());
-            // The output of `kubectl get` has these fields, and their values may be outdated or from another cluster.
-            for field in ["resourceVersion", "uid", "managedFields"] {
-                tree["metadata"].as_object_mut().and_then(|metadata| metadata.remove(field));
-            }
-            match client
-                .patch(&collection.item(&meta.namespace, &meta.name), &Patch::Apply(tree), &options)
-                .await
-            {
-                Ok(_) => {}
-                Err(status) if matches!(status.code, 403 | 404) => {
-                    notes.push(format!(
-                        "The fields of the policy {} were not validated: {}.",
-                        meta.key(),
-                        status.message
-                    ));
-                }
-                Err(status) => bail!(
-                    "the API server would refuse the policy {}: {}",
-                    meta.key(),
-                    printable_line(&status.message)
-                ),
-            }
+    let (meta, mut tree) = (policy.meta(), policy.value());
+    // The output of `kubectl get` has these fields, and their values may be outdated or from another cluster.
+    for field in ["resourceVersion", "uid", "managedFields"] {
+        tree["metadata"].as_object_mut().and_then(|metadata| metadata.remove(field));
+    }
+    let name = meta.key();
+    match client.patch(&collection.item(&meta.namespace, &meta.name), &Patch::Apply(tree), &options).await {
+        Ok(_) => Ok(None),
+        Err(status) if matches!(status.code, 403 | 404) => {
+            Ok(Some(format!("The fields of the policy {name} were not validated: {}.", status.message)))
+        }
+        Err(status) => {
+            bail!("the API server would refuse the policy {name}: {}", printable_line(&status.message))
         }
     }
-    Ok(notes)
 }
 
 fn warn(notes: &[String]) {
@@ -171,9 +160,9 @@ async fn read_policies(client: &HttpClient) -> Result<Cluster> {
     };
     let namespaces = list(Collection::core("namespaces")).await.map_err(needed)?;
     Ok(Cluster {
-        policies: list(network_policies()).await.map_err(needed)?,
+        policies: list(Collection::network_policies()).await.map_err(needed)?,
         // RBAC refuses the list whether or not the kind is installed, and few may read it.
-        cluster_policies: match list(cluster_policies()).await {
+        cluster_policies: match list(Collection::cluster_network_policies()).await {
             Err(status) if status.code == 403 => {
                 warn(&["You may not list ClusterNetworkPolicies, so those of the cluster are left out."
                     .to_owned()]);

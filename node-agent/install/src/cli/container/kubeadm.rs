@@ -115,8 +115,7 @@ fn values(value: &Value) -> Vec<String> {
 
 /// `max-pods` for `maxPods`.
 fn kebab(name: &str) -> String {
-    let dashed = |c: char| c.is_ascii_uppercase().then_some('-').into_iter().chain([c.to_ascii_lowercase()]);
-    name.chars().flat_map(dashed).collect()
+    skep_object::names::separate_words(name, '-')
 }
 
 /// The settings for flags of Kubernetes' programs, each in the form `NAME=VALUE`.
