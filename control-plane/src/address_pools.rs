@@ -5,12 +5,12 @@ use serde_json::Value;
 use skep_base::cidr;
 use skep_client::pod_cidrs::{CONFIG_MAP, NAMESPACE, added, items};
 use skep_macros::dyn_async;
+use skep_object::json::texts;
 use skep_object::{GroupResource, Object, Status};
 use skep_pools::{Pool, Range};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
 use skep_views::View;
-use skep_views::json::texts;
 use std::net::IpAddr;
 use std::sync::Arc;
 

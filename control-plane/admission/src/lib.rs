@@ -40,6 +40,7 @@ use event_rate::EventRate;
 use serde_json::Value;
 use skep_auth::authz::Rbac;
 use skep_macros::dyn_async;
+use skep_object::json::{at, list, text};
 use skep_object::{Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Admission, Operation, TxnExtras, WriteRequest};
@@ -335,20 +336,6 @@ fn is(request: &WriteRequest<'_>, group: &str, resource: &str) -> bool {
 /// 403 for the object of a write.
 fn forbidden(request: &WriteRequest<'_>, why: impl std::fmt::Display) -> Status {
     Status::forbidden(&request.resource.group_resource(), request.name, why)
-}
-
-/// The value at a path of field names. Unlike [`Value::pointer`], which handles escapes, this does not allocate.
-fn at<'a>(tree: &'a Value, path: &str) -> Option<&'a Value> {
-    path.split('/').skip(1).try_fold(tree, |tree, name| tree.get(name))
-}
-
-fn text<'a>(tree: &'a Value, path: &str) -> &'a str {
-    at(tree, path).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// The list at a path; empty if there is none.
-fn list<'a>(tree: &'a Value, path: &str) -> &'a [Value] {
-    at(tree, path).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// The list `key` of an object, created if missing; none if `tree` is not an object or `key` not a list.

@@ -6,6 +6,7 @@ use skep_auth::authn::Authn;
 use skep_auth::authz::rbac::Access;
 use skep_auth::authz::{Opinion, Rbac};
 use skep_macros::dyn_async;
+use skep_object::json::text;
 use skep_object::{FieldSelector, LabelSelector, Status};
 use skep_registry::action::{Action, ActionRequest};
 use skep_registry::registry::meta;
@@ -155,10 +156,6 @@ impl Review {
         }
         status
     }
-}
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn strings(tree: &Value, pointer: &str) -> Vec<String> {

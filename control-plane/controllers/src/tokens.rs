@@ -49,7 +49,7 @@ pub(crate) fn start(context: &Context) {
 
 /// Name of the service account that a Secret belongs to, and its uid if specified.
 fn account_of(secret: &Value) -> Option<(String, String)> {
-    let annotation = |key| skep_views::json::annotation(secret, key).unwrap_or_default().to_owned();
+    let annotation = |key| skep_object::json::annotation(secret, key).unwrap_or_default().to_owned();
     let name = annotation(ACCOUNT);
     (secret["type"] == TYPE && !name.is_empty()).then(|| (name, annotation(SERVICE_ACCOUNT_UID)))
 }

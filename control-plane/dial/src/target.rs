@@ -1,6 +1,7 @@
 //! Computes the address and protocol for requests to a pod, a node or a Service endpoint.
 
 use serde_json::Value;
+pub(crate) use skep_object::json::text;
 use skep_object::{Reason, Status};
 use std::net::IpAddr;
 
@@ -96,10 +97,6 @@ impl<'a> ProxyName<'a> {
 /// 503 for a target that cannot be reached.
 pub fn unreachable(why: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("error trying to reach service: {why}"))
-}
-
-pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 pub(crate) fn list<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {

@@ -8,7 +8,7 @@ use crate::{Scheduler, State};
 use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
-use skep_views::json::{list, text};
+use skep_object::json::{list, text};
 use skep_views::{ClaimObject, StorageClass, View, VolumeAttachment};
 use std::collections::BTreeMap;
 

@@ -10,6 +10,7 @@ use skep_api::openapi::v3_path;
 use skep_client::{Change, Client, Collection, Informer, Patch, WorkQueue, WriteOptions};
 use skep_metrics::{Exposition, Kind, Numbers};
 use skep_object::conditions::Condition;
+use skep_object::json::text;
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupVersion, Object};
 use std::sync::Arc;
@@ -19,10 +20,6 @@ use std::time::Duration;
 const MANAGER: &str = "kube-apiserver";
 /// Maximum time between two checks of an aggregated server.
 const INTERVAL: Duration = Duration::from_secs(30);
-
-fn text<'a>(tree: &'a Value, key: &str) -> &'a str {
-    tree.get(key).and_then(Value::as_str).unwrap_or_default()
-}
 
 fn list<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
     tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()

@@ -2,11 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use skep_object::GroupVersion;
-
-/// The text at a JSON pointer, or an empty one.
-pub(super) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
+pub(super) use skep_object::json::text;
 
 /// The elements of the list at a JSON pointer.
 pub(super) fn items<'a>(tree: &'a Value, pointer: &str) -> std::slice::Iter<'a, Value> {

@@ -6,15 +6,12 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
 use skep_object::conditions::{Condition, find};
+use skep_object::json::text;
 use std::sync::Arc;
 
 /// Field manager of the condition.
 const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 const DANGLING: &str = "Dangling";
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 /// The apply configuration for a FlowSchema; none if its condition is up to date. `exists` looks up a priority level.
 fn dangling_condition(schema: &Value, exists: impl Fn(&str) -> bool, now: Timestamp) -> Option<Value> {

@@ -1,12 +1,9 @@
 //! Resolves container and node of a request, and converts its options for the agent.
 
 use serde_json::{Map, Value};
+use skep_object::json::text;
 use skep_object::{FieldError, GroupVersionKind, Status};
 use skep_registry::request::{is_true, param, params};
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 fn names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
     let list = pod.pointer(&format!("/spec/{list}")).and_then(Value::as_array);

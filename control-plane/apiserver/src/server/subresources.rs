@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use skep_api::Resource;
 use skep_kinds::pod;
 use skep_macros::dyn_async;
+use skep_object::json::text;
 use skep_object::{GroupVersionKind, Status};
 use skep_registry::action::{Action, ActionRequest};
 use skep_registry::hooks::Origin;
@@ -14,10 +15,6 @@ use std::sync::Arc;
 /// The response to a successful POST without an object.
 pub(crate) fn success() -> Value {
     json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201})
-}
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// The row of pods, and the name of the pod: if the path contains none, as for `bindings`, it is taken from the body.

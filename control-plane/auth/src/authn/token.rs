@@ -4,6 +4,7 @@ use super::jwt::{Bound, Claims, Keys, Names, Ref};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_macros::dyn_async;
+use skep_object::json::text;
 use skep_object::time::rfc3339;
 use skep_object::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Object, Status};
 use skep_registry::action::{Action, ActionRequest};
@@ -65,10 +66,6 @@ impl Action for TokenRequests {
         body["status"]["token"] = token.into();
         Ok(body)
     }
-}
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Validates a TokenRequest for `account`. Returns the response without the token, and the claims to sign.

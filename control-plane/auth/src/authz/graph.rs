@@ -1,10 +1,10 @@
 //! The graph of the node authorizer: objects referenced by the pods of a node, the volumes bound to their claims, the secrets
 //! of those volumes, and objects that refer to the node itself.
 
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use skep_object::Object;
+use skep_object::json::text;
 use skep_object::pod::refs;
+use skep_object::{Object, json_text};
 use skep_registry::cache::Index;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -63,31 +63,11 @@ fn key_of(object: &Object) -> ObjectKey {
     object_key(&object.meta().namespace, &object.meta().name)
 }
 
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// The text of a field at the top of canonical JSON, which has no whitespace.
-fn top_level<'a>(json: &'a [u8], quoted_name: &str) -> Option<&'a [u8]> {
-    let mut rest = json;
-    // Each name and each value follows one of `{`, `:` and `,`.
-    let mut next = || {
-        let text = rest.get(1..)?;
-        let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
-        values.next()?.ok()?;
-        let (value, behind) = text.split_at_checked(values.byte_offset())?;
-        rest = behind;
-        Some(value)
-    };
-    let mut fields = std::iter::from_fn(|| Some((next()?, next()?)));
-    fields.find(|(name, _)| *name == quoted_name.as_bytes()).map(|(_, value)| value)
-}
-
 /// The spec of a pod whose references depend on nothing else but its name. Most pods are such, and most of their text is not the spec.
 fn deciding_spec(pod: &Object) -> Option<&[u8]> {
     // The status has `resourceClaimStatuses` and `extendedResourceClaimStatus`.
     let is_special = pod.contains(refs::MIRROR) || pod.contains("ClaimStatus");
-    if is_special { None } else { top_level(pod.body(), "\"spec\"") }
+    if is_special { None } else { json_text::find(pod.body(), &["spec"]) }
 }
 
 /// The parts of a pod that its references depend on.

@@ -1,6 +1,7 @@
 //! Features that nodes declare in `status.declaredFeatures`, and what needs them (KEP-5328): during an upgrade, some nodes lack features
 //! that others have. Source: `component-helpers/nodedeclaredfeatures`.
 
+use crate::json::list;
 use crate::validation::same;
 use serde_json::Value;
 
@@ -15,10 +16,6 @@ const RESTART_ALL_CONTAINERS: &str = "RestartAllContainersOnContainerExits";
 
 /// The features of Skep's agent, in alphabetical order, as the API requires.
 pub const OF_AGENT: [&str; 4] = [WEBSOCKETS, POD_RESIZE, INIT_CONTAINER_RESIZE, RESTART_ALL_CONTAINERS];
-
-fn list<'a>(tree: &'a Value, field: &str) -> &'a [Value] {
-    tree.get(field).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
 
 /// The feature that a node needs to run a pod with this spec, if any.
 pub fn needed_to_run(spec: &Value) -> Option<&'static str> {

@@ -1,5 +1,6 @@
 //! Which ResourceClaims a pod uses, and who uses a ResourceClaim (`k8s.io/dynamic-resource-allocation/resourceclaim`).
 
+use crate::json::list;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -43,10 +44,6 @@ impl PodClaim {
     pub fn is_extended(&self) -> bool {
         self.entry == EXTENDED
     }
-}
-
-fn list<'v>(tree: &'v Value, pointer: &str) -> &'v [Value] {
-    tree.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 fn text(row: &Value, key: &str) -> Option<String> {

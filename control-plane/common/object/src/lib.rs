@@ -16,6 +16,8 @@ pub mod field;
 pub mod go;
 pub mod group;
 pub mod indexes;
+pub mod json;
+pub mod json_text;
 pub mod load_balancer;
 pub mod local_volumes;
 pub mod meta;

@@ -14,7 +14,6 @@ mod decode;
 
 pub mod collections;
 mod condition;
-pub mod json;
 mod metadata;
 pub mod node;
 pub mod pod;

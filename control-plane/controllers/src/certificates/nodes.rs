@@ -4,9 +4,9 @@
 use serde_json::Value;
 use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};
 use skep_object::certificates::{Request, signers};
+use skep_object::json::texts;
 use skep_object::well_known::CONTROL_PLANE;
 use skep_views::NodeObject;
-use skep_views::json::texts;
 use std::collections::HashMap;
 use std::net::IpAddr;
 

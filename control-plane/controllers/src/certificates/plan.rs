@@ -5,7 +5,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_object::certificates::{Request, expiry_of_chain, signers};
-use skep_views::json::{list, texts};
+use skep_object::json::{list, texts};
 
 /// A permission that the requester must have for the request to be approved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use crate::endpointslice::{Plan, Slice};
 use crate::objects::controller_reference;
 use serde_json::{Value, json};
 use skep_object::Object;
+use skep_object::json::{text, texts};
 use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
 use skep_views::View;
-use skep_views::json::{text, texts};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 

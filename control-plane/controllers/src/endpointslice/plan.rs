@@ -6,8 +6,8 @@ use crate::services::{addresses, endpoint_labels, hostname, ports_of, target_ref
 use crate::trigger_times;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_object::json::list;
 use skep_object::well_known;
-use skep_views::json::list;
 use skep_views::{PodObject, ServiceObject};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -3,9 +3,9 @@
 
 use super::plan::{Desired, Slice, identity};
 use serde_json::{Value, json};
+use skep_object::json::text;
 use skep_object::well_known::ZONE;
 use skep_object::{Object, well_known};
-use skep_views::json::text;
 use skep_views::{Node, View};
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,7 +1,7 @@
 //! What a Service asks of pools, in `spec` and in MetalLB's annotations, which many charts have. Pure: no clock or I/O.
 
 use serde_json::Value;
-use skep_views::json::{annotation, text, texts};
+use skep_object::json::{annotation, text, texts};
 use std::net::IpAddr;
 
 /// The prefixes of the annotations, of which the first takes precedence.

@@ -9,9 +9,9 @@ use conditions::DeletionProgress;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_client::{Client, Collection, DeleteOptions, Informer, ListOptions, Propagation, WriteOptions};
+use skep_object::json::texts;
 use skep_object::{Object, Reason, Status};
 use skep_views::collections::{NAMESPACES, PODS};
-use skep_views::json::texts;
 use std::sync::Arc;
 use std::time::Duration;
 

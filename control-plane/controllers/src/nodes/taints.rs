@@ -4,9 +4,9 @@ use super::zones::Eviction;
 use crate::objects;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_object::json::{list, text};
 use skep_object::well_known;
 use skep_object::well_known::{NOT_READY, UNREACHABLE, UNSCHEDULABLE};
-use skep_views::json::{list, text};
 use skep_views::{ConditionStatus, NodeObject};
 
 /// Conditions with the status and key of the `NoSchedule` taint that they cause.

@@ -12,9 +12,9 @@ use skep_client::{
     Change, Client, ClientExt, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
 use skep_object::device_claims::{PodClaim, allocation, has_room, pod_claims, users};
+use skep_object::json::text;
 use skep_object::{Object, Status};
 use skep_views::collections::{PODS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
-use skep_views::json::text;
 use skep_views::{Pod, View};
 use std::sync::Arc;
 

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 use skep_object::device_claims::{FINALIZER, GROUP, allocation, is_reserved_for, users};
+use skep_object::json::text;
 use skep_object::{Meta, Object};
-use skep_views::json::text;
 use skep_views::{Pod, View};
 
 /// The annotation of claims from templates with the name of the pod's entry.

@@ -3,8 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::device_claims::allocation;
+use skep_object::json::{list, text};
 use skep_object::taint::{Taint, Toleration};
-use skep_views::json::{list, text};
 use std::collections::BTreeMap;
 
 /// Driver and name of a pool.

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
-use skep_views::json::{text, texts};
+use skep_object::json::{text, texts};
 use std::net::IpAddr;
 
 /// Whether Services can get this address from a CIDR: the network address is never used, nor is IPv4's broadcast address.

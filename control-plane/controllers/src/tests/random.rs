@@ -5,8 +5,8 @@ use crate::simulation::{Scenario, scenarios};
 use crate::testing::Api;
 use serde_json::{Value, json};
 use skep_object::Object;
+use skep_object::json::{list, text};
 use skep_object::well_known::{SERVICE_NAME, ZONE};
-use skep_views::json::{list, text};
 use skep_views::{PodObject, Service, View};
 use std::sync::Arc;
 

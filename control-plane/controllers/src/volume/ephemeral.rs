@@ -5,8 +5,8 @@ use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Informer, Recorder, Reference, WriteOptions};
 use skep_object::Object;
+use skep_object::json::text;
 use skep_views::collections::PERSISTENT_VOLUME_CLAIMS;
-use skep_views::json::text;
 use skep_views::{Pod, View};
 use std::sync::Arc;
 

@@ -17,12 +17,12 @@ use plan::{ClaimAction, Event, FIRST_CONSUMER, VolumeAction};
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Indexer, Informer, Recorder, Reference, Target, WriteOptions};
 use skep_object::classes::newest_marked;
+use skep_object::json::text;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::volume::matching::NodeRef;
 use skep_object::well_known::{BIND_COMPLETED, SELECTED_NODE};
 use skep_object::{Meta, Object, Status};
 use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
-use skep_views::json::text;
 use skep_views::{
     ClaimObject, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject, VolumePhase,
 };

@@ -1,13 +1,13 @@
 //! Binding decisions for claims and volumes; pure functions (`pkg/controller/volume/persistentvolume`).
 
 use serde_json::{Value, json};
+use skep_object::json::{annotation, text};
 use skep_object::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch};
 use skep_object::volume::names_class;
 use skep_object::well_known::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE,
 };
 use skep_object::{Meta, Object, Quantity};
-use skep_views::json::{annotation, text};
 use skep_views::{
     ClaimObject, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject, VolumePhase,
 };

@@ -5,11 +5,11 @@ use crate::Context;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use serde_json::Value;
 use skep_client::{Client, ClientExt, Collection, ListOptions, WriteOptions};
+use skep_object::json::text;
 use skep_object::{Meta, Object, Status, well_known};
 use skep_views::collections::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, VOLUME_ATTRIBUTES_CLASSES,
 };
-use skep_views::json::text;
 use skep_views::{PersistentVolume, PersistentVolumeClaim, Pod, View, VolumePhase};
 use std::sync::Arc;
 

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use skep_object::decode::{Format, decode};
+use skep_object::json::list;
 
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
@@ -35,10 +36,6 @@ fn annotate(object: &mut Value, key: &str, value: Option<&Value>) {
 
 fn non_empty(list: Vec<Value>) -> Option<Value> {
     (!list.is_empty()).then(|| list.into())
-}
-
-fn list<'a>(object: &'a Value, pointer: &str) -> &'a [Value] {
-    object.pointer(pointer).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 fn put(map: &mut Map<String, Value>, key: &str, value: Option<&Value>) {

@@ -8,6 +8,7 @@ use skep_api::compiling;
 use skep_api::custom::rules::{Compiled, Compiler, ESTIMATE};
 use skep_api::custom::{Additional, Rule, Structural, field_path};
 use skep_object::budget::shown;
+use skep_object::json::{list, text};
 use skep_object::validation::Errors;
 use skep_object::{FieldError, Path};
 use std::collections::HashSet;
@@ -89,10 +90,6 @@ pub(super) struct Checker<'a> {
     pub(super) total: Total,
 }
 
-fn text<'v>(schema: &'v Value, key: &str) -> &'v str {
-    schema.get(key).and_then(Value::as_str).unwrap_or_default()
-}
-
 fn non_null<'v>(schema: &'v Value, key: &str) -> Option<&'v Value> {
     schema.get(key).filter(|value| !value.is_null())
 }
@@ -103,10 +100,6 @@ fn is_true(schema: &Value, key: &str) -> bool {
 
 fn map<'v>(schema: &'v Value, key: &str) -> impl Iterator<Item = (&'v String, &'v Value)> + use<'v> {
     schema.get(key).and_then(Value::as_object).into_iter().flatten()
-}
-
-fn list<'v>(schema: &'v Value, key: &str) -> &'v [Value] {
-    schema.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 /// The schema of all items of a list.

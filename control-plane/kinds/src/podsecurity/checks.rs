@@ -3,6 +3,7 @@
 use super::{Level, Violation};
 use crate::pod::annotations::{APP_ARMOR, SECCOMP_CONTAINER, SECCOMP_POD};
 use serde_json::{Map, Value};
+use skep_object::json::{list, text};
 use std::collections::BTreeSet;
 
 /// The checked fields of a pod.
@@ -162,14 +163,6 @@ const OTHER_VOLUMES: [&str; 21] = [
 /// An existing field; `null` counts as absent.
 fn field<'a>(tree: &'a Value, pointer: &str) -> Option<&'a Value> {
     tree.pointer(pointer).filter(|value| !value.is_null())
-}
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn list<'a>(tree: &'a Value, pointer: &str) -> &'a [Value] {
-    tree.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 fn flag(tree: &Value, pointer: &str) -> Option<bool> {

@@ -4,13 +4,13 @@ use super::index::{By, Index};
 use super::model::{Node, Pod};
 use super::plugins::zone::VolumeZones;
 use serde_json::Value;
+use skep_object::json::{annotation, list, text};
 use skep_object::selector::{NodeTerm, Requirement};
 use skep_object::validation::resources::quantity;
 use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
 use skep_object::well_known::{BIND_COMPLETED, NO_PROVISIONER, SELECTED_NODE};
 use skep_object::{LabelSelector, Meta, Quantity};
-use skep_views::json::{annotation, list, text};
 
 const NO_VOLUMES: &str = "node(s) didn't find available persistent volumes to bind";
 

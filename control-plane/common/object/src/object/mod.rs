@@ -4,6 +4,7 @@ mod fields;
 
 use crate::meta::Meta;
 use bytes::{BufMut, Bytes, BytesMut};
+use memchr::memmem;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -122,7 +123,7 @@ impl Object {
     /// Decodes canonical JSON and shares the buffer. `selectable` are the resource's field paths for field selectors; their values
     /// are kept decoded in the same order.
     pub fn from_stored(body: Bytes, revision: u64, selectable: &[&str]) -> Result<Self, ObjectError> {
-        let splice = find(&body, METADATA)
+        let splice = memmem::find(&body, METADATA)
             .map(|at| at + METADATA.len())
             .ok_or(ObjectError::Shape("metadata is missing"))?;
         let (meta, fields) = fields::read(&body, selectable)?;
@@ -248,7 +249,7 @@ impl Object {
     /// Whether the JSON contains a text, such as a field name in quotes, which never has escapes. This takes much less time than
     /// [`Object::read`], so it can rule out most objects first.
     pub fn contains(&self, text: &str) -> bool {
-        std::str::from_utf8(&self.body).is_ok_and(|json| json.contains(text))
+        memmem::find(&self.body, text.as_bytes()).is_some()
     }
 
     /// The cached result of the conversion with this id.
@@ -271,10 +272,6 @@ impl Object {
     pub fn at_revision(&self, revision: u64) -> Self {
         Object { revision, ..self.clone() }
     }
-}
-
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack.windows(needle.len()).position(|window| window == needle)
 }
 
 #[cfg(test)]

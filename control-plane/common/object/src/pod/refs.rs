@@ -1,5 +1,6 @@
 //! The objects that a pod or volume refers to, which its node may therefore read.
 
+use crate::json::list;
 use serde_json::Value;
 
 /// Pointers to the names of Secrets in the pod's namespace, within volumes.
@@ -35,10 +36,6 @@ pub const MIRROR: &str = "kubernetes.io/config.mirror";
 
 fn text<'a>(tree: &'a Value, pointer: &str) -> Option<&'a str> {
     tree.pointer(pointer).and_then(Value::as_str).filter(|text| !text.is_empty())
-}
-
-fn list<'a>(tree: &'a Value, pointer: &str) -> &'a [Value] {
-    tree.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 fn containers(pod: &Value) -> impl Iterator<Item = &Value> {

@@ -3,6 +3,7 @@
 use super::scope::scopes_match;
 use super::usage::{is_ignored, missing_resources, tracks, usage};
 use crate::group::GroupResource;
+use crate::json::text;
 use crate::pod::amounts::{Amounts, add, amounts};
 use crate::quantity::Quantity;
 use serde_json::{Map, Value};
@@ -63,10 +64,6 @@ pub enum Refusal {
         /// Their limits.
         limited: String,
     },
-}
-
-fn text<'a>(quota: &'a Value, pointer: &str) -> &'a str {
-    quota.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Names in the quota's status that apply to the resource.

@@ -1,6 +1,7 @@
 //! Which volumes match a claim (`pkg/volume/util.FindMatchingVolume`), shared by the volume controller and the scheduler.
 
 use super::class_of;
+use crate::json::text;
 use crate::meta::Meta;
 use crate::quantity::Quantity;
 use crate::selector::{LabelSelector, NodeTerm};
@@ -15,10 +16,6 @@ pub struct NodeRef<'a> {
     pub name: &'a str,
     /// Its labels.
     pub labels: &'a BTreeMap<Box<str>, Box<str>>,
-}
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn modes(tree: &Value) -> impl Iterator<Item = &str> {

@@ -5,9 +5,9 @@ use crate::ManagedResource;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_client::{Client, Collection, ListOptions};
+use skep_object::json::text;
 use skep_object::validation::selector;
 use skep_object::{GroupVersion, GroupVersionKind, Status};
-use skep_views::json::text;
 use std::sync::Arc;
 
 /// Window of samples that do not specify one.

@@ -4,8 +4,8 @@ use super::missed::{missed, until_next};
 use super::model::{CronJob, CronStatus, InvalidSchedule, finished_condition};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_object::json::text;
 use skep_views::JobObject;
-use skep_views::json::text;
 use std::collections::HashSet;
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use super::model::{Attachment, Volume, attachment_of};
 use serde_json::{Value, json};
 use skep_client::Reference;
-use skep_views::json::text;
+use skep_object::json::text;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -2,9 +2,9 @@
 
 use super::model::Node;
 use serde_json::{Value, json};
+use skep_object::json::text;
 use skep_object::validation::resources::quantity;
 use skep_object::well_known::HOSTNAME;
-use skep_views::json::text;
 
 /// Namespace of the objects.
 pub(super) const NAMESPACE: &str = "kube-system";

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 use skep_client::{Client, Informer, Patch, WriteOptions};
 use skep_object::classes::newest_marked;
+use skep_object::json::annotation;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::{Object, Status, local_volumes};
 use skep_views::collections::{CONFIG_MAPS, STORAGE_CLASSES};
-use skep_views::json::annotation;
 use std::sync::Arc;
 use std::time::Duration;
 

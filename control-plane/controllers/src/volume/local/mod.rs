@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
+use skep_object::json::text;
 use skep_object::local_volumes::{self, render_requests};
 use skep_object::volume::class_of;
 use skep_object::well_known::SELECTED_NODE;
@@ -25,7 +26,6 @@ use skep_object::{Object, Status};
 use skep_views::collections::{
     CSI_STORAGE_CAPACITIES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
-use skep_views::json::text;
 use skep_views::{PersistentVolume, StorageClass, View};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

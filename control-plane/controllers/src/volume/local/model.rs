@@ -2,12 +2,12 @@
 
 use crate::volume::plan::PROVISIONER;
 use serde_json::{Value, json};
+use skep_object::json::{annotation, list, text, texts};
 use skep_object::local_volumes::{self, LocalVolumes, Requests, read_requests};
 use skep_object::validation::resources::quantity;
 use skep_object::volume::class_of;
 use skep_object::well_known::{HOSTNAME, PROVISIONED_BY, SELECTED_NODE};
 use skep_object::{Object, Quantity};
-use skep_views::json::{annotation, list, text, texts};
 use skep_views::{PersistentVolumeClaim, View};
 
 /// Annotation of a PersistentVolume: the name of the node that has its directory.

@@ -6,7 +6,7 @@ use super::request::{Alternative, ClaimRequest, refers};
 use super::search::Selection;
 use super::usage::{AllocatedDevice, Amounts};
 use serde_json::{Value, json};
-use skep_views::json::list;
+use skep_object::json::list;
 use std::collections::BTreeMap;
 
 /// The field with the ID of a share.

@@ -4,7 +4,7 @@
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::device_claims::allocation;
-use skep_views::json::{list, text};
+use skep_object::json::{list, text};
 
 /// How long a driver may take, counted from the allocation.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_secs(600);

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 use skep_object::Quantity;
+use skep_object::json::list;
 use skep_object::quantity::QuantityFormat;
 use skep_object::validation::resources::quantity;
-use skep_views::json::list;
 
 /// The amounts that requests can take.
 #[derive(Clone, Debug)]

@@ -6,8 +6,8 @@ use crate::core::model::Node;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, EXTENDED_CLAIM, GROUP};
+use skep_object::json::{list, text};
 use skep_object::validation::resources::{is_extended, quantity};
-use skep_views::json::{list, text};
 
 /// Maximum length of the name to which the API server adds random characters.
 const PREFIX_MAX: usize = 57;

@@ -30,8 +30,8 @@ use search::{Selection, Supply, search};
 use serde_json::Value;
 use skep_object::Quantity;
 use skep_object::device_claims::{allocation, is_reserved_for, users};
+use skep_object::json::text;
 use skep_object::selector::NodeTerm;
-use skep_views::json::text;
 use std::sync::{Arc, OnceLock};
 
 /// Worded as upstream's.

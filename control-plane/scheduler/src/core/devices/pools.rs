@@ -4,7 +4,7 @@ use super::Inventory;
 use crate::core::work;
 use serde_json::Value;
 use skep_object::Object;
-use skep_views::json::text;
+use skep_object::json::text;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

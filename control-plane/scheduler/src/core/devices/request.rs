@@ -7,9 +7,9 @@ use serde_json::Value;
 use skep_api::expressions::devices::{Compilation, DeviceCondition, DeviceValues};
 use skep_object::Quantity;
 use skep_object::device_claims::{ADMIN_ACCESS, DEVICES_MAX};
+use skep_object::json::{list, text};
 use skep_object::taint::{Toleration, find_untolerated};
 use skep_object::validation::resources::quantity;
-use skep_views::json::{list, text};
 use std::sync::Arc;
 
 /// Maximum number of devices of a claim.

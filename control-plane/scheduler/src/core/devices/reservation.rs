@@ -6,8 +6,8 @@ use super::usage::AllocatedDevice;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::device_claims::{allocation, is_reserved_for, users};
+use skep_object::json::{list, text};
 use skep_object::validation::resources::quantity;
-use skep_views::json::{list, text};
 
 /// What a claim keeps from others.
 pub fn allocated_devices(claim: &Value) -> Vec<AllocatedDevice> {

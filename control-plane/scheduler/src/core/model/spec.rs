@@ -6,10 +6,10 @@ use crate::core::resources::{Resources, scored_requests};
 use serde_json::Value;
 use skep_object::LabelSelector;
 use skep_object::declared_features::needed_to_run;
+use skep_object::json::{list, text};
 use skep_object::scheduling::{HostPort, RequiredNodeAffinity, host_ports, pod_requests};
 use skep_object::selector::{NodeTerm, Requirement};
 use skep_object::taint::Toleration;
-use skep_views::json::{list, text};
 use skep_views::node::image_id;
 use std::collections::BTreeSet;
 

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodExtendedResourceClaimStatus,
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_object::device_claims::{PodClaim, allocation, is_reserved_for, pod_claims};
+use skep_object::json::text;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,10 +56,6 @@ pub struct ClaimUse<'a> {
     pub claim: &'a PreparedClaim,
     /// The devices with their drivers.
     pub devices: Vec<(&'a str, &'a ClaimedDevice)>,
-}
-
-fn text<'v>(tree: &'v Value, pointer: &str) -> &'v str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// The claim that the scheduler has created for the extended resources of a pod.

@@ -7,6 +7,7 @@ use crate::pod::sandbox::{PodId, id};
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod, PodSpec, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+pub(crate) use skep_object::json::text;
 use skep_object::local_volumes;
 use skep_object::volume::matching::{NodeRef, is_accessible, node_affinity};
 use skep_object::well_known::{PROVISIONED_BY, PVC_PROTECTION};
@@ -56,10 +57,6 @@ impl ClaimReference {
             volume => Ok(volume),
         }
     }
-}
-
-pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn is_controlled_by(object: &Value, uid: &str) -> bool {

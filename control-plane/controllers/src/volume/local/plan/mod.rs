@@ -6,8 +6,8 @@
 use super::model::{Claim, Node, is_released, path_in, with_finalizer};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use skep_object::json::text;
 use skep_object::local_volumes::{Request, Requests, is_volume_name};
-use skep_views::json::text;
 use std::collections::BTreeMap;
 
 /// Seconds until a problem is reported again, and a node tries again to delete a volume.
