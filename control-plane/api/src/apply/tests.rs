@@ -39,7 +39,8 @@ fn applied(
 ) -> Result<Value, ApplyError> {
     let mut new = apply(deployments(), live, config, &writer(manager, now), force, &OneVersion)?;
     let gvk = GroupVersionKind::new("apps", "v1", "Deployment");
-    check_patched(deployments(), &gvk, &mut new, None, &[], FieldValidation::Strict).unwrap();
+    check_patched(deployments(), &gvk, &mut new, crate::schema::Quoted::Result, &[], FieldValidation::Strict)
+        .unwrap();
     Ok(new)
 }
 

@@ -6,7 +6,7 @@ pub mod update;
 use crate::expressions::Expression;
 use crate::patch::PatchType;
 use crate::scale::Scale;
-use crate::schema::{self, Checked, FieldValidation, Schema, Schemas};
+use crate::schema::{self, Checked, FieldValidation, Quoted, Schema, Schemas};
 use crate::table::Column;
 use serde_json::{Map, Value};
 use skep_object::group::Str;
@@ -222,7 +222,8 @@ pub trait Strategy: Send + Sync + 'static {
 
 /// Copies `old[key]` to `new`, or removes it if the old object has none.
 fn keep(new: &mut Value, old: &Value, key: &str) {
-    if let Some(map) = new.as_object_mut() {
+    // The values are usually equal, and a comparison allocates nothing.
+    if let Some(map) = new.as_object_mut().filter(|map| map.get(key) != old.get(key)) {
         match old.get(key) {
             Some(value) => map.insert(key.to_owned(), value.clone()),
             None => map.remove(key),
@@ -451,11 +452,11 @@ impl Resource {
     pub fn check_patched(
         &self,
         value: &mut Value,
-        merged: Option<&Value>,
+        quoted: Quoted<'_>,
         duplicates: &[String],
         validation: FieldValidation,
     ) -> Result<Checked, Status> {
-        schema::check_patched(self.schema()?, &self.gvk, value, merged, duplicates, validation)
+        schema::check_patched(self.schema()?, &self.gvk, value, quoted, duplicates, validation)
     }
 
     /// Applies the schema's defaults.

@@ -75,22 +75,33 @@ fn restore_ownership_reset(value: &mut Value, ownership_reset: bool) {
     }
 }
 
-/// Validates the result of a patch: errors have code 422 and name the field `patch`. They contain the result, or for a strategic
-/// merge patch the patch itself, passed as `merged`.
+/// What the errors about the result of a patch quote.
+#[derive(Clone, Copy, Debug)]
+pub enum Quoted<'a> {
+    /// The patch, which is a strategic merge patch.
+    Patch(&'a Value),
+    /// The result. For that it is serialized before it is checked.
+    Result,
+    /// Nothing, for a caller that repeats the check with [`Quoted::Result`] after an error.
+    Nothing,
+}
+
+/// Validates the result of a patch: errors have code 422 and name the field `patch`.
 pub fn check_patched(
     schema: Schema<'_>,
     gvk: &GroupVersionKind,
     value: &mut Value,
-    merged: Option<&Value>,
+    quoted: Quoted<'_>,
     duplicates: &[String],
     validation: FieldValidation,
 ) -> Result<Checked, Status> {
+    let merged = if let Quoted::Patch(patch) = quoted { Some(patch) } else { None };
     // Upstream converts the result of a strategic merge without looking at its kind. Ansible sends that of the parent to `scale`.
     if let (Some(_), Value::Object(map)) = (merged, &mut *value) {
         map.retain(|key, value| !(matches!(key.as_str(), "apiVersion" | "kind") && value.is_string()));
     }
     identify(gvk, value)?;
-    let result = merged.is_none().then(|| value.to_string());
+    let result = matches!(quoted, Quoted::Result).then(|| value.to_string());
     let describe = if merged.is_some() { Mismatch::in_map } else { Mismatch::in_json };
     let refuse = |why: String| {
         let nothing = GroupVersionKind::new("", "", "");

@@ -16,7 +16,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 
-pub use check::{Checked, FieldValidation, check, check_patched, inspect};
+pub use check::{Checked, FieldValidation, Quoted, check, check_patched, inspect};
 pub use defaults::{apply_defaults, apply_defaults_of, forget_empty_lists};
 pub use scalar::json_name;
 pub use set::{Doc, Field, ListType, Merge, Node, Normalizer, Schema, Schemas, Type};

@@ -199,7 +199,7 @@ fn wrong_types_are_rejected_with_gos_messages() {
             schema("apps.v1.Deployment"),
             &gvk("apps", "Deployment"),
             &mut value,
-            None,
+            Quoted::Result,
             &[],
             FieldValidation::Warn,
         );
@@ -244,7 +244,8 @@ fn errors_of_strategic_merge_patches_equal_upstreams() {
         ),
     ] {
         let (kind, gvk) = (schema("apps.v1.Deployment"), gvk("apps", "Deployment"));
-        let merged = check_patched(kind, &gvk, &mut patch.clone(), Some(&patch), &[], FieldValidation::Warn);
+        let merged =
+            check_patched(kind, &gvk, &mut patch.clone(), Quoted::Patch(&patch), &[], FieldValidation::Warn);
         let message = merged.unwrap_err().message;
         assert_eq!(message, format!(" \"\" is invalid: patch: Invalid value: {shown:?}: {why}"));
     }

@@ -64,17 +64,17 @@ pub struct Caches {
 /// `/registry/GROUP/PLURAL/`, with `core` for the core group.
 pub fn prefix_of(resource: &GroupResource) -> String {
     let group = if resource.group.is_empty() { "core" } else { &resource.group };
-    format!("{REGISTRY}{group}/{}/", resource.resource)
+    [REGISTRY, group, "/", &resource.resource, "/"].concat()
 }
 
 /// The key of an object below its resource's prefix: `NAMESPACE/NAME`, or `NAME`.
 pub fn local_key(namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
+    if namespace.is_empty() { name.to_owned() } else { [namespace, "/", name].concat() }
 }
 
 /// The key of an object in the store.
 pub fn store_key(resource: &GroupResource, namespace: &str, name: &str) -> String {
-    format!("{}{}", prefix_of(resource), local_key(namespace, name))
+    prefix_of(resource) + &local_key(namespace, name)
 }
 
 impl Caches {

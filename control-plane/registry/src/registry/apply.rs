@@ -85,7 +85,12 @@ fn merge(
     });
     let mut new = applied.map_err(|why| why.to_status())?;
     let nulls = schema.set().normalizer().map(|normalizer| normalizer.required_nulls(&new));
-    let new_warnings = call.row.check_patched(&mut new, None, config.duplicates, config.validation)?;
+    let new_warnings = call.row.check_patched(
+        &mut new,
+        skep_api::schema::Quoted::Result,
+        config.duplicates,
+        config.validation,
+    )?;
     for (parent, name) in nulls.into_iter().flatten() {
         new.pointer_mut(&parent)
             .and_then(Value::as_object_mut)

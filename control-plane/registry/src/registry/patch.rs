@@ -3,7 +3,7 @@
 use super::{Call, Registry, Written};
 use serde_json::Value;
 use skep_api::patch::{self, PatchType};
-use skep_api::schema::FieldValidation;
+use skep_api::schema::{FieldValidation, Quoted};
 use skep_object::Status;
 
 /// A decoded patch.
@@ -18,9 +18,9 @@ pub struct PatchBody<'a> {
 }
 
 impl<'a> PatchBody<'a> {
-    /// The patch if it is a strategic merge: error messages quote it; for other types they quote the result.
-    pub(super) fn merged(&self, kind: PatchType) -> Option<&'a Value> {
-        (kind == PatchType::Strategic).then_some(self.tree)
+    /// What error messages quote.
+    pub(super) fn quoted(&self, kind: PatchType) -> Quoted<'a> {
+        if kind == PatchType::Strategic { Quoted::Patch(self.tree) } else { Quoted::Result }
     }
 }
 
@@ -34,17 +34,16 @@ impl Registry {
         warnings: &mut Vec<String>,
     ) -> Result<Written, Status> {
         let schema = call.row.schema()?;
-        self.change(
-            call,
-            &|_, old| {
-                let mut new = patch::apply(kind, schema, old, patch.tree).map_err(|e| e.to_status())?;
-                let merged = patch.merged(kind);
-                let new_warnings =
-                    call.row.check_patched(&mut new, merged, patch.duplicates, patch.validation)?;
-                Ok((new, new_warnings))
-            },
-            warnings,
-        )
-        .await
+        let patched = |old: &Value, quoted| {
+            let mut new = patch::apply(kind, schema, old, patch.tree).map_err(|e| e.to_status())?;
+            let new_warnings =
+                call.row.check_patched(&mut new, quoted, patch.duplicates, patch.validation)?;
+            Ok((new, new_warnings))
+        };
+        let change = |old: &Value| match patch.quoted(kind) {
+            Quoted::Result => patched(old, Quoted::Nothing).or_else(|_: Status| patched(old, Quoted::Result)),
+            quoted => patched(old, quoted),
+        };
+        self.change(call, &|_, old| change(old), warnings).await
     }
 }

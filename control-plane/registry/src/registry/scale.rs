@@ -46,9 +46,9 @@ impl Registry {
                     let before = before(call.row, old)?;
                     let mut after =
                         patch::apply(*kind, schema, &before, patch.tree).map_err(|e| e.to_status())?;
-                    let merged = patch.merged(*kind);
+                    let quoted = patch.quoted(*kind);
                     let new_warnings =
-                        check_patched(schema, gvk, &mut after, merged, patch.duplicates, patch.validation)?;
+                        check_patched(schema, gvk, &mut after, quoted, patch.duplicates, patch.validation)?;
                     (after, new_warnings)
                 }
             };
@@ -72,8 +72,14 @@ impl Registry {
         warnings: &mut Vec<String>,
     ) -> Result<Arc<Object>, Status> {
         let mut sent = config.tree.clone();
-        let mut new_warnings =
-            check_patched(schema_of(SCHEMA)?, gvk, &mut sent, None, config.duplicates, config.validation)?;
+        let mut new_warnings = check_patched(
+            schema_of(SCHEMA)?,
+            gvk,
+            &mut sent,
+            skep_api::schema::Quoted::Result,
+            config.duplicates,
+            config.validation,
+        )?;
         check(call, gvk, &mut sent)?;
         let mut tree = json!({
             "apiVersion": call.row.gvk.api_version(), "kind": call.row.gvk.kind, "metadata": {"name": call.name},
