@@ -4,6 +4,7 @@ mod api;
 mod budget;
 mod churn;
 mod dataplane;
+mod definitions;
 pub mod failover;
 mod gateway;
 mod idle;

@@ -1,12 +1,10 @@
 //! The fields of a CustomResourceDefinition that are needed to serve its resources.
 
-use super::structural::{Structural, Unsupported};
 use crate::resource::Scope;
 use crate::scale::Scale;
 use serde_json::Value;
 use skep_object::GroupVersionKind;
 use skep_object::group::Str;
-use std::sync::Arc;
 
 /// The specification of custom resources, read from a validated CustomResourceDefinition. Missing fields are empty.
 #[derive(Clone, Debug)]
@@ -57,8 +55,6 @@ pub struct Version {
     pub deprecated: bool,
     /// The deprecation warning; `None` for the default one ([`Definition::deprecation`]).
     pub warning: Option<String>,
-    /// The schema; `None` if the definition has none.
-    pub schema: Option<Arc<Structural>>,
     /// Whether `status` is a subresource.
     pub status: bool,
     /// The `scale` subresource.
@@ -101,21 +97,21 @@ pub enum Conversion {
 }
 
 impl Definition {
-    /// Parses a definition. Fails for schemas that cannot be served, which validation rejects.
-    pub fn read(object: &Value) -> Result<Self, Unsupported> {
+    /// Reads a definition, apart from its schemas.
+    pub fn read(object: &Value) -> Self {
         let empty = Value::Null;
         let spec = object.get("spec").unwrap_or(&empty);
         let names = |tree: Option<&Value>| Names::read(tree.unwrap_or(&Value::Null));
         let versions = spec.get("versions").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-        Ok(Definition {
+        Definition {
             group: text(spec, "group").into(),
             scope: if text(spec, "scope") == "Namespaced" { Scope::Namespaced } else { Scope::Cluster },
             names: names(spec.get("names")),
             accepted: names(object.pointer("/status/acceptedNames")),
-            versions: versions.iter().map(Version::read).collect::<Result<_, _>>()?,
+            versions: versions.iter().map(Version::read).collect(),
             conversion: Conversion::read(spec.get("conversion").unwrap_or(&empty)),
             preserve_unknown: flag(spec, "preserveUnknownFields"),
-        })
+        }
     }
 
     /// The version with this name.
@@ -188,22 +184,20 @@ impl Names {
 }
 
 impl Version {
-    fn read(tree: &Value) -> Result<Self, Unsupported> {
-        let schema = tree.pointer("/schema/openAPIV3Schema").filter(|s| !s.is_null());
+    fn read(tree: &Value) -> Self {
         let list = |key: &str| tree.get(key).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
         let path = |field: &Value| text(field, "jsonPath").trim_start_matches('.').to_owned().into();
-        Ok(Version {
+        Version {
             name: text(tree, "name").into(),
             served: flag(tree, "served"),
             storage: flag(tree, "storage"),
             deprecated: flag(tree, "deprecated"),
             warning: tree.get("deprecationWarning").and_then(Value::as_str).map(str::to_owned),
-            schema: schema.map(|tree| Structural::parse(tree).map(Arc::new)).transpose()?,
             status: tree.pointer("/subresources/status").is_some_and(|s| !s.is_null()),
             scale: tree.pointer("/subresources/scale").filter(|s| !s.is_null()).map(Scale::of),
             columns: list("additionalPrinterColumns").iter().map(PrinterColumn::read).collect(),
             selectable: list("selectableFields").iter().map(path).collect(),
-        })
+        }
     }
 }
 

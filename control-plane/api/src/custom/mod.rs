@@ -1,8 +1,8 @@
 //! Custom resources: validation, pruning, defaulting and server-side apply by the schemas of CustomResourceDefinitions.
 //!
-//! [`Definition`] is a parsed CustomResourceDefinition and [`Structural`] one of its schemas. [`Custom`] is a served version: its
-//! [`Schemas`](crate::schema::Schemas), with which the generic code validates, prunes, defaults and applies objects (see
-//! [`Normalizer`](crate::schema::Normalizer)), and its [`Strategy`](crate::Strategy). `x-kubernetes-validations` are compiled by a [`rules::Compiler`].
+//! [`Definition`] is a CustomResourceDefinition without its schemas, and [`Structural`] one of these. A served version has a [`LazySchema`],
+//! with which the generic code validates, prunes, defaults and applies objects (see [`Normalizer`](crate::schema::Normalizer)), and a
+//! [`CustomStrategy`]. `x-kubernetes-validations` are compiled by a [`rules::Compiler`].
 
 mod check_defaults;
 mod correlate;
@@ -11,11 +11,13 @@ mod definition;
 mod evaluate;
 mod formats;
 mod jsonpath;
+mod lazy;
 mod lists;
 mod meta;
 mod nodes;
 mod normalizer;
 mod numbers;
+mod outline;
 mod path;
 mod prune;
 pub mod rules;
@@ -32,9 +34,11 @@ pub use definition::{Conversion, Definition, Names, PrinterColumn, Version};
 pub use evaluate::{Rules, Verdict};
 pub use formats::is_known as is_known_format;
 pub use jsonpath::JsonPath;
+pub use lazy::{Compilation, LazySchema};
 pub use lists::validate_lists;
 pub use meta::{Malformed, coerce_embedded, coerce_metadata, validate_embedded};
-pub use normalizer::{Custom, pruned_defaults, type_name};
+pub use normalizer::{pruned_defaults, type_name};
+pub use outline::Outline;
 pub use path::{PathError, ResolvedPath, dotted_path, field_path};
 pub use prune::prune;
 pub use strategy::CustomStrategy;

@@ -1,26 +1,19 @@
-//! A served version of a custom resource.
+//! Prunes and defaults custom resources.
 
-use super::definition::{Definition, Version};
-use super::evaluate::Rules;
 use super::meta::{Malformed, coerce_embedded, coerce_metadata};
-use super::rules::Compiler;
-use super::strategy::CustomStrategy;
 use super::structural::{Additional, Structural};
-use super::{apply_defaults, drop_nulls, nodes, numbers, prune};
-use crate::scale::Scale;
-use crate::schema::{Normalizer, Schema, Schemas};
+use super::{apply_defaults, drop_nulls, numbers, prune};
+use crate::schema::Normalizer;
 use serde_json::{Map, Value, json};
 use skep_object::GroupVersionKind;
-use skep_object::group::Str;
-use std::sync::Arc;
 
 /// How objects of a custom resource are pruned and defaulted.
 #[derive(Debug)]
-struct ByStructure {
+pub(super) struct ByStructure {
     /// The schema with pruned defaults; `None` if the definition has none.
-    schema: Option<Arc<Structural>>,
+    pub(super) schema: Option<Structural>,
     /// Whether unknown fields are preserved.
-    preserve: bool,
+    pub(super) preserve: bool,
 }
 
 impl ByStructure {
@@ -33,7 +26,7 @@ impl ByStructure {
         // The root's metadata was normalized before and is not subject to the schema.
         let meta = value.as_object_mut().and_then(|map| map.remove("metadata"));
         let nothing = Structural::default();
-        let schema = self.schema.as_deref();
+        let schema = self.schema.as_ref();
         if !self.preserve {
             dropped.append(&mut prune(schema.unwrap_or(&nothing), value, true));
             drop_nulls(schema, value);
@@ -74,62 +67,6 @@ impl Normalizer for ByStructure {
         {
             meta.insert("generation".into(), 1.into());
         }
-    }
-}
-
-/// A served version of a definition.
-#[derive(Clone, Debug)]
-pub struct Custom {
-    /// Group, version and accepted kind.
-    pub gvk: GroupVersionKind,
-    /// The types of its objects. [`Schemas::normalizer`] validates, prunes and defaults them.
-    pub schemas: Arc<Schemas>,
-    /// Name of the root type in these schemas, as in OpenAPI documents.
-    pub name: Str,
-    /// The behaviour of the kind.
-    pub strategy: Arc<CustomStrategy>,
-}
-
-impl Custom {
-    /// Prepares a version of a definition; `None` if the definition does not have it.
-    pub fn new(definition: &Definition, version: &str, compiler: &dyn Compiler) -> Option<Self> {
-        let this = definition.version(version)?;
-        let gvk = definition.gvk(version);
-        let name = type_name(&gvk);
-        let schema = this.schema.as_ref().map(|schema| Arc::new(pruned_defaults(schema)));
-        let (types, nodes) = nodes::compile(&name, schema.as_deref(), definition.preserve_unknown);
-        let rules = schema.as_deref().and_then(|schema| Rules::compile(compiler, schema, true));
-        let normalizer =
-            Arc::new(ByStructure { schema: schema.clone(), preserve: definition.preserve_unknown });
-        let strategy = Arc::new(CustomStrategy::new(gvk.clone(), this, schema, rules));
-        Some(Custom {
-            schemas: Arc::new(Schemas::custom(types, nodes, normalizer)),
-            name: name.into(),
-            strategy,
-            gvk,
-        })
-    }
-
-    /// The schema of its objects.
-    pub fn schema(&self) -> Option<Schema<'_>> {
-        self.schemas.get(&self.name)
-    }
-
-    /// See [`Normalizer::read`].
-    pub fn read(&self, value: &mut Value) {
-        if let Some(normalizer) = self.schemas.normalizer() {
-            normalizer.read(value);
-        }
-    }
-
-    /// The version in the definition.
-    pub fn version(&self) -> &Version {
-        self.strategy.version()
-    }
-
-    /// Paths for the scale subresource, if it has one.
-    pub fn scale(&self) -> Option<&Scale> {
-        self.version().scale.as_ref()
     }
 }
 

@@ -2,9 +2,8 @@
 
 use super::correlate::Pair;
 use super::definition::{PrinterColumn, Version};
-use super::evaluate::Rules;
 use super::jsonpath::JsonPath;
-use super::structural::Structural;
+use super::lazy::LazySchema;
 use super::{validate_embedded, validate_lists, validate_value};
 use crate::resource::{Context, Strategy};
 use crate::table::{self, Column};
@@ -20,19 +19,13 @@ use std::sync::Arc;
 pub struct CustomStrategy {
     gvk: GroupVersionKind,
     version: Version,
-    schema: Option<Arc<Structural>>,
-    rules: Option<Rules>,
+    schema: Arc<LazySchema>,
     columns: Vec<(Column, JsonPath)>,
 }
 
 impl CustomStrategy {
-    /// Creates a strategy. `schema` has pruned defaults; `rules` are its compiled rules.
-    pub(super) fn new(
-        gvk: GroupVersionKind,
-        version: &Version,
-        schema: Option<Arc<Structural>>,
-        rules: Option<Rules>,
-    ) -> Self {
+    /// The strategy of a version with this schema.
+    pub fn new(gvk: GroupVersionKind, version: &Version, schema: Arc<LazySchema>) -> Self {
         let age = PrinterColumn {
             name: "Age".into(),
             kind: "date".into(),
@@ -45,12 +38,7 @@ impl CustomStrategy {
         let columns = given
             .iter()
             .map_while(|column| Some((table_column(column), JsonPath::parse(&column.json_path)?)));
-        CustomStrategy { gvk, version: version.clone(), schema, rules, columns: columns.collect() }
-    }
-
-    /// The version as the definition has it.
-    pub fn version(&self) -> &Version {
-        &self.version
+        CustomStrategy { gvk, version: version.clone(), schema, columns: columns.collect() }
     }
 
     /// Errors in types, values and scale.
@@ -59,14 +47,14 @@ impl CustomStrategy {
         if !errors.is_empty() {
             return errors;
         }
-        if let Some(schema) = &self.schema {
+        if let Some(schema) = self.schema.structure() {
             errors.extend(validate_value(schema, object, None, old));
         }
         if let Some(scale) = &self.version.scale {
             errors
                 .extend(scale.wrong_spec(object).into_iter().chain(scale.wrong_status(object)).map(invalid));
         }
-        if let Some(schema) = &self.schema {
+        if let Some(schema) = self.schema.structure() {
             errors.extend(validate_embedded(schema, object, false, &Path::default()));
         }
         errors
@@ -83,7 +71,7 @@ impl CustomStrategy {
     }
 
     fn evaluate(&self, errors: &mut Vec<FieldError>, object: &Value, old: Option<&Value>) {
-        let (Some(schema), Some(rules)) = (&self.schema, &self.rules) else { return };
+        let (Some(schema), Some(rules)) = (self.schema.structure(), self.schema.rules()) else { return };
         if errors.iter().any(blocks) {
             errors.push(FieldError::invalid("<nil>", Value::Null, UNCHECKED));
         } else {
@@ -93,7 +81,7 @@ impl CustomStrategy {
 
     /// Duplicate list items, which are tolerated if the old object has duplicates too.
     fn lists(&self, new: &Value, old: &Value) -> Vec<FieldError> {
-        let Some(schema) = &self.schema else { return Vec::new() };
+        let Some(schema) = self.schema.structure() else { return Vec::new() };
         let found = validate_lists(schema, new, &Path::default());
         if found.is_empty() || validate_lists(schema, old, &Path::default()).is_empty() {
             found
@@ -210,7 +198,7 @@ impl Strategy for CustomStrategy {
 
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = self.values(object, None);
-        if let Some(schema) = &self.schema {
+        if let Some(schema) = self.schema.structure() {
             errors.extend(validate_lists(schema, object, &Path::default()));
         }
         self.evaluate(&mut errors, object, None);
@@ -229,7 +217,7 @@ impl Strategy for CustomStrategy {
         if !errors.is_empty() {
             return errors;
         }
-        let schema = self.schema.as_deref();
+        let schema = self.schema.structure();
         if let (Some(schema), Some(status)) =
             (schema.and_then(|s| s.properties.get("status")), new.get("status"))
         {

@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::{Arc, LazyLock};
 
 /// A schema (`JSONSchemaProps`) or part of one; see [`super::validate_structure`] for whether it is structural.
 ///
@@ -19,14 +20,12 @@ pub struct Structural {
     pub nullable: bool,
     /// The default value.
     pub default: Option<Value>,
-    /// Description; may be empty.
-    pub description: String,
-    /// Title; may be empty.
-    pub title: String,
-    /// An example.
-    pub example: Option<Value>,
-    /// `externalDocs`.
-    pub external_docs: Option<Value>,
+    /// Whether it has a description. Texts for readers are only needed in OpenAPI documents, which are made from the JSON.
+    pub has_description: bool,
+    /// Whether it has a title.
+    pub has_title: bool,
+    /// Whether it has an example or `externalDocs`.
+    pub has_further_docs: bool,
     /// `properties`: fields by name.
     pub properties: BTreeMap<String, Structural>,
     /// `additionalProperties`: all other fields.
@@ -47,8 +46,8 @@ pub struct Structural {
     pub map: Option<MapType>,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
-    /// Further constraints on values. They are boxed, since a map with one property has room for eleven.
-    pub limits: Box<Limits>,
+    /// Further constraints on values. Most schemas have none, and share this part.
+    pub limits: Arc<Limits>,
 }
 
 /// `type` of a schema.
@@ -234,6 +233,8 @@ const DEEPEST: usize = 128;
 /// Maximum number of schemas within a schema. A request has room for more only if they are empty.
 const NODES_MAX: usize = 50_000;
 
+static NO_LIMITS: LazyLock<Arc<Limits>> = LazyLock::new(Arc::default);
+
 impl Structural {
     /// Parses a schema of a CustomResourceDefinition. Patterns beyond the [budget](compiling) are invalid.
     pub fn parse(tree: &Value) -> Result<Self, Unsupported> {
@@ -393,14 +394,14 @@ fn parse(tree: &Value, depth: usize, nodes: &Cell<usize>) -> Result<Structural, 
         other => return Err(Unsupported::Type(other.to_owned())),
     };
     let rules = map.get("x-kubernetes-validations").and_then(Value::as_array);
+    let has_text = |key: &str| map.get(key).and_then(Value::as_str).is_some_and(|text| !text.is_empty());
     Ok(Structural {
         kind: Kind::parse(&kind).ok_or(Unsupported::Type(kind))?,
         nullable: flag(map, "nullable"),
         default: given(map, "default").cloned(),
-        description: text(map, "description"),
-        title: text(map, "title"),
-        example: given(map, "example").cloned(),
-        external_docs: given(map, "externalDocs").cloned(),
+        has_description: has_text("description"),
+        has_title: has_text("title"),
+        has_further_docs: given(map, "example").or(given(map, "externalDocs")).is_some(),
         properties,
         additional,
         items,
@@ -411,7 +412,7 @@ fn parse(tree: &Value, depth: usize, nodes: &Cell<usize>) -> Result<Structural, 
         map_keys: texts(map, "x-kubernetes-list-map-keys"),
         map: map_type,
         rules: rules.into_iter().flatten().map(Rule::parse).collect(),
-        limits: Box::new(limits),
+        limits: if limits == **NO_LIMITS { NO_LIMITS.clone() } else { Arc::new(limits) },
     })
 }
 

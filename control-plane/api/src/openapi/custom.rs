@@ -34,16 +34,15 @@ pub(super) fn list_name(name: &str, row: &Resource) -> String {
 }
 
 fn object(row: &Resource, schemas: &Schemas, version: Version) -> Value {
-    let schema = row.custom.as_ref().and_then(|custom| custom.schema.as_deref());
+    let schema = row.custom_schema().and_then(|schema| schema.tree());
     let v2 = version == Version::V2;
     let mut out = match schema {
         // No properties are listed, because kubectl would reject all others.
         None => json!({"type": "object"}),
-        Some(schema) if v2 && has_flag(schema, "x-kubernetes-preserve-unknown-fields") => {
+        Some(schema) if v2 && has_flag(&schema, "x-kubernetes-preserve-unknown-fields") => {
             json!({"type": "object"})
         }
-        Some(schema) => {
-            let mut schema = schema.clone();
+        Some(mut schema) => {
             expand_int_or_string(&mut schema);
             if v2 {
                 simplify(&mut schema);

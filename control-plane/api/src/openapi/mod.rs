@@ -9,7 +9,7 @@ mod custom;
 pub mod gnostic;
 mod operation;
 
-use crate::resource::{Resource, SchemaRef};
+use crate::resource::Resource;
 use crate::schema::{Schema, Schemas};
 use bytes::{BufMut, Bytes, BytesMut};
 use component::{Version, gvk_value};
@@ -58,8 +58,8 @@ pub fn hash<R: Borrow<Resource>>(rows: &[R], gv: Option<&GroupVersion>) -> Strin
     for row in rows.iter().map(Borrow::borrow) {
         if gv.is_none_or(|gv| row.gvk.group_version() == *gv) {
             (&row.gvk, &row.plural, row.verbs, row.built_in_schema(), row.namespaced()).hash(&mut hasher);
-            if let Some(custom) = &row.custom {
-                (custom.schema_digest, row.list_kind(), &row.selectable_fields).hash(&mut hasher);
+            if let Some(schema) = row.custom_schema() {
+                (schema.digest(), row.list_kind(), &row.selectable_fields).hash(&mut hasher);
             }
             for sub in &row.subresources {
                 (&sub.name, &sub.kind, sub.verbs).hash(&mut hasher);
@@ -184,17 +184,14 @@ impl Writer {
                 (this.name.to_string(), component::component(schemas, this, version, kinds))
             });
         let customs =
-            own.iter().filter_map(|row| Some(custom::components(row, custom_type(row)?, schemas, version)));
+            own.iter().filter_map(|row| Some(custom::components(row, &custom_type(row)?, schemas, version)));
         self.object(each.chain(customs.flatten()));
     }
 }
 
 /// Name of a custom kind's type.
-fn custom_type(row: &Resource) -> Option<&str> {
-    match &row.schema {
-        SchemaRef::Own { root, .. } => Some(root),
-        SchemaRef::BuiltIn(_) => None,
-    }
+fn custom_type(row: &Resource) -> Option<String> {
+    row.custom_schema().map(|_| crate::custom::type_name(&row.gvk))
 }
 
 /// The kinds of the types that rows and their subresources use.
@@ -234,7 +231,7 @@ fn kinds(all: &[&Resource], own: &[&Resource], schemas: &Schemas) -> BTreeMap<St
 fn type_name(rows: &[&Resource], schemas: &Schemas, gvk: &GroupVersionKind) -> Option<String> {
     if let Some(row) = rows.iter().find(|row| row.gvk == *gvk) {
         if let Some(name) = custom_type(row) {
-            return Some(name.to_owned());
+            return Some(name);
         }
         return row.built_in_schema().filter(|name| schemas.get(name).is_some()).map(ToString::to_string);
     }

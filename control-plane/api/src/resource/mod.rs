@@ -3,6 +3,7 @@
 pub mod table;
 pub mod update;
 
+use crate::custom::LazySchema;
 use crate::expressions::Expression;
 use crate::patch::PatchType;
 use crate::scale::Scale;
@@ -13,7 +14,6 @@ use skep_object::group::Str;
 use skep_object::{FieldError, GroupResource, GroupVersionKind, Status};
 use std::fmt;
 use std::future::Future;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -236,13 +236,8 @@ fn keep(new: &mut Value, old: &Value, key: &str) {
 pub enum SchemaRef {
     /// The built-in type of this name: `io.k8s.api.core.v1.Pod`.
     BuiltIn(Str),
-    /// A type in another set of schemas, for custom kinds.
-    Own {
-        /// The set.
-        schemas: Arc<Schemas>,
-        /// Name of the root type.
-        root: Str,
-    },
+    /// The schema of a custom kind.
+    Own(Arc<LazySchema>),
 }
 
 /// The result of a conversion: the objects in the given order.
@@ -322,19 +317,6 @@ pub struct CustomRow {
     pub terminating: bool,
     /// Paths for the scale subresource.
     pub scale: Option<Scale>,
-    /// The original schema, for OpenAPI documents.
-    pub schema: Option<Arc<Value>>,
-    /// Digest of the schema; stable across processes.
-    pub schema_digest: u64,
-}
-
-impl CustomRow {
-    /// Sets the original schema and its digest.
-    pub fn with_schema(self, schema: Option<Value>) -> Self {
-        let mut hasher = DefaultHasher::new();
-        schema.as_ref().map(Value::to_string).hash(&mut hasher);
-        CustomRow { schema: schema.map(Arc::new), schema_digest: hasher.finish(), ..self }
-    }
 }
 
 /// One row of the resource table.
@@ -408,11 +390,20 @@ impl Resource {
 
     /// The schema of its objects.
     pub fn schema(&self) -> Result<Schema<'_>, Status> {
-        let (schemas, name) = match &self.schema {
-            SchemaRef::BuiltIn(name) => (Schemas::builtin(), name),
-            SchemaRef::Own { schemas, root, .. } => (&**schemas, root),
-        };
-        schemas.get(name).ok_or_else(|| Status::internal(format!("no schema is named {name}")))
+        match &self.schema {
+            SchemaRef::BuiltIn(name) => Schemas::builtin()
+                .get(name)
+                .ok_or_else(|| Status::internal(format!("no schema is named {name}"))),
+            SchemaRef::Own(schema) => schema.root(),
+        }
+    }
+
+    /// The schema of a custom kind.
+    pub fn custom_schema(&self) -> Option<&Arc<LazySchema>> {
+        match &self.schema {
+            SchemaRef::BuiltIn(_) => None,
+            SchemaRef::Own(schema) => Some(schema),
+        }
     }
 
     /// Whether finalizers must be Kubernetes' own or have a domain.
@@ -434,7 +425,7 @@ impl Resource {
     pub fn built_in_schema(&self) -> Option<&Str> {
         match &self.schema {
             SchemaRef::BuiltIn(name) => Some(name),
-            SchemaRef::Own { .. } => None,
+            SchemaRef::Own(_) => None,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::review;
 use serde_json::Value;
-use skep_api::custom::Custom;
+use skep_api::custom::LazySchema;
 use skep_api::resource::{Convert, Converting};
 use skep_dial::webhook::{TIMEOUT, Target, Webhooks, review_version};
 use skep_object::{GroupVersion, GroupVersionKind, Status};
@@ -26,8 +26,8 @@ pub(super) enum ConversionStrategy {
 
 /// The versions of one definition.
 pub(super) struct Versions {
-    /// All of them, served or not.
-    pub(super) by_name: HashMap<String, Arc<Custom>>,
+    /// The schemas of all of them, served or not.
+    pub(super) by_name: HashMap<String, Arc<LazySchema>>,
     /// The storage version.
     pub(super) storage: GroupVersionKind,
     /// How objects are converted.
@@ -45,7 +45,7 @@ fn api_version(object: &Value) -> &str {
 }
 
 impl Versions {
-    fn of(&self, object: &Value, which: &str) -> Result<&Arc<Custom>, Status> {
+    fn of(&self, object: &Value, which: &str) -> Result<&Arc<LazySchema>, Status> {
         let version = GroupVersion::parse(api_version(object));
         let known = self.by_name.get(&*version.version).filter(|_| version.group == self.storage.group);
         known.ok_or_else(|| {
@@ -56,8 +56,7 @@ impl Versions {
     /// Prunes and defaults stored objects by the schema of their version.
     fn read(&self, objects: &mut [Value]) -> Result<(), Status> {
         for object in objects {
-            let custom = self.of(object, "from")?.clone();
-            custom.read(object);
+            self.of(object, "from")?.normalizer()?.read(object);
         }
         Ok(())
     }
@@ -87,10 +86,7 @@ impl Versions {
             }
         }
         for object in others {
-            let custom = self.of(object, "to")?;
-            if let Some(normalizer) = custom.schemas.normalizer() {
-                normalizer.clean(object).map_err(Status::internal)?;
-            }
+            self.of(object, "to")?.normalizer()?.clean(object).map_err(Status::internal)?;
         }
         Ok(())
     }

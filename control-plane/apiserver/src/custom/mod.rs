@@ -19,8 +19,8 @@ use conditions::UsedNames;
 use parking_lot::Mutex;
 use rows::ServedRows;
 use serde_json::Value;
-use skep_api::custom::Names;
 use skep_api::custom::rules::Compiler;
+use skep_api::custom::{Compilation, Names, Outline};
 use skep_api::{Resource, ResourceTable};
 use skep_client::{Client, Collection, WriteOptions};
 use skep_dial::webhook::Webhooks;
@@ -63,7 +63,7 @@ struct DefinitionState {
 /// The definitions and their rows in the resource table.
 struct CustomResources {
     caches: Arc<Caches>,
-    compiler: Arc<dyn Compiler>,
+    compilation: Compilation,
     webhooks: Arc<Webhooks>,
     /// By the name of the definition.
     known: Mutex<BTreeMap<String, Arc<DefinitionState>>>,
@@ -94,13 +94,18 @@ pub async fn start(
         Some(aggregator) => webhooks.with_aggregator(aggregator.clone()),
         None => webhooks,
     });
-    let resources = Arc::new(CustomResources { caches, compiler, webhooks, known: Mutex::default() });
+    let compilation = compilation(compiler);
+    let resources = Arc::new(CustomResources { caches, compilation, webhooks, known: Mutex::default() });
     let server = Arc::downgrade(server);
     if let Some(watcher) = watcher {
         resources.clone().serve().await?;
         tokio::spawn(resources.clone().follow(watcher, server.clone()));
     }
     Ok(Definitions { resources, server })
+}
+
+fn compilation(compiler: Arc<dyn Compiler>) -> Compilation {
+    Compilation { compiler, run_blocking: |work| skep_registry::registry::large::blocking(work) }
 }
 
 impl Definitions {
@@ -153,7 +158,7 @@ impl CustomResources {
 
     /// Updates the resource table; returns whether that is complete.
     async fn serve(self: Arc<Self>) -> Result<bool, StoreError> {
-        // Compiling schemas and loading objects would block the runtime.
+        // Loading objects would block the runtime.
         let serve = move || {
             let last = self.caches.changed(&definitions());
             self.serve_now()?;
@@ -187,11 +192,9 @@ impl CustomResources {
                 now.insert(name, unchanged.clone());
                 continue;
             }
-            let tree = object.value();
+            let outline = Outline::of(&object);
             let rows = before.and_then(|known| known.rows.as_ref());
-            let same = before.is_some_and(|known| rows::have_same_rows(&known.version.object.value(), &tree));
-            let reused = rows.filter(|_| same);
-            let new = rows::served_rows(&tree, reused, &*self.compiler, &self.webhooks);
+            let new = rows::served_rows(&outline, rows, &self.compilation, &self.webhooks);
             // Built-in resources cannot be redefined.
             let new = new.filter(|new| new.served.iter().all(|row| !built_in.contains(&row.stored_in())));
             changed |= match (rows, &new) {
@@ -199,7 +202,7 @@ impl CustomResources {
                 (Some(old), Some(new)) => !old.is_same(new),
                 _ => true,
             };
-            let version = Arc::new(DefinitionVersion::read(object.clone(), &tree));
+            let version = Arc::new(DefinitionVersion::read(object.clone(), &outline.tree));
             now.insert(name, Arc::new(DefinitionState { version, rows: new }));
         }
         changed |= known.iter().any(|(name, known)| known.rows.is_some() && !now.contains_key(name));
@@ -284,7 +287,7 @@ impl StatusController {
         // Names accepted in this round are in use for the definitions that follow.
         let mut newly_accepted: Vec<(&str, Names)> = Vec::new();
         for (version, ready) in self.outdated(&all) {
-            let definition = version.object.value();
+            let definition = Outline::of(&version.object).tree;
             let waits = conditions::waits_for_names(&definition);
             let others =
                 all.iter().map(|(other, _)| other).filter(|other| waits && !Arc::ptr_eq(other, version));
@@ -292,7 +295,10 @@ impl StatusController {
             let in_use = others.chain(newly_accepted.iter().map(|(group, names)| (*group, names)));
             let in_group = in_use.filter(|(group, _)| *group == version.group).map(|(_, names)| names);
             let taken = UsedNames::of(in_group);
-            match conditions::settle(&definition, &taken, *ready, jiff::Timestamp::now()) {
+            let settle =
+                |definition: &Value| conditions::settle(definition, &taken, *ready, jiff::Timestamp::now());
+            // The schemas are checked whenever the status changes. Updates cannot make them non-structural.
+            match settle(&definition).and_then(|_| settle(&version.object.value())) {
                 Some(new) => {
                     newly_accepted.push((version.group.as_str(), conditions::accepted_names(&new)));
                     failed |= self.write_status(new).await.is_err();

@@ -3,10 +3,9 @@
 use super::conditions::is_true;
 use super::convert::{ConversionStrategy, VersionConverter, Versions};
 use serde_json::Value;
-use skep_api::custom::rules::Compiler;
-use skep_api::custom::{Conversion, Custom, Definition, Version};
+use skep_api::custom::{Compilation, Conversion, CustomStrategy, Definition, LazySchema, Outline, Version};
 use skep_api::resource::{CustomRow, Stored};
-use skep_api::{Resource, SchemaRef, Subresource, compiling};
+use skep_api::{Resource, SchemaRef, Subresource};
 use skep_dial::webhook::{Target, Webhooks};
 use skep_object::{GroupResource, GroupVersionKind};
 use std::sync::Arc;
@@ -22,12 +21,10 @@ pub(super) struct ServedRows {
     pub(super) served: Vec<Arc<Resource>>,
     /// The row of the storage version, which may not be served; used to delete objects.
     pub(super) stored: Option<Arc<Resource>>,
-}
-
-/// Whether two versions of a definition have the same rows, apart from whether they are announced and terminating. The rows are reused
-/// then, and watches continue.
-pub(super) fn have_same_rows(old: &Value, new: &Value) -> bool {
-    ["/spec", "/status/acceptedNames"].iter().all(|part| old.pointer(part) == new.pointer(part))
+    /// The schema of each version, served or not.
+    schemas: Vec<Arc<LazySchema>>,
+    /// The JSON of everything else that the rows depend on, apart from whether they are announced and terminating.
+    basis: Vec<u8>,
 }
 
 /// Whether the resources of a definition can be served.
@@ -46,17 +43,31 @@ impl ServedRows {
     }
 }
 
-/// Builds the rows of a definition, unless those of the previous version are reused. None if its names are not accepted or it is
-/// invalid.
+/// The rows of a definition; none if its names are not accepted. Those of its previous version are reused if they are the same, so that
+/// watches continue.
 pub(super) fn served_rows(
-    definition: &Value,
-    reused: Option<&ServedRows>,
-    compiler: &dyn Compiler,
+    outline: &Outline,
+    previous: Option<&ServedRows>,
+    compilation: &Compilation,
     webhooks: &Arc<Webhooks>,
 ) -> Option<ServedRows> {
-    let mut rows = match reused {
+    let (definition, read) = (&outline.tree, Definition::read(&outline.tree));
+    let mut schemas: Vec<Arc<LazySchema>> = Vec::new();
+    for json in &outline.schemas {
+        let mut known = schemas.iter().chain(previous.into_iter().flat_map(|rows| &rows.schemas));
+        let known = known.find(|schema| schema.adopt(json, read.preserve_unknown)).cloned();
+        schemas.push(known.unwrap_or_else(|| {
+            Arc::new(LazySchema::new(json.clone(), read.preserve_unknown, compilation.clone()))
+        }));
+    }
+    let basis = serde_json::to_vec(&[&definition["spec"], &definition["status"]["acceptedNames"]]).ok()?;
+    let is_same = |rows: &&ServedRows| {
+        rows.basis == basis && rows.schemas.iter().zip(&schemas).all(|(a, b)| Arc::ptr_eq(a, b))
+    };
+    let mut rows = match previous.filter(is_same) {
         Some(rows) => rows.clone(),
-        None => compiling::shared(|| build(definition, compiler, webhooks))?,
+        None if is_served(definition, &read) => build(&read, schemas, basis, webhooks)?,
+        None => return None,
     };
     let (announced, terminating) = (is_true(definition, "Established"), is_true(definition, "Terminating"));
     for row in &mut rows.served {
@@ -69,18 +80,14 @@ pub(super) fn served_rows(
     Some(rows)
 }
 
-fn build(definition: &Value, compiler: &dyn Compiler, webhooks: &Arc<Webhooks>) -> Option<ServedRows> {
-    let name = definition.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default();
-    let read = Definition::read(definition)
-        .inspect_err(|why| tracing::error!(name, error = %why, "cannot serve a CustomResourceDefinition"))
-        .ok()
-        .filter(|read| is_served(definition, read))?;
+fn build(
+    read: &Definition,
+    schemas: Vec<Arc<LazySchema>>,
+    basis: Vec<u8>,
+    webhooks: &Arc<Webhooks>,
+) -> Option<ServedRows> {
     let storage = read.storage()?;
-    let by_name = read
-        .versions
-        .iter()
-        .filter_map(|v| Some((v.name.to_string(), Arc::new(Custom::new(&read, &v.name, compiler)?))))
-        .collect();
+    let by_name = read.versions.iter().map(|version| version.name.to_string()).zip(schemas.clone()).collect();
     let strategy = match &read.conversion {
         Conversion::None => ConversionStrategy::Rename,
         Conversion::Webhook { client, review_versions } => ConversionStrategy::Webhook {
@@ -90,27 +97,22 @@ fn build(definition: &Value, compiler: &dyn Compiler, webhooks: &Arc<Webhooks>) 
         },
     };
     let all = Arc::new(Versions { by_name, storage: read.gvk(&storage.name), strategy });
-    let row = |version: &Version| row(definition, &read, version, &all);
+    let row = |version: &Version| row(read, version, &all);
     Some(ServedRows {
         served: read.versions.iter().filter(|v| v.served).filter_map(row).map(Arc::new).collect(),
         stored: row(storage).map(Arc::new),
+        schemas,
+        basis,
     })
 }
 
-/// The schema of a version, as specified.
-fn schema(definition: &Value, version: &str) -> Option<Value> {
-    let versions = definition.pointer("/spec/versions")?.as_array()?;
-    let this = versions.iter().find(|v| v.get("name").and_then(Value::as_str) == Some(version))?;
-    this.pointer("/schema/openAPIV3Schema").cloned()
-}
-
-fn row(definition: &Value, read: &Definition, version: &Version, all: &Arc<Versions>) -> Option<Resource> {
-    let custom = all.by_name.get(&*version.name)?;
+fn row(read: &Definition, version: &Version, all: &Arc<Versions>) -> Option<Resource> {
+    let (schema, gvk) = (all.by_name.get(&*version.name)?, read.gvk(&version.name));
     let names = &read.accepted;
-    let convert = VersionConverter { all: all.clone(), served: custom.gvk.clone() };
+    let convert = VersionConverter { all: all.clone(), served: gvk.clone() };
     let mut subresources = Vec::new();
     if version.status {
-        subresources.push(Subresource { name: "status".into(), kind: custom.gvk.clone(), verbs: CHANGE });
+        subresources.push(Subresource { name: "status".into(), kind: gvk.clone(), verbs: CHANGE });
     }
     if version.scale.is_some() {
         let kind = GroupVersionKind::new("autoscaling", "v1", "Scale");
@@ -118,7 +120,7 @@ fn row(definition: &Value, read: &Definition, version: &Version, all: &Arc<Versi
     }
     let texts = |list: &[String]| list.iter().map(|text| text.clone().into()).collect();
     Some(Resource {
-        gvk: custom.gvk.clone(),
+        gvk: gvk.clone(),
         plural: names.plural.clone().into(),
         singular: names.singular.clone().into(),
         short_names: texts(&names.short_names),
@@ -127,21 +129,18 @@ fn row(definition: &Value, read: &Definition, version: &Version, all: &Arc<Versi
         subresources,
         verbs: VERBS,
         selectable_fields: version.selectable.clone(),
-        schema: SchemaRef::Own { schemas: custom.schemas.clone(), root: custom.name.clone() },
+        schema: SchemaRef::Own(schema.clone()),
         stored: Some(Stored::new(
             GroupResource::new(read.group.clone(), names.plural.clone()),
             all.storage.clone(),
             Arc::new(convert),
         )),
-        strategy: custom.strategy.clone(),
+        strategy: Arc::new(CustomStrategy::new(gvk, version, schema.clone())),
         warnings: read.deprecation(&version.name).into_iter().collect(),
-        custom: Some(Arc::new(
-            CustomRow {
-                list_kind: names.list_kind.clone().into(),
-                scale: version.scale.clone(),
-                ..CustomRow::default()
-            }
-            .with_schema(schema(definition, &version.name)),
-        )),
+        custom: Some(Arc::new(CustomRow {
+            list_kind: names.list_kind.clone().into(),
+            scale: version.scale.clone(),
+            ..CustomRow::default()
+        })),
     })
 }

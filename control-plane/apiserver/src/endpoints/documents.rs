@@ -1,5 +1,5 @@
 //! Cache of OpenAPI and aggregated discovery documents, which are generated on first request after a change of the resource
-//! table or of the documents of aggregated servers, and kept compressed.
+//! table or of the documents of aggregated servers, and kept compressed. OpenAPI documents are dropped after a while.
 
 use crate::aggregation::Peers;
 use crate::discovery;
@@ -13,6 +13,7 @@ use skep_api::{Resource, ResourceTable, protobuf};
 use skep_object::{GroupVersion, Status};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::OnceCell;
 
 /// Identifies a document.
@@ -28,12 +29,15 @@ pub(crate) enum DocumentKind {
     Discovery { core: bool, version: &'static str, protobuf: bool },
 }
 
+/// How long an OpenAPI document is kept. Clients read one in bursts, and those of large definitions take megabytes.
+const KEPT: Duration = Duration::from_secs(600);
+
 type Slot = Arc<OnceCell<Option<Arc<Document>>>>;
 
 /// All requested documents. OpenAPI 3 documents survive changes of the table that do not affect them.
 #[derive(Default)]
 pub(crate) struct Documents {
-    cache: Mutex<DocumentCache>,
+    cache: Arc<Mutex<DocumentCache>>,
 }
 
 #[derive(Default)]
@@ -67,10 +71,7 @@ fn write(which: &DocumentKind, table: &ResourceTable, peers: &Peers) -> Option<B
     let v2 = || peers.add_to_swagger(openapi::v2(&rows(), Schemas::builtin()));
     match which {
         DocumentKind::V2 { protobuf: false } => Some(v2()),
-        DocumentKind::V2 { protobuf: true } => {
-            let tree = serde_json::from_slice(&v2()).ok()?;
-            Some(gnostic::document(&tree).into())
-        }
+        DocumentKind::V2 { protobuf: true } => gnostic::document(&v2()).map(Bytes::from),
         DocumentKind::V3Index => {
             let mut tree = openapi::v3_index(&rows());
             for (path, url) in peers.openapi_urls() {
@@ -116,12 +117,26 @@ impl Documents {
         let slot = self.cache.lock().of(table, peers).slot(&which).ok_or_else(Status::unknown_path)?;
         let document = slot
             .get_or_try_init(|| async {
+                self.drop_later(which.clone(), &slot);
                 let (table, peers) = (table.clone(), peers.clone());
                 let work = move || write(&which, &table, &peers).and_then(Document::new).map(Arc::new);
                 tokio::task::spawn_blocking(work).await.map_err(Status::internal)
             })
             .await?;
         document.clone().ok_or_else(Status::unknown_path)
+    }
+
+    fn drop_later(&self, which: DocumentKind, slot: &Slot) {
+        if matches!(which, DocumentKind::V2 { .. } | DocumentKind::V3 { .. }) {
+            let (cache, slot) = (Arc::downgrade(&self.cache), Arc::downgrade(slot));
+            tokio::spawn(async move {
+                tokio::time::sleep(KEPT).await;
+                // Unless a change of the table has replaced the slot.
+                if let Some(cache) = cache.upgrade().filter(|_| slot.strong_count() > 0) {
+                    cache.lock().slots.remove(&which);
+                }
+            });
+        }
     }
 }
 
@@ -167,7 +182,7 @@ mod tests {
         response.into_body().collect().await.unwrap().to_bytes()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn documents_are_generated_once_per_table() {
         let documents = Documents::default();
         let table = skep_kinds::table();
@@ -189,5 +204,7 @@ mod tests {
         assert_eq!(documents.get(&less, &peers, batch).await.unwrap_err().code, 404);
         // Changes of other groups do not replace a group's document.
         assert!(Arc::ptr_eq(&v3, &documents.get(&less, &peers, apps()).await.unwrap()));
+        tokio::time::sleep(KEPT * 2).await;
+        assert_eq!([Arc::strong_count(&v3), Arc::strong_count(&fewer)], [1, 1]);
     }
 }

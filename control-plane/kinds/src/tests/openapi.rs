@@ -146,7 +146,7 @@ fn pair<'a>(message: &'a [u8], number: u32, name: &str) -> &'a [u8] {
 #[test]
 fn openapi_v2_in_protobuf_equals_json() {
     let json: Value = serde_json::from_slice(&v2(&rows(), Schemas::builtin())).unwrap();
-    let document = gnostic::document(&json);
+    let document = gnostic::document(json.to_string().as_bytes()).unwrap();
     assert_eq!(part(&document, 1), b"2.0");
     assert_eq!(part(part(&document, 2), 1), b"Kubernetes");
     let paths = part(&document, 8);

@@ -30,6 +30,13 @@ pub fn is_large(bytes: usize) -> bool {
     bytes >= LARGE
 }
 
+/// Does work that takes long. The other tasks of this thread move to another one meanwhile.
+pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    let has_threads =
+        Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if has_threads { tokio::task::block_in_place(work) } else { work() }
+}
+
 /// A user, or all service accounts of a namespace, whose administrator can make any number of them.
 fn tenant(user: &UserInfo) -> &str {
     let account = user.name.strip_prefix("system:serviceaccount:").and(user.name.rsplit_once(':'));
@@ -67,12 +74,7 @@ impl LargeWork {
         let (share, needed) = (self.share(tenant(user)), bytes.min(LARGEST).div_ceil(SLOT) as u32);
         // The semaphores are never closed.
         let _slots = (share.acquire_many(needed).await, self.slots.acquire_many(needed).await);
-        let has_threads = Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread;
-        let apart = poll_fn(|context| match has_threads {
-            // The other tasks of this thread move to another one meanwhile.
-            true => tokio::task::block_in_place(|| work.as_mut().poll(context)),
-            false => work.as_mut().poll(context),
-        });
+        let apart = poll_fn(|context| blocking(|| work.as_mut().poll(context)));
         ADMITTED.scope((), apart).await
     }
 }

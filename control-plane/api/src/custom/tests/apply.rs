@@ -48,7 +48,7 @@ fn field_ownership_follows_the_schema() {
         "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},
     }}}});
     let custom = custom(tree, json!({}));
-    let schema = custom.schema().unwrap();
+    let schema = custom.schema.root().unwrap();
     let config = object(json!({"spec": {
         "plain": "", "keyed": [{"k": "a", "v": 0}], "set": ["x"], "atomic": [], "map": {"m": "n"}, "whole": {"a": 1},
         "free": {"deep": {"x": 1}, "list": [1]},
@@ -97,7 +97,7 @@ fn list_that_became_atomic_has_one_owner() {
         custom(json!({"type": "object", "properties": {"spec": spec}}), json!({}))
     };
     let (set, atomic) = (with_list("set"), with_list("atomic"));
-    let (old, new) = (set.schema().unwrap(), atomic.schema().unwrap());
+    let (old, new) = (set.schema.root().unwrap(), atomic.schema.root().unwrap());
     let of = |items: Value| object(json!({"spec": {"list": items}}));
     let one = apply(old, None, &of(json!(["a"])), &writer("one"), false, &OneVersion).unwrap();
     let both = apply(old, Some(&one), &of(json!(["b"])), &writer("two"), false, &OneVersion).unwrap();
@@ -117,7 +117,7 @@ fn list_that_became_atomic_has_one_owner() {
 #[test]
 fn updates_of_preserved_unknown_fields_are_tracked() {
     let custom = custom(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}), json!({}));
-    let schema = custom.schema().unwrap();
+    let schema = custom.schema.root().unwrap();
     let mut first = object(json!({"spec": {"a": {"b": 1}, "list": [{"x": 1}]}, "text": ""}));
     let managed = track(schema, None, &mut first, &writer("me"), &OneVersion).unwrap();
     put_managed(&mut first, managed, None);
@@ -140,7 +140,7 @@ fn metadata_and_embedded_metadata_are_typed() {
         "type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true,
     }}});
     let custom = custom(tree, json!({}));
-    let schema = custom.schema().unwrap();
+    let schema = custom.schema.root().unwrap();
     let mut config = object(json!({"template": {
         "apiVersion": "v1", "kind": "Pod", "metadata": {"finalizers": ["a/b"], "labels": {"x": "y"}}, "spec": {"z": 1},
     }}));

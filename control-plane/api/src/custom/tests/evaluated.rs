@@ -229,10 +229,10 @@ fn rules_run_only_on_structurally_valid_objects() {
     let tree = json!({"type": "object", "properties": {
         "f": int(json!([{"rule": "self < 3"}])), "g": {"type": "string", "maxLength": 1, "pattern": "a"},
     }});
-    let custom = Custom::new(&definition(tree, json!({})), "v1", &Five).unwrap();
+    let custom = compiled_by(Arc::new(Five), tree, json!({}));
     let errors = |f: Value, g: &str| {
         let object = json!({"apiVersion": "example.com/v1", "kind": "Widget", "metadata": {"name": "a"}, "f": f, "g": g});
-        messages(&crate::Strategy::validate_create(custom.strategy.as_ref(), &object))
+        messages(&crate::Strategy::validate_create(&custom.strategy, &object))
     };
     assert_eq!(errors(json!(7), "a"), ["f: Invalid value: 7: failed rule: self < 3"]);
     assert_eq!(errors(json!(7), "b").len(), 2);

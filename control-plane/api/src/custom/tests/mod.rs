@@ -10,6 +10,7 @@ mod values;
 
 use super::*;
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// A schema that is read from a tree.
 fn schema(tree: Value) -> Structural {
@@ -23,25 +24,37 @@ fn messages(errors: &[skep_object::FieldError]) -> Vec<String> {
     lines
 }
 
-/// A definition with one version and this schema.
-fn definition(tree: Value, version: Value) -> Definition {
-    let mut this =
-        json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": tree}});
-    for (key, value) in version.as_object().unwrap() {
-        this[key] = value.clone();
-    }
-    let names =
-        json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList"});
-    Definition::read(&json!({
-        "spec": {"group": "example.com", "scope": "Namespaced", "names": names, "versions": [this]},
-        "status": {"acceptedNames": names},
-    }))
-    .unwrap()
+/// A served version.
+struct Custom {
+    schema: Arc<LazySchema>,
+    strategy: CustomStrategy,
+    version: Version,
+}
+
+/// The version `v1` of `Widget` with this schema and these further fields.
+fn compiled_by(compiler: Arc<dyn rules::Compiler>, tree: Value, mut version: Value) -> Custom {
+    version["name"] = "v1".into();
+    version["schema"] = json!({"openAPIV3Schema": tree});
+    let spec = json!({"group": "example.com", "names": {"kind": "Widget"}, "versions": [version]});
+    let outline = Outline::of(&skep_object::Object::from_value(json!({"spec": spec}), 1, &[]).unwrap());
+    let mut definition = Definition::read(&outline.tree);
+    let compilation = Compilation { compiler, run_blocking: |work| work() };
+    let schema = Arc::new(LazySchema::new(outline.schemas[0].clone(), false, compilation));
+    let version = definition.versions.remove(0);
+    Custom { strategy: CustomStrategy::new(definition.gvk("v1"), &version, schema.clone()), schema, version }
 }
 
 /// A served version without rules.
 fn custom(tree: Value, version: Value) -> Custom {
-    Custom::new(&definition(tree, version), "v1", &rules::NoRules).unwrap()
+    compiled_by(Arc::new(rules::NoRules), tree, version)
+}
+
+#[test]
+fn a_schema_that_cannot_be_parsed_allows_no_reads_or_writes() {
+    let schema = custom(json!({"type": "object", "$ref": "other"}), json!({})).schema;
+    assert!(!schema.is_compiled());
+    assert!(schema.root().unwrap_err().message.contains("'$ref' is not supported"));
+    assert!(schema.normalizer().is_err());
 }
 
 #[test]
@@ -58,7 +71,6 @@ fn versions_are_sorted_like_upstream() {
 fn deprecated_versions_cause_warnings() {
     let read = |versions: Value| {
         Definition::read(&json!({"spec": {"group": "g.io", "names": {"kind": "K"}, "versions": versions}}))
-            .unwrap()
     };
     let both = read(json!([
         {"name": "v1beta1", "served": true, "deprecated": true}, {"name": "v1", "served": true},

@@ -80,7 +80,7 @@ fn pruning_and_defaulting_are_idempotent() {
     for round in 0..3000 {
         let tree = any_schema(&mut random, 4, true);
         let custom = custom(tree.clone(), json!({}));
-        let normalizer = custom.schemas.normalizer().unwrap();
+        let normalizer = custom.schema.normalizer().unwrap();
         let mut once = any_object(&mut random);
         let before = once.clone();
         let Ok(dropped) = normalizer.clean(&mut once) else { continue };
@@ -94,7 +94,7 @@ fn pruning_and_defaulting_are_idempotent() {
         assert_eq!(twice, once, "{round}: {tree}: {before}");
         read += 1;
         // Applying to an empty object results in the configuration.
-        let schema = custom.schema().unwrap();
+        let schema = custom.schema.root().unwrap();
         let writer = crate::apply::Writer {
             manager: "me",
             api_version: "example.com/v1",

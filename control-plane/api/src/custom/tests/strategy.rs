@@ -89,7 +89,7 @@ fn printer_columns_show_the_values_at_their_paths() {
 fn scale_reads_and_writes_the_configured_fields() {
     let paths = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size", "labelSelectorPath": ".status.selector"});
     let custom = custom(free(), json!({"subresources": {"scale": paths}}));
-    let scale = custom.scale().unwrap();
+    let scale = custom.version.scale.as_ref().unwrap();
     let object = json!({"metadata": {"name": "a", "uid": "u", "labels": {}}, "spec": {"size": 3}, "status": {"size": 2, "selector": "a=b"}});
     let mut seen = scale.read(&object).unwrap();
     let expected = json!({

@@ -170,7 +170,7 @@ fn objects_are_decoded_with_the_schema_of_their_version() {
         }}}}),
         json!({}),
     );
-    let normalizer = custom.schemas.normalizer().unwrap();
+    let normalizer = custom.schema.normalizer().unwrap();
     let mut value = json!({
         "apiVersion": "example.com/v1", "kind": "Widget",
         "metadata": {"name": "a", "labels": {}, "odd": 1, "creationTimestamp": null, "annotations": {"a": "b"}},
@@ -197,7 +197,7 @@ fn objects_are_decoded_with_the_schema_of_their_version() {
     assert!(normalizer.clean(&mut wrong).unwrap_err().starts_with("json: cannot unmarshal number"));
     // A stored object is read without its invalid metadata.
     let mut stored = json!({"metadata": {"name": "a", "labels": {"a": 1}}, "spec": {"odd": 1}});
-    custom.read(&mut stored);
+    custom.schema.normalizer().unwrap().read(&mut stored);
     assert_eq!(stored, json!({"metadata": {"name": "a", "generation": 1}, "spec": {"deflt": 5}}));
 }
 

@@ -5,7 +5,9 @@ pub mod v3;
 
 use crate::protobuf::wire::{put_bytes, put_fixed64, put_int};
 use serde_json::{Map, Value};
+use skep_object::json_text::members;
 use skep_object::yaml;
+use std::collections::BTreeMap;
 
 /// The media type and its older form.
 pub const MEDIA_TYPES: [&str; 2] = [
@@ -127,11 +129,24 @@ const SCHEMA: Rows = &[
 ];
 const EXTERNAL_DOCS: Rows = &[(1, "description", Text), (2, "url", Text)];
 
-/// Encodes a whole document.
-pub fn document(document: &Value) -> Vec<u8> {
-    let mut out = Vec::with_capacity(2 << 20);
-    put_rows(DOCUMENT, Some(16), document, &mut out);
-    out
+/// Encodes a whole document, given as JSON without whitespace. Its paths and definitions are parsed one at a time, because their trees
+/// take ten times the memory of the text. `None` if it is invalid.
+pub fn document(json: &[u8]) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    let parts: BTreeMap<&[u8], &[u8]> = members(json).collect();
+    for &(number, name, kind) in DOCUMENT {
+        let Some(part) = parts.get(format!("\"{name}\"").as_bytes()) else { continue };
+        let (One(write), "paths" | "definitions") = (kind, name) else {
+            put(number, kind, &serde_json::from_slice(part).ok()?, &mut out);
+            continue;
+        };
+        let mut inner = Vec::new();
+        for (name, value) in members(part).collect::<BTreeMap<_, _>>() {
+            write(&serde_json::from_slice(&[b"{", name, b":", value, b"}"].concat()).ok()?, &mut inner);
+        }
+        put_bytes(&mut out, number, &inner);
+    }
+    Some(out)
 }
 
 fn object(value: &Value) -> impl Iterator<Item = (&String, &Value)> {

@@ -243,7 +243,7 @@ async fn definitions_are_tried_again_until_they_are_served() {
     let webhooks = Webhooks::new(Services::new(caches.clone()), crate::tests::dial::dialer());
     let resources = CustomResources {
         caches,
-        compiler: Arc::new(NoRules),
+        compilation: crate::custom::compilation(Arc::new(NoRules)),
         webhooks: Arc::new(webhooks),
         known: Default::default(),
     };
@@ -252,4 +252,21 @@ async fn definitions_are_tried_again_until_they_are_served() {
         assert!(matches!(resources.serve_now(), Err(StoreError::Closed)));
         assert!(resources.all().is_empty(), "it would be established");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schema_is_shared_and_compiled_when_an_object_needs_it() {
+    let (server, group) = (served().await, "lazy.example.com");
+    let versions = json!([version("v1", true, json!({})), version("v2", false, json!({}))]);
+    define(&server, crontabs(group, versions)).await;
+    let schema =
+        |version| table(&server).get(group, version, "crontabs").unwrap().custom_schema().unwrap().clone();
+    let first = schema("v1");
+    assert!(Arc::ptr_eq(&first, &schema("v2")));
+    assert_eq!(server.get(&path(group, "v2", "")).await.code, 200);
+    let document = || openapi::v3(&announced(&server), Schemas::builtin(), &GroupVersion::new(group, "v1"));
+    wait::until("the document is published", async || document().is_some()).await;
+    assert!(!first.is_compiled());
+    create(&server, group, "v2", crontab(group, "v2", "a", json!({}))).await;
+    assert!(first.is_compiled());
 }

@@ -35,8 +35,12 @@ impl SlowServer {
         .await;
         let caches = server.server.registry().caches().clone();
         let webhooks = Arc::new(Webhooks::new(Services::new(caches.clone()), dialer()));
-        let resources =
-            CustomResources { caches, compiler: Arc::new(NoRules), webhooks, known: Default::default() };
+        let resources = CustomResources {
+            caches,
+            compilation: crate::custom::compilation(Arc::new(NoRules)),
+            webhooks,
+            known: Default::default(),
+        };
         let definitions =
             Definitions { resources: Arc::new(resources), server: Arc::downgrade(&server.server) };
         let this = SlowServer { server, definitions };
