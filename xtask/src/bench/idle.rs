@@ -76,7 +76,12 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
             Goal::AtMost(100.0),
         ),
         Figure::new("processor of server and agent", cpu[0] + cpu[1], "% of a core", Goal::AtMost(1.0)),
-        Figure::new("memory of both, with the maps", memory[0] + memory[1] + maps, "MiB", Goal::AtMost(96.0)),
+        Figure::new(
+            "memory of server, agent, maps and DNS",
+            memory[..3].iter().sum::<f64>() + maps,
+            "MiB",
+            Goal::AtMost(80.0),
+        ),
     ]);
     Ok(())
 }

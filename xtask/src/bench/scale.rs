@@ -35,16 +35,16 @@ const REAL_PODS: f64 = 30.0;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Prefix of the results that are compared with Kubernetes', and the goal for their ratios.
-const RATES: (&str, Goal) = ("rate: ", Goal::AtLeast(8.0));
+const RATES: (&str, Goal) = ("rate: ", Goal::AtLeast(20.0));
 /// Goals for Skep's results, by prefix of their names.
 const GOALS: &[(&str, Goal)] = &[
-    ("server CPU per pod: ", Goal::AtMost(3.0)),
+    ("server CPU per pod: ", Goal::AtMost(1.8)),
     ("agents: server CPU at rest", Goal::Below(0.2)),
     ("agents: rate with / without", Goal::AtLeast(0.5)),
     ("agents: requests that failed", Goal::Below(1.0)),
     ("tenths that were filled in time", Goal::AtLeast(10.0)),
     ("CPU per pod, last tenth / first", Goal::AtMost(1.5)),
-    ("peak memory of the server", Goal::AtMost(3072.0)),
+    ("peak memory of the server", Goal::AtMost(2560.0)),
     ("p99 of ", Goal::Below(1.0)),
     ("restart: server is ready", Goal::AtMost(30.0)),
     ("restart: a new pod runs", Goal::AtMost(30.0)),
@@ -228,7 +228,7 @@ mod tests {
             };
             rates.iter().flat_map(of).collect()
         };
-        let ours = with_goals(results(&[("a", 400.0), ("b", 390.0), ("c", 1.0)], 3.1), GOALS);
+        let ours = with_goals(results(&[("a", 1000.0), ("b", 990.0), ("c", 1.0)], 1.9), GOALS);
         // Kubernetes has failed before the last shape.
         let figures = compare(ours, results(&[("a", 50.0), ("b", 50.0)], 30.0));
         let outcomes: Vec<_> = figures.iter().map(|figure| (figure.name.as_str(), figure.met)).collect();
