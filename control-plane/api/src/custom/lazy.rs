@@ -6,6 +6,7 @@ use super::normalizer::{ByStructure, pruned_defaults};
 use super::rules::Compiler;
 use super::structural::{Structural, Unsupported};
 use crate::compiling::{self, MAX_COMPILED};
+use crate::resource::CustomSchema;
 use crate::schema::{Normalizer, Schema, Schemas};
 use bytes::Bytes;
 use serde_json::Value;
@@ -61,41 +62,12 @@ impl LazySchema {
         self.json.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The schema as it was specified, parsed anew.
-    pub fn tree(&self) -> Option<Value> {
-        serde_json::from_slice(&self.json()?).ok()
-    }
-
-    /// A digest of its JSON, which is the same in all processes.
-    pub fn digest(&self) -> u64 {
-        *self.digest.get_or_init(|| {
-            let mut hasher = DefaultHasher::new();
-            self.json().hash(&mut hasher);
-            hasher.finish()
-        })
-    }
-
-    /// Whether any part of it has been compiled.
-    pub fn is_compiled(&self) -> bool {
-        self.structure.get().is_some()
-    }
-
     /// How objects are pruned and defaulted. Fails for a schema that validation would reject.
     pub fn normalizer(&self) -> Result<&dyn Normalizer, Status> {
         Ok(&**self.by_structure()?)
     }
 
-    /// The types of its objects. Fails as [`LazySchema::normalizer`] does.
-    pub fn root(&self) -> Result<Schema<'_>, Status> {
-        let structure = self.by_structure()?;
-        let types = self.once(&self.types, || {
-            let (types, nodes) = nodes::compile(ROOT, structure.schema.as_ref(), self.preserve);
-            Schemas::custom(types, nodes, structure.clone())
-        });
-        types.get(ROOT).ok_or_else(|| Status::internal("a schema has no root"))
-    }
-
-    /// The structure, with pruned defaults. `None` also where [`LazySchema::root`] fails, which every write calls first.
+    /// The structure, with pruned defaults. `None` also where [`CustomSchema::root`] fails, which every write calls first.
     pub(super) fn structure(&self) -> Option<&Structural> {
         self.by_structure().ok()?.schema.as_ref()
     }
@@ -125,5 +97,32 @@ impl LazySchema {
             (self.compilation.run_blocking)(&mut || _ = get());
         }
         get()
+    }
+}
+
+impl CustomSchema for LazySchema {
+    fn root(&self) -> Result<Schema<'_>, Status> {
+        let structure = self.by_structure()?;
+        let types = self.once(&self.types, || {
+            let (types, nodes) = nodes::compile(ROOT, structure.schema.as_ref(), self.preserve);
+            Schemas::custom(types, nodes, structure.clone())
+        });
+        types.get(ROOT).ok_or_else(|| Status::internal("a schema has no root"))
+    }
+
+    fn tree(&self) -> Option<Value> {
+        serde_json::from_slice(&self.json()?).ok()
+    }
+
+    fn digest(&self) -> u64 {
+        *self.digest.get_or_init(|| {
+            let mut hasher = DefaultHasher::new();
+            self.json().hash(&mut hasher);
+            hasher.finish()
+        })
+    }
+
+    fn is_compiled(&self) -> bool {
+        self.structure.get().is_some()
     }
 }

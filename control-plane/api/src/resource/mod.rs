@@ -3,7 +3,6 @@
 pub mod table;
 pub mod update;
 
-use crate::custom::LazySchema;
 use crate::expressions::Expression;
 use crate::patch::PatchType;
 use crate::scale::Scale;
@@ -231,13 +230,28 @@ fn keep(new: &mut Value, old: &Value, key: &str) {
     }
 }
 
+/// The schema of a custom kind.
+pub trait CustomSchema: Send + Sync {
+    /// The types of its objects. Fails for a schema that validation would reject.
+    fn root(&self) -> Result<Schema<'_>, Status>;
+
+    /// The schema as it was specified, parsed anew.
+    fn tree(&self) -> Option<Value>;
+
+    /// A digest of its JSON, which is the same in all processes.
+    fn digest(&self) -> u64;
+
+    /// Whether any part of it has been compiled.
+    fn is_compiled(&self) -> bool;
+}
+
 /// The location of a kind's schema.
 #[derive(Clone)]
 pub enum SchemaRef {
     /// The built-in type of this name: `io.k8s.api.core.v1.Pod`.
     BuiltIn(Str),
     /// The schema of a custom kind.
-    Own(Arc<LazySchema>),
+    Own(Arc<dyn CustomSchema>),
 }
 
 /// The result of a conversion: the objects in the given order.
@@ -399,7 +413,7 @@ impl Resource {
     }
 
     /// The schema of a custom kind.
-    pub fn custom_schema(&self) -> Option<&Arc<LazySchema>> {
+    pub fn custom_schema(&self) -> Option<&Arc<dyn CustomSchema>> {
         match &self.schema {
             SchemaRef::BuiltIn(_) => None,
             SchemaRef::Own(schema) => Some(schema),

@@ -9,6 +9,7 @@ mod trees;
 mod values;
 
 use super::*;
+use crate::resource::CustomSchema as _;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
