@@ -39,8 +39,8 @@ fn applied(
 ) -> Result<Value, ApplyError> {
     let mut new = apply(deployments(), live, config, &writer(manager, now), force, &OneVersion)?;
     let gvk = GroupVersionKind::new("apps", "v1", "Deployment");
-    check_patched(deployments(), &gvk, &mut new, crate::schema::Quoted::Result, &[], FieldValidation::Strict)
-        .unwrap();
+    let quoted = crate::schema::Quoted::Result(&Value::default);
+    check_patched(deployments(), &gvk, &mut new, quoted, &[], FieldValidation::Strict).unwrap();
     Ok(new)
 }
 

@@ -76,14 +76,12 @@ fn restore_ownership_reset(value: &mut Value, ownership_reset: bool) {
 }
 
 /// What the errors about the result of a patch quote.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub enum Quoted<'a> {
     /// The patch, which is a strategic merge patch.
     Patch(&'a Value),
-    /// The result. For that it is serialized before it is checked.
-    Result,
-    /// Nothing, for a caller that repeats the check with [`Quoted::Result`] after an error.
-    Nothing,
+    /// The result. The check changes it, so this function computes it again after an error.
+    Result(&'a dyn Fn() -> Value),
 }
 
 /// Validates the result of a patch: errors have code 422 and name the field `patch`.
@@ -101,11 +99,13 @@ pub fn check_patched(
         map.retain(|key, value| !(matches!(key.as_str(), "apiVersion" | "kind") && value.is_string()));
     }
     identify(gvk, value)?;
-    let result = matches!(quoted, Quoted::Result).then(|| value.to_string());
     let describe = if merged.is_some() { Mismatch::in_map } else { Mismatch::in_json };
     let refuse = |why: String| {
         let nothing = GroupVersionKind::new("", "", "");
-        let shown = result.clone().or_else(|| merged.map(printed)).unwrap_or_default();
+        let shown = match quoted {
+            Quoted::Patch(patch) => printed(patch),
+            Quoted::Result(again) => again().to_string(),
+        };
         Status::invalid(&nothing, "", &[FieldError::invalid("patch", shown.into(), why)])
     };
     let ownership_reset = resets_ownership(value);

@@ -199,11 +199,11 @@ fn wrong_types_are_rejected_with_gos_messages() {
             schema("apps.v1.Deployment"),
             &gvk("apps", "Deployment"),
             &mut value,
-            Quoted::Result,
+            Quoted::Result(&|| json!("as it was")),
             &[],
             FieldValidation::Warn,
         );
-        assert_eq!(patched.unwrap_err().code, 422);
+        assert!(patched.is_err_and(|status| status.code == 422 && status.message.contains("as it was")));
     }
 }
 

@@ -80,14 +80,15 @@ fn merge(
         return Err(Status::bad_request(why));
     }
     let schema = call.schema()?;
-    let applied = call.as_writer(jiff::Timestamp::now(), |writer| {
-        apply::apply(schema, live, config.tree, writer, config.force, versions)
-    });
-    let mut new = applied.map_err(|why| why.to_status())?;
+    let now = jiff::Timestamp::now();
+    let applied = || {
+        call.as_writer(now, |writer| apply::apply(schema, live, config.tree, writer, config.force, versions))
+    };
+    let mut new = applied().map_err(|why| why.to_status())?;
     let nulls = schema.set().normalizer().map(|normalizer| normalizer.required_nulls(&new));
     let new_warnings = call.row.check_patched(
         &mut new,
-        skep_api::schema::Quoted::Result,
+        skep_api::schema::Quoted::Result(&|| applied().unwrap_or_default()),
         config.duplicates,
         config.validation,
     )?;

@@ -3,8 +3,8 @@
 use super::{Call, Registry, Written};
 use serde_json::Value;
 use skep_api::patch::{self, PatchType};
-use skep_api::schema::{FieldValidation, Quoted};
-use skep_object::Status;
+use skep_api::schema::{FieldValidation, Quoted, Schema, check_patched};
+use skep_object::{GroupVersionKind, Status};
 
 /// A decoded patch.
 #[derive(Clone, Copy, Debug)]
@@ -17,10 +17,21 @@ pub struct PatchBody<'a> {
     pub validation: FieldValidation,
 }
 
-impl<'a> PatchBody<'a> {
-    /// What error messages quote.
-    pub(super) fn quoted(&self, kind: PatchType) -> Quoted<'a> {
-        if kind == PatchType::Strategic { Quoted::Patch(self.tree) } else { Quoted::Result }
+impl PatchBody<'_> {
+    /// Applies the patch to an object of this kind, and checks the result. Returns it with warnings.
+    pub(super) fn applied(
+        &self,
+        kind: PatchType,
+        (schema, gvk): (Schema<'_>, &GroupVersionKind),
+        old: &Value,
+    ) -> Result<(Value, Vec<String>), Status> {
+        let apply = || patch::apply(kind, schema, old, self.tree);
+        let again = || apply().unwrap_or_default();
+        let quoted =
+            if kind == PatchType::Strategic { Quoted::Patch(self.tree) } else { Quoted::Result(&again) };
+        let mut new = apply().map_err(|error| error.to_status())?;
+        let warnings = check_patched(schema, gvk, &mut new, quoted, self.duplicates, self.validation)?;
+        Ok((new, warnings))
     }
 }
 
@@ -33,17 +44,7 @@ impl Registry {
         patch: PatchBody<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<Written, Status> {
-        let schema = call.row.schema()?;
-        let patched = |old: &Value, quoted| {
-            let mut new = patch::apply(kind, schema, old, patch.tree).map_err(|e| e.to_status())?;
-            let new_warnings =
-                call.row.check_patched(&mut new, quoted, patch.duplicates, patch.validation)?;
-            Ok((new, new_warnings))
-        };
-        let change = |old: &Value| match patch.quoted(kind) {
-            Quoted::Result => patched(old, Quoted::Nothing).or_else(|_: Status| patched(old, Quoted::Result)),
-            quoted => patched(old, quoted),
-        };
-        self.change(call, &|_, old| change(old), warnings).await
+        let of = (call.row.schema()?, &call.row.gvk);
+        self.change(call, &|_, old| patch.applied(kind, of, old), warnings).await
     }
 }

@@ -3,7 +3,7 @@
 use super::{Call, Configuration, PatchBody, Registry, meta, schema_of};
 use serde_json::{Value, json};
 use skep_api::Resource;
-use skep_api::patch::{self, PatchType};
+use skep_api::patch::PatchType;
 use skep_api::scale::ScaleError;
 use skep_api::schema::check_patched;
 use skep_kinds::scale;
@@ -42,14 +42,7 @@ impl Registry {
             let (mut after, new_warnings) = match how {
                 ScaleChange::Replace(body) => (body.clone(), Vec::new()),
                 ScaleChange::Patch(kind, patch) => {
-                    let schema = schema_of(SCHEMA)?;
-                    let before = before(call.row, old)?;
-                    let mut after =
-                        patch::apply(*kind, schema, &before, patch.tree).map_err(|e| e.to_status())?;
-                    let quoted = patch.quoted(*kind);
-                    let new_warnings =
-                        check_patched(schema, gvk, &mut after, quoted, patch.duplicates, patch.validation)?;
-                    (after, new_warnings)
+                    patch.applied(*kind, (schema_of(SCHEMA)?, gvk), &before(call.row, old)?)?
                 }
             };
             meta::require_name(&after, call.name)?;
@@ -76,7 +69,7 @@ impl Registry {
             schema_of(SCHEMA)?,
             gvk,
             &mut sent,
-            skep_api::schema::Quoted::Result,
+            skep_api::schema::Quoted::Result(&|| config.tree.clone()),
             config.duplicates,
             config.validation,
         )?;
