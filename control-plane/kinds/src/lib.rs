@@ -109,11 +109,7 @@ fn keep_metadata(new: &mut Value, old: &Value) {
 
 fn keep_keys(new: &mut Map<String, Value>, old: &Map<String, Value>, fields: &[&str]) {
     for field in fields {
-        match old.get(*field) {
-            value if value == new.get(*field) => continue,
-            Some(value) => new.insert((*field).to_owned(), value.clone()),
-            None => new.remove(*field),
-        };
+        skep_api::resource::set_field(new, field, old.get(*field));
     }
 }
 

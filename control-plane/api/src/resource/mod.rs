@@ -221,11 +221,18 @@ pub trait Strategy: Send + Sync + 'static {
 
 /// Copies `old[key]` to `new`, or removes it if the old object has none.
 fn keep(new: &mut Value, old: &Value, key: &str) {
+    if let Some(new) = new.as_object_mut() {
+        set_field(new, key, old.get(key));
+    }
+}
+
+/// Sets a field to a copy of `value`, or removes it.
+pub fn set_field(object: &mut serde_json::Map<String, Value>, key: &str, value: Option<&Value>) {
     // The values are usually equal, and a comparison allocates nothing.
-    if let Some(map) = new.as_object_mut().filter(|map| map.get(key) != old.get(key)) {
-        match old.get(key) {
-            Some(value) => map.insert(key.to_owned(), value.clone()),
-            None => map.remove(key),
+    if object.get(key) != value {
+        match value {
+            Some(value) => object.insert(key.to_owned(), value.clone()),
+            None => object.remove(key),
         };
     }
 }
