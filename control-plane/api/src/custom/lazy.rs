@@ -58,7 +58,8 @@ impl LazySchema {
         is_same
     }
 
-    fn json(&self) -> Option<Bytes> {
+    /// Its JSON; `None` if the version has no schema.
+    pub fn json(&self) -> Option<Bytes> {
         self.json.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 

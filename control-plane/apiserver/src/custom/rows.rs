@@ -2,12 +2,14 @@
 
 use super::conditions::is_true;
 use super::convert::{ConversionStrategy, VersionConverter, Versions};
+use bytes::Bytes;
 use serde_json::Value;
 use skep_api::custom::{Compilation, Conversion, CustomStrategy, Definition, LazySchema, Outline, Version};
 use skep_api::resource::{CustomRow, Stored};
 use skep_api::{Resource, SchemaRef, Subresource};
 use skep_dial::webhook::{Target, Webhooks};
 use skep_object::{GroupResource, GroupVersionKind};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 /// The verbs of custom resources, in the order of discovery.
@@ -52,14 +54,17 @@ pub(super) fn served_rows(
     webhooks: &Arc<Webhooks>,
 ) -> Option<ServedRows> {
     let (definition, read) = (&outline.tree, Definition::read(&outline.tree));
-    let mut schemas: Vec<Arc<LazySchema>> = Vec::new();
-    for json in &outline.schemas {
-        let mut known = schemas.iter().chain(previous.into_iter().flat_map(|rows| &rows.schemas));
-        let known = known.find(|schema| schema.adopt(json, read.preserve_unknown)).cloned();
-        schemas.push(known.unwrap_or_else(|| {
-            Arc::new(LazySchema::new(json.clone(), read.preserve_unknown, compilation.clone()))
-        }));
-    }
+    let known = previous.into_iter().flat_map(|rows| &rows.schemas);
+    let mut known: HashMap<_, _> = known.map(|schema| (schema.json(), schema.clone())).collect();
+    let shared = |json: &Option<Bytes>| {
+        let new = || Arc::new(LazySchema::new(json.clone(), read.preserve_unknown, compilation.clone()));
+        let schema = known.entry(json.clone()).or_insert_with(new);
+        if !schema.adopt(json, read.preserve_unknown) {
+            *schema = new();
+        }
+        schema.clone()
+    };
+    let schemas: Vec<Arc<LazySchema>> = outline.schemas.iter().map(shared).collect();
     let basis = serde_json::to_vec(&[&definition["spec"], &definition["status"]["acceptedNames"]]).ok()?;
     let is_same = |rows: &&ServedRows| {
         rows.basis == basis && rows.schemas.iter().zip(&schemas).all(|(a, b)| Arc::ptr_eq(a, b))

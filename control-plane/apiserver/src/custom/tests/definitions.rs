@@ -270,3 +270,19 @@ async fn a_schema_is_shared_and_compiled_when_an_object_needs_it() {
     create(&server, group, "v2", crontab(group, "v2", "a", json!({}))).await;
     assert!(first.is_compiled());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_definition_with_a_thousand_versions_is_served_with_each_schema_once() {
+    let (server, group) = (served().await, "many.example.com");
+    let numbered = |number: usize| {
+        let mut version = version(&format!("v{number}"), number == 1, json!({}));
+        version["schema"]["openAPIV3Schema"] =
+            json!({"type": "object", "description": (number % 500).to_string()});
+        version
+    };
+    define(&server, crontabs(group, (1..=1000).map(numbered).collect())).await;
+    let schema =
+        |version| table(&server).get(group, version, "crontabs").unwrap().custom_schema().unwrap().clone();
+    assert!(Arc::ptr_eq(&schema("v7"), &schema("v507")) && !Arc::ptr_eq(&schema("v7"), &schema("v8")));
+    assert_eq!(server.get(&path(group, "v1000", "")).await.code, 200);
+}
