@@ -5,6 +5,7 @@
 pub(crate) mod accept;
 pub(crate) mod body;
 pub(crate) mod document;
+mod indented;
 pub(crate) mod options;
 pub(crate) mod order;
 mod peer;

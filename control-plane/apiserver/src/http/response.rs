@@ -1,6 +1,7 @@
 //! Builds responses: objects, lists and statuses in the negotiated format.
 
 use super::accept::{Accept, Form, Media};
+use super::indented;
 use crate::http::order::Ordered;
 use crate::http::table::{self, Columns, IncludeObject, partial, table, write_partial};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -309,33 +310,39 @@ pub(crate) async fn list(
     }
     let metadata = list_metadata(&listing);
     let (columns, now) = (shape.columns(accept, true), jiff::Timestamp::now());
-    if !accept.is_line() {
-        if accept.form == Form::Table {
-            return Ok(value(200, accept, &table(shape.strategy(), &listing.items, metadata, columns, now)));
+    let items = match accept.form {
+        Form::Table => Items::Rows(row.strategy.clone(), columns, now),
+        Form::Object => Items::Whole,
+        Form::Partial | Form::PartialList => Items::Partial(accept.meta_version()),
+    };
+    let (head, tail) = match (accept.form, accept.is_line()) {
+        (Form::Table, true) => {
+            let (version, definitions) = (accept.meta_version(), table::definitions(&*row.strategy, columns));
+            let head = format!(
+                "{{\"kind\":\"Table\",\"apiVersion\":\"{version}\",\"metadata\":{metadata},\"columnDefinitions\":{definitions},\"rows\":["
+            );
+            (head, "]}\n".to_owned())
         }
-        let whole = |object: &Arc<Object>| match partial_form {
-            true => partial(accept.meta_version(), object),
-            false => object.value(),
-        };
-        let items: Vec<Value> = listing.items.iter().map(whole).collect();
-        let tree = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata, "items": items});
-        return Ok(value(200, accept, &tree));
-    }
-    let (head, items) = if accept.form == Form::Table {
-        let definitions = table::definitions(&*row.strategy, columns);
-        let version = accept.meta_version();
-        let head = format!(
-            "{{\"kind\":\"Table\",\"apiVersion\":\"{version}\",\"metadata\":{metadata},\"columnDefinitions\":{definitions},\"rows\":["
-        );
-        (head, Items::Rows(row.strategy.clone(), columns, now))
-    } else {
-        let head = format!(
-            "{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\",\"metadata\":{metadata},\"items\":["
-        );
-        (head, if partial_form { Items::Partial(accept.meta_version()) } else { Items::Whole })
+        (_, true) => {
+            let head = format!(
+                "{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\",\"metadata\":{metadata},\"items\":["
+            );
+            (head, "]}\n".to_owned())
+        }
+        (form, false) => {
+            let empty = match form {
+                Form::Table => table(shape.strategy(), &[], metadata, columns, now),
+                _ => json!({"kind": kind, "apiVersion": api_version, "metadata": metadata, "items": []}),
+            };
+            if listing.items.is_empty() {
+                return Ok(value(200, accept, &empty));
+            }
+            indented::around(accept, &text(accept, &empty), items.key())
+        }
     };
     let size = head.len() + listing.items.iter().map(|o| o.body().len() + 48).sum::<usize>();
-    let mut pieces = ListPieces { head: Some(head), objects: listing.items.into_iter(), first: true, items };
+    let objects = listing.items.into_iter();
+    let mut pieces = ListPieces { accept: *accept, head: Some(head), tail, objects, first: true, items };
     let first = pieces.next().unwrap_or_default();
     if pieces.objects.as_slice().is_empty() && first.len() < PIECE {
         return Ok(bytes(200, accept, first));
@@ -430,7 +437,7 @@ impl Iterator for MessagePieces {
     }
 }
 
-/// What a JSON list has of each object.
+/// What a list has of each object.
 enum Items {
     Whole,
     /// Its partial metadata, with this version of the meta group.
@@ -439,9 +446,26 @@ enum Items {
     Rows(Arc<dyn Strategy>, Columns, jiff::Timestamp),
 }
 
-/// A JSON list or table in chunks.
+impl Items {
+    /// The field that has them.
+    fn key(&self) -> &'static str {
+        if matches!(self, Items::Rows(..)) { "rows" } else { "items" }
+    }
+
+    fn tree(&self, object: &Arc<Object>) -> Value {
+        match self {
+            Items::Whole => object.value(),
+            Items::Partial(api_version) => partial(api_version, object),
+            Items::Rows(strategy, columns, now) => table::row(&**strategy, object, *columns, *now),
+        }
+    }
+}
+
+/// A list or table in chunks of JSON or YAML.
 struct ListPieces {
+    accept: Accept,
     head: Option<String>,
+    tail: String,
     objects: std::vec::IntoIter<Arc<Object>>,
     first: bool,
     items: Items,
@@ -458,22 +482,24 @@ impl Iterator for ListPieces {
             None => out.reserve(PIECE + (PIECE >> 2)),
         }
         for object in self.objects.by_ref() {
-            if !std::mem::take(&mut self.first) {
+            if !std::mem::take(&mut self.first) && self.accept.media != Media::Yaml {
                 out.put_u8(b',');
             }
             match &self.items {
+                items if !self.accept.is_line() => {
+                    let alone = text(&self.accept, &json!({items.key(): [items.tree(&object)]}));
+                    out.put_slice(indented::item(&self.accept, &alone, items.key()));
+                }
                 Items::Whole => object.write_json(&mut out),
                 Items::Partial(api_version) => write_partial(api_version, &object, &mut out),
-                Items::Rows(strategy, columns, now) => {
-                    out.put_slice(table::row(&**strategy, &object, *columns, *now).to_string().as_bytes());
-                }
+                rows @ Items::Rows(..) => out.put_slice(rows.tree(&object).to_string().as_bytes()),
             }
             if out.len() >= PIECE {
                 break;
             }
         }
         if self.objects.as_slice().is_empty() {
-            out.put_slice(b"]}\n");
+            out.put_slice(self.tail.as_bytes());
         }
         Some(out.freeze())
     }
@@ -504,7 +530,9 @@ mod tests {
                 .map(|n| Arc::new(Object::from_value(body(n), n as u64 + 1, &[]).unwrap()))
                 .collect();
             let pieces = ListPieces {
+                accept: Accept::default(),
                 head: Some("{\"items\":[".into()),
+                tail: "]}".into(),
                 objects: items.into_iter(),
                 first: true,
                 items: Items::Whole,
@@ -583,5 +611,35 @@ mod tests {
         let mut out = String::new();
         std::io::Read::read_to_string(&mut flate2::read::GzDecoder::new(&zipped[..]), &mut out).unwrap();
         assert_eq!(out, text);
+    }
+
+    #[tokio::test]
+    async fn indented_lists_are_sent_in_chunks_that_equal_the_whole_document() {
+        let resources = skep_kinds::table();
+        let row = resources.get("", "v1", "configmaps").unwrap();
+        let shape = Shape { row, subresource: "", include: IncludeObject::Object };
+        let texts = ["a\nitems: []\n\n", "\n  \"items\": []", " x ", &"long words ".repeat(300), "end\n"];
+        let object = |n: usize| {
+            let body = json!({"metadata": {"name": format!("n{n}")}, "zdata": {"d": texts[n % texts.len()]}});
+            Arc::new(Object::from_value(body, n as u64 + 1, &[]).unwrap())
+        };
+        for (media, pretty) in [(Media::Yaml, false), (Media::Yaml, true), (Media::Json, true)] {
+            for form in [Form::Object, Form::PartialList, Form::Table] {
+                for count in [0, 1, 2, 5, 1000] {
+                    let chunks = async |accept: Accept| {
+                        let items = (0..count).map(object).collect();
+                        let listing = Listing { items, revision: 60, token: None, remaining: None };
+                        let body =
+                            list(&accept, shape, listing).await.unwrap().into_body().into_data_stream();
+                        futures::TryStreamExt::try_collect::<Vec<Bytes>>(body).await.unwrap()
+                    };
+                    let accept = Accept { form, media, pretty, ..Accept::default() };
+                    let whole = serde_json::from_slice(&chunks(accept.line()).await.concat()).unwrap();
+                    let indented = chunks(accept).await;
+                    assert!(indented.iter().all(|chunk| chunk.len() < 2 * PIECE));
+                    assert!(indented.concat() == text(&accept, &whole), "{accept:?} with {count} objects");
+                }
+            }
+        }
     }
 }
