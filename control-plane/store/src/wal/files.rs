@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use skep_base::{file::sync_directory, reserve::Reserve};
 
 use super::{
@@ -56,16 +57,24 @@ pub(super) fn make_spare(dir: &Path, bytes: u64) -> io::Result<()> {
     sync_directory(dir)
 }
 
-/// Writes one page at a time. After larger writes the page cache has large folios, and each small frame would make a whole folio dirty.
+/// Fills a file and leaves it in the page cache as single pages. Large writes leave large folios there, and each small frame would make a
+/// whole folio dirty; so they are dropped, and the file is read ahead again.
 fn fill_with_zeros(file: &mut File, bytes: u64) -> io::Result<()> {
-    let zeros = [0; 4096];
-    let mut left = bytes;
-    while left > 0 {
-        let n = left.min(zeros.len() as u64);
-        file.write_all(&zeros[..usize::try_from(n).unwrap_or(zeros.len())])?;
-        left -= n;
+    /// The kernel reads at least this much ahead for one call.
+    const PIECE: u32 = 128 << 10;
+    let zeros = vec![0; PIECE as usize];
+    let pieces = || (0..bytes).step_by(zeros.len());
+    for at in pieces() {
+        file.write_all(&zeros[..(bytes - at).min(PIECE.into()) as usize])?;
     }
-    file.sync_all()
+    file.sync_all()?;
+    // Only advice: without it, the log writes more.
+    let _ = posix_fadvise(&*file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    for at in pieces() {
+        let _ =
+            posix_fadvise(&*file, at.cast_signed(), PIECE.into(), PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+    }
+    Ok(())
 }
 
 /// The error of a failed [`make_spare`].
