@@ -185,7 +185,7 @@ impl Firewall {
             loop {
                 let is_due = changes.wait(SURVEY_PERIOD).await
                     || debounced.is_pending()
-                    || debounced.relies_on_evaluation() && !surveyed.1.legacy.is_empty()
+                    || debounced.relies_on_evaluation() && !surveyed.legacy.is_empty()
                     || checked.elapsed() >= PERIOD;
                 if is_due || self.survey().await != surveyed {
                     break;
@@ -194,19 +194,18 @@ impl Firewall {
         }
     }
 
-    async fn survey(&self) -> (Survey, Surveyed) {
+    async fn survey(&self) -> Surveyed {
         let mut interfaces = self.uplinks.borrow().names.clone();
         interfaces.extend(TUNNEL_NAMES.map(str::to_owned));
         let survey = Survey { pods: self.cidrs.all(), interfaces };
-        let copy = survey.clone();
-        let surveyed = tokio::task::spawn_blocking(move || copy.run()).await;
-        (survey, surveyed.unwrap_or_else(|error| Surveyed::unreadable("the host", &error.into())))
+        let surveyed = tokio::task::spawn_blocking(move || survey.run()).await;
+        surveyed.unwrap_or_else(|error| Surveyed::unreadable("the host", &error.into()))
     }
 
     /// Checks the firewall and sets the path. Returns the problems, and [`FirewallCheck::doubt`].
     async fn apply(
         &self,
-        surveyed: (Survey, Surveyed),
+        surveyed: Surveyed,
         debounced: &mut Debounced,
     ) -> anyhow::Result<(Vec<String>, Option<String>)> {
         let (check, surveyed) = self.check(surveyed).await?;
@@ -224,10 +223,7 @@ impl Firewall {
     }
 
     /// Reads and evaluates the rules. Returns what they block, and what else decides the path.
-    async fn check(
-        &self,
-        (survey, surveyed): (Survey, Surveyed),
-    ) -> anyhow::Result<(FirewallCheck, Option<Finding>)> {
+    async fn check(&self, surveyed: Surveyed) -> anyhow::Result<(FirewallCheck, Option<Finding>)> {
         let (traffic, each) = (self.traffic, self.traffic.for_each_cidr(&self.cidrs));
         let servers = self.slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns");
         // None if the servers are pods in any of the CIDRs.
@@ -236,8 +232,7 @@ impl Firewall {
         let check = move || {
             let rules = Rules::try_read();
             let own = interface_of(traffic.node).or_else(|| uplinks.main_name()).unwrap_or_default();
-            let found =
-                survey.find(surveyed, rules.as_ref().unwrap_or(&Rules::default()), &own, traffic.tunnel_port);
+            let found = surveyed.find(rules.as_ref().unwrap_or(&Rules::default()), &own, traffic.tunnel_port);
             let Some(rules) = rules else { return Ok((FirewallCheck::without_rules(), found)) };
             let has_tunnel = dataplane.has_tunnel()?;
             let checks =

@@ -253,4 +253,28 @@ mod tests {
         }
         assert_eq!(with("filter", &(rules + "-A FORWARD -j L0")), None);
     }
+
+    #[test]
+    fn the_last_of_thousands_of_rules_counts_on_a_host_with_hundreds_of_interfaces() {
+        let interfaces: Vec<String> = (0..320).map(|number| format!("br{number}")).collect();
+        let pods = ["10.244.0.0/16".parse().unwrap()];
+        let traffic =
+            PodTraffic { pods: &pods, interfaces: &interfaces, to_pods: &interfaces, tunnel_port: 4789 };
+        let mut others = String::new();
+        for number in 0..5000 {
+            writeln!(
+                others,
+                "-A FORWARD -s 172.16.{}.{} -d 192.0.2.0/24 -j DROP",
+                number / 250,
+                number % 250
+            )
+            .unwrap();
+        }
+        for (last, expected) in [("", None), ("-A FORWARD -o br319 -j DROP\n", Some(true))] {
+            let rules = Rules::parse("", &format!("*filter\n:FORWARD ACCEPT\n{others}{last}COMMIT\n"));
+            let forward =
+                ChainName { table: rules.tables.keys().next().unwrap().clone(), chain: "FORWARD".into() };
+            assert_eq!(rules.effect(&traffic, &[forward]).map(|effect| effect.is_between_pods), expected);
+        }
+    }
 }

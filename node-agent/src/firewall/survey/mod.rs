@@ -26,7 +26,7 @@ const SEARCHES: [(&str, Search); 3] =
     [("policy routing", Survey::routing_rules), ("tc", Survey::ingress), ("IPVS", |_| ipvs())];
 
 /// Where packets of pods can be.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Survey {
     /// The pod CIDRs.
     pub(super) pods: Vec<IpNet>,
@@ -37,6 +37,7 @@ pub(super) struct Survey {
 /// The result of a survey.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Surveyed {
+    survey: Survey,
     /// The finding that takes precedence, apart from chains. Rules that cannot be read count as one.
     found: Option<Finding>,
     /// The base chains that forwarded packets pass, of nftables.
@@ -49,6 +50,30 @@ impl Surveyed {
     pub(super) fn unreadable(kind: &str, error: &io::Error) -> Self {
         Self { found: Some(unreadable(kind, error)), ..Self::default() }
     }
+
+    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address. Whether rules
+    /// certainly drop packets is not evaluated.
+    pub(super) fn find(self, rules: &Rules, own: &str, tunnel_port: u16) -> Option<Finding> {
+        let Survey { pods, interfaces } = self.survey;
+        let chains = [self.nftables, self.legacy].concat();
+        if self.found.is_some() || chains.is_empty() {
+            return self.found;
+        }
+        // Nodes that join later are reached by the tunnel or by the node's own network.
+        let routed = routes::interfaces_to(&pods);
+        let leads_to_pods = |name: &&String| {
+            *name == own
+                || TUNNEL_NAMES.contains(&name.as_str())
+                || routed.as_ref().is_none_or(|all| all.contains(*name))
+        };
+        let to_pods: Vec<String> = interfaces.iter().filter(leads_to_pods).cloned().collect();
+        let traffic = PodTraffic { pods: &pods, interfaces: &interfaces, to_pods: &to_pods, tunnel_port };
+        let effect = rules.effect(&traffic, &chains)?;
+        Some(Finding {
+            kind: if effect.is_between_pods { Kind::Rules } else { Kind::RulesForOthers },
+            name: effect.rule,
+        })
+    }
 }
 
 impl Survey {
@@ -57,41 +82,11 @@ impl Survey {
         let ipsec = self.ipsec().unwrap_or_else(|error| Some(unreadable("IPsec", &error)));
         let found = ipsec.or_else(|| self.first(&SEARCHES));
         match self.nftables().and_then(|nftables| Ok((nftables, self.legacy()?))) {
-            Ok((nftables, legacy)) => Surveyed { found, nftables, legacy },
+            Ok((nftables, legacy)) => Surveyed { survey: self.clone(), found, nftables, legacy },
             Err(error) => {
                 Surveyed { found: found.or(Some(unreadable("netfilter", &error))), ..Surveyed::default() }
             }
         }
-    }
-
-    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address. Whether rules
-    /// certainly drop packets is not evaluated.
-    pub(super) fn find(
-        &self,
-        surveyed: Surveyed,
-        rules: &Rules,
-        own: &str,
-        tunnel_port: u16,
-    ) -> Option<Finding> {
-        let chains = [surveyed.nftables, surveyed.legacy].concat();
-        if surveyed.found.is_some() || chains.is_empty() {
-            return surveyed.found;
-        }
-        // Nodes that join later are reached by the tunnel or by the node's own network.
-        let routed = routes::interfaces_to(&self.pods);
-        let leads_to_pods = |name: &&String| {
-            *name == own
-                || TUNNEL_NAMES.contains(&name.as_str())
-                || routed.as_ref().is_none_or(|all| all.contains(*name))
-        };
-        let to_pods: Vec<String> = self.interfaces.iter().filter(leads_to_pods).cloned().collect();
-        let traffic =
-            PodTraffic { pods: &self.pods, interfaces: &self.interfaces, to_pods: &to_pods, tunnel_port };
-        let effect = rules.effect(&traffic, &chains)?;
-        Some(Finding {
-            kind: if effect.is_between_pods { Kind::Rules } else { Kind::RulesForOthers },
-            name: effect.rule,
-        })
     }
 
     fn first(&self, searches: &[(&str, Search)]) -> Option<Finding> {

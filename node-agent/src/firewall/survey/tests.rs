@@ -10,7 +10,7 @@ const FILTER: &str = "bpf bytecode '1,6 0 0 0'";
 fn survey(pods: &[&str]) -> Option<Finding> {
     let pods = pods.iter().map(|range| parse_subnet(range).unwrap()).collect();
     let survey = Survey { pods, interfaces: ["gone", "eth0", "eth1"].map(str::to_owned).into() };
-    survey.find(survey.run(), &Rules::read(), "eth0", 4789)
+    survey.run().find(&Rules::read(), "eth0", 4789)
 }
 
 fn run(script: &str) {
