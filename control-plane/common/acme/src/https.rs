@@ -1,6 +1,6 @@
 //! Requests to the ACME server, which must have a certificate that this machine trusts. They are repeated while the server is busy.
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::RETRY_AFTER;
@@ -11,7 +11,6 @@ use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use skep_client::net::{Dialer, Proxy};
-use std::net::IpAddr;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,19 +47,6 @@ pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     text.parse().map(Duration::from_secs).ok().or_else(until)
 }
 
-/// Whether a list in the form of `NO_PROXY` has a host.
-fn is_exempt(host: &str, list: &str) -> bool {
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-    list.split(',').map(|item| item.trim().trim_start_matches("*.").trim_start_matches('.')).any(|item| {
-        let is_within = host.strip_suffix(item).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-        item == "*"
-            || is_within
-            || skep_base::cidr::parse(item)
-                .zip(address)
-                .is_some_and(|(range, address)| range.contains(&address))
-    })
-}
-
 impl Client {
     /// A client for the server of a directory, by the proxy in `HTTPS_PROXY`.
     pub(crate) fn new(directory: &Uri) -> Result<Self> {
@@ -69,19 +55,8 @@ impl Client {
             !bundle.is_empty(),
             "the server's machine trusts no CA; install ca-certificates there"
         );
-        let variable = |name: &str| {
-            [name.to_owned(), name.to_lowercase()]
-                .iter()
-                .find_map(|name| std::env::var(name).ok())
-                .unwrap_or_default()
-        };
-        let proxy = Some(variable("HTTPS_PROXY")).filter(|url| {
-            !url.is_empty() && !is_exempt(directory.host().unwrap_or_default(), &variable("NO_PROXY"))
-        });
-        let proxy = proxy
-            .map(|url| Proxy::parse(&url))
-            .transpose()
-            .map_err(|_| anyhow!("https-proxy must begin with http:// or socks5://"))?;
+        let proxy =
+            Proxy::of_environment(directory.host().unwrap_or_default()).map_err(anyhow::Error::msg)?;
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         let tls = skep_tls::client(skep_tls::Authorities::from_pem(&bundle)?)?.with_no_client_auth();
@@ -150,15 +125,6 @@ impl HttpClient for Client {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn exceptions_from_the_proxy_are_names_domains_and_ranges() {
-        let hosts = ["ca.lan", "a.ca.lan", "10.0.0.1", "[fd00::1]", "orca.lan", "example.com"];
-        assert_eq!(
-            hosts.map(|host| is_exempt(host, ".ca.lan, 10.0.0.0/8,fd00::/8,")),
-            [true, true, true, true, false, false]
-        );
-    }
 
     #[test]
     fn a_pause_is_in_seconds_or_until_a_date() {

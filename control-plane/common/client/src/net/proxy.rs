@@ -8,6 +8,7 @@ use http::{HeaderValue, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use std::error::Error;
+use std::net::IpAddr;
 use std::task::{Context, Poll};
 use tower::{BoxError, Service};
 
@@ -42,6 +43,34 @@ impl Proxy {
         });
         Ok(Proxy { address: address.parse().map_err(|_| invalid())?, is_socks, login })
     }
+
+    /// The proxy for a host outside the cluster, by the variables `HTTPS_PROXY` and `NO_PROXY`.
+    ///
+    /// # Errors
+    /// If its URL is invalid.
+    pub fn of_environment(host: &str) -> Result<Option<Self>, &'static str> {
+        let variable = |name: &str| {
+            std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).unwrap_or_default()
+        };
+        let url = variable("HTTPS_PROXY");
+        if url.is_empty() || is_exempt(host, &variable("NO_PROXY")) {
+            return Ok(None);
+        }
+        Proxy::parse(&url).map(Some).map_err(|_| "https-proxy must begin with http:// or socks5://")
+    }
+}
+
+/// Whether a list in the form of `NO_PROXY` has a host.
+fn is_exempt(host: &str, list: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
+    list.split(',').map(|item| item.trim().trim_start_matches("*.").trim_start_matches('.')).any(|item| {
+        let is_within = host.strip_suffix(item).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+        item == "*"
+            || is_within
+            || skep_base::cidr::parse(item)
+                .zip(address)
+                .is_some_and(|(range, address)| range.contains(&address))
+    })
 }
 
 /// Decodes characters such as `%40`.
@@ -123,4 +152,18 @@ impl Service<Uri> for Dialer {
 /// An error that would otherwise seem to be the server's.
 fn of_proxy<E: Error>(error: E) -> BoxError {
     BoxError::from(format!("the proxy: {}", root_cause(&error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exceptions_from_the_proxy_are_names_domains_and_ranges() {
+        let hosts = ["ca.lan", "a.ca.lan", "10.0.0.1", "[fd00::1]", "orca.lan", "example.com"];
+        assert_eq!(
+            hosts.map(|host| is_exempt(host, ".ca.lan, 10.0.0.0/8,fd00::/8,")),
+            [true, true, true, true, false, false]
+        );
+    }
 }
