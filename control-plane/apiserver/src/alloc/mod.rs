@@ -19,6 +19,7 @@ use skep_object::well_known::OF_SERVICES;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
+use skep_registry::registry::meta;
 use skep_store::{Compare, Op};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -62,7 +63,7 @@ fn address_key(claim: &Claim) -> Option<Bytes> {
 }
 
 /// The IPAddress object of a Service's address.
-fn address(ip: IpAddr, request: &WriteRequest<'_>, now: jiff::Timestamp) -> Value {
+fn address(ip: IpAddr, (namespace, name): (&str, &str), now: jiff::Timestamp) -> Value {
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
         "metadata": {
@@ -71,9 +72,28 @@ fn address(ip: IpAddr, request: &WriteRequest<'_>, now: jiff::Timestamp) -> Valu
             "labels": {"ipaddress.kubernetes.io/ip-family": range::family(ip), OF_SERVICES.0: OF_SERVICES.1},
         },
         "spec": {"parentRef": {
-            "group": "", "resource": "services", "namespace": request.namespace, "name": request.name,
+            "group": "", "resource": "services", "namespace": namespace, "name": name,
         }},
     })
+}
+
+/// The keys and values that record the claims of the Service with this namespace and name.
+fn records(claims: &[Claim], service: (&str, &str)) -> Result<Vec<(Bytes, Bytes)>, Status> {
+    let mut records = Vec::new();
+    for claim in claims {
+        records.push((claim.key(), format!("{}/{}", service.0, service.1).into()));
+        if let (Claim::Ip(ip), Some(key)) = (claim, address_key(claim)) {
+            let object = address(*ip, service, jiff::Timestamp::now());
+            records.push((key, Object::canonical(object).map_err(Status::internal)?));
+        }
+    }
+    Ok(records)
+}
+
+/// The keys and values that a store needs beside a Service which has its addresses and node ports already.
+pub fn records_of(service: &Value) -> Result<Vec<(Bytes, Bytes)>, Status> {
+    let [namespace, name] = ["namespace", "name"].map(|key| meta::text(service, key));
+    records(&plan::allocations_of(service), (namespace, name))
 }
 
 #[dyn_async]
@@ -111,17 +131,10 @@ impl TxnHook for Services {
                 release: old.as_ref().map(plan::allocations_of).unwrap_or_default(),
             },
         };
-        let holder: Bytes = format!("{}/{}", request.namespace, request.name).into();
         let mut extras = TxnExtras::default();
-        for claim in &plan.claim {
-            extras.compare.push(Compare::Absent(claim.key()));
-            extras.ops.push(Op::Put { key: claim.key(), value: holder.clone() });
-            if let (Claim::Ip(ip), Some(key)) = (claim, address_key(claim)) {
-                let object = address(*ip, request, jiff::Timestamp::now());
-                let value = Object::canonical(object).map_err(Status::internal)?;
-                extras.compare.push(Compare::Absent(key.clone()));
-                extras.ops.push(Op::Put { key, value });
-            }
+        for (key, value) in records(&plan.claim, (request.namespace, request.name))? {
+            extras.compare.push(Compare::Absent(key.clone()));
+            extras.ops.push(Op::Put { key, value });
         }
         for claim in &plan.release {
             extras.ops.push(Op::Delete { key: claim.key() });

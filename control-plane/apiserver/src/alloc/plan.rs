@@ -5,6 +5,7 @@ use super::{Pools, ServiceRange};
 use serde_json::{Value, json};
 use skep_kinds::service::families;
 use skep_object::FieldError;
+use skep_object::json::text as text_of;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -32,10 +33,6 @@ fn text<'a>(service: &'a Value, key: &str) -> &'a str {
 
 fn ports(service: &Value) -> &[Value] {
     service.pointer("/spec/ports").and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
-
-fn text_of<'a>(tree: &'a Value, key: &str) -> &'a str {
-    tree.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn number(tree: &Value, key: &str) -> i64 {
