@@ -82,6 +82,12 @@ impl Paths {
         self.at("/var/lib/skep/reset-unfinished")
     }
 
+    /// What `skep init --from` has restored. The file exists until that command has succeeded.
+    #[must_use]
+    pub fn restored(&self) -> PathBuf {
+        self.at("/var/lib/skep/restored.json")
+    }
+
     /// The record of this machine's role in its cluster.
     #[must_use]
     pub fn record(&self) -> PathBuf {
@@ -110,6 +116,14 @@ impl Paths {
     #[must_use]
     pub fn registries(&self) -> PathBuf {
         self.at("/etc/containerd/certs.d")
+    }
+
+    /// Mirrors, logins and CAs of registries, in the format of k3s. Tools that take the node image for k3s use its path.
+    #[must_use]
+    pub fn registries_yaml(&self) -> PathBuf {
+        let [own, of_k3s] =
+            ["/etc/skep/registries.yaml", "/etc/rancher/k3s/registries.yaml"].map(|path| self.at(path));
+        if self.is_container() && !own.exists() { of_k3s } else { own }
     }
 
     /// Directory with the user's additions to containerd's configuration.

@@ -1,49 +1,123 @@
-//! Registry mirrors, in the files that containerd reads: `certs.d/REGISTRY/hosts.toml`.
+//! Mirrors and TLS settings of registries, in the files that containerd reads: `certs.d/REGISTRY/hosts.toml`.
 
 use crate::containerd::quoted;
 use anyhow::{Context, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// First line of files that Skep wrote. All others stay as they are.
 const MARKER: &str = "# Written by skep from registry-mirrors in /etc/skep/config.yaml: changes are lost.";
+/// containerd's name for all registries that have no file of their own.
+pub const OTHERS: &str = "_default";
+/// The host that serves `docker.io`.
+pub const DOCKER_HUB: &str = "registry-1.docker.io";
 
-/// The content of each registry's file, from values such as `docker.io=https://mirror.example.org`.
-#[must_use]
-pub fn files(mirrors: &[String]) -> BTreeMap<String, String> {
-    let mut by_registry: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (registry, url) in mirrors.iter().filter_map(|value| value.split_once('=')) {
-        by_registry.entry(registry).or_default().push(url);
+/// A server that is asked before a registry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mirror {
+    /// Its URL.
+    pub url: String,
+    /// Whether the path of the URL replaces `/v2`. containerd appends that otherwise.
+    pub is_root: bool,
+}
+
+/// How a host is verified, and how this machine proves who it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tls {
+    /// File with further CAs.
+    pub ca: Option<PathBuf>,
+    /// Files with a client certificate and with its key.
+    pub client: Option<[PathBuf; 2]>,
+    /// Whether any certificate is accepted.
+    pub is_unverified: bool,
+}
+
+/// How a machine reaches registries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Registries {
+    /// By registry, or for [`OTHERS`].
+    pub mirrors: BTreeMap<String, Vec<Mirror>>,
+    /// By host with its port, or for [`OTHERS`].
+    pub tls: BTreeMap<String, Tls>,
+}
+
+impl Registries {
+    /// Adds the mirrors of values such as `docker.io=https://mirror.example.org`.
+    #[must_use]
+    pub fn with_mirrors(mut self, values: &[String]) -> Self {
+        for (registry, url) in values.iter().filter_map(|value| value.split_once('=')) {
+            // As in Harbor, a project below the API's path may have the mirrored images.
+            let is_root =
+                url.split_once("/v2/").is_some_and(|(_, project)| !project.trim_matches('/').is_empty());
+            self.mirrors
+                .entry(registry.to_owned())
+                .or_default()
+                .push(Mirror { url: url.to_owned(), is_root });
+        }
+        self
     }
-    let file = |registry: &str, urls: &[&str]| {
-        let server = match registry {
-            "_default" => String::new(),
-            "docker.io" => "server = \"https://registry-1.docker.io\"\n".to_owned(),
-            _ => format!("server = {}\n", quoted(Path::new(&format!("https://{registry}")))),
+
+    /// The lines with the TLS settings of a host.
+    fn tls_of(&self, host: &str, indent: &str) -> String {
+        let Some(tls) = self.tls.get(host).or(self.tls.get(OTHERS)) else { return String::new() };
+        let ca = tls.ca.iter().map(|file| format!("ca = {}", quoted(file)));
+        let client = tls
+            .client
+            .iter()
+            .map(|[certificate, key]| format!("client = [[{}, {}]]", quoted(certificate), quoted(key)));
+        let lines = ca.chain(client).chain(tls.is_unverified.then(|| "skip_verify = true".to_owned()));
+        lines.map(|line| format!("{indent}{line}\n")).collect()
+    }
+
+    fn file(&self, registry: &str) -> String {
+        let host = if registry == "docker.io" { DOCKER_HUB } else { registry };
+        let server = if registry == OTHERS {
+            String::new()
+        } else {
+            format!("server = {}\n", quoted(Path::new(&format!("https://{host}"))))
         };
-        let hosts = urls.iter().map(|url| {
-            let root = if names_project(url) { "  override_path = true\n" } else { "" };
-            format!("\n[host.{}]\n  capabilities = [\"pull\", \"resolve\"]\n{root}", quoted(Path::new(url)))
-        });
-        format!("{MARKER}\n{server}{}", hosts.collect::<String>())
-    };
-    by_registry.iter().map(|(registry, urls)| ((*registry).to_owned(), file(registry, urls))).collect()
+        let (mut text, mut known) = (format!("{MARKER}\n{server}{}", self.tls_of(host, "")), BTreeSet::new());
+        let mirrors = self.mirrors.get(registry).or(self.mirrors.get(OTHERS)).into_iter().flatten();
+        // containerd refuses a file with two tables of the same name.
+        for Mirror { url, is_root } in mirrors.filter(|mirror| known.insert(&mirror.url)) {
+            // With TLS settings, containerd would try HTTPS first.
+            let tls = url
+                .strip_prefix("https://")
+                .and_then(|rest| rest.split('/').next())
+                .map(|host| self.tls_of(host, "  "));
+            let (url, root) =
+                (quoted(Path::new(url)), if *is_root { "  override_path = true\n" } else { "" });
+            let _ = write!(
+                text,
+                "\n[host.{url}]\n  capabilities = [\"pull\", \"resolve\"]\n{}{root}",
+                tls.unwrap_or_default()
+            );
+        }
+        if known.is_empty() {
+            // Without this table, containerd 1.6 ignores the file.
+            text.push_str("\n[host]\n");
+        }
+        text
+    }
+
+    /// The content of each registry's file.
+    #[must_use]
+    pub fn files(&self) -> BTreeMap<String, String> {
+        let hosts = self.tls.keys().map(|host| if host == DOCKER_HUB { "docker.io" } else { host });
+        let registries = self.mirrors.keys().map(String::as_str).chain(hosts);
+        registries.map(|registry| (registry.to_owned(), self.file(registry))).collect()
+    }
 }
 
-/// Whether a URL has the API's path `/v2`, and below that the project with the mirrored images, as in Harbor. containerd would add a second
-/// `/v2` to it.
-fn names_project(url: &str) -> bool {
-    url.split_once("/v2/").is_some_and(|(_, project)| !project.trim_matches('/').is_empty())
-}
-
-/// Writes the files of these mirrors and removes those of former ones. Returns the registries that have a file of the user's, which
+/// Writes the files of these registries and removes those of former ones. Returns the registries that have a file of the user's, which
 /// stays as it is.
 ///
 /// # Errors
 /// When a file cannot be read or written.
-pub fn write(dir: &Path, mirrors: &[String]) -> Result<Vec<String>> {
-    let files = files(mirrors);
+pub fn write(dir: &Path, registries: &Registries) -> Result<Vec<String>> {
+    let files = registries.files();
     let mut ignored = Vec::new();
     for registry in configured(dir)? {
         let file = dir.join(&registry).join("hosts.toml");
@@ -97,7 +171,9 @@ mod tests {
         let read = |registry: &str| std::fs::read_to_string(dir.join(registry).join("hosts.toml")).ok();
         std::fs::create_dir_all(dir.join("mine.example")).unwrap();
         std::fs::write(dir.join("mine.example/hosts.toml"), "server = \"x\"\n").unwrap();
-        let mirrors = |all: &[&str]| all.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>();
+        let mirrors = |all: &[&str]| {
+            Registries::default().with_mirrors(&all.iter().map(|one| (*one).to_owned()).collect::<Vec<_>>())
+        };
 
         let first = mirrors(&[
             "docker.io=https://a.example",
@@ -132,7 +208,8 @@ mod tests {
             ("https://mirror.example/v2", false),
             ("https://mirror.example:5000", false),
         ] {
-            let file = &files(&[format!("docker.io={url}")])["docker.io"];
+            let file =
+                &Registries::default().with_mirrors(&[format!("docker.io={url}")]).files()["docker.io"];
             assert_eq!(file.ends_with("\n  override_path = true\n"), expected, "{file}");
         }
     }

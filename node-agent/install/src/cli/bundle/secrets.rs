@@ -4,7 +4,7 @@
 const REDACTED: &str = "(hidden)";
 
 /// Redacts private keys, bootstrap tokens, bearer tokens, credentials in kubeconfigs, and passwords in URLs.
-pub(super) fn redact(text: &str) -> String {
+pub(in crate::cli) fn redact(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut in_key = false;
     for line in text.split_inclusive('\n') {

@@ -134,6 +134,13 @@ fn runtime_of_machine(paths: &Paths, settings: &Settings, socket: &Path, problem
             problems.warning(format!("{key} applies only to Skep's own containerd: configure it in {name}"));
         }
     }
+    if paths.registries_yaml().exists() {
+        let file = paths.registries_yaml();
+        problems.warning(format!(
+            "{} applies only to Skep's own containerd: configure the registries in {name}",
+            file.display()
+        ));
+    }
     if name == "cri-o" && programs::find(paths, "podman").is_none() {
         problems.warning(
             "CRI-O gets image archives, such as that of the gateway, only through Podman: install the package podman",

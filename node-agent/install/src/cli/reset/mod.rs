@@ -165,7 +165,7 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
         local_volumes.iter().for_each(|dir| volumes::purge(paths, dir, &mut leftovers));
     }
     system_files::reload(paths);
-    leftovers.ok(registries::write(&paths.registries(), &[]));
+    leftovers.ok(registries::write(&paths.registries(), &registries::Registries::default()));
     leftovers
 }
 

@@ -1,7 +1,7 @@
 //! Prepares and starts containerd.
 
 use super::additions::{self, Merged};
-use super::exec;
+use super::{exec, registries_yaml};
 use crate::cli::bundle::secrets;
 use crate::cli::record::Record;
 use crate::cli::{entries, programs};
@@ -31,10 +31,11 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
     {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    for registry in registries::write(&paths.registries(), settings.values("registry-mirrors"))? {
+    let hosts = registries_yaml::read(paths)?.hosts.with_mirrors(settings.values("registry-mirrors"));
+    for registry in registries::write(&paths.registries(), &hosts)? {
         let file = paths.registries().join(&registry).join("hosts.toml");
         eprintln!(
-            "registry-mirrors of {registry} are ignored, because {} was not written by skep: remove that file, or add the mirrors to it",
+            "the mirrors and CAs of {registry} are ignored, because {} was not written by skep: remove that file, or add them to it",
             file.display()
         );
     }
@@ -67,7 +68,8 @@ pub(in crate::cli) fn configuration(paths: &Paths, program: &Path) -> Result<Mer
         has_runc: programs::find(paths, "runc").is_some(),
         ..Containerd::of(&node_files)
     };
-    let merged = additions::merged(paths, &own.config(version), version.format())?;
+    let own = own.config(version) + &registries_yaml::read(paths)?.logins(version.format());
+    let merged = additions::merged(paths, &own, version.format())?;
     if merged.has_additions {
         let dir = paths.containerd_additions();
         accepts(program, &merged.text).with_context(|| {

@@ -4,6 +4,7 @@ mod additions;
 pub(super) mod containerd;
 mod dns_user;
 pub(super) mod loopback;
+mod registries_yaml;
 
 use super::init::{issue_credentials, server_url};
 use super::record::{Record, Role};
