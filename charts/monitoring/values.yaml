@@ -67,6 +67,18 @@ additionalPrometheusRulesMap:
         labels: {severity: warning}
         annotations:
           description: 'A scheduled snapshot has failed. The log of skep-server says why.'
+      - alert: SkepSnapshotUploadsFail
+        expr: 'increase(skep_server_snapshot_uploads_total{result="error"}[15m]) > 0'
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          description: 'Snapshots of {{ $labels.instance }} do not arrive in S3. Run skep status there.'
+      - alert: SkepSnapshotOverdue
+        expr: 'time() - (skep_server_last_uploaded_snapshot_timestamp_seconds or skep_server_last_snapshot_timestamp_seconds) > 2 * skep_server_snapshot_interval_seconds'
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          description: 'The newest snapshot of {{ $labels.instance }} is older than two intervals. Run skep status there.'
       - alert: SkepCertificateFails
         expr: 'skep_certificate_order_failures > 0'
         for: 1h

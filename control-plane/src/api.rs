@@ -5,6 +5,8 @@ use crate::address_pools::Overlaps;
 use crate::health::{Components, Health};
 use crate::scheduling::Placements;
 use crate::setup::Setup;
+use crate::snapshot::Snapshots;
+use crate::status::{self, StatusHandler};
 use crate::storage;
 use anyhow::Context;
 use skep_admission::{AdmissionWebhooks, BuiltIn};
@@ -31,6 +33,7 @@ pub(crate) async fn api_server(
     setup: &Setup,
     certificates: &Arc<ServerCertificates>,
     health: &Health,
+    scheduled: Option<Snapshots>,
 ) -> anyhow::Result<(Background, Arc<Rotation>)> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
@@ -68,6 +71,11 @@ pub(crate) async fn api_server(
     let data = flags.encryption.settings(&flags.data_dir);
     let snapshots = SnapshotHandler { store: store.clone(), settings: data };
     handlers.prefix(snapshots::PATH, Arc::new(snapshots));
+    let manifests_dir = flags.manifests(store).map(|config| config.dir);
+    handlers.prefix(
+        status::PATH,
+        Arc::new(StatusHandler { caches: caches.clone(), snapshots: scheduled, manifests_dir }),
+    );
     let placements = Placements::new(flags.scheduler.then(|| setup.scheduler.clone()), rbac.clone());
     handlers.prefix(skep_client::placement::PATH, placements.clone());
     skep_apiserver::reviews::register(&mut handlers, &authn, &rbac);

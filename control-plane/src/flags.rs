@@ -6,6 +6,7 @@ use crate::capacity::CapacityFlags;
 use crate::commands::Command;
 use crate::encryption::EncryptionFlags;
 use crate::identity::Identity;
+use crate::manifests::ManifestFlags;
 use crate::own_keys::{OwnKeys, https_url};
 use crate::shutdown::Shutdown;
 use crate::snapshot::SnapshotFlags;
@@ -117,6 +118,8 @@ pub(crate) struct Serve {
     #[command(flatten)]
     pub(crate) snapshots: SnapshotFlags,
     #[command(flatten)]
+    pub(crate) manifests: ManifestFlags,
+    #[command(flatten)]
     pub(crate) shutdown: Shutdown,
     #[arg(short, long, action = clap::ArgAction::Count)]
     pub(crate) verbose: u8,
@@ -129,6 +132,11 @@ pub(crate) struct Serve {
 }
 
 impl Serve {
+    /// The settings of the manifests folder. A server for tests has none: that of the machine belongs to another cluster.
+    pub(crate) fn manifests(&self, store: &skep_store::Store) -> Option<skep_manifests::Config> {
+        self.manifests.config(store.member_id()).filter(|_| !self.is_for_tests)
+    }
+
     /// The settings that all servers share, by flag name.
     pub(crate) fn shared_by_flag(&self) -> [(&'static str, String); 7] {
         [

@@ -134,6 +134,10 @@ impl Leader {
             tokio::spawn(skep_scheduler::run(scheduler, profiles.clone(), selectors, elected));
         }
         let caches = server.registry().caches().clone();
+        if let Some(config) = flags.manifests(caches.store()) {
+            let caches = caches.clone();
+            tokio::spawn(skep_manifests::run(client.clone(), move || caches.table(), config));
+        }
         let types = caches.clone();
         let config = skep_controllers::Config {
             cluster_cidr: flags.cluster_cidr.clone(),

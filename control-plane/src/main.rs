@@ -19,6 +19,7 @@ mod identity;
 mod leader;
 mod listen;
 mod lists;
+mod manifests;
 mod network;
 mod own_keys;
 mod peers;
@@ -28,7 +29,9 @@ mod serve;
 mod setup;
 mod shared;
 mod shutdown;
+mod signals;
 mod snapshot;
+mod status;
 mod storage;
 mod warm;
 

@@ -7,6 +7,7 @@ use crate::health::Health;
 use crate::leader::Leader;
 use crate::peers::follow_renewals;
 use crate::setup::Setup;
+use crate::signals::StopSignals;
 use anyhow::{Context, anyhow};
 use skep_apiserver::audit::Audit;
 use skep_apiserver::servers::Servers;
@@ -14,32 +15,8 @@ use skep_pki::{ServerCertificates, tls};
 use skep_registry::cache::Caches;
 use skep_store::Store;
 use std::sync::Arc;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-
-/// The signals that stop the server.
-struct StopSignals {
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl StopSignals {
-    fn new() -> std::io::Result<Self> {
-        Ok(StopSignals {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        })
-    }
-
-    /// Waits for the next one.
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
-    }
-}
 
 /// Runs the server until it gets SIGTERM or SIGINT.
 pub(crate) async fn run(flags: Serve) -> anyhow::Result<()> {
@@ -124,7 +101,11 @@ impl Server {
             }
         }?;
         let health = Health::default();
-        let (background, rotation) = api_server(&setup, &certificates, &health).await?;
+        let snapshots = setup
+            .flags
+            .snapshots
+            .snapshots(&setup.store, setup.flags.encryption.settings(&setup.flags.data_dir));
+        let (background, rotation) = api_server(&setup, &certificates, &health, snapshots.clone()).await?;
         let api_address = ApiAddress::start(&setup, &health)?;
 
         let Setup { flags, network, listener, audit, scheduler, store, peer, .. } = setup;
@@ -146,8 +127,7 @@ impl Server {
         }
         tasks.push(tokio::spawn(certificates.run()));
         tasks.push(tokio::spawn(rotation.clone().run()));
-        let data = flags.encryption.settings(&flags.data_dir);
-        tasks.extend(flags.snapshots.start(&background.server, data));
+        tasks.extend(snapshots.into_iter().flat_map(|snapshots| snapshots.start(&background.server)));
         let (caches, servers) = (background.server.registry().caches().clone(), background.servers.clone());
         tasks.push(tokio::spawn(crate::capacity::check_open_files(caches.clone())));
         let port = address.port();

@@ -1,26 +1,100 @@
-//! Flags for regular snapshots.
+//! Regular snapshots, and their flags.
 
 use crate::data_dir::has_had_others;
 use anyhow::anyhow;
-use clap::Args;
+use clap::{ArgGroup, Args};
+use jiff::Timestamp;
 use skep_apiserver::ApiServer;
 use skep_apiserver::encryption::{EncryptionError, Settings};
 use skep_apiserver::snapshots::{self, SnapshotSchedule};
+use skep_backup::{Access, Location, Uploads};
 use skep_object::duration::parse as parse_duration;
-use skep_store::StoreError;
+use skep_store::{Store, StoreError};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
+/// Number of snapshots that stay in the data directory if they are meant for S3 alone.
+const KEPT_FOR_UPLOADS: usize = 2;
+
 /// Flags for regular snapshots.
 #[derive(Args, Debug, Clone)]
+#[command(group = ArgGroup::new("snapshot_place").args(["snapshot_dir", "snapshot_url"]).multiple(true))]
 pub(crate) struct SnapshotFlags {
     #[arg(long, requires = "snapshot_interval")]
     snapshot_dir: Option<PathBuf>,
-    #[arg(long, requires = "snapshot_dir", value_parser = interval)]
+    #[arg(long, requires = "snapshot_place", value_parser = interval)]
     snapshot_interval: Option<Duration>,
     #[arg(long)]
     snapshot_retention: usize,
+    #[arg(long, requires_all = ["snapshot_interval", "snapshot_key_file"])]
+    snapshot_url: Option<Location>,
+    #[command(flatten)]
+    access: AccessFlags,
+}
+
+/// Flags for snapshots in S3, which the server writes and the command `snapshot` reads.
+#[derive(Args, Debug, Clone)]
+pub(crate) struct AccessFlags {
+    #[arg(long)]
+    snapshot_key_file: Option<PathBuf>,
+    #[arg(long)]
+    snapshot_s3_credentials_file: Option<PathBuf>,
+    #[arg(long)]
+    snapshot_s3_endpoint: Option<String>,
+    #[arg(long)]
+    snapshot_s3_region: String,
+    #[arg(long)]
+    snapshot_s3_ca_file: Option<PathBuf>,
+}
+
+impl From<AccessFlags> for Access {
+    fn from(flags: AccessFlags) -> Access {
+        Access {
+            key_file: flags.snapshot_key_file,
+            credentials_file: flags.snapshot_s3_credentials_file,
+            endpoint: flags.snapshot_s3_endpoint,
+            region: flags.snapshot_s3_region,
+            ca_file: flags.snapshot_s3_ca_file,
+        }
+    }
+}
+
+/// The regular snapshots of this server, and their copies in S3.
+#[derive(Clone)]
+pub(crate) struct Snapshots {
+    schedule: Arc<SnapshotSchedule>,
+    uploads: Option<Arc<Uploads>>,
+}
+
+impl Snapshots {
+    /// Starts to make them, and includes their metrics in those of `server`.
+    pub(crate) fn start(self, server: &ApiServer) -> Vec<JoinHandle<()>> {
+        self.schedule.attach(server);
+        let mut tasks = Vec::new();
+        if let Some(uploads) = self.uploads {
+            tasks.push(tokio::spawn(uploads.clone().run(self.schedule.latest())));
+            server.metrics().include(move |out| uploads.expose(out));
+        }
+        tasks.push(tokio::spawn(self.schedule.run()));
+        tasks
+    }
+
+    pub(crate) fn summary(&self) -> String {
+        let shown = |time: Option<Timestamp>| {
+            time.map_or("none yet".to_owned(), |time| time.strftime("%Y-%m-%d %H:%M UTC").to_string())
+        };
+        match &self.uploads {
+            Some(uploads) => format!("{}, in {}", shown(uploads.newest()), uploads.folder()),
+            None => format!("{}, on this machine", shown(self.schedule.newest())),
+        }
+    }
+
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let upload = self.uploads.as_ref().and_then(|uploads| uploads.error());
+        self.schedule.problem(Timestamp::now()).into_iter().chain(upload).collect()
+    }
 }
 
 fn interval(text: &str) -> Result<Duration, String> {
@@ -29,13 +103,17 @@ fn interval(text: &str) -> Result<Duration, String> {
 }
 
 impl SnapshotFlags {
-    /// Starts to make snapshots, if the flags say so.
-    pub(crate) fn start(&self, server: &ApiServer, settings: Settings) -> Option<JoinHandle<()>> {
-        let (dir, interval) = (self.snapshot_dir.clone()?, self.snapshot_interval?);
-        let store = server.registry().caches().store().clone();
-        let schedule = SnapshotSchedule::new(store, settings, dir, interval, self.snapshot_retention);
-        schedule.attach(server);
-        Some(tokio::spawn(schedule.run()))
+    fn dir(&self, data_dir: &Path) -> PathBuf {
+        self.snapshot_dir.clone().unwrap_or_else(|| data_dir.join("snapshots"))
+    }
+
+    /// The regular snapshots, if the flags ask for them.
+    pub(crate) fn snapshots(&self, store: &Store, settings: Settings) -> Option<Snapshots> {
+        let (dir, interval) = (self.dir(&settings.data_dir), self.snapshot_interval?);
+        let kept = if self.snapshot_dir.is_some() { self.snapshot_retention } else { KEPT_FOR_UPLOADS };
+        let uploads = |url| Uploads::new(url, self.access.clone().into(), self.snapshot_retention);
+        let schedule = SnapshotSchedule::new(store.clone(), settings, dir, interval, kept);
+        Some(Snapshots { schedule, uploads: self.snapshot_url.clone().map(uploads) })
     }
 
     /// Names in the error of damaged data what is better than an old copy of it: the other servers, and the newest snapshot.
@@ -51,7 +129,7 @@ impl SnapshotFlags {
         } else {
             ""
         };
-        let restore = match self.snapshot_dir.as_deref().and_then(snapshots::newest) {
+        let restore = match snapshots::newest(&self.dir(data_dir)) {
             Some(newest) => format!(
                 "move {dir}/store and {dir}/pki away, and run `skep-server snapshot restore {} --data-dir {dir}`",
                 newest.display()
@@ -86,6 +164,11 @@ mod tests {
         assert!(parse(&[]).unwrap().snapshot_dir.is_none());
         assert!(parse(&["--snapshot-dir=/backup"]).unwrap_err().contains("--snapshot-interval"));
         assert!(parse(&["--snapshot-interval=1h"]).unwrap_err().contains("--snapshot-dir"));
+        let unencrypted = parse(&["--snapshot-url=s3://a/b", "--snapshot-interval=1h"]).unwrap_err();
+        assert!(unencrypted.contains("--snapshot-key-file"), "{unencrypted}");
+        assert!(
+            parse(&["--snapshot-url=s3://a/b", "--snapshot-interval=1h", "--snapshot-key-file=/k"]).is_ok()
+        );
         let short = parse(&["--snapshot-dir=/backup", "--snapshot-interval=1s"]).unwrap_err();
         assert!(short.contains("at least 1m"), "{short}");
     }

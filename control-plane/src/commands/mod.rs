@@ -2,7 +2,9 @@
 
 mod encryption;
 pub(crate) mod envtest;
+mod import;
 mod join;
+mod progress;
 mod recover;
 mod rotate;
 mod snapshot;
@@ -15,13 +17,15 @@ use skep_pki::Pki;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-/// Commands that read the data directory. Only `rotate` needs a running server.
+/// Commands other than serving. Only `rotate` needs a running server.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     /// Show or change the encryption of objects on disk
     Encryption(encryption::EncryptionCommand),
     /// Save, check or restore a snapshot of the cluster
     Snapshot(snapshot::SnapshotCommand),
+    /// Read a cluster of another distribution, and write a snapshot of it
+    Import(import::ImportCommand),
     /// Replace the CAs, the key of service account tokens or the administrator's kubeconfig of the running cluster
     Rotate(rotate::RotateCommand),
     /// Make this server the only one of its cluster after the other servers were lost
@@ -89,6 +93,7 @@ impl Command {
             }
             Command::Envtest { dir } => envtest::install(&dir),
             Command::Snapshot(command) => command.run(),
+            Command::Import(command) => command.run(),
             Command::Rotate(command) => command.run(),
             Command::Recover(command) => command.run(),
             Command::Encryption(command) => command.run(),

@@ -1,10 +1,17 @@
 //! The command that makes, checks and restores snapshots.
 
-use anyhow::Context;
+use super::progress::Progress;
+use crate::snapshot::AccessFlags;
+use anyhow::{Context, anyhow};
 use clap::{Args, ValueEnum};
-use skep_apiserver::encryption::Settings;
-use skep_apiserver::snapshots::{self, SnapshotInfo};
-use std::path::PathBuf;
+use serde_json::{Value, json};
+use skep_apiserver::bootstrap;
+use skep_apiserver::encryption::{self, Settings};
+use skep_apiserver::snapshots::{self, SnapshotError, SnapshotInfo};
+use skep_object::GroupResource;
+use skep_object::well_known::CONTROL_PLANE;
+use skep_registry::cache::prefix_of;
+use std::path::{Path, PathBuf};
 
 /// What the command does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -25,12 +32,14 @@ enum Output {
 
 /// Makes, checks and restores snapshots of the cluster.
 #[derive(Args, Debug)]
+#[command(mut_args = describe_access)]
 pub(crate) struct SnapshotCommand {
     /// save: write a snapshot of the server on this machine, whether it runs or not. status: check a whole snapshot, and print a
     /// summary. restore: create a new cluster with one server from a snapshot; the data directory must not have the data of a server
     #[arg(value_enum, value_name = "ACTION")]
     action: Action,
-    /// Snapshot file. It contains the cluster's keys: protect it like a password
+    /// Snapshot file. It contains the cluster's keys: protect it like a password. With status and restore also s3://BUCKET/PATH, of a
+    /// file or of a folder, whose newest snapshot is taken
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Data directory of the server
@@ -39,30 +48,75 @@ pub(crate) struct SnapshotCommand {
     /// EncryptionConfiguration. With save: the configuration of a stopped server. With restore: replaces the configuration in the snapshot
     #[arg(long, value_name = "FILE")]
     encryption_provider_config: Option<PathBuf>,
+    #[command(flatten)]
+    access: AccessFlags,
     /// Output format
     #[arg(short, long, value_enum, value_name = "FORMAT")]
     output: Option<Output>,
 }
 
+/// Describes the flags that are settings of the server.
+fn describe_access(flag: clap::Arg) -> clap::Arg {
+    if flag.get_help().is_some() {
+        flag
+    } else {
+        skep_settings::describe(skep_settings::Daemon::Server)(flag)
+    }
+}
+
 impl SnapshotCommand {
     /// Runs the command.
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let SnapshotCommand { action, file, data_dir, encryption_provider_config: configuration, output } =
-            self;
-        if action == Action::Status {
-            return print(&snapshots::check(&file)?, output);
-        }
-        crate::init_logging(0);
-        // The files that are written must be readable by their owner alone.
-        crate::private::restrict_data_dir(&data_dir);
+        let SnapshotCommand {
+            action,
+            file,
+            data_dir,
+            encryption_provider_config: configuration,
+            access,
+            output,
+        } = self;
+        let runtime = crate::new_runtime()?;
         if action == Action::Save {
-            let settings = Settings { data_dir, configuration, reload: false };
-            let saved = crate::new_runtime()?.block_on(snapshots::save(&file, &settings));
+            crate::init_logging(0);
+            // The files that are written must be readable by their owner alone.
+            crate::private::restrict_data_dir(&data_dir);
+            let saved = runtime
+                .block_on(snapshots::save(&file, &Settings { data_dir, configuration, reload: false }));
             return print(&saved.context("no snapshot was written")?, output);
         }
-        let restored = crate::new_runtime()?.block_on(snapshots::restore(&file, &data_dir, configuration));
-        let restored = restored.context("the snapshot was not restored")?;
-        print(&restored.snapshot, output)?;
+        let fetched = {
+            let (progress, temporary) = (Progress::new(), std::env::temp_dir());
+            let progress =
+                |arrived, size| progress.show(&format!("{} of {} MiB fetched", arrived >> 20, size >> 20));
+            // A restore has room where its data will be.
+            let beside = data_dir.ancestors().find(|dir| action == Action::Restore && dir.is_dir());
+            runtime.block_on(skep_backup::fetch(
+                &file,
+                &access.into(),
+                beside.unwrap_or(&temporary),
+                progress,
+            ))?
+        };
+        let by_origin = |error: SnapshotError| {
+            anyhow!(error.to_string().replace(&fetched.path.display().to_string(), &fetched.origin))
+        };
+        if action == Action::Status {
+            return print(&snapshots::check(&fetched.path).map_err(by_origin)?, output);
+        }
+        crate::private::restrict_data_dir(&data_dir);
+        if output.is_none() {
+            crate::init_logging(0);
+        }
+        let restored = runtime.block_on(snapshots::restore(&fetched.path, &data_dir, configuration));
+        let restored = restored.map_err(by_origin).context("the snapshot was not restored")?;
+        if output.is_some() {
+            let mut all = json!(restored.snapshot);
+            all["cluster"] = runtime.block_on(cluster(&data_dir, restored.configuration.clone()))?;
+            all["origin"] = fetched.origin.into();
+            println!("{all:#}");
+            return Ok(());
+        }
+        print!("{}", describe(&restored.snapshot));
         eprintln!(
             "{} now has the state of the snapshot. Before you start skep-server, make sure that no other server of the cluster runs: they \
              have to join it again, after `skep reset`.",
@@ -73,6 +127,26 @@ impl SnapshotCommand {
         }
         Ok(())
     }
+}
+
+/// What `skep init --from` needs to know of a restored cluster: its settings, and its nodes.
+async fn cluster(data_dir: &Path, configuration: Option<PathBuf>) -> anyhow::Result<Value> {
+    let files = Settings { data_dir: data_dir.to_owned(), configuration, reload: false };
+    let (store, _) = encryption::open(&files, skep_store::Config::new(data_dir.join("store"))).await?;
+    let mut settings = bootstrap::settings(&store);
+    settings.extend(
+        files
+            .configuration
+            .map(|file| (crate::encryption::SHARED_KEY.to_owned(), file.display().to_string())),
+    );
+    let prefix = prefix_of(&GroupResource::new("", "nodes"));
+    let stored = store.range(prefix.as_bytes(), &skep_store::prefix_end(prefix.as_bytes()), 0, None);
+    store.shutdown().await;
+    let nodes = stored?.kvs.into_iter().filter_map(|node| serde_json::from_slice::<Value>(&node.value).ok()).map(|node| {
+        let (metadata, has_range) = (&node["metadata"], node["spec"]["podCIDR"].is_string());
+        json!({"name": metadata["name"], "isServer": metadata["labels"][CONTROL_PLANE].is_string(), "hasPodCidr": has_range})
+    });
+    Ok(json!({"settings": settings, "nodes": nodes.collect::<Value>()}))
 }
 
 fn print(snapshot: &SnapshotInfo, output: Option<Output>) -> anyhow::Result<()> {

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
+mod import;
+mod manifests;
 mod rejoin;
 mod rotation;
 
@@ -60,11 +62,18 @@ struct Server {
     /// For clients and for peers.
     ports: [u16; 2],
     process: Option<Process>,
+    /// Further flags.
+    flags: Vec<String>,
 }
 
 impl Server {
     fn new(dir: PathBuf) -> Server {
-        Server { dir, ports: [(); 2].map(|()| skep_testing::port::reserve()), process: None }
+        Server {
+            dir,
+            ports: [(); 2].map(|()| skep_testing::port::reserve()),
+            process: None,
+            flags: Vec::new(),
+        }
     }
 
     fn launch(&mut self) {
@@ -77,6 +86,7 @@ impl Server {
             "--controllers",
             "serviceaccount-token-controller,root-ca-certificate-publisher-controller",
         ]);
+        arguments.extend(self.flags.iter().map(String::as_str));
         self.process = Some(Process::start(&self.dir, &arguments));
     }
 

@@ -16,7 +16,7 @@
 //! | since when uses of tokens are recorded | `tokenuse` | the leader | writes |
 //! | deletion of expired events | `expiry` | the leader | writes |
 //! | compaction of the store's history | `compaction` | the leader | once is enough |
-//! | scheduler and controllers | in the program | the leader | write |
+//! | scheduler, controllers and the manifests folder | in the program | the leader | write |
 //! | watch caches, resource table with the custom resources | `cache`, `custom` | every server | serves from its own |
 //! | documents of aggregated servers | `aggregation` | every server | is part of its own documents |
 //! | seats of priority and fairness, configuration files, keys | `flowcontrol`, `auth`, `encryption` | every server | are its own |

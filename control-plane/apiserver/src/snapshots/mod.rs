@@ -29,7 +29,7 @@ pub use file::{SnapshotInfo, check};
 pub use handler::{PATH, SnapshotHandler};
 pub use restore::{RestoredServer, recover, restore};
 pub use save::{of_server, save, write};
-pub use schedule::{SnapshotSchedule, newest};
+pub use schedule::{SnapshotSchedule, newest, parts_of, surplus};
 
 use crate::encryption::EncryptionError;
 use skep_object::Status;

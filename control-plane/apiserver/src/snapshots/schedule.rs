@@ -11,6 +11,7 @@ use crate::server::ApiServer;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
 use skep_pki::Pki;
 use skep_store::Store;
@@ -20,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 
 const TIME: &str = "%Y-%m-%dT%H-%M-%SZ";
 const SUFFIX: &str = ".snapshot";
@@ -38,6 +40,10 @@ pub struct SnapshotSchedule {
     failed: AtomicU64,
     /// Time of the newest snapshot, in seconds since the epoch; 0 if there is none.
     newest: AtomicI64,
+    /// The file that was made last; after a start, the newest one.
+    latest: watch::Sender<Option<PathBuf>>,
+    /// Why the last attempt has failed.
+    error: Mutex<Option<String>>,
 }
 
 /// The name of a file. `prefix` is that of all files of a server.
@@ -51,9 +57,16 @@ fn time_of(prefix: &str, name: &str) -> Option<Timestamp> {
     Some(time.to_zoned(TimeZone::UTC).ok()?.timestamp())
 }
 
+/// The prefix and the time in the name of a file of whichever server; none for other files.
+pub fn parts_of(name: &str) -> Option<(&str, Timestamp)> {
+    let start = name.len().checked_sub("2000-01-01T00-00-00Z".len() + SUFFIX.len())?;
+    let (prefix, rest) = name.split_at_checked(start)?;
+    Some((prefix, time_of("", rest)?))
+}
+
 /// The files to remove, so that the newest `retention` stay. Files from after `now` are counted separately: the clock is wrong now or was
 /// wrong then, so either group may have the newest data.
-fn surplus(prefix: &str, mut names: Vec<String>, retention: usize, now: Timestamp) -> Vec<String> {
+pub fn surplus(prefix: &str, mut names: Vec<String>, retention: usize, now: Timestamp) -> Vec<String> {
     names.retain(|name| time_of(prefix, name).is_some());
     // Times in this format sort as texts.
     names.sort_unstable_by(|one, other| other.cmp(one));
@@ -69,6 +82,12 @@ fn pause(newest: Option<Timestamp>, now: Timestamp, interval: Duration) -> Durat
     interval.saturating_sub(Duration::try_from(age).unwrap_or_default())
 }
 
+/// Whether a whole interval has been missed since the snapshot of this time.
+fn is_overdue(newest: Timestamp, now: Timestamp, interval: Duration) -> bool {
+    Duration::try_from(now.duration_since(newest))
+        .is_ok_and(|age| age > interval.saturating_mul(2).saturating_add(RETRY))
+}
+
 /// Names of the entries of a directory; none if it does not exist.
 fn names(dir: &Path) -> Vec<String> {
     let items = fs::read_dir(dir).map_or_else(|_| Vec::new(), |items| items.flatten().collect());
@@ -77,11 +96,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 /// The newest snapshot in a directory, of whichever server.
 pub fn newest(dir: &Path) -> Option<PathBuf> {
-    let time = |name: &String| {
-        let start = name.len().checked_sub("2000-01-01T00-00-00Z".len() + SUFFIX.len())?;
-        time_of("", name.get(start..)?)
-    };
-    let found = names(dir).into_iter().filter_map(|name| Some((time(&name)?, name))).max()?;
+    let found = names(dir).into_iter().filter_map(|name| Some((parts_of(&name)?.1, name))).max()?;
     Some(dir.join(found.1))
 }
 
@@ -103,6 +118,28 @@ impl SnapshotSchedule {
             completed: AtomicU64::new(0),
             failed: AtomicU64::new(0),
             newest: AtomicI64::new(0),
+            latest: watch::Sender::new(None),
+            error: Mutex::default(),
+        })
+    }
+
+    /// Follows the file that was made last.
+    pub fn latest(&self) -> watch::Receiver<Option<PathBuf>> {
+        self.latest.subscribe()
+    }
+
+    /// The time of the newest snapshot.
+    pub fn newest(&self) -> Option<Timestamp> {
+        Timestamp::from_second(self.newest.load(Ordering::Relaxed)).ok().filter(|time| time.as_second() > 0)
+    }
+
+    /// Why the last snapshot has failed, or that the next one is overdue.
+    pub fn problem(&self, now: Timestamp) -> Option<String> {
+        let failure =
+            self.error.lock().as_ref().map(|error| format!("the last snapshot has failed: {error}"));
+        failure.or_else(|| {
+            let newest = self.newest().filter(|newest| is_overdue(*newest, now, self.interval))?;
+            Some(format!("there is no snapshot since {newest}: see `journalctl -u skep-server`"))
         })
     }
 
@@ -117,11 +154,19 @@ impl SnapshotSchedule {
         loop {
             let due = self.clone();
             let pause = blocking(move || due.pause()).await.unwrap_or_default();
-            tokio::time::sleep(pause).await;
-            match self.make(Timestamp::now()).await {
+            // The timer stands still while the machine sleeps, and does not follow a clock that is set forward.
+            let (due, mut left) = (Timestamp::now().checked_add(pause).unwrap_or(Timestamp::MAX), pause);
+            while !left.is_zero() && Timestamp::now() < due {
+                tokio::time::sleep(left.min(RETRY)).await;
+                left = left.saturating_sub(RETRY);
+            }
+            let made = self.make(Timestamp::now()).await;
+            *self.error.lock() = made.as_ref().err().map(ToString::to_string);
+            match made {
                 Ok(path) => {
                     self.completed.fetch_add(1, Ordering::Relaxed);
                     tracing::info!(path = %path.display(), "made a snapshot");
+                    self.latest.send_replace(Some(path));
                 }
                 Err(error) => {
                     self.failed.fetch_add(1, Ordering::Relaxed);
@@ -144,6 +189,9 @@ impl SnapshotSchedule {
         let prefix = self.prefix()?;
         let newest = names(&self.dir).iter().filter_map(|name| time_of(&prefix, name)).max();
         self.newest.store(newest.map_or(0, Timestamp::as_second), Ordering::Relaxed);
+        if newest.is_some() && self.latest.borrow().is_none() {
+            self.latest.send_replace(newest.map(|time| self.dir.join(name(&prefix, time))));
+        }
         Ok(pause(newest, Timestamp::now(), self.interval))
     }
 
@@ -184,6 +232,12 @@ impl SnapshotSchedule {
         let help = "Time of the newest scheduled snapshot, in seconds since the epoch; 0 if there is none.";
         out.family("skep_server_last_snapshot_timestamp_seconds", Kind::Gauge, help)
             .sample(&[], self.newest.load(Ordering::Relaxed));
+        out.family(
+            "skep_server_snapshot_interval_seconds",
+            Kind::Gauge,
+            "Time between two scheduled snapshots.",
+        )
+        .sample(&[], self.interval.as_secs());
     }
 }
 
@@ -256,6 +310,13 @@ mod tests {
             tokio::task::yield_now().await;
         }
         task.abort();
+        assert!(failing.problem(at(0)).is_some_and(|problem| problem.contains("blocked")));
+        assert_eq!(working.problem(at(3 * 86_400 + 7200)), None);
+        assert!(
+            working
+                .problem(at(3 * 86_400 + 7600))
+                .is_some_and(|problem| problem.contains("no snapshot since"))
+        );
         let mut out = Exposition::default();
         failing.expose(&mut out);
         assert!(out.into_text().contains("skep_server_snapshots_total{result=\"error\"} 1"));

@@ -18,6 +18,7 @@
 
 pub mod api_address;
 pub mod feature_gates;
+pub mod import;
 mod key;
 mod kind;
 mod table;

@@ -235,6 +235,29 @@ pub const KEYS: &[Key] = &[
     server("snapshot-retention", Kind::Number(0, 100_000))
         .default("7")
         .help("Number of snapshots to keep; 0 for all"),
+    server("snapshot-url", Kind::Text).value("URL").help(
+        "Folder in an S3 bucket for encrypted copies of the periodic snapshots, as s3://BUCKET/FOLDER. \
+         Needs snapshot-interval and snapshot-key-file",
+    ),
+    server("snapshot-key-file", Kind::File).help(
+        "File with at least 32 random characters, with which snapshots in S3 are encrypted. Keep a copy \
+         elsewhere: they cannot be restored without it",
+    ),
+    server("snapshot-s3-credentials-file", Kind::File).help(
+        "File with the lines AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=…. Default: these variables \
+         of the environment",
+    ),
+    server("snapshot-s3-endpoint", Kind::Text).value("URL").help("Address of the S3 server. Default: that of AWS"),
+    server("snapshot-s3-region", Kind::Text).value("REGION").default("us-east-1").help("Region of the S3 bucket"),
+    server("snapshot-s3-ca-file", Kind::File)
+        .help("CA of the S3 server's certificate. Default: the CAs that the machine trusts"),
+    server("manifests-dir", Kind::PathOrNone).value("DIR").default("/etc/skep/manifests").help(
+        "Directory with manifests that the leading server applies; need not exist. Give all servers the \
+         same files. Empty: none",
+    ),
+    server("manifests-prune", SWITCH)
+        .default("false")
+        .help("Delete objects that are removed from manifests-dir, except namespaces and CustomResourceDefinitions"),
     server("audit-policy-file", Kind::File).help(
         "Audit policy: which requests are recorded, and in how much detail; reloaded when it changes. \
          Without it, no request is recorded",
@@ -397,7 +420,7 @@ pub const KEYS: &[Key] = &[
     agent("ebpf-map-scale", Kind::Number(1, 16)).value("FACTOR").default("1").help(
         "Factor for the sizes of the eBPF maps of Services, network policies and nodes. Each unit has \
          room for 229,376 endpoints (counted for each port), 131,072 pod addresses in policies and 4,096 \
-         dual-stack nodes",
+         dual-stack nodes. With the default, machines with less than 1.5 GiB get smaller maps",
     ),
     agent("container-log-max-size", Kind::Size)
         .default("10Mi")
@@ -577,7 +600,7 @@ pub const KEYS: &[Key] = &[
     ),
     machine("registry-mirrors", Kind::Mirrors).help("Mirrors to try before the registry itself"),
     machine("http-proxy", Kind::Text).value("URL").help("Proxy for registries without TLS"),
-    machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS, and for the ACME server"),
+    machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS, for the ACME server and for S3"),
     machine("no-proxy", Kind::Joined).help(
         "Hosts, domains and CIDRs to reach without the proxy; those of the cluster are added \
          automatically",

@@ -1,0 +1,283 @@
+//! Requests to a bucket: `rusty-s3` signs them, and this module sends and repeats them. A signed URL grants access, so no error has one.
+
+use crate::access::{Access, Location};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use http::header::{CONTENT_RANGE, ETAG, RANGE};
+use http::{Method, Request, Response};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::{Client, connect::HttpConnector};
+use hyper_util::rt::TokioExecutor;
+use md5::{Digest, Md5};
+use rusty_s3::actions::list_objects_v2::{ListObjectsContent, ListObjectsV2};
+use rusty_s3::{Credentials, S3Action, UrlStyle};
+use skep_base::Backoff;
+use skep_client::net::{Dialer, Proxy};
+use std::io::Write;
+use std::time::Duration;
+use url::Url;
+
+/// Files are sent and fetched in parts of this size. S3 takes 10,000 of them.
+pub(crate) const PART: usize = 8 << 20;
+/// Time limit for a request with a part: enough at 30 KB/s.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// Time limit for other requests, and for a connection.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a signature is valid.
+const VALID: Duration = Duration::from_secs(3600);
+const ATTEMPTS: u32 = 5;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
+/// Maximum number of pages of a list, each with up to 1,000 files.
+const PAGES: usize = 1000;
+
+/// A bucket.
+pub(crate) struct Bucket {
+    bucket: rusty_s3::Bucket,
+    credentials: Credentials,
+    client: Client<HttpsConnector<Dialer>, Full<Bytes>>,
+}
+
+/// The text of the first element with this name. Servers differ in the other elements and in the namespaces of such documents.
+fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
+}
+
+fn text(response: &Response<Bytes>) -> &str {
+    std::str::from_utf8(response.body()).unwrap_or_default()
+}
+
+fn header(response: &Response<Bytes>, name: impl http::header::AsHeaderName) -> Option<&str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+/// What to do about an error with this code of S3.
+fn remedy(code: &str) -> &'static str {
+    match code {
+        "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "ExpiredToken" | "InvalidToken" => {
+            "; check snapshot-s3-credentials-file"
+        }
+        "AccessDenied" => {
+            "; check the credentials, their rights to list, get, put and delete, and this machine's clock"
+        }
+        "RequestTimeTooSkewed" => "; correct this machine's clock",
+        "NoSuchBucket" => "; create the bucket, or correct its name",
+        "PermanentRedirect" | "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" => {
+            "; check snapshot-s3-region and snapshot-s3-endpoint"
+        }
+        "" => "; check snapshot-s3-endpoint",
+        _ => "",
+    }
+}
+
+impl Bucket {
+    pub(crate) fn open(location: &Location, access: &Access) -> Result<Bucket> {
+        let endpoint = match &access.endpoint {
+            Some(url) if url.contains("://") => url.clone(),
+            Some(host) => format!("https://{host}"),
+            None => format!("https://s3.{}.amazonaws.com", access.region),
+        };
+        const INVALID: &str =
+            "snapshot-s3-endpoint must be a URL such as https://s3.example.org, without a login";
+        let endpoint =
+            Url::parse(&endpoint).ok().filter(|url| !url.authority().contains('@')).context(INVALID)?;
+        // The certificates of AWS do not cover the names of buckets with dots.
+        let is_in_host = access.endpoint.is_none() && !location.bucket.contains('.');
+        let style = if is_in_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
+        let bucket = rusty_s3::Bucket::new(endpoint, style, location.bucket.clone(), access.region.clone());
+        let bucket = bucket.ok().context(INVALID)?;
+        let (host, is_plain) =
+            (bucket.base_url().host_str().unwrap_or_default(), bucket.base_url().scheme() == "http");
+        let proxy = if is_plain { None } else { Proxy::of_environment(host).map_err(anyhow::Error::msg)? };
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_connect_timeout(Some(SHORT_TIMEOUT));
+        let tls = skep_tls::client(access.authorities()?)?.with_no_client_auth();
+        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
+        let connector = connector.wrap_connector(Dialer::new(tcp, proxy.as_ref()));
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        Ok(Bucket { bucket, credentials: access.credentials()?, client })
+    }
+
+    fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Result<Request<Bytes>> {
+        // Without a body, some servers still demand its length.
+        let length = (method == Method::POST).then_some(body.len());
+        let mut request = Request::builder().method(method).uri(action.sign(VALID).as_str()).body(body)?;
+        request.headers_mut().extend(length.map(|length| (http::header::CONTENT_LENGTH, length.into())));
+        Ok(request)
+    }
+
+    /// A request whose body the server refuses unless it arrives unchanged.
+    fn put_request<'a>(mut action: impl S3Action<'a>, body: Bytes) -> Result<Request<Bytes>> {
+        let digest = STANDARD.encode(Md5::digest(&body));
+        action.headers_mut().insert("content-md5", digest.clone());
+        let mut request = Self::request(Method::PUT, &action, body)?;
+        request.headers_mut().insert("content-md5", digest.try_into()?);
+        Ok(request)
+    }
+
+    async fn once(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
+        let is_long = !request.body().is_empty() || request.headers().contains_key(RANGE);
+        let whole = async {
+            let (head, body) = self.client.request(request.map(Full::new)).await?.into_parts();
+            let body = Limited::new(body, PART).collect().await.map_err(anyhow::Error::from_boxed)?;
+            Ok(Response::from_parts(head, body.to_bytes()))
+        };
+        let limit = if is_long { TIMEOUT } else { SHORT_TIMEOUT };
+        tokio::time::timeout(limit, whole)
+            .await
+            .map_err(|_| anyhow!("no answer within {} s", limit.as_secs()))?
+    }
+
+    /// Sends a request, again after failures of the network or of the server.
+    async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
+        let (mut delays, mut attempts) = (RETRY.delays(), 0);
+        loop {
+            let (error, is_temporary) = match self.once(request.clone()).await {
+                Ok(response) => match self.refusal(&response, request.method()) {
+                    None => return Ok(response),
+                    Some(refusal) => refusal,
+                },
+                Err(error) => {
+                    let (server, cause) =
+                        (self.bucket.base_url().authority(), error.root_cause().to_string());
+                    let setting =
+                        if cause.contains("certificate") { "ca-file" } else { "endpoint and the network" };
+                    (anyhow!("cannot reach {server}: {cause}; check snapshot-s3-{setting}"), true)
+                }
+            };
+            attempts += 1;
+            if !is_temporary || attempts == ATTEMPTS {
+                return Err(error);
+            }
+            tokio::time::sleep(delays.failed()).await;
+        }
+    }
+
+    /// The error in a response, and whether another attempt may succeed.
+    fn refusal(&self, response: &Response<Bytes>, method: &Method) -> Option<(anyhow::Error, bool)> {
+        let (status, xml) = (response.status(), text(response));
+        // The completion of an upload can fail after its status was sent.
+        let has_failed_late = method == Method::POST && xml.contains("<Error>");
+        if status.is_success() && !has_failed_late {
+            return None;
+        }
+        let [code, message] = ["Code", "Message"].map(|name| element(xml, name).unwrap_or_default());
+        let mut said = format!("{} {code} {message}", status.as_u16());
+        let secrets =
+            [self.credentials.secret(), self.credentials.key()].into_iter().chain(self.credentials.token());
+        secrets.for_each(|secret| said = said.replace(secret, "(hidden)"));
+        let said: String =
+            said.trim_end_matches([' ', '.']).chars().filter(|c| !c.is_control()).take(300).collect();
+        let region = header(response, "x-amz-bucket-region").filter(|region| *region != self.bucket.region());
+        let remedy =
+            region.map_or(remedy(code).to_owned(), |region| format!("; set snapshot-s3-region: {region}"));
+        let is_temporary = matches!(status.as_u16(), 408 | 429 | 500 | 502..=504)
+            || matches!(
+                code,
+                "RequestTimeout" | "InternalError" | "SlowDown" | "BadDigest" | "OperationAborted"
+            );
+        Some((anyhow!("the S3 server answers {said}{remedy}"), is_temporary))
+    }
+
+    /// The files in a folder whose names begin with `start`. Their keys are these names.
+    pub(crate) async fn list(&self, folder: &Location, start: &str) -> Result<Vec<ListObjectsContent>> {
+        let (mut all, within) = (Vec::new(), folder.join("").path);
+        let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
+        action.with_prefix(folder.join(start).path);
+        action.with_delimiter("/");
+        for _ in 0..PAGES {
+            let response = self.send(Self::request(Method::GET, &action, Bytes::new())?).await?;
+            let page = ListObjectsV2::parse_response(text(&response));
+            let page = page.ok().context("the answer is no list of S3; check snapshot-s3-endpoint")?;
+            all.extend(page.contents.into_iter().filter_map(|file| {
+                Some(ListObjectsContent { key: file.key.strip_prefix(&within)?.to_owned(), ..file })
+            }));
+            let Some(token) = page.next_continuation_token else { return Ok(all) };
+            action.with_continuation_token(token);
+        }
+        bail!("{folder} has too many files: use a folder for snapshots alone")
+    }
+
+    /// Writes a file, which appears only when it is complete. `next` returns its next [`PART`] bytes, or fewer at the end.
+    pub(crate) async fn put<F>(&self, file: &Location, mut next: impl FnMut() -> F) -> Result<()>
+    where
+        F: Future<Output = Result<Vec<u8>>>,
+    {
+        let (credentials, key) = (Some(&self.credentials), file.path.as_str());
+        let mut part = next().await?;
+        if part.len() < PART {
+            return self
+                .send(Self::put_request(self.bucket.put_object(credentials, key), part.into())?)
+                .await
+                .map(drop);
+        }
+        let create =
+            Self::request(Method::POST, &self.bucket.create_multipart_upload(credentials, key), Bytes::new());
+        let created = self.send(create?).await?;
+        let id = element(text(&created), "UploadId").context("the S3 server has not begun the upload")?;
+        let sent = async {
+            let mut tags = Vec::new();
+            while !part.is_empty() {
+                let action = self.bucket.upload_part(credentials, key, u16::try_from(tags.len() + 1)?, id);
+                let response = self.send(Self::put_request(action, part.into())?).await?;
+                tags.push(
+                    header(&response, ETAG).context("the S3 server has not confirmed a part")?.to_owned(),
+                );
+                part = next().await?;
+            }
+            let complete = {
+                let action = self.bucket.complete_multipart_upload(
+                    credentials,
+                    key,
+                    id,
+                    tags.iter().map(String::as_str),
+                );
+                Self::request(Method::POST, &action, action.clone().body().into())?
+            };
+            let completed = self.send(complete).await?;
+            element(text(&completed), "ETag").map(drop).context("the S3 server has not confirmed the upload")
+        };
+        let sent = sent.await;
+        if sent.is_err() {
+            // Otherwise the parts stay until a lifecycle rule of the bucket removes them.
+            let abort = self.bucket.abort_multipart_upload(credentials, key, id);
+            let _ = self.once(Self::request(Method::DELETE, &abort, Bytes::new())?).await;
+        }
+        sent
+    }
+
+    /// Reads a file. `progress` gets the number of bytes that have arrived, and that of all.
+    pub(crate) async fn get(
+        &self,
+        file: &Location,
+        mut to: impl Write,
+        progress: impl Fn(u64, u64),
+    ) -> Result<()> {
+        let mut arrived = 0;
+        loop {
+            let action = self.bucket.get_object(Some(&self.credentials), &file.path);
+            let mut request = Self::request(Method::GET, &action, Bytes::new())?;
+            request
+                .headers_mut()
+                .insert(RANGE, format!("bytes={arrived}-{}", arrived + PART as u64 - 1).try_into()?);
+            let response = self.send(request).await?;
+            to.write_all(response.body()).context("cannot keep the download; free disk space")?;
+            arrived += response.body().len() as u64;
+            let size =
+                header(&response, CONTENT_RANGE).and_then(|range| range.rsplit('/').next()?.parse().ok());
+            let size = size.unwrap_or(arrived);
+            progress(arrived, size);
+            if arrived >= size {
+                return Ok(());
+            }
+            ensure!(!response.body().is_empty(), "the S3 server sends only {arrived} of {size} bytes");
+        }
+    }
+
+    pub(crate) async fn delete(&self, file: &Location) -> Result<()> {
+        let action = self.bucket.delete_object(Some(&self.credentials), &file.path);
+        self.send(Self::request(Method::DELETE, &action, Bytes::new())?).await.map(drop)
+    }
+}

@@ -1,0 +1,210 @@
+//! Applies the folder whenever it has changed, and deletes what was removed from it if that is asked for.
+
+use crate::documents::Document;
+use crate::folder::{Content, Listing};
+use crate::record::{Address, RECORD, Record};
+use serde_json::Value;
+use skep_api::{FieldValidation, Resource, ResourceTable};
+use skep_base::Backoff;
+use skep_client::{Client, Collection, DeleteOptions, Patch, Propagation, Target, WriteOptions};
+use skep_object::budget::cut_owned;
+use skep_object::{GroupVersion, Reason, Status};
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The folder is listed this often, and read when two lists in a row are equal: a file may still be written otherwise.
+const POLL: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+const MANAGER: &str = "skep-manifests";
+/// Maximum number of problems in the record, and their length in bytes.
+const PROBLEMS: (usize, usize) = (50, 1000);
+
+/// The settings of a server.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The folder.
+    pub dir: PathBuf,
+    /// Whether objects are deleted that were removed from it.
+    pub prunes: bool,
+    /// What tells this server from the others. A server deletes only what its own folder had, since that of another one may differ.
+    pub server: String,
+}
+
+struct Applier<T> {
+    client: Arc<dyn Client>,
+    table: T,
+    config: Config,
+    hasher: RandomState,
+    /// The UIDs of the objects that are applied, by the hash of their documents.
+    applied: HashMap<u64, String>,
+}
+
+/// Applies the folder until the future is dropped. `table` returns the kinds that are served.
+pub async fn run(client: Arc<dyn Client>, table: impl Fn() -> ResourceTable + Send + Sync, config: Config) {
+    let dir = config.dir.clone();
+    let mut applier = Applier { client, table, config, hasher: RandomState::new(), applied: HashMap::new() };
+    let (mut before, mut read) = (None, None::<Listing>);
+    // Kept until everything is applied, with the time of the next attempt.
+    let (mut unfinished, mut delays) = (None::<(Content, Instant)>, RETRY.delays());
+    loop {
+        let dir = dir.clone();
+        let Ok(listing) = tokio::task::spawn_blocking(move || Listing::of(&dir)).await else { return };
+        let is_stable = before.replace(listing.clone()).as_ref() == Some(&listing);
+        if is_stable && read.as_ref() != Some(&listing) {
+            read = Some(listing.clone());
+            let Ok(content) = tokio::task::spawn_blocking(move || listing.read()).await else { return };
+            unfinished = Some((content, Instant::now()));
+            delays.reset();
+        }
+        if let Some((content, _)) = unfinished.take_if(|(_, due)| is_stable && *due <= Instant::now()) {
+            let outcome = applier.pass(&content).await;
+            if let Err(status) = &outcome {
+                tracing::warn!(%status, "cannot record the state of the manifests; trying again");
+            }
+            if outcome != Ok(true) {
+                // A file that could not be read may be readable by then.
+                let again = read.clone().filter(|_| !content.problems.is_empty());
+                let content = match again {
+                    Some(listing) => {
+                        tokio::task::spawn_blocking(move || listing.read()).await.unwrap_or(content)
+                    }
+                    None => content,
+                };
+                unfinished = Some((content, Instant::now() + delays.failed()));
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn target([group, version, resource, namespace, name]: &Address) -> Target {
+    let group_version = GroupVersion::new(group.clone(), version.clone());
+    Collection { group_version, resource: resource.clone().into(), namespace: None }.item(namespace, name)
+}
+
+fn address(row: &Resource, document: &Document) -> Address {
+    let namespace = match &*document.namespace {
+        _ if !row.namespaced() => "",
+        "" => "default",
+        namespace => namespace,
+    };
+    [&*row.gvk.group, &row.gvk.version, &row.plural, namespace, &document.name].map(str::to_owned)
+}
+
+/// Why an object was refused. Messages may quote values, which those who read the record must not learn of a Secret.
+fn refusal(document: &Document, status: Status) -> String {
+    if document.gvk.kind != "Secret" || status.reason == Reason::NotFound {
+        return status.message;
+    }
+    format!("{}: `kubectl apply --server-side --dry-run=server -f FILE` says why", status.reason.as_str())
+}
+
+impl<T: Fn() -> ResourceTable> Applier<T> {
+    /// Applies what has changed, and writes the record. Returns whether nothing is left to do.
+    async fn pass(&mut self, content: &Content) -> Result<bool, Status> {
+        let record_at = Collection::core("configmaps").item(RECORD.0, RECORD.1);
+        let before = match self.client.get(&record_at).await {
+            Err(status) if status.is_not_found() => Record::default(),
+            found => Record::read(&*found?),
+        };
+        let mut problems = content.problems.clone();
+        let (mut applied, mut objects, mut places) = (HashMap::new(), BTreeMap::new(), HashMap::new());
+        for document in &content.documents {
+            match self.apply(document, &mut places).await {
+                Ok((hash, uid, address)) => {
+                    applied.insert(hash, uid.clone());
+                    objects.extend((!document.contains_others()).then_some((uid, address)));
+                }
+                Err(why) => problems
+                    .push(format!("{}: {} {}: {why}", document.place, document.gvk.kind, document.name)),
+            }
+        }
+        self.applied = applied;
+        if !self.config.prunes {
+            objects.clear();
+        } else if before.server == self.config.server {
+            // A file with an error may still have the object, and a folder without files may not be mounted.
+            let is_certain = problems.is_empty() && !content.digest.is_empty();
+            for (uid, address) in &before.objects {
+                let is_removed = is_certain && !objects.contains_key(uid);
+                if !(is_removed && self.delete(uid, address, &mut problems).await) {
+                    objects.entry(uid.clone()).or_insert_with(|| address.clone());
+                }
+            }
+        }
+        let problems: Vec<String> =
+            problems.into_iter().take(PROBLEMS.0).map(|one| cut_owned(one, PROBLEMS.1)).collect();
+        problems.iter().filter(|one| !before.problems.contains(one)).for_each(|one| tracing::warn!("{one}"));
+        let (server, digest) = (self.config.server.clone(), content.digest.clone());
+        let record = Record { server, digest, applied: self.applied.len(), problems, objects };
+        let is_unused = before == Record::default() && record.digest.is_empty() && record.problems.is_empty();
+        if record != before && !is_unused {
+            self.client.patch(&record_at, &Patch::Apply(record.config_map()), &options()).await?;
+        }
+        Ok(record.problems.is_empty())
+    }
+
+    /// Applies a document unless that was done. Returns its hash, and UID and address of the object. `places` has the documents before it.
+    async fn apply<'a>(
+        &self,
+        document: &'a Document,
+        places: &mut HashMap<Address, &'a str>,
+    ) -> Result<(u64, String, Address), String> {
+        let table = (self.table)();
+        let row = table.by_kind(&document.gvk).ok_or_else(|| {
+            let version = document.gvk.api_version();
+            format!(
+                "{version} has no such kind: correct apiVersion and kind, or add the CustomResourceDefinition"
+            )
+        })?;
+        let address = address(row, document);
+        let mut identity = address.clone();
+        identity[1].clear();
+        if let Some(first) = places.insert(identity, &document.place) {
+            return Err(format!("{first} has this object already: remove one of them"));
+        }
+        let hash = self.hasher.hash_one(&document.json);
+        if let Some(uid) = self.applied.get(&hash) {
+            return Ok((hash, uid.clone(), address));
+        }
+        let tree: Value = serde_json::from_str(&document.json).map_err(|error| error.to_string())?;
+        // A misspelt field would be dropped otherwise.
+        row.check(&mut tree.clone(), &[], FieldValidation::Strict)
+            .map_err(|status| refusal(document, status))?;
+        let written = self.client.patch(&target(&address), &Patch::Apply(tree), &options()).await;
+        Ok((hash, written.map_err(|status| refusal(document, status))?.meta().uid.to_string(), address))
+    }
+
+    /// Deletes an object, but no later one with its name. Returns whether it is gone.
+    async fn delete(&self, uid: &str, address: &Address, problems: &mut Vec<String>) -> bool {
+        let (uid, propagation) = (Some(uid.to_owned()), Some(Propagation::Background));
+        let target = target(address);
+        match self
+            .client
+            .delete(&target, &DeleteOptions { uid, propagation, ..DeleteOptions::default() })
+            .await
+        {
+            Ok(_) => tracing::info!(
+                object = target.path(),
+                "deleted an object that was removed from the manifests"
+            ),
+            Err(status) if status.is_not_found() || status.is_conflict() => {}
+            Err(status) => {
+                problems.push(format!(
+                    "cannot delete {}, which no manifest has any more: {status}",
+                    target.path()
+                ));
+                return false;
+            }
+        }
+        true
+    }
+}
+
+fn options() -> WriteOptions {
+    WriteOptions { field_manager: Some(MANAGER.to_owned()), force: true, ..WriteOptions::default() }
+}

@@ -1,0 +1,167 @@
+//! The objects in the text of a file; pure.
+
+use serde_json::Value;
+use skep_object::decode::{Decoded, Format, decode};
+use skep_object::json::text;
+use skep_object::{GroupVersion, GroupVersionKind};
+
+/// An object of a manifest.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Document {
+    /// File and line.
+    pub(crate) place: String,
+    pub(crate) gvk: GroupVersionKind,
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    /// The object as JSON, which takes a tenth of the memory of its tree.
+    pub(crate) json: String,
+}
+
+impl Document {
+    /// Whether other objects are within it or of its kind. It is then applied first, and never deleted.
+    pub(crate) fn contains_others(&self) -> bool {
+        matches!(&*self.gvk.group_kind(), "Namespace" | "CustomResourceDefinition.apiextensions.k8s.io")
+    }
+}
+
+/// Whether a line begins or ends a document.
+fn is_marker(line: &str, marker: &str) -> bool {
+    line.strip_prefix(marker).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
+}
+
+/// The documents of a file that are not empty, each with the number of its first line of content.
+fn split(file: &str) -> Vec<(usize, String)> {
+    let (mut all, mut current) = (Vec::new(), None::<(usize, String)>);
+    for (number, line) in (1..).zip(file.lines()) {
+        // Files that were joined have a byte order mark each.
+        let line = line.trim_start_matches('\u{feff}');
+        let is_boundary = is_marker(line, "---") || is_marker(line, "...");
+        if is_boundary {
+            all.extend(current.take());
+        }
+        let content = if is_boundary { &line[3..] } else { line };
+        let is_content = !content.trim_start().starts_with(['#', '%']) && !content.trim().is_empty();
+        if is_content || current.is_some() {
+            current.get_or_insert((number, String::new())).1.extend([content, "\n"]);
+        }
+    }
+    all.extend(current);
+    all
+}
+
+/// Decodes a document that begins in this line of its file.
+fn tree(line: usize, document: &str) -> Result<Value, String> {
+    let strict = |text: &str| match decode(text.as_bytes(), Format::Json)
+        .or_else(|_| decode(text.as_bytes(), Format::Yaml))
+    {
+        Ok(Decoded { value, duplicates }) => duplicates.into_iter().next().map_or(Ok(value), Err),
+        Err(error) => Err(error.to_string()),
+    };
+    // Again after as many empty lines, so that the message counts the lines of the file.
+    strict(document).or_else(|_| strict(&("\n".repeat(line - 1) + document))).map_err(|error| {
+        let error = error.trim_start_matches("error converting YAML to JSON: ");
+        let offset =
+            error.split_once(" at byte ").and_then(|(what, rest)| Some((what, rest.split_once(' ')?.1)));
+        offset.map_or(error.to_owned(), |(what, place)| format!("{what} in {place}"))
+    })
+}
+
+/// The objects in a file with this name, and what is wrong in it. Reading ends after `most` of both.
+pub(crate) fn read(name: &str, file: &str, most: usize) -> Vec<Result<Document, String>> {
+    let (mut all, mut errors) = (Vec::new(), 0);
+    for (line, document) in split(file) {
+        let place = format!("{name} line {line}");
+        match tree(line, &document) {
+            Ok(Value::Null) => {}
+            Ok(mut list) if text(&list, "kind").ends_with("List") && list["items"].is_array() => {
+                let items = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
+                all.extend(
+                    (1..).zip(items).map(|(number, item)| object(format!("{place}, item {number}"), item)),
+                );
+            }
+            Ok(tree) => all.push(object(place, tree)),
+            Err(error) => {
+                errors += 1;
+                let place = if error.contains("line ") { name } else { &place };
+                all.push(Err(format!("{place}: {error}")));
+            }
+        }
+        // Each error is decoded with all lines before it.
+        if all.len() > most || errors == 10 {
+            break;
+        }
+    }
+    all
+}
+
+fn object(place: String, mut tree: Value) -> Result<Document, String> {
+    let [version, kind, name, namespace] = ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace"]
+        .map(|path| text(&tree, path).to_owned());
+    if [&version, &kind, &name].iter().any(|text| text.is_empty()) {
+        return Err(format!("{place}: an object needs apiVersion, kind and metadata.name"));
+    }
+    // What `kubectl get --output yaml` adds would tie the file to one version of the object.
+    if let Some(metadata) = tree["metadata"].as_object_mut() {
+        let added = ["creationTimestamp", "generation", "managedFields", "resourceVersion", "uid"];
+        metadata.retain(|key, _| !added.contains(&key.as_str()));
+    }
+    let GroupVersion { group, version } = GroupVersion::parse(&version);
+    Ok(Document {
+        place,
+        gvk: GroupVersionKind::new(group, version, kind),
+        namespace,
+        name,
+        json: tree.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn places(file: &str) -> Vec<String> {
+        let shown = |read: Result<Document, String>| {
+            read.map_or_else(|error| error, |one| format!("{} {}", one.place, one.name))
+        };
+        read("f", file, 100).into_iter().map(shown).collect()
+    }
+
+    fn map(name: &str) -> String {
+        format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n")
+    }
+
+    #[test]
+    fn documents_are_found_as_people_save_them() {
+        let json = "{\n\t\"apiVersion\": \"v1\", \"kind\": \"ConfigMap\", \"metadata\": {\"name\": \"c\"}}\n";
+        let list = "kind: List\nitems:\n- {apiVersion: v1, kind: Secret, metadata: {name: d}}\n";
+        let file = format!(
+            "%YAML 1.1\n---\n# nothing\n--- # a\n{}...\n---\n\u{feff}{}--- {json}---\nnull\n---\n{list}---",
+            map("a"),
+            map("b")
+        );
+        let expected = ["f line 5 a", "f line 10 b", "f line 13 c", "f line 18, item 1 d"];
+        assert_eq!(places(&file), expected);
+        assert_eq!(places(&file.replace('\n', "\r\n")), expected);
+        assert!(places("").is_empty());
+    }
+
+    #[test]
+    fn texts_keep_their_lines() {
+        let file = format!("{}data:\n  script: |\n    #!/bin/sh\n\n    ---\n    % x\n", map("a"))
+            .replace('\n', "\r\n");
+        let [Ok(document)] = &read("f", &file, 9)[..] else { panic!() };
+        assert!(document.json.contains(r##""#!/bin/sh\n\n---\n% x\n""##), "{}", document.json);
+    }
+
+    #[test]
+    fn errors_name_the_line_of_the_file_and_leave_the_other_documents() {
+        for (wrong, line) in [("data:\n  a: b\n c: hunter2\n", 10), ("data: {}\ndata: {}\n", 9)] {
+            let found = places(&format!("{}---\n{}{wrong}---\n{}", map("a"), map("b"), map("c")));
+            assert!(found.len() == 3 && found[1].contains(&format!("line {line}")), "{found:?}");
+            assert!(!found[1].contains("hunter2") && !found[1].contains("byte") && found[2].ends_with(" c"));
+        }
+        assert_eq!(places("\nreplicas: 3"), ["f line 2: an object needs apiVersion, kind and metadata.name"]);
+        assert_eq!(places(&"[\n---\n".repeat(100_000)).len(), 10);
+        assert_eq!(places(&(map("a") + "---\n").repeat(1000)).len(), 101);
+    }
+}

@@ -1,0 +1,79 @@
+//! What the leader has made of its folder.
+
+use crate::folder::Listing;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use skep_object::Object;
+use skep_object::json::text;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// Namespace and name of the ConfigMap with the [`Record`].
+pub const RECORD: (&str, &str) = ("kube-system", "skep-manifests");
+
+/// Group, version, resource, namespace and name of an object.
+pub(crate) type Address = [String; 5];
+
+/// The outcome of the last attempt to apply the folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The server whose folder it is.
+    pub(crate) server: String,
+    /// Of the files.
+    pub(crate) digest: String,
+    /// Number of objects that are applied.
+    pub(crate) applied: usize,
+    /// Each with its file and line.
+    pub(crate) problems: Vec<String>,
+    /// With pruning, the objects that came from the folder of this server, by UID.
+    pub(crate) objects: BTreeMap<String, Address>,
+}
+
+impl Record {
+    /// Reads the ConfigMap. A damaged one counts as empty, so nothing is deleted because of it.
+    pub fn read(map: &Object) -> Record {
+        serde_json::from_str(text(&map.value(), "/data/record")).unwrap_or_default()
+    }
+
+    pub(crate) fn config_map(&self) -> Value {
+        let (metadata, record) = (json!({"namespace": RECORD.0, "name": RECORD.1}), json!(self).to_string());
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"record": record}})
+    }
+}
+
+/// A summary of a server's folder, and its problems. There is no summary if neither this server nor the leader has manifests. Blocks on the
+/// disk.
+pub fn status(dir: &Path, record: Record, leads: bool) -> (Option<String>, Vec<String>) {
+    let listing = Listing::of(dir);
+    let is_current = listing.digest(|_, _| ()) == record.digest;
+    if is_current && listing.is_empty() && record.problems.is_empty() {
+        return (None, Vec::new());
+    }
+    let (dir, Record { applied, mut problems, .. }) = (dir.display(), record);
+    if !is_current && !leads {
+        problems.push(format!(
+            "the files in {dir} differ from those that the leading server has applied: give all servers the same files"
+        ));
+    }
+    let changes = if is_current || !leads { "" } else { "; changes are being applied" };
+    (Some(format!("{applied} applied from {dir}{changes}")), problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_whose_folder_differs_from_that_of_the_leader_says_so() {
+        let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        assert_eq!(status(own.path(), Record::default(), false), (None, Vec::new()));
+        std::fs::write(other.path().join("a.yaml"), "# a").unwrap();
+        let record = Record { digest: Listing::of(other.path()).read().digest, ..Record::default() };
+        assert!(status(own.path(), record.clone(), false).1.concat().contains("same files"));
+        assert!(status(own.path(), record.clone(), true).1.is_empty());
+        std::fs::write(own.path().join("a.yaml"), "# a").unwrap();
+        assert!(status(own.path(), record, false).1.is_empty());
+        assert!(status(own.path(), Record::default(), false).1.concat().contains("same files"));
+    }
+}

@@ -1,0 +1,70 @@
+//! Moves a cluster of another distribution to Skep: reads it through its API, and writes a snapshot.
+//!
+//! Objects that are created anew get new UIDs, so their dependents would be collected. A snapshot keeps UIDs, status and managed fields,
+//! and passes no webhook. The old cluster gets only GET requests.
+//!
+//! Objects are read in pages, and each passes a plan, which is pure: it is left out, or adapted to Skep, with findings for the [`Report`].
+
+mod add_ons;
+mod limits;
+mod network;
+mod plan;
+mod report;
+mod source;
+mod target;
+#[cfg(test)]
+mod tests;
+
+pub use report::Report;
+
+use anyhow::Result;
+use plan::Plan;
+use skep_client::HttpClient;
+use source::Source;
+use std::path::Path;
+use target::Target;
+
+/// Reads a cluster, and writes a snapshot of it to `output` if there is one. `progress` gets the resource that is being read, and the number
+/// of objects so far.
+///
+/// # Errors
+/// If any kind cannot be read completely, or the file cannot be written. No file is left then.
+pub async fn import(
+    client: &HttpClient,
+    output: Option<&Path>,
+    progress: impl Fn(&str, usize),
+) -> Result<Report> {
+    let (source, table) = (Source(client), skep_kinds::table());
+    let mut plan = Plan::new(&source.version().await?);
+    let kinds = source.kinds(&table, &mut plan.report).await?;
+    let mut target = match output {
+        Some(file) => Some(Target::create(file).await?),
+        None => None,
+    };
+    let (mut kinds, mut read) = (std::collections::VecDeque::from(kinds), 0);
+    while let Some(kind) = kinds.pop_front() {
+        if !plan.reads(&kind) {
+            continue;
+        }
+        let mut pages = source.pages(&kind);
+        while let Some(page) = pages.next().await? {
+            read += page.len();
+            progress(&kind.resource().to_string(), read);
+            for object in page {
+                let records = plan.take(&kind, object).await?;
+                if let Some(target) = &mut target {
+                    target.put(records).await?;
+                }
+            }
+        }
+        kinds.extend(plan.new_kinds());
+    }
+    let (orphans, settings) = (plan.orphans(), plan.settings(jiff::Timestamp::now())?);
+    if let Some(mut target) = target {
+        progress("writing the snapshot", read);
+        target.put(vec![settings]).await?;
+        target.remove_owners(orphans).await?;
+        target.finish().await?;
+    }
+    Ok(plan.report)
+}

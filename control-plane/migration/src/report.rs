@@ -1,0 +1,99 @@
+//! What an import has found, for people.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+
+/// Number of objects that a finding names.
+const NAMED: usize = 10;
+
+/// The objects to which a finding applies.
+#[derive(Debug, Default)]
+struct Objects {
+    first: Vec<String>,
+    count: usize,
+}
+
+/// What an import has found.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// Version of the old cluster.
+    pub(crate) version: String,
+    pub(crate) kept: usize,
+    pub(crate) left_out: usize,
+    /// Settings of the new cluster.
+    pub(crate) settings: BTreeMap<&'static str, String>,
+    problems: BTreeMap<String, Objects>,
+    changes: BTreeMap<String, Objects>,
+}
+
+fn add(findings: &mut BTreeMap<String, Objects>, text: &str, object: &str) {
+    let objects = findings.entry(text.to_owned()).or_default();
+    if objects.first.iter().any(|known| known == object) {
+        return;
+    }
+    objects.count += 1;
+    if objects.first.len() < NAMED {
+        objects.first.push(object.to_owned());
+    }
+}
+
+impl Report {
+    /// Whether anything would not work on Skep.
+    pub fn has_problems(&self) -> bool {
+        !self.problems.is_empty()
+    }
+
+    /// Something that would not work, with its remedy.
+    pub(crate) fn problem(&mut self, text: &str, object: &str) {
+        add(&mut self.problems, text, object);
+    }
+
+    /// Something that works in another way.
+    pub(crate) fn change(&mut self, text: &str, object: &str) {
+        add(&mut self.changes, text, object);
+    }
+}
+
+/// Writes an item of a list in 80 columns. Its words may be from the old cluster, so they get no control of the terminal.
+fn item(out: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
+    let mut column = 1;
+    out.write_char('-')?;
+    for word in text.split_whitespace() {
+        let length = word.chars().count() + 1;
+        if column + length > 80 {
+            out.write_str("\n ")?;
+            column = 1;
+        }
+        write!(out, " {}", word.replace(char::is_control, "?"))?;
+        column += length;
+    }
+    writeln!(out)
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Report { version, kept, left_out, .. } = self;
+        writeln!(
+            out,
+            "Kubernetes {}: {kept} objects are kept, {left_out} are left out.",
+            version.escape_default()
+        )?;
+        writeln!(out, "\nSETTINGS OF THE NEW CLUSTER")?;
+        self.settings.iter().try_for_each(|(name, value)| item(out, &format!("{name}: {value}")))?;
+        for (title, findings) in [("CHANGES", &self.changes), ("PROBLEMS", &self.problems)] {
+            if !findings.is_empty() {
+                writeln!(out, "\n{title}")?;
+            }
+            for (text, Objects { first, count }) in findings {
+                item(out, text)?;
+                first
+                    .iter()
+                    .try_for_each(|object| writeln!(out, "    {}", object.replace(char::is_control, "?")))?;
+                if *count > first.len() {
+                    writeln!(out, "    and {} more", count - first.len())?;
+                }
+            }
+        }
+        if self.has_problems() { Ok(()) } else { writeln!(out, "\nNo problem was found.") }
+    }
+}

@@ -1,0 +1,51 @@
+//! The command that reads a cluster of another distribution.
+
+use super::progress::Progress;
+use crate::signals::StopSignals;
+use anyhow::{Result, bail};
+use clap::Args;
+use skep_client::{Config, HttpClient, Overrides};
+use skep_migration::Report;
+use skep_settings::import::{ImportFlags, PROBLEMS_FOUND};
+
+/// Reads another cluster.
+#[derive(Args, Debug)]
+pub(crate) struct ImportCommand {
+    #[command(flatten)]
+    flags: ImportFlags,
+}
+
+impl ImportCommand {
+    /// Runs the command.
+    pub(crate) fn run(self) -> Result<()> {
+        let report = crate::new_runtime()?.block_on(self.import())?;
+        print!("{report}");
+        match self.flags.output {
+            Some(file) => println!(
+                "\nThe snapshot has all Secrets: protect it like a password. Stop the old cluster,\nthen run on the first server:\n\n  \
+                 skep init --from {}",
+                file.display()
+            ),
+            None if report.has_problems() => std::process::exit(PROBLEMS_FOUND),
+            None => {}
+        }
+        Ok(())
+    }
+
+    async fn import(&self) -> Result<Report> {
+        let ImportFlags { kubeconfig, context, output, .. } = &self.flags;
+        let overrides = Overrides { context: context.clone(), ..Overrides::default() };
+        let client = HttpClient::new(
+            &Config::with_overrides(std::slice::from_ref(kubeconfig), overrides)?,
+            "skep-import",
+        )?;
+        let (mut signals, progress) = (StopSignals::new()?, Progress::new());
+        let progress =
+            |resource: &str, objects| progress.show(&format!("{objects} objects read: {resource}"));
+        tokio::select! {
+            report = skep_migration::import(&client, output.as_deref(), progress) => report,
+            // So that the temporary files are removed.
+            () = signals.next() => bail!("interrupted; nothing was written"),
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The import of a cluster, with one of Skep as the old one.
+
+use super::*;
+
+async fn import(old: &Server, action: &[&str]) -> std::process::Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+    command.args(["import", "--kubeconfig"]).arg(old.dir.join("admin.kubeconfig")).args(action);
+    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn objects_arrive_as_they_were_and_keep_their_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut old, mut new] = ["old", "new"].map(|name| Server::new(dir.path().join(name)));
+    old.start().await;
+    let (services, volumes) =
+        (Collection::core("services").within("default"), Collection::core("persistentvolumes"));
+    let service = json!({"metadata": {"name": "web"}, "spec": {"type": "NodePort", "clusterIP": "10.96.7.7", "ports": [{"port": 80, "nodePort": 31000}]}});
+    create(&old.admin(), &services, service.clone()).await;
+    // More than a page.
+    for number in 0..45 {
+        create(
+            &old.admin(),
+            &secrets("default"),
+            json!({"metadata": {"name": format!("s{number}")}, "stringData": {"a": "hunter2"}}),
+        )
+        .await;
+    }
+    assert!(import(&old, &["--check"]).await.status.success());
+    let spec =
+        json!({"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "fc": {"wwids": ["1"]}});
+    create(&old.admin(), &volumes, json!({"metadata": {"name": "disk"}, "spec": spec})).await;
+    let checked = import(&old, &["--check"]).await;
+    assert!(
+        checked.status.code() == Some(3)
+            && String::from_utf8_lossy(&checked.stdout).contains("PersistentVolume disk"),
+        "{checked:?}"
+    );
+
+    let file = dir.path().join("file").display().to_string();
+    let written = import(&old, &["--output", &file]).await;
+    assert!(written.status.success() && fs::read_dir(dir.path()).unwrap().count() == 2, "{written:?}");
+    assert!(!String::from_utf8_lossy(&fs::read(&file).unwrap()).contains("aHVudGVyMg"));
+    let restored = new.command(&["snapshot", "restore", "--output=json", &file]).ends(true).await;
+    assert!(restored.contains("\"service-cluster-ip-range\": \"10.96.0.0/16\""), "{restored}");
+    new.start().await;
+    for collection in [&secrets("default"), &volumes, &services] {
+        let read = async |server: &Server| {
+            let mut list =
+                server.admin().json(http::Method::GET, &collection.path(), "", None).await.unwrap();
+            let mut items = std::mem::take(list["items"].as_array_mut().unwrap());
+            items.retain(|item| item["metadata"]["name"] != "kubernetes");
+            items.iter_mut().for_each(|item| drop(item["metadata"]["resourceVersion"].take()));
+            items
+        };
+        assert_eq!(read(&new).await, read(&old).await);
+    }
+    let mut other = service;
+    other["metadata"]["name"] = "other".into();
+    let refusal = new.admin().create(&services, other, &WriteOptions::default()).await.unwrap_err();
+    assert!(refusal.message.contains("already allocated"), "{refusal}");
+
+    old.process = None;
+    fs::remove_file(&file).unwrap();
+    assert!(import(&old, &["--output", &file]).await.status.code() == Some(1) && !Path::new(&file).exists());
+}

@@ -1,0 +1,72 @@
+//! The manifests folder.
+
+use super::*;
+
+const DEFINITION: &str = "apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata: {name: things.example.com}\n\
+    spec: {group: example.com, scope: Namespaced, names: {plural: things, kind: Thing}, versions: [{name: v1, served: true, storage: true,\n  \
+    schema: {openAPIV3Schema: {type: object}}}]}\n---\n{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n";
+
+fn map(name: &str) -> String {
+    format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}}}\n")
+}
+
+async fn says(server: &Server, words: &[&str]) -> String {
+    let mut said = String::new();
+    until(&format!("the status has {words:?}"), async || {
+        said = server.admin().json(http::Method::GET, "/skep/v1/status", "", None).await.unwrap().to_string();
+        words.iter().all(|word| said.contains(word))
+    })
+    .await;
+    said
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, mut server) = (dir.path().join("manifests"), Server::new(dir.path().join("data")));
+    fs::create_dir(&folder).unwrap();
+    let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
+    let has =
+        async |server: &Server, name: &str| server.admin().get(&maps("default").object(name)).await.is_ok();
+    write("a.yaml", "{apiVersion: example.com/v1, kind: Thing, metadata: {name: a, namespace: shop}}");
+    write("b.yaml", &[map("unasked"), map("kept"), map("removed")].join("---\n"));
+    write("z.yaml", DEFINITION);
+    server.flags = vec![format!("--manifests-dir={}", folder.display())];
+    server.start().await;
+    says(&server, &["6 applied", "\"problems\":[]"]).await;
+    let secret = "{apiVersion: v1, kind: Secret, metadata: {name: s}, stringData: {a: [hunter2]}}";
+    write("b.yaml", &[map("kept"), map("removed"), map("kept"), secret.to_owned()].join("---\n"));
+    let said = says(
+        &server,
+        &["b.yaml line 5: ConfigMap kept", "line 1 has this object already", "b.yaml line 7: Secret s"],
+    )
+    .await;
+    assert!(
+        !said.contains("hunter2") && !server.process.as_ref().unwrap().output().contains("hunter2"),
+        "{said}"
+    );
+
+    server.process = None;
+    write("b.yaml", &[map("kept"), map("removed")].join("---\n"));
+    server.flags.push("--manifests-prune=true".to_owned());
+    server.start().await;
+    says(&server, &["5 applied", "\"problems\":[]"]).await;
+    write("b.yaml", &format!("{}---\nkind: [", map("kept")));
+    says(&server, &["b.yaml: "]).await;
+    assert!(has(&server, "removed").await, "the document with the error may be that object");
+    write("b.yaml", &map("kept"));
+    fs::remove_file(folder.join("a.yaml")).unwrap();
+    fs::remove_file(folder.join("z.yaml")).unwrap();
+    says(&server, &["1 applied", "\"problems\":[]"]).await;
+    assert!(!has(&server, "removed").await && has(&server, "unasked").await);
+    let things = Collection::of("example.com", "v1", "things").within("shop");
+    assert!(server.admin().list(&things, &Default::default()).await.unwrap().items.is_empty());
+
+    fs::remove_dir_all(&folder).unwrap();
+    says(&server, &["\"manifests\":null"]).await;
+    assert!(has(&server, "kept").await, "the folder may be on a disk that is not mounted");
+    let config = server.config();
+    let anonymous =
+        Config::new(config.server, config.certificate_authority, skep_client::Credentials::Anonymous);
+    assert!(client(&anonymous).json(http::Method::GET, "/skep/v1/status", "", None).await.is_err());
+}
