@@ -5,6 +5,7 @@ use super::bundle::secrets;
 use super::check::Part;
 use super::first_pool::FirstPool;
 use super::record::{Record, Role};
+use super::restore::Restored;
 use super::{
     address, api_address, check, kubeconfigs, machine_runtime, programs, run, servers, status, system_files,
     token, units,
@@ -19,7 +20,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// Longest wait for the server, and for the node.
-const TIMEOUT: Duration = Duration::from_secs(300);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Starts the server and the node of this machine, or continues where an earlier attempt failed.
 pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Result<()> {
@@ -48,9 +49,15 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     }
     let mut settings = Settings::of_machine(paths)?;
     settings.extend(flags.clone());
+    let restored = Restored::read(paths)?;
+    if let Some(restored) = &restored {
+        flags.extend(restored.adopted(&settings, &host_name()?)?);
+        settings.extend(flags.clone());
+    }
     let has_gateway = settings.text_or_default("gateway") == "true";
-    let has_addresses =
-        !pool_addresses.is_empty() || settings.text_or_default("cloud-provider") == "external";
+    let has_addresses = !pool_addresses.is_empty()
+        || restored.as_ref().is_some_and(Restored::has_gateway)
+        || settings.text_or_default("cloud-provider") == "external";
     if has_gateway && !has_addresses && settings.text("load-balancer").is_none() {
         eprintln!("The gateway will use the addresses of the nodes (load-balancer: nodes)");
         flags.set("load-balancer", ["nodes"])?;
@@ -97,6 +104,7 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     eprintln!("Starting the node {}", record.node.name);
     start(&[units::DNS, units::AGENT])?;
     wait_for_node(&api, &record.node.name)?;
+    restored.map(|restored| restored.finish(paths, &api, &record.node.name, &settings)).transpose()?;
     mark_control_plane(&api, &record.node.name)?;
     pool.map(|pool| pool.create(&api)).transpose()?;
     run::link_admin(paths)?;
@@ -104,6 +112,7 @@ pub(super) fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]
     let join = (!paths.is_container()).then(|| token::new_join_command(paths, &api, &record)).transpose()?;
     record.complete = true;
     record.write(paths)?;
+    let _ = std::fs::remove_file(paths.restored());
     let Some(join) = join else {
         println!("The cluster is ready: `docker exec CONTAINER skep kubeconfig` prints its kubeconfig.");
         return Ok(());

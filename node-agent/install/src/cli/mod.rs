@@ -18,6 +18,7 @@ mod machine_runtime;
 mod programs;
 mod record;
 mod reset;
+mod restore;
 mod run;
 mod servers;
 mod status;
@@ -25,6 +26,7 @@ mod system_files;
 mod terminal;
 mod token;
 mod units;
+mod volumes;
 
 use crate::paths::Paths;
 use crate::settings::KEYS;
@@ -50,6 +52,9 @@ struct Cli {
 enum Command {
     /// Create a cluster with this machine as server and first node
     Init {
+        /// Snapshot of the cluster that this machine is to continue: a file, or s3://BUCKET/FOLDER for the newest one there
+        #[arg(long, value_name = "FILE|URL")]
+        from: Option<String>,
         /// Unused addresses of the nodes' network for Services of type LoadBalancer, as FIRST-LAST, CIDRs or single addresses,
         /// separated by commas; creates the AddressPool "default"
         #[arg(long, value_name = "RANGE", value_delimiter = ',')]
@@ -64,6 +69,8 @@ enum Command {
         #[command(flatten)]
         settings: JoinSettings,
     },
+    /// Read a cluster of another distribution, and write a snapshot for `skep init --from`
+    Import(skep_settings::import::ImportFlags),
     /// Create, list and delete the tokens with which machines join
     #[command(subcommand)]
     Token(token::Action),
@@ -134,9 +141,11 @@ pub fn main() -> ExitCode {
 fn execute(cli: Cli) -> anyhow::Result<()> {
     let paths = Paths::below(&cli.root);
     match cli.command {
-        Command::Init { load_balancer_addresses, settings } => {
+        Command::Init { from, load_balancer_addresses, settings } => {
+            from.map(|source| restore::restore(&paths, &source, &settings.0)).transpose()?;
             init::init(&paths, settings.0, &load_balancer_addresses)
         }
+        Command::Import(flags) => run::import(&paths, flags),
         Command::Join { target, settings } => join::join(&paths, &target, settings.0),
         Command::Token(action) => token::run(&paths, &action),
         Command::Run { program } => run::run(&paths, program),

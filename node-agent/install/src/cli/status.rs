@@ -5,7 +5,7 @@ use super::check::Part;
 use super::machine_runtime::MachineRuntime;
 use super::record::{Record, Role};
 use super::servers::{self, Server, member};
-use super::{address, api_address, check, leader_settings, terminal, units};
+use super::{address, api_address, check, leader_settings, terminal, units, volumes};
 use crate::{Node, Paths, Settings};
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
@@ -90,6 +90,8 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
             Ok((api, servers)) => {
                 let store = api.get("/api/v1/componentstatuses/etcd-0");
                 report.problems.extend(store.ok().as_ref().and_then(storage_problem));
+                report.problems.extend(volumes::absent(paths, &api, &node.name));
+                own_work(paths, &mut report);
                 answering = Some(api);
                 report.problems.extend(servers::problems(&servers));
                 report.servers = servers;
@@ -117,6 +119,18 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     }
     certificates(paths, record, &mut report);
     report
+}
+
+/// Adds what this machine's server says about its snapshots and manifests. A server that does not answer is reported elsewhere.
+fn own_work(paths: &Paths, report: &mut Report) {
+    let Some(status) = super::api::administrator(paths).ok().and_then(|api| api.get("/skep/v1/status").ok())
+    else {
+        return;
+    };
+    for (name, key) in [("Snapshot", "snapshots"), ("Objects", "manifests")] {
+        report.facts.extend(status[key].as_str().map(|summary| (name, summary.to_owned())));
+    }
+    report.problems.extend(skep_object::json::texts(&status, "problems").into_iter().map(str::to_owned));
 }
 
 /// What the ComponentStatus of the store says about a full disk or the storage quota.

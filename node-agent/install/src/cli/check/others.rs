@@ -25,7 +25,7 @@ pub(super) fn check(paths: &Paths, settings: &Settings, problems: &mut Problems)
     let mut removals: Vec<(&str, &str)> = running(paths);
     removals.dedup_by_key(|(_, removal)| *removal);
     for (program, removal) in removals {
-        problems.error(format!("another Kubernetes runs here ({program}) and uses the same ports and directories: remove it with `{removal}`"));
+        problems.error(format!("another Kubernetes runs here ({program}) and uses the same ports and directories: remove it with `{removal}`, which may delete its volumes. To move it to Skep, run `skep import`, and then only stop it"));
     }
     let admin = paths.admin();
     if admin.exists() && !paths.record().exists() {

@@ -14,6 +14,7 @@ use crate::cluster::Node;
 use crate::{Paths, Settings, commands, files, hardening};
 use anyhow::{Context, Result, bail};
 use skep_base::addresses;
+use skep_settings::import::ImportFlags;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -137,6 +138,15 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
             )
         }
     }
+}
+
+/// Replaces this process by `skep-server import`; returns only when that fails.
+pub(super) fn import(paths: &Paths, flags: ImportFlags) -> Result<()> {
+    let ImportFlags { kubeconfig, context, output, .. } = flags;
+    let mut arguments: Vec<OsString> = vec!["import".into(), "--kubeconfig".into(), kubeconfig.into()];
+    arguments.extend(context.map(|name| format!("--context={name}").into()));
+    arguments.extend(output.map_or(vec!["--check".into()], |file| vec!["--output".into(), file.into()]));
+    exec_daemon(paths, "skep-server", &arguments, &[])
 }
 
 /// The settings, with the node's first address as `advertise-address` unless that is set.
