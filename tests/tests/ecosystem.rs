@@ -9,6 +9,7 @@ mod cloud_controller;
 mod deployments;
 mod hcloud;
 mod map;
+mod migration;
 mod monitoring;
 mod node_group;
 mod policies;

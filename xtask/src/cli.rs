@@ -78,7 +78,7 @@ enum Task {
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
     /// Run the gate. The groups of its first stage are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e.
-    /// The groups runtimes, upgrade, power and arm are parts of machines with --long.
+    /// The groups runtimes, upgrade, power, restore, small and arm are parts of machines with --long.
     Test(gate::TestArgs),
     /// Bring seeded faults to a cluster of three machines under load: kills, freezes, partitions, full disks, wrong clocks and damaged
     /// files. After each, the cluster has to work within a minute, with all acknowledged writes.

@@ -6,6 +6,7 @@ pub mod bench;
 pub mod calls;
 pub mod cannot_run;
 pub mod cli;
+mod conda;
 pub mod conformance;
 pub mod containers;
 pub mod cross;

@@ -86,6 +86,11 @@ new_root() {
         mkdir -p $dir
         mount -t tmpfs tmpfs $dir
     done
+    # Folders with further programs, separated by colons, may be on other file systems.
+    while IFS= read -r -d : dir; do
+        mkdir -p ".$dir"
+        mount --bind "$dir" ".$dir"
+    done <<<"${SHARED:+$SHARED:}"
     mkdir -p run/systemd/system run/bin
     declare -f has_only_cgroup2 systemctl | sed '1i #!/bin/bash' | sed '$a systemctl "$@"' >run/bin/systemctl
     chmod +x run/bin/systemctl
@@ -199,14 +204,14 @@ running() {
     [ "$(ctr --namespace k8s.io tasks list | grep -c RUNNING)" = "$1" ]
 }
 
-# Writes the image localhost/sleep:1 as `docker save` does.
+# image_archive [NAME]: writes the image localhost/sleep:1 as `docker save` does.
 image_archive() (
-    mkdir /run/image
+    mkdir -p /run/image
     cd /run/image
     { echo /usr/bin/sleep && ldd /usr/bin/sleep | grep -o '/[^ ]*'; } | tar --create --dereference --files-from - --file layer.tar 2>/dev/null
     printf '{"os": "linux", "architecture": "%s", "config": {"Cmd": ["/usr/bin/sleep", "600"]}, "rootfs": {"type": "layers", "diff_ids": ["%s"]}}' \
         "$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')" "sha256:$(sha256sum layer.tar | cut -d' ' -f1)" >config.json
-    echo '[{"Config": "config.json", "RepoTags": ["localhost/sleep:1"], "Layers": ["layer.tar"]}]' >manifest.json
+    printf '[{"Config": "config.json", "RepoTags": ["%s"], "Layers": ["layer.tar"]}]' "${1:-localhost/sleep:1}" >manifest.json
     tar --create ./*
 )
 
@@ -250,4 +255,106 @@ containerd_of_the_machine() {
     nothing_is_left /usr/lib/cni /etc/cni/net.d
 }
 
-in_namespaces new_root "$@"
+# Gives the node's own containerd a sandbox image.
+sandbox_image() {
+    mkdir -p /usr/lib/skep/images
+    image_archive "localhost/skep-pause:$(skep --version | cut -d ' ' -f 2)" >/usr/lib/skep/images/skep-pause.tar
+}
+
+# Starts a registry with TLS and a login, and pushes the image as hub/team/sleep:1.
+start_registry() {
+    local url=https://registry.example:5443/v2/hub/team/sleep file digest parts=() upload
+    local request=(curl --silent --show-error --fail --noproxy '*' --cacert /run/registry.crt --user "robot:it's secret")
+    echo '192.0.2.10 registry.example' >>/etc/hosts
+    openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=registry -addext subjectAltName=DNS:registry.example \
+        -keyout /run/registry.key -out /run/registry.crt 2>/dev/null
+    # shellcheck disable=SC2016 # a hash of bcrypt
+    echo 'robot:$2y$04$WLDGkDZ/x1V.GC1yg7X6XeLfE71KcMfTcTkX7UsSD7QgbF2Ne8Xpa' >/run/logins
+    echo '{version: 0.1, storage: {inmemory: {}}, auth: {htpasswd: {realm: test, path: /run/logins}},
+        http: {addr: "192.0.2.10:5443", tls: {certificate: /run/registry.crt, key: /run/registry.key}}}' >/run/registry.yaml
+    "$SKEP_TOOLS/docker-registry/usr/bin/docker-registry" serve /run/registry.yaml >/run/registry.log 2>&1 &
+    eventually "${request[@]}" "${url%hub*}" 2>/dev/null
+    refused 401 "${request[@]}" --user robot:wrong "${url%hub*}"
+    for file in /run/image/{config.json,layer.tar}; do
+        digest=sha256:$(sha256sum "$file" | cut -d ' ' -f 1)
+        upload=$("${request[@]}" --request POST --dump-header - "$url/blobs/uploads/" | sed -n 's/^location: \(.*\)\r/\1/ip')
+        "${request[@]}" --upload-file "$file" "$upload&digest=$digest"
+        parts+=("\"digest\": \"$digest\", \"size\": $(stat -c %s "$file")")
+    done
+    printf '{"schemaVersion": 2, "config": {"mediaType": "application/vnd.oci.image.config.v1+json", %s},
+        "layers": [{"mediaType": "application/vnd.oci.image.layer.v1.tar", %s}]}' "${parts[@]}" |
+        "${request[@]}" --request PUT --header 'Content-Type: application/vnd.oci.image.manifest.v1+json' --data-binary @- "$url/manifests/1"
+}
+
+status_says() {
+    mkdir -p /run/systemd/system
+    [[ $(skep status 2>&1 | tr -s ' \n' ' ') == *$1* ]] || { sleep 0.2 && false; }
+}
+
+# Pods of the manifests folder pull from a private registry. Then the machine loses all but its settings, and gets the cluster from S3.
+registry_and_s3() {
+    local restore=(skep init --from s3://bucket/skep)
+    sandbox_image
+    start_registry
+    mkdir -p /run/buckets/bucket /etc/skep/manifests
+    "$SKEP_TOOLS/backup/bin/rclone" serve s3 --config= --auth-key=KEYID,SECRET --addr 127.0.0.1:9000 /run/buckets 2>/run/rclone.log &
+    printf '%s\n' AWS_ACCESS_KEY_ID=KEYID AWS_SECRET_ACCESS_KEY=SECRET >/etc/skep/s3.env
+    head -c 32 /dev/urandom | base64 >/etc/skep/backup.key
+    printf '%s\n' 'snapshot-key-file: /etc/skep/backup.key' 'snapshot-s3-credentials-file: /etc/skep/s3.env' \
+        'snapshot-s3-endpoint: http://127.0.0.1:9000' >/etc/skep/config.yaml
+    cat >/etc/skep/registries.yaml <<END
+mirrors:
+  docker.io: {endpoint: ["registry.example:5443"], rewrite: {"^team/(.*)": "hub/\$1"}}
+configs:
+  registry.example:5443: {auth: {username: robot, password: "it's secret"}, tls: {ca_file: /run/registry.crt}}
+END
+    refused mirrors.docker.io.rewrite skep init --node-name node
+    sed -i 's|team/||' /etc/skep/registries.yaml
+    cat >/etc/skep/manifests/pod.yaml <<END
+apiVersion: v1
+kind: Pod
+metadata: {name: a, namespace: shop}
+spec:
+  containers: [{name: a, image: "registry.example:5443/hub/team/sleep:1"}, {name: b, image: "team/sleep:1"}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
+---
+kind: PersistentVolumeClaim
+apiVersion: v1
+metadata: {name: data, namespace: shop}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+END
+    sed -i 's|name: b,|& volumeMounts: [{name: data, mountPath: /data}],|' /etc/skep/manifests/pod.yaml
+    echo '{apiVersion: v1, kind: Namespace, metadata: {name: shop}}' >/etc/skep/manifests/z.yaml
+    skep init --node-name node --service-cluster-ip-range 10.43.0.0/16 || { tail -n 30 /run/*.log && exit 1; }
+    export CONTAINERD_ADDRESS=/run/skep/containerd.sock
+    eventually running 3
+    printf '\n%s\n' '{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, date: {}}' >/etc/skep/manifests/wrong.yaml
+    eventually status_says 'wrong.yaml line 2: ConfigMap a: *unknown field'
+
+    printf '%s\n' 'snapshot-url: s3://bucket/skep' 'snapshot-interval: 1h' >>/etc/skep/config.yaml
+    systemctl disable skep-server
+    systemctl enable skep-server
+    eventually status_says 'UTC, in s3://bucket/skep'
+    mkdir /run/kept
+    cp -a /etc/skep/{config.yaml,s3.env,backup.key,registries.yaml} /var/lib/skep/volumes /run/kept/
+    rm -r /etc/skep/manifests
+    refused 'is in a cluster' "${restore[@]}"
+    skep reset --force --purge-volumes
+    sandbox_image
+    cp -a /run/kept/*.* /etc/skep/
+    head -c 32 /dev/urandom | base64 >/etc/skep/backup.key
+    refused 'another key' "${restore[@]}"
+    ! find /var/lib/skep -mindepth 1 | grep . || exit 1
+    cp -a /run/kept/backup.key /etc/skep/
+    "${restore[@]}" >/run/restore.log 2>&1 || { tail -n 30 /run/*.log && exit 1; }
+    grep 'the data of the claim shop/data is not in' /run/restore.log
+    status_says 'Machine node *the data of the claim shop/data'
+    ! find /var/lib/skep -name 'pvc-*' | grep . || exit 1
+    cp -a /run/kept/volumes /var/lib/skep/
+    eventually running 3
+    eventually skep status >/dev/null 2>&1
+    skep reset --force --purge-volumes
+}
+
+# Other scripts include this one for scenarios of their own.
+[ "${BASH_SOURCE[0]}" != "$0" ] || in_namespaces new_root "$@"

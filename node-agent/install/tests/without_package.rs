@@ -16,6 +16,19 @@ fn node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone() {
     run("containerd_of_the_machine");
 }
 
+#[test]
+fn cluster_with_a_private_registry_comes_back_from_s3() {
+    let has_servers =
+        ["backup/bin/rclone", "docker-registry"].iter().all(|name| Path::new(&tools()).join(name).exists());
+    if !skip::unless(has_servers, "rclone and docker-registry, which `cargo xtask test slow` installs") {
+        run("registry_and_s3");
+    }
+}
+
+fn tools() -> String {
+    std::env::var("SKEP_TOOLS").unwrap_or_default()
+}
+
 /// Runs a function of the script.
 fn run(scenario: &str) {
     let has_containerd = Command::new("containerd").arg("--version").output().is_ok();
@@ -27,7 +40,8 @@ fn run(scenario: &str) {
         assert!(programs.join(program).exists(), "{program} is missing: run `cargo build -p {program}`");
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without-package.sh");
-    let output = Command::new("bash").arg(script).arg(programs).arg(scenario).output().unwrap();
+    let output =
+        Command::new("bash").arg(script).arg(programs).arg(scenario).env("SHARED", tools()).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }

@@ -160,6 +160,18 @@ impl Database {
     /// # Errors
     /// When the packages cannot be downloaded or the image cannot be imported.
     pub fn import(&self, layout: &Layout, config: &Config) -> Result<String> {
+        let archives = [config.dir.join("database.tar")];
+        let reference = self.archive(layout, &archives[0])?;
+        containerd::import(config, &archives)?;
+        fs::remove_file(&archives[0])?;
+        Ok(reference)
+    }
+
+    /// Writes its image as an archive; returns its reference.
+    ///
+    /// # Errors
+    /// When the packages cannot be downloaded, and I/O errors.
+    pub fn archive(&self, layout: &Layout, file: &Path) -> Result<String> {
         let (root, reference) =
             (self.files(layout)?, format!("localhost/{}:{}", self.name, env!("CARGO_PKG_VERSION")));
         let image = Image {
@@ -170,10 +182,7 @@ impl Database {
             user: USER,
             path: self.path,
         };
-        let archives = [config.dir.join("database.tar")];
-        write_archive(&image, fs::File::create(&archives[0])?)?;
-        containerd::import(config, &archives)?;
-        fs::remove_file(&archives[0])?;
+        write_archive(&image, fs::File::create(file)?)?;
         Ok(reference)
     }
 

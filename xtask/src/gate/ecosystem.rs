@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::apt::Suite;
+use crate::conda::{self, once};
 use crate::layout::Layout;
 use crate::python;
-use crate::run::{captured, command, which};
-use crate::ui::Step;
+use crate::run::{captured, command};
 
 /// The variable by which the tests get the folder of `--against`.
 pub const AGAINST: &str = "SKEP_AGAINST";
@@ -37,32 +37,11 @@ impl Programs {
     /// Without micromamba, and when a download fails.
     pub fn ensure(layout: &Layout) -> Result<Self> {
         let dir = layout.tools().join("ecosystem");
-        let conda = once(&dir, &format!("conda-{}", CONDA.join("-").replace('=', "-")), |to| {
-            let micromamba =
-                which("micromamba").context("the programs of conda-forge need micromamba: install it")?;
-            let arguments =
-                ["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"];
-            captured(command(micromamba).args(arguments).arg(to).args(CONDA)).map(drop)
-        })?;
+        let conda = conda::install(&dir, &format!("conda-{}", CONDA.join("-").replace('=', "-")), CONDA)?;
         let image = once(&dir, "image", |to| image(&Suite::open(&dir.join("apt"), "bookworm")?, to))?;
         let python = python::with_packages(layout, "ecosystem/python", PYTHON)?;
         Ok(Programs { bin: conda.join("bin"), python, image })
     }
-}
-
-/// A folder that `fill` makes, unless it has done so completely before.
-fn once(dir: &Path, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
-    let (folder, mark) = (dir.join(name), dir.join(format!("{name}.complete")));
-    if !mark.exists() {
-        let step = Step::begin(format!("downloading into {}", folder.display()));
-        fs::create_dir_all(dir)?;
-        let _ = fs::remove_dir_all(&folder);
-        fill(&folder)?;
-        let _ = fs::remove_dir_all(dir.join("apt"));
-        fs::write(mark, "")?;
-        step.done("");
-    }
-    Ok(folder)
 }
 
 fn image(suite: &Suite, root: &Path) -> Result<()> {

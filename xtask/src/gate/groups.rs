@@ -68,7 +68,7 @@ impl Gate {
         lints::add_if_kept(&mut tests, &self.layout)?;
         tests.env("SKEP_BPF_OBJECT", self.layout.bin().join("skep-ebpf.o"));
         tests.envs(variables.iter().cloned());
-        tests.env("SKEP_BIN", self.layout.bin());
+        tests.env("SKEP_BIN", self.layout.bin()).env("SKEP_TOOLS", self.layout.tools());
         tests.env("SKEP_BPF_POOL", bpf_pool(&self.layout));
         tests.envs(self.against.iter().map(|dir| (super::ecosystem::AGAINST, dir)));
         tests.env(skep_testing::skip::RECORD, &self.skips);
@@ -186,11 +186,21 @@ pub(super) fn unit(gate: &Gate) -> Result<()> {
     // Some tests run programs such as `nft` in network namespaces of their own.
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
     super::routers::install(&gate.layout).map_err(CannotRun::because)?;
+    install_storage_servers(&gate.layout);
     // The gateway is compared with it.
     crate::apt::unpack_with_libraries("nginx", &gate.layout.tools().join("nginx"))
         .map_err(CannotRun::because)?;
     let filter = "not package(skep-tests) and not package(skep-operator) and not (package(skep-dataplane) and kind(test))";
     gate.tests(filter)
+}
+
+/// Installs an S3 server and a registry. Without them, their tests say that they are skipped.
+fn install_storage_servers(layout: &Layout) {
+    let registry =
+        crate::apt::unpack_with_libraries("docker-registry", &layout.tools().join("docker-registry"));
+    for error in [registry.err(), crate::conda::backup_programs(layout).err()].into_iter().flatten() {
+        eprintln!("warning: {error:#}");
+    }
 }
 
 pub(super) fn bpf(gate: &Gate) -> Result<()> {
@@ -233,6 +243,7 @@ fn with_bpf_pool(gate: &Gate, tests: impl FnOnce() -> Result<()>) -> Result<()> 
 pub(super) fn slow(gate: &Gate) -> Result<()> {
     prepare_clusters(gate)?;
     super::routers::install(&gate.layout).map_err(CannotRun::because)?;
+    install_storage_servers(&gate.layout);
     with_bpf_pool(gate, || gate.nextest(&long::filter(), "--test-threads=num-cpus"))
 }
 
@@ -266,6 +277,14 @@ pub(super) fn encryption(gate: &Gate) -> Result<()> {
 
 pub(super) fn power(gate: &Gate) -> Result<()> {
     machines::test_power(&gate.layout, gate.long)
+}
+
+pub(super) fn restore(gate: &Gate) -> Result<()> {
+    machines::test_restore(&gate.layout, gate.long)
+}
+
+pub(super) fn small(gate: &Gate) -> Result<()> {
+    machines::test_small(&gate.layout)
 }
 
 pub(super) fn runtimes(gate: &Gate) -> Result<()> {

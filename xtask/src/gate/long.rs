@@ -49,6 +49,7 @@ const TESTS: &[(&str, &str)] = &[
         "node-agent/install/tests/without_package.rs",
         "node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone",
     ),
+    ("node-agent/install/tests/without_package.rs", "cluster_with_a_private_registry_comes_back_from_s3"),
     ("tests/operator/tests/library.rs", "kind_of_an_aggregated_server_is_used_like_a_built_in_one"),
     ("tests/tests/beside_kubelet.rs", "requests_succeed_while_kube_proxy_is_replaced_and_brought_back"),
     ("tests/tests/beside_kubelet.rs", "services_work_beside_another_cni_plugin"),

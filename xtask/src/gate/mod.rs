@@ -207,6 +207,13 @@ pub const GROUPS: &[Group] = &[
         Schedule::Named,
         groups::power,
     ),
+    group(
+        "restore",
+        "a lost machine is rebuilt from S3 by the manual, under emulation",
+        Schedule::Named,
+        groups::restore,
+    ),
+    group("small", "a machine with 384 MiB serves a site, under emulation", Schedule::Named, groups::small),
     group("arm", "two ARM64 machines join a server, under emulation", Schedule::Named, groups::arm),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(

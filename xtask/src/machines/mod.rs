@@ -11,7 +11,9 @@ pub mod machine;
 mod multi_node;
 pub mod network;
 mod power;
+mod restore;
 mod runtimes;
+mod small;
 pub mod table;
 mod upgrade;
 mod workspace;
@@ -134,6 +136,12 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     {
         failures.push(format!("losses of power: {error:#}"));
     }
+    if long && let Err(error) = small::test(layout, &files) {
+        failures.push(format!("little memory: {error:#}"));
+    }
+    if long && let Err(error) = restore::test(layout, long) {
+        failures.push(format!("a lost machine: {error:#}"));
+    }
     if long && let Err(error) = upgrade::test(layout, long) {
         failures.push(format!("upgrade from the last release: {error:#}"));
     }
@@ -170,6 +178,24 @@ pub fn test_power(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     let image = Image::ensure(layout, &SUITES[0])?;
     power::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
+}
+
+/// Tests the rebuilding of a lost machine alone; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_restore(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    restore::test(layout, long)
+}
+
+/// Tests the machine with little memory alone, always with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_small(layout: &Layout) -> Result<()> {
+    ensure_host()?;
+    small::test(layout, &files_disk(layout, true, Architecture::HOST, &[])?)
 }
 
 /// Tests the package for ARM64 alone; with `long`, with optimized programs.

@@ -36,19 +36,15 @@ pub struct Computer {
 
 /// On a busy host, a guest may wait for CPU time. It would then consider its timer broken without `no_timer_check`, and its clock without
 /// `tsc=reliable`.
+const KERNEL: &str =
+    "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0";
+
 const PC: Computer = Computer {
     architecture: Architecture::AMD64,
     kernel: "cloud-amd64",
     // An old CPU: programs use the newest vector instructions of a CPU, which are slow under emulation.
     cpu: "Nehalem,+aes,+pclmulqdq",
-    options: &[
-        "-machine",
-        "pc",
-        "-serial",
-        "chardev:steps",
-        "-append",
-        "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0",
-    ],
+    options: &["-machine", "pc", "-serial", "chardev:steps", "-append", KERNEL],
 };
 
 const fn arm(kernel: &'static str, cpu: &'static str) -> Computer {
@@ -92,6 +88,16 @@ pub const CROWDED: Suite = Suite {
         "rpcbind.socket",
     ],
     ..plain("bookworm", "Debian 12 with firewalld, Docker, WireGuard and NFS", true)
+};
+
+/// The smallest machine that is supported.
+pub const SMALL: Suite = Suite {
+    name: "small",
+    computer: Computer {
+        options: &["-m", "384", "-machine", "pc", "-serial", "chardev:steps", "-append", KERNEL],
+        ..PC
+    },
+    ..plain("bookworm", "Debian 12 with 384 MiB", true)
 };
 
 /// A machine with a second OCI runtime.

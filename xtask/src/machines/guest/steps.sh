@@ -333,6 +333,89 @@ step_new_address() {
 }
 
 # step_reset [PATHS]: a regular expression for further files that may stay.
+site_answers_by_http() {
+    [[ $(curl --silent --show-error --max-time 10 --header 'Host: www.example.com' "http://$(ip -4 -o address show scope global |
+        awk '{ sub("/.*", "", $4); print $4; exit }')") == site-* ]] || { sleep 3 && false; }
+}
+
+# site_manifest REPLICAS: pods with a volume behind an Ingress, in the manifests folder. kubectl would need 50 MiB.
+site_manifest() {
+    mkdir -p /etc/skep/manifests
+    cat >/etc/skep/manifests/site.yaml <<END
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: site}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: site}, spec: {selector: {app: site}, ports: [{port: 80, targetPort: 8080}]}}
+---
+apiVersion: networking.k8s.io/v1
+kind: Ingress
+metadata: {name: site}
+spec: {rules: [{host: www.example.com, http: {paths: [{path: /, pathType: Prefix, backend: {service: {name: site, port: {number: 80}}}}]}}]}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: site}
+spec:
+  replicas: $1
+  selector: {matchLabels: {app: site}}
+  template:
+    metadata: {labels: {app: site}}
+    spec:
+      containers: [{name: site, image: "localhost/skep-demo:$(skep --version | cut -d ' ' -f 2)", volumeMounts: [{name: data, mountPath: /data}]}]
+      volumes: [{name: data, persistentVolumeClaim: {claimName: site}}]
+END
+    (await 600 "the site" site_answers_by_http) || pods_failed
+}
+
+step_three_pods() {
+    site_manifest 3
+    all_run() { [[ $(skep status) == *'4 of 4 running'* ]] || { sleep 3 && false; }; }
+    (await 300 "three pods and the gateway" all_run) || { skep status || true; pods_failed; }
+    for _ in {1..30}; do
+        site_answers_by_http || fail "the site does not answer"
+        sleep 1
+    done
+    skep status
+    same "processes that the kernel has killed" 'oom_kill 0' grep oom_kill /proc/vmstat
+    free -m
+}
+
+# Prints what is in the volume.
+step_site_with_data() {
+    site_manifest 1
+    tee "$(echo /var/lib/skep/volumes/pvc-*)/note" </proc/sys/kernel/random/uuid
+}
+
+# manual HEADING SERVER: runs the commands below a heading of the manual, with this S3 server.
+manual() {
+    install /test/restic /usr/local/bin/
+    awk -v heading="$1" '/^#+ / && !block { sub(/^#+ /, ""); here = $0 == heading } /^```$/ { block = 0 } here && block; /^```sh$/ { block = 1 }' \
+        /test/backup.md | sed "s|https://s3.example.org|http://$2|" >/run/manual.sh
+    [ -s /run/manual.sh ] || fail "the manual has no commands below $1"
+    HOME=/root bash -e /run/manual.sh
+}
+
+# step_backup SERVER: prints the key.
+step_backup() {
+    manual 'Credentials and key' "$1"
+    manual 'Snapshots in S3' "$1"
+    has_uploaded() { [[ $(skep status) == *'UTC, in s3://backups/skep'* ]] || { sleep 3 && false; }; }
+    await 300 "the upload" has_uploaded
+    manual 'The data of volumes' "$1"
+    skep support-bundle --output /run/bundle.tar.gz
+    ! tar -xOf /run/bundle.tar.gz | grep -F -e YOUR-SECRET -e YOUR-KEY-ID -f /etc/skep/backup.key || fail "the support bundle has credentials"
+    cat /etc/skep/backup.key
+}
+
+# step_restore SERVER KEY DATA
+step_restore() {
+    manual 'Credentials and key' "$1"
+    echo "$2" >/etc/skep/backup.key
+    manual 'Rebuild a lost machine' "$1"
+    (await 600 "the site" site_answers_by_http) || pods_failed
+    same "the data" "$3" pod_shell deployment/site 'cat /data/note'
+    await 120 "skep status" skep status
+}
+
 step_reset() {
     skep reset
     leftovers >/test/leftovers
