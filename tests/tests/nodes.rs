@@ -177,11 +177,14 @@ fn new_rules_of_a_host_apply_to_pods(cluster: &TestCluster, client: &Server, ser
     nft("add rule inet own pods ip saddr 203.0.113.9 drop")?;
     await_routing(
         true,
-        "only between pods: rule 2 `drop`, chain pods of table inet own may apply to their other packets",
+        "only between pods: rule with handle 2 `drop`, chain pods of table inet own may apply to their other packets",
     )?;
     assert_eq!(ask()?, client.ips[0].to_string());
     nft("add rule inet own pods tcp dport 8080 tcp flags == syn reject")?;
-    await_routing(false, "rule 3 `reject`, chain pods of table inet own may apply to packets of pods")?;
+    await_routing(
+        false,
+        "rule with handle 3 `reject`, chain pods of table inet own may apply to packets of pods",
+    )?;
     let new = client.connect(cluster, target);
     assert!(new.as_ref().is_err_and(|error| error.to_string().contains("refused")), "{new:?}");
     assert_eq!(ask()?, client.ips[0].to_string());

@@ -37,7 +37,8 @@ impl Rules {
 /// The rules for one nftables rule: one for each statement, and for each element of a verdict map.
 fn nftables_rules(rule: &Json) -> Vec<Rule> {
     let made = |conditions: &[Condition], verdict, shown: &str| {
-        let text = format!("rule {} `{shown}`", rule["handle"]);
+        // Not "rule 2", which iptables would take for a position.
+        let text = format!("rule with handle {} `{shown}`", rule["handle"]);
         Rule { conditions: conditions.to_vec(), verdict, text }
     };
     let (mut rules, mut conditions) = (Vec::new(), Vec::new());

@@ -173,7 +173,7 @@ fn nft_verdict_maps_are_evaluated_and_unknown_matches_leave_doubt() {
     };
     let states = |new: &str| json!([{"vmap": {"key": {"ct": {"key": "state"}}, "data": {"set": [["established", {"accept": null}], ["new", {new: null}]]}}}]);
     assert_eq!(with(states("accept")).explain_drop(&outward()), None);
-    assert!(with(states("drop")).explain_drop(&outward()).unwrap().contains("rule 2 `drop`"));
+    assert!(with(states("drop")).explain_drop(&outward()).unwrap().contains("rule with handle 2 `drop`"));
     assert!(with(json!([])).explain_drop(&outward()).unwrap().contains("policy drop"));
     for unknown in [
         json!([{"xt": {"type": "match", "name": "set"}}, {"accept": null}]),
