@@ -37,6 +37,12 @@ async fn objects_arrive_as_they_were_and_keep_their_addresses() {
         "{checked:?}"
     );
 
+    // It would refuse the binding of the new administrator.
+    let rules = json!([{"operations": ["*"], "apiGroups": ["rbac.authorization.k8s.io"], "apiVersions": ["*"], "resources": ["clusterrolebindings"]}]);
+    let webhook = json!({"name": "a.b.c", "rules": rules, "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "clientConfig": {"service": {"namespace": "default", "name": "absent"}}});
+    let webhooks = Collection::of("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");
+    create(&old.admin(), &webhooks, json!({"metadata": {"name": "absent"}, "webhooks": [webhook]})).await;
     let file = dir.path().join("file").display().to_string();
     let written = import(&old, &["--output", &file]).await;
     assert!(written.status.success() && fs::read_dir(dir.path()).unwrap().count() == 2, "{written:?}");
@@ -55,6 +61,10 @@ async fn objects_arrive_as_they_were_and_keep_their_addresses() {
         };
         assert_eq!(read(&new).await, read(&old).await);
     }
+    until("the new cluster is ready", async || {
+        new.admin().send(http::Method::GET, "/readyz", "", Default::default()).await.is_ok()
+    })
+    .await;
     let mut other = service;
     other["metadata"]["name"] = "other".into();
     let refusal = new.admin().create(&services, other, &WriteOptions::default()).await.unwrap_err();

@@ -84,9 +84,10 @@ impl Background {
         tokio::spawn(expiry::run(caches.clone(), term));
         tokio::spawn(self.definitions.maintain(client.clone(), Some(term)));
         tokio::spawn(authz::aggregate_cluster_roles(client.clone()));
-        let endpoints = self.servers.endpoints(client.clone(), term);
+        let exempt = self.server.bootstrap_client(administrator(), term);
+        let endpoints = self.servers.endpoints(exempt.clone(), term);
         loop {
-            let created = match bootstrap::run(&client, &initial).await {
+            let created = match bootstrap::run(&exempt, &initial).await {
                 Ok(()) => endpoints.write().await,
                 failed => failed,
             };

@@ -15,6 +15,7 @@ use skep_client::{
 use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::bodies;
+use skep_registry::hooks::Origin;
 use skep_registry::registry::{
     self, Call, Configuration, Deleted, ListQuery, PatchBody, ReadVersion, Token, Watch, WatchQuery,
     WatchStart,
@@ -31,6 +32,8 @@ struct LocalClient {
     user: UserInfo,
     /// The term of the leader whose actor this is.
     term: Option<Term>,
+    /// Whether admission policies and webhooks do not see its writes.
+    is_exempt: bool,
 }
 
 impl ApiServer {
@@ -45,6 +48,14 @@ impl ApiServer {
         self.extended_client(user, Some(term), |client| client)
     }
 
+    /// The same for the cluster's initial objects, which no admission policy or webhook sees. In a cluster that was imported or restored,
+    /// these could otherwise refuse the binding with which the administrator would remove them.
+    pub(crate) fn bootstrap_client(self: &Arc<Self>, user: UserInfo, term: Term) -> Arc<dyn Client> {
+        let client =
+            LocalClient { server: self.clone(), user: user.clone(), term: Some(term), is_exempt: true };
+        self.extended_client(user, Some(term), |_| Arc::new(client))
+    }
+
     /// Either of them with an extension, whose requests are recorded, too.
     pub(crate) fn extended_client(
         self: &Arc<Self>,
@@ -52,7 +63,12 @@ impl ApiServer {
         term: Option<Term>,
         extend: impl FnOnce(Arc<dyn Client>) -> Arc<dyn Client>,
     ) -> Arc<dyn Client> {
-        let client = extend(Arc::new(LocalClient { server: self.clone(), user: user.clone(), term }));
+        let client = extend(Arc::new(LocalClient {
+            server: self.clone(),
+            user: user.clone(),
+            term,
+            is_exempt: false,
+        }));
         let agent = component(&user.name).to_owned();
         super::audited::client(self, user, &agent, client)
     }
@@ -65,7 +81,8 @@ impl LocalClient {
     }
 
     fn call<'a>(&'a self, permit: &'a Permit<'_>, dry_run: bool) -> Call<'a> {
-        Call { term: self.term, ..permit.call(dry_run, component(&self.user.name)) }
+        let call = permit.call(dry_run, component(&self.user.name));
+        Call { term: self.term, origin: if self.is_exempt { Origin::Server } else { call.origin }, ..call }
     }
 
     fn write_call<'a>(&'a self, permit: &'a Permit<'_>, options: &'a WriteOptions) -> Call<'a> {
