@@ -32,20 +32,8 @@ const VOLUME_FIELDS: [&str; 22] = [
 /// Where workloads have the spec of their pods.
 const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 /// What the new cluster writes before it can run any pod.
-const WRITTEN_AT_START: [&str; 12] = [
-    "*",
-    "*/*",
-    "clusterrolebindings",
-    "clusterroles",
-    "configmaps",
-    "endpoints",
-    "endpointslices",
-    "leases",
-    "nodes",
-    "rolebindings",
-    "roles",
-    "services",
-];
+const WRITTEN_AT_START: [&str; 8] =
+    ["*", "*/*", "configmaps", "endpointslices", "leases", "nodes", "secrets", "services"];
 
 /// Reports the problems of an object of a built-in kind. `name` is how the report calls it.
 pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
@@ -67,7 +55,24 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
             );
         }
     }
+    for pod in POD_SPECS.iter().filter_map(|path| at(object, path)).filter(|_| is_first) {
+        if list(pod, "volumes")
+            .iter()
+            .any(|volume| text(volume, "/hostPath/path").ends_with("/containerd.sock"))
+        {
+            report.problem("The socket of Skep's containerd is /run/skep/containerd.sock. Change these hostPath volumes.", name);
+        }
+        if pod["runtimeClassName"].is_string() {
+            report.change("These pods need a runtime handler, which Skep's containerd must be given in /etc/skep/containerd.d.", name);
+        }
+    }
+    let is_unusual =
+        |port: &Value| port["nodePort"].as_u64().is_some_and(|port| !(30_000..=32_767).contains(&port));
     match kind {
+        "Service" if list(spec, "ports").iter().any(is_unusual) => {
+            let text = "These Services keep node ports outside 30000-32767. For new ones, run `skep init` with --service-node-port-range.";
+            report.change(text, name);
+        }
         "IngressClass" | "GatewayClass" if is_of_cilium(spec) => report.problem(CILIUM, name),
         "Ingress" if spec["ingressClassName"] == "cilium" => report.problem(CILIUM, name),
         "PersistentVolume" if spec["persistentVolumeReclaimPolicy"] == "Recycle" => {

@@ -176,7 +176,8 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
     let mut later = workload(
         "Deployment",
         "a/later",
-        &json!([{"name": "disk", "rbd": {"monitors": ["m"], "image": "i"}}]),
+        &json!([{"name": "disk", "rbd": {"monitors": ["m"], "image": "i"}},
+        {"name": "cri", "hostPath": {"path": "/run/k3s/containerd/containerd.sock"}}]),
     );
     later["spec"]["template"]["spec"]["containers"][0]["future"] = "hunter2".into();
     let webhook = |resource: &str, selector: Value| {
@@ -218,6 +219,7 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
     for expected in [
         "field \"spec.template.spec.containers.future\". It is left out. Deployment a/later",
         "type rbd",
+        "hostPath volumes. Deployment a/later",
         "their pods run. ValidatingWebhookConfiguration services -",
         "things in future.k8s.io/v1alpha1",
         "first. CiliumNetworkPolicy a/closed",

@@ -20,6 +20,9 @@ impl ImportCommand {
     pub(crate) fn run(self) -> Result<()> {
         let report = crate::new_runtime()?.block_on(self.import())?;
         print!("{report}");
+        if self.flags.output.is_some() && report.has_problems() {
+            println!("\nSolve the problems above and import again, unless you can accept them.");
+        }
         match self.flags.output {
             Some(file) => println!(
                 "\nThe snapshot has all Secrets: protect it like a password. Stop the old cluster,\nthen run on the first server:\n\n  \
