@@ -81,10 +81,11 @@ fn host(key: &str) -> Result<String> {
     let name = key.trim_start_matches("https://").trim_start_matches("http://").trim_end_matches('/');
     let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']'));
-    // The key is not repeated, since it may have a login.
+    // It may have a login.
+    let shown = key.rsplit('@').next().unwrap_or_default();
     ensure!(
         is_valid || name == "*",
-        "a key is no host with an optional port, nor \"*\": containerd knows no paths and patterns there"
+        "{shown:?} is no host with an optional port, nor \"*\": containerd knows no paths and patterns there"
     );
     Ok(if name == "*" { OTHERS } else { name }.to_owned())
 }
@@ -147,7 +148,7 @@ impl TlsFiles {
         for file in [&ca, &certificate, &key].into_iter().flatten() {
             ensure!(
                 file.is_absolute() && exists(file),
-                "{} is no absolute path of a file: correct it",
+                "{} does not exist, or is no absolute path: correct it",
                 file.display()
             );
         }
@@ -164,6 +165,8 @@ impl TlsFiles {
 }
 
 fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
+    // An empty second document is no error for k3s.
+    let text = text.trim_end().strip_suffix("\n---").unwrap_or(text);
     let file: File =
         skep_client::text::parse::<Option<File>>(text).map_err(anyhow::Error::msg)?.unwrap_or_default();
     let mut all = Configuration::default();
@@ -252,7 +255,7 @@ mod tests {
         let shown = secrets::redact(&logins.parse::<toml::Table>().unwrap().to_string());
         assert!(!shown.contains(login.trim_end_matches('=')) && !shown.contains("t0ken"), "{shown}");
         assert!(
-            ["", "# nothing\n", "---\nmirrors:\n"]
+            ["", "# nothing\n", "---\nmirrors:\n---\n"]
                 .iter()
                 .all(|text| parsed(text).is_ok_and(|all| all.hosts.files().is_empty()))
         );
