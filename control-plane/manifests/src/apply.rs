@@ -3,12 +3,13 @@
 use crate::documents::Document;
 use crate::folder::{Content, Listing};
 use crate::record::{Address, RECORD, Record};
-use serde_json::Value;
+use serde_json::{Value, json};
 use skep_api::{FieldValidation, Resource, ResourceTable};
 use skep_base::Backoff;
 use skep_client::{Client, Collection, DeleteOptions, Patch, Propagation, Target, WriteOptions};
 use skep_object::budget::cut_owned;
-use skep_object::{GroupVersion, Reason, Status};
+use skep_object::json::{list, text};
+use skep_object::{GroupVersion, Object, Reason, Status};
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -117,7 +118,7 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
             match self.apply(document, &mut places).await {
                 Ok((hash, uid, address)) => {
                     applied.insert(hash, uid.clone());
-                    objects.extend((!document.contains_others()).then_some((uid, address)));
+                    objects.extend((!document.is_never_deleted()).then_some((uid, address)));
                 }
                 Err(why) => problems
                     .push(format!("{}: {} {}: {why}", document.place, document.gvk.kind, document.name)),
@@ -127,8 +128,8 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
         if !self.config.prunes {
             objects.clear();
         } else if before.server == self.config.server {
-            // A file with an error may still have the object, and a folder without files may not be mounted.
-            let is_certain = problems.is_empty() && !content.digest.is_empty();
+            // A file with an error may still have the object.
+            let is_certain = problems.is_empty() && !content.may_be_incomplete;
             for (uid, address) in &before.objects {
                 let is_removed = is_certain && !objects.contains_key(uid);
                 if !(is_removed && self.delete(uid, address, &mut problems).await) {
@@ -152,7 +153,7 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
     async fn apply<'a>(
         &self,
         document: &'a Document,
-        places: &mut HashMap<Address, &'a str>,
+        places: &mut HashMap<Address, &'a Document>,
     ) -> Result<(u64, String, Address), String> {
         let table = (self.table)();
         let row = table.by_kind(&document.gvk).ok_or_else(|| {
@@ -164,8 +165,9 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
         let address = address(row, document);
         let mut identity = address.clone();
         identity[1].clear();
-        if let Some(first) = places.insert(identity, &document.place) {
-            return Err(format!("{first} has this object already: remove one of them"));
+        let first = *places.entry(identity).or_insert(document);
+        if first.json != document.json {
+            return Err(format!("{} has another form of this object: remove one of them", first.place));
         }
         let hash = self.hasher.hash_one(&document.json);
         if let Some(uid) = self.applied.get(&hash) {
@@ -175,8 +177,16 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
         // A misspelt field would be dropped otherwise.
         row.check(&mut tree.clone(), &[], FieldValidation::Strict)
             .map_err(|status| refusal(document, status))?;
-        let written = self.client.patch(&target(&address), &Patch::Apply(tree), &options()).await;
-        Ok((hash, written.map_err(|status| refusal(document, status))?.meta().uid.to_string(), address))
+        let target = target(&address);
+        let written = self.client.patch(&target, &Patch::Apply(tree), &options()).await;
+        let written = written.map_err(|status| refusal(document, status))?;
+        if let Some(patch) = without_former_managers(&written) {
+            self.client
+                .patch(&target, &patch, &WriteOptions::default())
+                .await
+                .map_err(|status| refusal(document, status))?;
+        }
+        Ok((hash, written.meta().uid.to_string(), address))
     }
 
     /// Deletes an object, but no later one with its name. Returns whether it is gone.
@@ -203,6 +213,21 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
         }
         true
     }
+}
+
+/// Ends the ownership of those who have applied the object before: kubectl, and the folder of k3s. A field that they own, too, would stay
+/// when it is removed from the manifest.
+fn without_former_managers(object: &Object) -> Option<Patch> {
+    let is_former = |entry: &&Value| {
+        let manager = text(entry, "manager");
+        matches!(manager, "kubectl" | "kubectl-client-side-apply" | "kubectl-create")
+            || manager.starts_with("deploy@")
+    };
+    let tree = object.value();
+    let (former, others): (Vec<_>, Vec<_>) =
+        list(&tree, "/metadata/managedFields").iter().partition(is_former);
+    let metadata = json!({"resourceVersion": object.revision().to_string(), "managedFields": others});
+    (!former.is_empty()).then(|| Patch::Merge(json!({"metadata": metadata})))
 }
 
 fn options() -> WriteOptions {

@@ -18,10 +18,29 @@ pub(crate) struct Document {
 }
 
 impl Document {
-    /// Whether other objects are within it or of its kind. It is then applied first, and never deleted.
+    /// Whether other objects are within it or of its kind. It is then applied first.
     pub(crate) fn contains_others(&self) -> bool {
         matches!(&*self.gvk.group_kind(), "Namespace" | "CustomResourceDefinition.apiextensions.k8s.io")
     }
+
+    /// Whether its deletion would destroy more than the manifest can bring back.
+    pub(crate) fn is_never_deleted(&self) -> bool {
+        self.contains_others()
+            || matches!(&*self.gvk.group_kind(), "PersistentVolume" | "PersistentVolumeClaim")
+    }
+}
+
+/// The documents of a file with JSON values, one after the other; none for other files.
+fn split_json(file: &str) -> Option<Vec<(usize, String)>> {
+    let (mut all, mut line, mut start) = (Vec::new(), 1, 0);
+    let mut values = serde_json::Deserializer::from_str(file).into_iter::<serde::de::IgnoredAny>();
+    while values.next().transpose().ok()?.is_some() {
+        let text = &file[std::mem::replace(&mut start, values.byte_offset())..start];
+        let value = text.trim_start();
+        all.push((line + text[..text.len() - value.len()].matches('\n').count(), value.to_owned()));
+        line += text.matches('\n').count();
+    }
+    Some(all)
 }
 
 /// Whether a line begins or ends a document.
@@ -69,15 +88,20 @@ fn tree(line: usize, document: &str) -> Result<Value, String> {
 /// The objects in a file with this name, and what is wrong in it. Reading ends after `most` of both.
 pub(crate) fn read(name: &str, file: &str, most: usize) -> Vec<Result<Document, String>> {
     let (mut all, mut errors) = (Vec::new(), 0);
-    for (line, document) in split(file) {
+    for (line, document) in split_json(file).unwrap_or_else(|| split(file)) {
         let place = format!("{name} line {line}");
         match tree(line, &document) {
             Ok(Value::Null) => {}
             Ok(mut list) if text(&list, "kind").ends_with("List") && list["items"].is_array() => {
                 let items = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
-                all.extend(
-                    (1..).zip(items).map(|(number, item)| object(format!("{place}, item {number}"), item)),
-                );
+                for (number, mut item) in (1..).zip(items) {
+                    // In a list of one kind, the API leaves them out.
+                    if let Some(fields) = item.as_object_mut() {
+                        fields.entry("apiVersion").or_insert(list["apiVersion"].clone());
+                        fields.entry("kind").or_insert(text(&list, "kind").trim_end_matches("List").into());
+                    }
+                    all.push(object(format!("{place}, item {number}"), item));
+                }
             }
             Ok(tree) => all.push(object(place, tree)),
             Err(error) => {
@@ -143,6 +167,8 @@ mod tests {
         assert_eq!(places(&file), expected);
         assert_eq!(places(&file.replace('\n', "\r\n")), expected);
         assert!(places("").is_empty());
+        let of_api = r#"{"apiVersion": "v1", "kind": "SecretList", "items": [{"metadata": {"name": "\ud83d\ude00"}}]}"#;
+        assert_eq!(places(&format!("\n{json}{of_api}")), ["f line 2 c", "f line 4, item 1 \u{1f600}"]);
     }
 
     #[test]

@@ -35,6 +35,9 @@ pub(crate) struct Content {
     pub(crate) documents: Vec<Document>,
     pub(crate) problems: Vec<String>,
     pub(crate) digest: String,
+    /// Whether the files may lack objects that are still wanted: there is none, as if their disk is not mounted, or one is empty, as
+    /// after a command that has failed.
+    pub(crate) may_be_incomplete: bool,
 }
 
 /// Editors and package managers give their copies other extensions, or hide them.
@@ -69,6 +72,8 @@ impl Listing {
                         known.push((found.dev(), found.ino()));
                         folders.push(path);
                     }
+                    // As for k3s.
+                    Ok(_) if path.with_added_extension("skip").exists() => {}
                     Ok(found) if found.is_file() && is_manifest(&path) => {
                         let version = (found.ino(), found.ctime(), found.ctime_nsec());
                         listing.files.push(File { path, size: found.len(), version });
@@ -132,7 +137,8 @@ impl Listing {
         let mut documents: Vec<Document> =
             all.into_iter().filter_map(|read| read.map_err(|error| problems.push(error)).ok()).collect();
         documents.sort_by_key(|document| !document.contains_others());
-        Content { documents, problems, digest }
+        let may_be_incomplete = self.files.iter().map(|file| file.size).min().unwrap_or(0) == 0;
+        Content { documents, problems, digest, may_be_incomplete }
     }
 }
 
@@ -161,6 +167,8 @@ mod tests {
             "a.yaml.dpkg-old",
             ".git/a.json",
             "README",
+            "off.yaml",
+            "off.yaml.skip",
         ] {
             write(copy, b"\xff[");
         }

@@ -35,10 +35,13 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     server.start().await;
     says(&server, &["6 applied", "\"problems\":[]"]).await;
     let secret = "{apiVersion: v1, kind: Secret, metadata: {name: s}, stringData: {a: [hunter2]}}";
-    write("b.yaml", &[map("kept"), map("removed"), map("kept"), secret.to_owned()].join("---\n"));
+    write(
+        "b.yaml",
+        &[map("kept"), map("removed"), map("kept, labels: {a: b}"), secret.to_owned()].join("---\n"),
+    );
     let said = says(
         &server,
-        &["b.yaml line 5: ConfigMap kept", "line 1 has this object already", "b.yaml line 7: Secret s"],
+        &["b.yaml line 5: ConfigMap kept", "line 1 has another form", "b.yaml line 7: Secret s"],
     )
     .await;
     assert!(
@@ -61,6 +64,22 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     assert!(!has(&server, "removed").await && has(&server, "unasked").await);
     let things = Collection::of("example.com", "v1", "things").within("shop");
     assert!(server.admin().list(&things, &Default::default()).await.unwrap().items.is_empty());
+
+    // An object that kubectl has made follows its manifest, also in what is removed from that.
+    let by_kubectl = WriteOptions {
+        field_manager: Some("kubectl-client-side-apply".to_owned()),
+        ..WriteOptions::default()
+    };
+    let older = json!({"metadata": {"name": "older", "labels": {"a": "b"}}, "data": {"a": "b"}});
+    server.admin().create(&maps("default"), older, &by_kubectl).await.unwrap();
+    let older =
+        |labels: &str| map(&format!("older, labels: {{{labels}}}")).replace("kind", "data: {a: b}, kind");
+    write("c.yaml", &[older("a: b"), map("kept")].join("---\n"));
+    says(&server, &["2 applied", "manifests\",\"problems\":[]"]).await;
+    write("c.yaml", &older(""));
+    let labels =
+        async || server.admin().get(&maps("default").object("older")).await.unwrap().meta().labels.len();
+    until("the label is removed", async || labels().await == 0).await;
 
     fs::remove_dir_all(&folder).unwrap();
     says(&server, &["\"manifests\":null"]).await;

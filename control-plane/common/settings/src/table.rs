@@ -257,7 +257,7 @@ pub const KEYS: &[Key] = &[
     ),
     server("manifests-prune", SWITCH)
         .default("false")
-        .help("Delete objects that are removed from manifests-dir, except namespaces and CustomResourceDefinitions"),
+        .help("Delete objects that are removed from manifests-dir, except namespaces, CustomResourceDefinitions, claims and volumes"),
     server("audit-policy-file", Kind::File).help(
         "Audit policy: which requests are recorded, and in how much detail; reloaded when it changes. \
          Without it, no request is recorded",
