@@ -106,19 +106,11 @@ impl Certificates {
         for kind in [Kind::Client, Kind::Serving, Kind::Dns] {
             let (this, requests, nodes, tls) = (self.clone(), requests.clone(), nodes.clone(), tls.clone());
             tasks::spawn(async move {
-                let names = || {
-                    nodes.get("", &this.node).map(|node| Names::of_node(&node.value())).unwrap_or_default()
-                };
-                let mut changes = nodes.subscribe();
-                while names().is_empty() {
-                    if changes.recv().await.is_none() {
-                        return;
-                    }
-                }
-                drop(changes);
+                other_names(&nodes, &this.node, &Names::default()).await;
                 let (mut failures, mut jumps) = (0, this.clocks.jumps());
                 loop {
-                    let pause = match this.renew_if_due(kind, names(), &*requests).await {
+                    let known = names_of(&nodes, &this.node);
+                    let pause = match this.renew_if_due(kind, known.clone(), &*requests).await {
                         Ok(renewed) => {
                             failures = 0;
                             if renewed && kind == Kind::Serving {
@@ -133,7 +125,11 @@ impl Certificates {
                             pause
                         }
                     };
-                    let _ = tokio::time::timeout(pause, jumps.changed()).await;
+                    tokio::select! {
+                        _ = tokio::time::timeout(pause, jumps.changed()) => {}
+                        // The API server cannot connect to a new address of the node until the certificate has it.
+                        () = other_names(&nodes, &this.node, &known), if kind == Kind::Serving => {}
+                    }
                 }
             });
         }
@@ -261,6 +257,21 @@ impl Certificates {
                 .sample(&[], metrics.errors);
         }
         out.into_text()
+    }
+}
+
+/// The names and addresses that the Node object has now.
+fn names_of(nodes: &Informer, node: &str) -> Names {
+    nodes.get("", node).map(|node| Names::of_node(&node.value())).unwrap_or_default()
+}
+
+/// Waits until the Node object has other names or addresses than `known`.
+async fn other_names(nodes: &Informer, node: &str, known: &Names) {
+    let mut changes = nodes.subscribe();
+    while names_of(nodes, node) == *known {
+        if changes.recv().await.is_none() {
+            std::future::pending::<()>().await;
+        }
     }
 }
 

@@ -49,10 +49,6 @@ impl Names {
         names
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.dns.is_empty() && self.ips.is_empty()
-    }
-
     /// A name or address in `other` that is missing here.
     fn lacks(&self, other: &Self) -> Option<String> {
         let ip = other.ips.difference(&self.ips).next().map(ToString::to_string);
@@ -249,7 +245,7 @@ mod tests {
         assert_eq!(verdict(node("10.0.0.1")), Decision::Keep);
         let Decision::Renew(why) = verdict(node("10.0.0.2")) else { panic!("kept") };
         assert!(why.contains("10.0.0.2"), "{why}");
-        assert!(Names::of_node(&json!({})).is_empty());
+        assert_eq!(Names::of_node(&json!({})), Names::default());
     }
 
     #[test]
