@@ -130,8 +130,10 @@ fn names_are_resolved_also_while_agent_and_server_do_not_run() -> Result<()> {
     // Without the server, a new DNS server starts with the names on disk, which are written some seconds after a change.
     let node = cluster.config.nodes.first().context("the cluster has a node")?;
     let written = cluster.config.dns_data(node).join("names.json");
+    // The file also has endpoints that are not ready yet.
+    let ready = format!(r#"{{"address":"{one}","hostname":"one","ready":true}}"#);
     cluster.wait("the names to be on disk", || {
-        std::fs::read_to_string(&written).is_ok_and(|names| names.contains(&one) && names.contains(&web))
+        std::fs::read_to_string(&written).is_ok_and(|names| names.contains(&ready) && names.contains(&web))
     })?;
     cluster.kill("skep-server")?;
     cluster.kill("skep-dns")?;
