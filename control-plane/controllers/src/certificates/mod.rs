@@ -112,12 +112,13 @@ impl Worker {
                     request = key.name,
                     node,
                     why,
-                    "not approving the certificate request of a node; it is checked again when the Node changes, and \
+                    "not approving the certificate request of a node; it is checked again later, and \
                      `kubectl certificate approve` approves it by hand"
                 ),
                 Err(_) => {}
             }
-            return Ok(None);
+            // An address also becomes free when another Node or a server gives it up.
+            return Ok(Some(plan::recheck_after(&tree, Timestamp::now())));
         }
         for review in plan::reviews(&tree, &csr) {
             if self.allowed(&tree, &review).await? {

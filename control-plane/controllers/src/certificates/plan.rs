@@ -98,6 +98,14 @@ pub(super) fn is_expired(tree: &Value, now: Timestamp) -> bool {
         || (approved && expired)
 }
 
+/// When a request that was not approved is checked again: after a quarter of its age, so that old requests cost little.
+pub(super) fn recheck_after(tree: &Value, now: Timestamp) -> std::time::Duration {
+    let created =
+        tree["metadata"]["creationTimestamp"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
+    let age = created.map_or(0, |created| now.as_second() - created.as_second());
+    std::time::Duration::from_secs((age / 4).clamp(2, 600).unsigned_abs())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
