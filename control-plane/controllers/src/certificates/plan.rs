@@ -172,4 +172,11 @@ mod tests {
         assert!(has(&tree, "Approved") && has(&tree, "Failed"));
         assert_eq!(approved(&tree), None);
     }
+
+    #[test]
+    fn refused_requests_are_checked_less_often_with_age() {
+        let tree = serde_json::json!({"metadata": {"creationTimestamp": "1970-01-02T00:00:00Z"}});
+        let after = |age: i64| recheck_after(&tree, Timestamp::from_second(86_400 + age).unwrap()).as_secs();
+        assert_eq!([-3600, 0, 60, 86_400].map(after), [2, 2, 15, 600]);
+    }
 }
