@@ -79,11 +79,7 @@ pub(super) fn put_certificate(tree: &mut Value, pem: &str) {
 
 /// Whether a request is due for deletion.
 pub(super) fn is_expired(tree: &Value, now: Timestamp) -> bool {
-    let older = |at: &Value, than: SignedDuration| {
-        at.as_str()
-            .and_then(|at| at.parse::<Timestamp>().ok())
-            .is_some_and(|at| now.duration_since(at) > than)
-    };
+    let older = |at: &Value, than: SignedDuration| age(at, now).is_some_and(|age| age > than);
     let since = |kind: &str, than: SignedDuration| {
         conditions(tree).iter().any(|c| c["type"] == kind && older(&c["lastUpdateTime"], than))
     };
@@ -100,10 +96,13 @@ pub(super) fn is_expired(tree: &Value, now: Timestamp) -> bool {
 
 /// When a request that was not approved is checked again: after a quarter of its age, so that old requests cost little.
 pub(super) fn recheck_after(tree: &Value, now: Timestamp) -> std::time::Duration {
-    let created =
-        tree["metadata"]["creationTimestamp"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
-    let age = created.map_or(0, |created| now.as_second() - created.as_second());
-    std::time::Duration::from_secs((age / 4).clamp(2, 600).unsigned_abs())
+    let seconds = age(&tree["metadata"]["creationTimestamp"], now).unwrap_or_default().as_secs();
+    std::time::Duration::from_secs((seconds / 4).clamp(2, 600).unsigned_abs())
+}
+
+/// The time since a timestamp of an object.
+fn age(at: &Value, now: Timestamp) -> Option<SignedDuration> {
+    Some(now.duration_since(at.as_str()?.parse().ok()?))
 }
 
 #[cfg(test)]
