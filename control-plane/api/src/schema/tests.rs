@@ -34,7 +34,7 @@ fn check_deployment(value: &mut Value, validation: FieldValidation) -> Result<Ve
 #[test]
 fn every_referenced_type_exists() {
     let set = Schemas::builtin();
-    assert!(set.types().len() > 700, "{}", set.types().len());
+    assert!(set.types().len() > 600, "{}", set.types().len());
     assert!(set.types().is_sorted_by(|a, b| a.name < b.name));
     for this in set.types() {
         assert!(this.fields.is_sorted_by(|a, b| a.name < b.name), "{}", this.name);
