@@ -27,6 +27,14 @@ pub(crate) struct Fact {
     pub(crate) default: Option<String>,
     /// The values that the published schema lists, separated by commas.
     pub(crate) values: Option<String>,
+    /// The Rust expression for its `Availability`, unless it is always served.
+    pub(crate) availability: Option<String>,
+}
+
+impl Fact {
+    pub(crate) fn availability(&self) -> &str {
+        self.availability.as_deref().unwrap_or("Availability::Always")
+    }
 }
 
 pub(crate) struct Facts(pub(crate) BTreeMap<String, Fact>);
@@ -34,10 +42,10 @@ pub(crate) struct Facts(pub(crate) BTreeMap<String, Fact>);
 impl Facts {
     pub(crate) fn read(dir: &Path) -> Result<Self, Box<dyn Error>> {
         let mut rows: BTreeMap<String, Fact> = BTreeMap::new();
-        let texts = ["fields.txt", "go.txt"].map(|name| std::fs::read_to_string(dir.join(name)));
-        let [fields, go] = texts;
-        let (fields, go) = (fields?, go?);
-        for row in lines(&fields).chain(lines(&go)) {
+        let texts =
+            ["fields.txt", "go.txt", "additions.txt"].map(|name| std::fs::read_to_string(dir.join(name)));
+        let texts = texts.into_iter().collect::<Result<Vec<_>, _>>()?;
+        for row in texts.iter().flat_map(|text| lines(text)) {
             let mut words = row.split(' ');
             let name = words.next().unwrap_or_default();
             let fact = rows.entry(name.to_owned()).or_default();
@@ -70,6 +78,8 @@ impl Facts {
         };
         read("defaults.txt", |fact, text| fact.default = Some(text))?;
         read("enums.txt", |fact, text| fact.values = Some(text))?;
+        read("since.txt", |fact, minor| fact.availability = Some(format!("Availability::Since({minor})")))?;
+        read("off.txt", |fact, _gate| fact.availability = Some("Availability::Off".to_owned()))?;
         Ok(Facts(rows))
     }
 }

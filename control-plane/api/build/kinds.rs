@@ -1,4 +1,4 @@
-//! The kinds whose schemas are included: all that k8s-openapi has for Kubernetes 1.36, the resource metrics, and this project's own.
+//! The kinds whose schemas are included: the stable ones of k8s-openapi, the resource metrics, and this project's own.
 
 use k8s_openapi::schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
@@ -20,48 +20,35 @@ pub(crate) fn definitions() -> serde_json::Result<Map<String, Value>> {
     let mut lists = Vec::new();
     kinds! { generator, lists;
         k8s_openapi::api::admissionregistration::v1: [MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding, ValidatingWebhookConfiguration] [];
-        k8s_openapi::api::admissionregistration::v1alpha1: [MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding] [];
-        k8s_openapi::api::admissionregistration::v1beta1: [MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding] [];
-        k8s_openapi::api::apiserverinternal::v1alpha1: [StorageVersion] [];
         k8s_openapi::api::apps::v1: [ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet] [];
         k8s_openapi::api::authentication::v1: [] [SelfSubjectReview, TokenRequest, TokenReview];
         k8s_openapi::api::authorization::v1: [] [LocalSubjectAccessReview, SelfSubjectAccessReview, SelfSubjectRulesReview, SubjectAccessReview];
         k8s_openapi::api::autoscaling::v1: [HorizontalPodAutoscaler] [Scale];
         k8s_openapi::api::autoscaling::v2: [HorizontalPodAutoscaler] [];
         k8s_openapi::api::batch::v1: [CronJob, Job] [];
-        k8s_openapi::api::certificates::v1: [CertificateSigningRequest] [];
-        k8s_openapi::api::certificates::v1alpha1: [ClusterTrustBundle] [];
-        k8s_openapi::api::certificates::v1beta1: [ClusterTrustBundle, PodCertificateRequest] [];
+        k8s_openapi::api::certificates::v1: [CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest] [];
         k8s_openapi::api::coordination::v1: [Lease] [];
-        k8s_openapi::api::coordination::v1alpha2: [LeaseCandidate] [];
-        k8s_openapi::api::coordination::v1beta1: [LeaseCandidate] [];
         k8s_openapi::api::core::v1: [ComponentStatus, ConfigMap, Endpoints, Event, LimitRange, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, PodTemplate, ReplicationController, ResourceQuota, Secret, Service, ServiceAccount] [Binding];
         k8s_openapi::api::discovery::v1: [EndpointSlice] [];
         k8s_openapi::api::events::v1: [Event] [];
         k8s_openapi::api::flowcontrol::v1: [FlowSchema, PriorityLevelConfiguration] [];
         k8s_openapi::api::networking::v1: [IPAddress, Ingress, IngressClass, NetworkPolicy, ServiceCIDR] [];
-        k8s_openapi::api::networking::v1beta1: [IPAddress, ServiceCIDR] [];
         k8s_openapi::api::node::v1: [RuntimeClass] [];
         k8s_openapi::api::policy::v1: [PodDisruptionBudget] [Eviction];
         k8s_openapi::api::rbac::v1: [ClusterRole, ClusterRoleBinding, Role, RoleBinding] [];
-        k8s_openapi::api::resource::v1: [DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice] [];
-        k8s_openapi::api::resource::v1alpha3: [DeviceTaintRule, ResourcePoolStatusRequest] [];
-        k8s_openapi::api::resource::v1beta1: [DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice] [];
-        k8s_openapi::api::resource::v1beta2: [DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice] [];
+        k8s_openapi::api::resource::v1: [DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice] [];
         k8s_openapi::api::scheduling::v1: [PriorityClass] [];
-        k8s_openapi::api::scheduling::v1alpha2: [PodGroup, Workload] [];
         k8s_openapi::api::storage::v1: [CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment, VolumeAttributesClass] [];
-        k8s_openapi::api::storage::v1beta1: [VolumeAttributesClass] [];
-        k8s_openapi::api::storagemigration::v1beta1: [StorageVersionMigration] [];
+        k8s_openapi::api::storagemigration::v1: [StorageVersionMigration] [];
         k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1: [CustomResourceDefinition] [];
         k8s_openapi::apimachinery::pkg::apis::meta::v1: [] [DeleteOptions, Patch, Status, APIGroup, APIGroupList, APIResourceList, APIVersions];
         k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1: [APIService] [];
     }
     let mut definitions = generator.take_definitions(false);
-    for kind in ["NodeMetrics", "PodMetrics"] {
-        lists.push(format!("{METRICS}.{kind}"));
+    for package in ["v1", "v1beta1"].map(|version| format!("{METRICS}.{version}")) {
+        lists.extend(["NodeMetrics", "PodMetrics"].map(|kind| format!("{package}.{kind}")));
+        definitions.extend(resource_metrics(&package));
     }
-    definitions.extend(resource_metrics());
     lists.push(format!("{NETWORK}.PodPeer"));
     definitions.extend(pod_peers());
     for (kind, schema) in CHART_KINDS {
@@ -75,14 +62,14 @@ pub(crate) fn definitions() -> serde_json::Result<Map<String, Value>> {
     Ok(definitions)
 }
 
-/// Package of the resource metrics, which k8s-openapi does not have.
-const METRICS: &str = "io.k8s.metrics.pkg.apis.metrics.v1beta1";
+/// Package of the resource metrics without its version, which k8s-openapi does not have.
+const METRICS: &str = "io.k8s.metrics.pkg.apis.metrics";
 
 fn text(description: &str) -> Value {
     json!({"type": "string", "description": description})
 }
 
-fn resource_metrics() -> [(String, Value); 3] {
+fn resource_metrics(package: &str) -> [(String, Value); 3] {
     let refer = |name: &str, description: &str| {
         let name = format!("#/$defs/io.k8s.apimachinery.pkg.{name}");
         json!({"$ref": name, "description": description})
@@ -105,16 +92,16 @@ fn resource_metrics() -> [(String, Value); 3] {
     };
     let containers = json!({
         "type": "array", "description": "Usage of each container, measured over the same time.",
-        "items": {"$ref": format!("#/$defs/{METRICS}.ContainerMetrics")},
+        "items": {"$ref": format!("#/$defs/{package}.ContainerMetrics")},
     });
     let container = json!({
         "type": "object", "description": "Resource usage of a container.", "required": ["name", "usage"],
         "properties": {"name": text("Name of the container in its pod."), "usage": usage},
     });
     [
-        (format!("{METRICS}.ContainerMetrics"), container),
-        (format!("{METRICS}.NodeMetrics"), kind("Resource usage of a node.", "usage", &usage)),
-        (format!("{METRICS}.PodMetrics"), kind("Resource usage of a pod.", "containers", &containers)),
+        (format!("{package}.ContainerMetrics"), container),
+        (format!("{package}.NodeMetrics"), kind("Resource usage of a node.", "usage", &usage)),
+        (format!("{package}.PodMetrics"), kind("Resource usage of a pod.", "containers", &containers)),
     ]
 }
 

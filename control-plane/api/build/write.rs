@@ -63,10 +63,10 @@ pub(crate) fn write(definitions: &Map<String, Value>, facts: &Facts) -> Result<W
     }
     code.push_str("];\n");
     for row in facts.0.keys().filter(|row| !used.contains(*row)) {
-        // Unused facts are allowed for types that k8s-openapi leaves out (lists, removed versions), but a misspelt default would be
-        // lost without notice.
-        if facts.0[row].default.is_some() {
-            return Err(format!("facts/defaults.txt: there is no field {row}").into());
+        // Unused facts are allowed for types that k8s-openapi leaves out (options, reviews), but a misspelt row of the
+        // files that are not generated would be lost without notice.
+        if facts.0[row].default.is_some() || facts.0[row].availability.is_some() {
+            return Err(format!("facts: there is no type or field {row}").into());
         }
     }
     Ok(Written { code, docs: writer.docs })
@@ -101,7 +101,12 @@ impl<'a> Writer<'a> {
         };
         let doc = self.doc(definition);
         let atomic = fact.map.as_deref() == Some("atomic");
-        writeln!(types, "    ty({name:?}, {doc}, {shape}, {atomic}, {:?}, &F{at}),", fact.unions)?;
+        writeln!(
+            types,
+            "    ty({name:?}, {doc}, {shape}, {atomic}, {:?}, &F{at}, {}),",
+            fact.unions,
+            fact.availability()
+        )?;
         let required: BTreeSet<&str> = definition
             .get("required")
             .and_then(Value::as_array)
@@ -123,14 +128,15 @@ impl<'a> Writer<'a> {
             let replace = fact.patch.iter().any(|p| p == "replace");
             writeln!(
                 code,
-                "        fd({field:?}, {doc}, {node}, {required}, {}, {default:?}, {zero:?}, ({:?}, {:?}), ({merge}, {:?}, {retain}, {replace}), {:?}, {:?}, {}),",
+                "        fd({field:?}, {doc}, {node}, {required}, {}, {default:?}, {zero:?}, ({:?}, {:?}), ({merge}, {:?}, {retain}, {replace}), {:?}, {:?}, {}, {}),",
                 fact.value,
                 fact.published_default.as_ref().or(zero.as_ref()),
                 fact.values,
                 fact.merge_key,
                 fact.go,
                 fact.inline,
-                schema.get("$ref").is_some() && fact.map.as_deref() == Some("granular")
+                schema.get("$ref").is_some() && fact.map.as_deref() == Some("granular"),
+                fact.availability()
             )?;
             used.insert(row);
         }

@@ -8,7 +8,7 @@ impl ApiServer {
     pub fn report_process(&self) {
         let caches = self.registry.caches.clone();
         self.metrics.include(move |out| {
-            skep_metrics::process(out, crate::endpoints::GIT_VERSION);
+            skep_metrics::process(out, skep_object::version::SERVER);
             skep_client::metrics::expose(out);
             crate::aggregation::availability::expose(&caches, out);
             let resources: BTreeSet<_> = caches.table().rows().map(|row| row.stored_in()).collect();

@@ -1,7 +1,7 @@
 //! Compiles the schema of a custom resource to the types that server-side apply uses.
 
 use super::structural::{Additional, Kind, List, MapType, Structural};
-use crate::schema::{Doc, Field, ListType, Merge, Node, Schemas, Type};
+use crate::schema::{Availability, Doc, Field, ListType, Merge, Node, Schemas, Type};
 use serde_json::Value;
 use skep_object::budget::{MAX_PATH, cut};
 use skep_object::group::Str;
@@ -101,6 +101,7 @@ impl Builder {
             atomic: schema.map == Some(MapType::Atomic),
             open,
             unions: None,
+            availability: Availability::Always,
         });
         let mut fields: BTreeMap<Str, Field> = BTreeMap::new();
         for (field, inner) in &schema.properties {
@@ -180,5 +181,6 @@ fn plain(name: &str, node: Node, default: Option<String>) -> Field {
         go: None,
         inline: None,
         granular: false,
+        availability: Availability::Always,
     }
 }

@@ -104,7 +104,7 @@ pub fn v2<R: Borrow<Resource>>(rows: &[R], schemas: &Schemas) -> Bytes {
 }
 
 fn info() -> Value {
-    json!({"title": "Kubernetes", "version": "v1.36.0"})
+    json!({"title": "Kubernetes", "version": skep_object::version::KUBELET})
 }
 
 fn security() -> Value {

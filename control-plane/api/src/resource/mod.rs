@@ -6,7 +6,7 @@ pub mod update;
 use crate::expressions::Expression;
 use crate::patch::PatchType;
 use crate::scale::Scale;
-use crate::schema::{self, Checked, FieldValidation, Quoted, Schema, Schemas};
+use crate::schema::{self, Availability, Checked, FieldValidation, Quoted, Schema, Schemas};
 use crate::table::Column;
 use serde_json::{Map, Value};
 use skep_object::group::Str;
@@ -417,6 +417,12 @@ impl Resource {
                 .ok_or_else(|| Status::internal(format!("no schema is named {name}"))),
             SchemaRef::Own(schema) => schema.root(),
         }
+    }
+
+    /// When the kind is served. That is a row of `facts/since.txt`.
+    pub fn availability(&self) -> Availability {
+        let built_in = self.built_in_schema().and_then(|name| Schemas::builtin().get(name)?.structure());
+        built_in.map_or(Availability::Always, |of| of.availability)
     }
 
     /// The schema of a custom kind.

@@ -1,7 +1,7 @@
 //! Defaulting: sets the static default values of fields.
 
-use super::scalar;
 use super::set::{Field, Node, Schema};
+use super::{Availability, scalar};
 use serde_json::{Map, Value};
 use skep_object::budget::{OBJECT_VALUES, Room, values};
 
@@ -20,6 +20,7 @@ pub fn apply_defaults(schema: Schema<'_>, value: &mut Value) {
 pub fn apply_defaults_of(schema: Schema<'_>, value: &mut Value, name: &str) {
     if schema.set().normalizer().is_none()
         && let Some((found, inner)) = schema.field(name)
+        && found.availability != Availability::Off
         && let Some(map) = value.as_object_mut()
     {
         let room = &mut Room::new();

@@ -4,6 +4,7 @@
 //! ([`ListType`], [`Merge`]). The set of the built-in kinds is generated at build time; each CustomResourceDefinition has its own.
 //! Patches, server-side apply and OpenAPI use the same table.
 
+mod availability;
 mod builtin;
 pub mod check;
 pub mod empty;
@@ -16,6 +17,7 @@ mod set;
 #[cfg(test)]
 mod tests;
 
+pub use availability::{Availability, drop_unavailable};
 pub use check::{Checked, FieldValidation, Quoted, check, check_patched, inspect};
 pub use defaults::{apply_defaults, apply_defaults_of, forget_empty_lists};
 pub use scalar::json_name;

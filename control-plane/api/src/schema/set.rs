@@ -1,5 +1,6 @@
 //! The table of types that decoding, validation, defaulting, patches, server-side apply and OpenAPI documents use.
 
+use super::Availability;
 use serde_json::Value;
 use skep_object::group::Str;
 use std::borrow::Cow;
@@ -45,6 +46,8 @@ pub struct Type {
     pub open: bool,
     /// `x-kubernetes-unions` as JSON text.
     pub unions: Option<Str>,
+    /// When the kind of this type is served.
+    pub availability: Availability,
 }
 
 /// A field of a structure.
@@ -76,6 +79,8 @@ pub struct Field {
     pub inline: Option<Str>,
     /// Whether the structure's fields have separate owners in server-side apply although its type is atomic.
     pub granular: bool,
+    /// When writes keep it.
+    pub availability: Availability,
 }
 
 /// How strategic merge patch treats a field (`x-kubernetes-patch-strategy`, `-merge-key`).

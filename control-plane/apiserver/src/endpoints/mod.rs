@@ -22,11 +22,10 @@ use skep_object::{GroupVersion, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::Body;
 use skep_registry::request::param;
+use skep_object::version;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Version of the Kubernetes API that is served.
-pub const GIT_VERSION: &str = concat!("v1.36.0+skep-", env!("CARGO_PKG_VERSION"));
 const JSON: &str = "application/json";
 
 /// A named health check; returns the error, or none if healthy.
@@ -284,8 +283,9 @@ fn wants_aggregated(headers: &HeaderMap) -> Option<(Media, &'static str)> {
 /// `/version`.
 pub fn version() -> Value {
     json!({
-        "major": "1", "minor": "36", "emulationMajor": "1", "emulationMinor": "36", "minCompatibilityMajor": "1",
-        "minCompatibilityMinor": "36", "gitVersion": GIT_VERSION, "gitCommit": "", "gitTreeState": "clean",
+        "major": "1", "minor": version::MINOR, "emulationMajor": "1", "emulationMinor": version::MINOR,
+        "minCompatibilityMajor": "1", "minCompatibilityMinor": version::MINOR,
+        "gitVersion": version::SERVER, "gitCommit": "", "gitTreeState": "clean",
         "buildDate": "", "goVersion": "", "compiler": "rustc",
         "platform": format!("{}/{}", std::env::consts::OS, architecture()),
     })

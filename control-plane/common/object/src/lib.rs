@@ -36,6 +36,7 @@ pub mod taint;
 pub mod time;
 pub mod token_secret;
 pub mod validation;
+pub mod version;
 pub mod volume;
 pub mod well_known;
 pub mod yaml;

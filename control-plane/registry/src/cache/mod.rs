@@ -33,6 +33,7 @@ use skep_api::{Resource, ResourceTable};
 use skep_object::{GroupResource, Object, ObjectError, Status};
 use skep_store::{KeyValue, ProgressHandle, Store, StoreError};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -59,6 +60,8 @@ pub struct Caches {
     /// Revision of the last definition of a custom resource that the table includes. The largest one while nothing follows the
     /// definitions, so that no request waits for that.
     defined: watch::Sender<u64>,
+    /// See [`Caches::common_minor`].
+    common_minor: AtomicU8,
 }
 
 /// `/registry/GROUP/PLURAL/`, with `core` for the core group.
@@ -89,6 +92,7 @@ impl Caches {
             reached: watch::channel(0).0,
             progress: Mutex::default(),
             defined: watch::channel(u64::MAX).0,
+            common_minor: AtomicU8::new(u8::MAX),
         });
         let watcher = this.load(feed::Past::Refilled)?;
         tokio::spawn(feed::follow(Arc::downgrade(&this), watcher, this.store.history_bytes()));
@@ -103,6 +107,17 @@ impl Caches {
     /// The current resource table.
     pub fn table(&self) -> ResourceTable {
         self.live.read().table.clone()
+    }
+
+    /// The minor version of Kubernetes that all servers of the cluster implement; writes drop the fields of later ones. It is the largest
+    /// number until one is set.
+    pub fn common_minor(&self) -> u8 {
+        self.common_minor.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`common_minor`](Self::common_minor).
+    pub fn set_common_minor(&self, minor: u8) {
+        self.common_minor.store(minor, Ordering::Relaxed);
     }
 
     /// A row of the current resource table.

@@ -8,7 +8,7 @@ use super::{Call, Registry, large, meta, size};
 use crate::hooks::{Operation, TxnExtras, WriteRequest};
 use serde_json::Value;
 use skep_api::resource::update::update_errors;
-use skep_api::schema::{FieldValidation, apply_defaults_of, forget_empty_lists};
+use skep_api::schema::{FieldValidation, apply_defaults_of, drop_unavailable, forget_empty_lists};
 use skep_api::{Context, apply};
 use skep_kinds::changed_prefix;
 use skep_object::decode::{MAX_LEVELS, levels};
@@ -177,8 +177,14 @@ impl<'a> Write<'a> {
 
     /// Sets fields that clients do not control, and derived ones.
     fn prepare(&mut self) {
-        let (strategy, new) = (&self.call.row.strategy, &mut self.new);
-        match (self.old.map(|old| old.tree), self.call.subresource) {
+        let (row, new, old) = (self.call.row, &mut self.new, self.old.map(|old| old.tree));
+        if row.custom.is_none()
+            && let Ok(schema) = row.schema()
+        {
+            drop_unavailable(schema, new, old, self.registry.caches().common_minor());
+        }
+        let strategy = &row.strategy;
+        match (old, self.call.subresource) {
             (None, _) => {
                 strategy.prepare_create(new, &Context { now: self.now, user: &self.call.user.name });
             }

@@ -273,9 +273,13 @@ async fn computed(
 ) -> Result<Vec<Arc<Object>>, Status> {
     let paths: Vec<&str> = row.selectable_fields.iter().map(|path| &**path).collect();
     let mut found = Vec::new();
-    for (at, tree) in source.objects(query).await?.into_iter().enumerate() {
+    for (at, mut tree) in source.objects(query).await?.into_iter().enumerate() {
         if at % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
             tokio::task::yield_now().await;
+        }
+        // One source serves all versions of a resource.
+        if let Some(tree) = tree.as_object_mut() {
+            tree.insert("apiVersion".into(), row.gvk.api_version().into());
         }
         let object = Object::from_value(tree, 0, &paths).map_err(Status::internal)?;
         let within = query.namespace.is_empty() || *object.meta().namespace == *query.namespace;
