@@ -71,4 +71,23 @@ mod tests {
         assert_eq!(explain(forwarded), None);
         assert!(explain(Connection { protocol: Protocol::Udp, ..forwarded }).is_some());
     }
+
+    #[test]
+    fn a_drop_before_routing_is_found_for_received_and_forwarded_connections() {
+        let rules =
+            Rules::parse("", "*raw\n:PREROUTING ACCEPT\n-A PREROUTING -s 10.244.0.0/24 -j DROP\nCOMMIT\n");
+        for (output, third) in [(None, 0), (Some("eth0"), 0), (None, 1), (Some("eth0"), 1)] {
+            let connection = Connection {
+                input: "skep0123456789a",
+                output,
+                source: IpAddr::from([10, 244, third, 5]),
+                destination: IpAddr::from([192, 0, 2, 1]),
+                protocol: Protocol::Tcp,
+                port: 80,
+                network: "10.244.0.0/16",
+            };
+            let rule = rules.dropping_rule(&connection.into());
+            assert_eq!(rule.is_some_and(|rule| rule.contains("PREROUTING")), third == 0, "{connection:?}");
+        }
+    }
 }

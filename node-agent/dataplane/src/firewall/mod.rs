@@ -150,7 +150,11 @@ impl Rules {
     }
 
     fn certain_drop(&self, flow: &Flow) -> Option<RuleLocation<'_>> {
-        self.first_packet(flow).find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))
+        // Doubts about the prerouting hook are not reported: firewalls check the reverse path there, which cannot be evaluated.
+        let before_routing = self.outcomes(flow.packets(), Hook::Prerouting).into_iter();
+        before_routing
+            .chain(self.first_packet(flow))
+            .find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))
     }
 
     /// One sentence about the connections that a rule with an unknown condition may drop; `None` if there are none.
