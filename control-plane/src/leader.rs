@@ -151,6 +151,7 @@ impl Leader {
             acme_directory: flags.acme_directory.clone(),
             root_ca,
             authority: Arc::new(Signer(rotation.clone())),
+            served_definitions: caches.defined().subscribe(),
             resources: managed_resources(caches, aggregator.clone()),
             selection: flags.controllers.clone(),
             policy_checker: PolicyChecker::new(move |policy| {

@@ -24,6 +24,7 @@ mod index;
 mod job;
 mod legacytokens;
 mod loadbalancer;
+mod migration;
 mod namespace;
 mod nodes;
 mod objects;
@@ -123,6 +124,8 @@ pub struct Config {
     pub policy_checker: PolicyChecker,
     /// All resources that the controllers manage; updated as CustomResourceDefinitions are added and removed.
     pub resources: tokio::sync::watch::Receiver<Vec<ManagedResource>>,
+    /// The revision up to which the API server acts on the changes of CustomResourceDefinitions.
+    pub served_definitions: tokio::sync::watch::Receiver<u64>,
 }
 
 /// Creates a client with the identity of a controller, such as `deployment-controller`.
@@ -196,6 +199,21 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn client(&self, controller: &'static str) -> Arc<dyn Client> {
         (self.client_for)(controller)
+    }
+
+    /// Calls `start` with an informer as soon as a resource is served. During an upgrade, a new one is missing until all servers know it.
+    pub(crate) fn when_served(&self, collection: Collection, start: impl FnOnce(Informer) + Send + 'static) {
+        let has =
+            |all: &[ManagedResource], wanted: &Collection| all.iter().any(|one| one.collection == *wanted);
+        if has(&self.config.resources.borrow(), &collection) {
+            return start(self.informers.of(&collection));
+        }
+        let (mut resources, client) = (self.config.resources.clone(), self.informers.client.clone());
+        tokio::spawn(async move {
+            if resources.wait_for(|all| has(all, &collection)).await.is_ok() {
+                start(Informer::all(client, collection));
+            }
+        });
     }
 }
 

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use skep_client::Reference;
+use skep_object::conditions::{self, Condition};
 use skep_object::meta::OwnerReference;
 use skep_object::{Meta, Object};
 use std::collections::BTreeMap;
@@ -62,6 +63,20 @@ pub(crate) fn scaled(value: Option<&Value>, of: i64, up: bool) -> i64 {
 /// An instant in the format of `metav1.Time`, with a resolution of seconds.
 pub(crate) fn time(at: Timestamp) -> Value {
     skep_object::time::rfc3339(at).into()
+}
+
+/// Sets a condition with the generation of the object that it is about. Objects that were stored without a generation have 0.
+pub(crate) fn set_condition(object: &mut Value, new: &Condition, generation: i64, now: Timestamp) {
+    conditions::set(object, new, now);
+    let found = conditions::all(object).into_iter().flatten().find(|one| one["type"] == new.kind);
+    if let Some(condition) = found.filter(|_| generation > 0) {
+        condition["observedGeneration"] = generation.into();
+    }
+}
+
+/// Bytes as lower-case hexadecimal digits.
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

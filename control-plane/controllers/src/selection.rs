@@ -3,8 +3,8 @@
 use crate::{
     CLUSTER_DNS, Context, GATEWAY, LOAD_BALANCER, LOCAL_VOLUMES, accounts, autoscaler, bootstrap,
     certificates, cronjob, daemonset, deployment, disruption, dns, endpoints, endpointslice, gateway, job,
-    legacytokens, loadbalancer, namespace, nodes, policies, quota, replicaset, resourceclaim, servicecidr,
-    statefulset, tokens, volume,
+    legacytokens, loadbalancer, migration, namespace, nodes, policies, quota, replicaset, resourceclaim,
+    servicecidr, statefulset, tokens, volume,
 };
 use std::str::FromStr;
 
@@ -52,6 +52,16 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
     ),
     controller("certificatesigningrequest-signing-controller", "csrsigning", certificates::start_signer),
     controller("certificatesigningrequest-cleaner-controller", "csrcleaner", certificates::start_cleaner),
+    controller(
+        "podcertificaterequest-cleaner-controller",
+        "podcertificaterequest-cleaner-controller",
+        certificates::pods::start,
+    ),
+    controller(
+        "kube-apiserver-serving-clustertrustbundle-publisher-controller",
+        "kube-apiserver-serving-clustertrustbundle-publisher-controller",
+        certificates::bundle::start,
+    ),
     controller("replicaset-controller", "replicaset", replicaset::start),
     controller(
         "replicationcontroller-controller",
@@ -106,6 +116,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
         legacytokens::start,
     ),
     controller("service-cidr-controller", "service-cidr", servicecidr::start),
+    controller("storage-version-migrator-controller", "svm", migration::start),
     // kube-controller-manager has no shorter name for it.
     controller(
         "validatingadmissionpolicy-status-controller",

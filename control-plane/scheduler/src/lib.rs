@@ -373,7 +373,7 @@ impl Scheduler {
         for informer in informers {
             informer.synced().await;
         }
-        scheduler.devices.synced().await;
+        scheduler.devices.synced(&*scheduler.client).await;
         Arc::new(scheduler)
     }
 

@@ -41,6 +41,10 @@ pub const SERVICES: Collection = collection("", "v1", "services");
 pub const VALIDATING_ADMISSION_POLICIES: Collection =
     collection("admissionregistration.k8s.io", "v1", "validatingadmissionpolicies");
 
+/// CustomResourceDefinitions.
+pub const CUSTOM_RESOURCE_DEFINITIONS: Collection =
+    collection("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+
 /// ControllerRevisions.
 pub const CONTROLLER_REVISIONS: Collection = collection("apps", "v1", "controllerrevisions");
 /// DaemonSets.
@@ -68,6 +72,11 @@ pub const JOBS: Collection = collection("batch", "v1", "jobs");
 /// CertificateSigningRequests.
 pub const CERTIFICATE_SIGNING_REQUESTS: Collection =
     collection("certificates.k8s.io", "v1", "certificatesigningrequests");
+/// ClusterTrustBundles.
+pub const CLUSTER_TRUST_BUNDLES: Collection = collection("certificates.k8s.io", "v1", "clustertrustbundles");
+/// PodCertificateRequests.
+pub const POD_CERTIFICATE_REQUESTS: Collection =
+    collection("certificates.k8s.io", "v1", "podcertificaterequests");
 
 /// Leases.
 pub const LEASES: Collection = collection("coordination.k8s.io", "v1", "leases");
@@ -85,6 +94,8 @@ pub const POD_DISRUPTION_BUDGETS: Collection = collection("policy", "v1", "poddi
 
 /// DeviceClasses.
 pub const DEVICE_CLASSES: Collection = collection("resource.k8s.io", "v1", "deviceclasses");
+/// DeviceTaintRules.
+pub const DEVICE_TAINT_RULES: Collection = collection("resource.k8s.io", "v1", "devicetaintrules");
 /// ResourceClaims.
 pub const RESOURCE_CLAIMS: Collection = collection("resource.k8s.io", "v1", "resourceclaims");
 /// ResourceClaimTemplates.
@@ -106,3 +117,7 @@ pub const VOLUME_ATTACHMENTS: Collection = collection("storage.k8s.io", "v1", "v
 /// VolumeAttributesClasses.
 pub const VOLUME_ATTRIBUTES_CLASSES: Collection =
     collection("storage.k8s.io", "v1", "volumeattributesclasses");
+
+/// StorageVersionMigrations.
+pub const STORAGE_VERSION_MIGRATIONS: Collection =
+    collection("storagemigration.k8s.io", "v1", "storageversionmigrations");

@@ -14,6 +14,7 @@ mod decode;
 
 pub mod collections;
 mod condition;
+pub mod devices;
 mod metadata;
 pub mod node;
 pub mod pod;
@@ -26,6 +27,7 @@ pub mod workload;
 
 pub use condition::{Condition, ConditionStatus};
 pub use decode::Present;
+pub use devices::DeviceTaintRule;
 pub use metadata::{Annotations, Metadata};
 pub use node::{Lease, Node, NodeObject};
 pub use pod::{Availability, Pod, PodObject, PodPhase, PodTolerations};

@@ -17,7 +17,6 @@ use model::{Scale, Spec};
 use parking_lot::Mutex;
 use plan::{BoundsCheck, Input, check_bounds, decide};
 use serde::Deserialize;
-use serde_json::Value;
 use skep_client::{Change, Client, Collection, Informer, Recorder, Target, WriteOptions, typed};
 use skep_object::{GroupVersion, LabelSelector, Object, Status};
 use skep_views::PodObject;
@@ -100,18 +99,16 @@ impl From<Status> for ScaleError {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        let Some(object) = self.autoscalers.get(&key.namespace, &key.name) else {
+        let Some(mut object) = self.autoscalers.get(&key.namespace, &key.name) else {
             self.histories.lock().remove(key);
             self.selectors.lock().remove(key);
             return Ok(None);
         };
         let autoscaler: Autoscaler = typed::decode(&object)?;
-        let tree = object.value();
-        let mut update = StatusUpdate::new(&tree, Timestamp::now());
-        self.scale_target(key, &autoscaler.spec, &mut update).await;
+        let mut update = StatusUpdate::new(&object.value(), Timestamp::now());
+        self.scale_target(&mut object, &autoscaler.spec, &mut update).await;
         let about = reference("autoscaling/v2", "HorizontalPodAutoscaler", &object);
-        if let Some(written) = update.written(&tree)
-            && let Err(status) = self.write(&object, written).await
+        if let Err(status) = self.write(&mut object, &update).await
             && !status.is_not_found()
         {
             self.events.warning(&about, "FailedUpdateStatus", status.message);
@@ -125,14 +122,18 @@ impl Controller {
         Ok(Some(self.period))
     }
 
-    async fn write(&self, object: &Object, tree: Value) -> Result<(), Status> {
+    /// Writes the status if it has changed; `object` becomes the written version.
+    async fn write(&self, object: &mut Arc<Object>, update: &StatusUpdate) -> Result<(), Status> {
+        let Some(tree) = update.written(&object.value()) else { return Ok(()) };
         let target =
             HORIZONTAL_POD_AUTOSCALERS.item(&object.meta().namespace, &object.meta().name).sub("status");
-        self.client.update(&target, tree, &WriteOptions::default()).await.map(|_| ())
+        *object = self.client.update(&target, tree, &WriteOptions::default()).await?;
+        Ok(())
     }
 
     /// Computes the replica count and scales the target; conditions and events are added to `update`.
-    async fn scale_target(&self, key: &Key, spec: &Spec, update: &mut StatusUpdate) {
+    async fn scale_target(&self, object: &mut Arc<Object>, spec: &Spec, update: &mut StatusUpdate) {
+        let key = &Key::of(object);
         let (target, scale) = match self.scale(key, spec).await {
             Ok(found) => found,
             Err(ScaleError(why)) => {
@@ -147,7 +148,11 @@ impl Controller {
         let now = Timestamp::now();
         let current = scale.spec.replicas;
         self.histories.lock().entry(key.clone()).or_default().begin(current, now);
-        let (desired, reason) = match check_bounds(spec, &scale) {
+        if update.is_scaled_to_zero() {
+            // If another client has scaled the target up, its next change to zero has to last.
+            update.scaled_to_zero(current == 0);
+        }
+        let (desired, reason) = match check_bounds(spec, &scale, update.is_scaled_to_zero()) {
             BoundsCheck::Disabled => {
                 let message = "scaling is disabled since the replica count of the target is zero";
                 update.condition("ScalingActive", false, "ScalingDisabled", message);
@@ -167,8 +172,18 @@ impl Controller {
             },
         };
         if desired != current {
-            match self.rescale(&target, desired).await {
+            let rescaled = async {
+                if desired == 0 {
+                    // Written first: a target that reached zero without this condition would stay there.
+                    update.scaled_to_zero(true);
+                    update.replicas(current, None);
+                    self.write(object, update).await?;
+                }
+                self.rescale(&target, desired).await
+            };
+            match rescaled.await {
                 Ok(()) => {
+                    update.scaled_to_zero(desired == 0);
                     let message =
                         format!("the HPA controller was able to update the target scale to {desired}");
                     update.condition("AbleToScale", true, "SucceededRescale", &message);
@@ -311,7 +326,7 @@ impl Controller {
 mod tests {
     use super::*;
     use crate::testing::Api;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     async fn controller(api: &Arc<Api>) -> Controller {
         Controller {

@@ -1,9 +1,12 @@
 //! The new status of an autoscaler and its events. Pure: no clock or I/O.
 
-use crate::objects::time;
+use crate::objects::{set_condition, time};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::conditions::{self, Condition};
+
+/// The condition that tells a target that the autoscaler has scaled to zero from one that a person has turned off.
+const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 /// An event: whether it is a warning, its reason and message.
 pub(super) type Event = (bool, &'static str, String);
@@ -12,6 +15,7 @@ pub(super) type Event = (bool, &'static str, String);
 pub(super) struct StatusUpdate {
     /// An object with only the status.
     object: Value,
+    generation: i64,
     now: Timestamp,
     /// Events to record.
     pub(super) events: Vec<Event>,
@@ -21,7 +25,10 @@ impl StatusUpdate {
     /// Starts from the object's current status.
     pub(super) fn new(object: &Value, now: Timestamp) -> Self {
         let tree = object.get("status").filter(|status| status.is_object()).cloned();
-        StatusUpdate { object: json!({"status": tree.unwrap_or_else(|| json!({}))}), now, events: Vec::new() }
+        let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
+        let mut status = tree.unwrap_or_else(|| json!({}));
+        status["observedGeneration"] = (generation > 0).then_some(generation).into();
+        StatusUpdate { object: json!({"status": status}), generation, now, events: Vec::new() }
     }
 
     fn status(&mut self) -> &mut Value {
@@ -41,11 +48,22 @@ impl StatusUpdate {
         message: &str,
     ) {
         let status = if is_true { "True" } else { "False" };
-        conditions::set(
-            &mut self.object,
-            &Condition { kind, status, reason, message: message.to_owned() },
-            self.now,
-        );
+        let condition = Condition { kind, status, reason, message: message.to_owned() };
+        set_condition(&mut self.object, &condition, self.generation, self.now);
+    }
+
+    /// Whether the autoscaler's last change of the target was to zero.
+    pub(super) fn is_scaled_to_zero(&self) -> bool {
+        conditions::is_true(&self.object, SCALED_TO_ZERO)
+    }
+
+    /// Sets the condition `ScaledToZero`.
+    pub(super) fn scaled_to_zero(&mut self, is_true: bool) {
+        let (reason, message) = match is_true {
+            true => ("ScaledToZero", "the HPA controller scaled the workload to zero"),
+            false => ("NotScaledToZero", "the HPA controller did not scale the workload to zero"),
+        };
+        self.condition(SCALED_TO_ZERO, is_true, reason, message);
     }
 
     /// Sets `currentMetrics`.
@@ -74,7 +92,7 @@ impl StatusUpdate {
         let mut out = object.clone();
         let mut tree = self.object["status"].clone();
         if let Some(map) = tree.as_object_mut() {
-            map.retain(|key, value| !value.is_null() && key != "observedGeneration");
+            map.retain(|_, value| !value.is_null());
         }
         out["status"] = tree;
         (out["status"] != object["status"]).then_some(out)

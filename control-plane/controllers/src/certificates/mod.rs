@@ -1,8 +1,10 @@
 //! CertificateSigningRequests: approves those of nodes, signs those for Kubernetes' own signers, and deletes old ones.
 
 mod addresses;
+pub(crate) mod bundle;
 mod nodes;
 mod plan;
+pub(crate) mod pods;
 
 use crate::Context;
 use crate::authority::Authority;

@@ -1,29 +1,48 @@
-//! Evicts pods whose devices have got `NoExecute` taints that their claims do not tolerate (any longer).
+//! Evicts pods whose devices have got `NoExecute` taints that their claims do not tolerate (any longer). The taints come from
+//! ResourceSlices and from DeviceTaintRules, whose status shows the progress.
 
-use super::taints::{DeviceTaints, has_devices_of};
+use super::rules::{self, Impact};
+use super::taints::{DeviceTaints, eviction_by, has_devices_of, published, selected};
 use super::{claims_of, has_claims, plan};
 use crate::Context;
 use crate::nodes::eviction::evict;
-use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, enqueue_objects, work};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_client::{Change, Client, Informer, Recorder, Reference};
+use skep_client::{Change, Client, Informer, Recorder, Reference, WriteOptions};
 use skep_object::device_claims::users;
 use skep_object::json::text;
-use skep_views::collections::{RESOURCE_CLAIMS, RESOURCE_SLICES};
-use skep_views::{Pod, View};
+use skep_object::{Object, Status};
+use skep_views::collections::{DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES};
+use skep_views::{DeviceTaintRule, Pod, View};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Name of the service account.
 const NAME: &str = "device-taint-eviction-controller";
+/// Delay between a change of pods or claims and the update of a rule's status, which reads all claims.
+const STATUS_DELAY: Duration = Duration::from_secs(10);
+
+/// What this controller has evicted.
+#[derive(Default)]
+struct Evicted {
+    /// Uids of the pods that still exist, so that none is counted twice.
+    pods: HashSet<Box<str>>,
+    /// The number of pods by the name of the rule.
+    by_rule: HashMap<Box<str>, usize>,
+}
 
 struct Controller {
     client: Arc<dyn Client>,
     pods: Informer,
     claims: Informer,
+    slices: Informer,
     taints: Mutex<DeviceTaints>,
+    evicted: Mutex<Evicted>,
+    /// The rules whose status may be outdated.
+    statuses: Queue,
     events: Recorder,
 }
 
@@ -37,12 +56,33 @@ impl Controller {
         affected.iter().map(|claim| Key::of(claim)).collect()
     }
 
+    /// The claims whose pods a changed rule evicts.
+    fn rule_changed(&self, change: &Change) -> Vec<Key> {
+        let Some(name) = change.latest().map(|rule| &rule.meta().name) else { return Vec::new() };
+        if concerns(change, |rule| rule.meta().uid.clone()) {
+            self.evicted.lock().by_rule.remove(name);
+        }
+        let changed = self.taints.lock().apply_rule(name, change.new.as_deref().map(DeviceTaintRule::of));
+        let Some(rule) = changed else { return Vec::new() };
+        let affected = self.claims.filter(|claim| eviction_by(&rule, &claim.value()).is_some());
+        affected.iter().map(|claim| Key::of(claim)).collect()
+    }
+
+    /// Queues the status of the rules that evict the pods of a claim.
+    fn report_later(&self, claim: &Value) {
+        let rules = self.taints.lock().evicting_rules(claim);
+        rules.iter().for_each(|(name, _)| self.statuses.add_after(Key::new("", name), STATUS_DELAY));
+    }
+
     /// The claims of a pod, which may have been bound after its devices got taints.
     fn pod_changed(&self, change: &Change) -> Vec<Key> {
+        if let Some(old) = change.old.as_ref().filter(|_| concerns(change, |pod| pod.meta().uid.clone())) {
+            self.evicted.lock().pods.remove(&old.meta().uid);
+        }
         if self.taints.lock().is_empty() {
             return Vec::new();
         }
-        let Some(pod) = change.new.as_ref().filter(|pod| has_claims(pod)) else { return Vec::new() };
+        let Some(pod) = change.latest().filter(|pod| has_claims(pod)) else { return Vec::new() };
         let names = claims_of(pod).into_iter().filter_map(|entry| entry.claim);
         names.map(|name| Key::new(&pod.meta().namespace, &name)).collect()
     }
@@ -52,31 +92,103 @@ impl Controller {
         let Some(claim) = self.claims.get(&key.namespace, &key.name) else { return Ok(None) };
         let claim = claim.value();
         let Some(at) = self.taints.lock().eviction(&claim) else { return Ok(None) };
+        self.report_later(&claim);
         let left = at.as_second().saturating_sub(Timestamp::now().as_second());
         if let Some(left) = u64::try_from(left).ok().filter(|left| *left > 0) {
             return Ok(Some(Duration::from_secs(left)));
         }
-        for user in users(&claim) {
-            self.evict_user(&key.namespace, user).await?;
+        for pod in self.running_users(&key.namespace, &claim) {
+            self.evict_user(&pod, &claim).await?;
         }
         Ok(None)
     }
 
-    async fn evict_user(&self, namespace: &str, user: &Value) -> Result<(), skep_object::Status> {
-        let Some(pod) = self.pods.get(namespace, text(user, "/name")) else { return Ok(()) };
+    /// The pods with a claim that have a node, and have neither ended nor been deleted.
+    fn running_users(&self, namespace: &str, claim: &Value) -> Vec<Arc<Object>> {
+        let pod = |user: &Value| {
+            self.pods.get(namespace, text(user, "/name")).filter(|pod| *pod.meta().uid == *text(user, "/uid"))
+        };
+        let runs = |pod: &Arc<Object>| {
+            !Pod::of(pod).spec.node_name.is_empty() && !plan::is_done(pod) && !pod.meta().deleting()
+        };
+        users(claim).iter().filter_map(pod).filter(runs).collect()
+    }
+
+    async fn evict_user(&self, pod: &Object, claim: &Value) -> Result<(), Status> {
         let meta = pod.meta();
-        let is_same = *meta.uid == *text(user, "/uid");
-        let runs = !Pod::of(&pod).spec.node_name.is_empty() && !plan::is_done(&pod);
-        if !is_same || !runs || meta.deleting() {
+        if !self.evicted.lock().pods.insert(meta.uid.clone()) {
             return Ok(());
         }
-        let about = Reference::to("v1", "Pod", &pod);
+        let about = Reference::to("v1", "Pod", pod);
         self.events.normal(&about, "DeviceTaintManagerEviction", "Marking for deletion");
         let message = "Device Taint manager: deleting due to NoExecute taint";
-        match evict(&*self.client, meta, "DeletionByDeviceTaintManager", message).await {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(()),
+        if let Err(status) = evict(&*self.client, meta, "DeletionByDeviceTaintManager", message).await {
+            self.evicted.lock().pods.remove(&meta.uid);
+            return if status.is_not_found() { Ok(()) } else { Err(status) };
         }
+        let (rules, now) = (self.taints.lock().evicting_rules(claim), Timestamp::now().as_second());
+        for (name, _) in rules.into_iter().filter(|(_, at)| at.as_second() <= now) {
+            *self.evicted.lock().by_rule.entry(name).or_default() += 1;
+        }
+        self.report_later(claim);
+        Ok(())
+    }
+
+    /// Updates the status of a rule.
+    async fn report(&self, all: &Informer, key: &Key) -> Outcome {
+        self.claims.synced().await;
+        self.slices.synced().await;
+        let Some(rule) = all.get("", &key.name) else { return Ok(None) };
+        let tree = rule.value();
+        if !rules::is_final(&tree)
+            && let Some(new) = rules::with_condition(&tree, self.impact(&rule), Timestamp::now())
+        {
+            let target = DEVICE_TAINT_RULES.object(&*key.name).sub("status");
+            self.client.update(&target, new, &WriteOptions::default()).await?;
+        }
+        Ok(None)
+    }
+
+    fn impact(&self, object: &Object) -> Impact {
+        let (rule, mut impact) = (DeviceTaintRule::of(object), Impact::default());
+        let (mut pods, mut namespaces) = (HashSet::new(), HashSet::new());
+        for claim in self.claims.list() {
+            let (namespace, tree) = (&claim.meta().namespace, claim.value());
+            impact.allocated += selected(&rule, &tree).count();
+            if eviction_by(&rule, &tree).is_some() {
+                for pod in self.running_users(namespace, &tree) {
+                    pods.insert(pod.meta().uid.clone());
+                    namespaces.insert(namespace.clone());
+                }
+            }
+        }
+        if rule.spec.taint.effect == "None" {
+            impact.published = published(&rule, self.slices.list().iter().map(|slice| slice.value()));
+        }
+        let evicted = self.evicted.lock().by_rule.get(&object.meta().name).copied().unwrap_or(0);
+        Impact { pods: pods.len(), namespaces: namespaces.len(), evicted, ..impact }
+    }
+
+    /// Follows the rules. `queue` is that of the claims.
+    fn follow_rules(self: Arc<Self>, rules: Informer, queue: &Queue) {
+        let handler = self.clone();
+        enqueue(&rules, queue, move |change| handler.rule_changed(change));
+        // A write of the status must not cause the next one at once.
+        enqueue(&rules, &self.statuses, |change| {
+            let version = |rule: &Object| (rule.meta().uid.clone(), rule.meta().generation);
+            change.new.iter().filter(|_| concerns(change, version)).map(|rule| Key::of(rule)).collect()
+        });
+        let handler = self.clone();
+        self.claims.add_event_handler(move |change| {
+            if let Some(old) = change.old.as_ref().filter(|_| !handler.taints.lock().is_empty()) {
+                handler.report_later(&old.value());
+            }
+        });
+        let controller = self.clone();
+        work("device-taint-rule-status", &self.statuses, 1, move |key| {
+            let (controller, rules) = (controller.clone(), rules.clone());
+            async move { controller.report(&rules, &key).await }
+        });
     }
 }
 
@@ -88,15 +200,19 @@ pub(crate) fn start(context: &Context) {
         client,
         pods: context.informers.pods.clone(),
         claims: context.informers.of(&RESOURCE_CLAIMS),
+        slices: context.informers.of(&RESOURCE_SLICES),
         taints: Mutex::default(),
+        evicted: Mutex::default(),
+        statuses: Queue::default(),
     });
     let queue = Queue::default();
-    let slices = context.informers.of(&RESOURCE_SLICES);
     let handler = controller.clone();
-    enqueue(&slices, &queue, move |change| handler.slice_changed(change));
+    enqueue(&controller.slices, &queue, move |change| handler.slice_changed(change));
     let handler = controller.clone();
     enqueue(&controller.pods, &queue, move |change| handler.pod_changed(change));
     enqueue_objects(&controller.claims, &queue);
+    let (follower, claims) = (controller.clone(), queue.clone());
+    context.when_served(DEVICE_TAINT_RULES, move |rules| follower.follow_rules(rules, &claims));
     work(NAME, &queue, 2, move |key| {
         let controller = controller.clone();
         async move { controller.reconcile(&key).await }
@@ -124,7 +240,10 @@ mod tests {
             client: api.clone(),
             pods: api.informer("pods").await,
             claims: api.informer("resourceclaims").await,
+            slices: api.informer("resourceslices").await,
             taints: Mutex::default(),
+            evicted: Mutex::default(),
+            statuses: Queue::default(),
             events: Recorder::start(api.clone(), "test", ""),
         };
         let pod = controller.pods.get("d", "here");

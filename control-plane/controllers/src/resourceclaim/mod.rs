@@ -3,6 +3,7 @@
 
 pub(crate) mod eviction;
 mod plan;
+mod rules;
 mod taints;
 
 use crate::Context;

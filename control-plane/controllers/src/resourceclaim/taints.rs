@@ -5,7 +5,9 @@ use serde_json::Value;
 use skep_object::device_claims::allocation;
 use skep_object::json::{list, text};
 use skep_object::taint::{Taint, Toleration};
+use skep_views::DeviceTaintRule;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Driver and name of a pool.
 pub(super) type PoolId = (String, String);
@@ -22,6 +24,8 @@ struct Slice {
 pub(super) struct DeviceTaints {
     /// The slices of each pool by name.
     pools: BTreeMap<PoolId, BTreeMap<String, Slice>>,
+    /// The DeviceTaintRules with this effect, by name.
+    rules: BTreeMap<Box<str>, Arc<DeviceTaintRule>>,
 }
 
 /// The pool of a slice's spec, or of an allocated device.
@@ -38,7 +42,26 @@ fn no_execute_taints(device: &Value) -> impl Iterator<Item = (String, Taint)> {
 impl DeviceTaints {
     /// Whether no device has such a taint.
     pub(super) fn is_empty(&self) -> bool {
-        self.pools.values().flat_map(BTreeMap::values).all(|slice| slice.taints.is_empty())
+        let mut slices = self.pools.values().flat_map(BTreeMap::values);
+        self.rules.is_empty() && slices.all(|slice| slice.taints.is_empty())
+    }
+
+    /// Applies the latest version of a rule. Returns the rule if it may cause evictions that were not due before.
+    pub(super) fn apply_rule(
+        &mut self,
+        name: &str,
+        rule: Option<Arc<DeviceTaintRule>>,
+    ) -> Option<Arc<DeviceTaintRule>> {
+        let old = self.rules.remove(name);
+        let rule = rule.filter(|rule| rule.spec.taint.effect == "NoExecute")?;
+        self.rules.insert(name.into(), rule.clone());
+        (old.as_ref() != Some(&rule)).then_some(rule)
+    }
+
+    /// The names of the rules that evict the pods with a claim, each with the time.
+    pub(super) fn evicting_rules(&self, claim: &Value) -> Vec<(Box<str>, Timestamp)> {
+        let rules = self.rules.iter();
+        rules.filter_map(|(name, rule)| Some((name.clone(), eviction_by(rule, claim)?))).collect()
     }
 
     /// Applies the latest version of a ResourceSlice. Returns the pool if its taints have changed.
@@ -70,19 +93,51 @@ impl DeviceTaints {
 
     /// When the pods with a claim are evicted; none if its devices have no taints, or it tolerates them.
     pub(super) fn eviction(&self, claim: &Value) -> Option<Timestamp> {
-        let results = list(allocation(claim)?, "/devices/results").iter();
-        results.filter_map(|result| self.eviction_from(result)).min()
+        let by_rules = self.rules.values().filter_map(|rule| eviction_by(rule, claim));
+        devices(claim).iter().filter_map(|result| self.eviction_from(result)).chain(by_rules).min()
     }
 
     fn eviction_from(&self, result: &Value) -> Option<Timestamp> {
         let taints = self.of_pool(&pool_id(result, "/pool"));
         let name = text(result, "/device");
-        let tolerations = list(result, "/tolerations").iter();
-        let tolerations: Vec<Toleration> =
-            tolerations.filter_map(|one| serde_json::from_value(one.clone()).ok()).collect();
+        let tolerations = tolerations(result);
         let own = taints.iter().filter(|(device, _)| device == name);
         own.filter_map(|(_, taint)| end_of_toleration(taint, &tolerations)).min()
     }
+}
+
+/// The allocated devices of a claim.
+fn devices(claim: &Value) -> &[Value] {
+    allocation(claim).map_or(&[], |allocation| list(allocation, "/devices/results"))
+}
+
+fn tolerations(result: &Value) -> Vec<Toleration> {
+    list(result, "/tolerations").iter().filter_map(|one| serde_json::from_value(one.clone()).ok()).collect()
+}
+
+/// The allocated devices of a claim that a rule selects.
+pub(super) fn selected<'a>(rule: &'a DeviceTaintRule, claim: &'a Value) -> impl Iterator<Item = &'a Value> {
+    let selects = |one: &&Value| rule.selects(text(one, "/driver"), text(one, "/pool"), text(one, "/device"));
+    devices(claim).iter().filter(selects)
+}
+
+/// When a rule evicts the pods with a claim, if its effect is `NoExecute` or were so.
+pub(super) fn eviction_by(rule: &DeviceTaintRule, claim: &Value) -> Option<Timestamp> {
+    let taint = || Taint { effect: "NoExecute".to_owned(), ..rule.spec.taint.clone() };
+    selected(rule, claim).filter_map(|result| end_of_toleration(&taint(), &tolerations(result))).min()
+}
+
+/// The number of devices in ResourceSlices that a rule selects. Of each pool, only the slices of the latest generation count.
+pub(super) fn published(rule: &DeviceTaintRule, slices: impl Iterator<Item = Value>) -> usize {
+    let mut pools: BTreeMap<PoolId, BTreeMap<i64, usize>> = BTreeMap::new();
+    for slice in slices {
+        let (spec, id) = (&slice["spec"], pool_id(&slice["spec"], "/pool/name"));
+        let names = list(spec, "/devices").iter().map(|device| text(device, "/name"));
+        let number = names.filter(|name| rule.selects(&id.0, &id.1, name)).count();
+        *pools.entry(id).or_default().entry(spec["pool"]["generation"].as_i64().unwrap_or(0)).or_default() +=
+            number;
+    }
+    pools.values().filter_map(|generations| generations.values().next_back()).sum()
 }
 
 /// When a taint is not tolerated any more; none if it always is.
@@ -100,8 +155,7 @@ fn end_of_toleration(taint: &Taint, tolerations: &[Toleration]) -> Option<Timest
 
 /// Whether a claim has devices of a pool.
 pub(super) fn has_devices_of(claim: &Value, pool: &PoolId) -> bool {
-    let results = allocation(claim).map_or(&[][..], |allocation| list(allocation, "/devices/results"));
-    results.iter().any(|result| pool_id(result, "/pool") == *pool)
+    devices(claim).iter().any(|result| pool_id(result, "/pool") == *pool)
 }
 
 #[cfg(test)]
@@ -153,5 +207,40 @@ mod tests {
         assert_eq!(taints.apply(&slice("b", 2, json!([])), true), pool());
         assert_eq!(taints.apply(&slice("a", 1, json!([])), true), pool());
         assert!(taints.is_empty());
+    }
+
+    fn rule(selector: Value, effect: &str) -> Arc<DeviceTaintRule> {
+        let tree = json!({"spec": {"deviceSelector": selector, "taint": taint(effect)[0]}});
+        skep_views::View::of(&crate::testing::object_of(&tree))
+    }
+
+    #[test]
+    fn a_rule_evicts_from_the_devices_that_have_all_names_of_its_selector() {
+        for (selector, effect, is_evicted) in [
+            (json!({}), "NoExecute", true),
+            (json!({"driver": "d", "pool": "p", "device": "0"}), "NoExecute", true),
+            (json!({"driver": "other", "device": "0"}), "NoExecute", false),
+            (json!({"pool": "other"}), "NoExecute", false),
+            (json!({"device": "1"}), "NoExecute", false),
+            (Value::Null, "NoExecute", false),
+            (json!({}), "NoSchedule", false),
+        ] {
+            let mut taints = DeviceTaints::default();
+            taints.apply_rule("r", Some(rule(selector.clone(), effect)));
+            assert_eq!(taints.eviction(&claim("0", json!([]))).is_some(), is_evicted, "{selector} {effect}");
+            assert_eq!(
+                taints.apply_rule("r", Some(rule(selector, effect))),
+                None,
+                "only its status has changed"
+            );
+            taints.apply_rule("r", None);
+            assert!(taints.is_empty());
+        }
+    }
+
+    #[test]
+    fn published_devices_of_older_generations_are_not_counted() {
+        let slices = [slice("a", 2, json!([])), slice("b", 1, json!([])), slice("c", 2, json!([]))];
+        assert_eq!(published(&rule(json!({"device": "1"}), "None"), slices.into_iter()), 2);
     }
 }

@@ -1,6 +1,9 @@
 //! Tests of running controllers, with their informers, handlers and queues, against the in-memory API.
 
+mod later_kinds;
 mod random;
+mod scale_to_zero;
+mod unused_claims;
 mod work;
 
 use crate::testing::Api;
@@ -35,10 +38,14 @@ impl Authority for NoKeys {
 
 /// Starts the selected controllers, which run until the end of the runtime.
 async fn start(api: &Arc<Api>, selection: &str) {
+    run(api, config(selection)).await;
+}
+
+fn config(selection: &str) -> Config {
     let resources = [(PODS, "Pod", true), (NODES, "Node", false)].map(|(collection, kind, namespaced)| {
         ManagedResource { collection, kind: GroupVersionKind::new("", "v1", kind), namespaced }
     });
-    let config = Config {
+    Config {
         selection: selection.parse().unwrap(),
         cluster_cidr: "10.244.0.0/16".to_owned(),
         node_cidr_masks: (24, 64),
@@ -53,7 +60,11 @@ async fn start(api: &Arc<Api>, selection: &str) {
         authority: Arc::new(NoKeys),
         policy_checker: PolicyChecker::new(|_| Vec::new()),
         resources: tokio::sync::watch::channel(resources.into()).1,
-    };
+        served_definitions: tokio::sync::watch::channel(0).1,
+    }
+}
+
+async fn run(api: &Arc<Api>, config: Config) {
     let client: Arc<dyn Client> = api.clone();
     let controllers = Controllers::prepare(Arc::new(move |_| client.clone()), config).await;
     controllers.start_own();

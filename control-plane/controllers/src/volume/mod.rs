@@ -9,6 +9,7 @@ mod plan;
 pub(crate) mod protect;
 #[cfg(test)]
 mod tests;
+mod unused;
 
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};

@@ -144,6 +144,7 @@ fn run(context: &Context, collection: Collection, kind: Protected) -> Queue {
 
 /// Starts the controller of claims.
 pub(crate) fn start_claims(context: &Context) {
+    super::unused::start(context, context.client(CLAIMS.controller));
     let of_claims = run(context, PERSISTENT_VOLUME_CLAIMS, CLAIMS);
     enqueue(&context.informers.pods, &of_claims, |change| {
         // Only deleted pods can end the use of a claim.

@@ -14,10 +14,12 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_api::compiling::{self, MAX_COMPILED};
 use skep_api::expressions::devices::{Compilation, DeviceCompiler};
-use skep_client::{Change, Client, Informer, Patch, Target, WriteOptions};
+use skep_client::follow::BACKOFF;
+use skep_client::{Change, Client, Informer, ListOptions, Patch, Target, WriteOptions};
 use skep_object::device_claims::{ADMIN_ACCESS, FINALIZER, PodClaim, allocation, has_room, is_reserved_for};
 use skep_object::{Meta, Object, Status};
-use skep_views::collections::{DEVICE_CLASSES, RESOURCE_CLAIMS, RESOURCE_SLICES};
+use skep_views::collections::{DEVICE_CLASSES, DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES};
+use skep_views::{DeviceTaintRule, View};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -31,6 +33,7 @@ pub(crate) struct DeviceSources {
     claims: Informer,
     classes: Informer,
     slices: Informer,
+    rules: Informer,
     compiler: Arc<dyn DeviceCompiler>,
     selectors: Mutex<Selectors>,
 }
@@ -68,15 +71,29 @@ impl DeviceSources {
             claims: all(RESOURCE_CLAIMS),
             classes: all(DEVICE_CLASSES),
             slices: all(RESOURCE_SLICES),
+            rules: all(DEVICE_TAINT_RULES),
             compiler,
             selectors: Mutex::default(),
         }
     }
 
-    pub(crate) async fn synced(&self) {
+    pub(crate) async fn synced(&self, client: &dyn Client) {
         for informer in [&self.claims, &self.classes, &self.slices] {
             informer.synced().await;
         }
+        tokio::select! {
+            biased;
+            () = self.rules.synced() => {}
+            () = rules_are_not_served(client) => {}
+        }
+    }
+}
+
+/// Completes if the API server has no DeviceTaintRules, as during an upgrade until all servers know them. Their informer keeps trying.
+async fn rules_are_not_served(client: &dyn Client) {
+    let (one, mut delays) = (ListOptions { limit: 1, ..ListOptions::default() }, BACKOFF.delays());
+    while !client.list(&DEVICE_TAINT_RULES, &one).await.is_err_and(|status| status.is_not_found()) {
+        tokio::time::sleep(delays.failed()).await;
     }
 }
 
@@ -172,6 +189,14 @@ impl State {
         }
     }
 
+    /// Applies a change of a DeviceTaintRule. A new rule, or a new status, helps no pod.
+    fn taint_rule_changed(&mut self, change: &Change) {
+        let Some(name) = change.latest().map(|rule| &rule.meta().name) else { return };
+        if self.devices.pools.apply_rule(name, change.new.as_deref().map(DeviceTaintRule::of)) {
+            self.queue.retry_for(&[Plugin::DynamicResources], |_, _| true);
+        }
+    }
+
     /// Changes what is known about the devices of a claim, and retries the pods that use it. If one of them is free now, it may help all
     /// pods.
     fn change_devices(&mut self, uid: &str, claim: Option<&Object>, change: impl FnOnce(&mut Devices)) {
@@ -213,6 +238,9 @@ impl Scheduler {
                 Plugin::NodeResourcesFit => !pod.extended.is_empty(),
                 _ => false,
             });
+        });
+        crate::on_change(&sources.rules, self, |scheduler, change| {
+            scheduler.state.lock().taint_rule_changed(change);
         });
         crate::on_change(&sources.slices, self, |scheduler, change| {
             let mut state = scheduler.state.lock();
@@ -455,6 +483,33 @@ mod tests {
             state.device_claim_changed(&Change { old: Some(old), new: Some(new) });
             assert_eq!(is_woken(&state), expected);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_end_of_a_taint_wakes_pods() {
+        let tree = json!({"metadata": {"name": "r"}, "spec": {"deviceSelector": {}, "taint": {"effect": "NoSchedule"}}});
+        let rule = Some(Arc::new(Object::from_value(tree, 1, &[]).unwrap()));
+        let mut state = with_waiting(Pod::default(), &[Plugin::DynamicResources]);
+        state.taint_rule_changed(&Change { old: None, new: rule.clone() });
+        state.taint_rule_changed(&Change { old: rule.clone(), new: rule.clone() });
+        assert!(!is_woken(&state));
+        state.taint_rule_changed(&Change { old: rule, new: None });
+        assert!(is_woken(&state));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_scheduler_waits_for_rules_unless_they_are_not_served() {
+        let (api, minute) = (skep_testing::api::Api::start(), std::time::Duration::from_secs(60));
+        api.refuse_reads("devicetaintrules", Some(skep_object::Reason::ServiceUnavailable));
+        let client: Arc<dyn Client> = api.clone();
+        let sources = DeviceSources::start(&client, Arc::new(Costly));
+        assert!(tokio::time::timeout(minute, sources.synced(&*client)).await.is_err());
+        api.refuse_reads("devicetaintrules", Some(skep_object::Reason::NotFound));
+        tokio::time::timeout(minute, sources.synced(&*client)).await.unwrap();
+        api.refuse_reads("devicetaintrules", None);
+        api.put("devicetaintrules", json!({"metadata": {"name": "r"}}));
+        tokio::time::sleep(minute).await;
+        assert_eq!(sources.rules.count(), 1);
     }
 
     #[test]

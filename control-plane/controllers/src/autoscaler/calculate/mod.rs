@@ -112,7 +112,9 @@ pub(super) fn by_value_per_pod(state: ScaleState<'_>, target: i64, usage: i64) -
     } else {
         ceil(usage as f64 / target as f64)
     };
-    Recommendation { replicas, usage: (usage as f64 / current_replicas).ceil() as i64, utilization: 0 }
+    // Without pods, the whole value is reported.
+    let average = usage as f64 / current_replicas.max(1.0);
+    Recommendation { replicas, usage: average.ceil() as i64, utilization: 0 }
 }
 
 /// The saturating sum of all values.

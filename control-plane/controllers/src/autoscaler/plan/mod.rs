@@ -18,7 +18,7 @@ const TOLERANCE: f64 = 0.1;
 /// What to do before reading any metrics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum BoundsCheck {
-    /// Scaling is disabled, since the target has zero replicas.
+    /// Scaling is disabled, since another client has scaled the target to zero.
     Disabled,
     /// The replica count is out of bounds: set this one, with the reason.
     Bound(i64, &'static str),
@@ -26,10 +26,10 @@ pub(super) enum BoundsCheck {
     Metrics,
 }
 
-/// Compares the current replica count with the bounds.
-pub(super) fn check_bounds(spec: &Spec, scale: &Scale) -> BoundsCheck {
+/// Compares the current replica count with the bounds. `scaled_to_zero` says whether the autoscaler's last change was to zero.
+pub(super) fn check_bounds(spec: &Spec, scale: &Scale, scaled_to_zero: bool) -> BoundsCheck {
     let (current, least) = (scale.spec.replicas, spec.min_replicas.unwrap_or(1));
-    if current == 0 {
+    if current == 0 && !scaled_to_zero {
         BoundsCheck::Disabled
     } else if current > spec.max_replicas {
         BoundsCheck::Bound(spec.max_replicas, "Current number of replicas above Spec.MaxReplicas")

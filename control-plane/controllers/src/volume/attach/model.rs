@@ -1,12 +1,12 @@
 //! Volumes, their attachments to nodes, and the pods that need them, reduced to what the attach-detach controller reads.
 
 use super::super::protect::has_claims;
+use crate::objects::hex;
 use ring::digest::{SHA256, digest};
 use skep_client::Reference;
 use skep_object::Object;
 use skep_views::pod::{ContainerStatus, PodVolume};
 use skep_views::{PersistentVolume, Pod, View, VolumeAttachment};
-use std::fmt::Write;
 
 /// What the names of CSI volumes in a node's status begin with.
 const PLUGIN: &str = "kubernetes.io/csi/";
@@ -16,12 +16,7 @@ const ATTACHMENT: &str = "csi-";
 /// The name of the VolumeAttachment for a volume and a node. CSI drivers compute it as well.
 fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
     let hash = digest(&SHA256, format!("{handle}{driver}{node}").as_bytes());
-    let mut name = ATTACHMENT.to_owned();
-    for byte in hash.as_ref() {
-        // Writing to a string cannot fail.
-        let _ = write!(name, "{byte:02x}");
-    }
-    name
+    format!("{ATTACHMENT}{}", hex(hash.as_ref()))
 }
 
 /// The attachment that an entry of a node's `volumesAttached` or `volumesInUse` is about; `None` if it is no CSI volume.

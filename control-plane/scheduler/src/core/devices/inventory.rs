@@ -9,6 +9,7 @@ use skep_object::json::{list, text};
 use skep_object::selector::NodeTerm;
 use skep_object::taint::Taint;
 use skep_object::validation::resources::quantity;
+use skep_views::DeviceTaintRule;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -225,6 +226,15 @@ impl Inventory {
                     is_slow,
                     entry: Arc::new(entry.clone()),
                 }));
+            }
+        }
+    }
+
+    /// Adds the taint of a rule to the devices that it selects.
+    pub(super) fn taint(&mut self, rule: &DeviceTaintRule) {
+        for device in &mut self.devices {
+            if rule.selects(&device.id.driver, &device.id.pool, &device.id.device) {
+                Arc::make_mut(device).taints.push(rule.spec.taint.clone());
             }
         }
     }

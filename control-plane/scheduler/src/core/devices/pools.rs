@@ -1,10 +1,12 @@
 //! The ResourceSlices by pool, so that after a change only the slices of one pool are decoded again.
 
 use super::Inventory;
+use super::request::BLOCKING_EFFECTS;
 use crate::core::work;
 use serde_json::Value;
 use skep_object::Object;
 use skep_object::json::text;
+use skep_views::DeviceTaintRule;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -16,11 +18,13 @@ struct Pool {
     inventory: Option<Inventory>,
 }
 
-/// All ResourceSlices.
+/// All ResourceSlices, and the rules that add taints to their devices.
 #[derive(Default)]
 pub struct Pools {
     /// By driver and name.
     pools: BTreeMap<[String; 2], Pool>,
+    /// The rules that keep devices from being allocated, by name.
+    rules: BTreeMap<Box<str>, Arc<DeviceTaintRule>>,
     /// The devices of all pools; none after a change.
     inventory: Option<Arc<Inventory>>,
 }
@@ -44,6 +48,24 @@ impl Pools {
         }
     }
 
+    /// Applies the latest version of a rule. Returns whether a device may have lost a taint.
+    pub fn apply_rule(&mut self, name: &str, rule: Option<Arc<DeviceTaintRule>>) -> bool {
+        let new = rule.filter(|rule| BLOCKING_EFFECTS.contains(&rule.spec.taint.effect.as_str()));
+        let old = match &new {
+            Some(new) => self.rules.insert(name.into(), new.clone()),
+            None => self.rules.remove(name),
+        };
+        if old == new {
+            return false;
+        }
+        for ([driver, name], pool) in &mut self.pools {
+            if old.iter().chain(&new).any(|rule| rule.selects_pool(driver, name)) {
+                (pool.inventory, self.inventory) = (None, None);
+            }
+        }
+        old.is_some()
+    }
+
     /// All devices.
     pub fn inventory(&mut self) -> Arc<Inventory> {
         let combine = || {
@@ -51,7 +73,10 @@ impl Pools {
             for Pool { slices, inventory } in self.pools.values_mut() {
                 all.append(inventory.get_or_insert_with(|| {
                     work::visit(slices.len());
-                    Inventory::new(&slices.values().map(|slice| slice.value()).collect::<Vec<Value>>())
+                    let trees: Vec<Value> = slices.values().map(|slice| slice.value()).collect();
+                    let mut pool = Inventory::new(&trees);
+                    self.rules.values().for_each(|rule| pool.taint(rule));
+                    pool
                 }));
             }
             Arc::new(all)

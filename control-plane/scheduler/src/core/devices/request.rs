@@ -12,6 +12,9 @@ use skep_object::taint::{Toleration, find_untolerated};
 use skep_object::validation::resources::quantity;
 use std::sync::Arc;
 
+/// The effects of the taints that a request has to tolerate.
+pub(super) const BLOCKING_EFFECTS: [&str; 2] = ["NoSchedule", "NoExecute"];
+
 /// Maximum number of devices of a claim.
 pub(super) const CLAIM_MAX: usize = DEVICES_MAX as usize;
 /// Maximum number of alternatives of a request (`FirstAvailableDeviceRequestMaxSize`).
@@ -206,7 +209,7 @@ impl Alternative {
 
     /// Whether it tolerates the taints of a device.
     pub(super) fn tolerates(&self, device: &Device) -> bool {
-        find_untolerated(&device.taints, &self.tolerations, &["NoSchedule", "NoExecute"]).is_none()
+        find_untolerated(&device.taints, &self.tolerations, &BLOCKING_EFFECTS).is_none()
     }
 }
 

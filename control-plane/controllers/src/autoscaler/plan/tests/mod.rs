@@ -150,11 +150,30 @@ fn replica_bounds_are_checked_before_metrics() {
         check_bounds(
             &spec(json!([])),
             &serde_json::from_value(json!({"spec": {"replicas": replicas}})).unwrap(),
+            false,
         )
     };
     assert_eq!(of(0), BoundsCheck::Disabled);
     assert_eq!(of(12), BoundsCheck::Bound(10, "Current number of replicas above Spec.MaxReplicas"));
     assert_eq!(of(3), BoundsCheck::Metrics);
+}
+
+#[test]
+fn a_target_leaves_zero_only_if_the_autoscaler_has_scaled_it_there() {
+    let of = |least: i64, scaled_to_zero: bool| {
+        let spec = Spec { min_replicas: Some(least), ..spec(json!([queue()])) };
+        check_bounds(&spec, &Scale::default(), scaled_to_zero)
+    };
+    assert_eq!((of(0, false), of(0, true)), (BoundsCheck::Disabled, BoundsCheck::Metrics));
+    assert_eq!(of(2, true), BoundsCheck::Bound(2, "Current number of replicas below Spec.MinReplicas"));
+}
+
+#[test]
+fn without_pods_an_external_metric_decides_alone() {
+    let readings = vec![Err("no metrics".to_owned()), Ok(Reading::Values(vec![45_000]))];
+    let (decision, status, _) = run(json!([cpu(), queue()]), 0, readings);
+    assert_eq!(decision.replicas, Some(2));
+    assert_eq!(status["currentMetrics"][1]["external"]["current"], json!({"averageValue": "45"}));
 }
 
 #[test]

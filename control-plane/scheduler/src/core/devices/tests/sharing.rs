@@ -220,3 +220,33 @@ fn a_changed_slice_decodes_only_its_pool_and_gives_the_inventory_of_all_slices()
         assert_eq!(describe(&pools.inventory()), describe(&Inventory::new(&trees)));
     }
 }
+
+#[test]
+fn a_rule_taints_the_devices_that_it_selects_and_decodes_only_their_pool() {
+    let mut pools = Pools::default();
+    for name in ["p", "q"] {
+        let pool = json!({"name": name, "resourceSliceCount": 1});
+        let spec =
+            json!({"driver": "d", "pool": pool, "allNodes": true, "devices": [{"name": "0"}, {"name": "1"}]});
+        let slice =
+            skep_object::Object::from_value(json!({"metadata": {"name": name}, "spec": spec}), 1, &[]);
+        pools.apply(None, Some(&Arc::new(slice.unwrap())));
+    }
+    pools.inventory();
+    for (selector, effect, expected, decoded, may_help) in [
+        (json!({"pool": "p"}), "None", "", 0, false),
+        (json!({"pool": "p"}), "NoSchedule", "d/p/0 d/p/1", 1, false),
+        (json!({"pool": "p"}), "NoSchedule", "d/p/0 d/p/1", 0, false),
+        (json!({"driver": "d", "device": "1"}), "NoExecute", "d/p/1 d/q/1", 2, true),
+        (Value::Null, "NoExecute", "", 2, true),
+    ] {
+        let tree =
+            json!({"spec": {"deviceSelector": selector, "taint": {"key": "broken", "effect": effect}}});
+        let rule = skep_views::View::of(&skep_object::Object::from_value(tree, 1, &[]).unwrap());
+        assert_eq!(pools.apply_rule("r", Some(rule)), may_help, "{selector} {effect}");
+        assert_eq!(crate::core::work::of(|| drop(pools.inventory())), decoded, "{selector} {effect}");
+        let inventory = pools.inventory();
+        let tainted = inventory.on(&node("a")).into_iter().filter(|device| !device.taints.is_empty());
+        assert_eq!(tainted.map(|device| device.id.to_string()).collect::<Vec<_>>().join(" "), expected);
+    }
+}
