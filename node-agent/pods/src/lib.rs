@@ -15,6 +15,7 @@ pub mod images;
 pub mod logs;
 pub mod machine;
 pub mod node;
+pub mod pem;
 pub mod plugins;
 pub mod pod;
 pub mod pressure;

@@ -1,7 +1,7 @@
 //! Changes of the CAs that a node trusts. Pure: no clock or I/O.
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
+use skep_pods::pem::encode;
 use x509_parser::parse_x509_certificate;
 
 type Der = CertificateDer<'static>;
@@ -14,15 +14,6 @@ pub(super) fn parse(pem: &str) -> Result<Der, String> {
 
 fn all(pem: &[u8]) -> Vec<Der> {
     Der::pem_slice_iter(pem).flatten().collect()
-}
-
-fn text(certificates: &[Der]) -> String {
-    let block = |der: &Der| {
-        let encoded = STANDARD.encode(der);
-        let lines: Vec<_> = encoded.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
-        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
-    };
-    certificates.iter().map(block).collect()
 }
 
 /// Whether a text consists of certificates.
@@ -54,13 +45,13 @@ pub(super) fn check_successor(trusted: &[u8], ca: &Der, cross: &Der) -> Result<(
 /// The CAs with one more in front; `None` if they have it.
 pub(super) fn with(trusted: &[u8], ca: &Der) -> Option<String> {
     let known = all(trusted);
-    (!known.contains(ca)).then(|| text(std::slice::from_ref(ca)) + &text(&known))
+    (!known.contains(ca)).then(|| encode(std::slice::from_ref(ca)) + &encode(&known))
 }
 
 /// The CAs without one; `None` if they lack it.
 pub(super) fn without(trusted: &[u8], ca: &Der) -> Option<String> {
     let (gone, kept): (Vec<Der>, Vec<Der>) = all(trusted).into_iter().partition(|known| known == ca);
-    (!gone.is_empty()).then(|| text(&kept))
+    (!gone.is_empty()).then(|| encode(&kept))
 }
 
 #[cfg(test)]
@@ -79,7 +70,7 @@ mod tests {
     #[test]
     fn only_a_trusted_ca_can_name_its_successor() {
         let [old, new, other] = [(); 3].map(|()| KeyPair::generate().unwrap());
-        let (trusted, ca) = (text(&[certificate(&old, &old, true)]), certificate(&new, &new, true));
+        let (trusted, ca) = (encode(&[certificate(&old, &old, true)]), certificate(&new, &new, true));
         for (what, cross, expected) in [
             ("a cross-certificate", certificate(&new, &old, true), true),
             ("a client's certificate", certificate(&new, &old, false), false),
@@ -95,7 +86,7 @@ mod tests {
     fn other_cas_stay_and_a_repeated_change_does_nothing() {
         let [old, new, own] =
             [(); 3].map(|()| KeyPair::generate().unwrap()).map(|key| certificate(&key, &key, true));
-        let both = with(text(&[old.clone(), own.clone()]).as_bytes(), &new).unwrap();
+        let both = with(encode(&[old.clone(), own.clone()]).as_bytes(), &new).unwrap();
         assert_eq!(with(both.as_bytes(), &new), None);
         let left = without(both.as_bytes(), &old).unwrap();
         assert_eq!(without(left.as_bytes(), &old), None);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 /// A projected file.
@@ -43,7 +43,8 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
     let stamp = jiff::Timestamp::now().as_nanosecond();
     let name = format!("..{stamp}");
     let fresh = dir.join(&name);
-    std::fs::create_dir(&fresh)?;
+    // Containers cannot enter it before its files have their permissions.
+    std::fs::DirBuilder::new().mode(0o700).create(&fresh)?;
     for (path, f) in payload {
         let at = fresh.join(path);
         if let Some(parent) = at.parent() {

@@ -1,7 +1,8 @@
-//! Contents of volumes from the API: ConfigMaps, Secrets, fields of the pod, and tokens of its service account.
+//! Contents of volumes from the API: ConfigMaps, Secrets, fields of the pod, tokens of its service account, and certificates.
 
 use super::Volumes;
 use super::atomic::{File, Payload};
+use super::certificates::Projection;
 use crate::api::{IssuedToken, ObjectKind};
 use crate::clock::steady;
 use crate::pod::env::{self, Sources};
@@ -81,8 +82,8 @@ impl Volumes {
             self.downward(pod, d.items.as_ref(), mode(d.default_mode), ips, &mut out)?;
         } else if let Some(p) = &v.projected {
             let mut sources = Vec::new();
-            for s in p.sources.iter().flatten() {
-                sources.push(self.source(pod, v, s, mode(p.default_mode), ips));
+            for (index, s) in p.sources.iter().flatten().enumerate() {
+                sources.push(self.source(pod, v, index, s, mode(p.default_mode), ips));
             }
             // Most of them ask the API server.
             for files in join_all(sources).await {
@@ -97,6 +98,7 @@ impl Volumes {
         &self,
         pod: &Pod,
         v: &Volume,
+        index: usize,
         s: &VolumeProjection,
         mode: u32,
         ips: &[String],
@@ -114,10 +116,14 @@ impl Volumes {
         } else if let Some(t) = &s.service_account_token {
             let seconds = t.expiration_seconds.unwrap_or(3600);
             let token = self.token(pod, &v.name, t.audience.as_deref(), seconds).await?.token;
-            let user = single_user(pod);
-            let group = pod.spec.as_ref().and_then(|s| s.security_context.as_ref()).and_then(|s| s.fs_group);
-            let mode = if user.is_some() || group.is_some() { 0o600 } else { mode };
-            out.insert(t.path.clone(), File { data: token.into_bytes(), mode, owner: user });
+            out.insert(t.path.clone(), credential(pod, token, mode));
+        } else if let Some(b) = &s.cluster_trust_bundle {
+            let anchors = self.trust_bundles.file(&self.api, id(pod).uid, b).await?;
+            out.insert(b.path.clone(), credential(pod, anchors, mode));
+        } else if let (Some(source), Some(dir)) = (&s.pod_certificate, self.dir(id(pod).uid, v)) {
+            let projection = Projection { pod, volume: &v.name, dir, index, source };
+            let files = self.certificates.files(&self.api, projection).await?;
+            out.extend(files.into_iter().map(|(path, text)| (path, credential(pod, text, mode))));
         } else {
             return Err("projected volume source is not supported on this node".into());
         }
@@ -209,6 +215,14 @@ impl Volumes {
         }
         Ok(())
     }
+}
+
+/// The file of a token, key or certificate. If the pod has a single user or an `fsGroup`, nobody else can read it.
+fn credential(pod: &Pod, text: String, mode: u32) -> File {
+    let user = single_user(pod);
+    let group = pod.spec.as_ref().and_then(|s| s.security_context.as_ref()).and_then(|s| s.fs_group);
+    let mode = if user.is_some() || group.is_some() { 0o600 } else { mode };
+    File { data: text.into_bytes(), mode, owner: user }
 }
 
 /// The user of all containers, if it is the same.

@@ -2,6 +2,7 @@
 
 pub mod atomic;
 mod attach;
+mod certificates;
 mod claims;
 mod content;
 pub mod core;
@@ -21,6 +22,7 @@ mod propagation;
 mod records;
 mod removal;
 mod sub_path;
+mod trust_bundles;
 mod usage;
 
 use crate::api::Api;
@@ -29,6 +31,7 @@ use crate::pod::sandbox::{Node, hosts_file, id};
 use crate::pod::volume_mount::{is_used, uses};
 use crate::volumes::core::persistent::{ClaimReference, Export, type_of, unsupported};
 use crate::volumes::drivers::Drivers;
+use certificates::Certificates;
 use claims::ClaimError;
 use content::Tokens;
 use csi::{InUse, RefusedSizes, Sizes, Turns};
@@ -44,6 +47,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
+use trust_bundles::TrustBundles;
 use usage::Measurements;
 pub use usage::VolumeUsage;
 
@@ -104,6 +108,8 @@ pub struct Volumes {
     api: Api,
     node: Arc<Node>,
     tokens: Arc<Mutex<Tokens>>,
+    trust_bundles: TrustBundles,
+    certificates: Certificates,
     claims: Records,
     measurements: Measurements,
     drivers: Drivers,
@@ -140,6 +146,12 @@ fn refreshed(v: &Volume) -> bool {
     matches!(kind(v), Some("configmap" | "secret" | "projected" | "downward-api"))
 }
 
+/// Whether a volume has a trust bundle or a pod certificate.
+fn has_certificates(v: &Volume) -> bool {
+    let mut sources = v.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+    sources.any(|source| source.cluster_trust_bundle.is_some() || source.pod_certificate.is_some())
+}
+
 impl Volumes {
     /// Volumes on `node` with contents from `api`.
     pub fn new(api: Api, node: Arc<Node>) -> Self {
@@ -148,6 +160,8 @@ impl Volumes {
             api,
             node,
             tokens: Arc::default(),
+            trust_bundles: TrustBundles::default(),
+            certificates: Certificates::default(),
             claims,
             measurements: Measurements::default(),
             drivers: Drivers::default(),
@@ -219,6 +233,11 @@ impl Volumes {
             let _turn = self.refreshes.acquire().await;
             if let Err(why) = self.set_up_volume(pod, v, ips, true).await {
                 tracing::debug!(volume = %v.name, %why, "cannot refresh volume");
+                if has_certificates(v) {
+                    // They expire, so the pod's owner has to learn that they are not replaced.
+                    let failed = VolumeError::SetUp { volume: v.name.clone(), why };
+                    self.api.warning(pod, None, "FailedMount", failed.to_string());
+                }
             }
         }
         self.refresh_csi(pod).await;
@@ -314,7 +333,11 @@ impl Volumes {
             remove_tree(&dir.join(device_links::DIRECTORY))?;
             claims.remove(&of_pod)
         };
-        blocking(work).await?;
+        let removed = blocking(work).await;
+        // Until the directories are gone, a refresh could ask for these again.
+        self.trust_bundles.forget(uid);
+        self.certificates.forget(uid);
+        removed?;
         if has_csi {
             // The pod need not wait for the API server.
             let volumes = self.clone();
