@@ -58,9 +58,13 @@ pub fn booted() -> i64 {
 
 /// Size and working set of the machine's memory in bytes; `None` if they cannot be read.
 pub(crate) fn machine_memory() -> Option<(u64, u64)> {
-    let meminfo = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let size = number(&meminfo, "MemTotal") * 1024;
-    (size > 0).then(|| (size, machine("", &meminfo).working_set))
+    memory_of(&std::fs::read_to_string("/proc/meminfo").ok()?)
+}
+
+/// Huge pages count as used, also the free ones: no other allocation gets their memory.
+fn memory_of(meminfo: &str) -> Option<(u64, u64)> {
+    let [size, huge] = ["MemTotal", "Hugetlb"].map(|name| number(meminfo, name) * 1024);
+    (size > 0).then(|| (size, machine("", meminfo).working_set + huge))
 }
 
 /// Usage of a cgroup; that of the machine for the root, unless that is the cgroup of a container.
@@ -106,6 +110,12 @@ mod tests {
         };
         assert_eq!(machine(stat, meminfo), want);
         assert_eq!(machine("", ""), Usage::default());
+    }
+
+    #[test]
+    fn huge_pages_are_not_available_as_memory() {
+        let meminfo = "MemTotal: 900 kB\nAnonPages: 50 kB\nHugePages_Free: 2\nHugetlb: 400 kB\n";
+        assert_eq!(memory_of(meminfo), Some((900 * 1024, 450 * 1024)));
     }
 
     #[test]

@@ -50,7 +50,7 @@ impl Namespace {
 }
 
 /// Safe sysctls, and the first kernel version in which they have a namespace.
-const SAFE: [(&str, (u32, u32)); 12] = [
+const SAFE: [(&str, (u32, u32)); 14] = [
     ("kernel.shm_rmid_forced", (0, 0)),
     ("net.ipv4.ip_local_port_range", (0, 0)),
     ("net.ipv4.tcp_syncookies", (0, 0)),
@@ -63,6 +63,8 @@ const SAFE: [(&str, (u32, u32)); 12] = [
     ("net.ipv4.tcp_keepalive_probes", (4, 5)),
     ("net.ipv4.tcp_rmem", (4, 15)),
     ("net.ipv4.tcp_wmem", (4, 15)),
+    ("net.ipv4.tcp_slow_start_after_idle", (4, 15)),
+    ("net.ipv4.tcp_notsent_lowat", (4, 6)),
 ];
 
 /// A sysctl that the administrator allows to pods besides the safe ones, or all that begin alike, as in `net.*`.
@@ -134,6 +136,8 @@ mod tests {
         let of = |name: &str, fields: Value| problem_of(name, fields, (6, 1), &[]);
         assert_eq!(of("kernel.shm_rmid_forced", json!({})), None);
         assert_eq!(of("net/ipv4/tcp_syncookies", json!({})), None);
+        assert_eq!(of("net.ipv4.tcp_slow_start_after_idle", json!({})), None);
+        assert_eq!(of("net.ipv4.tcp_notsent_lowat", json!({})), None);
         assert_eq!(of("kernel.msgmax", json!({})).as_deref(), Some("\"kernel.msgmax\" not allowlisted"));
         let net = Some("\"net.ipv4.tcp_syncookies\" not allowed with host net enabled".to_owned());
         assert_eq!(of("net.ipv4.tcp_syncookies", json!({"hostNetwork": true})), net);

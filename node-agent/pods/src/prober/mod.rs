@@ -17,7 +17,7 @@ const ATTEMPTS: usize = 3;
 /// Maximum number of bytes of a command's output in messages.
 const OUTPUT_MAX: usize = 10 << 10;
 /// Name of the agent in requests of probes.
-const USER_AGENT: &str = "kube-probe/1.36";
+const USER_AGENT: &str = concat!("kube-probe/", skep_object::kubernetes_version!());
 
 /// Handler of a probe or hook.
 #[derive(Debug, Clone, Copy)]
@@ -99,7 +99,7 @@ pub async fn run(
 
 /// Sends the request of a hook. Any response is a success. As in the kubelet, a server without TLS gets a request without it.
 async fn http_hook(mut url: Url, headers: &[HTTPHeader]) -> HandlerResult {
-    const AGENT: &str = "kube-lifecycle/1.36";
+    const AGENT: &str = concat!("kube-lifecycle/", skep_object::kubernetes_version!());
     let failed = |url: &Url, error: String| bad(format!("Get \"{url}\": {error}"));
     let answer = http::get(&url, headers, AGENT).await;
     match answer {

@@ -23,7 +23,7 @@ pub fn agent(f: &Stats) -> String {
         family.sample(&[("container_state", state)], count);
     }
     volume_stats::metrics(&mut out, f);
-    skep_metrics::process(&mut out, crate::node::KUBELET_VERSION);
+    skep_metrics::process(&mut out, skep_object::version::KUBELET);
     skep_client::metrics::expose(&mut out);
     crate::timings::expose(&mut out);
     out.into_text()

@@ -3,6 +3,7 @@
 use super::PodUsage;
 use crate::pod::admit::is_critical;
 use crate::pod::resources::{total_limit, units};
+use crate::pod::rules::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
@@ -60,7 +61,9 @@ pub fn exceeded(pod: &Pod, usage: &PodUsage, separate: bool) -> Option<Excess> {
         return Some(Excess { signal: "ephemeralpodfs.limit", message });
     }
     usage.containers.iter().find_map(|one| {
-        let container = spec.containers.iter().find(|container| container.name == one.name)?;
+        let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
+        let container =
+            spec.containers.iter().chain(sidecars).find(|container| container.name == one.name)?;
         let layer = if separate { 0 } else { one.layer.bytes };
         let most = limit(container).filter(|most| above(one.logs.bytes.saturating_add(layer), *most))?;
         let message =
@@ -114,6 +117,16 @@ mod tests {
             message([6, 5, 0, 0]),
             "Container a exceeded its local ephemeral storage limit \"10Mi\". "
         );
+    }
+
+    #[test]
+    fn a_sidecar_has_its_own_limit() {
+        let mut pod = pod();
+        let spec = pod.spec.as_mut().unwrap();
+        let sidecar = Container { restart_policy: Some("Always".into()), ..spec.containers.remove(0) };
+        spec.init_containers = Some(vec![sidecar]);
+        let signal = |sizes| exceeded(&pod, &usage(sizes), false).map(|excess| excess.signal);
+        assert_eq!([[5, 5, 0, 0], [6, 5, 0, 0]].map(signal), [None, Some("ephemeralcontainerfs.limit")]);
     }
 
     #[test]
