@@ -2,6 +2,7 @@
 
 mod agents;
 mod check;
+mod completion;
 mod connection;
 mod flows;
 mod holders;
@@ -15,7 +16,7 @@ mod trace;
 mod why;
 
 use anyhow::{Result, bail};
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use connection::ConnectionOptions;
 use futures::StreamExt as _;
 use render::NodeResponse;
@@ -71,7 +72,7 @@ enum Command {
     /// On a terminal, the table is updated until Ctrl-C is pressed; otherwise it is printed once. Requests are those that a workload serves,
     /// if its pods or namespace have the annotation skep.dev/request-metrics=true. Requires the same permissions as map.
     Top(map::top::Options),
-    /// Suggest or check network policies by the connections that were seen.
+    /// Suggest or check network policies by recorded connections.
     #[command(subcommand)]
     Policy(policy::Action),
     /// Show why a connection or a URL works or fails.
@@ -89,6 +90,14 @@ enum Command {
     /// Show what Skep would make of the objects of any cluster.
     #[command(subcommand)]
     Check(check::Subject),
+    /// Print the completion script of kubectl-skep for a shell.
+    ///
+    /// The script completes direct calls of kubectl-skep. kubectl's own completion covers `kubectl skep` if an executable
+    /// kubectl_complete-skep is on the PATH that runs `kubectl-skep __complete "$@"`. The package installs both.
+    Completion {
+        /// Shell for which to print the script.
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -100,7 +109,15 @@ enum Output {
 }
 
 fn main() -> Result<()> {
+    let mut words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
+    if words.next().is_some_and(|word| word == completion::ARGUMENT) {
+        output::write(&mut std::io::stdout(), &completion::answer(Flags::command(), &Vec::from_iter(words)))?;
+        return Ok(());
+    }
     let flags = Flags::parse();
+    if let Command::Completion { shell } = flags.command {
+        return print_completion(shell);
+    }
     let namespace = flags.connection.namespace.clone();
     let namespace = namespace.as_deref();
     if let Command::Check(check::Subject::Ingresses(options)) = &flags.command
@@ -140,7 +157,13 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
         Command::Policy(action) => policy::run(client, &config.namespace, &action).await,
         Command::Trace(options) => trace::run(client, &config.namespace, &options).await,
         Command::Why(options) => why::run(client, &config.namespace, &options).await,
+        Command::Completion { shell } => print_completion(shell),
     }
+}
+
+fn print_completion(shell: clap_complete::Shell) -> Result<()> {
+    output::write(&mut std::io::stdout(), &completion::script(Flags::command(), shell))?;
+    Ok(())
 }
 
 /// A client with a connection of its own.
@@ -226,8 +249,8 @@ mod tests {
     fn the_list_of_commands_fits_a_terminal() {
         for command in super::Flags::command().get_subcommands() {
             let summary = command.get_about().unwrap().to_string();
-            // Ten of 80 columns have the name.
-            assert!(summary.chars().count() <= 70, "{summary}");
+            // The names take 14 of 80 columns.
+            assert!(summary.chars().count() <= 66, "{summary}");
         }
     }
 
