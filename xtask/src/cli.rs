@@ -16,7 +16,7 @@ use crate::ebpf;
 use crate::fuzz::{self, FuzzArgs};
 use crate::layout::Layout;
 use crate::load::{self, LoadArgs};
-use crate::{builder, docs, gate, package, tidy};
+use crate::{builder, docs, gate, manual, package, release, tidy};
 
 /// Builds, runs and tests Skep from a clone.
 #[derive(Parser)]
@@ -38,6 +38,8 @@ A cluster on this machine (as root):
 Build:
   build        release binaries, programs of the images, and the eBPF object, into target/skep/bin
   package      .deb, .rpm, tarball and container images, into target/package
+  manual       the manual as HTML with a search, into target/manual
+  release      build and check all files of a release, into target/release-VERSION
   load         load the eBPF programs: verifier statistics, log records
 
 Test:
@@ -75,6 +77,12 @@ enum Task {
         #[arg(long, value_name = "KEY")]
         sign: Option<String>,
     },
+    /// Build the manual as HTML with a search, into target/manual. Fails if a link or an anchor is broken.
+    Manual,
+    /// Build packages, images, chart, manual and install script from a clean commit into target/release-VERSION/files, and run all that is
+    /// checked for a release. That takes hours, as root on an idle machine. A second run continues with the steps that have not passed on
+    /// this commit. Exits with 1 while the release is incomplete.
+    Release(release::ReleaseArgs),
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
     /// Run the gate. The groups of its first stage are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e.
@@ -84,7 +92,7 @@ enum Task {
     /// files. After each, the cluster has to work within a minute, with all acknowledged writes.
     Soak(gate::soak::SoakArgs),
     /// Check the repository's rules: dependencies between crates, I/O in pure code, names of kinds in generic code, names of
-    /// types, file sizes, links in documents, tests of promises.
+    /// types, file sizes, links in documents, length of the manual, tests of promises.
     Tidy,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
@@ -163,6 +171,8 @@ fn run(task: Task) -> Result<ExitCode> {
                 println!("{}", file.display());
             }
         }
+        Task::Manual => println!("{}", manual::build(&layout)?.join("index.html").display()),
+        Task::Release(args) => return release::run(&layout, &args),
         Task::Load(args) => load::load(args)?,
         Task::Test(args) => gate::test(&layout, &args)?,
         Task::Soak(args) => gate::soak::run(&layout, &args)?,

@@ -129,6 +129,14 @@ pub const GPG: Prerequisite = Prerequisite {
     is_present: || which("gpg").is_some() && which("gpg-agent").is_some(),
 };
 
+/// For the install script.
+pub const GPGV: Prerequisite = Prerequisite {
+    name: "gpgv",
+    why: "the install script verifies signatures with it",
+    package: "gpgv",
+    is_present: || which("gpgv").is_some(),
+};
+
 const PYTHON: Prerequisite = Prerequisite {
     name: "python3 with venv",
     why: "the Python client and two linters come from PyPI",

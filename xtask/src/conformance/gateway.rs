@@ -199,11 +199,11 @@ PASS
     fn test_that_passed_before_cannot_be_skipped() {
         let (known, mut report) = parse(PASSED);
         let mut before = Ledger::default();
-        before.record("v1", &known, &report);
+        before.record("v1", None, &known, &report);
         fail_dropped_tests(&before, &known, &mut report);
         assert_eq!(report.failed(), 0);
-        before.record("v1", &known, &parse(&PASSED.replace("SKIP", "PASS")).1);
+        before.record("v1", None, &known, &parse(&PASSED.replace("SKIP", "PASS")).1);
         fail_dropped_tests(&before, &known, &mut report);
-        assert_eq!(before.record("v1", &known, &report), BTreeSet::from(["B".to_owned()]));
+        assert_eq!(before.record("v1", None, &known, &report), BTreeSet::from(["B".to_owned()]));
     }
 }

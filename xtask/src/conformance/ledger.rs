@@ -62,6 +62,9 @@ pub struct Entry {
     /// The missing feature because of which it fails. It must be added to the file after the run.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub missing: String,
+    /// The last commit on which it passed. Runs with uncommitted changes or with `--no-build` name none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub commit: Option<String>,
 }
 
 /// All tests of a group.
@@ -92,17 +95,30 @@ impl Ledger {
     }
 
     /// Records the results of a run; `known` has the names of all tests. A test that passed before keeps that state. Returns
-    /// those that passed before and failed now.
-    pub fn record(&mut self, version: &str, known: &BTreeSet<String>, report: &Report) -> BTreeSet<String> {
+    /// those that passed before and failed now. `commit` is that of the tested programs, if it is known.
+    pub fn record(
+        &mut self,
+        version: &str,
+        commit: Option<&str>,
+        known: &BTreeSet<String>,
+        report: &Report,
+    ) -> BTreeSet<String> {
         self.suite = version.to_owned();
         for name in known {
-            self.tests.entry(name.clone()).or_insert(Entry { state: State::Unrun, missing: String::new() });
+            self.tests.entry(name.clone()).or_insert(Entry {
+                state: State::Unrun,
+                missing: String::new(),
+                commit: None,
+            });
         }
         let mut regressions = BTreeSet::new();
         for outcome in &report.outcomes {
             let Some(entry) = self.tests.get_mut(&outcome.name) else { continue };
             match (entry.state, outcome.passed) {
-                (_, true) => *entry = Entry { state: State::Passed, missing: String::new() },
+                (_, true) => {
+                    let commit = commit.map(str::to_owned).or(entry.commit.take());
+                    *entry = Entry { state: State::Passed, missing: String::new(), commit };
+                }
                 (State::Passed, false) => {
                     regressions.insert(outcome.name.clone());
                 }
@@ -187,29 +203,41 @@ mod tests {
         let known = BTreeSet::from(["a", "b", "c"].map(str::to_owned));
         let mut ledger = Ledger::default();
         assert_eq!(
-            ledger.record("v1", &known, &report(&[("a", true), ("b", false), ("x", true)])),
+            ledger.record("v1", None, &known, &report(&[("a", true), ("b", false), ("x", true)])),
             BTreeSet::new()
         );
         assert_eq!(ledger.passed(), 1);
         assert_eq!(ledger.tests.len(), 3);
         let before = ledger.clone();
-        let regressions = ledger.record("v1", &known, &report(&[("a", false), ("b", true)]));
+        let regressions = ledger.record("v1", None, &known, &report(&[("a", false), ("b", true)]));
         assert_eq!(regressions, BTreeSet::from(["a".to_owned()]));
         assert_eq!(ledger.passed(), 2);
         assert_eq!(ledger.faults(&[before]), Vec::<String>::new());
     }
 
     #[test]
+    fn a_commit_is_named_only_for_the_tests_that_passed_on_it() {
+        let known = BTreeSet::from(["a", "b", "c", "d"].map(str::to_owned));
+        let mut ledger = Ledger::default();
+        ledger.record("v1", Some("one"), &known, &report(&[("a", true), ("b", true), ("c", true)]));
+        ledger.record("v1", Some("two"), &known, &report(&[("a", true), ("b", false)]));
+        ledger.record("v1", None, &known, &report(&[("c", true), ("d", true)]));
+        let commits: Vec<_> = ledger.tests.values().map(|entry| entry.commit.as_deref()).collect();
+        assert_eq!(commits, [Some("two"), Some("one"), Some("one"), None]);
+    }
+
+    #[test]
     fn test_that_passed_before_cannot_be_recorded_as_failed() {
         let known = BTreeSet::from(["a".to_owned()]);
         let mut before = Ledger::default();
-        before.record("v1", &known, &report(&[("a", true)]));
+        before.record("v1", None, &known, &report(&[("a", true)]));
         let mut now = Ledger::default();
-        now.record("v1", &known, &report(&[("a", false)]));
+        now.record("v1", None, &known, &report(&[("a", false)]));
         let faults = now.faults(&[before]);
         assert!(faults[0].starts_with("\"a\" fails") && faults[1].starts_with("\"a\" passed before"));
         assert_eq!(faults.len(), 2);
-        now.tests.insert("a".into(), Entry { state: State::Failed, missing: "webhooks".into() });
+        now.tests
+            .insert("a".into(), Entry { state: State::Failed, missing: "webhooks".into(), commit: None });
         assert_eq!(now.faults(&[]), Vec::<String>::new());
     }
 }

@@ -123,9 +123,12 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     cluster::new::ensure_empty(&dir)?;
     prereq::disk_ready(&dir, 1)?;
     prereq::ensure(&prerequisites(args, programs.is_some()))?;
+    let commit = crate::commit::clean(&layout.root).ok().filter(|_| !args.no_build);
     if !args.no_build {
         builder::build(layout, builder::Profile::Release)?;
     }
+    // The checkout may have changed during the build.
+    let commit = commit.filter(|before| crate::commit::clean(&layout.root).is_ok_and(|now| now == *before));
     let reports = std::path::absolute(dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 
@@ -149,13 +152,21 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         skip: args.skip.as_deref(),
         names: listed.as_ref(),
     };
+    // Prints and records the results; returns the exit code.
+    let conclude = |version: &str, known: &BTreeSet<String>, report: &Report| {
+        print!("{}", report.render());
+        println!("\nThe logs of the tests are in {}", reports.display());
+        let regresses =
+            !args.no_ledger && record_results(layout, record, version, commit.as_deref(), known, report)?;
+        Ok(if report.failed() == 0 && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    };
     if args.group == Group::Gateway {
         let config = create()?;
         let work =
             |config: &Config, _: &Path| gateway::run(layout, config, &suite, args, &selection, &reports);
         let gateway::Run { version, known, mut report } = on_cluster(layout, &config, args.keep, work)?;
         gateway::fail_dropped_tests(&Ledger::read(&layout.root.join(record))?, &known, &mut report);
-        return conclude(layout, args, record, &version, &known, &report, &reports);
+        return conclude(&version, &known, &report);
     }
 
     let step = Step::begin("listing the suite's tests");
@@ -190,23 +201,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         // The suite defines each test for each driver and kind of volume, and skips the thousands of combinations that cannot work.
         known = report.names();
     }
-    conclude(layout, args, record, &suite.version()?, &known, &report, &reports)
-}
-
-/// Prints and records the results; returns the exit code.
-fn conclude(
-    layout: &Layout,
-    args: &ConformanceArgs,
-    record: &str,
-    version: &str,
-    known: &BTreeSet<String>,
-    report: &Report,
-    logs: &Path,
-) -> Result<ExitCode> {
-    print!("{}", report.render());
-    println!("\nThe logs of the tests are in {}", logs.display());
-    let regresses = !args.no_ledger && record_results(layout, record, version, known, report)?;
-    Ok(if report.failed() == 0 && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    conclude(&suite.version()?, &known, &report)
 }
 
 /// Writes the results into a record; returns whether a test has failed that passed before.
@@ -214,12 +209,13 @@ fn record_results(
     layout: &Layout,
     record: &str,
     version: &str,
+    commit: Option<&str>,
     known: &BTreeSet<String>,
     report: &Report,
 ) -> Result<bool> {
     let file = layout.root.join(record);
     let mut ledger = Ledger::read(&file)?;
-    let regressions = ledger.record(version, known, report);
+    let regressions = ledger.record(version, commit, known, report);
     ledger.write(&file)?;
     println!("{} of {} tests are recorded as passed in {record}", ledger.passed(), ledger.tests.len());
     for name in &regressions {

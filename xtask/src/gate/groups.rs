@@ -179,7 +179,11 @@ pub(super) fn deny(gate: &Gate) -> Result<()> {
 }
 
 pub(super) fn known_vulnerabilities(gate: &Gate) -> Result<()> {
-    no_faults(&super::advisories::check(&gate.layout)?)
+    no_vulnerabilities(&gate.layout)
+}
+
+pub(crate) fn no_vulnerabilities(layout: &Layout) -> Result<()> {
+    no_faults(&super::advisories::check(layout)?)
 }
 
 pub(super) fn unit(gate: &Gate) -> Result<()> {
@@ -299,6 +303,15 @@ pub(super) fn crio(gate: &Gate) -> Result<()> {
 
 pub(super) fn upgrade(gate: &Gate) -> Result<()> {
     machines::test_upgrade(&gate.layout, gate.long)
+}
+
+pub(super) fn server_upgrade(gate: &Gate) -> Result<()> {
+    let server = [("SKEP_RELEASED_SERVER", crate::released::server(&gate.layout)?.display().to_string())];
+    gate.nextest_with(
+        "package(skep-server) and binary(servers) and test(/^upgrade::/)",
+        "--run-ignored=only",
+        &server,
+    )
 }
 
 pub(super) fn arm(gate: &Gate) -> Result<()> {

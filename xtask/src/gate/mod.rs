@@ -26,6 +26,7 @@ use crate::machines::table::SUITES;
 use crate::{builder, helm, kubectl, pebble, prereq, python};
 use background::Background;
 use groups::Gate;
+pub(crate) use groups::no_vulnerabilities;
 use report::Report;
 
 /// Arguments of `cargo xtask test`.
@@ -36,7 +37,7 @@ pub struct TestArgs {
     /// Run the second stage instead of the first: the groups `machines`, `slow` and `docker`.
     #[arg(long, conflicts_with_all = ["groups", "long"])]
     second_stage: bool,
-    /// Run both stages with larger samples, and the groups `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
+    /// Run both stages with larger samples, and the groups `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
     #[arg(long)]
     long: bool,
     /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
@@ -73,6 +74,13 @@ impl TestArgs {
 pub fn staged() -> Vec<&'static str> {
     let stage = |second_stage| TestArgs { second_stage, ..TestArgs::default() }.selected();
     [false, true].into_iter().flat_map(stage).map(|group| group.name).collect()
+}
+
+/// The names of the groups that `--long` runs with `--against`.
+#[cfg(test)]
+pub(crate) fn long_groups() -> Vec<&'static str> {
+    let args = TestArgs { long: true, against: Some(PathBuf::new()), ..TestArgs::default() };
+    args.selected().iter().map(|group| group.name).collect()
 }
 
 /// A group of checks.
@@ -165,6 +173,12 @@ pub const GROUPS: &[Group] = &[
     ),
     group("docker", "a cluster of the node image in Docker", Schedule::Second, groups::docker),
     group(
+        "server-upgrade",
+        "three servers of the last release are upgraded under load",
+        Schedule::Long,
+        groups::server_upgrade,
+    ),
+    group(
         "containers",
         "the node image in Docker, Podman, kind and Testcontainers",
         Schedule::Long,
@@ -197,7 +211,7 @@ pub const GROUPS: &[Group] = &[
     group("crio", "the package on a machine with CRI-O, under emulation", Schedule::Against, groups::crio),
     group(
         "upgrade",
-        "two machines with the last release are upgraded, under emulation",
+        "two machines with the first package are upgraded, under emulation",
         Schedule::Named,
         groups::upgrade,
     ),
@@ -370,7 +384,16 @@ mod tests {
             long,
             [
                 &first[..],
-                &["machines", "containers", "docker-host", "systemd", "encryption", "ecosystem", "kernels"]
+                &[
+                    "machines",
+                    "server-upgrade",
+                    "containers",
+                    "docker-host",
+                    "systemd",
+                    "encryption",
+                    "ecosystem",
+                    "kernels"
+                ]
             ]
             .concat()
         );

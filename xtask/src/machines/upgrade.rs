@@ -1,7 +1,6 @@
-//! A server and a node that run the last release are upgraded, by the steps of docs/upgrades.md.
+//! A server and a node that run the oldest release with a package are upgraded, by the steps of docs/upgrades.md.
 
-use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
 use std::thread;
 
 use anyhow::{Result, bail};
@@ -15,11 +14,10 @@ use super::multi_node::{
 use super::table::WITH_CNI_PLUGINS;
 use super::{Check, REMOVAL, UPGRADE, check, files_disk, run};
 use crate::architecture::Architecture;
-use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
-use crate::run::{captured, cargo, command, passthrough};
+use crate::released;
 
-/// The commit of the last release.
+/// The commit of the oldest release with a package.
 const RELEASE: &str = "2f58f2da";
 /// The name of its Debian package.
 const PACKAGE: &str = "skep_0.1.0_amd64.deb";
@@ -38,39 +36,12 @@ const UPGRADED: Check =
 
 /// Starts the machines and tests them; with `long`, the new programs are optimized.
 pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
-    let released = released_package(layout)?;
+    // It has the scripts, units and formats of the released package.
+    let package = Path::new("package").join(PACKAGE);
+    let released = released::built(layout, RELEASE, &["xtask", "package", "--dev"], &package)?;
     let image = Image::ensure(layout, &WITH_CNI_PLUGINS)?;
     let files = files_disk(layout, long, Architecture::HOST, &[&released])?;
     on_one_network(layout, &[&image; 2], &files, |_, machines| scenario(machines))
-}
-
-/// Builds the package of the last release from the repository's history, once. It has the scripts, units and formats of the released one,
-/// with programs that are not optimized.
-fn released_package(layout: &Layout) -> Result<PathBuf> {
-    let dir = layout.target.join("released");
-    let package = dir.join(PACKAGE);
-    if package.is_file() {
-        return Ok(package);
-    }
-    let (archive, tree, target) = (dir.join("source.tar"), dir.join("source"), dir.join("target"));
-    fs::create_dir_all(&tree)?;
-    let mut git = command("git");
-    captured(git.current_dir(&layout.root).args(["archive", RELEASE, "--output"]).arg(&archive)).map_err(
-        |_| {
-            CannotRun(format!(
-                "this checkout lacks the commit {RELEASE}: run `git fetch --unshallow` in a clone"
-            ))
-        },
-    )?;
-    tar::Archive::new(fs::File::open(&archive)?).unpack(&tree)?;
-    eprintln!("... building the package of the last release, {RELEASE} (once)");
-    let mut build = cargo();
-    build.current_dir(&tree).env("CARGO_TARGET_DIR", &target).env("CARGO_PROFILE_DEV_DEBUG", "0");
-    passthrough(build.env("CARGO_INCREMENTAL", "0").args(["xtask", "package", "--dev"]))?;
-    fs::rename(target.join("package").join(PACKAGE), &package)?;
-    fs::remove_file(archive)?;
-    [tree, target].iter().try_for_each(fs::remove_dir_all)?;
-    Ok(package)
 }
 
 fn scenario(machines: &mut [Machine]) -> Result<()> {

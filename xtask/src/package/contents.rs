@@ -17,7 +17,7 @@ use crate::prefixes::Prefixes;
 use crate::run::{captured, command, text};
 
 /// Programs in `/usr/bin`.
-pub(super) const PROGRAMS: &[&str] = &["skep", "skep-server", "skep-agent", "skep-dns", "kubectl-skep"];
+pub(crate) const PROGRAMS: &[&str] = &["skep", "skep-server", "skep-agent", "skep-dns", "kubectl-skep"];
 /// Files of the agent in `/usr/lib/skep`.
 const LIBRARY: &[&str] = &["skep-cni", "skep-ebpf.o"];
 /// Files of the folder `node-agent/install/packaging/`, and where they are installed.
@@ -27,6 +27,7 @@ const FILES: &[(&str, &str)] = &[
     ("systemd/skep-server.service", "usr/lib/systemd/system/skep-server.service"),
     ("systemd/skep-dns.service", "usr/lib/systemd/system/skep-dns.service"),
     ("systemd/skep-agent.service", "usr/lib/systemd/system/skep-agent.service"),
+    ("kubectl_complete-skep", "usr/bin/kubectl_complete-skep"),
     ("sysusers.conf", "usr/lib/sysusers.d/skep.conf"),
     ("networkd.conf", "usr/lib/systemd/networkd.conf.d/10-skep.conf"),
     ("networkmanager.conf", "usr/lib/NetworkManager/conf.d/10-skep.conf"),
@@ -35,11 +36,13 @@ const FILES: &[(&str, &str)] = &[
 pub(super) const SETTINGS: &[&str] = &["/etc/skep/config.yaml"];
 /// The software bill of materials.
 pub(super) const SBOM: &str = "usr/share/doc/skep/sbom.cdx.json";
-/// Shells that `skep completion` supports, with the path of each one's file.
+/// Programs with the command `completion`.
+const COMPLETED: &[&str] = &["skep", "kubectl-skep"];
+/// Shells that they support, with the path of each one's file; `{}` stands for the program.
 const COMPLETIONS: &[(&str, &str)] = &[
-    ("bash", "usr/share/bash-completion/completions/skep"),
-    ("zsh", "usr/share/zsh/vendor-completions/_skep"),
-    ("fish", "usr/share/fish/vendor_completions.d/skep.fish"),
+    ("bash", "usr/share/bash-completion/completions/{}"),
+    ("zsh", "usr/share/zsh/vendor-completions/_{}"),
+    ("fish", "usr/share/fish/vendor_completions.d/{}.fish"),
 ];
 
 /// Puts all files into `root`, at their paths on a machine.
@@ -62,8 +65,8 @@ pub(super) fn stage(layout: &Layout, programs: &Programs, root: &Path) -> Result
     }
     for (from, to) in FILES {
         let from = layout.root.join("node-agent/install/packaging").join(from);
-        let text = fs::read(&from).with_context(|| format!("{}", from.display()))?;
-        write(root, to, &text)?;
+        // With its mode, because one is a script.
+        fs::copy(&from, place(root, to)?).with_context(|| format!("{}", from.display()))?;
     }
     let images = place(root, "usr/lib/skep/images/x")?.with_file_name("");
     containerd::image_archives(&programs.layout, &images)?;
@@ -72,9 +75,11 @@ pub(super) fn stage(layout: &Layout, programs: &Programs, root: &Path) -> Result
     write(root, SBOM, &sbom::document(programs)?)?;
     // Those of another architecture do not run here.
     let runnable = Programs::of_host(layout, *profile).built;
-    let skep = runnable.join("skep");
-    for (shell, to) in COMPLETIONS {
-        write(root, to, &captured(command(&skep).args(["completion", shell]))?.stdout)?;
+    for program in COMPLETED {
+        for (shell, to) in COMPLETIONS {
+            let script = captured(command(runnable.join(program)).args(["completion", shell]))?.stdout;
+            write(root, &to.replace("{}", program), &script)?;
+        }
     }
     for program in PROGRAMS {
         let page = man::page(program, &text(command(runnable.join(program)).arg("--help"))?);

@@ -30,9 +30,7 @@ pub(super) fn write(package: &Package, layout: &Layout, data: &[u8], to: &Path) 
         add("control", 0o644, control(package, &contents::libc_version(root)?, size(root)?).as_bytes())?;
         add("conffiles", 0o644, format!("{}\n", contents::SETTINGS.join("\n")).as_bytes())?;
         for script in SCRIPTS {
-            let from = layout.root.join("node-agent/install/packaging/deb").join(script);
-            let text = fs::read_to_string(&from).with_context(|| format!("{}", from.display()))?;
-            add(script, 0o755, text.replace("@STORE_FORMAT@", super::STORE_FORMAT).as_bytes())?;
+            add(script, 0o755, super::script(&layout.root, &format!("deb/{script}"))?.as_bytes())?;
         }
         Ok(())
     })?;
@@ -51,7 +49,7 @@ pub(super) fn write(package: &Package, layout: &Layout, data: &[u8], to: &Path) 
 }
 
 /// A compressed tarball; `fill` adds its files.
-pub(super) fn gzipped(
+pub(crate) fn gzipped(
     compression: Compression,
     fill: impl FnOnce(&mut tar::Builder<Vec<u8>>) -> Result<()>,
 ) -> Result<Vec<u8>> {

@@ -6,7 +6,7 @@ mod deb;
 mod man;
 mod node_image;
 mod sbom;
-mod signature;
+pub(crate) mod signature;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,11 +21,13 @@ use crate::builder::{Profile, Programs};
 use crate::cross;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
+use crate::publish::VERSION;
 use crate::run::{captured, cargo, command, text, which};
 use crate::ui::Step;
+pub(crate) use contents::PROGRAMS;
+pub(crate) use deb::gzipped;
 pub use signature::SigningKey;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// From `authors` in the workspace's Cargo.toml.
 const MAINTAINER: &str = env!("CARGO_PKG_AUTHORS");
 /// From `homepage` there; if that is not set, packages have no homepage.
@@ -56,21 +58,31 @@ impl Package {
     }
 
     fn stage_in(layout: &Layout, programs: &Programs, tree: PathBuf) -> Result<Self> {
-        let set = std::env::var("SOURCE_DATE_EPOCH").ok();
-        let commit =
-            || text(command("git").current_dir(&layout.root).args(["log", "-1", "--format=%ct"])).ok();
-        let time = set.or_else(commit).and_then(|time| time.trim().parse().ok()).unwrap_or_default();
         // Tests unpack the package under emulation, where decompression is slow.
         let compression =
             if programs.profile == Profile::Release { Compression::default() } else { Compression::none() };
         contents::stage(layout, programs, &tree)?;
-        Ok(Package { architecture: programs.architecture, tree, time, compression })
+        Ok(Package { architecture: programs.architecture, tree, time: time(layout), compression })
     }
 
     /// The files as a compressed tarball.
     fn tarball(&self) -> Result<Vec<u8>> {
         deb::gzipped(self.compression, |archive| oci::append_tree(archive, &self.tree, &self.tree, self.time))
     }
+}
+
+/// The time of all files, in seconds since 1970.
+pub(crate) fn time(layout: &Layout) -> u64 {
+    let set = std::env::var("SOURCE_DATE_EPOCH").ok();
+    let commit = || text(command("git").current_dir(&layout.root).args(["log", "-1", "--format=%ct"])).ok();
+    set.or_else(commit).and_then(|time| time.trim().parse().ok()).unwrap_or_default()
+}
+
+/// A script of the folder `node-agent/install/packaging/`, with the format of the store filled in.
+pub(crate) fn script(root: &Path, name: &str) -> Result<String> {
+    let file = root.join("node-agent/install/packaging").join(name);
+    let text = fs::read_to_string(&file).with_context(|| format!("{}", file.display()))?;
+    Ok(text.replace("@STORE_FORMAT@", STORE_FORMAT))
 }
 
 /// The directory for packages.
@@ -184,8 +196,6 @@ fn write_image(packages: &[Package], layout: &Layout) -> Result<PathBuf> {
 
 /// Writes the RPM, with the program `skep-rpm`.
 fn write_rpm(package: &Package, layout: &Layout, to: &Path) -> Result<()> {
-    let script =
-        |name: &str| fs::read_to_string(layout.root.join("node-agent/install/packaging/rpm").join(name));
     let libc = format!("libc.so.6(GLIBC_{})(64bit)", contents::libc_version(&package.tree)?);
     let description = json!({
         "root": package.tree,
@@ -203,9 +213,9 @@ fn write_rpm(package: &Package, layout: &Layout, to: &Path) -> Result<()> {
         // Docker's containerd.io contains runc, and cri-o contains or needs such a program.
         "requires": ["(containerd or containerd.io or cri-o)", "(runc or crun or containerd.io or cri-o)", "iproute", libc],
         "settings": contents::SETTINGS,
-        "before_install": script("../deb/preinst")?.replace("@STORE_FORMAT@", STORE_FORMAT),
-        "after_install": script("post")?,
-        "before_removal": script("preun")?,
+        "before_install": script(&layout.root, "deb/preinst")?,
+        "after_install": script(&layout.root, "rpm/post")?,
+        "before_removal": script(&layout.root, "rpm/preun")?,
     });
     let file = folder(layout).join("rpm.json");
     fs::write(&file, serde_json::to_vec_pretty(&description)?)?;

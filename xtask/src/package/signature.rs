@@ -30,6 +30,13 @@ impl SigningKey {
         Ok(key)
     }
 
+    /// Its public key, as text or binary.
+    pub(crate) fn public(&self, is_text: bool) -> Result<Vec<u8>> {
+        let mut export = self.gpg();
+        export.args(is_text.then_some("--armor")).args(["--export-options=export-minimal", "--export", "--"]);
+        Ok(captured(export.arg(&self.name))?.stdout)
+    }
+
     fn gpg(&self) -> Command {
         let mut gpg = command("gpg");
         gpg.envs(self.home.iter().map(|home| ("GNUPGHOME", home)));
@@ -38,7 +45,7 @@ impl SigningKey {
 }
 
 /// Writes the digests of `files`, which are in `folder`, and with a key their signature. Returns the new files.
-pub(super) fn write(folder: &Path, files: &[PathBuf], key: Option<&SigningKey>) -> Result<Vec<PathBuf>> {
+pub(crate) fn write(folder: &Path, files: &[PathBuf], key: Option<&SigningKey>) -> Result<Vec<PathBuf>> {
     let (sums, signature) = (folder.join("SHA256SUMS"), folder.join("SHA256SUMS.asc"));
     // It is of earlier packages.
     let _ = fs::remove_file(&signature);
@@ -52,44 +59,55 @@ pub(super) fn write(folder: &Path, files: &[PathBuf], key: Option<&SigningKey>) 
 }
 
 #[cfg(test)]
-mod tests {
-    use std::os::unix::fs::DirBuilderExt;
-
+pub(crate) mod tests {
     use super::*;
+
+    /// A new key in a keyring of its own.
+    pub(crate) struct Keyring {
+        pub(crate) key: SigningKey,
+        home: tempfile::TempDir,
+    }
+
+    impl Keyring {
+        pub(crate) fn new() -> Self {
+            let home = tempfile::tempdir().unwrap();
+            let key = SigningKey { name: "a@a.test".to_owned(), home: Some(home.path().to_owned()) };
+            let keyring = Keyring { key, home };
+            let arguments =
+                ["--batch", "--passphrase=", "--quick-generate-key", &keyring.key.name, "ed25519"];
+            captured(keyring.key.gpg().args(arguments)).unwrap();
+            keyring
+        }
+    }
+
+    impl Drop for Keyring {
+        fn drop(&mut self) {
+            let _ =
+                captured(command("gpgconf").env("GNUPGHOME", self.home.path()).args(["--kill", "gpg-agent"]));
+        }
+    }
 
     #[test]
     fn users_notice_changes_of_packages_and_of_their_digests() {
-        let dir = std::env::temp_dir().join(format!("skep-signature-{}", std::process::id()));
-        let home = dir.join("keys");
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(&home).unwrap();
-        let key = SigningKey { name: "a@a.test".to_owned(), home: Some(home.clone()) };
+        let (folder, keyring) = (tempfile::tempdir().unwrap(), Keyring::new());
+        let (dir, key) = (folder.path(), &keyring.key);
         let packages = [dir.join("skep.deb")];
         fs::write(&packages[0], "one").unwrap();
-        let signed = captured(key.gpg().args([
-            "--batch",
-            "--passphrase=",
-            "--quick-generate-key",
-            &key.name,
-            "ed25519",
-        ]))
-        .and_then(|_| write(&dir, &packages, Some(&key)));
-        captured(command("gpgconf").env("GNUPGHOME", &home).args(["--kill", "gpg-agent"])).unwrap();
-        let [sums, signature] = <[PathBuf; 2]>::try_from(signed.unwrap()).unwrap();
+        let [sums, signature] = <[PathBuf; 2]>::try_from(write(dir, &packages, Some(key)).unwrap()).unwrap();
 
         let verified = || {
             let has_signature =
                 captured(key.gpg().args(["--no-autostart", "--verify"]).args([&signature, &sums]));
-            let has_digests = captured(command("sha256sum").current_dir(&dir).arg("--check").arg(&sums));
+            let has_digests = captured(command("sha256sum").current_dir(dir).arg("--check").arg(&sums));
             (has_signature.is_ok(), has_digests.is_ok())
         };
         assert_eq!(verified(), (true, true));
         fs::write(&packages[0], "two").unwrap();
         assert_eq!(verified(), (true, false));
         let earlier = fs::read(&signature).unwrap();
-        write(&dir, &packages, None).unwrap();
+        write(dir, &packages, None).unwrap();
         assert!(!signature.exists());
         fs::write(&signature, earlier).unwrap();
         assert_eq!(verified(), (false, true));
-        fs::remove_dir_all(dir).unwrap();
     }
 }

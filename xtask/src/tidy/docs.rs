@@ -1,24 +1,34 @@
-//! Rules for documents: the targets of links and paths in backticks must exist, and the glossary's terms must be in the files that it
-//! names.
+//! Rules for documents: the targets of links, their anchors and paths in backticks must exist, the manual's table of contents must list
+//! all pages, and the glossary's terms must be in the files that it names.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::{Fault, Source};
+use crate::markdown::{self, DOCS, SUMMARY};
+
+/// The limit of the manual's length, in words between white space.
+const MAX_WORDS: usize = 45_000;
 
 /// Checks all Markdown files.
 #[must_use]
 pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    for file in files.iter().filter(|file| file.path.ends_with(".md")) {
-        let folder = Path::new(&file.path).parent().unwrap_or(Path::new(""));
+    let documents = || files.iter().filter(|file| file.path.ends_with(".md"));
+    let anchors: BTreeMap<_, _> =
+        documents().map(|file| (&file.path, markdown::anchors(&file.text))).collect();
+    let mut faults = unlisted_pages(files);
+    for file in documents() {
         let mut in_glossary = false;
-        for (number, line) in file.text.lines().enumerate() {
+        for (number, (line, is_code)) in markdown::lines(&file.text).enumerate() {
             if line.starts_with("## ") {
                 in_glossary = line == "## Glossary";
             }
             let at = format!("{}:{}", file.path, number + 1);
-            for link in links(line) {
-                if !root.join(folder).join(&link).exists() {
+            for link in markdown::links(line).iter().filter(|_| !is_code) {
+                let (path, anchor) = markdown::resolve(&file.path, link);
+                let has_anchor =
+                    anchor.is_empty() || anchors.get(&path).is_none_or(|all| all.contains(anchor));
+                if !root.join(&path).exists() || !has_anchor {
                     faults.push(Fault {
                         at: at.clone(),
                         what: format!("links to {link}, which does not exist"),
@@ -39,13 +49,26 @@ pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
     faults
 }
 
-/// Targets of links to files, without anchors.
-fn links(line: &str) -> impl Iterator<Item = String> {
-    line.split("](").skip(1).filter_map(|rest| {
-        let target = rest.split(')').next()?.split('#').next()?.trim();
-        (!target.is_empty() && !target.contains("://") && !target.starts_with("mailto:"))
-            .then(|| target.to_owned())
-    })
+/// Checks the length of the manual, without the generated reference and the specification.
+#[must_use]
+pub fn length(files: &[Source]) -> Option<Fault> {
+    let counts = |path: &str| {
+        ["README.md", "ARCHITECTURE.md", "SECURITY.md", "CHANGELOG.md"].contains(&path)
+            || path.starts_with(DOCS) && path != "docs/configuration.md"
+    };
+    let words: usize =
+        files.iter().filter(|file| counts(&file.path)).map(|file| file.text.split_whitespace().count()).sum();
+    let what = format!("the manual has {words} words, more than {MAX_WORDS}: cut what no user acts on");
+    (words > MAX_WORDS).then(|| Fault { at: DOCS.to_owned(), what })
+}
+
+/// The pages that the manual would lack.
+fn unlisted_pages(files: &[Source]) -> Vec<Fault> {
+    let Some(summary) = files.iter().find(|file| file.path == SUMMARY) else { return Vec::new() };
+    let listed = markdown::pages(&summary.text);
+    let pages = files.iter().map(|file| &file.path).filter(|path| path.starts_with(DOCS) && *path != SUMMARY);
+    let fault = |path: &String| Fault { at: path.clone(), what: format!("is not listed in {SUMMARY}") };
+    pages.filter(|path| !listed.contains(path)).map(fault).collect()
 }
 
 /// The terms of a glossary row that are in none of its files: `| term, other term | meaning | `file` |`.
@@ -88,12 +111,26 @@ mod tests {
     }
 
     #[test]
-    fn links_to_missing_files_are_reported() {
+    fn links_to_missing_files_and_anchors_are_reported() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        let text = "[a](src/lib.rs#L1) [b](https://example.org/x) [c](#here)\n[d](src/none.rs)\n";
-        let faults = check(root, &[source("README.md", text)]);
-        assert_eq!(faults.len(), 1, "{faults:?}");
-        assert_eq!(faults[0].at, "README.md:2");
+        let text = "[a](xtask/src/lib.rs#L1) [b](https://example.org/x) [c](#here)\n[d](src/none.rs)\n# Here\n[e](README.md#there)";
+        let faults = check(root.parent().unwrap(), &[source("README.md", text)]);
+        assert_eq!(Vec::from_iter(faults.iter().map(|fault| &fault.at)), ["README.md:2", "README.md:4"]);
+    }
+
+    #[test]
+    fn the_manual_has_a_limit_of_words() {
+        let words = "word\n".repeat(MAX_WORDS);
+        let is_too_long = |other| length(&[source("docs/a.md", &words), source(other, "more")]).is_some();
+        assert!(is_too_long("README.md") && is_too_long("docs/b.md"));
+        assert!(!is_too_long("docs/configuration.md") && !is_too_long("SPECIFICATION.md"));
+    }
+
+    #[test]
+    fn pages_that_the_manual_lacks_are_reported() {
+        let files = [(SUMMARY, "- [A](a.md)"), ("docs/a.md", ""), ("docs/b.md", ""), ("README.md", "")];
+        let faults = unlisted_pages(&files.map(|(path, text)| source(path, text)));
+        assert_eq!(Vec::from_iter(faults.iter().map(|fault| &fault.at)), ["docs/b.md"]);
     }
 
     #[test]

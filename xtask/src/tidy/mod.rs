@@ -26,6 +26,7 @@ pub fn check(layout: &Layout, staged: &[&str]) -> Result<Vec<Fault>> {
     faults.extend(cycles::check(&files));
     faults.extend(targets::check(&layout.root, &files));
     faults.extend(docs::check(&layout.root, &files));
+    faults.extend(docs::length(&files));
     faults.extend(promises::check(&files, staged));
     faults.extend(crate::conformance::ledger::check(&layout.root)?);
     faults.extend(crate::ebpf::embedded::check(&layout.root, &files)?);

@@ -1,0 +1,88 @@
+//! The steps that make the files of a release, and that try the ways to install it.
+
+use std::path::Path;
+use std::{env, fs};
+
+use anyhow::{Context, Result, ensure};
+use flate2::Compression;
+
+use super::{Release, installer};
+use crate::architecture::Architecture;
+use crate::builder::Profile;
+use crate::publish::VERSION;
+use crate::run::{captured, cargo, command, passthrough, text, which};
+use crate::{gate, helm, oci, package, prereq};
+
+/// The crates that users give to `cargo install`.
+const CRATES: [&str; 6] = ["skep", "skep-server", "skep-agent", "skep-dns", "skep-cni", "skep-kubectl"];
+
+/// Unlike the group of the gate, it fails without a database.
+pub(super) fn advisories(release: &Release<'_>) -> Result<()> {
+    gate::no_vulnerabilities(release.layout)
+}
+
+pub(super) fn manual(release: &Release<'_>) -> Result<()> {
+    let (book, time) = (crate::manual::build(release.layout)?, package::time(release.layout));
+    let archive = package::gzipped(Compression::default(), |to| oci::append_tree(to, &book, &book, time))?;
+    Ok(fs::write(release.files().join(format!("skep-{VERSION}-manual.tar.gz")), archive)?)
+}
+
+pub(super) fn chart(release: &Release<'_>) -> Result<()> {
+    const IN_CHECKOUT: &str = "repository: localhost/skep\n";
+    let staged = release.dir.join("chart");
+    let _ = fs::remove_dir_all(&staged);
+    captured(command("cp").arg("-r").arg(release.layout.root.join("charts/skep")).arg(&staged))?;
+    let values = fs::read_to_string(staged.join("values.yaml"))?;
+    ensure!(values.contains(IN_CHECKOUT), "the chart's values.yaml lacks {IN_CHECKOUT:?}");
+    let published = format!("repository: {}\n", release.addresses.images);
+    fs::write(staged.join("values.yaml"), values.replace(IN_CHECKOUT, &published))?;
+    let mut helm = command(helm::program(release.layout)?);
+    helm.args(["package", "--version", VERSION, "--app-version", VERSION, "--destination"]);
+    captured(helm.arg(release.files()).arg(staged)).map(drop)
+}
+
+pub(super) fn packages(release: &Release<'_>) -> Result<()> {
+    ensure!(
+        Architecture::HOST == Architecture::AMD64 && which("apt-get").is_some(),
+        "a release needs both architectures and the node images: build it on Debian on x86-64"
+    );
+    for file in package::all(release.layout, Profile::Release, Architecture::ARM64, None)? {
+        let to = release.files().join(file.file_name().unwrap_or_default());
+        fs::copy(&file, &to).with_context(|| format!("{}", to.display()))?;
+    }
+    Ok(())
+}
+
+pub(super) fn sign(release: &Release<'_>) -> Result<()> {
+    let key = release.key.as_ref().context("add --sign KEY")?;
+    installer::sign(&release.layout.root, &release.files(), &release.addresses.folder(), key)
+}
+
+pub(super) fn try_install_script(release: &Release<'_>) -> Result<()> {
+    installer::try_packages(&release.files(), &release.dir.join("overlay"))
+}
+
+/// Builds in a temporary directory, where cargo finds neither the files nor the configuration of the checkout.
+pub(super) fn cargo_install(release: &Release<'_>) -> Result<()> {
+    prereq::ensure(&[prereq::BUILD])?;
+    let dir = env::temp_dir().join(format!("skep-cargo-install-{}", std::process::id()));
+    fs::create_dir(&dir).with_context(|| format!("{}", dir.display()))?;
+    let installed = install_into(&release.layout.root, &dir);
+    fs::remove_dir_all(dir)?;
+    installed
+}
+
+fn install_into(root: &Path, dir: &Path) -> Result<()> {
+    let head = text(command("git").current_dir(root).args(["rev-parse", "HEAD"]))?;
+    let mut install = cargo();
+    install.current_dir(dir).args(["install", "--locked", "--root", ".", "--target-dir", "target"]);
+    passthrough(
+        install.args(["--git", &format!("file://{}", root.display()), "--rev", head.trim()]).args(CRATES),
+    )?;
+    for program in package::PROGRAMS {
+        let version = text(command(dir.join("bin").join(program)).arg("--version"))?;
+        ensure!(version.contains(VERSION), "the installed {program} reports {version:?}");
+    }
+    ensure!(dir.join("bin/skep-cni").is_file(), "skep-cni was not installed");
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The steps of a release, in their order.
+
+use anyhow::Result;
+
+use super::{Release, artifacts};
+
+/// A step.
+pub(super) struct Step {
+    pub(super) name: &'static str,
+    pub(super) about: &'static str,
+    /// The flags of `cargo xtask release` that it needs.
+    pub(super) flags: &'static [&'static str],
+    /// The earlier steps whose output it uses.
+    pub(super) after: &'static [&'static str],
+    pub(super) action: Action,
+}
+
+/// What a step does.
+#[derive(Clone, Copy)]
+pub(super) enum Action {
+    Call(fn(&Release<'_>) -> Result<()>),
+    /// A script of sh, whose output is logged. It has the program `xtask`, `$target`, and a variable for each flag with a path.
+    Shell(&'static str),
+}
+
+const fn call(name: &'static str, about: &'static str, function: fn(&Release<'_>) -> Result<()>) -> Step {
+    Step { name, about, flags: &[], after: &[], action: Action::Call(function) }
+}
+
+pub(super) const fn shell(name: &'static str, about: &'static str, script: &'static str) -> Step {
+    Step { name, about, flags: &[], after: &[], action: Action::Shell(script) }
+}
+
+impl Step {
+    pub(super) const fn with(self, flags: &'static [&'static str]) -> Self {
+        Step { flags, ..self }
+    }
+
+    pub(super) const fn after(self, after: &'static [&'static str]) -> Self {
+        Step { after, ..self }
+    }
+}
+
+#[rustfmt::skip]
+pub(super) const STEPS: &[Step] = &[
+    call("advisories", "known vulnerabilities of dependencies", artifacts::advisories),
+    call("manual", "the manual, as an archive", artifacts::manual),
+    call("chart", "the Helm chart", artifacts::chart),
+    call("packages", "packages and images for x86-64 and ARM64", artifacts::packages),
+    call("sign", "the install script, checksums and signature", artifacts::sign)
+        .with(&["sign"]).after(&["manual", "chart", "packages"]),
+    call("install-script", "the script installs these packages", artifacts::try_install_script).after(&["sign"]),
+    call("cargo-install", "`cargo install --git` outside the checkout", artifacts::cargo_install),
+
+    shell("server-upgrade", "three servers are upgraded under load", "xtask test server-upgrade"),
+    shell("lints", "format, rules, licences, lints, documentation", "xtask test --long fmt tidy deny clippy ruff scripts doc"),
+    shell("unit", "single crates, with large samples", "xtask test --long unit"),
+    shell("bpf", "eBPF programs, with large samples", "xtask test --long bpf"),
+    shell("api", "API servers with all clients", "xtask test --long api"),
+    shell("e2e", "clusters, with large samples", "xtask test --long e2e"),
+    shell("machines", "the package on emulated machines", "xtask test --long machines"),
+    shell("containers", "Docker, Podman, kind and Testcontainers", "xtask test --long containers"),
+    shell("docker-host", "the node image with only cgroup v2", "xtask test --long docker-host"),
+    shell("systemd", "tests of cgroups with only cgroup v2", "xtask test --long systemd"),
+    shell("encryption", "WireGuard between two machines", "xtask test --long encryption"),
+    shell("crio", "the package with CRI-O", r#"xtask test --long crio --against "$against""#).with(&["against"]),
+    shell("ecosystem", "third-party programs", r#"xtask test --long ecosystem --against "$against""#).with(&["against"]),
+    shell("kernels", "the eBPF programs on other kernels", "xtask test --long kernels"),
+    shell("soak", "faults under load for 30 minutes", "xtask soak"),
+
+    shell("conformance", "Kubernetes' conformance tests", r#"xtask conformance --suite "$suite" --timeout 240"#).with(&["suite"]),
+    shell("conformance-node", "those of nodes", r#"xtask conformance --suite "$suite" --timeout 240 --group node --procs 12"#)
+        .with(&["suite"]),
+    shell("conformance-crio", "those of nodes, with CRI-O",
+        r#"xtask conformance --suite "$suite" --timeout 240 --crio "$against/bin" --sig node"#)
+        .with(&["suite", "against"]),
+    // The tests mount volumes in the namespace of process 1, which has to be a shell that reaps orphans.
+    shell("conformance-storage", "those of volumes", r#"unshare --pid --fork --mount-proc sh -c '
+        xtask conformance --suite "$suite" --timeout 240 --group storage --procs 12 --apply "$snapshots"; exit $?'"#)
+        .with(&["suite", "snapshots"]),
+    shell("conformance-policy", "those of network policies, without SCTP traffic",
+        r#"xtask conformance --suite "$suite" --timeout 240 --group network-policy --skip SCTPConnectivity"#)
+        .with(&["suite"]),
+    shell("conformance-network", "the chart as the network of Kubernetes",
+        r#"xtask conformance --suite "$suite" --timeout 240 --against "$kubernetes" --role network --sig network"#)
+        .with(&["suite", "kubernetes"]),
+    shell("conformance-services", "the chart instead of kube-proxy",
+        r#"xtask conformance --suite "$suite" --timeout 240 --against "$kubernetes" --role services --sig network"#)
+        .with(&["suite", "kubernetes"]),
+    shell("conformance-gateway", "the tests of Gateway API", r#"xtask conformance --suite "$gateway_suite" --timeout 240 --group gateway"#)
+        .with(&["gateway-suite"]),
+
+    shell("bench-start", "start times", "xtask bench start"),
+    shell("bench-idle", "an idle cluster", r#"xtask up --no-demo --dir "$target/idle" && xtask bench idle --dir "$target/idle";
+        status=$?; xtask down --dir "$target/idle" && exit $status"#),
+    shell("bench-failover", "failover of addresses", "xtask bench failover"),
+    shell("bench-agent", "an agent among 10,000 Services", "xtask bench dataplane --only agent"),
+    shell("bench-api", "comparison with kube-apiserver", r#"xtask bench api --against "$kubernetes""#).with(&["kubernetes"]),
+    shell("bench-dataplane", "comparison with kube-proxy", r#"xtask bench dataplane --against "$kubernetes""#).with(&["kubernetes"]),
+];

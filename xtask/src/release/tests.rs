@@ -1,0 +1,208 @@
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::steps::shell;
+use super::*;
+
+const TABLE: &[Step] = &[
+    shell("build", "", ""),
+    shell("sign", "", "").with(&["sign"]).after(&["build"]),
+    shell("install", "", "").after(&["sign"]),
+    shell("test", "", ""),
+];
+const ALL: [&str; 4] = ["build", "sign", "install", "test"];
+const NONE: [&str; 0] = [];
+
+/// A repository with one commit, and a directory for results.
+struct Checkout {
+    root: tempfile::TempDir,
+    dir: tempfile::TempDir,
+}
+
+impl Checkout {
+    fn new() -> Self {
+        let checkout = Checkout { root: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
+        checkout.git(&["init"]);
+        fs::create_dir_all(checkout.root.path().join("tests/conformance")).unwrap();
+        checkout.write("source");
+        checkout.commit();
+        checkout
+    }
+
+    fn git(&self, arguments: &[&str]) {
+        let mut git = command("git");
+        git.env_clear().current_dir(&self.root).args(["-c", "user.name=a", "-c", "user.email=a@a.test"]);
+        captured(git.args(arguments)).unwrap();
+    }
+
+    fn write(&self, file: &str) {
+        fs::write(self.root.path().join(file), "").unwrap();
+    }
+
+    fn commit(&self) {
+        self.git(&["add", "."]);
+        self.git(&["commit", "--message=change"]);
+    }
+
+    fn results(&self) -> Results<'_> {
+        Results::read(TABLE, self.root.path(), self.dir.path()).unwrap()
+    }
+
+    /// Runs as a new process would, and returns the steps that ran.
+    fn run_with(
+        &self,
+        names: &[&str],
+        flags: &[&str],
+        step: impl Fn(&str) -> Result<()>,
+    ) -> Result<Vec<&'static str>> {
+        let mut ran = Vec::new();
+        self.results().run(
+            &Vec::from_iter(names.iter().map(|name| (*name).to_owned())),
+            flags,
+            |one, _| {
+                ran.push(one.name);
+                step(one.name)
+            },
+        )?;
+        Ok(ran)
+    }
+
+    fn run(&self, names: &[&str]) -> Result<Vec<&'static str>> {
+        self.run_with(names, &["sign"], |_| Ok(()))
+    }
+}
+
+#[test]
+fn an_interrupted_release_continues_with_the_interrupted_step() {
+    let checkout = Checkout::new();
+    let interrupt = |names: &[&str], at: &str| {
+        let step = |name: &str| if name == at { panic!("interrupted") } else { Ok(()) };
+        catch_unwind(AssertUnwindSafe(|| checkout.run_with(names, &["sign"], step))).unwrap_err();
+    };
+    interrupt(&[], "install");
+    assert!(checkout.results().render().contains("unfinished"));
+    assert_eq!(checkout.run(&[]).unwrap(), ["install", "test"]);
+    assert_eq!(checkout.run(&[]).unwrap(), NONE);
+    assert_eq!(checkout.results().missing(), NONE);
+    // The files of the former run may be overwritten in part.
+    interrupt(&["build"], "build");
+    assert_eq!(checkout.results().missing(), ["build", "sign", "install"]);
+}
+
+#[test]
+fn failed_and_skipped_steps_leave_the_release_incomplete() {
+    let checkout = Checkout::new();
+    let fails = |name: &str| if name == "build" { bail!("no space") } else { Ok(()) };
+    assert_eq!(checkout.run_with(&[], &["sign"], fails).unwrap(), ["build", "test"]);
+    assert_eq!(checkout.results().missing(), ["build", "sign", "install"]);
+    assert_eq!(checkout.run_with(&[], &[], |_| Ok(())).unwrap(), ["build"]);
+    assert_eq!(checkout.results().missing(), ["sign", "install"]);
+    assert_eq!(checkout.run(&["install"]).unwrap_err().to_string(), "the step install needs the step sign");
+    assert_eq!(checkout.run(&[]).unwrap(), ["sign", "install"]);
+}
+
+#[test]
+fn a_named_step_runs_again_and_outdates_the_steps_that_use_its_output() {
+    let checkout = Checkout::new();
+    assert!(checkout.run(&["tests"]).unwrap_err().to_string().contains("no step tests"));
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+    assert_eq!(checkout.run(&["build"]).unwrap(), ["build"]);
+    assert_eq!(checkout.results().missing(), ["sign", "install"]);
+}
+
+#[test]
+fn results_count_only_for_their_commit() {
+    let checkout = Checkout::new();
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+    checkout.write("tests/conformance/record.json");
+    assert_eq!(checkout.run(&[]).unwrap(), NONE);
+    checkout.commit();
+    assert_eq!(checkout.run(&[]).unwrap(), NONE);
+    checkout.write("new");
+    assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("commit or remove them\n?? new"));
+    checkout.commit();
+    assert_eq!(checkout.results().missing(), ALL);
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+}
+
+#[test]
+fn a_step_during_which_the_checkout_changes_does_not_pass() {
+    for is_committed in [false, true] {
+        let checkout = Checkout::new();
+        let change = |_: &str| {
+            checkout.write("new");
+            if is_committed {
+                checkout.commit();
+            }
+            Ok(())
+        };
+        let error = checkout.run_with(&[], &[], change).unwrap_err();
+        assert_eq!(error.to_string(), "the result of build does not count");
+        assert_eq!(checkout.results().records["build"].outcome, Outcome::Unfinished);
+    }
+}
+
+#[test]
+fn damaged_results_are_refused() {
+    let checkout = Checkout::new();
+    fs::write(checkout.dir.path().join("results.json"), "{\"build\":").unwrap();
+    let error = Results::read(TABLE, checkout.root.path(), checkout.dir.path()).err().unwrap();
+    assert!(error.to_string().contains("remove their file"));
+}
+
+#[test]
+fn a_script_gets_its_flags_and_its_failure_names_the_log() {
+    let (layout, dir) = (Layout::find(), tempfile::tempdir().unwrap());
+    fs::create_dir(dir.path().join("logs")).unwrap();
+    let (addresses, paths) =
+        (Addresses::read(&layout.root).unwrap(), [("gateway-suite", "/a b".into())].into());
+    let release = Release { layout: &layout, dir: dir.path().to_owned(), addresses, key: None, paths };
+    let step = shell("one", "", r#"echo "$CI $gateway_suite" >&2; exit 3"#);
+    let error = release.execute(&step, &ui::Step::begin("one"), &tempfile::tempfile().unwrap()).unwrap_err();
+    assert!(error.to_string().ends_with("logs/one.log ends with:\ntrue /a b"), "{error}");
+}
+
+/// The words of each call of xtask in a step.
+fn calls(step: &Step) -> Vec<Vec<&'static str>> {
+    let Action::Shell(script) = step.action else { return Vec::new() };
+    let commands = script.split([';', '&', '\n']).map(str::trim).filter(|part| part.starts_with("xtask "));
+    commands.map(|call| call.split(' ').collect()).collect()
+}
+
+#[test]
+fn steps_are_valid_commands_and_name_what_they_need() {
+    for (number, step) in STEPS.iter().enumerate() {
+        let is_earlier = |name: &&str| STEPS[..number].iter().any(|earlier| earlier.name == *name);
+        assert!(step.after.iter().all(is_earlier) && !is_earlier(&step.name), "{}", step.name);
+        let Action::Shell(script) = step.action else { continue };
+        assert!(!calls(step).is_empty(), "{}", step.name);
+        for call in calls(step) {
+            crate::cli::definition()
+                .try_get_matches_from(&call)
+                .unwrap_or_else(|error| panic!("{call:?}: {error}"));
+        }
+        let variables = script.split("\"$").skip(1).filter_map(|rest| rest.split(['"', '/']).next());
+        let flags = variables.filter(|name| *name != "target").map(|name| name.replace('_', "-"));
+        assert_eq!(Vec::from_iter(flags), step.flags, "{}", step.name);
+    }
+}
+
+#[test]
+fn all_that_is_checked_for_a_release_is_a_step() {
+    let calls: Vec<_> = STEPS.iter().flat_map(calls).collect();
+    let is_step = |words: &[&str]| calls.iter().any(|call| words.iter().all(|word| call.contains(word)));
+    let groups = crate::gate::long_groups();
+    for group in groups.iter().filter(|group| **group != "advisories") {
+        assert!(is_step(&["test", group]), "{group}");
+    }
+    let text = fs::read_to_string(Layout::find().root.join("SPECIFICATION.md")).unwrap();
+    let checks = text.lines().filter_map(|line| Some(line.split_once("checked for a release:")?.1));
+    let commands =
+        checks.flat_map(|check| check.split('`')).filter_map(|code| code.strip_prefix("cargo xtask "));
+    // The groups are covered above, and the whole benchmark `failover` includes its part `api`.
+    let others: Vec<_> =
+        commands.filter(|line| !line.starts_with("test ") && *line != "bench failover --only api").collect();
+    assert!(others.len() > 10, "{others:?}");
+    for line in others {
+        assert!(is_step(&Vec::from_iter(line.split(' ').filter(|word| *word != "DIR"))), "{line}");
+    }
+}
