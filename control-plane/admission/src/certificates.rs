@@ -1,7 +1,9 @@
-//! Admission of CertificateSigningRequests: sets the requesting user and the times of conditions, and implements
-//! CertificateApproval, CertificateSigning and CertificateSubjectRestriction.
+//! Admission of the group `certificates.k8s.io`. Sets the requesting user and the times of conditions in CertificateSigningRequests,
+//! implements CertificateApproval, CertificateSigning, CertificateSubjectRestriction and ClusterTrustBundleAttest, and guards the
+//! status of PodCertificateRequests.
 
-use super::{forbidden, list, text};
+use super::escalation::differs_only_for_gc;
+use super::{forbidden, is, list, text};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_auth::authz::Rbac;
@@ -10,13 +12,15 @@ use skep_kinds::certificates::REQUESTER_FIELDS;
 use skep_object::certificates::{Request, signers};
 use skep_object::time::rfc3339;
 use skep_object::validation::same;
-use skep_object::{Object, Status};
+use skep_object::{FieldError, Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
 use std::collections::HashMap;
 
 const GROUP: &str = "certificates.k8s.io";
 /// Group that the `kube-apiserver-client` signer does not issue certificates for.
 const MASTERS: &str = "system:masters";
+/// The start of a new pod certificate must be closer than this to the server's time, in seconds.
+const CLOCK_SKEW: i64 = 5 * 60;
 
 fn applies_to(request: &WriteRequest<'_>) -> bool {
     request.resource.gvk.group == GROUP && request.resource.plural == "certificatesigningrequests"
@@ -114,8 +118,64 @@ fn check_subject(request: &WriteRequest<'_>, new: &Value) -> Result<(), Status> 
     Ok(())
 }
 
-/// Checks the permission to approve or sign for a signer, or for all signers of its domain.
+/// Rejects a ClusterTrustBundle of a signer for which the user may not attest.
+pub(crate) fn check_bundle(
+    request: &WriteRequest<'_>,
+    new: &Value,
+    old: Option<&Object>,
+    rbac: &Rbac,
+) -> Result<(), Status> {
+    if !is(request, GROUP, "clustertrustbundles") {
+        return Ok(());
+    }
+    let signer = text(new, "/spec/signerName");
+    if signer.is_empty()
+        || old.is_some_and(|old| differs_only_for_gc(new, &old.value()))
+        || is_permitted(request, rbac, "attest", signer)
+    {
+        return Ok(());
+    }
+    Err(forbidden(request, format!("user not permitted to attest for signerName {signer:?}")))
+}
+
+/// Rejects a change of a PodCertificateRequest's status by a user who may not sign, and a certificate that does not start now.
+pub(crate) fn check_pod_status(
+    request: &WriteRequest<'_>,
+    new: &Value,
+    old: Option<&Object>,
+    rbac: &Rbac,
+    now: Timestamp,
+) -> Result<(), Status> {
+    let Some(old) = old.filter(|_| is(request, GROUP, "podcertificaterequests/status")) else {
+        return Ok(());
+    };
+    let old = old.value();
+    if !skep_kinds::certificates::is_status_changed(new, &old) {
+        return Ok(());
+    }
+    let (signer, start) = (text(&old, "/spec/signerName"), text(new, "/status/notBefore"));
+    let is_far = |start: Timestamp| (start.as_second() - now.as_second()).abs() >= CLOCK_SKEW;
+    let error = if start.parse().is_ok_and(is_far) {
+        let why = "must be set to within 5 minutes of kube-apiserver's current time";
+        FieldError::invalid("status.notBefore", start.into(), why)
+    } else if !is_permitted(request, rbac, "sign", signer) {
+        let why = format!("User {:?} is not permitted to \"sign\" for signer {signer:?}", request.user.name);
+        FieldError::forbidden("spec.signerName", why)
+    } else {
+        return Ok(());
+    };
+    Err(Status::invalid(&request.resource.gvk, request.name, &[error]))
+}
+
 fn check_permission(request: &WriteRequest<'_>, rbac: &Rbac, verb: &str, signer: &str) -> Result<(), Status> {
+    if is_permitted(request, rbac, verb, signer) {
+        return Ok(());
+    }
+    Err(forbidden(request, format!("user not permitted to {verb} requests with signerName {signer:?}")))
+}
+
+/// Whether the user may approve, sign or attest for a signer, or for all signers of its domain.
+fn is_permitted(request: &WriteRequest<'_>, rbac: &Rbac, verb: &str, signer: &str) -> bool {
     let holds = |name: &str| {
         let attributes = Access::Resource {
             verb,
@@ -129,8 +189,5 @@ fn check_permission(request: &WriteRequest<'_>, rbac: &Rbac, verb: &str, signer:
         rbac.decide(request.user, &attributes).is_ok()
     };
     let domain = signer.split('/').next().unwrap_or_default();
-    if holds(signer) || holds(&format!("{domain}/*")) {
-        return Ok(());
-    }
-    Err(forbidden(request, format!("user not permitted to {verb} requests with signerName {signer:?}")))
+    holds(signer) || holds(&format!("{domain}/*"))
 }

@@ -36,7 +36,7 @@ pub(crate) fn check(
 }
 
 /// Whether two versions differ at most in fields that the garbage collector writes.
-fn differs_only_for_gc(new: &Value, old: &Value) -> bool {
+pub(crate) fn differs_only_for_gc(new: &Value, old: &Value) -> bool {
     let bare = |tree: &Value| {
         let mut tree = tree.clone();
         if let Some(metadata) = tree.get_mut("metadata").and_then(Value::as_object_mut) {

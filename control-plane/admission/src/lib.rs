@@ -1,7 +1,7 @@
 //! Admission: the built-in plugins ([`BuiltIn`]), and with them policies and webhooks ([`AdmissionWebhooks`]).
 //!
-//! Each [`Plugin`] can be turned on or off. The privilege escalation checks for roles and bindings, for the parameters of policies and for
-//! the devices of claims cannot; upstream has them in their storage.
+//! Each [`Plugin`] can be turned on or off. The privilege escalation checks for roles and bindings, for the parameters of policies, for
+//! the devices of claims and for the signers of pod certificates cannot; upstream has them in their storage.
 
 mod certificates;
 mod chain;
@@ -216,7 +216,11 @@ impl Admission for BuiltIn {
         if let Some(node) = node {
             topology::label(new, &node);
         }
-        certificates::admit(request, new, old, jiff::Timestamp::now());
+        let now = jiff::Timestamp::now();
+        certificates::admit(request, new, old, now);
+        if let Some(old) = old.filter(|_| is(request, "resource.k8s.io", "devicetaintrules")) {
+            skep_kinds::device::date_taint(new, Some(&old.value()), now);
+        }
         Ok(false)
     }
 
@@ -303,6 +307,10 @@ impl Admission for BuiltIn {
         if self.has(of_certificates) {
             certificates::check(request, new, old, &self.authorizer)?;
         }
+        if self.has(Plugin::ClusterTrustBundleAttest) {
+            certificates::check_bundle(request, new, old, &self.authorizer)?;
+        }
+        certificates::check_pod_status(request, new, old, &self.authorizer, jiff::Timestamp::now())?;
         let table = self.caches.table();
         let find = |resource: &str, name: &str| self.find(webhooks::configuration::GROUP, resource, "", name);
         policies::authorization::check(request, new, old, &table, &self.authorizer, &find)?;
@@ -331,6 +339,21 @@ fn is(request: &WriteRequest<'_>, group: &str, resource: &str) -> bool {
     request.subresource == subresource
         && request.resource.gvk.group == group
         && request.resource.plural == plural
+}
+
+/// Whether a request is a review of a token or of access. Other components depend on reviews, so no policy or webhook sees them.
+fn is_review(request: &WriteRequest<'_>) -> bool {
+    matches!(
+        (&*request.resource.gvk.group, &*request.resource.plural),
+        ("authentication.k8s.io", "selfsubjectreviews" | "tokenreviews")
+            | (
+                "authorization.k8s.io",
+                "localsubjectaccessreviews"
+                    | "selfsubjectaccessreviews"
+                    | "selfsubjectrulesreviews"
+                    | "subjectaccessreviews"
+            )
+    )
 }
 
 /// 403 for the object of a write.

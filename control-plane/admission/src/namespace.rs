@@ -9,11 +9,11 @@ use std::borrow::Cow;
 /// Namespaces that cannot be deleted.
 const UNDELETABLE: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// Whether the namespace of a write must be checked.
+/// Whether the namespace of a write must be checked. An object that has outlived its namespace can still be updated and deleted.
 pub(crate) fn applies_to(request: &WriteRequest<'_>) -> bool {
     let row = request.resource;
     row.namespaced()
-        && request.operation != Operation::Delete
+        && request.operation == Operation::Create
         && !(row.gvk.group == "authorization.k8s.io" && row.plural == "localsubjectaccessreviews")
 }
 
@@ -38,9 +38,6 @@ pub(crate) fn admit(request: &WriteRequest<'_>, namespace: Option<&Object>) -> R
     let Some(found) = namespace else {
         return Err(Status::not_found(&GroupResource::new("", "namespaces"), request.namespace));
     };
-    if request.operation != Operation::Create {
-        return Ok(());
-    }
     let terminating = found.meta().deleting() || is_terminating(found);
     if !terminating {
         return Ok(());

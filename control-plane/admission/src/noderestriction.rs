@@ -1,5 +1,6 @@
 //! NodeRestriction: an agent may write its own Node (no taints, no owners, only permitted labels), its lease and CSINode, its
-//! mirror pods, and the status of pods on its node, and may request tokens for those pods. The node authorizer controls reads.
+//! mirror pods, and the status of pods on its node, and may request tokens and certificates for those pods. The node authorizer
+//! controls reads.
 
 use super::{forbidden, list, text};
 use serde::Deserialize;
@@ -106,6 +107,7 @@ pub(crate) fn restrict(
         }
         ("resource.k8s.io", "resourceslices") => check.slice(),
         ("certificates.k8s.io", "certificatesigningrequests") => check.certificate(),
+        ("certificates.k8s.io", "podcertificaterequests") => check.pod_certificate(),
         _ => Ok(()),
     }
 }
@@ -347,6 +349,71 @@ impl Check<'_> {
             Ok(csr) if csr.common_name == self.request.user.name => Ok(()),
             Ok(_) => self.refuse(format!("can only create a node CSR with CN=system:node:{node}")),
         }
+    }
+
+    /// An agent may only request a certificate for a pod on its node, in the name of that pod's service account. Signers rely on
+    /// these names and UIDs.
+    fn pod_certificate(&self) -> Result<(), Status> {
+        let (node, namespace) = (self.node, self.request.namespace);
+        if self.request.operation != Operation::Create || !self.request.subresource.is_empty() {
+            return self.refuse(format!("unexpected operation, node {node:?} can only create requests"));
+        }
+        let spec = |field: &str| self.new["spec"][field].as_str().unwrap_or_default();
+        if spec("nodeName") != node {
+            return self.refuse(format!(
+                "PodCertificateRequest.Spec.NodeName={:?}, which is not the requesting node {node:?}",
+                spec("nodeName")
+            ));
+        }
+        let named = |resource: &'static str, namespace: &str, field: &str| {
+            let (name, uid) = (spec(&format!("{field}Name")), spec(&format!("{field}UID")));
+            match (self.lookup.find)("", resource, namespace, name)? {
+                Some(found) if *found.meta().uid == *uid => Ok(found),
+                _ => self.refuse(format!(
+                    "no {field} {name:?} with the UID {uid:?} exists; the object might have been deleted or recreated"
+                )),
+            }
+        };
+        named("nodes", "", "node")?;
+        let pod = named("pods", namespace, "pod")?.value();
+        let shown = format!("{namespace}/{}", spec("podName"));
+        if text(&pod, "/spec/nodeName") != node {
+            return self.refuse(format!(
+                "pod {shown:?} is not running on node {node:?} named in the PodCertificateRequest"
+            ));
+        }
+        if refs::is_mirror(&pod) {
+            return self.refuse(format!("pod {shown:?} is a mirror pod"));
+        }
+        let (account, of_pod) = (spec("serviceAccountName"), text(&pod, "/spec/serviceAccountName"));
+        if account != of_pod {
+            return self.refuse(format!(
+                "PodCertificateRequest for pod {shown:?} contains serviceAccountName ({account:?}) that differs from \
+                 running pod ({of_pod:?})"
+            ));
+        }
+        named("serviceaccounts", namespace, "serviceAccount")?;
+        let signer = spec("signerName");
+        let mut sources = list(&pod, "/spec/volumes").iter().flat_map(|v| list(v, "/projected/sources"));
+        if sources.any(|source| source["podCertificate"]["signerName"] == signer) {
+            return Ok(());
+        }
+        let attributes = Access::Resource {
+            verb: "request-serviceaccounts-podcertificate-signer",
+            group: "certificates.k8s.io",
+            // In a rule, a slash would start a subresource.
+            resource: &signer.replace('/', ":"),
+            subresource: "",
+            namespace,
+            name: account,
+            fields: "",
+        };
+        if self.lookup.authorizer.decide(self.request.user, &attributes).is_ok() {
+            return Ok(());
+        }
+        self.refuse(format!(
+            "pod {shown:?} does not mount a podCertificate projected volume for signer {signer:?}"
+        ))
     }
 
     fn token(&self) -> Result<(), Status> {

@@ -23,9 +23,9 @@ macro_rules! plugins {
 plugins! {
     on: NamespaceLifecycle LimitRanger ServiceAccount NodeRestriction TaintNodesByCondition
         PodSecurity Priority DefaultTolerationSeconds DefaultStorageClass StorageObjectInUseProtection
-        PersistentVolumeClaimResize RuntimeClass CertificateApproval CertificateSigning CertificateSubjectRestriction
-        DefaultIngressClass PodTopologyLabels NodeDeclaredFeatureValidator PodResizeValidator MutatingAdmissionPolicy
-        MutatingAdmissionWebhook ValidatingAdmissionPolicy ValidatingAdmissionWebhook ResourceQuota;
+        PersistentVolumeClaimResize RuntimeClass CertificateApproval CertificateSigning ClusterTrustBundleAttest
+        CertificateSubjectRestriction DefaultIngressClass PodTopologyLabels NodeDeclaredFeatureValidator PodResizeValidator
+        MutatingAdmissionPolicy MutatingAdmissionWebhook ValidatingAdmissionPolicy ValidatingAdmissionWebhook ResourceQuota;
     off: AlwaysPullImages DenyServiceExternalIPs EventRateLimit OwnerReferencesPermissionEnforcement
 }
 

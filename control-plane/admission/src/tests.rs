@@ -54,8 +54,6 @@ fn creates_need_an_active_namespace() {
     for (operation, found, want) in [
         (Operation::Create, Some(&active), Ok(())),
         (Operation::Create, None, Err((404, "namespaces \"d\" not found"))),
-        (Operation::Update, None, Err((404, "namespaces \"d\" not found"))),
-        (Operation::Update, Some(&terminating), Ok(())),
         (
             Operation::Create,
             Some(&terminating),
@@ -82,6 +80,7 @@ fn creates_need_an_active_namespace() {
         assert_eq!(got, want, "{operation:?}");
     }
     assert!(!create("/nodes", namespace::applies_to));
+    assert!(!write(&root(), Operation::Update, "/pods", "x", namespace::applies_to));
     assert!(!write(&root(), Operation::Delete, "/pods", "x", namespace::applies_to));
     assert!(!create("authorization.k8s.io/localsubjectaccessreviews", namespace::applies_to));
     for (name, operation, good) in [

@@ -38,6 +38,7 @@ pub fn priority(group: &str, version: &str) -> Option<(i64, i64)> {
         "node.k8s.io" => 16_300,
         "discovery.k8s.io" | "resource.k8s.io" => 16_200,
         "flowcontrol.apiserver.k8s.io" => 16_100,
+        "storagemigration.k8s.io" => 15_800,
         "metrics.k8s.io" | "network.skep.dev" => 100,
         _ => return None,
     };

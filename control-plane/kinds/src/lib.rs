@@ -17,6 +17,7 @@ pub mod event;
 pub mod flow;
 pub mod limits;
 pub mod metrics;
+pub mod migration;
 pub mod namespace;
 pub mod networking;
 pub mod node;

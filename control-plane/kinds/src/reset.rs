@@ -16,8 +16,10 @@ const RESET: &[(&str, &str, &str, &[&str])] = &[
     ("flowcontrol.apiserver.k8s.io", "FlowSchema", "status", &["spec", "metadata"]),
     ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "status", &["spec", "metadata"]),
     ("networking.k8s.io", "ServiceCIDR", "status", &["spec", "metadata"]),
+    ("resource.k8s.io", "DeviceTaintRule", "status", &["spec", "metadata"]),
     ("resource.k8s.io", "ResourceClaim", "status", &["spec", "metadata"]),
     ("storage.k8s.io", "VolumeAttachment", "status", &["spec", "metadata"]),
+    ("storagemigration.k8s.io", "StorageVersionMigration", "status", &["spec", "metadata"]),
 ];
 
 /// The paths that a write to a resource or its subresource ignores: usually `status` for the resource and `spec` for `status`.
@@ -51,7 +53,7 @@ mod tests {
             assert_eq!(new, kept, "{}", row.plural);
             count += 1;
         }
-        assert_eq!(count, 7);
+        assert_eq!(count, 9);
     }
 
     #[test]

@@ -373,6 +373,25 @@ const ROWS: &[Row] = &[
             of::<super::certificates::CertificateSigningRequest>,
         )
     },
+    Row {
+        selectable: &["spec.signerName"],
+        ..row(
+            "certificates.k8s.io/v1.ClusterTrustBundle",
+            "clustertrustbundles",
+            Cluster,
+            of::<super::certificates::ClusterTrustBundle>,
+        )
+    },
+    Row {
+        subresources: &[STATUS],
+        selectable: &["spec.nodeName", "spec.podName", "spec.signerName"],
+        ..row(
+            "certificates.k8s.io/v1.PodCertificateRequest",
+            "podcertificaterequests",
+            Namespaced,
+            of::<super::certificates::PodCertificateRequest>,
+        )
+    },
     row("coordination.k8s.io/v1.Lease", "leases", Namespaced, of::<super::small::Lease>),
     row(
         "discovery.k8s.io/v1.EndpointSlice",
@@ -460,6 +479,15 @@ const ROWS: &[Row] = &[
     Row {
         subresources: &[STATUS],
         ..row(
+            "resource.k8s.io/v1.DeviceTaintRule",
+            "devicetaintrules",
+            Cluster,
+            of::<super::device::DeviceTaintRule>,
+        )
+    },
+    Row {
+        subresources: &[STATUS],
+        ..row(
             "resource.k8s.io/v1.ResourceClaim",
             "resourceclaims",
             Namespaced,
@@ -473,7 +501,7 @@ const ROWS: &[Row] = &[
         of::<super::device::ResourceClaimTemplate>,
     ),
     Row {
-        selectable: &["spec.driver", "spec.nodeName"],
+        selectable: &["spec.driver", "spec.nodeName", "spec.pool.name"],
         ..row(
             "resource.k8s.io/v1.ResourceSlice",
             "resourceslices",
@@ -518,6 +546,15 @@ const ROWS: &[Row] = &[
             "volumeattributesclasses",
             Cluster,
             of::<super::storage::VolumeAttributesClass>,
+        )
+    },
+    Row {
+        subresources: &[STATUS],
+        ..row(
+            "storagemigration.k8s.io/v1.StorageVersionMigration",
+            "storageversionmigrations",
+            Cluster,
+            of::<super::migration::StorageVersionMigration>,
         )
     },
     review("authentication.k8s.io/v1.SelfSubjectReview", "selfsubjectreviews", Cluster, of::<super::Plain>),

@@ -177,26 +177,7 @@ impl Strategy for Event {
 #[derive(Debug, Default)]
 pub struct Lease;
 
-/// Fields of coordinated leader election (KEP-4355), which is disabled: dropped unless the old object had them.
-const COORDINATED: &[&str] = &["strategy", "preferredHolder"];
-
-fn drop_coordinated(new: &mut Value, old: Option<&Value>) {
-    let was_set =
-        |field: &str| old.and_then(|old| old.pointer("/spec")?.get(field)).is_some_and(|v| !v.is_null());
-    if let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut) {
-        spec.retain(|field, _| !COORDINATED.contains(&field.as_str()) || was_set(field));
-    }
-}
-
 impl Strategy for Lease {
-    fn prepare_create(&self, object: &mut Value, _context: &Context<'_>) {
-        drop_coordinated(object, None);
-    }
-
-    fn prepare_update(&self, new: &mut Value, old: &Value) {
-        drop_coordinated(new, Some(old));
-    }
-
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let root = At::root(object);

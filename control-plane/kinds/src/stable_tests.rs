@@ -1,4 +1,4 @@
-//! Compares the rows with all stable kinds of Kubernetes 1.36 (from its OpenAPI document): `version plural kind scope
+//! Compares the rows with all stable kinds of Kubernetes 1.37 (from its OpenAPI document): `version plural kind scope
 //! subresources…`. The resource metrics, which metrics-server has upstream, and this project's own kinds are in the list as well.
 
 use skep_api::Scope;

@@ -81,6 +81,7 @@ const OF_CONTROL_PLANE: &[(&str, &[&str])] = &[
         &["/kubeadm:*", "/system:k3s-*", "/k3s-*", "/kube-apiserver-kubelet-admin", "/skep:administrators"],
     ),
     ("RoleBinding", &["kube-system/kubeadm:*", "kube-public/kubeadm:*", "kube-system/kube-proxy"]),
+    ("ClusterTrustBundle", &["/kubernetes.io:kube-apiserver-serving:*"]),
     ("CustomResourceDefinition", &["/*.k3s.cattle.io"]),
 ];
 
@@ -122,6 +123,8 @@ pub(crate) fn is_made_anew(object: &Value) -> bool {
     };
     OF_CONTROL_PLANE.iter().any(is_listed)
         || match kind {
+            // They name the old cluster's keys and resource versions.
+            "PodCertificateRequest" | "StorageVersionMigration" => true,
             "APIService" => !object["spec"]["service"].is_object(),
             "FlowSchema" | "PriorityLevelConfiguration" => {
                 annotation(object, "apf.kubernetes.io/autoupdate-spec") == Some("true")

@@ -6,7 +6,7 @@ use crate::{Report, add_ons, limits};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use serde_json::{Value, json};
-use skep_api::schema::forget_empty_lists;
+use skep_api::schema::{drop_unavailable, forget_empty_lists};
 use skep_api::{FieldValidation, Resource, ResourceTable};
 use skep_object::decode::{MAX_LEVELS, levels};
 use skep_object::json::{annotation, list, text};
@@ -78,7 +78,12 @@ fn remove_beginning(object: &mut Value, path: &str, starts: &[&str]) {
 
 /// Gives an object the form in which Skep stores it. Returns a message for each field that Skep does not know.
 fn normalize(row: &Resource, object: &mut Value) -> Result<Vec<String>, Status> {
-    let unknown = row.check(object, &[], FieldValidation::Warn)?;
+    let mut unknown = row.check(object, &[], FieldValidation::Warn)?;
+    let checked = object.clone();
+    drop_unavailable(row.schema()?, object, None, u8::MAX);
+    if *object != checked {
+        unknown.push("unknown field of a feature gate that is off by default".into());
+    }
     row.apply_defaults(object)?;
     row.strategy.default(object);
     forget_empty_lists(row.schema()?, object);

@@ -171,6 +171,20 @@ async fn only_pods_that_nothing_would_replace_are_kept() {
 }
 
 #[tokio::test]
+async fn the_old_clusters_root_certificate_requests_and_migrations_are_left_out() {
+    let certificates = "certificates.k8s.io/v1";
+    for (version, kind, name, is_kept) in [
+        (certificates, "ClusterTrustBundle", "/example.com:signer:a", true),
+        (certificates, "ClusterTrustBundle", "/kubernetes.io:kube-apiserver-serving:a", false),
+        (certificates, "PodCertificateRequest", "a/r", false),
+        ("storagemigration.k8s.io/v1", "StorageVersionMigration", "/m", false),
+    ] {
+        let kept = take(&mut Plan::new(""), object(version, kind, name, json!({}))).await;
+        assert_eq!(kept.is_some(), is_kept, "{kind} {name}");
+    }
+}
+
+#[tokio::test]
 async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
     let plan = &mut Plan::new("");
     let mut later = workload(
@@ -180,6 +194,7 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
         {"name": "cri", "hostPath": {"path": "/run/k3s/containerd/containerd.sock"}}]),
     );
     later["spec"]["template"]["spec"]["containers"][0]["future"] = "hunter2".into();
+    later["spec"]["template"]["spec"]["schedulingGroup"] = json!({"podGroupName": "gang"});
     let webhook = |resource: &str, selector: Value| {
         let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": [resource]}]);
         let one = json!({"name": "a.b.c", "rules": rules, "namespaceSelector": selector, "sideEffects": "None", "admissionReviewVersions": ["v1"],
@@ -218,6 +233,7 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
     let said = said(plan);
     for expected in [
         "field \"spec.template.spec.containers.future\". It is left out. Deployment a/later",
+        "a feature gate that is off by default. It is left out. Deployment a/later",
         "type rbd",
         "hostPath volumes. Deployment a/later",
         "their pods run. ValidatingWebhookConfiguration services -",

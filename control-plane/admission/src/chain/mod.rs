@@ -87,6 +87,7 @@ impl AdmissionWebhooks {
         };
         if request.origin == Origin::Server
             || request.resource.gvk.group == GROUP
+            || crate::is_review(request)
             || !self.built_in.has(plugin)
         {
             return Arc::default();

@@ -32,19 +32,12 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::JoinSet;
 
-/// Resources that no policy sees: the policies themselves, so that they can always be repaired, and reviews, on which other
-/// components depend.
-const INVISIBLE: &[(&str, &str)] = &[
-    (GROUP, "mutatingadmissionpolicies"),
-    (GROUP, "mutatingadmissionpolicybindings"),
-    (GROUP, "validatingadmissionpolicies"),
-    (GROUP, "validatingadmissionpolicybindings"),
-    ("authentication.k8s.io", "selfsubjectreviews"),
-    ("authentication.k8s.io", "tokenreviews"),
-    ("authorization.k8s.io", "localsubjectaccessreviews"),
-    ("authorization.k8s.io", "selfsubjectaccessreviews"),
-    ("authorization.k8s.io", "selfsubjectrulesreviews"),
-    ("authorization.k8s.io", "subjectaccessreviews"),
+/// The resources of policies, which no policy sees, so that they can always be repaired.
+const OWN: [&str; 4] = [
+    "mutatingadmissionpolicies",
+    "mutatingadmissionpolicybindings",
+    "validatingadmissionpolicies",
+    "validatingadmissionpolicybindings",
 ];
 
 /// Applies the configured policies.
@@ -73,8 +66,8 @@ impl Policies {
     /// The policies that may see a request, by name.
     pub(crate) fn active(&self, step: Step, request: &WriteRequest<'_>) -> Arc<[Arc<ActivePolicy>]> {
         let row = request.resource;
-        let is_row = |(group, resource): &(&str, &str)| row.gvk.group == *group && row.plural == *resource;
-        if request.origin == Origin::Server || INVISIBLE.iter().any(is_row) {
+        let is_own = row.gvk.group == GROUP && OWN.contains(&&*row.plural);
+        if request.origin == Origin::Server || is_own || crate::is_review(request) {
             return Arc::default();
         }
         self.configurations.current().active(step)

@@ -20,6 +20,7 @@ pub(super) enum Kind {
     Volume,
     Attachment,
     Slice,
+    CertificateRequest,
 }
 
 /// Kinds of objects that pods refer to.
@@ -53,6 +54,7 @@ pub(super) struct Graph {
     by_secret: HashMap<ObjectKey, HashSet<Name>>,
     attachments: HashMap<Name, Name>,
     slices: HashMap<Name, Name>,
+    certificate_requests: HashMap<ObjectKey, Name>,
 }
 
 fn object_key(namespace: &str, name: &str) -> ObjectKey {
@@ -113,6 +115,11 @@ impl Graph {
     /// Whether the ResourceSlice belongs to the node.
     pub(super) fn has_slice(&self, node: &str, name: &str) -> bool {
         self.slices.get(name).is_some_and(|on| **on == *node)
+    }
+
+    /// Whether the PodCertificateRequest names the node.
+    pub(super) fn has_certificate_request(&self, node: &str, namespace: &str, name: &str) -> bool {
+        self.certificate_requests.get(&object_key(namespace, name)).is_some_and(|on| **on == *node)
     }
 
     fn drop_pod(&mut self, at: &ObjectKey) {
@@ -201,12 +208,17 @@ impl Index for Graph {
         ("", "persistentvolumes", Kind::Volume),
         ("storage.k8s.io", "volumeattachments", Kind::Attachment),
         ("resource.k8s.io", "resourceslices", Kind::Slice),
+        ("certificates.k8s.io", "podcertificaterequests", Kind::CertificateRequest),
     ];
 
     fn put(&mut self, kind: Kind, object: &Object) {
         let nodes = match kind {
             Kind::Pod => return self.put_pod(object),
             Kind::Volume => return self.put_volume(object),
+            Kind::CertificateRequest => {
+                let node = text(&object.value(), "/spec/nodeName").into();
+                return drop(self.certificate_requests.insert(key_of(object), node));
+            }
             Kind::Attachment => &mut self.attachments,
             Kind::Slice => &mut self.slices,
         };
@@ -227,6 +239,7 @@ impl Index for Graph {
             Kind::Volume => self.drop_volume(&object.meta().name),
             Kind::Attachment => drop(self.attachments.remove(&*object.meta().name)),
             Kind::Slice => drop(self.slices.remove(&*object.meta().name)),
+            Kind::CertificateRequest => drop(self.certificate_requests.remove(&key_of(object))),
         }
     }
 }

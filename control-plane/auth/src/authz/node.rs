@@ -126,6 +126,18 @@ pub(super) fn decide<G: std::ops::Deref<Target = Graph>>(
                  delete, deletecollection",
             ),
         },
+        ("certificates.k8s.io", "podcertificaterequests") => match verb {
+            _ if !subresource.is_empty() => {
+                refuse("nodes may not access the status subresource of PodCertificateRequests")
+            }
+            "create" => Ok(()),
+            "get" => related(&|graph| graph.has_certificate_request(node, namespace, name)),
+            "list" | "watch" if selects_own_node("spec.nodeName") => Ok(()),
+            "list" | "watch" => {
+                refuse("can only list/watch podcertificaterequests with nodeName field selector")
+            }
+            _ => Err(format!("nodes may not {verb} podcertificaterequests")),
+        },
         ("", "nodes") => match (subresource, verb) {
             ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
             ("", "get" | "list" | "watch") => match name {

@@ -364,7 +364,7 @@ fn every_default_binding_names_a_default_role() {
             );
         }
     }
-    assert!(bindings == 78 && all.len() == 173, "{bindings} bindings of {} objects", all.len());
+    assert!(bindings == 82 && all.len() == 181, "{bindings} bindings of {} objects", all.len());
 }
 
 #[test]

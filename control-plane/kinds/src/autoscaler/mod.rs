@@ -89,6 +89,10 @@ impl Strategy for Autoscaler {
         errors.done()
     }
 
+    fn has_generation(&self) -> bool {
+        true
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![
             name(),
@@ -138,6 +142,15 @@ impl Strategy for AutoscalerV1 {
 
     fn validate_status_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
         Autoscaler.validate_status_update(new, old)
+    }
+
+    fn has_generation(&self) -> bool {
+        true
+    }
+
+    /// Annotations hold a part of the spec.
+    fn generation_changes(&self, new: &Value, old: &Value) -> bool {
+        Autoscaler.generation_changes(&to_v2(new.clone()), &to_v2(old.clone()))
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -192,7 +205,7 @@ mod tests {
             (
                 "/spec/minReplicas",
                 json!(0),
-                "spec.minReplicas: Invalid value: 0: must be greater than or equal to 1; spec.metrics: Forbidden: must specify at least one Object or External metric to support scaling to zero replicas",
+                "spec.metrics: Forbidden: must specify at least one Object or External metric to support scaling to zero replicas",
             ),
             (
                 "/spec/minReplicas",
@@ -237,6 +250,31 @@ mod tests {
         let mut old = good.clone();
         old["spec"]["scaleTargetRef"]["apiVersion"] = "".into();
         assert_eq!(Autoscaler.validate_update(&old, &old), []);
+    }
+
+    #[test]
+    fn an_external_metric_allows_zero_replicas() {
+        let mut scaler = complete(autoscaler());
+        let external = json!({"metric": {"name": "queue"}, "target": {"type": "Value", "value": "5"}});
+        scaler["spec"]["metrics"] = json!([{"type": "External", "external": external}]);
+        scaler["spec"]["minReplicas"] = 0.into();
+        assert_eq!(Autoscaler.validate_create(&scaler), []);
+        assert_eq!(AutoscalerV1.validate_create(&to_v1(scaler.clone())), []);
+        scaler["spec"]["minReplicas"] = (-1).into();
+        let why = "spec.minReplicas: Invalid value: -1: must be greater than or equal to 0";
+        assert_eq!(messages(&Autoscaler.validate_create(&scaler)), why);
+    }
+
+    #[test]
+    fn the_generation_counts_changes_of_the_spec_in_both_versions() {
+        let old = complete(autoscaler());
+        let (mut slower, mut annotated) = (old.clone(), old.clone());
+        slower["spec"]["behavior"] = json!({"scaleUp": {"stabilizationWindowSeconds": 60}});
+        annotated["metadata"]["annotations"] = json!({"a": "b"});
+        for (new, changes) in [(slower, true), (annotated, false)] {
+            assert_eq!(Autoscaler.generation_changes(&new, &old), changes);
+            assert_eq!(AutoscalerV1.generation_changes(&to_v1(new), &to_v1(old.clone())), changes);
+        }
     }
 
     #[test]

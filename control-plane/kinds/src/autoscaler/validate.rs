@@ -36,11 +36,7 @@ pub(super) fn spec(object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let spec = root.get("spec");
     let (least, most) = (spec.get("minReplicas"), spec.get("maxReplicas"));
     let before = |pointer: &str| old.and_then(|old| old.pointer(pointer));
-    let had_zero = before("/spec/minReplicas").and_then(Value::as_i64) == Some(0);
-    let lowest = if had_zero { 0 } else { 1 };
-    if least.int().is_some_and(|n| n < lowest) {
-        errors.invalid(&least, format!("must be greater than or equal to {lowest}"));
-    }
+    errors.not_negative(&least);
     match most.int().unwrap_or(0) {
         0 => errors.required(&most, "must be set and greater than 0"),
         n if n < 0 => errors.invalid(&most, "must be greater than or equal to 1"),

@@ -1,9 +1,20 @@
-//! CertificateSigningRequests: requests for certificates, their approval, and the certificates.
+//! CertificateSigningRequests: requests for certificates, their approval, and the certificates. The other kinds of the group have
+//! files of their own.
 //!
 //! Admission sets the requesting user and the times of conditions; values from clients are ignored.
 
+mod bundle;
+mod pem;
+mod pod_request;
+#[cfg(test)]
+mod pod_tests;
 #[cfg(test)]
 mod tests;
+
+pub use bundle::ClusterTrustBundle;
+pub(crate) use bundle::bundle_name;
+pub(crate) use pod_request::{MIN_LIFETIME, max_lifetime, user_annotations};
+pub use pod_request::{PodCertificateRequest, is_status_changed};
 
 use super::columns::{age, name};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -92,7 +103,12 @@ fn request(errors: &mut Errors, spec: &At<'_, '_>) {
             errors.duplicate(&usage);
         }
     }
-    signer(errors, &spec.get("signerName"));
+    match spec.get("signerName") {
+        at if at.text() == signers::LEGACY => {
+            errors.invalid(&at, "the legacy signerName is not allowed via this API version");
+        }
+        at => signer(errors, &at),
+    }
     let seconds = spec.get("expirationSeconds");
     if seconds.int().is_some_and(|seconds| seconds < LEAST_SECONDS) {
         errors.invalid(&seconds, "may not specify a duration less than 600 seconds (10 minutes)");
@@ -100,11 +116,8 @@ fn request(errors: &mut Errors, spec: &At<'_, '_>) {
 }
 
 /// `example.com/signer-name`.
-fn signer(errors: &mut Errors, at: &At<'_, '_>) {
+pub(crate) fn signer(errors: &mut Errors, at: &At<'_, '_>) {
     let text = at.text();
-    if text == signers::LEGACY {
-        return errors.invalid(at, "the legacy signerName is not allowed via this API version");
-    }
     if text.is_empty() {
         return errors.required(at, "");
     }

@@ -217,11 +217,25 @@ impl Strategy for CustomResourceDefinition {
     }
 
     fn columns(&self) -> Vec<Column> {
-        vec![name(), created_at()]
+        vec![
+            name(),
+            table::column("Scope", "string", "Whether the objects are namespaced."),
+            table::column("Versions", "string", "The served versions."),
+            created_at(),
+        ]
     }
 
     fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
         let at = object.pointer("/metadata/creationTimestamp").cloned();
-        vec![table::name(object), at.unwrap_or_else(|| "".into())]
+        let shown = |version: &Value| {
+            let mark = if version["storage"] == true { "(storage)" } else { "" };
+            format!("{}{mark}", version["name"].as_str().unwrap_or_default())
+        };
+        let versions = object["spec"]["versions"].as_array().into_iter().flatten();
+        let mut served: Vec<String> =
+            versions.filter(|version| version["served"] == true).map(shown).collect();
+        served.sort();
+        let scope = object["spec"]["scope"].as_str().unwrap_or_default();
+        vec![table::name(object), scope.into(), served.join(",").into(), at.unwrap_or_else(|| "".into())]
     }
 }

@@ -416,12 +416,15 @@ fn existing_violations_are_ratcheted() {
 }
 
 #[test]
-fn the_table_shows_the_creation_time() {
-    let kind = kind();
-    let object = json!({"metadata": {"name": "a.b.c", "creationTimestamp": "2026-05-01T11:00:00Z"}});
+fn the_table_shows_the_scope_the_served_versions_and_the_creation_time() {
+    let (kind, created) = (kind(), "2026-05-01T11:00:00Z");
+    let object = json!({"metadata": {"name": "a.b.c", "creationTimestamp": created}, "spec": {
+        "scope": "Cluster",
+        "versions": [{"name": "v2", "served": true, "storage": true}, {"name": "v1", "served": true}, {"name": "v0"}],
+    }});
     let names: Vec<String> = kind.columns().iter().map(|c| c.name.to_string()).collect();
-    assert_eq!(names, ["Name", "Created At"]);
-    assert_eq!(kind.cells(&object, now()), [json!("a.b.c"), json!("2026-05-01T11:00:00Z")]);
+    assert_eq!(names, ["Name", "Scope", "Versions", "Created At"]);
+    assert_eq!(kind.cells(&object, now()), ["a.b.c", "Cluster", "v1,v2(storage)", created]);
 }
 
 #[test]

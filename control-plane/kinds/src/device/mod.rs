@@ -1,9 +1,10 @@
-//! Dynamic resource allocation (`resource.k8s.io`, KEP-4381): ResourceClaims, their templates, DeviceClasses, and the
-//! ResourceSlices that drivers publish. Selector expressions are only collected here; a [`Compiler`](skep_api::custom::rules::Compiler)
-//! checks them.
+//! Dynamic resource allocation (`resource.k8s.io`, KEP-4381): ResourceClaims, their templates, DeviceClasses, DeviceTaintRules,
+//! and the ResourceSlices that drivers publish. Selector expressions are only collected here; a
+//! [`Compiler`](skep_api::custom::rules::Compiler) checks them.
 
 mod claim;
 mod class;
+mod rule;
 mod slice;
 mod status;
 #[cfg(test)]
@@ -11,6 +12,7 @@ mod tests;
 
 pub use claim::{ResourceClaim, ResourceClaimTemplate};
 pub use class::DeviceClass;
+pub use rule::{DeviceTaintRule, date_taint};
 pub use slice::ResourceSlice;
 
 use serde_json::Value;

@@ -6,7 +6,6 @@ use serde_json::Value;
 use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::names::{dns1123_label, dns1123_subdomain};
-use skep_object::validation::metadata::desired_state_changed;
 use skep_object::validation::resources::quantity;
 use skep_object::validation::{At, Errors};
 use skep_object::{FieldError, Quantity};
@@ -33,40 +32,9 @@ const OPTIONS_MAX: usize = 10;
 /// Fields with lists of an attribute's values.
 const LISTS: &[&str] = &["bools", "ints", "strings", "versions"];
 
-/// Whether an attribute of any device has a list of values.
-fn has_lists(slice: &Value) -> bool {
-    let root = At::root(slice);
-    let spec = root.get("spec");
-    let devices = spec.get("devices");
-    devices.items().any(|device| {
-        let mut attributes =
-            device.get("attributes").value().and_then(Value::as_object).into_iter().flatten();
-        attributes.any(|(_, attribute)| {
-            LISTS.iter().any(|list| attribute.get(list).is_some_and(|values| !values.is_null()))
-        })
-    })
-}
-
-/// Lists of values (KEP-5491) are disabled: they are dropped unless the old object had some.
-fn drop_lists(new: &mut Value, old: Option<&Value>) {
-    if old.is_some_and(has_lists) {
-        return;
-    }
-    let devices = new.pointer_mut("/spec/devices").and_then(Value::as_array_mut);
-    for device in devices.into_iter().flatten() {
-        let attributes = device.get_mut("attributes").and_then(Value::as_object_mut);
-        for attribute in attributes.into_iter().flat_map(|all| all.values_mut()) {
-            if let Some(attribute) = attribute.as_object_mut() {
-                attribute.retain(|field, _| !LISTS.contains(&field.as_str()));
-            }
-        }
-    }
-}
-
 impl Strategy for ResourceSlice {
     /// New taints get the current time.
     fn prepare_create(&self, object: &mut Value, context: &Context<'_>) {
-        drop_lists(object, None);
         let devices = object.pointer_mut("/spec/devices").and_then(Value::as_array_mut);
         for device in devices.into_iter().flatten() {
             let taints = device.get_mut("taints").and_then(Value::as_array_mut);
@@ -74,15 +42,6 @@ impl Strategy for ResourceSlice {
                 taint.entry("timeAdded").or_insert_with(|| skep_object::time::rfc3339(context.now).into());
             }
         }
-    }
-
-    /// Sets the generation before dropping lists, so that a change of them increases it too.
-    fn prepare_update(&self, new: &mut Value, old: &Value) {
-        if desired_state_changed(new, old) {
-            let last = old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
-            new["metadata"]["generation"] = (last + 1).into();
-        }
-        drop_lists(new, Some(old));
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
@@ -145,7 +104,7 @@ impl Strategy for ResourceSlice {
         errors.done()
     }
 
-    fn begins_with_generation(&self) -> bool {
+    fn has_generation(&self) -> bool {
         true
     }
 
@@ -372,11 +331,11 @@ fn check_options(errors: &mut Errors, values: &At<'_, '_>, default_amount: Quant
 }
 
 fn check_range(errors: &mut Errors, range: &At<'_, '_>, default_amount: Quantity, capacity: Quantity) {
-    let (min, max, step) = (range.get("min"), range.get("max"), range.get("step"));
+    let [default, min, max, step] = ["default", "min", "max", "step"].map(|field| range.get(field));
     let Some(low) = quantity(min.value()) else {
         return errors.required(&min, "required when validRange is defined");
     };
-    let high = quantity(max.value());
+    let (high, size) = (quantity(max.value()), quantity(step.value()));
     let mut say = |at: &At<'_, '_>, value: Quantity, why: String| {
         errors.push(FieldError::invalid(at.path(), value.to_string().into(), why));
     };
@@ -384,7 +343,7 @@ fn check_range(errors: &mut Errors, range: &At<'_, '_>, default_amount: Quantity
         say(&min, low, format!("min is larger than capacity value: {capacity}"));
     }
     if default_amount < low {
-        say(&min, default_amount, format!("default is less than min: {low}"));
+        say(&default, default_amount, format!("default is less than min: {low}"));
     }
     if let Some(high) = high {
         if low > high {
@@ -394,17 +353,66 @@ fn check_range(errors: &mut Errors, range: &At<'_, '_>, default_amount: Quantity
             say(&max, high, format!("max is larger than capacity value: {capacity}"));
         }
         if default_amount > high {
-            say(&max, default_amount, format!("default is more than max: {high}"));
+            say(&default, default_amount, format!("default is more than max: {high}"));
         }
     }
-    let Some(size) = quantity(step.value()) else { return };
+    // Allocators count in thousandths if any amount has a fraction, and otherwise in units.
+    let amounts = [(&default, Some(default_amount)), (&min, Some(low)), (&max, high), (&step, size)];
+    let amounts = amounts.into_iter().filter_map(|(at, amount)| Some((at, amount?)));
+    let is_whole = |amount: Quantity| Quantity::new(amount.value(), amount.format()) == amount;
+    let has_fraction = amounts.clone().any(|(_, amount)| !is_whole(amount) && amount.value() < i64::MAX);
+    let fault = |amount: Quantity| match has_fraction {
+        true if Quantity::from_milli(amount.milli_value()) != amount => {
+            Some("value cannot be represented as a milli value")
+        }
+        false if size.is_some() && amount.sign() < 0 => Some("must be greater than or equal to 0"),
+        false if size.is_some() && !is_whole(amount) => Some("must not be larger than 9223372036854775807"),
+        _ => None,
+    };
+    if let Some(size) = size.filter(|size| size.sign() <= 0) {
+        return say(&step, size, "must be greater than zero".into());
+    }
+    if let Some((at, amount, why)) =
+        amounts.clone().find_map(|(at, amount)| Some((at, amount, fault(amount)?)))
+    {
+        return say(at, amount, why.into());
+    }
+    let Some(size) = size else { return };
     let next = low.add(&size);
     if next > capacity {
         say(&step, size, format!("one step {next} is larger than capacity value: {capacity}"));
     }
+    let count =
+        |amount: Quantity| i128::from(if has_fraction { amount.milli_value() } else { amount.value() });
     for value in [Some(default_amount), high].into_iter().flatten() {
-        if size.value() <= 0 || (value.value() - low.value()) % size.value() != 0 {
+        if (count(value) - count(low)) % count(size) != 0 {
             say(&step, value, format!("value is not a multiple of a given step ({size}) from ({low})"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn ranges_of_capacity_may_have_thousandths() {
+        for (default, min, step, says) in [
+            ("300m", "100m", "100m", ""),
+            ("4", "2", "2", ""),
+            ("350m", "100m", "100m", "value is not a multiple of a given step (100m) from (100m)"),
+            ("1500m", "1", "1", "value is not a multiple of a given step (1) from (1)"),
+            ("1", "1", "100u", "value cannot be represented as a milli value"),
+            ("1", "1", "0", "must be greater than zero"),
+            ("1", "-1", "1", "must be greater than or equal to 0"),
+            ("10E", "1", "1", "must not be larger than 9223372036854775807"),
+        ] {
+            let policy = json!({"default": default, "validRange": {"min": min, "step": step}});
+            let mut errors = Errors::new();
+            check_policy(&mut errors, &At::root(&policy), Quantity::parse("10").ok());
+            let details: Vec<String> = errors.done().into_iter().map(|error| error.detail).collect();
+            assert_eq!(details.concat(), says, "{policy}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `pods/binding`: binds a pod to a node, once.
 
 use serde_json::{Value, json};
+use skep_object::names::dns1123_subdomain;
 use skep_object::validation::{At, Errors};
 use skep_object::{FieldError, GroupResource, GroupVersionKind, Status};
 
@@ -13,9 +14,7 @@ pub fn validate(binding: &Value) -> Vec<FieldError> {
     if !matches!(kind.text(), "" | "Node") {
         errors.not_supported(&kind, &["Node", "<empty>"]);
     }
-    if name.text().is_empty() {
-        errors.required(&name, "");
-    }
+    errors.required_text(&name, |name| dns1123_subdomain(name, false));
     errors.done()
 }
 

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use skep_object::pod::amounts::{self, Part};
+use skep_object::validation::At;
 
 const GRACE: &str = "terminationGracePeriodSeconds";
 const CONTAINERS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
@@ -64,25 +65,40 @@ pub(super) fn pod(spec: &mut Value) {
     }
 }
 
-/// Sets missing pod-level requests to the sum of the containers' requests, or else to the pod-level limits.
-pub(super) fn pod_requests(pod: &mut Value) {
-    let limits =
-        pod.pointer("/spec/resources/limits").and_then(Value::as_object).cloned().unwrap_or_default();
-    if limits.is_empty() {
+/// Completes the pod-level resources of a pod that has any. This follows admission, which may add containers.
+///
+/// A missing request is that of the containers, or else the pod's limit. A missing limit is that of the containers if each has one,
+/// and at least the request.
+pub(super) fn pod_resources(pod: &mut Value) {
+    let root = At::root(pod);
+    let spec = root.get("spec");
+    let given = |part: &str| amounts::amounts(spec.get("resources").get(part).value());
+    let (mut requests, mut limits) = (given("requests"), given("limits"));
+    if requests.is_empty() && limits.is_empty() {
         return;
     }
-    let sum = amounts::spec_amounts(pod, Part::Requests);
-    let Some(resources) = pod.pointer_mut("/spec/resources").and_then(Value::as_object_mut) else { return };
-    let mut requests = resources.get("requests").and_then(Value::as_object).cloned().unwrap_or_default();
-    let overcommittable = sum.iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"));
-    for (name, amount) in overcommittable {
-        requests.entry(name.clone()).or_insert_with(|| amount.to_string().into());
+    let [requested, limited] = [Part::Requests, Part::Limits].map(|part| amounts::of_containers(&spec, part));
+    for (name, amount) in limited.iter().filter(|(name, _)| name.starts_with("hugepages-")) {
+        if !requests.contains_key(name) {
+            limits.entry(name.clone()).or_insert(*amount);
+        }
     }
-    for (name, limit) in limits.into_iter().filter(|(name, _)| amounts::is_pod_level(name)) {
-        requests.entry(name).or_insert(limit);
+    let overcommittable = requested.iter().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"));
+    for (name, amount) in overcommittable.chain(limits.iter().filter(|(name, _)| amounts::is_pod_level(name)))
+    {
+        requests.entry(name.clone()).or_insert(*amount);
     }
-    if !requests.is_empty() {
-        resources.insert("requests".into(), requests.into());
+    for (name, request) in requests.iter().filter(|(name, _)| amounts::is_pod_level(name)) {
+        let is_limited = |container: At<'_, '_>| container.get("resources").get("limits").get(name).present();
+        let all_limited = CONTAINERS.iter().all(|field| spec.get(field).items().all(is_limited));
+        if let Some(sum) = limited.get(name).filter(|_| all_limited) {
+            limits.entry(name.clone()).or_insert(if request > sum { *request } else { *sum });
+        }
+    }
+    for (part, amounts) in [("requests", requests), ("limits", limits)] {
+        for (name, amount) in amounts {
+            pod["spec"]["resources"][part][name] = amount.to_string().into();
+        }
     }
 }
 
@@ -186,6 +202,34 @@ mod tests {
             ("a..b:latest", "IfNotPresent"),
         ] {
             assert_eq!(pull_policy(image), policy, "{image}");
+        }
+    }
+
+    #[test]
+    fn pod_level_resources_are_completed_from_the_containers() {
+        let both = |requests: Value, limits: Value| json!({"requests": requests, "limits": limits});
+        let cpu = |amount: &str| json!({"cpu": amount});
+        let limited = both(cpu("1"), cpu("2"));
+        let pages = json!({"cpu": "1", "hugepages-2Mi": "4Mi"});
+        for (given, containers, completed) in [
+            (json!({}), json!([limited]), json!({})),
+            (json!({"limits": cpu("5")}), json!([{}]), both(cpu("5"), cpu("5"))),
+            (json!({"limits": cpu("5")}), json!([limited, limited]), both(cpu("2"), cpu("5"))),
+            (json!({"requests": cpu("3")}), json!([limited, limited]), both(cpu("3"), cpu("4"))),
+            (json!({"requests": cpu("3")}), json!([limited]), both(cpu("3"), cpu("3"))),
+            (json!({"requests": cpu("3")}), json!([limited, {}]), json!({"requests": cpu("3")})),
+            (
+                json!({"requests": {"memory": "1Gi"}}),
+                json!([limited]),
+                both(json!({"cpu": "1", "memory": "1Gi"}), cpu("2")),
+            ),
+            (json!({"limits": cpu("1")}), json!([{"limits": pages}, {}]), both(pages.clone(), pages.clone())),
+        ] {
+            let containers: Value =
+                containers.as_array().unwrap().iter().map(|r| json!({"resources": r})).collect();
+            let mut pod = json!({"spec": {"resources": given, "containers": containers}});
+            pod_resources(&mut pod);
+            assert_eq!(pod["spec"]["resources"], completed, "{pod}");
         }
     }
 

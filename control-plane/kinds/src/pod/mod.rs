@@ -43,12 +43,13 @@ const WHOLE: &str = "[]";
 #[derive(Debug, Default)]
 pub struct Pod;
 
-/// Pod groups for gang scheduling (KEP-4671) are disabled: dropped unless the old object had one.
-fn drop_group(new: &mut Value, old: Option<&Value>) {
-    let had_group =
-        old.and_then(|old| old.pointer("/spec/schedulingGroup")).is_some_and(|group| !group.is_null());
-    if let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut).filter(|_| !had_group) {
-        spec.remove("schedulingGroup");
+/// Restores fields of `parent` that an update omits, as clients do that do not know them.
+fn keep_omitted(new: &mut Value, old: &Value, parent: &str, fields: &[&str]) {
+    let Some(map) = new.get_mut(parent).and_then(Value::as_object_mut) else { return };
+    for &field in fields {
+        if let Some(before) = old[parent].get(field).filter(|_| map.get(field).is_none_or(Value::is_null)) {
+            map.insert(field.into(), before.clone());
+        }
     }
 }
 
@@ -64,13 +65,12 @@ impl Strategy for Pod {
             }
         }
         status::sync_addresses(object);
-        defaults::pod_requests(object);
     }
 
     fn prepare_create(&self, object: &mut Value, context: &Context<'_>) {
         keys::join_selectors(object);
         annotations::copy_to_fields(object);
-        drop_group(object, None);
+        defaults::pod_resources(object);
         let mut status = json!({"phase": "Pending", "qosClass": qos::class(object)});
         if object.pointer("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|g| !g.is_empty()) {
             status["conditions"] = json!([{
@@ -86,7 +86,7 @@ impl Strategy for Pod {
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         super::keep(new, old, &["status"]);
-        drop_group(new, Some(old));
+        keep_omitted(new, old, "spec", &["resources"]);
         if let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut) {
             defaults::drop_empty_overhead(spec);
         }
@@ -111,6 +111,7 @@ impl Strategy for Pod {
     fn prepare_status_update(&self, new: &mut Value, old: &Value) {
         super::keep(new, old, &["spec"]);
         super::keep_in(new, old, "metadata", &["deletionTimestamp", "ownerReferences"]);
+        keep_omitted(new, old, "status", &["resourceClaimStatuses", "extendedResourceClaimStatus"]);
         let class = old.pointer("/status/qosClass").cloned();
         let generations = observed_generations(old);
         let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) else { return };
@@ -225,6 +226,8 @@ impl Strategy for Pod {
                 if let Some(spec) = resize::spec(new, old) {
                     new["spec"] = spec;
                 }
+                keep_omitted(new, old, "spec", &["resources"]);
+                defaults::pod_resources(new);
             }
             _ => {}
         }

@@ -57,9 +57,6 @@ pub(super) fn validate(errors: &mut Errors, new: &Value, old: &Value) {
 
 /// Validates the resize of a pod's own resources.
 fn whole(errors: &mut Errors, new: &At<'_, '_>, old: &At<'_, '_>) {
-    if old.present() && !new.present() {
-        return errors.forbidden(new, "pod-level resources cannot be removed");
-    }
     for part in ["requests", "limits"] {
         let (now, before) = (new.get(part), old.get(part));
         if is_any_removed(&now, &before) {

@@ -19,7 +19,7 @@ pub(crate) fn validate(errors: &mut Errors, spec: &At<'_, '_>, name: Option<&str
         errors.required(&grace, "");
     }
     let list = spec.get("volumes");
-    let volumes = Volumes::validate(errors, &list, name.unwrap_or_default(), name.is_some());
+    let volumes = Volumes::validate(errors, &list, name.unwrap_or_default());
     let host_users = spec.get("hostUsers");
     let os = spec.get("os");
     let restart_policy = spec.get("restartPolicy");

@@ -2,6 +2,7 @@
 
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_api::schema::drop_unavailable;
 use skep_api::{Context, FieldValidation, Resource};
 use skep_object::FieldError;
 use skep_object::validation::metadata;
@@ -22,6 +23,7 @@ pub fn admit_static(
     row.check(tree, duplicates, FieldValidation::Warn).map_err(|status| status.message)?;
     row.apply_defaults(tree).map_err(|status| status.message)?;
     row.strategy.default(tree);
+    drop_unavailable(row.schema().map_err(|status| status.message)?, tree, None, u8::MAX);
     row.strategy.prepare_create(tree, &Context { now, user: "" });
     complete(tree)?;
     let mut errors =

@@ -147,7 +147,7 @@ fn reports(errors: &mut Errors, statuses: &At<'_, '_>, spec: &At<'_, '_>, contai
         if linux.present() && spec.get("os").get("name").text() == "windows" {
             errors.forbidden(&linux, "cannot be set for a windows pod");
         } else {
-            user_id(errors, &linux.get("uid"));
+            errors.in_range(&linux.get("uid"), 0, u32::MAX.into());
             user_id(errors, &linux.get("gid"));
             linux.get("supplementalGroups").items().for_each(|group| user_id(errors, &group));
         }

@@ -607,7 +607,24 @@ fn resources_of_whole_pods_can_be_resized_but_not_removed() {
     };
     assert_eq!(resized(of("3", Some("2Gi"))), "");
     assert!(resized(of("3", None)).contains("pod-level resource requests cannot be removed"));
-    assert!(resized(pod()).contains("pod-level resources cannot be removed"));
+    assert_eq!(resized(pod()), "", "omitted resources are kept");
+}
+
+#[test]
+fn updates_keep_the_fields_that_old_clients_omit() {
+    let mut old = with("/spec/resources", json!({"requests": {"cpu": "1"}}));
+    let mut new = pod();
+    Pod.prepare_update(&mut new, &old);
+    assert_eq!(new["spec"], old["spec"]);
+    old["status"] = json!({
+        "resourceClaimStatuses": [{"name": "gpu"}], "extendedResourceClaimStatus": {"resourceClaimName": "c"},
+    });
+    new["status"] = json!({});
+    Pod.prepare_status_update(&mut new, &old);
+    assert_eq!(new["status"], old["status"]);
+    new["status"]["resourceClaimStatuses"] = json!([]);
+    Pod.prepare_status_update(&mut new, &old);
+    assert_eq!(new["status"]["resourceClaimStatuses"], json!([]));
 }
 
 /// Phase, statuses of init containers and of containers, number of containers, and the cells READY, STATUS and RESTARTS: taken from

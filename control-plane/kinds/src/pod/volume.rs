@@ -1,6 +1,7 @@
 //! Validation of volumes and their mounts.
 
 use super::env;
+use crate::certificates::{self, MIN_LIFETIME, bundle_name, max_lifetime, user_annotations};
 use crate::volume::{check_claim_spec, check_iscsi_name, source_details};
 use skep_object::FieldError;
 use skep_object::budget::{MAX_PATH, cut};
@@ -49,7 +50,7 @@ pub(super) struct Volumes<'a>(BTreeMap<&'a str, &'static str>);
 
 impl<'a> Volumes<'a> {
     /// Validates the volumes of a pod spec. `pod_name` is empty in a template.
-    pub(super) fn validate(errors: &mut Errors, list: &At<'a, '_>, pod_name: &str, is_pod: bool) -> Self {
+    pub(super) fn validate(errors: &mut Errors, list: &At<'a, '_>, pod_name: &str) -> Self {
         let values: Vec<At<'a, '_>> = list.items().collect();
         let generated_claims: BTreeSet<String> = values
             .iter()
@@ -59,7 +60,7 @@ impl<'a> Volumes<'a> {
         let mut volumes = BTreeMap::new();
         for volume in &values {
             let before = errors.len();
-            let kind = source(errors, volume, is_pod);
+            let kind = source(errors, volume);
             let name = volume.get("name");
             errors.required_text(&name, |name| dns1123_label(name, false));
             if kind == Some("ephemeral") && !pod_name.is_empty() && !name.is_empty() {
@@ -202,7 +203,7 @@ fn propagation(errors: &mut Errors, list: &At<'_, '_>, mount: &At<'_, '_>, privi
 }
 
 /// Validates that a volume has one source, and returns its type.
-fn source(errors: &mut Errors, volume: &At<'_, '_>, is_pod: bool) -> Option<&'static str> {
+fn source(errors: &mut Errors, volume: &At<'_, '_>) -> Option<&'static str> {
     let mut found = None;
     for &(kind, needed) in SOURCES {
         let at = volume.get(kind);
@@ -222,7 +223,7 @@ fn source(errors: &mut Errors, volume: &At<'_, '_>, is_pod: bool) -> Option<&'st
                 errors.required(&at, "");
             }
         }
-        details(errors, &at, kind, is_pod);
+        details(errors, &at, kind);
     }
     let name = volume.get("name");
     check_iscsi_name(errors, &volume.get("iscsi"), name.text(), &name);
@@ -232,7 +233,7 @@ fn source(errors: &mut Errors, volume: &At<'_, '_>, is_pod: bool) -> Option<&'st
     found
 }
 
-fn details(errors: &mut Errors, at: &At<'_, '_>, kind: &str, is_pod: bool) {
+fn details(errors: &mut Errors, at: &At<'_, '_>, kind: &str) {
     match kind {
         "emptyDir" => {
             let limit = at.get("sizeLimit");
@@ -275,7 +276,7 @@ fn details(errors: &mut Errors, at: &At<'_, '_>, kind: &str, is_pod: bool) {
         }
         "image" => {
             let reference = at.get("reference");
-            if is_pod && reference.text().is_empty() {
+            if reference.text().is_empty() {
                 errors.required(&reference, "");
             }
             errors.one_of(&at.get("pullPolicy"), &["Always", "IfNotPresent", "Never"]);
@@ -397,6 +398,7 @@ fn projected(errors: &mut Errors, at: &At<'_, '_>) {
         }
         let certificate = source.get("podCertificate");
         if certificate.present() {
+            pod_certificate(errors, &certificate);
             let files = ["credentialBundlePath", "keyPath", "certificateChainPath"];
             if files.iter().all(|file| certificate.get(file).text().is_empty()) {
                 errors.required(
@@ -413,6 +415,24 @@ fn projected(errors: &mut Errors, at: &At<'_, '_>) {
     }
 }
 
+/// Validates a `podCertificate` source, except for its paths.
+fn pod_certificate(errors: &mut Errors, at: &At<'_, '_>) {
+    const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
+    let (signer, key_type) = (at.get("signerName"), at.get("keyType"));
+    certificates::signer(errors, &signer);
+    user_annotations(errors, &at.get("userAnnotations"));
+    if !KEY_TYPES.contains(&key_type.text()) {
+        errors.not_supported(&key_type, KEY_TYPES);
+    }
+    let (seconds, max) = (at.get("maxExpirationSeconds"), max_lifetime(signer.text()));
+    if seconds.int().is_some_and(|seconds| seconds < MIN_LIFETIME) {
+        errors.invalid(&seconds, format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME}"));
+    }
+    if seconds.int().is_some_and(|seconds| seconds > max) {
+        errors.invalid(&seconds, format!("if provided, maxExpirationSeconds must be <= {max}"));
+    }
+}
+
 fn trust_bundle(errors: &mut Errors, at: &At<'_, '_>) {
     let (name, signer, labels) = (at.get("name"), at.get("signerName"), at.get("labelSelector"));
     match (name.present(), signer.present()) {
@@ -420,6 +440,10 @@ fn trust_bundle(errors: &mut Errors, at: &At<'_, '_>) {
         (true, false) => {
             if name.text().is_empty() {
                 errors.required(&name, "must be a valid object name");
+            }
+            let signer = name.text().rsplit_once(':').map(|(signer, _)| signer.replace(':', "/"));
+            for why in bundle_name(&signer.unwrap_or_default(), name.text(), false) {
+                errors.invalid(&name, format!("not a valid clustertrustbundlename: {why}"));
             }
             if labels.present() {
                 errors.invalid(&labels, "labelSelector must be unset if name is specified");
@@ -429,6 +453,7 @@ fn trust_bundle(errors: &mut Errors, at: &At<'_, '_>) {
             if signer.text().is_empty() {
                 errors.required(&signer, "must be a valid signer name");
             }
+            certificates::signer(errors, &signer);
             selector::validate(errors, &labels);
         }
         (false, false) => errors.required(at, "either name or signerName must be specified"),

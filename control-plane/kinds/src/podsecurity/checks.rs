@@ -61,6 +61,7 @@ pub(super) const TABLE: &[Check] = &[
             from(27, |p| sysctls(p, 6)),
             from(29, |p| sysctls(p, 10)),
             from(32, |p| sysctls(p, 12)),
+            from(37, |p| sysctls(p, 14)),
         ],
     ),
     baseline("windowsHostProcess", &[from(0, host_process)]),
@@ -90,7 +91,7 @@ const SE_LINUX_TYPES: [&str; 4] =
     ["container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
 
 /// Allowed sysctls, by the version that allowed them.
-const SYSCTLS: [&str; 12] = [
+const SYSCTLS: [&str; 14] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.tcp_syncookies",
@@ -103,6 +104,8 @@ const SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_keepalive_probes",
     "net.ipv4.tcp_rmem",
     "net.ipv4.tcp_wmem",
+    "net.ipv4.tcp_slow_start_after_idle",
+    "net.ipv4.tcp_notsent_lowat",
 ];
 
 /// Capabilities that containers may add under `baseline`.

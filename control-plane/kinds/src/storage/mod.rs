@@ -3,7 +3,7 @@
 use super::columns::{age, name};
 use serde_json::Value;
 use skep_api::table::{self, column};
-use skep_api::{Column, Context, Strategy};
+use skep_api::{Column, Strategy};
 use skep_object::names::dns1123_subdomain;
 use skep_object::validation::resources::quantity;
 use skep_object::validation::{At, Errors, same, selector, text};
@@ -193,22 +193,7 @@ impl Strategy for VolumeAttributesClass {
 #[derive(Debug, Default)]
 pub struct CsiDriver;
 
-/// Removes the field of a disabled feature (`VolumeLimitScaling`).
-fn drop_volume_limit_scaling(driver: &mut Value) {
-    if let Some(spec) = driver.get_mut("spec").and_then(Value::as_object_mut) {
-        spec.remove("preventPodSchedulingIfMissing");
-    }
-}
-
 impl Strategy for CsiDriver {
-    fn prepare_create(&self, object: &mut Value, _context: &Context<'_>) {
-        drop_volume_limit_scaling(object);
-    }
-
-    fn prepare_update(&self, new: &mut Value, _old: &Value) {
-        drop_volume_limit_scaling(new);
-    }
-
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
         let root = At::root(object);

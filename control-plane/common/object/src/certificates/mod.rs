@@ -58,9 +58,13 @@ impl Request {
         if block.label != "CERTIFICATE REQUEST" {
             return Err(RequestError::Label);
         }
+        Request::from_der(&block.contents)
+    }
+
+    /// Parses a request in DER.
+    pub fn from_der(der: &[u8]) -> Result<Request, RequestError> {
         let malformed = |why: &dyn std::fmt::Display| RequestError::Malformed(why.to_string());
-        let (rest, request) =
-            X509CertificationRequest::from_der(&block.contents).map_err(|why| malformed(&why))?;
+        let (rest, request) = X509CertificationRequest::from_der(der).map_err(|why| malformed(&why))?;
         if !rest.is_empty() {
             return Err(malformed(&"trailing data"));
         }
