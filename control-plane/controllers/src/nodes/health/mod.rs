@@ -30,6 +30,9 @@ const YIELD_EVERY: usize = 100;
 /// Concurrent updates of a node's pods.
 const CONCURRENT_WRITES: usize = 16;
 
+/// The namespace of the nodes' leases.
+const NODE_LEASES: &str = "kube-node-lease";
+
 /// Conditions that are set to `Unknown` for an unreachable node.
 const REPORTED: &[&str] = &["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// Nodes with this label are not counted in the health of their zone.
@@ -53,9 +56,9 @@ struct Report {
 }
 
 impl Report {
-    /// Reads the Node and Lease if they have changed.
+    /// Reads the Node and Lease if they have changed. A Lease that is older than the last one is ignored.
     fn update(&mut self, node: &Object, lease: Option<&Object>) {
-        let read = (node.revision(), lease.map_or(0, Object::revision));
+        let read = (node.revision(), lease.map_or(0, Object::revision).max(self.read.1));
         if self.read.0 != read.0 {
             let node = Node::of(node);
             self.ready = node.condition("Ready").unwrap_or_default();
@@ -105,7 +108,7 @@ pub(crate) fn start(context: &Context) {
         events: Recorder::start(client.clone(), "node-controller", ""),
         nodes: context.informers.nodes.clone(),
         pods: context.informers.pods.clone(),
-        leases: context.informers.of(&LEASES.within("kube-node-lease")),
+        leases: context.informers.of(&LEASES.within(NODE_LEASES)),
         client,
         by_node: by_node.clone(),
         uptime: uptime.clone(),
@@ -184,8 +187,11 @@ fn unknown(conditions: &[Value], now: &Value) -> Option<Vec<Value>> {
 impl Controller {
     /// The current report of a node, and the time since its last heartbeat.
     fn report(&self, node: &Object) -> (Report, Duration) {
+        self.report_with(node, self.leases.get(NODE_LEASES, &node.meta().name))
+    }
+
+    fn report_with(&self, node: &Object, lease: Option<Arc<Object>>) -> (Report, Duration) {
         let name = &node.meta().name;
-        let lease = self.leases.get("kube-node-lease", name);
         let since = self.uptime.since().instant;
         let now = Instant::now();
         let mut state = self.state.lock();
@@ -255,7 +261,14 @@ impl Controller {
             self.state.lock().reports.remove(&*key.name);
             return Ok(None);
         };
-        let (_, silent) = self.report(&node);
+        let (report, mut silent) = self.report(&node);
+        // The informer may lag behind. After an error it decides, so that a lost node is noticed in any case.
+        if silent > GRACE
+            && !report.unknown
+            && let Ok(lease) = self.client.get(&LEASES.item(NODE_LEASES, &key.name)).await
+        {
+            silent = self.report_with(&node, Some(lease)).1;
+        }
         let mut node = NodeObject::new(node);
         let about = reference("v1", "Node", &node.object);
         let target = NODES.object(&*key.name);

@@ -210,3 +210,19 @@ async fn taints_do_not_wait_for_pods_and_those_of_a_node_that_returns_stay_ready
     cluster.pass(5, &["a", "b"]).await;
     assert!(cluster.pod_is_ready("b") && !cluster.pod_is_ready("c"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_is_read_again_before_its_node_counts_as_lost() {
+    let mut cluster = Cluster::of(&["a", "b"]).await;
+    cluster.pass(5, &["a", "b"]).await;
+    // An informer of another server, which never has the lease of `a`.
+    let stale = Api::start();
+    cluster.controller.leases = stale.informer("leases").await;
+    let lease = json!({"metadata": {"name": "a", "namespace": NODE_LEASES}, "spec": {"renewTime": "x"}});
+    let revision = cluster.api.put("leases", lease).revision();
+    (0..revision).for_each(|_| _ = stale.put("leases", json!({"metadata": {"name": "other"}})));
+    cluster.pass(GRACE.as_secs() + 15, &["b"]).await;
+    assert!(cluster.pod_is_ready("a"));
+    cluster.pass(GRACE.as_secs(), &["b"]).await;
+    assert!(!cluster.pod_is_ready("a"), "the same renewal counts once");
+}
