@@ -154,10 +154,10 @@ fn an_extension_point_overrides_multi_point_which_overrides_the_default() {
     let taints = "{name: TaintToleration}";
     let weighted = "{name: TaintToleration, weight: 7}";
     for (plugins, filters, weight, scores) in [
-        (format!("{{multiPoint: {{disabled: [{taints}]}}}}"), false, None, 7),
-        (format!("{{multiPoint: {{enabled: [{weighted}]}}}}"), true, Some(7), 8),
-        (format!("{{multiPoint: {{enabled: [{weighted}]}}, score: {{enabled: [{taints}]}}}}"), true, Some(1), 8),
-        (format!("{{filter: {{disabled: [{taints}]}}}}"), false, Some(3), 8),
+        (format!("{{multiPoint: {{disabled: [{taints}]}}}}"), false, None, 8),
+        (format!("{{multiPoint: {{enabled: [{weighted}]}}}}"), true, Some(7), 9),
+        (format!("{{multiPoint: {{enabled: [{weighted}]}}, score: {{enabled: [{taints}]}}}}"), true, Some(1), 9),
+        (format!("{{filter: {{disabled: [{taints}]}}}}"), false, Some(3), 9),
         (format!("{{score: {{disabled: [{{name: '*'}}], enabled: [{weighted}]}}}}"), true, Some(7), 1),
         ("{preScore: {disabled: [{name: '*'}]}, score: {disabled: [{name: '*'}]}}".to_owned(), true, None, 0),
         (
@@ -166,7 +166,7 @@ fn an_extension_point_overrides_multi_point_which_overrides_the_default() {
                 .to_owned(),
             false,
             None,
-            1,
+            2,
         ),
     ] {
         let profile = parse(&with_plugins(&plugins)).unwrap().profiles.remove(0);

@@ -11,6 +11,7 @@ use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
 use skep_object::well_known::{BIND_COMPLETED, NO_PROVISIONER, SELECTED_NODE};
 use skep_object::{LabelSelector, Meta, Quantity};
+use std::collections::BTreeMap;
 
 const NO_VOLUMES: &str = "node(s) didn't find available persistent volumes to bind";
 
@@ -24,6 +25,8 @@ pub struct Candidate {
     pub name: String,
     /// The nodes that can access it.
     pub node_affinity: VolumeAffinity,
+    /// Its class, the bytes that the claim requests, and its own.
+    usage: (String, i64, i64),
 }
 
 /// What a claim means for scheduling its pod.
@@ -58,6 +61,8 @@ pub struct Provisioning {
 struct Capacity {
     class: String,
     largest: Quantity,
+    /// In bytes.
+    free: i64,
     nodes: LabelSelector,
 }
 
@@ -73,14 +78,18 @@ impl Capacities {
             Some((text(capacity, "/storageClassName").to_owned(), largest_volume(capacity)?, nodes))
         };
         let Some((class, largest, nodes)) = capacity.and_then(read) else { return self.0.remove(&key) };
-        let capacity = Capacity { class: class.clone(), largest, nodes: nodes.clone() };
+        let free =
+            quantity(capacity.and_then(|capacity| capacity.get("capacity"))).unwrap_or(largest).value();
+        let capacity = Capacity { class: class.clone(), largest, free, nodes: nodes.clone() };
         self.0.put(&key, capacity, By::Selector(Some(&class), &nodes));
     }
 
-    fn has_room(&self, class: &str, size: Quantity, node: &Node) -> bool {
-        let mut candidates = self.0.candidates(By::Labels(class, &node.labels)).into_iter();
-        candidates
-            .any(|(_, one)| one.class == class && one.largest >= size && one.nodes.matches(&node.labels))
+    /// The most free bytes among the capacities of a node that have room for a volume; `None` if none has.
+    fn room(&self, class: &str, size: Quantity, node: &Node) -> Option<i64> {
+        let candidates = self.0.candidates(By::Labels(class, &node.labels)).into_iter().map(|(_, one)| one);
+        let fits =
+            |one: &&Capacity| one.class == class && one.largest >= size && one.nodes.matches(&node.labels);
+        candidates.filter(fits).map(|one| one.free).max()
     }
 }
 
@@ -113,7 +122,7 @@ impl Provisioning {
             return Some(NO_VOLUMES);
         }
         let full =
-            self.storage.as_ref().is_some_and(|(class, size)| !capacities.has_room(class, *size, node));
+            self.storage.as_ref().is_some_and(|(class, size)| capacities.room(class, *size, node).is_none());
         full.then_some("node(s) did not have enough free storage")
     }
 }
@@ -122,6 +131,11 @@ fn available(claim: &Value, volumes: &[Value]) -> Vec<Candidate> {
     let candidate = |volume: &Value| Candidate {
         name: text(volume, "/metadata/name").to_owned(),
         node_affinity: node_affinity(volume),
+        usage: (
+            class_of(claim).to_owned(),
+            size(claim).value(),
+            quantity(volume.pointer("/spec/capacity/storage")).unwrap_or_default().value(),
+        ),
     };
     candidates(claim, volumes).into_iter().map(candidate).collect()
 }
@@ -252,6 +266,34 @@ impl ClaimStates {
             }
         }
         Some(chosen)
+    }
+
+    /// The percentage of the storage that the claims leave free on a feasible node, as the mean of their classes. As upstream, the
+    /// capacity for new volumes counts only if no claim gets an available volume.
+    pub fn score(&self, node: &Node, capacities: &Capacities) -> i64 {
+        let chosen = self.match_volumes(node).unwrap_or_default();
+        // The requested bytes and the capacity.
+        let mut classes: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
+        for (claim, state) in &self.0 {
+            let (candidates, storage) = match state {
+                ClaimState::Unbound(candidates) => (candidates, None),
+                ClaimState::Provision(provisioning) => {
+                    (&provisioning.available, provisioning.storage.as_ref())
+                }
+                ClaimState::Blocked(_) | ClaimState::Bound(..) => continue,
+            };
+            if let Some(volume) = candidates.iter().find(|volume| chosen.contains(&(claim, &volume.name))) {
+                let (class, requested, capacity) = &volume.usage;
+                let sums = classes.entry(class).or_default();
+                *sums = (sums.0 + *requested as f64, sums.1 + *capacity as f64);
+            } else if let Some((class, size)) = storage.filter(|_| chosen.is_empty()) {
+                let sums = classes.entry(class).or_default();
+                *sums = (sums.0 + size.as_f64(), capacities.room(class, *size, node).unwrap_or(0) as f64);
+            }
+        }
+        let free =
+            |(requested, capacity): &(f64, f64)| 100.0 - (requested * 100.0 / capacity).floor().min(100.0);
+        (classes.values().map(free).sum::<f64>() / classes.len().max(1) as f64).round() as i64
     }
 
     /// The claims that must be bound before the pod.
@@ -424,6 +466,23 @@ mod tests {
         ] {
             assert_eq!(reason(Some(std::slice::from_ref(&capacity)), "a"), expected, "{capacity}");
         }
+    }
+
+    #[test]
+    fn nodes_score_by_the_storage_that_the_claims_leave_free() {
+        let class = json!({"metadata": {"name": "local"}, "volumeBindingMode": "WaitForFirstConsumer", "provisioner": "example.com/p"});
+        let capacity = |zone: &str, free: &str| json!({"storageClassName": "local", "capacity": free, "nodeTopology": {"matchLabels": {"zone": zone}}});
+        let capacities = indexed(Some(&[capacity("a", "10Gi"), capacity("b", "1Gi")]));
+        let scores = |claims: &[&str], volumes: &[Value], reports_capacity: bool| {
+            let state = claim_state("c", Some(&claim("local")), volumes, Some(&class), reports_capacity);
+            let states = ClaimStates(claims.iter().map(|name| ((*name).to_owned(), state.clone())).collect());
+            ["a", "b"].map(|name| states.score(&node(name), &capacities))
+        };
+        assert_eq!((scores(&[], &[], true), scores(&["c"], &[], false)), ([0, 0], [0, 0]));
+        assert_eq!((scores(&["c"], &[], true), scores(&["c", "d"], &[], true)), ([90, 0], [80, 0]));
+        let mut large = volume("b");
+        large["spec"]["capacity"]["storage"] = "4Gi".into();
+        assert_eq!(scores(&["c", "d"], &[large], true), [80, 75]);
     }
 
     #[test]

@@ -128,6 +128,7 @@ fn scores(
             Scorer::NodeResourcesBalancedAllocation => {
                 each(&|node, info| score::balanced(pod, profile, node, info))
             }
+            Scorer::VolumeBinding => each(&|node, _| pod.claim_states.score(node, &cluster.capacities)),
             Scorer::PodTopologySpread => spread::scores(pod, defaults, cluster, &ids),
             Scorer::InterPodAffinity => interpod::scores(pod, cluster, &ids),
             Scorer::DynamicResources => score::normalize(each(&devices), false),

@@ -113,6 +113,7 @@ impl Cluster {
             (2, normalize(each(&|node| preference(&pod.preferred_terms, node)), false)),
             (1, each(&|node| scores::least_allocated(pod, node, &self.info(node)))),
             (1, each(&|node| scores::balanced(pod, node, &self.info(node)))),
+            (1, each(&|_| 0)),
             (2, spread::scores(pod, defaults, self, nodes)),
             (2, interpod::scores(pod, self, nodes)),
             (2, each(&|_| 0)),

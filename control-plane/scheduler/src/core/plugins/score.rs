@@ -16,6 +16,8 @@ pub enum Scorer {
     NodeResourcesFit,
     /// Even use of resources.
     NodeResourcesBalancedAllocation,
+    /// Free storage for unbound claims.
+    VolumeBinding,
     /// `ScheduleAnyway` constraints.
     PodTopologySpread,
     /// Preferred pod affinity and anti-affinity.
@@ -28,11 +30,12 @@ pub enum Scorer {
 
 impl Scorer {
     /// All scores, with their weights in upstream's default profile.
-    pub const WEIGHTS: [(Scorer, i64); 8] = [
+    pub const WEIGHTS: [(Scorer, i64); 9] = [
         (Scorer::TaintToleration, 3),
         (Scorer::NodeAffinity, 2),
         (Scorer::NodeResourcesFit, 1),
         (Scorer::NodeResourcesBalancedAllocation, 1),
+        (Scorer::VolumeBinding, 1),
         (Scorer::PodTopologySpread, 2),
         (Scorer::InterPodAffinity, 2),
         (Scorer::DynamicResources, 2),
