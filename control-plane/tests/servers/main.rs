@@ -6,6 +6,7 @@ mod import;
 mod manifests;
 mod rejoin;
 mod rotation;
+mod upgrade;
 
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Config, HttpClient, WriteOptions};
@@ -14,6 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+const PROGRAM: &str = env!("CARGO_BIN_EXE_skep-server");
 const SERVER_TOKEN: &str = "abcdef.0123456789abcdef";
 
 /// A process of skep-server, which is killed on drop.
@@ -33,10 +35,10 @@ impl Drop for Process {
 }
 
 impl Process {
-    fn start(data_dir: &Path, arguments: &[&str]) -> Process {
+    fn start(program: &Path, data_dir: &Path, arguments: &[&str]) -> Process {
         let output = tempfile::NamedTempFile::new().unwrap();
         let file = || output.as_file().try_clone().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+        let mut command = Command::new(program);
         command.args(arguments).arg("--data-dir").arg(data_dir).stdout(file()).stderr(file());
         Process { child: command.spawn().unwrap(), output }
     }
@@ -58,6 +60,7 @@ impl Process {
 }
 
 struct Server {
+    program: PathBuf,
     dir: PathBuf,
     /// For clients and for peers.
     ports: [u16; 2],
@@ -69,6 +72,7 @@ struct Server {
 impl Server {
     fn new(dir: PathBuf) -> Server {
         Server {
+            program: PROGRAM.into(),
             dir,
             ports: [(); 2].map(|()| skep_testing::port::reserve()),
             process: None,
@@ -87,7 +91,7 @@ impl Server {
             "serviceaccount-token-controller,root-ca-certificate-publisher-controller",
         ]);
         arguments.extend(self.flags.iter().map(String::as_str));
-        self.process = Some(Process::start(&self.dir, &arguments));
+        self.process = Some(Process::start(&self.program, &self.dir, &arguments));
     }
 
     async fn start(&mut self) {
@@ -111,7 +115,7 @@ impl Server {
     }
 
     fn command(&self, arguments: &[&str]) -> Process {
-        Process::start(&self.dir, arguments)
+        Process::start(&self.program, &self.dir, arguments)
     }
 
     fn file(&self, name: &str) -> String {
