@@ -16,7 +16,7 @@ use crate::ebpf;
 use crate::fuzz::{self, FuzzArgs};
 use crate::layout::Layout;
 use crate::load::{self, LoadArgs};
-use crate::{builder, docs, gate, manual, package, release, tidy};
+use crate::{builder, docs, facts, gate, manual, package, release, tidy};
 
 /// Builds, runs and tests Skep from a clone.
 #[derive(Parser)]
@@ -50,6 +50,7 @@ Test:
   fuzz         coverage-guided fuzzing of all parsers
   bench        run benchmarks and compare the results with the goals
   docs         write the generated sections of docs/configuration.md
+  facts        write the facts about Kubernetes' kinds from its Go types
 
 {usage-heading} {usage}
 Run `cargo xtask COMMAND --help` for the options of a command.
@@ -96,6 +97,13 @@ enum Task {
     Tidy,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
+    /// Write the generated tables in `control-plane/api/facts` from the Go types of Kubernetes, and print the fields that are new.
+    Facts {
+        /// The folder of the module k8s.io/api. The modules apimachinery, apiextensions-apiserver and kube-aggregator must be beside it,
+        /// as in `staging/src/k8s.io` of Kubernetes' source.
+        #[arg(value_name = "DIR")]
+        api: PathBuf,
+    },
     /// Run Kubernetes' conformance tests, others of its tests or those of Gateway API against a new cluster and record the results in `tests/conformance`.
     /// Exits with 1 if a test fails.
     Conformance(ConformanceArgs),
@@ -187,6 +195,7 @@ fn run(task: Task) -> Result<ExitCode> {
             println!("tidy");
         }
         Task::Docs => docs::write(&layout)?,
+        Task::Facts { api } => facts::write(&layout.root, &api)?,
         Task::Conformance(args) => return conformance::run(&layout, &args),
         Task::Fuzz(args) => return fuzz::run(&layout, &args),
         Task::Bench { target, json, dir, against, etcd, churn, long, factor, selection, dataplane } => {

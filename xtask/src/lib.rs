@@ -12,6 +12,7 @@ pub mod conformance;
 pub mod containers;
 pub mod cross;
 pub mod docs;
+mod facts;
 pub mod fuzz;
 pub mod gate;
 pub mod helm;
