@@ -24,7 +24,6 @@ use skep_auth::authn::token_use::TokenUses;
 use skep_auth::authz::Rbac;
 use skep_dial::Dialer;
 use skep_pki::{ServerCertificates, tls};
-use skep_registry::cache::Caches;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -37,7 +36,8 @@ pub(crate) async fn api_server(
 ) -> anyhow::Result<(Background, Arc<Rotation>)> {
     let Setup { flags, network, keyring, store, .. } = setup;
     let identity = &flags.identity;
-    let caches = Caches::start(store.clone(), skep_kinds::table()).await?;
+    let servers = servers(setup);
+    let caches = servers.start_caches(skep_kinds::table()).await?;
     let quota = storage::quota(flags, caches.clone());
     let rbac = Arc::new(identity.authorizer(Rbac::new(caches.clone()))?);
     let keys = &keyring.keys;
@@ -48,7 +48,6 @@ pub(crate) async fn api_server(
     let dialer = Dialer::new(tls::agent_client(certificates.kubelet_client(), keyring.pki.ca_pem())?)?;
 
     let aggregator = Aggregator::new(caches.clone(), dialer.clone(), certificates);
-    let servers = servers(setup);
     let rotation =
         Rotation::new(caches.clone(), certificates.clone(), keys.clone(), authn.clone(), dialer.clone());
 

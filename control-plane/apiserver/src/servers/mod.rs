@@ -19,6 +19,7 @@ mod paths;
 pub mod rejoin;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use crate::server::ApiServer;
 use bytes::Bytes;
@@ -55,12 +56,20 @@ struct Record {
     /// Whether it stops, so that it should get no new connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     stopping: bool,
+    /// The minor version of Kubernetes that it implements; none for the releases before 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    kubernetes: Option<u8>,
 }
 
 impl Record {
     fn new(api: SocketAddr) -> Self {
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        Record { api: format!("https://{api}"), version, stopping: false }
+        Record {
+            api: format!("https://{api}"),
+            version,
+            stopping: false,
+            kubernetes: Some(upgrade::OWN_MINOR),
+        }
     }
 
     /// The address of the API; none if the URL is another than servers write.

@@ -139,7 +139,8 @@ impl Servers {
     async fn add(&self, id: MemberId, sent: &[u8]) -> Result<Response<Body>, Status> {
         let NewServer { address, api, version } = serde_json::from_slice(sent)
             .map_err(|why| Status::bad_request(format!("the body does not describe a server: {why}")))?;
-        let record = Record { api, version, stopping: false };
+        // The new server replaces the record when it runs. It has checked that it has the release of this one.
+        let record = Record { api, version, ..Record::new(self.api) };
         if address.parse::<SocketAddr>().is_err() || record.address().is_none() {
             let why = format!(
                 "the server needs an address as 192.0.2.1:6444 and an api as https://192.0.2.1:6443, not {address:?} and {:?}",

@@ -7,8 +7,8 @@ use crate::servers::{PATH, Record, Server, Servers, id_text};
 use futures::StreamExt;
 use http::Method;
 use jiff::Timestamp;
-use serde_json::Value;
-use skep_client::{Client, Collection, Config, Credentials, HttpClient, WatchOptions};
+use serde_json::{Value, json};
+use skep_client::{Client, Collection, Config, Credentials, HttpClient, WatchOptions, WriteOptions};
 use skep_object::Status;
 use skep_testing::wait::until;
 use std::net::SocketAddr;
@@ -244,4 +244,34 @@ async fn a_server_that_starts_again_replaces_a_record_that_it_does_not_know_yet(
     other.write_record(id, &last).await.unwrap();
     let _returned = ClusterServer::restart(machine).await;
     until("the record says that it runs", async || !other.records()[&id].stopping).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_kinds_and_fields_wait_until_the_last_old_server_is_upgraded_or_removed() {
+    let drivers = Collection::of("storage.k8s.io", "v1", "csidrivers");
+    let bundles = "/apis/certificates.k8s.io/v1/clustertrustbundles";
+    for is_removed in [false, true] {
+        let mut cluster = Cluster::start().await;
+        let (old, upgraded) = (cluster.servers.remove(2), cluster.servers.remove(1));
+        let (id, current) = (old.store.member_id(), Record::new(old.servers.api));
+        upgraded.servers.write_record(id, &Record { kubernetes: None, ..current.clone() }).await.unwrap();
+        let upgraded = ClusterServer::restart(upgraded.stop().await).await;
+        let keeps_field = async |name: &str| {
+            let driver = json!({"metadata": {"name": name}, "spec": {"preventPodSchedulingIfMissing": true}});
+            let created = upgraded.client.create(&drivers, driver, &WriteOptions::default()).await.unwrap();
+            created.value()["spec"]["preventPodSchedulingIfMissing"] == true
+        };
+        assert!(!keeps_field("before").await);
+        assert_eq!(upgraded.client.json(Method::GET, bundles, JSON, None).await.unwrap_err().code, 404);
+
+        if is_removed {
+            cluster.servers[0].remove(&old.id()).await.unwrap();
+        } else {
+            old.servers.write_record(id, &current).await.unwrap();
+        }
+        let caches = upgraded.api.registry().caches();
+        until("the cluster is upgraded", async || caches.common_minor() > 36).await;
+        assert!(keeps_field("after").await);
+        upgraded.client.json(Method::GET, bundles, JSON, None).await.unwrap();
+    }
 }

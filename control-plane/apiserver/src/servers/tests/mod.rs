@@ -20,7 +20,6 @@ use skep_client::{Client, Collection, Config, Credentials, HttpClient, WriteOpti
 use skep_dial::Dialer;
 use skep_peers::GrpcTransport;
 use skep_pki::{Pki, ServingNames, tls};
-use skep_registry::cache::Caches;
 use skep_store::{Replication, Store, Term, Timing};
 use skep_testing::wait::until;
 use std::net::SocketAddr;
@@ -118,13 +117,6 @@ struct ClusterServer {
 impl ClusterServer {
     async fn start(machine: Machine, peer: Peer, pki: Pki) -> ClusterServer {
         let (pki, now) = (Arc::new(pki), Timestamp::now());
-        let caches = Caches::start(peer.store.clone(), skep_kinds::table()).await.unwrap();
-        let rbac = Arc::new(Rbac::new(caches.clone()));
-        let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
-        let authn = Authn::new(keys, caches.clone(), rbac.clone()).with_client_ca(pki.ca_pem()).unwrap();
-        let agent = tls::CurrentCertificate::new(&pki.kubelet_client(now).unwrap()).unwrap();
-        let dialer = Dialer::new(tls::agent_client(agent, pki.ca_pem()).unwrap()).unwrap();
-
         let listener = TcpListener::from_std(machine.api.try_clone().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let servers = Arc::new(Servers {
@@ -135,6 +127,13 @@ impl ClusterServer {
             is_reachable: true,
             is_stopping: AtomicBool::new(false),
         });
+        let caches = servers.start_caches(skep_kinds::table()).await.unwrap();
+        let rbac = Arc::new(Rbac::new(caches.clone()));
+        let keys = Arc::new(Keys::from_pkcs8(&pki.service_account_key().unwrap()).unwrap());
+        let authn = Authn::new(keys, caches.clone(), rbac.clone()).with_client_ca(pki.ca_pem()).unwrap();
+        let agent = tls::CurrentCertificate::new(&pki.kubelet_client(now).unwrap()).unwrap();
+        let dialer = Dialer::new(tls::agent_client(agent, pki.ca_pem()).unwrap()).unwrap();
+
         let mut handlers = Handlers::default();
         handlers.prefix(super::PATH, servers.clone());
         let range = "10.96.0.0/16".parse().unwrap();
