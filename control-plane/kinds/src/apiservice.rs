@@ -45,6 +45,7 @@ pub fn priority(group: &str, version: &str) -> Option<(i64, i64)> {
     let of_version = match (group, version) {
         ("autoscaling", "v2") => 30,
         ("flowcontrol.apiserver.k8s.io" | "resource.k8s.io", "v1") => 21,
+        // It stays the preferred version, because an installed metrics adapter replaces only this one.
         ("metrics.k8s.io", "v1beta1") => 100,
         (_, "v1") => 15,
         _ => return None,

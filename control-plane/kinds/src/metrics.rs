@@ -10,11 +10,11 @@ use skep_object::time::rfc3339;
 use skep_object::{Meta, Quantity};
 use std::time::Duration;
 
-/// `metrics.k8s.io/v1beta1` NodeMetrics.
+/// NodeMetrics, which are the same in `v1` and `v1beta1`.
 #[derive(Debug, Default)]
 pub struct NodeMetrics;
 
-/// `metrics.k8s.io/v1beta1` PodMetrics.
+/// PodMetrics, which are the same in `v1` and `v1beta1`.
 #[derive(Debug, Default)]
 pub struct PodMetrics;
 

@@ -585,6 +585,14 @@ const ROWS: &[Row] = &[
     ),
     Row {
         verbs: READ_ONLY,
+        ..row("metrics.k8s.io/v1.NodeMetrics", "nodes", Cluster, of::<super::metrics::NodeMetrics>)
+    },
+    Row {
+        verbs: READ_ONLY,
+        ..row("metrics.k8s.io/v1.PodMetrics", "pods", Namespaced, of::<super::metrics::PodMetrics>)
+    },
+    Row {
+        verbs: READ_ONLY,
         ..row("metrics.k8s.io/v1beta1.NodeMetrics", "nodes", Cluster, of::<super::metrics::NodeMetrics>)
     },
     Row {

@@ -170,6 +170,12 @@ async fn metrics_come_from_the_agent_of_the_node() {
             {"name": "sidecar", "usage": {"cpu": "50m", "memory": "16Mi"}},
         ])
     );
+    let stable = server.get("/apis/metrics.k8s.io/v1/namespaces/d/pods/web").await.body;
+    assert_eq!(
+        (&stable["apiVersion"], &stable["containers"]),
+        (&json!("metrics.k8s.io/v1"), &pod["containers"])
+    );
+    assert_eq!(pod["apiVersion"], "metrics.k8s.io/v1beta1");
     assert_eq!(agent.asked(), 1, "a fresh answer is used again");
 }
 
