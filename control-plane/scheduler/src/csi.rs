@@ -9,7 +9,7 @@ use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
 use skep_object::json::{list, text};
-use skep_views::{ClaimObject, StorageClass, View, VolumeAttachment};
+use skep_views::{ClaimObject, CsiDriver, StorageClass, View, VolumeAttachment};
 use std::collections::BTreeMap;
 
 /// Begins the handles of volumes that are not provisioned yet; drivers choose others.
@@ -62,11 +62,14 @@ impl State {
 impl Scheduler {
     pub(crate) fn csi_node_changed(&self, change: &Change) {
         let Some(latest) = change.latest() else { return };
-        let limits = change.new.as_ref().map(|csi_node| limits(&csi_node.value())).unwrap_or_default();
+        let csi_node = change.new.as_ref().map(|csi_node| csi_node.value()).unwrap_or_default();
+        let limits = limits(&csi_node);
+        let drivers =
+            list(&csi_node, "/spec/drivers").iter().map(|driver| text(driver, "/name").to_owned()).collect();
         let (mut state, mut is_changed) = (self.state.lock(), false);
         state.cluster.change_csi(&latest.meta().name, |csi| {
-            is_changed = csi.limits != limits;
-            csi.limits = limits;
+            is_changed = csi.limits != limits || csi.drivers != drivers;
+            (csi.limits, csi.drivers) = (limits, drivers);
         });
         if is_changed {
             state.queue.retry_for(&[Plugin::NodeVolumeLimits], |_, _| true);
@@ -93,6 +96,14 @@ impl Scheduler {
             Some(CsiVolume { driver: StorageClass::of(&class).provisioner.to_string(), handle })
         };
         pod.claims.iter().filter_map(volume).collect()
+    }
+
+    /// The drivers of a pod's volumes whose CSIDrivers demand a node on which they run.
+    pub(crate) fn needed_drivers(&self, pod: &Pod) -> Vec<String> {
+        let is_needed = |name: &&String| {
+            self.csi_drivers.get("", name).is_some_and(|driver| CsiDriver::of(&driver).spec.is_needed_on_node)
+        };
+        pod.volumes.iter().map(|volume| &volume.driver).filter(is_needed).cloned().collect()
     }
 }
 

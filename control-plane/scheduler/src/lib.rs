@@ -489,6 +489,7 @@ impl Scheduler {
         let pod = pod.resolved(state.cluster.namespaces());
         let mut pod = self.with_claim_states(pod, &state.volumes, &state.selected_nodes);
         pod.volumes = self.csi_volumes(&pod, &state.volumes);
+        pod.needed_drivers = self.needed_drivers(&pod);
         if pod.may_need_devices() {
             pod.devices = Some(self.device_needs(&pod, &mut state.devices)?);
         }

@@ -32,6 +32,8 @@ impl State {
         if change.new.is_some() {
             self.retry_claims();
         }
+        // A driver may no longer be needed on the node.
+        self.queue.retry_for(&[Plugin::NodeVolumeLimits], |_, _| change.old.is_some());
     }
 
     /// Called after a change of a CSIStorageCapacity. Retries the pods with a claim that fits now, but did not before. `find` takes the

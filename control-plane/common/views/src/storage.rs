@@ -88,6 +88,8 @@ views! {
         /// True if it is missing.
         attach_required: Option<bool> = "attachRequired",
         storage_capacity: bool = "storageCapacity",
+        /// Whether pods with its volumes need a node on which it runs.
+        is_needed_on_node: bool = "preventPodSchedulingIfMissing",
     }
 
     /// A VolumeAttachment.

@@ -156,6 +156,7 @@ fn steps(pod: &Pod, node: Option<&Node>, rejection: &Rejection, shortages: &[Sho
         }
         Plugin::NodeAffinity => "make nodeSelector and required node affinity match the node",
         Plugin::NodePorts => "use another hostPort",
+        Plugin::NodeVolumeLimits if rejection.unresolvable => "run the CSI driver on the node",
         Plugin::NodeVolumeLimits => "use fewer volumes",
         Plugin::VolumeBinding => "provide volumes that the node can use",
         Plugin::VolumeRestrictions => "delete the pod that uses the ReadWriteOncePod claim",

@@ -90,6 +90,8 @@ pub struct Pod {
     pub own_claims: Vec<String>,
     /// The CSI volumes of these claims; set when the pod is read or scheduled.
     pub volumes: Vec<CsiVolume>,
+    /// Their drivers that must run on the pod's node; set when scheduling the pod begins.
+    pub needed_drivers: Vec<String>,
     /// State of these claims; set when scheduling the pod begins.
     pub claim_states: ClaimStates,
     /// Its claims with access mode `ReadWriteOncePod`; set when scheduling the pod begins.
@@ -187,6 +189,7 @@ impl Pod {
             claims: view.spec.volumes.iter().map(|volume| volume.claim(&meta.name)).collect(),
             own_claims: ephemeral.map(|volume| volume.claim(&meta.name)).collect(),
             volumes: Vec::new(),
+            needed_drivers: Vec::new(),
             claim_states: ClaimStates::default(),
             exclusive: Vec::new(),
             namespace_labels: NO_LABELS.clone(),

@@ -1,4 +1,4 @@
-//! The number of volumes that CSI drivers can attach to a node (`NodeVolumeLimits`).
+//! The CSI drivers of a node, and the number of volumes that they can attach (`NodeVolumeLimits`).
 
 use super::filter::Rejection;
 use crate::core::model::Pod;
@@ -17,6 +17,8 @@ pub struct CsiVolume {
 /// The CSI volumes of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CsiState {
+    /// The drivers that have registered with the node.
+    pub drivers: BTreeSet<String>,
     /// The maximum number of volumes of each driver; drivers without a limit are missing.
     pub limits: BTreeMap<String, usize>,
     /// The volumes that have a VolumeAttachment to the node.
@@ -26,6 +28,9 @@ pub struct CsiState {
 /// Why a node cannot take the volumes of a pod; `None` if it can. As upstream, a volume that is still attached for a former pod counts
 /// beside the same volume of the new one.
 pub fn rejection(pod: &Pod, info: &NodeInfo) -> Option<Rejection> {
+    if let Some(driver) = pod.needed_drivers.iter().find(|driver| !info.csi.drivers.contains(*driver)) {
+        return Some(Rejection::unresolvable(format!("{driver} CSI driver is not installed on the node")));
+    }
     if pod.volumes.is_empty() || info.csi.limits.is_empty() {
         return None;
     }
@@ -71,5 +76,15 @@ mod tests {
         assert!(rejection(&pod("new", &["b"]), &info).is_some(), "a volume that is still attached counts");
         assert_eq!(rejection(&pod("new", &["a"]), &info), None);
         assert_eq!(rejection(&pod("new", &[]), &info), None);
+    }
+
+    #[test]
+    fn a_driver_can_demand_a_node_on_which_it_runs() {
+        let mut info = NodeInfo::default();
+        let pod = Pod { needed_drivers: vec!["d.example.com".into()], ..pod("new", &["a"]) };
+        for (installed, fits) in [("other.example.com", false), ("d.example.com", true)] {
+            info.csi = Arc::new(CsiState { drivers: [installed.into()].into(), ..CsiState::default() });
+            assert_eq!(rejection(&pod, &info).is_none(), fits, "{installed}");
+        }
     }
 }
