@@ -7,6 +7,7 @@ mod calls;
 mod charts;
 mod cloud_controller;
 mod deployments;
+mod fixtures;
 mod hcloud;
 mod map;
 mod migration;
