@@ -114,7 +114,7 @@ fn pods_reach_published_ports_behind_a_bridge() {
         node.dataplane.sync_uplinks(&both_uplinks()).unwrap();
         let (pod, server) = ((Some(&node.pods[0]), p.pods[0]), (peer, 80).into());
         publish(p, 5432, server);
-        // The bridge reassembles fragments, and only IPv4 packets are fragmented again (docs/limits.md).
+        // The bridge reassembles fragments, and only IPv4 packets are fragmented again (docs/networking.md).
         let len = if own.is_ipv4() { 4000 } else { 1200 };
         check_datagrams_of(len, pod, (p.node, 5432).into(), (&container, server), own);
         check_datagrams_of(1200, pod, server, (&container, server), own);

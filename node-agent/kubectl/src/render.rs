@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_observe::{NodeReport, PolicyReport};
 
 /// Where the problems that nodes report are explained.
-const REMEDIES: &str = "docs/operations.md#troubleshooting";
+const REMEDIES: &str = "docs/troubleshooting.md";
 
 /// Response of one node: its report or an error.
 #[derive(Debug)]
@@ -307,8 +307,8 @@ mod tests {
     #[test]
     fn problems_lead_to_the_section_with_their_remedies() {
         let text = tables(&responses(), false);
-        assert!(text.ends_with("\n\nCauses and remedies: docs/operations.md#troubleshooting\n"), "{text}");
-        assert!(include_str!("../../../docs/operations.md").contains("\n## Troubleshooting\n"));
+        assert!(text.ends_with("\n\nCauses and remedies: docs/troubleshooting.md\n"), "{text}");
+        assert!(include_str!("../../../docs/troubleshooting.md").starts_with("# Troubleshooting\n"));
     }
 
     #[test]

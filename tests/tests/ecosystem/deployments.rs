@@ -53,7 +53,7 @@ fn coredns_takes_over_the_dns_service_and_gives_it_back() -> Result<()> {
     lab.create("/api/v1/namespaces/default/pods", &objects::pod("client", &["sleep"], "Always"))?;
     lab.wait_pod_ready("client")?;
     let resolve = |name: &str| format!("exec client -- /skep-demo resolve {name}");
-    // The recipe of docs/add-ons.md, whose selector needs a pod in the namespace of the Service.
+    // The recipe of docs/dns.md, whose selector needs a pod in the namespace of the Service.
     let mut pod = lab.wait_pod_ready("coredns")?;
     pod["metadata"] = json!({"name": "coredns", "labels": {"k8s-app": "coredns"}});
     lab.run("--namespace=kube-system create serviceaccount coredns")?;
