@@ -1,6 +1,5 @@
 //! The steps that make the files of a release, and that try the ways to install it.
 
-use std::path::Path;
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
@@ -8,6 +7,7 @@ use flate2::Compression;
 
 use super::{Release, installer};
 use crate::architecture::Architecture;
+use crate::at_end::AtEnd;
 use crate::builder::Profile;
 use crate::publish::VERSION;
 use crate::run::{captured, cargo, command, passthrough, text, which};
@@ -67,15 +67,11 @@ pub(super) fn cargo_install(release: &Release<'_>) -> Result<()> {
     prereq::ensure(&[prereq::BUILD])?;
     let dir = env::temp_dir().join(format!("skep-cargo-install-{}", std::process::id()));
     fs::create_dir(&dir).with_context(|| format!("{}", dir.display()))?;
-    let installed = install_into(&release.layout.root, &dir);
-    fs::remove_dir_all(dir)?;
-    installed
-}
-
-fn install_into(root: &Path, dir: &Path) -> Result<()> {
+    let (root, removed) = (&release.layout.root, dir.clone());
+    let _removal = AtEnd::new(move || drop(fs::remove_dir_all(removed)))?;
     let head = text(command("git").current_dir(root).args(["rev-parse", "HEAD"]))?;
     let mut install = cargo();
-    install.current_dir(dir).args(["install", "--locked", "--root", ".", "--target-dir", "target"]);
+    install.current_dir(&dir).args(["install", "--locked", "--root", ".", "--target-dir", "target"]);
     passthrough(
         install.args(["--git", &format!("file://{}", root.display()), "--rev", head.trim()]).args(CRATES),
     )?;
