@@ -72,6 +72,7 @@ impl Api {
         match &self.0.get(path)?.constants.get(name)?.value {
             Value::Text(text) => Some(text),
             Value::Other(Type::Named(path, name)) => self.constant(path, name),
+            Value::Other(Type::Basic(unexported)) => self.constant(path, unexported),
             Value::Other(_) => None,
         }
     }
