@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Config, Credentials, HttpClient, WatchOptions, WriteOptions};
 use skep_object::Status;
+use skep_pki::Pki;
 use skep_testing::wait::until;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -255,7 +256,12 @@ async fn new_kinds_and_fields_wait_until_the_last_old_server_is_upgraded_or_remo
         let (old, upgraded) = (cluster.servers.remove(2), cluster.servers.remove(1));
         let (id, current) = (old.store.member_id(), Record::new(old.servers.api));
         upgraded.servers.write_record(id, &Record { kubernetes: None, ..current.clone() }).await.unwrap();
-        let upgraded = ClusterServer::restart(upgraded.stop().await).await;
+        let machine = upgraded.stop().await;
+        let pki = Pki::open(&machine.pki()).unwrap();
+        let peer = machine.open_store(&pki, false).await;
+        // Unlike the record of a real old server, this one is so recent that the store may not have applied it yet.
+        peer.store.barrier().await.unwrap();
+        let upgraded = ClusterServer::start(machine, peer, pki).await;
         let keeps_field = async |name: &str| {
             let driver = json!({"metadata": {"name": name}, "spec": {"preventPodSchedulingIfMissing": true}});
             let created = upgraded.client.create(&drivers, driver, &WriteOptions::default()).await.unwrap();
