@@ -106,6 +106,32 @@ fn rights(object: &Value) -> BTreeSet<String> {
 /// The role comes with metrics-server, which is an add-on upstream.
 const METRICS_READER: &str = "system:aggregated-metrics-reader";
 
+/// The default roles that Kubernetes 1.37 adds to the recorded ones, each with a binding of its name.
+const NEWER_ROLES: [&str; 4] = [
+    "system:cluster-trust-bundle-discovery",
+    "system:controller:kube-apiserver-serving-clustertrustbundle-publisher",
+    "system:controller:podcertificaterequestcleaner",
+    "system:controller:storage-version-migrator-controller",
+];
+
+/// The permissions that Kubernetes 1.37 adds to recorded roles: role, verbs, group and resource.
+const NEWER_RIGHTS: [(&str, &str, &str); 6] = [
+    (
+        "system:controller:device-taint-eviction-controller",
+        "get list watch",
+        "resource.k8s.io/devicetaintrules",
+    ),
+    (
+        "system:controller:device-taint-eviction-controller",
+        "patch update",
+        "resource.k8s.io/devicetaintrules/status",
+    ),
+    ("system:controller:node-controller", "get list watch", "coordination.k8s.io/leases"),
+    ("system:kube-scheduler", "get list watch", "resource.k8s.io/devicetaintrules"),
+    ("system:node", "get list watch", "certificates.k8s.io/clustertrustbundles"),
+    ("system:node", "create get list watch", "certificates.k8s.io/podcertificaterequests"),
+];
+
 #[test]
 fn default_roles_and_bindings_match_a_kube_apiserver() {
     let recorded: Value = serde_json::from_str(RECORDED).unwrap();
@@ -125,7 +151,7 @@ fn default_roles_and_bindings_match_a_kube_apiserver() {
         .iter()
         .map(|default| (key(default.resource, &default.object), &default.object))
         .filter(|((_, _, name), _)| {
-            !["skep:", "kubeadm:", METRICS_READER].iter().any(|own| name.starts_with(own))
+            !["skep:", "kubeadm:", METRICS_READER].iter().chain(&NEWER_ROLES).any(|own| name.starts_with(own))
         })
         .collect();
     let names =
@@ -139,7 +165,12 @@ fn default_roles_and_bindings_match_a_kube_apiserver() {
         }
         // The rules of an aggregated role are computed from other roles.
         if ours.get("aggregationRule").is_none() {
-            assert_eq!(rights(ours), rights(theirs), "{name:?}");
+            let mut expected = rights(theirs);
+            let newer = NEWER_RIGHTS.iter().filter(|(role, ..)| name.0 == "clusterroles" && name.2 == *role);
+            for (_, verbs, resource) in newer {
+                expected.extend(verbs.split(' ').map(|verb| format!("{verb} {resource} ")));
+            }
+            assert_eq!(rights(ours), expected, "{name:?}");
         }
     }
     assert!(ours.len() >= 130, "{} objects", ours.len());

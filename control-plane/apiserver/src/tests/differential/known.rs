@@ -1,6 +1,6 @@
 //! The list of known differences, one response per row: file, case, number of the response, and name of the reason. Reasons are defined
 //! before the rows, one per line: `=name` and description. A response that no longer differs must be removed from the list; rows may
-//! only be added with new recordings.
+//! only be added with new recordings or a new version of Kubernetes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

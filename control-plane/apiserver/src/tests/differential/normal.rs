@@ -71,8 +71,23 @@ pub(super) fn answer(step: &Value, code: u16, body: &Value, warnings: &Value) ->
             sources.retain(|source| source["configMap"]["name"] != "openshift-service-ca.crt");
         }
     }
+    without_newer_fields(&mut body);
     causes(&mut body);
     json!({"code": code, "body": body, "warnings": warnings})
+}
+
+/// Removes what Kubernetes 1.37 adds to every object of a kind, since the recorded server is older.
+fn without_newer_fields(body: &mut Value) {
+    let remove = |map: Option<&mut Value>, key: &str| map.and_then(|map| map.as_object_mut()?.remove(key));
+    if body["kind"] == "HorizontalPodAutoscaler" {
+        remove(body.get_mut("metadata"), "generation");
+    } else if body["kind"] == "CSIDriver" {
+        remove(body.get_mut("spec"), "preventPodSchedulingIfMissing");
+        let entries = body.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut);
+        for entry in entries.into_iter().flatten() {
+            remove(entry.pointer_mut("/fieldsV1/f:spec"), "f:preventPodSchedulingIfMissing");
+        }
+    }
 }
 
 /// Sorts validation errors and removes duplicates, because upstream validates some kinds twice. The message repeats them, so only its

@@ -4,6 +4,7 @@ mod failures;
 mod libraries;
 mod mutation;
 mod requests;
+mod reviews;
 
 use crate::tests::https::{HttpsServer, https_server};
 use crate::tests::secure::{ROOT, SecureServer, secure_with};
