@@ -95,12 +95,14 @@ impl Controller {
         let failure = match self.migrate(key, &mut migration).await {
             Ok(Progress::Succeeded) => None,
             Ok(Progress::Failed(why)) => Some(why),
-            Ok(Progress::Waiting) => return Ok(Some(UNKNOWN_RETRY)),
+            Ok(Progress::Waiting) => {
+                self.report(&migration, &format!("the resource {} is not served", name_of(key))).await?;
+                return Ok(Some(UNKNOWN_RETRY));
+            }
             Ok(Progress::Cancelled) => return Ok(Some(Duration::ZERO)),
             Err(status) => {
-                let reported = plan::running(&migration, Some(&status.message), Timestamp::now());
-                if reported != migration && !status.is_conflict() {
-                    self.write(reported).await?;
+                if !status.is_conflict() {
+                    self.report(&migration, &status.message).await?;
                 }
                 return Err(status);
             }
@@ -129,6 +131,15 @@ impl Controller {
         let resources = self.resources.borrow();
         let mut all = resources.iter().map(|resource| &resource.collection);
         all.find(|one| one.group_version.group == group && one.resource == key.name).cloned()
+    }
+
+    /// Names the error after which the migration is tried again.
+    async fn report(&self, migration: &Value, error: &str) -> Result<(), Status> {
+        let reported = plan::running(migration, Some(error), Timestamp::now());
+        if reported != *migration {
+            self.write(reported).await?;
+        }
+        Ok(())
     }
 
     async fn migrate(&self, key: &Key, migration: &mut Value) -> Result<Progress, Status> {

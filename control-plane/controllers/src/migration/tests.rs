@@ -120,7 +120,7 @@ async fn an_unknown_resource_fails_after_a_minute() {
     assert_eq!(controller(&api).reconcile(&key).await, Ok(None));
     assert!(message(&api, "old", "Failed").contains("gadgets.example.com; create a migration"));
     assert_eq!(controller(&api).reconcile(&key).await, Ok(Some(UNKNOWN_RETRY)));
-    assert_eq!(message(&api, "new", "Running"), "The migration is running");
+    assert!(message(&api, "new", "Running").ends_with("the resource gadgets.example.com is not served"));
 }
 
 #[tokio::test(start_paused = true)]
