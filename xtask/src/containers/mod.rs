@@ -22,6 +22,7 @@ use crate::{kernel, kubectl, package, prereq, proc, python};
 const SCENARIOS: &[(&str, &str)] = &[
     ("docker", "two nodes in Docker, also after a restart with other addresses"),
     ("refusals", "containers that cannot be nodes say why"),
+    ("servers", "three servers in Docker, and a snapshot of them in a new container"),
     ("compose", "the Compose file, beside a second cluster"),
     ("podman", "two nodes in Podman"),
     (

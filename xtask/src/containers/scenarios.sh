@@ -179,6 +179,38 @@ scenario_podman() {
     expect rootless podman run --rm --privileged --uidmap 0:100000:65536 --network none $IMAGE
 }
 
+scenario_servers() {
+    use_docker
+    docker network create --subnet 172.30.0.0/24 skep
+    server() {
+        docker run --detach --privileged --network skep --ip "172.30.0.1$1" --name "server$1" --hostname "server$1" \
+            --publish "127.0.0.1:744$1:6443" $IMAGE "${@:2}"
+    }
+    server 1 init
+    docker exec server1 skep kubeconfig >"$KUBECONFIG" || fail "skep kubeconfig"
+    local join
+    read -ra join <<<"$(docker exec server1 skep token create --server --print-join-command | cut -d' ' -f2-)"
+    for number in 2 3; do
+        server $number "${join[@]}"
+        docker exec "server$number" skep kubeconfig --server "127.0.0.1:744$number" >"$KUBECONFIG" || fail "server$number"
+    done
+    docker stop server1 server2 server3
+    docker start server3 server2
+    await "a write without the first server" kubectl create configmap saved
+
+    docker exec server3 skep-server snapshot save /var/skep.snapshot
+    docker cp server3:/var/skep.snapshot .
+    docker rm --force --volumes server1 server2 server3
+    docker run --detach --privileged --name restored --volume "$PWD/skep.snapshot:/skep.snapshot:ro" \
+        --publish 127.0.0.1:6443:6443 $IMAGE init --from /skep.snapshot
+    docker exec restored skep kubeconfig >"$KUBECONFIG" || fail "the restore"
+    expect saved kubectl get configmap saved --output name
+    expect 'new container' docker exec restored skep init --from /skep.snapshot
+    kubectl create configmap later
+    docker restart restored
+    await "what was written after the restore" kubectl get configmap later
+}
+
 scenario_refusals() {
     use_docker
     expect --privileged docker run --rm $IMAGE

@@ -138,7 +138,10 @@ fn start_again(paths: &Paths, record: &Record, flags: &Settings) -> Result<()> {
     machine_runtime::adopt(paths, &record.settings(paths)?)?;
     system_files::write(paths, &system_files::own_program()?)?;
     units::start(units::ALL)?;
-    println!("There is a cluster already, with this machine as {}: see `skep status`.", record.node.name);
+    println!(
+        "There is a cluster already, with this machine as {}. Its programs are started: see `skep status`.",
+        record.node.name
+    );
     Ok(())
 }
 

@@ -65,6 +65,10 @@ pub(super) fn restore(paths: &Paths, source: &str, flags: &Settings) -> Result<(
             "{} is restored here already: go on with `skep init`, or start again with `skep reset`",
             restored.source
         ),
+        None if paths.is_container() => ensure!(
+            Record::read(paths)?.is_none(),
+            "this container has a cluster, which a snapshot does not replace: run a new container with `init --from`"
+        ),
         None => ensure!(
             Record::read(paths)?.is_none(),
             "this machine is in a cluster, which a snapshot does not replace: leave it with `skep reset`, which keeps the data of volumes"

@@ -11,7 +11,7 @@ use super::flags::{AllSettings, JoinSettings};
 use super::join::Target;
 use super::join::secret::Token;
 use super::record::Record;
-use super::{init, units};
+use super::{init, restore, units};
 use crate::{Paths, Settings};
 use anyhow::{Context, Result, ensure};
 use jiff::SignedDuration;
@@ -28,6 +28,9 @@ pub(super) enum Start {
         /// Token with which other containers join; it does not expire
         #[arg(long, value_name = "ID.SECRET")]
         token: Option<Token>,
+        /// Snapshot that a new container restores: a mounted file, or s3://BUCKET/FOLDER for the newest one there
+        #[arg(long, value_name = "FILE|URL")]
+        from: Option<String>,
         #[command(flatten)]
         settings: AllSettings,
     },
@@ -67,7 +70,13 @@ pub(super) fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
 /// The work of the child that sets the node up.
 fn set_up(paths: &Paths, start: Option<Start>) -> Result<()> {
     match start {
-        Some(Start::Init { token, settings }) => {
+        Some(Start::Init { token, from, settings }) => {
+            // A restart repeats the arguments, but must keep the data.
+            if let Some(source) = from
+                && Record::read(paths)?.is_none()
+            {
+                restore::restore(paths, &source, &settings.0)?;
+            }
             setup::init(paths, settings.0, token.map(|it| (it, SignedDuration::ZERO)))
         }
         Some(Start::Join { target, settings }) => setup::join(paths, &target, settings.0),

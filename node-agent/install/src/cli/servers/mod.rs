@@ -158,7 +158,7 @@ pub(super) fn problems(servers: &[Server]) -> Vec<String> {
     }
     if answering < quorum {
         problems.push(format!(
-            "only {answering} of {voters} servers answer, but changes need {quorum}: start the others"
+            "only {answering} of {voters} servers answer, but changes need {quorum}: start the others, with the addresses that they had"
         ));
     } else if answering == voters && answering == quorum {
         problems.push(format!(
