@@ -79,12 +79,6 @@ fn swap(text: &str) -> Option<Value> {
     (size > 0).then(|| json!({"capacity": size}))
 }
 
-/// Whether a process with this `uid_map` is in a user namespace other than the initial one, which maps all ids to themselves. A kernel
-/// without user namespaces lacks the file.
-fn is_user_namespace(uid_map: &str) -> bool {
-    !uid_map.is_empty() && !uid_map.split_whitespace().eq(["0", "0", "4294967295"])
-}
-
 impl Facts {
     /// Reads the facts from the machine and the runtime.
     pub fn gather<'a>(rt: &'a Runtime, data_dir: &'a Path) -> BoxFuture<'a, Self> {
@@ -110,7 +104,6 @@ impl Facts {
             "osImage": image, "containerRuntimeVersion": runtime,
             "kubeletVersion": skep_object::version::KUBELET, "kubeProxyVersion": "",
             "operatingSystem": "linux", "architecture": ARCH,
-            "runningInUserNamespace": is_user_namespace(&read("/proc/self/uid_map")),
         });
         if let Some(swap) = swap(&read("/proc/meminfo")) {
             info["swap"] = swap;
@@ -681,12 +674,6 @@ mod tests {
         assert_eq!(resources(None), ["4", "2097152Ki", "4194304Ki"]);
         assert_eq!(resources(Some((&policy, 0, &none))), ["3500m", "1048576Ki", "3145728Ki"]);
         assert_eq!(resources(Some((&policy, 1, &none)))[0], "3", "whole CPUs replace the amount");
-    }
-
-    #[test]
-    fn only_a_partial_map_of_ids_means_a_user_namespace() {
-        let maps = ["         0          0 4294967295", "", "0 1000 1\n1 100000 65536"];
-        assert_eq!(maps.map(is_user_namespace), [false, false, true]);
     }
 
     #[test]
