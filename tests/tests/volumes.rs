@@ -1,5 +1,7 @@
 //! Pods with PersistentVolumeClaims: local volumes that Skep makes itself, and volumes made by hand.
 
+mod certificates;
+
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
