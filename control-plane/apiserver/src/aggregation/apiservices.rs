@@ -27,14 +27,14 @@ struct Plan {
     delete: Vec<String>,
 }
 
-/// Compares the served versions with the existing objects (name and value of the label [`MANAGED`]). At startup, missing objects
-/// of built-in versions are created again.
-fn plan(served: &[GroupVersion], existing: &BTreeMap<String, String>, starting: bool) -> Plan {
+/// Compares the served versions with the existing objects (name and value of the label [`MANAGED`]). The missing object of a
+/// built-in version is created only if the version is not among those that were served `before`, as at startup and after an upgrade.
+fn plan(served: &[GroupVersion], existing: &BTreeMap<String, String>, before: &[GroupVersion]) -> Plan {
     let name = |version: &GroupVersion| format!("{}.{}", version.version, version.group);
     let mut plan = Plan::default();
     for version in served.iter().filter(|version| version.group != GROUP) {
         let own = priority(&version.group, &version.version);
-        if existing.contains_key(&name(version)) || (own.is_some() && !starting) {
+        if existing.contains_key(&name(version)) || (own.is_some() && before.contains(version)) {
             continue;
         }
         let ((of_group, of_version), managed) = match own {
@@ -60,16 +60,19 @@ fn plan(served: &[GroupVersion], existing: &BTreeMap<String, String>, starting: 
     plan
 }
 
-async fn sync(client: &Arc<dyn Client>, caches: &Caches, starting: bool) -> Result<(), Status> {
+async fn sync(
+    client: &Arc<dyn Client>,
+    served: &[GroupVersion],
+    before: &[GroupVersion],
+) -> Result<(), Status> {
     let collection = Collection::of(GROUP, "v1", RESOURCE);
-    let served: Vec<GroupVersion> = caches.table().versions().collect();
     let listed = client.list(&collection, &ListOptions::default()).await?;
     let managed = |object: &Value| {
         let labels = object.pointer("/metadata/labels");
         labels.and_then(|l| l.get(MANAGED)).and_then(Value::as_str).unwrap_or_default().to_owned()
     };
     let existing = listed.items.iter().map(|o| (o.meta().name.to_string(), managed(&o.value()))).collect();
-    let plan = plan(&served, &existing, starting);
+    let plan = plan(served, &existing, before);
     for object in plan.create {
         match client.create(&collection, object, &WriteOptions::default()).await {
             Err(status) if !status.is_already_exists() => return Err(status),
@@ -88,12 +91,13 @@ async fn sync(client: &Arc<dyn Client>, caches: &Caches, starting: bool) -> Resu
 /// Updates the objects whenever the resource table changes.
 pub async fn run(client: Arc<dyn Client>, caches: Arc<Caches>) {
     let mut changes = caches.table_changes();
-    let mut starting = true;
+    let mut before = Vec::new();
     loop {
         changes.mark_unchanged();
-        match sync(&client, &caches, starting).await {
+        let served: Vec<GroupVersion> = caches.table().versions().collect();
+        match sync(&client, &served, &before).await {
             Ok(()) => {
-                starting = false;
+                before = served;
                 if changes.changed().await.is_err() {
                     return;
                 }
@@ -125,7 +129,7 @@ mod tests {
     #[test]
     fn every_served_version_gets_an_object_except_apiregistration() {
         let served = versions(&["v1", "apps/v1", "apiregistration.k8s.io/v1", "stable.example.com/v1"]);
-        let first = plan(&served, &existing(&[]), true);
+        let first = plan(&served, &existing(&[]), &[]);
         assert_eq!(created(&first), ["v1.", "v1.apps", "v1.stable.example.com"]);
         assert_eq!(
             first.create[0]["spec"],
@@ -139,16 +143,18 @@ mod tests {
     fn manual_changes_are_kept_until_restart() {
         let served = versions(&["v1", "apps/v1", "stable.example.com/v1"]);
         let have = existing(&[("v1.", ONCE), ("v1alpha1.wardle.example.com", "")]);
-        let later = plan(&served, &have, false);
+        let later = plan(&served, &have, &served);
         assert_eq!(created(&later), ["v1.stable.example.com"]);
         assert!(later.delete.is_empty());
+        let upgraded = plan(&served, &have, &served[..1]);
+        assert_eq!(created(&upgraded), ["v1.apps", "v1.stable.example.com"]);
     }
 
     #[test]
     fn object_is_deleted_when_its_version_is_no_longer_served() {
         let have =
             existing(&[("v1.", ONCE), ("v1.stable.example.com", ALWAYS), ("v2.remote.example.com", "")]);
-        let plan = plan(&versions(&["v1"]), &have, false);
+        let plan = plan(&versions(&["v1"]), &have, &[]);
         assert_eq!(created(&plan), Vec::<&str>::new());
         assert_eq!(plan.delete, ["v1.stable.example.com"]);
     }

@@ -18,11 +18,11 @@ use skep_api::openapi::gnostic;
 use skep_api::{ResourceTable, protobuf};
 use skep_auth::authn::jwt::Keys;
 use skep_macros::dyn_async;
+use skep_object::version;
 use skep_object::{GroupVersion, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::Body;
 use skep_registry::request::param;
-use skep_object::version;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

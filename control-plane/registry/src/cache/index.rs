@@ -13,7 +13,7 @@ pub trait Index: Default + Send + Sync + 'static {
     /// Distinguishes the indexed resources.
     type Kind: Copy + Send + Sync + 'static;
 
-    /// Group, plural name and kind of the indexed resources. Resources that are not served are skipped.
+    /// Group, plural name and kind of the indexed resources. A resource that is not served is indexed once it is.
     const RESOURCES: &'static [(&'static str, &'static str, Self::Kind)];
 
     /// Adds or updates an object.
@@ -37,6 +37,8 @@ pub struct CachedIndex<I: Index> {
 struct State<I: Index> {
     index: I,
     sources: Vec<Source<I::Kind>>,
+    /// The resources that were not served when the index was built, as during an upgrade.
+    absent: Vec<GroupResource>,
 }
 
 struct Source<K> {
@@ -86,12 +88,13 @@ impl<I: Index> CachedIndex<I> {
 
     fn fresh(&self) -> RwLockReadGuard<'_, State<I>> {
         let state = self.state.read();
-        if state.sources.iter().all(|s| self.caches.changed(&s.resource) == s.seen) {
+        let is_current = state.sources.iter().all(|s| self.caches.changed(&s.resource) == s.seen);
+        if is_current && !state.lacks_source(&self.caches) {
             return state;
         }
         drop(state);
         let mut state = self.state.write();
-        if state.catch_up(&self.caches).is_err() {
+        if state.lacks_source(&self.caches) || state.catch_up(&self.caches).is_err() {
             *state = State::load(&self.caches);
         }
         RwLockWriteGuard::downgrade(state)
@@ -100,16 +103,23 @@ impl<I: Index> CachedIndex<I> {
 
 impl<I: Index> State<I> {
     fn load(caches: &Caches) -> Self {
-        let mut state = State { index: I::default(), sources: Vec::new() };
+        let mut state = State { index: I::default(), sources: Vec::new(), absent: Vec::new() };
         for &(group, plural, kind) in I::RESOURCES {
             let resource = GroupResource::new(group, plural);
-            let Some(cache) = caches.cache(&resource) else { continue };
+            let Some(cache) = caches.cache(&resource) else {
+                state.absent.push(resource);
+                continue;
+            };
             let seen = cache.last_change();
             let (view, watcher) = cache.view_and_watch(0, "");
             view.items.iter().for_each(|object| state.index.put(kind, object));
             state.sources.push(Source { kind, resource, watcher, seen });
         }
         state
+    }
+
+    fn lacks_source(&self, caches: &Caches) -> bool {
+        self.absent.iter().any(|resource| caches.cache(resource).is_some())
     }
 
     fn catch_up(&mut self, caches: &Caches) -> Result<(), Lagged> {

@@ -33,3 +33,16 @@ async fn changes_are_compiled_without_a_request() {
     server.config_map("a", serde_json::json!({})).await;
     while states.recv().await.unwrap() != ["a"] {}
 }
+
+#[tokio::test]
+async fn an_index_includes_a_resource_that_is_served_later() {
+    let server = crate::tests::test_server().await;
+    server.config_map("a", serde_json::json!({})).await;
+    let caches = server.server.registry().caches().clone();
+    let whole = caches.table();
+    caches.change_table(|table| table.retain(|row| row.plural != "configmaps")).unwrap();
+    let index = CachedIndex::<Names>::new(caches.clone());
+    assert!(index.current().0.is_empty());
+    caches.change_table(|_| whole).unwrap();
+    assert_eq!(index.current().0, ["a"]);
+}
