@@ -33,7 +33,9 @@ impl State {
             self.retry_claims();
         }
         // A driver may no longer be needed on the node.
-        self.queue.retry_for(&[Plugin::NodeVolumeLimits], |_, _| change.old.is_some());
+        if change.old.is_some() {
+            self.queue.retry_for(&[Plugin::NodeVolumeLimits], |_, _| true);
+        }
     }
 
     /// Called after a change of a CSIStorageCapacity. Retries the pods with a claim that fits now, but did not before. `find` takes the
