@@ -12,6 +12,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use skep_base::file::{Durability, replace};
 
 use api::{Api, schema_prefix};
 
@@ -42,7 +43,8 @@ pub(super) fn write(root: &Path, api: &Path) -> Result<()> {
         let header = old.lines().take_while(|line| line.starts_with('#')).map(str::to_owned);
         let text: String = header.chain(rows).map(|line| line + "\n").collect();
         println!("{FOLDER}/{name}: {}", if text == old { "unchanged" } else { "changed" });
-        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+        replace(&file, text.as_bytes(), 0o644, Durability::New)
+            .with_context(|| format!("cannot write {}", file.display()))?;
     }
     let new = new_fields(&api, &known);
     if !new.is_empty() {
