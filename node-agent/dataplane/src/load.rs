@@ -1,7 +1,9 @@
 //! Loads the eBPF object. Adoption of pins: programs and maps that are pinned already are taken over.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::{Read as _, Seek as _};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use aya::EbpfLoader;
@@ -11,7 +13,7 @@ use skep_abi::config::{flags, stage};
 use skep_abi::{Addr, Meta};
 
 use crate::attach::{self, Attached};
-use crate::config::{Config, Tunnel};
+use crate::config::{Config, Tunnel, Uplinks};
 use crate::error::{Error, Result};
 use crate::handover::OlderLayouts;
 use crate::maps::Maps;
@@ -19,13 +21,34 @@ use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pi
 use crate::report::OpenReport;
 use crate::{edges, kernel_config, local_endpoints, map_scale, net, pod_hooks, programs, uplinks};
 
+/// The eBPF object. Its file stays open, so that the same programs can be loaded again after a package has replaced the file.
+#[derive(Debug)]
+pub(crate) struct Object {
+    path: PathBuf,
+    file: File,
+}
+
+impl Object {
+    pub(crate) fn open(path: &Path) -> Result<Self> {
+        let file = File::open(path).map_err(|source| Error::Object { path: path.to_owned(), source })?;
+        Ok(Self { path: path.to_owned(), file })
+    }
+
+    fn read(&mut self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let read = self.file.rewind().and_then(|()| self.file.read_to_end(&mut bytes));
+        read.map_err(|source| Error::Object { path: self.path.clone(), source })?;
+        Ok(bytes)
+    }
+}
+
 /// Loads or adopts programs, maps and links of the node, and returns its maps.
-pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
-    let object =
-        fs::read(&config.object).map_err(|source| Error::Object { path: config.object.clone(), source })?;
+pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<(Maps, OpenReport)> {
+    let object = object.read()?;
     let digest = digest(&object);
     let mut handover = OlderLayouts::find(pins)?.map(|older| older.begin(pins, &object)).transpose()?;
-    let sizes = map_scale::sizes(config.map_scale, config.memory);
+    let are_small = map_scale::are_small(pins, config)?;
+    let sizes = if are_small { map_scale::initial_sizes(config) } else { map_scale::full_sizes(config) };
     map_scale::resize(pins, sizes)?;
     let mut report = OpenReport::default();
     for name in MAPS {
@@ -41,6 +64,7 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         report.programs_adopted = HOOKS.len();
     } else {
         load(pins, &object, sizes)?;
+        remove_unknown_programs(pins)?;
         report.programs_loaded = HOOKS.len();
     }
     let mut maps = Maps::open(pins)?;
@@ -67,22 +91,17 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
     if found != desired {
         maps.set_config(desired)?;
     }
-    let tunnel = net::tunnel(net::tunnel_ifindex(&desired));
-    maps.set_tunnel(tunnel)?;
+    maps.set_tunnel(net::tunnel(net::tunnel_ifindex(&desired)))?;
     maps.sync_node_addrs(&net::node_addresses()?)?;
     if let Some(handover) = &handover {
         handover.move_links(pins, &mut maps)?;
     }
-    node_links(pins, config, tunnel.ifindex, &mut report)?;
-    uplinks::sync(pins, config, &mut maps, &config.uplinks, &mut report)?;
-    pod_links(pins, config, &mut maps)?;
+    update_links(pins, config, &mut maps, &config.uplinks, &mut report)?;
     if let Some(handover) = &mut handover {
         handover.copy_last_entries(pins)?;
     }
     if !current {
-        let loaded_at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-        let complete = stage::COMPLETE;
-        maps.set_meta(Meta { layout: skep_abi::LAYOUT, complete, object: digest, loaded_at })?;
+        mark_complete(&mut maps, digest)?;
     }
     if let Some(handover) = handover {
         report.older_layout = Some(handover.layout());
@@ -90,6 +109,37 @@ pub(crate) fn open(pins: &Pins, config: &Config) -> Result<(Maps, OpenReport)> {
         handover.finish()?;
     }
     Ok((maps, report))
+}
+
+/// Gives the maps their full sizes, and returns them. Nothing may be written to them until a call has succeeded: the attached programs
+/// may read the small maps or their copies.
+pub(crate) fn grow(pins: &Pins, config: &Config, object: &mut Object, uplinks: &Uplinks) -> Result<Maps> {
+    let (object, sizes) = (object.read()?, map_scale::full_sizes(config));
+    map_scale::resize(pins, sizes)?;
+    load(pins, &object, sizes)?;
+    let mut maps = Maps::open(pins)?;
+    update_links(pins, config, &mut maps, uplinks, &mut OpenReport::default())?;
+    mark_complete(&mut maps, digest(&object))?;
+    Ok(maps)
+}
+
+/// Attaches the pinned programs everywhere, in place of earlier ones.
+fn update_links(
+    pins: &Pins,
+    config: &Config,
+    maps: &mut Maps,
+    uplinks: &Uplinks,
+    report: &mut OpenReport,
+) -> Result<()> {
+    node_links(pins, config, maps.tunnel()?.ifindex, report)?;
+    uplinks::sync(pins, config, maps, uplinks, report)?;
+    pod_links(pins, config, maps)
+}
+
+/// Records that all links have the programs of the object with this digest.
+fn mark_complete(maps: &mut Maps, object: [u8; 32]) -> Result<()> {
+    let loaded_at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
+    maps.set_meta(Meta { layout: skep_abi::LAYOUT, complete: stage::COMPLETE, object, loaded_at })
 }
 
 /// Identifies an object in [`Meta::object`].
@@ -144,10 +194,7 @@ fn load(pins: &Pins, object: &[u8], sizes: map_scale::MapSizes) -> Result<()> {
             Err(error) => return Err(error),
         }
     }
-    for (hook, fd) in loaded {
-        replace_pin(&fd, &pins.program(hook.program))?;
-    }
-    remove_unknown_programs(pins)
+    loaded.into_iter().try_for_each(|(hook, fd)| replace_pin(&fd, &pins.program(hook.program)))
 }
 
 /// Removes the pins of programs that this object does not have.

@@ -1,4 +1,7 @@
-//! Sizes of the maps that grow with the cluster, and their change over a restart of the agent.
+//! Sizes of the maps that grow with the cluster, and their change.
+//!
+//! The kernel allocates the buckets of a hash map at once, 16 bytes for each possible entry. So the largest maps start small, and get
+//! their full sizes when the cluster needs them. They stay that large until their pins are removed.
 //!
 //! Only the agent writes these maps. So a pinned one is replaced by a copy of another size while the old programs go on reading
 //! the original, which has the same entries, until each is replaced by a program that reads the copy.
@@ -9,6 +12,7 @@ use aya::maps::{Array, Map, MapData};
 use skep_abi::config::stage;
 use skep_abi::{Meta, limits};
 
+use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::maps::{Raw, map_error, open};
 use crate::pins::{Pins, open_pin, replace_pin, syscall};
@@ -32,11 +36,42 @@ const SCALED: MapSizes = [
     ("NODES", limits::NODES),
 ];
 
-/// Machines with less memory than this, in MiB, divide the sizes at scale 1: the kernel allocates the buckets of a hash map at once.
+/// Machines with less memory than this, in MiB, divide the sizes at scale 1.
 const SMALL_MACHINES: [(u64, u32); 2] = [(768, 8), (1536, 4)];
 
-/// The maps with their sizes at a scale, on a machine with this many bytes of memory.
-pub(crate) fn sizes(scale: u32, memory: u64) -> MapSizes {
+/// The maps that start small.
+const GROWING: [&str; 4] = ["SERVICES", "SLOTS", "BACKENDS", "PEER_CLASSES"];
+/// Their size until they grow.
+const INITIAL_SIZE: u32 = 16_384;
+
+/// Whether one of the small maps is too small for this many entries. Half of it stays free, so that no alert on full maps fires.
+pub(crate) const fn needs_full_size(entries: usize) -> bool {
+    entries > INITIAL_SIZE as usize / 2
+}
+
+/// Whether the maps start small, or are still small. A raised scale announces a large cluster.
+pub(crate) fn are_small(pins: &Pins, config: &Config) -> Result<bool> {
+    for name in GROWING {
+        if pinned(pins, name)?.is_some_and(|map| map.def().max_entries > INITIAL_SIZE) {
+            return Ok(false);
+        }
+    }
+    Ok(config.map_scale == 1)
+}
+
+/// The maps with their initial sizes.
+pub(crate) fn initial_sizes(config: &Config) -> MapSizes {
+    let initial = |name, size: u32| if GROWING.contains(&name) { size.min(INITIAL_SIZE) } else { size };
+    full_sizes(config).map(|(name, size)| (name, initial(name, size)))
+}
+
+/// The maps with their full sizes.
+pub(crate) fn full_sizes(config: &Config) -> MapSizes {
+    sizes(config.map_scale, config.memory)
+}
+
+/// The full sizes at a scale, on a machine with this many bytes of memory.
+fn sizes(scale: u32, memory: u64) -> MapSizes {
     let small = SMALL_MACHINES.into_iter().find(|(below, _)| scale == 1 && memory >> 20 < *below);
     SCALED.map(|(name, size)| (name, size.saturating_mul(scale) / small.map_or(1, |(_, divisor)| divisor)))
 }
@@ -83,10 +118,12 @@ pub(crate) fn outdate_programs(pins: &Pins) -> Result<()> {
     Ok(())
 }
 
-/// The room for Services and for network policies in the pinned maps.
-pub(crate) fn room(pins: &Pins) -> Result<(Entries, Sizes)> {
+/// The room for Services and for network policies in the pinned maps, once they have grown.
+pub(crate) fn room(pins: &Pins, config: &Config) -> Result<(Entries, Sizes)> {
     let size = |name| {
-        let size = pinned(pins, name)?.map(|map| map.def().max_entries);
+        let full =
+            full_sizes(config).into_iter().find(|(known, _)| *known == name).map_or(0, |(_, size)| size);
+        let size = pinned(pins, name)?.map(|map| map.def().max_entries.max(full));
         size.ok_or_else(|| Error::Invalid(format!("the eBPF object has no map {name}")))
     };
     let services = Entries::in_maps(size("SERVICES")?, size("SLOTS")?, size("BACKENDS")?, size("RANGES")?);

@@ -33,6 +33,12 @@ impl Policies {
         Ok(Self { tables: maps.tables()?, maps, room, has_changed: true })
     }
 
+    /// Opens the maps again, after they were replaced by copies.
+    pub(crate) fn reopen(&mut self, pins: &Pins) -> Result<()> {
+        self.maps = PolicyMaps::open(pins)?;
+        Ok(())
+    }
+
     /// The entries of the maps.
     pub(crate) const fn tables(&self) -> &PolicyTables {
         &self.tables

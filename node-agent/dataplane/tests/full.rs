@@ -124,7 +124,7 @@ fn connections_that_nobody_acknowledges_make_room_in_a_full_table() {
 #[test]
 fn smaller_table_of_version_0_1_0_is_kept_and_makes_room_as_well() {
     sandboxed(|sandbox| {
-        let size = crate::released::pin_conntrack_table(sandbox);
+        let size = crate::released::pin_map(sandbox, "CONNTRACK");
         assert!(size < limits::CONNTRACK as usize);
         flood(sandbox, size);
     });

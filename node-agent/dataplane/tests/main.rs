@@ -12,6 +12,7 @@ mod exposed;
 mod firewall;
 mod full;
 mod gateway;
+mod growth;
 mod handover;
 mod host_routing;
 mod ipv6;

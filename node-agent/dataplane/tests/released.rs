@@ -141,17 +141,18 @@ fn start_released_agent(sandbox: &Sandbox, veths: [u32; 2]) {
     meta.set(0, bytes, 0).unwrap();
 }
 
-/// Pins the conntrack table of version 0.1.0, as an upgrade finds it; returns its size.
-pub(crate) fn pin_conntrack_table(sandbox: &Sandbox) -> usize {
-    let at = sandbox.map("CONNTRACK");
+/// Pins a map of version 0.1.0, as an upgrade finds it; returns its size.
+pub(crate) fn pin_map(sandbox: &Sandbox, name: &str) -> usize {
+    let at = sandbox.map(name);
     fs::create_dir_all(at.parent().unwrap()).unwrap();
-    EbpfLoader::new().btf(None).map_pin_path("CONNTRACK", &at).load(OBJECT).unwrap();
+    EbpfLoader::new().btf(None).map_pin_path(name, &at).load(OBJECT).unwrap();
     MapInfo::from_pin(&at).unwrap().max_entries() as usize
 }
 
 #[test]
 fn upgrade_from_and_downgrade_to_version_0_1_0_keep_connections_and_services() {
     sandboxed(|sandbox| {
+        pin_map(sandbox, "SLOTS");
         let mut connected = Connected::new(sandbox);
         let veths = connected.veths;
         let before = links(sandbox, LAYOUT);

@@ -1,6 +1,7 @@
 //! [`Dataplane`], the handle that an agent uses.
 
 mod connections;
+mod growth;
 mod pools;
 mod traffic;
 
@@ -67,6 +68,10 @@ struct Inner {
     policies: Policies,
     /// The network namespaces that were passed to [`Dataplane::add_namespace`].
     namespaces: PodNamespaces,
+    /// The uplinks that were last passed to [`Dataplane::sync_uplinks`].
+    uplinks: Uplinks,
+    /// None if the maps have their full sizes.
+    growth: Option<growth::Growth>,
 }
 
 impl Dataplane {
@@ -82,10 +87,12 @@ impl Dataplane {
             // Beside new links, they would go on with the old programs.
             config.tc = TcMode::Clsact;
         }
-        let (mut maps, opened) = load::open(&pins, &config)?;
+        let mut object = load::Object::open(&config.object)?;
+        let (mut maps, opened) = load::open(&pins, &config, &mut object)?;
+        let growth = map_scale::are_small(&pins, &config)?.then(|| growth::Growth::new(object));
         // The clock's nanoseconds as the start for new IDs, so that it differs from that of earlier agents.
         let start = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as u32);
-        let (service_room, policy_room) = map_scale::room(&pins)?;
+        let (service_room, policy_room) = map_scale::room(&pins, &config)?;
         let services = Services::new(maps.tables()?, start).with_room(service_room);
         tracing::info!(?opened, services = services.tables().services.len(), "opened the eBPF dataplane");
         let mut new_addresses = NewAddresses::find(&pins, &mut maps, services.tables())?;
@@ -95,8 +102,17 @@ impl Dataplane {
         }
         let local_backends = LocalBackends::open(&pins, &maps, services.tables())?;
         let policies = Policies::open(&pins, policy_room)?;
-        let namespaces = PodNamespaces::new();
-        let inner = Mutex::new(Inner { maps, services, new_addresses, local_backends, policies, namespaces });
+        let (namespaces, uplinks) = (PodNamespaces::new(), config.uplinks.clone());
+        let inner = Mutex::new(Inner {
+            maps,
+            services,
+            new_addresses,
+            local_backends,
+            policies,
+            namespaces,
+            uplinks,
+            growth,
+        });
         let conntrack = Mutex::new(ConntrackCleaner::new());
         Ok(Self {
             config,
@@ -143,18 +159,34 @@ impl Dataplane {
         let writes = inner.services.set_api(front_ends);
         match inner.services.take_view() {
             Some(view) => self.apply_view(inner, &view).map(drop),
-            None => inner.write_all(&writes, &mut 0),
+            None => self.write_services(inner, &writes, &mut 0),
         }
+    }
+
+    /// Applies the writes in order, and counts them.
+    fn write_services(&self, inner: &mut Inner, writes: &[Write], done: &mut usize) -> Result<()> {
+        self.make_room(inner, inner.services.tables().peak_entries(writes))?;
+        for write in writes {
+            inner.local_backends.apply(&inner.maps, inner.services.tables(), write)?;
+            inner.maps.apply(write)?;
+            let unused = inner.new_addresses.record(inner.services.tables(), write);
+            inner.services.apply(write);
+            if let Some(addr) = unused {
+                inner.maps.set_service_address(addr, false)?;
+            }
+            *done += 1;
+        }
+        inner.new_addresses.write(&mut inner.maps)
     }
 
     fn apply_view(&self, inner: &mut Inner, view: &ServiceView) -> Result<SyncReport> {
         let mut writes = 0;
         let mut plan = inner.services.plan(view);
-        if let Err(error) = inner.write_all(&plan.writes, &mut writes) {
+        if let Err(error) = self.write_services(inner, &plan.writes, &mut writes) {
             // The next plan compares everything, and first removes unused entries, which may have filled a map.
             tracing::warn!(%error, "cannot update the Service maps; comparing all entries and retrying");
             plan = inner.services.plan(view);
-            inner.write_all(&plan.writes, &mut writes)?;
+            self.write_services(inner, &plan.writes, &mut writes)?;
         }
         let conflicts = plan.conflicts().map(str::to_owned).collect();
         let shortage = plan.shortage.clone();
@@ -176,6 +208,7 @@ impl Dataplane {
     /// denied, so do not wait with the next tables.
     pub fn sync_policies(&self, tables: &PolicyTables, active: bool) -> Result<PolicyReport> {
         let inner = &mut *self.inner.lock();
+        self.make_room(inner, inner.policies.tables().classes.len() + tables.classes.len())?;
         inner.policies.sync(&mut inner.maps, tables, active)
     }
 
@@ -220,8 +253,9 @@ impl Dataplane {
     /// # Errors
     /// When the kernel refuses a program on an interface; all others have theirs.
     pub fn sync_uplinks(&self, uplinks: &Uplinks) -> Result<Option<String>> {
-        let mut report = OpenReport::default();
-        uplinks::sync(&self.pins, &self.config, &mut self.inner.lock().maps, uplinks, &mut report)?;
+        let (inner, mut report) = (&mut *self.inner.lock(), OpenReport::default());
+        inner.uplinks.clone_from(uplinks);
+        uplinks::sync(&self.pins, &self.config, &mut inner.maps, uplinks, &mut report)?;
         Ok(report.xdp_unavailable)
     }
 
@@ -414,23 +448,6 @@ impl Dataplane {
     /// When `/proc` cannot be read.
     pub fn kernel_map_bytes(&self) -> Result<u64> {
         status::map_bytes(&self.pins)
-    }
-}
-
-impl Inner {
-    /// Applies the writes in order, and counts them.
-    fn write_all(&mut self, writes: &[Write], done: &mut usize) -> Result<()> {
-        for write in writes {
-            self.local_backends.apply(&self.maps, self.services.tables(), write)?;
-            self.maps.apply(write)?;
-            let unused = self.new_addresses.record(self.services.tables(), write);
-            self.services.apply(write);
-            if let Some(addr) = unused {
-                self.maps.set_service_address(addr, false)?;
-            }
-            *done += 1;
-        }
-        self.new_addresses.write(&mut self.maps)
     }
 }
 

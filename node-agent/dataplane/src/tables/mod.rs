@@ -91,6 +91,21 @@ impl Tables {
         self.address_counts.get(&addr).copied().unwrap_or(0)
     }
 
+    /// An upper bound for the entries of `SERVICES`, `SLOTS` or `BACKENDS` during these writes.
+    pub(crate) fn peak_entries(&self, writes: &[Write]) -> usize {
+        let mut peaks = [self.services.len() + self.address_count(), self.slots.len(), self.backends.len()];
+        for write in writes {
+            match write {
+                // A front end and its address.
+                Write::PutService(..) => peaks[0] += 2,
+                Write::PutSlot(..) => peaks[1] += 1,
+                Write::PutBackend(..) => peaks[2] += 1,
+                _ => {}
+            }
+        }
+        peaks.into_iter().max().unwrap_or(0)
+    }
+
     /// Number of addresses with front ends.
     pub(crate) fn address_count(&self) -> usize {
         self.address_counts.len()
