@@ -1,5 +1,6 @@
 //! Warnings that several kinds share (`k8s.io/apimachinery/pkg/util/validation`, `pkg/api/service`).
 
+use crate::certificates::pem;
 use serde_json::Value;
 use skep_object::validation::At;
 use skep_object::{Quantity, well_known};
@@ -49,13 +50,7 @@ pub(crate) fn fraction(at: &At<'_, '_>) -> Vec<String> {
 
 /// The types of the PEM blocks in a text, such as `CERTIFICATE`.
 fn pem_blocks(text: &[u8]) -> Vec<String> {
-    let text = String::from_utf8_lossy(text);
-    let begun = text.split("-----BEGIN ").skip(1);
-    let ended = begun.filter_map(|block| {
-        let (what, rest) = block.split_once("-----")?;
-        rest.contains(&format!("-----END {what}-----")).then(|| what.to_owned())
-    });
-    ended.collect()
+    pem::blocks(&String::from_utf8_lossy(text)).iter().map(|block| block.label.to_owned()).collect()
 }
 
 /// Warns about a certificate and key in PEM that TLS cannot use, judged by the block types only (`tls.X509KeyPair`).

@@ -4,7 +4,7 @@
 //! Admission sets the requesting user and the times of conditions; values from clients are ignored.
 
 mod bundle;
-mod pem;
+pub(crate) mod pem;
 mod pod_request;
 #[cfg(test)]
 mod pod_tests;

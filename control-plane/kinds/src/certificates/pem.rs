@@ -3,14 +3,14 @@
 use x509_parser::certificate::X509Certificate;
 
 /// A block of PEM.
-pub(super) struct Block<'a> {
-    pub(super) label: &'a str,
+pub(crate) struct Block<'a> {
+    pub(crate) label: &'a str,
     pub(super) has_headers: bool,
-    pub(super) der: Vec<u8>,
+    pub(crate) der: Vec<u8>,
 }
 
 impl Block<'_> {
-    pub(super) fn is_certificate(&self) -> bool {
+    pub(crate) fn is_certificate(&self) -> bool {
         self.label == "CERTIFICATE"
     }
 
@@ -24,7 +24,7 @@ impl Block<'_> {
 }
 
 /// The blocks of a text. Other text and damaged blocks are skipped.
-pub(super) fn blocks(text: &str) -> Vec<Block<'_>> {
+pub(crate) fn blocks(text: &str) -> Vec<Block<'_>> {
     let (mut found, mut open, mut body) = (Vec::new(), None, String::new());
     for line in text.lines().map(|line| line.trim_end_matches([' ', '\t'])) {
         let marker = |start: &str| line.strip_prefix(start)?.strip_suffix("-----");

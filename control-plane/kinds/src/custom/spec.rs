@@ -2,6 +2,7 @@
 
 use super::old::{Options, schema, versions};
 use super::schema::Checker;
+use crate::certificates::pem;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
@@ -518,13 +519,10 @@ fn has_default(schema: &Value) -> bool {
 
 /// Whether base64 text contains valid certificates.
 pub(super) fn is_bundle(text: &str) -> bool {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
     let Ok(bytes) = STANDARD.decode(text) else { return false };
-    let text = String::from_utf8_lossy(&bytes);
-    let inside = text.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END)).map(|(inside, _)| inside);
-    let packed = inside.map(|inside| inside.split_ascii_whitespace().collect::<String>());
-    packed.is_some_and(|inside| !inside.is_empty() && STANDARD.decode(inside).is_ok())
+    pem::blocks(&String::from_utf8_lossy(&bytes))
+        .iter()
+        .any(|block| block.is_certificate() && !block.der.is_empty())
 }
 
 fn wrong_warning(deprecated: bool, warning: Option<&str>) -> Vec<String> {
