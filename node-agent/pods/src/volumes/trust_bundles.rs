@@ -4,9 +4,10 @@ use crate::api::Api;
 use crate::pem;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_client::{Collection, Informer};
-use skep_object::{LabelSelector, Object};
+use skep_object::LabelSelector;
+use skep_object::json::text;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,15 +57,19 @@ impl TrustBundles {
 }
 
 /// The bundles of a source: at least one, unless the source is optional.
-fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<Vec<Arc<Object>>, String> {
+fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<Vec<Value>, String> {
     let (found, problem) = if let Some(name) = &source.name {
-        (Vec::from_iter(bundles.get("", name)), format!("ClusterTrustBundle {name:?} not found: create it"))
+        (
+            Vec::from_iter(bundles.get("", name).map(|bundle| bundle.value())),
+            format!("ClusterTrustBundle {name:?} not found: create it"),
+        )
     } else {
         let signer = source.signer_name.as_deref().unwrap_or_default();
         // A missing selector selects nothing, and an empty one everything.
         let selector = LabelSelector::from_structure(Some(&json!(source.label_selector)));
-        let mut found = selector.map(|selector| bundles.selected("", &selector)).unwrap_or_default();
-        found.retain(|bundle| bundle.value()["spec"]["signerName"] == signer);
+        let selected = selector.map(|selector| bundles.selected("", &selector)).unwrap_or_default();
+        let decoded = selected.iter().map(|bundle| bundle.value());
+        let found = decoded.filter(|bundle| bundle["spec"]["signerName"] == signer).collect();
         let problem = format!(
             "combination of signerName and labelSelector matched zero ClusterTrustBundles: create one for the signer {signer:?}, \
              select all of its bundles with `labelSelector: {{}}`"
@@ -78,11 +83,11 @@ fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<V
 }
 
 /// Each certificate of the bundles once, in an order that does not depend on the bundles.
-fn merge(bundles: &[Arc<Object>]) -> Result<String, String> {
+fn merge(bundles: &[Value]) -> Result<String, String> {
     let mut anchors = Vec::new();
     for bundle in bundles {
-        let decoded = pem::decode(bundle.value()["spec"]["trustBundle"].as_str().unwrap_or_default());
-        let name = &bundle.meta().name;
+        let decoded = pem::decode(text(bundle, "/spec/trustBundle"));
+        let name = text(bundle, "/metadata/name");
         anchors
             .extend(decoded.map_err(|why| format!("ClusterTrustBundle {name:?} is not valid PEM: {why}"))?);
     }
@@ -94,8 +99,7 @@ fn merge(bundles: &[Arc<Object>]) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::Value;
-    use skep_object::Reason;
+    use skep_object::{Object, Reason};
     use skep_testing::api::Api as Server;
     use skep_testing::wait;
 
