@@ -137,6 +137,8 @@ struct Results<'a> {
     steps: &'a [Step],
     root: &'a Path,
     commit: String,
+    /// The commit for the steps that do not read the figures.
+    before_figures: String,
     file: PathBuf,
     records: BTreeMap<String, Record>,
 }
@@ -146,13 +148,20 @@ impl<'a> Results<'a> {
         let file = dir.join("results.json");
         let records =
             json::read(&file).context("the results are damaged: remove their file to run all steps again")?;
-        Ok(Self { steps, root, commit: commit::last(root)?, file, records: records.unwrap_or_default() })
+        let (commit, before_figures) = (commit::last(root)?, commit::last_before_figures(root)?);
+        Ok(Self { steps, root, commit, before_figures, file, records: records.unwrap_or_default() })
+    }
+
+    /// The commit for which the result of a step counts.
+    fn commit_of(&self, step: &Step) -> &str {
+        if step.reads_figures { &self.commit } else { &self.before_figures }
     }
 
     fn has_passed(&self, name: &str) -> bool {
-        self.records
-            .get(name)
-            .is_some_and(|last| last.commit == self.commit && last.outcome == Outcome::Passed)
+        let last = self.steps.iter().find(|step| step.name == name).zip(self.records.get(name));
+        last.is_some_and(|(step, last)| {
+            last.commit == self.commit_of(step) && last.outcome == Outcome::Passed
+        })
     }
 
     /// The names of the steps that have not passed on this commit.
@@ -169,7 +178,8 @@ impl<'a> Results<'a> {
     }
 
     fn record(&mut self, step: &Step, outcome: Outcome, seconds: u64) -> Result<()> {
-        self.records.insert(step.name.to_owned(), Record { commit: self.commit.clone(), outcome, seconds });
+        let commit = self.commit_of(step).to_owned();
+        self.records.insert(step.name.to_owned(), Record { commit, outcome, seconds });
         // The steps that have used the former output of this one have to run again.
         let mut outdated = vec![step.name];
         for later in self.steps {
@@ -237,7 +247,7 @@ impl<'a> Results<'a> {
         let mut table = ui::Table::new(&["STEP", "RESULT", "SECONDS", "FLAGS", "CONTENT"]);
         for step in self.steps {
             let (result, seconds) = match self.records.get(step.name) {
-                Some(last) if last.commit == self.commit => {
+                Some(last) if last.commit == self.commit_of(step) => {
                     (format!("{:?}", last.outcome).to_lowercase(), last.seconds.to_string())
                 }
                 Some(_) => ("outdated".to_owned(), String::new()),

@@ -12,6 +12,8 @@ pub(super) struct Step {
     pub(super) flags: &'static [&'static str],
     /// The earlier steps whose output it uses.
     pub(super) after: &'static [&'static str],
+    /// Whether it reads the documents with figures, so that their change outdates its result.
+    pub(super) reads_figures: bool,
     pub(super) action: Action,
 }
 
@@ -24,11 +26,11 @@ pub(super) enum Action {
 }
 
 const fn call(name: &'static str, about: &'static str, function: fn(&Release<'_>) -> Result<()>) -> Step {
-    Step { name, about, flags: &[], after: &[], action: Action::Call(function) }
+    Step { name, about, flags: &[], after: &[], reads_figures: false, action: Action::Call(function) }
 }
 
 pub(super) const fn shell(name: &'static str, about: &'static str, script: &'static str) -> Step {
-    Step { name, about, flags: &[], after: &[], action: Action::Shell(script) }
+    Step { name, about, flags: &[], after: &[], reads_figures: false, action: Action::Shell(script) }
 }
 
 impl Step {
@@ -39,12 +41,16 @@ impl Step {
     pub(super) const fn after(self, after: &'static [&'static str]) -> Self {
         Step { after, ..self }
     }
+
+    pub(super) const fn reading_figures(self) -> Self {
+        Step { reads_figures: true, ..self }
+    }
 }
 
 #[rustfmt::skip]
 pub(super) const STEPS: &[Step] = &[
     call("advisories", "known vulnerabilities of dependencies", artifacts::advisories),
-    call("manual", "the manual, as an archive", artifacts::manual),
+    call("manual", "the manual, as an archive", artifacts::manual).reading_figures(),
     call("chart", "the Helm chart", artifacts::chart),
     call("packages", "packages and images for x86-64 and ARM64", artifacts::packages),
     call("sign", "the install script, checksums and signature", artifacts::sign)
@@ -53,7 +59,8 @@ pub(super) const STEPS: &[Step] = &[
     call("cargo-install", "`cargo install --git` outside the checkout", artifacts::cargo_install),
 
     shell("server-upgrade", "three servers are upgraded under load", "xtask test server-upgrade"),
-    shell("lints", "format, rules, licences, lints, documentation", "xtask test --long fmt tidy deny clippy ruff scripts doc"),
+    shell("lints", "format, rules, licences, lints, documentation", "xtask test --long fmt tidy deny clippy ruff scripts doc")
+        .reading_figures(),
     shell("unit", "single crates, with large samples", "xtask test --long unit"),
     shell("bpf", "eBPF programs, with large samples", "xtask test --long bpf"),
     shell("api", "API servers with all clients", "xtask test --long api"),

@@ -4,7 +4,7 @@ use super::steps::shell;
 use super::*;
 
 const TABLE: &[Step] = &[
-    shell("build", "", ""),
+    shell("build", "", "").reading_figures(),
     shell("sign", "", "").with(&["sign"]).after(&["build"]),
     shell("install", "", "").after(&["sign"]),
     shell("test", "", ""),
@@ -122,6 +122,16 @@ fn results_count_only_for_their_commit() {
     checkout.commit();
     assert_eq!(checkout.results().missing(), ALL);
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
+}
+
+#[test]
+fn new_figures_outdate_only_the_steps_that_read_them() {
+    let checkout = Checkout::new();
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+    checkout.write("README.md");
+    assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("?? README.md"));
+    checkout.commit();
+    assert_eq!(checkout.run(&[]).unwrap(), ["build", "sign", "install"]);
 }
 
 #[test]
