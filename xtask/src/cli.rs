@@ -117,6 +117,10 @@ enum Task {
         /// Print a line of JSON for each result.
         #[arg(long)]
         json: bool,
+        /// Exit with 1 only for a fault, such as a failed request, or for a broken promise of SPECIFICATION.md. Other missed goals
+        /// are still marked.
+        #[arg(long)]
+        promises: bool,
         /// Directory of the cluster [default: target/cluster].
         #[arg(long)]
         dir: Option<PathBuf>,
@@ -198,7 +202,19 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Facts { api } => facts::write(&layout.root, &api)?,
         Task::Conformance(args) => return conformance::run(&layout, &args),
         Task::Fuzz(args) => return fuzz::run(&layout, &args),
-        Task::Bench { target, json, dir, against, etcd, churn, long, factor, selection, dataplane } => {
+        Task::Bench {
+            target,
+            json,
+            promises,
+            dir,
+            against,
+            etcd,
+            churn,
+            long,
+            factor,
+            selection,
+            dataplane,
+        } => {
             let dir = dir.unwrap_or_else(|| layout.cluster());
             let context = BenchContext {
                 layout: &layout,
@@ -211,7 +227,7 @@ fn run(task: Task) -> Result<ExitCode> {
                 selection: &selection,
                 dataplane: &dataplane,
             };
-            return bench::run(&context, target.as_deref(), json);
+            return bench::run(&context, target.as_deref(), json, promises);
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -13,8 +13,8 @@ const SECONDS: u64 = 60;
 /// Goals by prefix of the result's name.
 const GOALS: &[(&str, Goal)] = &[
     ("renewal of a lease, p99", Goal::AtMost(1000.0)),
-    ("failed renewals", Goal::AtMost(0.0)),
-    ("changes of the leader", Goal::AtMost(0.0)),
+    ("failed renewals", Goal::Zero),
+    ("changes of the leader", Goal::Zero),
 ];
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {

@@ -51,6 +51,9 @@ pub struct Figure {
     pub goal: Option<String>,
     /// Whether the goal is met.
     pub met: Option<bool>,
+    /// Whether the goal is a promise to users, and not only an aim of tuning.
+    #[serde(skip)]
+    is_promise: bool,
 }
 
 /// A goal.
@@ -66,6 +69,8 @@ pub enum Goal {
     AtLeast(f64),
     /// This or less.
     AtMost(f64),
+    /// For a count of faults, such as failed requests. This goal is always a promise.
+    Zero,
 }
 
 impl Figure {
@@ -73,14 +78,21 @@ impl Figure {
     #[must_use]
     pub fn new(name: &str, value: f64, unit: &str, goal: Goal) -> Self {
         let text = |sign: &str, limit: f64| Some(format!("{sign} {}", (limit * 100.0).round() / 100.0));
+        let is_promise = goal == Goal::Zero;
         let (goal, met) = match goal {
             Goal::None => (None, None),
             Goal::Below(limit) => (text("<", limit), Some(value < limit)),
             Goal::Above(limit) => (text(">", limit), Some(value > limit)),
             Goal::AtLeast(limit) => (text(">=", limit), Some(value >= limit)),
             Goal::AtMost(limit) => (text("<=", limit), Some(value <= limit)),
+            Goal::Zero => (text("=", 0.0), Some(value == 0.0)),
         };
-        Figure { name: name.to_owned(), value, interval: None, unit: unit.to_owned(), goal, met }
+        Figure { name: name.to_owned(), value, interval: None, unit: unit.to_owned(), goal, met, is_promise }
+    }
+
+    /// Marks the goal as a promise of SPECIFICATION.md.
+    fn promised(self) -> Self {
+        Figure { is_promise: true, ..self }
     }
 
     /// The median of the ratios of several rounds, with its interval.
@@ -198,11 +210,16 @@ const BENCHES: &[Bench] = &[
     },
 ];
 
-/// Runs a benchmark, or lists all without `target`.
+/// Runs a benchmark, or lists all without `target`. With `only_promises`, other missed goals do not change the exit code.
 ///
 /// # Errors
 /// When the benchmark does not exist or fails.
-pub fn run(context: &BenchContext<'_>, target: Option<&str>, json: bool) -> Result<ExitCode> {
+pub fn run(
+    context: &BenchContext<'_>,
+    target: Option<&str>,
+    json: bool,
+    only_promises: bool,
+) -> Result<ExitCode> {
     let Some(target) = target else {
         print!("{}", report::list(BENCHES.iter().map(|bench| (bench.name, bench.about))));
         return Ok(ExitCode::SUCCESS);
@@ -213,12 +230,20 @@ pub fn run(context: &BenchContext<'_>, target: Option<&str>, json: bool) -> Resu
     };
     let mut figures = Vec::new();
     let outcome = (bench.run)(context, &mut figures);
-    let met = conclude(outcome, &figures, json, &mut io::stdout())?;
-    Ok(if met { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    conclude(outcome, &figures, json, &mut io::stdout())?;
+    Ok(if passes(&figures, only_promises) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Prints the results, also if an error ended the benchmark, because they may have taken an hour. Returns whether all goals are met.
-fn conclude(outcome: Result<()>, figures: &[Figure], json: bool, to: &mut impl Write) -> Result<bool> {
+/// Whether all goals that count are met.
+fn passes(figures: &[Figure], only_promises: bool) -> bool {
+    figures
+        .iter()
+        .filter(|figure| figure.is_promise || !only_promises)
+        .all(|figure| figure.met != Some(false))
+}
+
+/// Prints the results, also if an error ended the benchmark, because they may have taken an hour.
+fn conclude(outcome: Result<()>, figures: &[Figure], json: bool, to: &mut impl Write) -> Result<()> {
     if json {
         for figure in figures {
             writeln!(to, "{}", serde_json::to_string(figure)?)?;
@@ -226,8 +251,7 @@ fn conclude(outcome: Result<()>, figures: &[Figure], json: bool, to: &mut impl W
     } else {
         write!(to, "{}", report::render(figures))?;
     }
-    outcome?;
-    Ok(figures.iter().all(|figure| figure.met != Some(false)))
+    outcome
 }
 
 /// The cluster that `up` has started, with programs of the release profile: those of `up` are slower and need more memory. Starts its
@@ -297,10 +321,21 @@ mod tests {
             let error = conclude(Err(anyhow::anyhow!("no disk")), &figures, json, &mut printed).unwrap_err();
             assert_eq!(error.to_string(), "no disk");
             assert!(String::from_utf8(printed).unwrap().contains("first half"), "{json}");
-            assert!(conclude(Ok(()), &figures, json, &mut Vec::new()).unwrap());
         }
-        let missed = [Figure::new("second half", 2.0, "s", Goal::Below(2.0))];
-        assert!(!conclude(Ok(()), &missed, false, &mut Vec::new()).unwrap());
+    }
+
+    #[test]
+    fn broken_promises_and_faults_always_fail() {
+        let outcomes = |figure: Figure| [false, true].map(|only| passes(std::slice::from_ref(&figure), only));
+        let time = |seconds| Figure::new("time", seconds, "s", Goal::Below(2.0));
+        let faults = |count| Figure::new("failed requests", count, "", Goal::Zero);
+        assert_eq!(outcomes(time(1.0)), [true, true]);
+        assert_eq!(outcomes(time(2.0)), [false, true]);
+        assert_eq!(outcomes(time(1.0).promised()), [true, true]);
+        assert_eq!(outcomes(time(2.0).promised()), [false, false]);
+        assert_eq!(outcomes(faults(0.0)), [true, true]);
+        assert_eq!(outcomes(faults(1.0)), [false, false]);
+        assert_eq!(outcomes(faults(f64::NAN)), [false, false]);
     }
 
     #[test]

@@ -253,7 +253,7 @@ impl Node<'_> {
             Figure::new("kernel at 10,000 a second", kernel, "% of a core", Goal::None),
             Figure::new("kernel and agent", kernel + agent, "% of a core", Goal::AtMost(5.0)),
             Figure::new("buckets between the medians", apart as f64, "", Goal::AtMost(1.0)),
-            Figure::new("runs for other pods", of_others as f64, "", Goal::AtMost(0.0)),
+            Figure::new("runs for other pods", of_others as f64, "", Goal::Zero),
         ])
     }
 
@@ -279,7 +279,7 @@ impl Node<'_> {
         Ok(vec![
             Figure::new("full load without counting", median(rates), "a second", Goal::None),
             Figure::ratio("with counting / without", ratios, Goal::AtLeast(0.95)),
-            Figure::new("requests that were counted", share * 100.0, "%", Goal::AtLeast(100.0)),
+            Figure::new("requests that were counted", share * 100.0, "%", Goal::AtLeast(100.0)).promised(),
         ])
     }
 }

@@ -3,6 +3,8 @@
 use super::Figure;
 use crate::ui::Table;
 
+/// The mark of a missed goal.
+pub(crate) const MISSED: &str = "MISSED";
 /// Columns of the terminal.
 const WIDTH: usize = 80;
 /// Minimum width of names.
@@ -97,7 +99,7 @@ fn number(value: f64) -> String {
 fn goal(figure: &Figure) -> String {
     match (&figure.goal, figure.met) {
         (Some(goal), Some(true)) => format!("{goal}, met"),
-        (Some(goal), _) => format!("{goal}, MISSED"),
+        (Some(goal), _) => format!("{goal}, {MISSED}"),
         (None, _) => String::new(),
     }
 }

@@ -118,7 +118,7 @@ fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
     step.done("");
     let slowest = times.iter().copied().fold(0.0, f64::max);
     Ok(vec![
-        Figure::new("start to first answer, median", median(times), "ms", Goal::Below(1000.0)),
+        Figure::new("start to first answer, median", median(times), "ms", Goal::Below(1000.0)).promised(),
         Figure::new("start to first answer, slowest", slowest, "ms", Goal::None),
     ])
 }

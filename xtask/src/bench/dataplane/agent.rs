@@ -28,7 +28,7 @@ use crate::ui::Step;
 pub(super) const SERVICES: &str = "/api/v1/namespaces/default/services";
 pub(super) const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 pub(super) const BPFFS: &str = "/sys/fs/bpf";
-/// Number of Services when delays are compared with goals.
+/// Number of Services in a small cluster.
 const FEW: usize = 100;
 /// Number of Services when memory is measured.
 const MANY: usize = 10_000;
@@ -60,11 +60,11 @@ pub(super) fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
     let service = cluster.create_changing_service()?;
     cluster.create_services(0, FEW)?;
     cluster.wait_for(FEW)?;
-    figures.extend(cluster.measure_changes(&service, FEW, Goal::Below(100.0), Goal::Below(500.0))?);
+    figures.extend(cluster.measure_changes(&service, FEW, Goal::Below(500.0))?);
     cluster.create_services(FEW, MANY)?;
     cluster.wait_for(MANY)?;
     figures.extend(cluster.measure_memory("running during the creation of")?);
-    figures.extend(cluster.measure_changes(&service, MANY, Goal::None, Goal::None)?);
+    figures.extend(cluster.measure_changes(&service, MANY, Goal::None)?);
     cluster.agent()?.signal(Signal::SIGTERM);
     cluster.wait_gone()?;
     cluster.start_agent()?;
@@ -188,7 +188,7 @@ impl Cluster<'_> {
     }
 
     /// Changes the Service's only endpoint a thousand times in a minute, while a client records which backend responds.
-    fn measure_changes(&self, service: &str, others: usize, delay: Goal, stale: Goal) -> Result<Vec<Figure>> {
+    fn measure_changes(&self, service: &str, others: usize, stale: Goal) -> Result<Vec<Figure>> {
         let step = Step::begin(format!("changing an endpoint {CHANGES} times, beside {others} Services"));
         let (mut client, mut out) = self.client(service)?;
         thread::sleep(Duration::from_secs(1));
@@ -212,7 +212,7 @@ impl Cluster<'_> {
         let delays = delays(&writes, &connections);
         step.done(&format!("{} connections", connections.len()));
         let requests = writes.iter().map(|write| write.answered - write.begun).collect();
-        Ok(figures(delays, others, failed, CHANGES as f64 / spent * 60.0, median(requests), delay, stale))
+        Ok(figures(delays, others, failed, CHANGES as f64 / spent * 60.0, median(requests), stale))
     }
 
     /// Starts the client on the node; returns it with its output when it is ready.
@@ -297,7 +297,6 @@ fn figures(
     failed: usize,
     rate: f64,
     request: f64,
-    delay: Goal,
     stale: Goal,
 ) -> Vec<Figure> {
     let delays = measured.delays;
@@ -312,19 +311,14 @@ fn figures(
             "ms",
             Goal::None,
         ),
-        Figure::new(&of("the same, p99"), p99(delays), "ms", delay),
+        Figure::new(&of("the same, p99"), p99(delays), "ms", Goal::Below(100.0)).promised(),
         Figure::new(
             &of("last connection to a removed endpoint, after the response to its removal"),
             measured.latest_stale,
             "ms",
             stale,
         ),
-        Figure::new(
-            &of("failed connections, and changes that no connection followed"),
-            lost,
-            "",
-            Goal::Below(1.0),
-        ),
+        Figure::new(&of("failed connections, and changes that no connection followed"), lost, "", Goal::Zero),
     ]
 }
 
@@ -341,9 +335,9 @@ mod tests {
     #[test]
     fn failed_connection_misses_the_goal() {
         let delays = Delays { delays: vec![1.0, 2.0], ..Delays::default() };
-        let all = figures(delays.clone(), 5, 1, 1000.0, 1.0, Goal::Below(100.0), Goal::Below(500.0));
+        let all = figures(delays.clone(), 5, 1, 1000.0, 1.0, Goal::Below(500.0));
         assert!(all.iter().any(|figure| figure.met == Some(false)));
-        let all = figures(delays, 5, 0, 1000.0, 1.0, Goal::Below(100.0), Goal::Below(500.0));
+        let all = figures(delays, 5, 0, 1000.0, 1.0, Goal::Below(500.0));
         assert!(all.iter().all(|figure| figure.met != Some(false)));
     }
 }

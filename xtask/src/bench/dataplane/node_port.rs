@@ -49,7 +49,7 @@ pub(in crate::bench) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure
     let [rate, refused] = &found[..] else { bail!("the clients printed {output:?}") };
     figures.extend([
         Figure::new("new connections through a node port", rate.value, "1/s", Goal::AtLeast(RATE.into())),
-        Figure::new(&format!("refused within {seconds} s"), refused.value, "", Goal::Below(1.0)),
+        Figure::new(&format!("refused within {seconds} s"), refused.value, "", Goal::Zero),
         Figure::new("processor time of the agent", share, "% of a core", Goal::None),
         Figure::new("eBPF maps afterwards", mib(cluster.status()?.map_bytes()), "MiB", Goal::None),
     ]);

@@ -126,7 +126,9 @@ fn summary(event: Event, results: &[Vec<Round>]) -> Vec<Figure> {
     let mut add = |what: &str, unit: &str, goal: Goal, value: &dyn Fn(&[Round]) -> f64| {
         let who = [("", goal), (", keepalived", Goal::None), (", keepalived at 100 ms", Goal::None)];
         for (rounds, (who, goal)) in results.iter().zip(who) {
-            figures.push(Figure::new(&format!("{}: {what}{who}", name(event)), value(rounds), unit, goal));
+            figures.push(
+                Figure::new(&format!("{}: {what}{who}", name(event)), value(rounds), unit, goal).promised(),
+            );
         }
     };
     let each = |rounds: &[Round], value: fn(&Round) -> f64| rounds.iter().map(value).collect::<Vec<_>>();
@@ -145,11 +147,11 @@ fn summary(event: Event, results: &[Vec<Round>]) -> Vec<Figure> {
         add("median gap", "s", Goal::None, &|rounds| median(gaps(rounds)));
     } else {
         let moves = |rounds: &[Round]| rounds.iter().map(|round| round.moves(event) as f64).sum();
-        add("moves", "", Goal::AtMost(0.0), &moves);
+        add("moves", "", Goal::Zero, &moves);
     }
     if matches!(event, Event::Agent | Event::Servers) {
         let lost = |rounds: &[Round]| each(rounds, |round| round.log.unanswered as f64).iter().sum();
-        add("unanswered", "", Goal::AtMost(0.0), &lost);
+        add("unanswered", "", Goal::Zero, &lost);
     }
     if matches!(event, Event::Partition | Event::NoServers | Event::Gap) {
         let healing = |rounds: &[Round]| most(each(rounds, |round| round.healing.as_secs_f64()));
