@@ -6,34 +6,80 @@ use anyhow::{Context, Result, ensure};
 
 use crate::run::{command, text};
 
-/// The records of conformance tests, which a release updates while it runs.
-const RECORDS: &str = ":!tests/conformance/*.json";
-/// The documents with measured figures, which are written after the benchmarks of a release.
-const FIGURES: [&str; 2] = [":!README.md", ":!docs/performance.md"];
+/// The record of the checks of a release.
+pub(crate) const RELEASE_RECORD: &str = "tests/release.json";
 
-/// Runs git on all files except the records and those that are `excluded`.
-fn git(root: &Path, arguments: &[&str], excluded: &[&str]) -> Result<String> {
-    text(command("git").arg("-C").arg(root).args(arguments).args(["--", ".", RECORDS]).args(excluded))
-        .context("this needs a clone of the repository")
+/// Some files of the repository: those that match a path of `included`, and none of `excluded`.
+#[derive(Clone, Copy)]
+pub(crate) struct Files {
+    included: &'static [&'static str],
+    excluded: &'static [&'static str],
 }
 
-fn last_except(root: &Path, excluded: &[&str]) -> Result<String> {
-    Ok(git(root, &["log", "-1", "--format=%H"], excluded)?.chars().take(12).collect())
+/// All files except the records that a release updates while it runs.
+pub(crate) const ALL: Files =
+    Files { included: &["."], excluded: &["tests/conformance/*.json", RELEASE_RECORD] };
+
+/// The files that decide what packages, images and the chart contain.
+pub(crate) const PRODUCT: Files = Files {
+    included: &[
+        ".cargo",
+        "Cargo.lock",
+        "Cargo.toml",
+        "LICENSE",
+        "charts",
+        "control-plane",
+        "ebpf",
+        "node-agent",
+        "xtask/base",
+        "xtask/images",
+        "xtask/rpm",
+        "xtask/src/cross.rs",
+        "xtask/src/package",
+    ],
+    excluded: &["*/tests/*", "*/tests.rs", "*.md", "ebpf/verifier.tsv", "xtask/base/src/cluster"],
+};
+
+impl Files {
+    fn git(self, root: &Path, arguments: &[&str]) -> Result<String> {
+        let mut git = command("git");
+        git.arg("-C").arg(root).args(arguments).arg("--").args(self.included);
+        text(git.args(self.excluded.iter().map(|path| format!(":!{path}"))))
+            .context("this needs a clone of the repository")
+    }
+
+    /// The last commit that changed one of these files.
+    pub(crate) fn last(self, root: &Path) -> Result<String> {
+        Ok(self.git(root, &["log", "-1", "--format=%H"])?.chars().take(12).collect())
+    }
+
+    /// As [`Self::last`], but fails if the checkout has changes, also in other files than these.
+    pub(crate) fn clean(self, root: &Path) -> Result<String> {
+        let changes = ALL.git(root, &["status", "--porcelain", "--untracked-files=normal"])?;
+        ensure!(
+            changes.is_empty(),
+            "the checkout has changes: commit or remove them\n{}",
+            changes.trim_end()
+        );
+        self.last(root)
+    }
 }
 
-/// The last commit that changed more than the records.
-pub(crate) fn last(root: &Path) -> Result<String> {
-    last_except(root, &[])
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Layout;
 
-/// The last commit that changed more than the records and the figures.
-pub(crate) fn last_before_figures(root: &Path) -> Result<String> {
-    last_except(root, &FIGURES)
-}
-
-/// As [`last`], but fails if the checkout differs from that commit.
-pub(crate) fn clean(root: &Path) -> Result<String> {
-    let changes = git(root, &["status", "--porcelain", "--untracked-files=normal"], &[])?;
-    ensure!(changes.is_empty(), "the checkout has changes: commit or remove them\n{}", changes.trim_end());
-    last(root)
+    #[test]
+    fn each_folder_is_known_to_be_part_of_the_product_or_not() {
+        let root = Layout::find().root;
+        for path in PRODUCT.included {
+            assert!(root.join(path).exists(), "{path}");
+        }
+        let others = [".ci", ".config", "docs", "tests", "xtask"];
+        let files = ALL.git(&root, &["ls-files"]).unwrap();
+        for (folder, _) in files.lines().filter_map(|file| file.split_once('/')) {
+            assert!(PRODUCT.included.contains(&folder) || others.contains(&folder), "{folder}");
+        }
+    }
 }

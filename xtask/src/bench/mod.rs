@@ -33,6 +33,7 @@ use crate::cluster::{Config, lock, record, up};
 use crate::layout::Layout;
 use crate::{builder, prereq};
 pub use dataplane::Options as DataplaneOptions;
+pub(crate) use report::MISSED;
 pub use selection::Selection;
 
 /// A result.

@@ -123,12 +123,13 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     cluster::new::ensure_empty(&dir)?;
     prereq::disk_ready(&dir, 1)?;
     prereq::ensure(&prerequisites(args, programs.is_some()))?;
-    let commit = crate::commit::clean(&layout.root).ok().filter(|_| !args.no_build);
+    let commit = crate::commit::PRODUCT.clean(&layout.root).ok().filter(|_| !args.no_build);
     if !args.no_build {
         builder::build(layout, builder::Profile::Release)?;
     }
     // The checkout may have changed during the build.
-    let commit = commit.filter(|before| crate::commit::clean(&layout.root).is_ok_and(|now| now == *before));
+    let commit =
+        commit.filter(|before| crate::commit::PRODUCT.clean(&layout.root).is_ok_and(|now| now == *before));
     let reports = std::path::absolute(dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 

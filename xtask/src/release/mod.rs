@@ -1,27 +1,27 @@
 //! `cargo xtask release`: builds the files of a release from a clean commit, and runs the checks that no stage of the gate runs. The result
-//! of each step is recorded with the commit, so that a later run continues with the steps that have not passed.
+//! of each step is recorded with the commit, so that a later run continues with the steps that have not passed, also on another machine.
 
 mod artifacts;
 mod installer;
+mod results;
 mod steps;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{env, thread};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use serde::{Deserialize, Serialize};
-use skep_base::file::{Durability, replace};
 
 use crate::layout::Layout;
 use crate::package::SigningKey;
 use crate::publish::{self, Addresses, VERSION};
 use crate::run::{captured, command};
-use crate::{commit, file, json, proc, ui};
+use crate::{bench, file, proc, ui};
+use results::Results;
 use steps::{Action, STEPS, Step};
 
 /// Arguments of `cargo xtask release`.
@@ -87,10 +87,11 @@ impl Release<'_> {
         self.dir.join("files")
     }
 
-    /// Runs a step. A script gets `lock` as its input, so that no other release begins while the script outlives this process.
-    fn execute(&self, step: &Step, progress: &ui::Step, lock: &File) -> Result<()> {
+    /// Runs a step, and returns the number of goals that it has missed. A script gets `lock` as its input, so that no other release
+    /// begins while the script outlives this process.
+    fn execute(&self, step: &Step, progress: &ui::Step, lock: &File) -> Result<usize> {
         let script = match step.action {
-            Action::Call(function) => return function(self),
+            Action::Call(function) => return function(self).map(|()| 0),
             Action::Shell(script) => script,
         };
         let log = self.dir.join(format!("logs/{}.log", step.name));
@@ -106,7 +107,9 @@ impl Release<'_> {
         let mut child = shell.stdin(lock.try_clone()?).stdout(output.try_clone()?).stderr(output).spawn()?;
         loop {
             match child.try_wait()? {
-                Some(status) if status.success() => return Ok(()),
+                Some(status) if status.success() => {
+                    return Ok(String::from_utf8_lossy(&fs::read(&log)?).matches(bench::MISSED).count());
+                }
                 Some(status) => bail!("{status}; {} ends with:\n{}", log.display(), proc::tail(&log, 20)),
                 None => progress.note(&proc::tail(&log, 1).chars().take(60).collect::<String>()),
             }
@@ -115,149 +118,8 @@ impl Release<'_> {
     }
 }
 
-/// The last run of a step.
-#[derive(Debug, Serialize, Deserialize)]
-struct Record {
-    commit: String,
-    outcome: Outcome,
-    seconds: u64,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Outcome {
-    /// The step runs, or was interrupted.
-    Unfinished,
-    Failed,
-    Passed,
-}
-
-/// The records of a table of steps, and the commit that is released.
-struct Results<'a> {
-    steps: &'a [Step],
-    root: &'a Path,
-    commit: String,
-    /// The commit for the steps that do not read the figures.
-    before_figures: String,
-    file: PathBuf,
-    records: BTreeMap<String, Record>,
-}
-
-impl<'a> Results<'a> {
-    fn read(steps: &'a [Step], root: &'a Path, dir: &Path) -> Result<Self> {
-        let file = dir.join("results.json");
-        let records =
-            json::read(&file).context("the results are damaged: remove their file to run all steps again")?;
-        let (commit, before_figures) = (commit::last(root)?, commit::last_before_figures(root)?);
-        Ok(Self { steps, root, commit, before_figures, file, records: records.unwrap_or_default() })
-    }
-
-    /// The commit for which the result of a step counts.
-    fn commit_of(&self, step: &Step) -> &str {
-        if step.reads_figures { &self.commit } else { &self.before_figures }
-    }
-
-    fn has_passed(&self, name: &str) -> bool {
-        let last = self.steps.iter().find(|step| step.name == name).zip(self.records.get(name));
-        last.is_some_and(|(step, last)| {
-            last.commit == self.commit_of(step) && last.outcome == Outcome::Passed
-        })
-    }
-
-    /// The names of the steps that have not passed on this commit.
-    fn missing(&self) -> Vec<&'static str> {
-        self.steps.iter().map(|step| step.name).filter(|name| !self.has_passed(name)).collect()
-    }
-
-    /// Why a step cannot run now. `flags` are those that are given.
-    fn obstacle(&self, step: &Step, flags: &[&str]) -> Option<String> {
-        let flag = step.flags.iter().find(|flag| !flags.contains(flag)).map(|flag| format!("needs --{flag}"));
-        flag.or_else(|| {
-            step.after.iter().find(|name| !self.has_passed(name)).map(|name| format!("needs the step {name}"))
-        })
-    }
-
-    fn record(&mut self, step: &Step, outcome: Outcome, seconds: u64) -> Result<()> {
-        let commit = self.commit_of(step).to_owned();
-        self.records.insert(step.name.to_owned(), Record { commit, outcome, seconds });
-        // The steps that have used the former output of this one have to run again.
-        let mut outdated = vec![step.name];
-        for later in self.steps {
-            if later.after.iter().any(|name| outdated.contains(name)) {
-                self.records.remove(later.name);
-                outdated.push(later.name);
-            }
-        }
-        let text = serde_json::to_string_pretty(&self.records)? + "\n";
-        replace(&self.file, text.as_bytes(), 0o644, Durability::New)
-            .with_context(|| format!("{}", self.file.display()))
-    }
-
-    fn ensure_clean(&self) -> Result<()> {
-        let now = commit::clean(self.root)?;
-        ensure!(
-            now == self.commit,
-            "the checkout has moved from {} to {now}: run the command again",
-            self.commit
-        );
-        Ok(())
-    }
-
-    /// Runs the named steps, or all that have not passed. A failure stops only the steps that depend on the failed one.
-    fn run(
-        &mut self,
-        names: &[String],
-        flags: &[&str],
-        mut execute: impl FnMut(&Step, &ui::Step) -> Result<()>,
-    ) -> Result<()> {
-        if let Some(unknown) = names.iter().find(|name| !self.steps.iter().any(|step| step.name == **name)) {
-            bail!("there is no step {unknown}: see `cargo xtask release --list`");
-        }
-        self.ensure_clean()?;
-        let steps = self.steps;
-        for (number, step) in steps.iter().enumerate() {
-            let is_named = names.iter().any(|name| name == step.name);
-            if !is_named && (!names.is_empty() || self.has_passed(step.name)) {
-                continue;
-            }
-            let title = format!("[{}/{}] {}", number + 1, steps.len(), step.name);
-            if let Some(obstacle) = self.obstacle(step, flags) {
-                ensure!(!is_named, "the step {} {obstacle}", step.name);
-                eprintln!("--  {title}: skipped, because it {obstacle}");
-                continue;
-            }
-            self.record(step, Outcome::Unfinished, 0)?;
-            let (progress, begun) = (ui::Step::begin(title), Instant::now());
-            let result = execute(step, &progress);
-            self.ensure_clean().with_context(|| format!("the result of {} does not count", step.name))?;
-            let outcome = if result.is_ok() { Outcome::Passed } else { Outcome::Failed };
-            self.record(step, outcome, begun.elapsed().as_secs())?;
-            match result {
-                Ok(()) => progress.done(""),
-                Err(error) => {
-                    drop(progress);
-                    eprintln!("{error:#}");
-                }
-            }
-        }
-        Ok(())
-    }
-
-    fn render(&self) -> String {
-        let mut table = ui::Table::new(&["STEP", "RESULT", "SECONDS", "FLAGS", "CONTENT"]);
-        for step in self.steps {
-            let (result, seconds) = match self.records.get(step.name) {
-                Some(last) if last.commit == self.commit_of(step) => {
-                    (format!("{:?}", last.outcome).to_lowercase(), last.seconds.to_string())
-                }
-                Some(_) => ("outdated".to_owned(), String::new()),
-                None => ("not run".to_owned(), String::new()),
-            };
-            let flags = step.flags.iter().map(|flag| format!("--{flag}")).collect::<Vec<_>>().join(" ");
-            table.row([step.name.to_owned(), result, seconds, flags, step.about.to_owned()]);
-        }
-        table.render()
-    }
+fn title(results: &Results<'_>) -> String {
+    format!("Skep {VERSION}, commit {}; the product last changed in {}", results.commit, results.product)
 }
 
 /// Runs the command. Without names of steps, the exit code is 0 only if the release is complete.
@@ -268,7 +130,7 @@ pub fn run(layout: &Layout, args: &ReleaseArgs) -> Result<ExitCode> {
     let dir = layout.target.join(format!("release-{VERSION}"));
     if args.list {
         let results = Results::read(STEPS, &layout.root, &dir)?;
-        print!("Skep {VERSION}, commit {}\n\n{}", results.commit, results.render());
+        print!("{}\n\n{}", title(&results), results.render());
         return Ok(ExitCode::SUCCESS);
     }
     let (addresses, paths) = (Addresses::read(&layout.root)?, args.paths()?);
@@ -281,11 +143,7 @@ pub fn run(layout: &Layout, args: &ReleaseArgs) -> Result<ExitCode> {
     file::copy(Path::new("/proc/self/exe"), &dir.join("bin/xtask"))?;
     let mut results = Results::read(STEPS, &layout.root, &dir)?;
     let release = Release { layout, dir, addresses, key, paths };
-    eprintln!(
-        "Skep {VERSION}, commit {}; logs are in {}",
-        results.commit,
-        release.dir.join("logs").display()
-    );
+    eprintln!("{}\nThe logs are in {}.", title(&results), release.dir.join("logs").display());
     results.run(&args.steps, &flags, |step, progress| release.execute(step, progress, &lock))?;
 
     println!("\n{}", results.render());

@@ -3,6 +3,7 @@
 use anyhow::Result;
 
 use super::{Release, artifacts};
+use crate::commit::{self, Files};
 
 /// A step.
 pub(super) struct Step {
@@ -12,9 +13,29 @@ pub(super) struct Step {
     pub(super) flags: &'static [&'static str],
     /// The earlier steps whose output it uses.
     pub(super) after: &'static [&'static str],
-    /// Whether it reads the documents with figures, so that their change outdates its result.
-    pub(super) reads_figures: bool,
+    pub(super) kind: Kind,
     pub(super) action: Action,
+}
+
+/// What outdates the result of a step, and where that result is kept.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A check of the product. Its result is in the repository, so that another machine can continue.
+    Check,
+    /// A build of the product. Its result is beside the files.
+    Build,
+    /// A short step that also reads documents or tools. Its result is beside the files.
+    Short,
+}
+
+impl Kind {
+    /// The files whose change outdates a result.
+    pub(super) const fn inputs(self) -> Files {
+        match self {
+            Kind::Check | Kind::Build => commit::PRODUCT,
+            Kind::Short => commit::ALL,
+        }
+    }
 }
 
 /// What a step does.
@@ -26,11 +47,11 @@ pub(super) enum Action {
 }
 
 const fn call(name: &'static str, about: &'static str, function: fn(&Release<'_>) -> Result<()>) -> Step {
-    Step { name, about, flags: &[], after: &[], reads_figures: false, action: Action::Call(function) }
+    Step { name, about, flags: &[], after: &[], kind: Kind::Check, action: Action::Call(function) }
 }
 
 pub(super) const fn shell(name: &'static str, about: &'static str, script: &'static str) -> Step {
-    Step { name, about, flags: &[], after: &[], reads_figures: false, action: Action::Shell(script) }
+    Step { name, about, flags: &[], after: &[], kind: Kind::Check, action: Action::Shell(script) }
 }
 
 impl Step {
@@ -42,31 +63,31 @@ impl Step {
         Step { after, ..self }
     }
 
-    pub(super) const fn reading_figures(self) -> Self {
-        Step { reads_figures: true, ..self }
+    pub(super) const fn of(self, kind: Kind) -> Self {
+        Step { kind, ..self }
     }
 }
 
 #[rustfmt::skip]
 pub(super) const STEPS: &[Step] = &[
-    call("advisories", "known vulnerabilities of dependencies", artifacts::advisories),
-    call("manual", "the manual, as an archive", artifacts::manual).reading_figures(),
-    call("chart", "the Helm chart", artifacts::chart),
-    call("packages", "packages and images for x86-64 and ARM64", artifacts::packages),
-    call("sign", "the install script, checksums and signature", artifacts::sign)
-        .with(&["sign"]).after(&["manual", "chart", "packages"]),
-    call("install-script", "the script installs these packages", artifacts::try_install_script).after(&["sign"]),
-    call("cargo-install", "`cargo install --git` outside the checkout", artifacts::cargo_install),
+    call("advisories", "known vulnerabilities of dependencies", artifacts::advisories).of(Kind::Short),
+    call("manual", "the manual, as an archive", artifacts::manual).of(Kind::Short),
+    call("chart", "the Helm chart", artifacts::chart).of(Kind::Short),
+    call("packages", "packages and images, x86-64 and ARM64", artifacts::packages).of(Kind::Build),
+    call("sign", "install script, checksums, signature", artifacts::sign)
+        .with(&["sign"]).after(&["manual", "chart", "packages"]).of(Kind::Short),
+    call("install-script", "the script installs these packages", artifacts::try_install_script).after(&["sign"]).of(Kind::Short),
+    call("cargo-install", "`cargo install --git`, elsewhere", artifacts::cargo_install),
 
     shell("server-upgrade", "three servers are upgraded under load", "xtask test server-upgrade"),
-    shell("lints", "format, rules, licences, lints, documentation", "xtask test --long fmt tidy deny clippy ruff scripts doc")
-        .reading_figures(),
+    shell("lints", "format, rules, licences, lints, docs", "xtask test --long fmt tidy deny clippy ruff scripts doc")
+        .of(Kind::Short),
     shell("unit", "single crates, with large samples", "xtask test --long unit"),
     shell("bpf", "eBPF programs, with large samples", "xtask test --long bpf"),
     shell("api", "API servers with all clients", "xtask test --long api"),
     shell("e2e", "clusters, with large samples", "xtask test --long e2e"),
     shell("machines", "the package on emulated machines", "xtask test --long machines"),
-    shell("containers", "Docker, Podman, kind and Testcontainers", "xtask test --long containers"),
+    shell("containers", "Docker, Podman, kind, Testcontainers", "xtask test --long containers"),
     shell("docker-host", "the node image with only cgroup v2", "xtask test --long docker-host"),
     shell("systemd", "tests of cgroups with only cgroup v2", "xtask test --long systemd"),
     shell("encryption", "WireGuard between two machines", "xtask test --long encryption"),
@@ -85,7 +106,7 @@ pub(super) const STEPS: &[Step] = &[
     shell("conformance-storage", "those of volumes", r#"unshare --pid --fork --mount-proc sh -c '
         xtask conformance --suite "$suite" --timeout 240 --group storage --procs 12 --apply "$snapshots"; exit $?'"#)
         .with(&["suite", "snapshots"]),
-    shell("conformance-policy", "those of network policies, without SCTP traffic",
+    shell("conformance-policy", "those of policies, without SCTP",
         r#"xtask conformance --suite "$suite" --timeout 240 --group network-policy --skip SCTPConnectivity"#)
         .with(&["suite"]),
     shell("conformance-network", "the chart as the network of Kubernetes",

@@ -1,12 +1,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::steps::shell;
+use super::steps::{Kind, shell};
 use super::*;
+use crate::commit::RELEASE_RECORD;
 
 const TABLE: &[Step] = &[
-    shell("build", "", "").reading_figures(),
-    shell("sign", "", "").with(&["sign"]).after(&["build"]),
-    shell("install", "", "").after(&["sign"]),
+    shell("build", "", "").of(Kind::Build),
+    shell("sign", "", "").with(&["sign"]).after(&["build"]).of(Kind::Short),
+    shell("install", "", "").after(&["sign"]).of(Kind::Short),
     shell("test", "", ""),
 ];
 const ALL: [&str; 4] = ["build", "sign", "install", "test"];
@@ -22,8 +23,8 @@ impl Checkout {
     fn new() -> Self {
         let checkout = Checkout { root: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
         checkout.git(&["init"]);
-        fs::create_dir_all(checkout.root.path().join("tests/conformance")).unwrap();
-        checkout.write("source");
+        checkout.write("tests/source");
+        checkout.write("node-agent/source");
         checkout.commit();
         checkout
     }
@@ -35,7 +36,9 @@ impl Checkout {
     }
 
     fn write(&self, file: &str) {
-        fs::write(self.root.path().join(file), "").unwrap();
+        let file = self.root.path().join(file);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, "").unwrap();
     }
 
     fn commit(&self) {
@@ -60,7 +63,7 @@ impl Checkout {
             flags,
             |one, _| {
                 ran.push(one.name);
-                step(one.name)
+                step(one.name).map(|()| 0)
             },
         )?;
         Ok(ran)
@@ -117,21 +120,40 @@ fn results_count_only_for_their_commit() {
     assert_eq!(checkout.run(&[]).unwrap(), NONE);
     checkout.commit();
     assert_eq!(checkout.run(&[]).unwrap(), NONE);
-    checkout.write("new");
-    assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("commit or remove them\n?? new"));
+    checkout.write("node-agent/new");
+    assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("commit or remove them\n?? node-agent/new"));
     checkout.commit();
     assert_eq!(checkout.results().missing(), ALL);
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
 }
 
 #[test]
-fn new_figures_outdate_only_the_steps_that_read_them() {
+fn changes_outside_the_product_outdate_only_the_short_steps() {
     let checkout = Checkout::new();
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
-    checkout.write("README.md");
-    assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("?? README.md"));
+    for file in ["README.md", "tests/new.rs", "node-agent/tests/new.rs", "xtask/src/bench/new.rs"] {
+        checkout.write(file);
+        assert!(checkout.run(&[]).unwrap_err().to_string().contains("commit or remove them"), "{file}");
+        checkout.commit();
+        assert_eq!(checkout.run(&[]).unwrap(), ["sign", "install"], "{file}");
+    }
+}
+
+#[test]
+fn another_machine_makes_the_files_again_and_repeats_no_check() {
+    let checkout = Checkout::new();
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
     checkout.commit();
-    assert_eq!(checkout.run(&[]).unwrap(), ["build", "sign", "install"]);
+    let other = Checkout { dir: tempfile::tempdir().unwrap(), ..checkout };
+    assert_eq!(other.run(&[]).unwrap(), ["build", "sign", "install"]);
+}
+
+#[test]
+fn missed_goals_stay_visible_and_do_not_stop_the_release() {
+    let checkout = Checkout::new();
+    checkout.results().run(&["test".to_owned()], &[], |_, _| Ok(3)).unwrap();
+    assert!(checkout.results().render().contains("missed 3 goals"));
+    assert_eq!(checkout.results().missing(), ["build", "sign", "install"]);
 }
 
 #[test]
@@ -139,7 +161,7 @@ fn a_step_during_which_the_checkout_changes_does_not_pass() {
     for is_committed in [false, true] {
         let checkout = Checkout::new();
         let change = |_: &str| {
-            checkout.write("new");
+            checkout.write("node-agent/new");
             if is_committed {
                 checkout.commit();
             }
@@ -147,16 +169,28 @@ fn a_step_during_which_the_checkout_changes_does_not_pass() {
         };
         let error = checkout.run_with(&[], &[], change).unwrap_err();
         assert_eq!(error.to_string(), "the result of build does not count");
-        assert_eq!(checkout.results().records["build"].outcome, Outcome::Unfinished);
+        assert!(fs::read_to_string(checkout.dir.path().join("results.json")).unwrap().contains("unfinished"));
     }
 }
 
 #[test]
 fn damaged_results_are_refused() {
     let checkout = Checkout::new();
-    fs::write(checkout.dir.path().join("results.json"), "{\"build\":").unwrap();
-    let error = Results::read(TABLE, checkout.root.path(), checkout.dir.path()).err().unwrap();
-    assert!(error.to_string().contains("remove their file"));
+    for file in [checkout.dir.path().join("results.json"), checkout.root.path().join(RELEASE_RECORD)] {
+        fs::write(&file, "{\"build\":").unwrap();
+        let error = Results::read(TABLE, checkout.root.path(), checkout.dir.path()).err().unwrap();
+        assert!(error.to_string().contains("remove their file"));
+        fs::remove_file(file).unwrap();
+    }
+}
+
+#[test]
+fn the_list_of_steps_fits_the_terminal() {
+    let checkout = Checkout::new();
+    let mut results = Results::read(STEPS, checkout.root.path(), checkout.dir.path()).unwrap();
+    results.run(&["bench-idle".to_owned()], &[], |_, _| Ok(25)).unwrap();
+    let list = results.render();
+    assert!(list.lines().all(|line| line.chars().count() <= 80), "{list}");
 }
 
 #[test]
@@ -169,12 +203,15 @@ fn a_script_gets_its_flags_and_its_failure_names_the_log() {
     let step = shell("one", "", r#"echo "$CI $gateway_suite" >&2; exit 3"#);
     let error = release.execute(&step, &ui::Step::begin("one"), &tempfile::tempfile().unwrap()).unwrap_err();
     assert!(error.to_string().ends_with("logs/one.log ends with:\ntrue /a b"), "{error}");
+    let step = shell("two", "", "echo '< 1, MISSED'; echo '< 2, met'; echo '< 3, MISSED'");
+    assert_eq!(release.execute(&step, &ui::Step::begin("two"), &tempfile::tempfile().unwrap()).unwrap(), 2);
 }
 
 /// The words of each call of xtask in a step.
 fn calls(step: &Step) -> Vec<Vec<&'static str>> {
     let Action::Shell(script) = step.action else { return Vec::new() };
-    let commands = script.split([';', '&', '\n']).map(str::trim).filter(|part| part.starts_with("xtask "));
+    let commands =
+        script.split([';', '&', '\n']).filter_map(|part| Some(part[part.find("xtask ")?..].trim()));
     commands.map(|call| call.split(' ').collect()).collect()
 }
 
@@ -183,6 +220,14 @@ fn steps_are_valid_commands_and_name_what_they_need() {
     for (number, step) in STEPS.iter().enumerate() {
         let is_earlier = |name: &&str| STEPS[..number].iter().any(|earlier| earlier.name == *name);
         assert!(step.after.iter().all(is_earlier) && !is_earlier(&step.name), "{}", step.name);
+        // A step outdates only records in the same file.
+        let is_check =
+            |name: &&str| STEPS.iter().any(|other| other.name == *name && other.kind == Kind::Check);
+        assert!(
+            step.after.is_empty() || !(is_check(&step.name) || step.after.iter().any(is_check)),
+            "{}",
+            step.name
+        );
         let Action::Shell(script) = step.action else { continue };
         assert!(!calls(step).is_empty(), "{}", step.name);
         for call in calls(step) {
