@@ -68,6 +68,20 @@ impl Step {
     }
 }
 
+/// A script that runs a benchmark in a new cluster. `$up` are further flags for that cluster.
+macro_rules! in_cluster {
+    ($up:literal, $bench:literal) => {
+        concat!(
+            r#"xtask up --no-demo --dir "$target/bench-cluster""#,
+            $up,
+            " && xtask bench ",
+            $bench,
+            r#" --promises --dir "$target/bench-cluster";
+            status=$?; xtask down --dir "$target/bench-cluster" && exit $status"#
+        )
+    };
+}
+
 #[rustfmt::skip]
 pub(super) const STEPS: &[Step] = &[
     call("advisories", "known vulnerabilities of dependencies", artifacts::advisories).of(Kind::Short),
@@ -118,11 +132,24 @@ pub(super) const STEPS: &[Step] = &[
     shell("conformance-gateway", "the tests of Gateway API", r#"xtask conformance --suite "$gateway_suite" --timeout 240 --group gateway"#)
         .with(&["gateway-suite"]),
 
-    shell("bench-start", "start times", "xtask bench start"),
-    shell("bench-idle", "an idle cluster", r#"xtask up --no-demo --dir "$target/idle" && xtask bench idle --dir "$target/idle";
-        status=$?; xtask down --dir "$target/idle" && exit $status"#),
-    shell("bench-failover", "failover of addresses", "xtask bench failover"),
-    shell("bench-agent", "an agent among 10,000 Services", "xtask bench dataplane --only agent"),
-    shell("bench-api", "comparison with kube-apiserver", r#"xtask bench api --against "$kubernetes""#).with(&["kubernetes"]),
-    shell("bench-dataplane", "comparison with kube-proxy", r#"xtask bench dataplane --against "$kubernetes""#).with(&["kubernetes"]),
+    // These give the figures of docs/performance.md.
+    shell("bench-start", "start times", r#"xtask bench start --promises --against "$kubernetes""#).with(&["kubernetes"]),
+    shell("bench-idle", "an idle cluster", in_cluster!("", "idle")),
+    shell("bench-pods", "starts of pods", in_cluster!("", "pods")),
+    shell("bench-observe", "the cost of counting requests", in_cluster!("", "observe --rounds 12")),
+    shell("bench-budget", "three servers under costly requests", in_cluster!(" --servers 3", "budget")),
+    shell("bench-api", "comparison with kube-apiserver", r#"xtask bench api --promises --against "$kubernetes""#).with(&["kubernetes"]),
+    shell("bench-scale", "rollouts on thousands of nodes", r#"xtask bench scale --promises --long --against "$kubernetes""#)
+        .with(&["kubernetes"]),
+    shell("bench-store", "comparison with etcd", r#"xtask bench store --promises --against "$kubernetes""#).with(&["kubernetes"]),
+    shell("bench-definitions", "a server with many definitions", "xtask bench definitions --promises"),
+    shell("bench-churn", "a million deleted objects", "xtask bench churn --promises"),
+    shell("bench-failover", "failover of addresses", "xtask bench failover --promises --rounds 12"),
+    shell("bench-gateway", "comparison with other proxies", "xtask bench gateway --promises"),
+    shell("bench-dataplane", "comparison with kube-proxy", r#"xtask bench dataplane --promises --against "$kubernetes""#)
+        .with(&["kubernetes"]),
+    shell("bench-services", "connections among 30,000 Services", "taskset -c 1 xtask bench dataplane --promises --only services"),
+    shell("bench-agent", "an agent among 10,000 Services", "xtask bench dataplane --promises --only agent"),
+    shell("bench-policies", "the delay of network policies", "xtask bench dataplane --promises --only policies"),
+    shell("bench-node-port", "a busy node port", "xtask bench node-port --promises --churn 10"),
 ];

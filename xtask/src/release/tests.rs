@@ -249,6 +249,9 @@ fn all_that_is_checked_for_a_release_is_a_step() {
     for group in groups.iter().filter(|group| **group != "advisories") {
         assert!(is_step(&["test", group]), "{group}");
     }
+    for name in bench::names() {
+        assert!(is_step(&["bench", name]), "{name}");
+    }
     let text = fs::read_to_string(Layout::find().root.join("SPECIFICATION.md")).unwrap();
     let checks = text.lines().filter_map(|line| Some(line.split_once("checked for a release:")?.1));
     let commands =
