@@ -62,7 +62,8 @@ pub(super) fn try_install_script(release: &Release<'_>) -> Result<()> {
     installer::try_packages(&release.files(), &release.dir.join("overlay"))
 }
 
-/// Builds in a temporary directory, where cargo finds neither the files nor the configuration of the checkout.
+/// Builds in a temporary directory, where cargo finds neither the files nor the configuration of the checkout. It does not optimize,
+/// because cargo builds the libraries again for each crate, and the step `packages` covers the release profile.
 pub(super) fn cargo_install(release: &Release<'_>) -> Result<()> {
     prereq::ensure(&[prereq::BUILD])?;
     let dir = env::temp_dir().join(format!("skep-cargo-install-{}", std::process::id()));
@@ -71,7 +72,15 @@ pub(super) fn cargo_install(release: &Release<'_>) -> Result<()> {
     let _removal = AtEnd::new(move || drop(fs::remove_dir_all(removed)))?;
     let head = text(command("git").current_dir(root).args(["rev-parse", "HEAD"]))?;
     let mut install = cargo();
-    install.current_dir(&dir).args(["install", "--locked", "--root", ".", "--target-dir", "target"]);
+    install.current_dir(&dir).args([
+        "install",
+        "--locked",
+        "--debug",
+        "--root",
+        ".",
+        "--target-dir",
+        "target",
+    ]);
     passthrough(
         install.args(["--git", &format!("file://{}", root.display()), "--rev", head.trim()]).args(CRATES),
     )?;
