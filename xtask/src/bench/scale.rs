@@ -41,6 +41,7 @@ const GOALS: &[(&str, Goal)] = &[
     ("server CPU per pod: ", Goal::AtMost(1.8)),
     ("agents: server CPU at rest", Goal::Below(0.2)),
     ("agents: rate with / without", Goal::AtLeast(0.5)),
+    ("requests that failed", Goal::Zero),
     ("agents: requests that failed", Goal::Zero),
     ("tenths that were filled in time", Goal::AtLeast(10.0)),
     ("CPU per pod, last tenth / first", Goal::AtMost(1.5)),

@@ -97,7 +97,7 @@ fn own_goals(title: &str, ours: &Load) -> [Figure; 3] {
     [
         figure(PAUSE, ours.pause, "ms", MAX_PAUSE),
         figure("most disk use of a member", ours.disk, "MiB", 2.0 * mib(LIVE) + 64.0),
-        figure("passes with a failed request", ours.failures as f64, "", 0.0),
+        Figure::new(&format!("{title}: passes with a failed request"), ours.failures as f64, "", Goal::Zero),
     ]
 }
 
