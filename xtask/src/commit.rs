@@ -76,9 +76,10 @@ mod tests {
         for path in PRODUCT.included {
             assert!(root.join(path).exists(), "{path}");
         }
-        let others = [".ci", ".config", "docs", "tests", "xtask"];
-        let files = ALL.git(&root, &["ls-files"]).unwrap();
-        for (folder, _) in files.lines().filter_map(|file| file.split_once('/')) {
+        let others = [".ci", "docs", "tests", "xtask"];
+        for file in crate::repository::files(&root).unwrap() {
+            let path = file.strip_prefix(&root).unwrap().to_string_lossy();
+            let Some((folder, _)) = path.split_once('/') else { continue };
             assert!(PRODUCT.included.contains(&folder) || others.contains(&folder), "{folder}");
         }
     }
