@@ -272,7 +272,19 @@ pub(super) fn other_kernels(gate: &Gate) -> Result<()> {
 }
 
 pub(super) fn whole_machines(gate: &Gate) -> Result<()> {
-    machines::test(&gate.layout, gate.long)
+    machines::test(&gate.layout)
+}
+
+pub(super) fn debian(gate: &Gate) -> Result<()> {
+    machines::test_releases(&gate.layout, gate.long)
+}
+
+pub(super) fn three_servers(gate: &Gate) -> Result<()> {
+    machines::test_three_servers(&gate.layout, gate.long)
+}
+
+pub(super) fn crowded(gate: &Gate) -> Result<()> {
+    machines::test_crowded(&gate.layout, gate.long)
 }
 
 pub(super) fn encryption(gate: &Gate) -> Result<()> {

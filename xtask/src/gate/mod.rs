@@ -51,16 +51,15 @@ pub struct TestArgs {
 
 impl TestArgs {
     fn selects(&self, group: &Group) -> bool {
-        if !self.groups.is_empty() {
-            return self.groups.iter().any(|name| name == group.name);
-        }
+        let is_named = |name: &str| self.groups.iter().any(|named| named == name);
         match group.schedule {
+            Schedule::Beside if self.long => false,
+            Schedule::Part if self.long && is_named("machines") => true,
+            _ if !self.groups.is_empty() => is_named(group.name),
             Schedule::First | Schedule::Next | Schedule::Idle => !self.second_stage,
-            Schedule::Beside => self.second_stage || self.long,
-            Schedule::Second => self.second_stage,
-            Schedule::Long => self.long,
+            Schedule::Beside | Schedule::Second => self.second_stage,
+            Schedule::Long | Schedule::Part => self.long,
             Schedule::Against => self.long && self.against.is_some(),
-            Schedule::Named => false,
         }
     }
 
@@ -104,7 +103,7 @@ enum Schedule {
     /// In the background with the lowest priority, because it has no time limit. It gets the CPU time in which tests wait.
     Idle,
     /// In the second stage, in the background with a high priority: an emulated machine needs one whole CPU, or its periodic work leaves no
-    /// time for the test. With `--long`, as `Long`.
+    /// time for the test. With `--long`, the groups with `Part` run instead.
     Beside,
     /// In the second stage. With `--long`, the groups of the first stage include its tests.
     Second,
@@ -112,8 +111,8 @@ enum Schedule {
     Long,
     /// As `Long`, and it needs `--against`.
     Against,
-    /// As `Long`, but only if it is named: with `--long`, another group includes it.
-    Named,
+    /// As `Long`, and also with `machines --long`.
+    Part,
 }
 
 const fn group(
@@ -123,6 +122,10 @@ const fn group(
     run: fn(&Gate) -> Result<()>,
 ) -> Group {
     Group { name, about, schedule, run }
+}
+
+const fn part(name: &'static str, about: &'static str, run: fn(&Gate) -> Result<()>) -> Group {
+    group(name, about, Schedule::Part, run)
 }
 
 /// Every group, the quick ones first.
@@ -165,6 +168,15 @@ pub const GROUPS: &[Group] = &[
         Schedule::Beside,
         groups::whole_machines,
     ),
+    part("debian", "the package on one machine of each Debian release", groups::debian),
+    part("three-servers", "three machines form a cluster, and one loses its power", groups::three_servers),
+    part("crowded", "machines with firewalld, Docker, WireGuard and NFS", groups::crowded),
+    part("runtimes", "crun and a machine's own containerd", groups::runtimes),
+    part("power", "a machine loses its power and starts with wrong clocks", groups::power),
+    part("small", "a machine with 384 MiB serves a site", groups::small),
+    part("restore", "a lost machine is rebuilt from S3 by the manual", groups::restore),
+    part("upgrade", "two machines with the first package are upgraded", groups::upgrade),
+    part("arm", "two ARM64 machines join a server", groups::arm),
     group(
         "slow",
         "kills, lost servers, failover, and clusters for single features",
@@ -202,33 +214,7 @@ pub const GROUPS: &[Group] = &[
         Schedule::Long,
         groups::encryption,
     ),
-    group(
-        "runtimes",
-        "crun and a machine's own containerd, under emulation",
-        Schedule::Named,
-        groups::runtimes,
-    ),
     group("crio", "the package on a machine with CRI-O, under emulation", Schedule::Against, groups::crio),
-    group(
-        "upgrade",
-        "two machines with the first package are upgraded, under emulation",
-        Schedule::Named,
-        groups::upgrade,
-    ),
-    group(
-        "power",
-        "a machine loses its power and starts with wrong clocks, under emulation",
-        Schedule::Named,
-        groups::power,
-    ),
-    group(
-        "restore",
-        "a lost machine is rebuilt from S3 by the manual, under emulation",
-        Schedule::Named,
-        groups::restore,
-    ),
-    group("small", "a machine with 384 MiB serves a site, under emulation", Schedule::Named, groups::small),
-    group("arm", "two ARM64 machines join a server, under emulation", Schedule::Named, groups::arm),
     group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
     group(
         "kernels",
@@ -284,7 +270,7 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
             Schedule::First | Schedule::Next | Schedule::Second => (false, None),
             Schedule::Idle => (false, Some(19)),
             Schedule::Beside if args.second_stage => (false, Some(-10)),
-            Schedule::Beside | Schedule::Long | Schedule::Against | Schedule::Named => (true, None),
+            Schedule::Beside | Schedule::Long | Schedule::Against | Schedule::Part => (true, None),
         };
         if is_alone {
             background.drain(..).for_each(|process| process.finish(&mut report));
@@ -329,7 +315,7 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
     if needs(&["scripts"]) {
         let _ = scripts::Linters::ensure(layout);
     }
-    if needs(&["machines"]) {
+    if needs(&["machines", "debian"]) {
         let _ = prepare_machines(layout, long);
     }
     if needs(&["api", "e2e"]) {
@@ -345,7 +331,7 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
         let _ = databases::POSTGRESQL.files(layout);
         let _ = soak::faketime(layout);
     }
-    if needs(&["machines", "api", "e2e"]) {
+    if needs(&["machines", "debian", "api", "e2e"]) {
         let _ = builder::build_static(layout);
     }
 }
@@ -380,23 +366,16 @@ mod tests {
         assert_eq!(first.last(), Some(&"e2e"));
         assert_eq!(staged(), [&first[..], &["machines", "slow", "docker"]].concat());
         let long = names(TestArgs { long: true, ..TestArgs::default() });
-        assert_eq!(
-            long,
-            [
-                &first[..],
-                &[
-                    "machines",
-                    "server-upgrade",
-                    "containers",
-                    "docker-host",
-                    "systemd",
-                    "encryption",
-                    "ecosystem",
-                    "kernels"
-                ]
-            ]
-            .concat()
-        );
+        let named =
+            |name: &str, long| names(TestArgs { groups: vec![name.to_owned()], long, ..TestArgs::default() });
+        let parts =
+            ["debian", "three-servers", "crowded", "runtimes", "power", "small", "restore", "upgrade", "arm"];
+        let others =
+            ["server-upgrade", "containers", "docker-host", "systemd", "encryption", "ecosystem", "kernels"];
+        assert_eq!(long, [&first[..], &parts, &others].concat());
+        assert_eq!(named("machines", true), parts);
+        assert_eq!(named("machines", false), ["machines"]);
+        assert_eq!([named("arm", true), named("arm", false)], [["arm"]; 2]);
         assert!(
             names(TestArgs { long: true, against: Some("/".into()), ..TestArgs::default() })
                 .contains(&"crio")

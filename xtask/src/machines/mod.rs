@@ -85,13 +85,28 @@ const UPGRADE: Check = check("upgrade", "an upgrade touches no container", 240);
 /// Ends when the machine has started again. Its time limit is that of a start, so `seconds` is not used.
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
-/// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
-/// also through an upgrade and a reboot, on three machines that form one cluster, on two with other software, with other container
-/// runtimes, after the last release, and on ARM64.
+/// Tests the package on a machine of one release, and SCTP, which the host's kernel may lack.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
-pub fn test(layout: &Layout, long: bool) -> Result<()> {
+pub fn test(layout: &Layout) -> Result<()> {
+    ensure_host()?;
+    all_of([test_releases(layout, false), workspace::sctp(layout).context("SCTP")])
+}
+
+/// Fails with the errors of all results.
+fn all_of(results: impl IntoIterator<Item = Result<()>>) -> Result<()> {
+    let failures =
+        Vec::from_iter(results.into_iter().filter_map(|result| Some(format!("{:#}", result.err()?))));
+    if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
+}
+
+/// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
+/// also through an upgrade and a reboot.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_releases(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     let suites = SUITES.iter().filter(|suite| long || !suite.long);
     // Debian's packages are fetched while Skep's is built.
@@ -103,52 +118,32 @@ pub fn test(layout: &Layout, long: bool) -> Result<()> {
     });
     let (images, files) = (images?, files?);
     // The machines wait much of the time, so the tests take less time in parallel.
-    let mut failures: Vec<String> = thread::scope(|scope| {
+    thread::scope(|scope| {
         let test = |(suite, image): &(&Suite, Image)| {
-            single_node(layout, image, suite, &files, long)
-                .map_err(|error| format!("{}: {error:#}", suite.title))
+            single_node(layout, image, suite, &files, long).context(suite.title)
         };
         let threads: Vec<_> = images.iter().map(|image| scope.spawn(move || test(image))).collect();
-        let results = threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|_| Err("a thread panicked".to_owned())));
-        results.filter_map(Result::err).collect()
-    });
-    // With `long`, the group `kernels` tests SCTP.
-    if !long && let Err(error) = workspace::sctp(layout) {
-        failures.push(format!("SCTP: {error:#}"));
-    }
-    if long
-        && let Some((_, image)) = images.first()
-        && let Err(error) = multi_node::test(layout, image, &files)
-    {
-        failures.push(format!("three machines: {error:#}"));
-    }
-    if long && let Err(error) = crowded::test(layout, &files) {
-        failures.push(format!("machines with other software: {error:#}"));
-    }
-    if long && let Err(error) = runtimes::test(layout, &files) {
-        failures.push(format!("other runtimes: {error:#}"));
-    }
-    if long
-        && let Some((_, image)) = images.first()
-        && let Err(error) = power::test(layout, image, &files)
-    {
-        failures.push(format!("losses of power: {error:#}"));
-    }
-    if long && let Err(error) = small::test(layout, &files) {
-        failures.push(format!("little memory: {error:#}"));
-    }
-    if long && let Err(error) = restore::test(layout, long) {
-        failures.push(format!("a lost machine: {error:#}"));
-    }
-    if long && let Err(error) = upgrade::test(layout, long) {
-        failures.push(format!("upgrade from the last release: {error:#}"));
-    }
-    if long && let Err(error) = arm::test(layout, long) {
-        failures.push(format!("ARM64: {error:#}"));
-    }
-    if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
+        all_of(threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| bail!("a thread panicked"))))
+    })
+}
+
+/// Tests a cluster of three machines; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_three_servers(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    let image = Image::ensure(layout, &SUITES[0])?;
+    multi_node::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
+}
+
+/// Tests two machines with other software; with `long`, with optimized programs.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_crowded(layout: &Layout, long: bool) -> Result<()> {
+    ensure_host()?;
+    crowded::test(layout, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
 /// Runs the workspace's tests that use cgroups on a machine with systemd and only cgroup v2.
@@ -170,7 +165,7 @@ pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
     encryption::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
-/// Tests losses of power, wrong clocks and a new address alone; with `long`, with optimized programs.
+/// Tests losses of power, wrong clocks and a new address; with `long`, with optimized programs.
 ///
 /// # Errors
 /// As [`test()`].
@@ -180,7 +175,7 @@ pub fn test_power(layout: &Layout, long: bool) -> Result<()> {
     power::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
-/// Tests the rebuilding of a lost machine alone; with `long`, with optimized programs.
+/// Tests the rebuilding of a lost machine; with `long`, with optimized programs.
 ///
 /// # Errors
 /// As [`test()`].
@@ -189,7 +184,7 @@ pub fn test_restore(layout: &Layout, long: bool) -> Result<()> {
     restore::test(layout, long)
 }
 
-/// Tests the machine with little memory alone, always with optimized programs.
+/// Tests the machine with little memory, always with optimized programs.
 ///
 /// # Errors
 /// As [`test()`].
@@ -198,7 +193,7 @@ pub fn test_small(layout: &Layout) -> Result<()> {
     small::test(layout, &files_disk(layout, true, Architecture::HOST, &[])?)
 }
 
-/// Tests the package for ARM64 alone; with `long`, with optimized programs.
+/// Tests the package for ARM64; with `long`, with optimized programs.
 ///
 /// # Errors
 /// As [`test()`].
@@ -207,7 +202,7 @@ pub fn test_arm(layout: &Layout, long: bool) -> Result<()> {
     arm::test(layout, long)
 }
 
-/// Tests other container runtimes alone; with `long`, with optimized programs.
+/// Tests other container runtimes; with `long`, with optimized programs.
 ///
 /// # Errors
 /// As [`test()`].
@@ -225,7 +220,7 @@ pub fn test_crio(layout: &Layout, long: bool, programs: &Path) -> Result<()> {
     crio::test(layout, long, programs)
 }
 
-/// Tests the upgrade from the last release alone; with `long`, to optimized programs.
+/// Tests the upgrade from the last release; with `long`, to optimized programs.
 ///
 /// # Errors
 /// As [`test()`].
