@@ -117,7 +117,7 @@ enum Task {
         /// Print a line of JSON for each result.
         #[arg(long)]
         json: bool,
-        /// Exit with 1 only for a fault, such as a failed request, or for a broken promise of SPECIFICATION.md. Other missed goals
+        /// Exit with 1 only for a fault, such as a failed request, a leak or a broken promise of SPECIFICATION.md. Other missed goals
         /// are still marked.
         #[arg(long)]
         promises: bool,

@@ -54,7 +54,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     }
     for (index, (name, _)) in MEASURES.into_iter().enumerate() {
         let growth = (points[1][index] / points[0][index] - 1.0) * 100.0;
-        figures.push(Figure::new(&format!("growth of {name}"), growth, "%", Goal::AtMost(10.0)));
+        figures.push(Figure::new(&format!("growth of {name}"), growth, "%", Goal::AtMost(10.0)).promised());
     }
     Ok(())
 }

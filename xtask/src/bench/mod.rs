@@ -91,7 +91,7 @@ impl Figure {
         Figure { name: name.to_owned(), value, interval: None, unit: unit.to_owned(), goal, met, is_promise }
     }
 
-    /// Marks the goal as a promise of SPECIFICATION.md.
+    /// Marks the goal as a promise: SPECIFICATION.md states it, or a miss would be a defect, such as a leak.
     fn promised(self) -> Self {
         Figure { is_promise: true, ..self }
     }

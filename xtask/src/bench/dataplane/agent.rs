@@ -317,7 +317,8 @@ fn figures(
             measured.latest_stale,
             "ms",
             stale,
-        ),
+        )
+        .promised(),
         Figure::new(&of("failed connections, and changes that no connection followed"), lost, "", Goal::Zero),
     ]
 }
