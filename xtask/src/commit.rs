@@ -10,7 +10,7 @@ use crate::run::{command, text};
 pub(crate) const RELEASE_RECORD: &str = "tests/release.json";
 
 /// Some files of the repository: those that match a path of `included`, and none of `excluded`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Files {
     included: &'static [&'static str],
     excluded: &'static [&'static str],
@@ -35,9 +35,10 @@ pub(crate) const PRODUCT: Files = Files {
         "xtask/images",
         "xtask/rpm",
         "xtask/src/cross.rs",
+        "xtask/src/lock_file.rs",
         "xtask/src/package",
     ],
-    excluded: &["*/tests/*", "*/tests.rs", "*.md", "ebpf/verifier.tsv", "xtask/base/src/cluster"],
+    excluded: &["*/tests/*", "*/tests.rs", "*.md", "ebpf/verifier.tsv"],
 };
 
 impl Files {
@@ -67,6 +68,10 @@ impl Files {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+    use std::ffi::OsStr;
+    use std::fs;
+
     use super::*;
     use crate::layout::Layout;
 
@@ -81,6 +86,32 @@ mod tests {
             let path = file.strip_prefix(&root).unwrap().to_string_lossy();
             let Some((folder, _)) = path.split_once('/') else { continue };
             assert!(PRODUCT.included.contains(&folder) || others.contains(&folder), "{folder}");
+        }
+    }
+
+    #[test]
+    fn the_modules_that_make_packages_are_part_of_the_product() {
+        let root = Layout::find().root;
+        let is_product = |file: &Path| PRODUCT.included.iter().any(|path| file.starts_with(root.join(path)));
+        let (modules, files) = (root.join("xtask/src"), crate::repository::files(&root).unwrap());
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            files.iter().filter(|file| file.starts_with(&modules)).partition(|file| is_product(file));
+        let names = BTreeSet::from_iter(
+            outside
+                .iter()
+                .filter_map(|file| Path::new(file.strip_prefix(&modules).ok()?.iter().next()?).file_stem()),
+        );
+        assert!(inside.len() > 3 && names.len() > 3);
+        for file in inside {
+            // The version is that of Cargo.toml.
+            let text = fs::read_to_string(file).unwrap().replace("crate::publish::VERSION", "");
+            for path in text.split("crate::").skip(1) {
+                let list = path.strip_prefix('{').and_then(|list| list.split(';').next());
+                let words = list.unwrap_or(path).split(|c: char| !c.is_alphanumeric() && c != '_');
+                for name in words.take(if list.is_some() { usize::MAX } else { 1 }) {
+                    assert!(!names.contains(OsStr::new(name)), "{} uses {name}", file.display());
+                }
+            }
         }
     }
 }
