@@ -49,18 +49,25 @@ pub(super) struct Results<'a> {
     pub(super) commit: String,
     /// The last commit that changed the product.
     pub(super) product: String,
-    /// The file for the results of checks, and the one for the others.
-    files: [PathBuf; 2],
+    /// The file for the results of checks.
+    in_repository: PathBuf,
+    /// The file for the other results.
+    beside_files: PathBuf,
     records: BTreeMap<&'static str, Record>,
 }
 
 impl<'a> Results<'a> {
     pub(super) fn read(steps: &'a [Step], root: &'a Path, dir: &Path) -> Result<Self> {
-        let files = [root.join(commit::RELEASE_RECORD), dir.join("results.json")];
-        let (commit, product) = (commit::ALL.last(root)?, commit::PRODUCT.last(root)?);
-        let mut results =
-            Self { steps, root, commit, product, files: files.clone(), records: BTreeMap::new() };
-        for file in &files {
+        let mut results = Self {
+            steps,
+            root,
+            commit: commit::ALL.last(root)?,
+            product: commit::PRODUCT.last(root)?,
+            in_repository: root.join(commit::RELEASE_RECORD),
+            beside_files: dir.join("results.json"),
+            records: BTreeMap::new(),
+        };
+        for file in [&results.in_repository, &results.beside_files] {
             let mut found: BTreeMap<String, Record> = json::read(file)
                 .context("the results are damaged: remove their file to run its steps again")?
                 .unwrap_or_default();
@@ -71,7 +78,7 @@ impl<'a> Results<'a> {
     }
 
     fn file_of(&self, step: &Step) -> &Path {
-        &self.files[usize::from(step.kind != Kind::Check)]
+        if step.kind == Kind::Check { &self.in_repository } else { &self.beside_files }
     }
 
     fn steps_in(&self, file: &Path) -> impl Iterator<Item = &'static str> {
@@ -80,7 +87,7 @@ impl<'a> Results<'a> {
 
     /// The commit for which the result of a step counts.
     fn commit_of(&self, step: &Step) -> &str {
-        if step.kind == Kind::Short { &self.commit } else { &self.product }
+        if step.kind.inputs() == commit::PRODUCT { &self.product } else { &self.commit }
     }
 
     pub(super) fn has_passed(&self, name: &str) -> bool {
