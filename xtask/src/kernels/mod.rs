@@ -20,6 +20,7 @@ use crate::architecture::Architecture;
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
+use crate::machines::table::OLD_CPU;
 use crate::run::describe;
 use crate::ui::{Step, Table};
 use fetch::{Emulator, KernelFiles};
@@ -28,8 +29,8 @@ use report::Report;
 use table::{KERNELS, Kernel};
 use verifier::{Ledger, running};
 
-/// Time limit for a kernel, with a large margin.
-const LIMIT: Duration = Duration::from_secs(1200);
+/// Time limit for one test, with a large margin. The console shows the beginning and the end of each.
+const LIMIT: Duration = Duration::from_secs(900);
 /// Number of kernels that run in parallel; each uses one CPU.
 const PARALLEL: usize = 2;
 
@@ -141,17 +142,21 @@ fn boot(layout: &Layout, emulator: &Emulator, guest: &Guest, kernel: &KernelFile
     fs::write(&archive, guest.archive(&kernel.modules)?)?;
     let mut qemu = emulator.command();
     // A machine with a CPU, memory and a serial port only. The guest ends with a reset, which ends the emulator.
-    qemu.args(["-machine", "pc", "-accel", "tcg", "-cpu", "max", "-smp", "1", "-m", "2048"]);
+    qemu.args(["-machine", "pc", "-accel", "tcg", "-cpu", OLD_CPU, "-smp", "1", "-m", "2048"]);
     qemu.args(["-nodefaults", "-no-user-config", "-display", "none", "-vga", "none", "-nic", "none"]);
     qemu.args(["-no-reboot", "-serial", "stdio", "-kernel"]).arg(&kernel.image);
     qemu.arg("-initrd").arg(&archive);
     // On a busy machine, the guest's check of its timer could fail.
-    qemu.args(["-append", "console=ttyS0 quiet loglevel=1 panic=-1 no_timer_check"]);
+    qemu.args(["-append", "console=ttyS0 quiet loglevel=1 panic=-1 no_timer_check mitigations=off"]);
     let log = fs::File::create(&console)?;
     qemu.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     let mut child = qemu.spawn().with_context(|| describe(&qemu))?;
+    let (mut written, mut since) = (0, Instant::now());
     while child.try_wait()?.is_none() {
-        if begun.elapsed() > LIMIT {
+        let length = fs::metadata(&console).map_or(written, |file| file.len());
+        if length != written {
+            (written, since) = (length, Instant::now());
+        } else if since.elapsed() > LIMIT {
             child.kill()?;
             child.wait()?;
         }

@@ -31,8 +31,7 @@ pub const MODULES: &[&str] = &[
 pub const LIBCRC32C: &str = "lib/libcrc32c";
 
 /// The dataplane's test programs that are run: those with real sockets and interfaces, whose results depend on the kernel.
-/// Tests with single packets have the same results on all kernels, and take half a minute each under emulation, because each
-/// loads the programs.
+/// Tests with single packets have the same results on all kernels.
 pub const TESTS: &[&str] = &["connections", "http", "policy_updates", "sockets", "traffic"];
 
 /// Why Services cannot be reached at loopback addresses.

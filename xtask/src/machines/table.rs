@@ -39,11 +39,13 @@ pub struct Computer {
 const KERNEL: &str =
     "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0";
 
+/// A model of x86-64. Programs use the newest vector instructions of a CPU, which are slow under emulation.
+pub const OLD_CPU: &str = "Nehalem,+aes,+pclmulqdq";
+
 const PC: Computer = Computer {
     architecture: Architecture::AMD64,
     kernel: "cloud-amd64",
-    // An old CPU: programs use the newest vector instructions of a CPU, which are slow under emulation.
-    cpu: "Nehalem,+aes,+pclmulqdq",
+    cpu: OLD_CPU,
     options: &["-machine", "pc", "-serial", "chardev:steps", "-append", KERNEL],
 };
 

@@ -21,6 +21,7 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use aya::util::KernelVersion;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_dataplane::{Config, Dataplane, Forwarding, LbMode, TcMode, Uplinks, XdpMode};
@@ -163,6 +164,10 @@ impl Sandbox {
 
 impl Drop for Sandbox {
     fn drop(&mut self) {
+        if KernelVersion::current().is_ok_and(|kernel| kernel < KernelVersion::new(6, 6, 0)) {
+            // Filters have no pins, so only this keeps them from writing into the maps of the next test in a pool.
+            wire::remove_interfaces();
+        }
         let _ = fs::write(self.home_cgroup.join("cgroup.procs"), "0");
         let _ = fs::remove_dir(&self.cgroup);
         let _ = umount2(&self.dir, MntFlags::MNT_DETACH);

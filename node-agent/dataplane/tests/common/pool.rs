@@ -10,7 +10,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use aya::maps::{Map, MapData, MapType, RingBuf};
-use aya::util::KernelVersion;
 use aya_obj::generated::bpf_cmd;
 use nix::fcntl::{Flock, FlockArg};
 
@@ -24,10 +23,6 @@ impl Slot {
     /// A free directory below `SKEP_BPF_POOL`; `None` if that is not set, or all are in use.
     pub fn take() -> Option<Self> {
         let pool = PathBuf::from(std::env::var_os("SKEP_BPF_POOL")?);
-        if KernelVersion::current().unwrap() < KernelVersion::new(6, 6, 0) {
-            // Filters have no pins, so they would stay on the interfaces of the test before.
-            return None;
-        }
         let lock = |number: u32| {
             let dir = pool.join(number.to_string());
             fs::create_dir_all(&dir).unwrap();

@@ -216,6 +216,13 @@ pub fn veth(name: &str, to: &Netns) -> u32 {
     index(name)
 }
 
+/// Removes the interfaces of this thread's network namespace, as far as the kernel allows.
+pub fn remove_interfaces() {
+    for interface in &nix::net::if_::if_nameindex().unwrap() {
+        netlink(async |h| Ok(h.link().del(interface.index()).execute().await.is_ok()));
+    }
+}
+
 /// Creates an interface without Ethernet headers in the network namespace of this thread; the file has its packets.
 pub fn tun(name: &str, own: IpAddr, prefix: u8) -> File {
     let file = File::options().read(true).write(true).open("/dev/net/tun").unwrap();
