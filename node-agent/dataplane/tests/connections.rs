@@ -216,6 +216,17 @@ fn begin_to_connect(to: SocketAddr) -> TcpStream {
     stream
 }
 
+/// Waits until a queue of a socket is empty.
+#[allow(unsafe_code)] // ioctl(2)
+fn drain(stream: &TcpStream, queue: libc::Ioctl) {
+    wait::blocking("the queue is empty", || {
+        let mut bytes: libc::c_int = -1;
+        // SAFETY: the requests for the length of a queue write one integer.
+        unsafe { libc::ioctl(stream.as_raw_fd(), queue, &raw mut bytes) };
+        bytes == 0
+    });
+}
+
 #[test]
 fn lost_segments_are_counted_when_they_are_sent_again() {
     both(|sandbox, p| {
@@ -228,8 +239,11 @@ fn lost_segments_are_counted_when_they_are_sent_again() {
         let mut stream = begin_to_connect((p.world, 443).into());
         send_to(PRESENT);
         stream.write_all(b"x").unwrap();
+        // TCP may delay a segment until the previous one is acknowledged.
+        drain(&stream, libc::TIOCOUTQ);
         send_to(ABSENT);
         stream.write_all(b"y").unwrap();
+        drain(&stream, libc::SIOCOUTQNSD);
         send_to(PRESENT);
         stream.shutdown(Shutdown::Write).unwrap();
         let mut answer = String::new();

@@ -235,8 +235,16 @@ fn raw(at: IpAddr) -> UdpSocket {
     socket
 }
 
-/// Receives the next packet whose first chunk has this type: sender, ports, and the packet from there on. (Kernels with
-/// SCTP reply to unknown packets with other chunks.)
+/// An [`association`] with the further chunk SHUTDOWN COMPLETE, so that a kernel with SCTP ignores the packet (RFC 9260, 8.4). Otherwise
+/// that kernel would reply with an ABORT, which ends the conntrack entry.
+fn unanswered(sport: u16, dport: u16, kind: u8, len: usize) -> Vec<u8> {
+    let mut packet = [association(sport, dport, kind, len), vec![14, 0, 0, 4]].concat();
+    let checksum = crc32c(&packet);
+    packet[8..12].copy_from_slice(&checksum);
+    packet
+}
+
+/// Receives the next packet whose first chunk has this type: sender, ports, and the packet from there on.
 fn receive(socket: &UdpSocket, kind: u8) -> (IpAddr, [u16; 2], Vec<u8>) {
     loop {
         let mut packet = vec![0; 2000];
@@ -261,10 +269,10 @@ fn sctp_node_port_has_valid_checksums() {
             node.dataplane.sync_services(&service(p, Protocol::Sctp, &[pod])).unwrap();
             let place = if pod == p.far_pod { &node.world } else { &node.pods[0] };
             let (server, client) = (place.run(move || raw(pod)), node.world.run(move || raw(p.world)));
-            client.send_to(&association(50_000, NODE_PORT, 1, 16), (p.node, 0)).unwrap();
+            client.send_to(&unanswered(50_000, NODE_PORT, 1, 16), (p.node, 0)).unwrap();
             let (from, [sport, dport], packet) = receive(&server, 1);
             assert_eq!((from, dport, &packet[8..12]), (seen, 8080, &crc32c(&packet)[..]));
-            server.send_to(&association(8080, sport, 2, 300), (from, 0)).unwrap();
+            server.send_to(&unanswered(8080, sport, 2, 300), (from, 0)).unwrap();
             let (from, ports, packet) = receive(&client, 2);
             assert_eq!((from, ports), (p.node, [NODE_PORT, 50_000]));
             assert_eq!(packet[8..12], crc32c(&packet));
