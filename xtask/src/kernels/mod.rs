@@ -20,13 +20,12 @@ use crate::architecture::Architecture;
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
-use crate::machines::table::OLD_CPU;
 use crate::run::describe;
 use crate::ui::{Step, Table};
 use fetch::{Emulator, KernelFiles};
 use guest::Guest;
 use report::Report;
-use table::{KERNELS, Kernel};
+use table::{KERNELS, Kernel, OLD_CPU};
 use verifier::{Ledger, running};
 
 /// Time limit for one test, with a large margin. The console shows the beginning and the end of each.

@@ -10,6 +10,9 @@ pub struct Kernel {
     pub unsupported: &'static [(&'static str, &'static str)],
 }
 
+/// A model of x86-64. Programs use the newest vector instructions of a CPU, which are slow under emulation.
+pub const OLD_CPU: &str = "Nehalem,+aes,+pclmulqdq";
+
 /// The package that depends on a suite's current kernel.
 pub const PACKAGE: &str = "linux-image-cloud-amd64";
 /// Prefixes of the packages with a kernel and its modules.

@@ -1,6 +1,7 @@
 //! The Debian releases of the test machines, and the configuration that all machines share.
 
 use crate::architecture::Architecture;
+use crate::kernels::table::OLD_CPU;
 
 /// A release of Debian.
 pub struct Suite {
@@ -38,9 +39,6 @@ pub struct Computer {
 /// `tsc=reliable`.
 const KERNEL: &str =
     "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0";
-
-/// A model of x86-64. Programs use the newest vector instructions of a CPU, which are slow under emulation.
-pub const OLD_CPU: &str = "Nehalem,+aes,+pclmulqdq";
 
 const PC: Computer = Computer {
     architecture: Architecture::AMD64,
