@@ -69,11 +69,14 @@ fn nodes_are_initialized(lab: &Lab) -> Result<()> {
             let node = node(lab, number);
             condition(&node, "NetworkUnavailable") == Some("False") && node["spec"]["taints"][0].is_null()
         })?;
+        // The controller sets the addresses after it has removed the taint.
+        lab.wait("an external address", || {
+            strings(&node(lab, number)["status"]["addresses"], "type").contains(&"ExternalIP".to_owned())
+        })?;
         let node = node(lab, number);
         assert_eq!(node["spec"]["providerID"], format!("hcloud://{number}"));
         assert_eq!(node["metadata"]["labels"]["topology.kubernetes.io/region"], "fsn1");
         let addresses = &node["status"]["addresses"];
-        assert!(strings(addresses, "type").contains(&"ExternalIP".to_owned()), "{addresses}");
         assert!(
             elements(addresses).contains(&json!({"type": "InternalIP", "address": lab.node(number)?.ip}))
         );
