@@ -90,8 +90,10 @@ const REBOOT: Check = check("reboot", "a reboot", 0);
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
 pub fn test(layout: &Layout) -> Result<()> {
-    ensure_host()?;
-    all_of([test_releases(layout, false), workspace::sctp(layout).context("SCTP")])
+    match test_releases(layout, false) {
+        Err(why) if why.is::<CannotRun>() => Err(why),
+        result => all_of([result, workspace::sctp(layout).context("SCTP")]),
+    }
 }
 
 /// Fails with the errors of all results.
