@@ -102,7 +102,7 @@ fn run(program: &Path) {
     command
         .args(["--test-threads=1", "--include-ignored", "--skip", SKIPPED])
         .env("SKEP_BPF_OBJECT", OBJECT)
-        // Loading the programs takes 20 s under emulation.
+        // The tests share the loaded programs, because each load takes 20 s under emulation.
         .env("SKEP_BPF_POOL", "/sys/fs/bpf/pool")
         .env("CI", "true")
         .env("TMPDIR", "/tmp");

@@ -28,7 +28,7 @@ use report::Report;
 use table::{KERNELS, Kernel, OLD_CPU};
 use verifier::{Ledger, running};
 
-/// Time limit for one test, with a large margin. The console shows the beginning and the end of each.
+/// A machine is stopped if its console has no new output for this long. Each test prints when it begins and when it ends.
 const LIMIT: Duration = Duration::from_secs(900);
 /// Number of kernels that run in parallel; each uses one CPU.
 const PARALLEL: usize = 2;

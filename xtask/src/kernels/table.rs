@@ -10,7 +10,7 @@ pub struct Kernel {
     pub unsupported: &'static [(&'static str, &'static str)],
 }
 
-/// A model of x86-64. Programs use the newest vector instructions of a CPU, which are slow under emulation.
+/// The emulated x86-64 CPU. It is an old model, because programs would use newer vector instructions, which are slow under emulation.
 pub const OLD_CPU: &str = "Nehalem,+aes,+pclmulqdq";
 
 /// The package that depends on a suite's current kernel.

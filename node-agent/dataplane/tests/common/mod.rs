@@ -165,7 +165,8 @@ impl Sandbox {
 impl Drop for Sandbox {
     fn drop(&mut self) {
         if KernelVersion::current().is_ok_and(|kernel| kernel < KernelVersion::new(6, 6, 0)) {
-            // Filters have no pins, so only this keeps them from writing into the maps of the next test in a pool.
+            // Without TCX, the programs are tc filters, which stay attached as long as their interfaces exist. They would write into the
+            // maps of the next test.
             wire::remove_interfaces();
         }
         let _ = fs::write(self.home_cgroup.join("cgroup.procs"), "0");
