@@ -35,7 +35,10 @@ fn port_forward_exec_attach_and_proxies_work() -> Result<()> {
         commands(&cluster, pod, environment).with_context(|| format!("exec over {name}"))?;
     }
     attach(&cluster)?;
-    older_websockets(&cluster, pod)?;
+    let (proxy, port) = start_proxy(&cluster)?;
+    older_websockets(&cluster, port, pod)?;
+    input_before_a_close(&cluster, port, pod)?;
+    drop(proxy);
     proxies(&cluster, pod)?;
     nodes(&cluster)?;
     scrapers(&cluster)
@@ -147,7 +150,7 @@ fn attach(cluster: &TestCluster) -> Result<()> {
     Ok(())
 }
 
-/// A WebSocket through `kubectl proxy`, for subprotocols that kubectl itself does not use.
+/// A WebSocket through `kubectl proxy`, for clients that behave differently from kubectl.
 struct Socket(TcpStream);
 
 impl Socket {
@@ -199,9 +202,17 @@ impl Socket {
         self.0.write_all(&[&[0x82, 0x80 | length, 0, 0, 0, 0], message].concat())?;
         Ok(())
     }
+
+    /// Sends a close frame and waits for that of the server.
+    fn close(mut self) -> Result<()> {
+        self.0.write_all(&[0x88, 0x80, 0, 0, 0, 0])?;
+        while self.message()?.is_some() {}
+        Ok(())
+    }
 }
 
-fn older_websockets(cluster: &TestCluster, pod: &str) -> Result<()> {
+/// Starts `kubectl proxy`; returns it with its port.
+fn start_proxy(cluster: &TestCluster) -> Result<(Forwarder, u16)> {
     let child = cluster.kubectl_background(&["proxy", "--port=0", "--disable-filter"], "proxy")?;
     let proxy = Forwarder(child);
     let output = cluster.config.dir.join("proxy");
@@ -211,7 +222,31 @@ fn older_websockets(cluster: &TestCluster, pod: &str) -> Result<()> {
         port = text.lines().find_map(|line| line.rsplit_once("127.0.0.1:")?.1.trim().parse::<u16>().ok());
         port.is_some()
     })?;
-    let port = port.context("a port")?;
+    Ok((proxy, port.context("a port")?))
+}
+
+/// Ansible's `k8s_cp` sends a file and closes the connection, without waiting for the command.
+fn input_before_a_close(cluster: &TestCluster, port: u16, pod: &str) -> Result<()> {
+    let shell = "exec?stdin=1&stdout=1&stderr=1&container=demo&command=%2Fskep-demo&command=shell";
+    let path = format!("/api/v1/namespaces/default/pods/{pod}/{shell}");
+    let files: Vec<String> = (0..20).map(|number| format!("/dev/shm/{number}")).collect();
+    for file in &files {
+        let mut socket = Socket::open(port, &path, "v5.channel.k8s.io")?;
+        // The last line has no line feed, so the shell runs it only at the end of its input.
+        socket.send(format!("\0write {file} arrived").as_bytes())?;
+        socket.close()?;
+    }
+    let mut output = String::new();
+    let arrived = cluster.wait("each command to get its input", || {
+        let cat = format!("cat {}\n", files.join(" "));
+        let got = cluster.kubectl_in(&[], &["exec", "-i", pod, "--", "/skep-demo", "shell"], &cat);
+        output = got.map(|got| got.stdout).unwrap_or_default();
+        output.matches("arrived").count() == files.len()
+    });
+    arrived.context(output)
+}
+
+fn older_websockets(cluster: &TestCluster, port: u16, pod: &str) -> Result<()> {
     let base = format!("/api/v1/namespaces/default/pods/{pod}");
 
     let command =
@@ -245,7 +280,6 @@ fn older_websockets(cluster: &TestCluster, pod: &str) -> Result<()> {
         log.extend_from_slice(&message);
     }
     assert_eq!(String::from_utf8(log)?, cluster.kubectl(&["logs", pod])?);
-    drop(proxy);
     Ok(())
 }
 

@@ -256,10 +256,10 @@ async fn tunnel(socket: Socket, upstream: Upgraded) {
                     writer.write_all(&bytes).await?;
                     writer.flush().await?;
                 }
-                Message::Close(_) => break,
                 Message::Text(_) => {
                     return Err(io::Error::new(io::ErrorKind::InvalidData, "text message in a SPDY tunnel"));
                 }
+                // After a close frame, the next read answers it and ends the loop.
                 _ => {}
             }
         }

@@ -7,8 +7,10 @@ use skep_object::Status;
 use skep_streams::spdy::{Event, Reader, Writer};
 use skep_streams::websocket::{self, Message, Socket, io_error};
 use std::io;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -19,6 +21,10 @@ const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 /// Maximum size of the command's status, in bytes.
 const STATUS: usize = 64 << 10;
+/// How long [`linger`] waits at most. On a busy node, a command can take a minute to start.
+const LINGER: Duration = Duration::from_secs(300);
+/// How long [`linger`] discards output at most. A command that writes has started.
+const DISCARD: Duration = Duration::from_secs(10);
 
 /// Streams requested by a client.
 #[derive(Debug, Clone, Copy, Default)]
@@ -59,12 +65,14 @@ pub async fn streams(socket: Socket, runtime: impl AsyncRead + AsyncWrite, optio
     let (reader, writer) = tokio::io::split(runtime);
     let (mut reader, mut writer) = (Reader::new(reader), Writer::new(writer));
     let (mut sink, mut source) = socket.split();
+    let mut stdin = None;
     let status = async {
         let ids = open(&mut writer, options).await?;
+        stdin = ids.stdin;
         // Upstream sends an empty message now. It makes kubectl print "Unknown stream id" if it arrives before kubectl is ready.
         let (pongs, mut pending_pongs) = mpsc::channel(1);
         let to_runtime = async {
-            match forward(&mut source, &mut writer, ids, &mut pending_pongs).await {
+            match forward(&mut source, &mut writer, &mut stdin, ids.resize, &mut pending_pongs).await {
                 Ok(()) => Ok(None),
                 // The runtime accepts no more input; still send its output to the client.
                 Err(why) => {
@@ -87,11 +95,53 @@ pub async fn streams(socket: Socket, runtime: impl AsyncRead + AsyncWrite, optio
         Ok(Some(_)) => Some(failure("the container runtime closed the streams without an exit status")),
         Err(why) => Some(failure(&why.to_string())),
     };
-    if let Some(status) = last {
-        let _ = sink.send(frame(ERROR, &status)).await;
-    }
-    if let Ok(socket) = sink.reunite(source) {
-        websocket::end(socket).await;
+    let lingers = last.is_none() && options.stdin;
+    let end_client = async move {
+        if let Some(status) = last {
+            let _ = sink.send(frame(ERROR, &status)).await;
+        }
+        if let Ok(socket) = sink.reunite(source) {
+            websocket::end(socket).await;
+        }
+    };
+    let end_runtime = async move {
+        if lingers {
+            let _ = timeout(LINGER, linger(reader, writer, stdin)).await;
+        }
+    };
+    tokio::join!(end_client, end_runtime);
+}
+
+/// Closes standard input if it is open, and waits for the command to exit. Some clients close right after their last input, and a
+/// runtime discards the input that it has not passed to the command when its connection ends.
+async fn linger<R, W>(mut reader: Reader<R>, mut writer: Writer<W>, stdin: Option<u32>)
+where
+    R: AsyncRead + Unpin,
+    W: AsyncWrite + Unpin,
+{
+    let close_input = async {
+        if let Some(id) = stdin {
+            let _ = writer.data(id, &[], true).await;
+        }
+        std::future::pending().await
+    };
+    let discard_output = async {
+        let mut first_output = None;
+        loop {
+            match reader.next().await {
+                Ok(Some(Event::Data { .. })) => {
+                    if first_output.get_or_insert_with(Instant::now).elapsed() > DISCARD {
+                        break;
+                    }
+                }
+                Ok(Some(Event::Reset(_) | Event::Ping(_))) => {}
+                Ok(Some(Event::GoAway) | None) | Err(_) => break,
+            }
+        }
+    };
+    tokio::select! {
+        () = close_input => {}
+        () = discard_output => {}
     }
 }
 
@@ -116,17 +166,17 @@ async fn open<W: AsyncWrite + Unpin>(writer: &mut Writer<W>, options: StreamOpti
     })
 }
 
-/// Copies from the client to the runtime until the client closes.
+/// Copies from the client to the runtime until the client closes. Clears `stdin` when the client closes that stream.
 ///
 /// # Errors
 /// Errors of the connection to the runtime.
 async fn forward<W: AsyncWrite + Unpin>(
     source: &mut (impl StreamExt<Item = Result<Message, websocket::Error>> + Unpin),
     writer: &mut Writer<W>,
-    ids: Ids,
+    stdin: &mut Option<u32>,
+    resize: Option<u32>,
     pongs: &mut mpsc::Receiver<u32>,
 ) -> io::Result<()> {
-    let mut stdin = ids.stdin;
     loop {
         let message = tokio::select! {
             message = source.next() => message,
@@ -138,17 +188,18 @@ async fn forward<W: AsyncWrite + Unpin>(
         let bytes = match message {
             // Python's client sends each `str` in a text frame.
             Some(Ok(message @ (Message::Binary(_) | Message::Text(_)))) => message.into_data(),
-            Some(Ok(Message::Close(_)) | Err(_)) | None => return Ok(()),
+            // After a close frame, the next read answers it and returns `None`.
             Some(Ok(_)) => continue,
+            Some(Err(_)) | None => return Ok(()),
         };
         match (bytes.first().copied(), bytes.get(1..).unwrap_or_default()) {
             (Some(STDIN), data) => {
-                if let Some(id) = stdin {
+                if let Some(id) = *stdin {
                     writer.data(id, data, false).await?;
                 }
             }
             (Some(RESIZE), data) => {
-                if let Some(id) = ids.resize {
+                if let Some(id) = resize {
                     writer.data(id, data, false).await?;
                 }
             }

@@ -15,11 +15,16 @@ const ALL: StreamOptions = StreamOptions { stdin: true, stdout: true, stderr: tr
 
 /// Reads the head of a request or response.
 async fn head(stream: &mut TcpStream) -> String {
+    String::from_utf8(read_until(stream, b"\r\n\r\n").await).unwrap().to_ascii_lowercase()
+}
+
+/// Reads up to and including `end`; panics if the connection ends before.
+async fn read_until(stream: &mut TcpStream, end: &[u8]) -> Vec<u8> {
     let mut seen = Vec::new();
-    while !seen.ends_with(b"\r\n\r\n") {
+    while !seen.ends_with(end) {
         seen.push(stream.read_u8().await.unwrap());
     }
-    String::from_utf8(seen).unwrap().to_ascii_lowercase()
+    seen
 }
 
 /// Accepts one upgrade as the runtime does; returns the request's head and the connection.
@@ -131,10 +136,39 @@ async fn input_may_come_in_text_frames() {
     let (mut socket, (_, mut stream)) =
         tokio::join!(socket(client, "v5.channel.k8s.io"), accept_upgrade(&runtime));
     socket.send(Message::text("\0abc")).await.unwrap();
+    read_until(&mut stream, &data(3, b"abc", false)).await;
+}
+
+#[tokio::test]
+async fn a_command_gets_all_input_of_a_client_that_does_not_wait_for_it() {
+    let (runtime, client) = start(Kind::Command(ALL)).await;
+    let (mut socket, (_, mut stream)) =
+        tokio::join!(socket(client, "v5.channel.k8s.io"), accept_upgrade(&runtime));
+    socket.send(frame(STDIN, b"abc")).await.unwrap();
+    socket.close(None).await.unwrap();
+    assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))));
     drop(socket);
-    let mut sent = Vec::new();
-    stream.read_to_end(&mut sent).await.unwrap();
-    assert!(sent.ends_with(&data(3, b"abc", false)), "{sent:?}");
+    read_until(&mut stream, &[data(3, b"abc", false), data(3, b"", true)].concat()).await;
+    // More output than the buffers hold: the connection is open, and the command is not blocked.
+    for _ in 0..24 {
+        stream.write_all(&data(5, &vec![b'x'; 1 << 20], false)).await.unwrap();
+    }
+    stream.shutdown().await.unwrap();
+    assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn endless_output_without_a_client_is_not_read_for_ever() {
+    let (near, mut runtime) = tokio::io::duplex(64);
+    let (reader, writer) = tokio::io::split(near);
+    tokio::spawn(linger(Reader::new(reader), Writer::new(writer), None));
+    for _ in 0..2 * DISCARD.as_secs() {
+        if runtime.write_all(&data(5, b"y\n", false)).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    panic!("the connection is still open");
 }
 
 #[tokio::test]
@@ -157,6 +191,8 @@ async fn streams_end_when_the_client_disconnects() {
     let (socket, (_, mut stream)) =
         tokio::join!(socket(client, "v5.channel.k8s.io"), accept_upgrade(&runtime));
     drop(socket);
+    // The command does not exit, so the streams end by the timeout.
+    tokio::time::pause();
     let mut rest = Vec::new();
     // The frames that open the streams, then end of file.
     let _ = stream.read_to_end(&mut rest).await;
@@ -205,6 +241,16 @@ async fn spdy_is_tunnelled_through_websocket() {
     assert!(
         matches!(socket.next().await, Some(Ok(Message::Close(Some(frame)))) if u16::from(frame.code) == 1000)
     );
+}
+
+#[tokio::test]
+async fn the_close_frame_of_a_tunnel_is_answered() {
+    let (runtime, client) = start(Kind::Ports).await;
+    let (mut socket, (_, mut stream)) =
+        tokio::join!(socket(client, "SPDY/3.1+portforward.k8s.io"), accept_upgrade(&runtime));
+    socket.close(None).await.unwrap();
+    assert!(matches!(socket.next().await, Some(Ok(Message::Close(_)))));
+    assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
 }
 
 #[tokio::test]
