@@ -72,7 +72,7 @@ pub fn serve(config: &Config, archives: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Builds all images whose programs are in `programs`, as archives in `out`. Existing archives are kept. The pause program may be Skep's own.
+/// Builds all images whose programs are in `programs`, as archives in `out`. The pause program may be Skep's own.
 ///
 /// # Errors
 /// When packages cannot be downloaded or an image cannot be built.
@@ -101,7 +101,7 @@ pub fn build(layout: &Layout, programs: &Path, out: &Path) -> Result<Vec<PathBuf
     Ok(archives)
 }
 
-/// Builds the images of Gateway API's suite from the programs in `programs`, as archives in `out`. Existing archives are kept.
+/// Builds the images of Gateway API's suite from the programs in `programs`, as archives in `out`.
 pub(super) fn build_for_gateway(programs: &Path, out: &Path) -> Result<Vec<PathBuf>> {
     let sources = Sources { programs: programs.to_owned(), pause: PathBuf::new(), unpacked: PathBuf::new() };
     let mut archives = Vec::new();
@@ -113,7 +113,17 @@ pub(super) fn build_for_gateway(programs: &Path, out: &Path) -> Result<Vec<PathB
     Ok(archives)
 }
 
-/// Builds an image, with an archive for each tag.
+/// Whether an archive exists and is newer than the programs in its image.
+fn is_current(archive: &Path, spec: &ImageSpec, sources: &Sources) -> bool {
+    let modified = |file: &Path| fs::metadata(file).and_then(|file| file.modified()).ok();
+    let Some(built) = modified(archive) else { return false };
+    spec.content.iter().all(|content| match content {
+        Content::Program(from, ..) => modified(&sources.program(from)).is_some_and(|time| time <= built),
+        _ => true,
+    })
+}
+
+/// Builds an image, with an archive for each tag, unless its archives are current.
 fn build_image(spec: &ImageSpec, sources: &Sources, out: &Path) -> Result<Vec<PathBuf>> {
     let name = spec.repository.rsplit('/').next().unwrap_or(spec.repository);
     let archives: Vec<(PathBuf, String)> = spec
@@ -124,7 +134,7 @@ fn build_image(spec: &ImageSpec, sources: &Sources, out: &Path) -> Result<Vec<Pa
             (out.join(format!("{name}_{tag}.tar")), format!("{registry}{}:{tag}", spec.repository))
         })
         .collect();
-    if archives.iter().any(|(file, _)| !file.is_file()) {
+    if archives.iter().any(|(file, _)| !is_current(file, spec, sources)) {
         let root = out.join("root");
         let rootfs = Rootfs::new(&root, sources)?;
         if spec.userland {
@@ -212,6 +222,25 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn an_archive_is_built_again_when_its_program_is_newer() {
+        let dir = tempfile::tempdir().unwrap();
+        let (programs, archive) = (dir.path().to_owned(), dir.path().join("image.tar"));
+        let sources = Sources { programs, pause: PathBuf::new(), unpacked: PathBuf::new() };
+        let spec = IMAGES.iter().find(|image| image.repository.ends_with("hostpathplugin")).unwrap();
+        let write = |file: &Path, second: u64| {
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
+            fs::File::create(file).unwrap().set_modified(time).unwrap();
+        };
+        write(&sources.program("csi/hostpathplugin"), 1);
+        assert!(!is_current(&archive, spec, &sources));
+        write(&archive, 2);
+        assert!(is_current(&archive, spec, &sources));
+        write(&sources.program("csi/hostpathplugin"), 3);
+        assert!(!is_current(&archive, spec, &sources));
+    }
 
     #[test]
     fn image_references_are_unique() {
