@@ -29,7 +29,9 @@ use table::{KERNELS, Kernel, OLD_CPU};
 use verifier::{Ledger, running};
 
 /// A machine is stopped if its console has no new output for this long. Each test prints when it begins and when it ends.
-const LIMIT: Duration = Duration::from_secs(900);
+const SILENCE: Duration = Duration::from_secs(900);
+/// A machine is stopped after this time in any case, because a broken kernel can print without end.
+const LIMIT: Duration = Duration::from_secs(2 * 3600);
 /// Number of kernels that run in parallel; each uses one CPU.
 const PARALLEL: usize = 2;
 
@@ -155,7 +157,8 @@ fn boot(layout: &Layout, emulator: &Emulator, guest: &Guest, kernel: &KernelFile
         let length = fs::metadata(&console).map_or(written, |file| file.len());
         if length != written {
             (written, since) = (length, Instant::now());
-        } else if since.elapsed() > LIMIT {
+        }
+        if since.elapsed() > SILENCE || begun.elapsed() > LIMIT {
             child.kill()?;
             child.wait()?;
         }
