@@ -1,6 +1,6 @@
 //! A cluster of Kubernetes' own programs is moved to Skep, on the same machine.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use xtask::gate::databases::POSTGRESQL;
 use xtask::gate::ecosystem::{AGAINST, Programs};
 use xtask::layout::Layout;
@@ -8,11 +8,18 @@ use xtask::run::{command, passthrough};
 
 use super::given_folder;
 
+/// The programs of the old cluster.
+const KUBERNETES: [&str; 5] =
+    ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet"];
+
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn an_imported_cluster_keeps_its_revisions_rows_and_releases() -> Result<()> {
     let needs = "Kubernetes' programs in bin/ of the folder of `cargo xtask test ecosystem --against DIR`";
     let Some(against) = given_folder(AGAINST, needs) else { return Ok(()) };
+    let missing =
+        Vec::from_iter(KUBERNETES.into_iter().filter(|name| !against.join("bin").join(name).exists()));
+    ensure!(missing.is_empty(), "{}/bin lacks {}: copy them there", against.display(), missing.join(", "));
     let layout = Layout::find();
     let dir = tempfile::tempdir_in(&layout.target)?;
     let image = dir.path().join("database.tar");

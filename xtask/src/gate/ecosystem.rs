@@ -16,9 +16,9 @@ pub const AGAINST: &str = "SKEP_AGAINST";
 /// Packages of conda-forge.
 const CONDA: &[&str] =
     &["argocd-cli=3.4.3", "coredns=1.8.4", "prometheus=2.34.0", "redis-server=8.8.0", "traefik=3.7.1"];
-/// Packages of PyPI.
+/// Packages of PyPI. A checkout of the Python client 36 needs `six`.
 const PYTHON: &[&str] =
-    &["ansible==12.3.0", "jsonpatch==1.33", "kopf==1.45.2", python::CLIENT, "pytest==9.2.0"];
+    &["ansible==12.3.0", "jsonpatch==1.33", "kopf==1.45.2", python::CLIENT, "pytest==9.2.0", "six==1.17.0"];
 
 /// Where the programs are.
 pub struct Programs {
