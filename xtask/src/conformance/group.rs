@@ -1,6 +1,7 @@
 //! The groups of the suite's tests, and what each needs of the cluster and the machine.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
@@ -69,5 +70,38 @@ impl Group {
              run the command in a shell that was started with `unshare --pid --fork --mount-proc`"
         );
         Ok(())
+    }
+}
+
+/// The directory of the cluster for the storage tests. The path of a socket has at most 107 bytes, of which the agent's folders and
+/// the longest name of a test's driver take 92.
+///
+/// # Errors
+/// When the given directory is too long.
+pub(super) fn short_dir(given: Option<&Path>) -> Result<PathBuf> {
+    const LONGEST: usize = 15;
+    let dir = std::path::absolute(given.unwrap_or(Path::new("/var/skep-csi")))?;
+    ensure!(
+        dir.as_os_str().len() <= LONGEST,
+        "--dir {}: the paths of the drivers' sockets would be too long: give a path of at most {LONGEST} bytes, or omit --dir",
+        dir.display()
+    );
+    Ok(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_storage_tests_refuse_a_directory_that_is_too_long_for_sockets() {
+        let socket =
+            "nodes/node-1/agent/plugins_registry/csi-hostpath-volume-lifecycle-performance-9999-reg.sock";
+        let fits = |dir: &Path| std::os::unix::net::SocketAddr::from_pathname(dir.join(socket)).is_ok();
+        assert!(fits(&short_dir(None).unwrap()));
+        for length in 1..30 {
+            let dir = Path::new("/").join("d".repeat(length));
+            assert_eq!(short_dir(Some(&dir)).is_ok(), fits(&dir), "{length}");
+        }
     }
 }

@@ -84,7 +84,8 @@ pub struct ConformanceArgs {
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
-    /// Directory of the cluster; the reports are written next to it [default: target/conformance].
+    /// Directory of the cluster; the reports are written next to it [default: target/conformance]. By default, the cluster of
+    /// the storage tests is in /var/skep-csi instead.
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Keep the cluster after the tests. `cargo xtask down --dir …` removes it.
@@ -118,7 +119,9 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let others = other_programs(args)?;
     let programs = image_programs(&suite, args);
     prereq::kernel_ready()?;
-    let dir = args.dir.clone().unwrap_or_else(|| layout.target.join("conformance"));
+    let named_dir = args.dir.clone().unwrap_or_else(|| layout.target.join("conformance"));
+    let dir =
+        if args.group == Group::Storage { group::short_dir(args.dir.as_deref())? } else { named_dir.clone() };
     cluster::record::ensure_none(&dir)?;
     cluster::new::ensure_empty(&dir)?;
     prereq::disk_ready(&dir, 1)?;
@@ -130,7 +133,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     // The checkout may have changed during the build.
     let commit =
         commit.filter(|before| crate::commit::PRODUCT.clean(&layout.root).is_ok_and(|now| now == *before));
-    let reports = std::path::absolute(dir.with_extension("reports"))?;
+    let reports = std::path::absolute(named_dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 
     let hardening = args.against.is_none().then(|| args.hardening.clone());
