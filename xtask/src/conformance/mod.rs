@@ -102,7 +102,7 @@ pub struct ConformanceArgs {
 /// Runs the suite; the exit code is 1 if a selected test fails.
 ///
 /// # Errors
-/// When the suite or the cluster cannot be started.
+/// When the suite or the cluster cannot be started, or no test runs.
 pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let crio = args.crio.as_deref().map(cluster::crio::folder).transpose()?;
     let record = crio.as_ref().map(|_| ledger::OF_CRIO).or(ledger::file_of(args.group, args.role));
@@ -160,6 +160,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let conclude = |version: &str, known: &BTreeSet<String>, report: &Report| {
         print!("{}", report.render());
         println!("\nThe logs of the tests are in {}", reports.display());
+        ensure!(!report.names().is_empty(), "no test ran: check --focus, --skip and --sig");
         let regresses =
             !args.no_ledger && record_results(layout, record, version, commit.as_deref(), known, report)?;
         Ok(if report.failed() == 0 && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
