@@ -15,6 +15,7 @@ mod services;
 
 use crate::common;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -40,7 +41,7 @@ struct Runner<'a> {
     sandbox: &'a Sandbox,
     plan: &'static Plan,
     node: Node,
-    programs: [SchedClassifier; 4],
+    programs: RefCell<[SchedClassifier; 4]>,
     table: Table,
 }
 
@@ -58,16 +59,26 @@ struct Mismatch {
     what: String,
 }
 
+/// The pinned tc programs.
+fn programs(sandbox: &Sandbox) -> [SchedClassifier; 4] {
+    ["skep_from_pod", "skep_to_pod", "skep_from_net", "skep_to_net"]
+        .map(|name| SchedClassifier::from_pin(sandbox.program(name)).unwrap())
+}
+
 impl<'a> Runner<'a> {
     fn new(sandbox: &'a Sandbox, plan: &'static Plan) -> Self {
         let node = Node::new(sandbox);
-        let programs = ["skep_from_pod", "skep_to_pod", "skep_from_net", "skep_to_net"]
-            .map(|name| SchedClassifier::from_pin(sandbox.program(name)).unwrap());
-        Self { sandbox, plan, node, programs, table: connections(sandbox) }
+        Self { sandbox, plan, node, programs: programs(sandbox).into(), table: connections(sandbox) }
+    }
+
+    /// Several Maglev tables make the maps grow, which loads new programs. The old ones would keep the old maps.
+    fn sync_services(&self, view: &ServiceView) {
+        self.node.dataplane.sync_services(view).unwrap();
+        self.programs.replace(programs(self.sandbox));
     }
 
     fn run(&self, program: Program, packet: &Packet) -> (u32, Packet) {
-        let [from_pod, to_pod, from_net, to_net] = &self.programs;
+        let [from_pod, to_pod, from_net, to_net] = &*self.programs.borrow();
         let pods = [self.node.a, self.node.b];
         let (program, ifindex) = match program {
             Program::FromPod(pod) => (from_pod, pods[pod]),
@@ -91,7 +102,7 @@ impl<'a> Runner<'a> {
         clear::<40, 40>(self.sandbox, "FRAGMENTS");
         common::pool::empty(&self.sandbox.map("HELD_FRAGMENTS"));
         clear::<20, 8>(self.sandbox, "AFFINITY");
-        self.node.dataplane.sync_services(&ServiceView::default()).unwrap();
+        self.sync_services(&ServiceView::default());
     }
 
     fn rows(&self) -> Rows {
@@ -121,7 +132,7 @@ impl<'a> Runner<'a> {
         for (n, event) in sequence.events.iter().enumerate().filter(|(n, _)| !left_out[*n]) {
             let (program, packet) = match event {
                 Event::Services(view) => {
-                    self.node.dataplane.sync_services(view).unwrap();
+                    self.sync_services(view);
                     model.change(view);
                     let _ = writeln!(events, "{n}: {view:#?}");
                     continue;
