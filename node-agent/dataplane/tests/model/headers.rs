@@ -64,7 +64,7 @@ pub struct Upper {
     pub piece: Piece,
     pub datagram: Datagram,
     pub body: Body,
-    /// Meaningless for packets without ports.
+    /// For packets without ports, only its protocol and addresses have a meaning.
     pub flow: Flow,
 }
 

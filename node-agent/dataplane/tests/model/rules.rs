@@ -408,7 +408,7 @@ impl Node {
             if upper.piece == Piece::Later && of_pod {
                 p.write(Side::Source, (self.plan.node, 0)); // the first fragment may arrive later
             } else if of_pod
-                && upper.datagram.1 != if dst.is_ipv4() { 1 } else { 58 }
+                && upper.flow.protocol != if dst.is_ipv4() { 1 } else { 58 }
                 && ![self.plan.node, self.plan.neighbor].contains(&dst)
             {
                 return Err(Stop::Drop);
