@@ -48,14 +48,25 @@ impl Gate {
         }
     }
 
-    /// Runs nextest with a filter and a flag. All filters use the same build.
+    /// Runs nextest with a filter and a flag, on the build of the whole workspace.
     fn nextest(&self, filter: &str, flag: &str) -> Result<()> {
         self.nextest_with(filter, flag, &[])
     }
 
     /// The same with more variables in the environment.
     pub(super) fn nextest_with(&self, filter: &str, flag: &str, variables: &[(&str, String)]) -> Result<()> {
-        let mut tests = self.cargo(&["nextest", "run", "--workspace", "--locked", "--no-fail-fast"]);
+        self.nextest_of(&["--workspace"], filter, flag, variables)
+    }
+
+    /// The same with the flags of cargo that select the build.
+    fn nextest_of(
+        &self,
+        build: &[&str],
+        filter: &str,
+        flag: &str,
+        variables: &[(&str, String)],
+    ) -> Result<()> {
+        let mut tests = self.cargo(&[&["nextest", "run", "--locked", "--no-fail-fast"], build].concat());
         tests.args(["--profile", if self.long { "long" } else { "default" }, "-E", filter, flag]);
         if which("cargo-nextest").is_none() {
             let tools = self.layout.tools();
@@ -186,6 +197,9 @@ pub(crate) fn no_vulnerabilities(layout: &Layout) -> Result<()> {
     no_faults(&super::advisories::check(layout)?)
 }
 
+/// With `--long`, these tests send requests of the largest size. Without optimization, some of them reach nextest's time limit.
+const GROWTH: &str = "package(skep-apiserver) and test(/^tests::budget::growth::/)";
+
 pub(super) fn unit(gate: &Gate) -> Result<()> {
     // Some tests run programs such as `nft` in network namespaces of their own.
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
@@ -195,7 +209,12 @@ pub(super) fn unit(gate: &Gate) -> Result<()> {
     crate::apt::unpack_with_libraries("nginx", &gate.layout.tools().join("nginx"))
         .map_err(CannotRun::because)?;
     let filter = "not package(skep-tests) and not package(skep-operator) and not (package(skep-dataplane) and kind(test))";
-    gate.tests(filter)
+    if !gate.long {
+        return gate.tests(filter);
+    }
+    let others = gate.tests(&format!("{filter} and not ({GROWTH})"));
+    let optimized = ["--package=skep-apiserver", "--lib", "--config=profile.dev.opt-level=1"];
+    others.and(gate.nextest_of(&optimized, GROWTH, "--test-threads=num-cpus", &[]))
 }
 
 /// Installs an S3 server and a registry. Without them, their tests say that they are skipped.
