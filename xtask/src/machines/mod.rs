@@ -134,9 +134,7 @@ pub fn test_releases(layout: &Layout, long: bool) -> Result<()> {
 /// # Errors
 /// As [`test()`].
 pub fn test_three_servers(layout: &Layout, long: bool) -> Result<()> {
-    ensure_host()?;
-    let image = Image::ensure(layout, &SUITES[0])?;
-    multi_node::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
+    on_first_release(layout, long, multi_node::test)
 }
 
 /// Tests two machines with other software; with `long`, with optimized programs.
@@ -162,9 +160,7 @@ pub fn test_systemd(layout: &Layout) -> Result<()> {
 /// # Errors
 /// As [`test()`].
 pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
-    ensure_host()?;
-    let image = Image::ensure(layout, &SUITES[0])?;
-    encryption::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
+    on_first_release(layout, long, encryption::test)
 }
 
 /// Tests losses of power, wrong clocks and a new address; with `long`, with optimized programs.
@@ -172,9 +168,7 @@ pub fn test_encryption(layout: &Layout, long: bool) -> Result<()> {
 /// # Errors
 /// As [`test()`].
 pub fn test_power(layout: &Layout, long: bool) -> Result<()> {
-    ensure_host()?;
-    let image = Image::ensure(layout, &SUITES[0])?;
-    power::test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
+    on_first_release(layout, long, power::test)
 }
 
 /// Tests the rebuilding of a lost machine; with `long`, with optimized programs.
@@ -229,6 +223,17 @@ pub fn test_crio(layout: &Layout, long: bool, programs: &Path) -> Result<()> {
 pub fn test_upgrade(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     upgrade::test(layout, long)
+}
+
+/// Runs a test with the image of the first Debian release, and the disk with the package.
+fn on_first_release(
+    layout: &Layout,
+    long: bool,
+    test: fn(&Layout, &Image, &Path) -> Result<()>,
+) -> Result<()> {
+    ensure_host()?;
+    let image = Image::ensure(layout, &SUITES[0])?;
+    test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
 /// Fails if this host cannot run machines.
