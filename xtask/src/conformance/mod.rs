@@ -160,10 +160,10 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let conclude = |version: &str, known: &BTreeSet<String>, report: &Report| {
         print!("{}", report.render());
         println!("\nThe logs of the tests are in {}", reports.display());
-        ensure!(!report.names().is_empty(), "no test ran: check --focus, --skip and --sig");
+        let has_passed = report.has_passed()?;
         let regresses =
             !args.no_ledger && record_results(layout, record, version, commit.as_deref(), known, report)?;
-        Ok(if report.failed() == 0 && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if has_passed && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     };
     if args.group == Group::Gateway {
         let config = create()?;

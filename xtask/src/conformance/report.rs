@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
 use crate::ui::Table;
@@ -122,6 +122,15 @@ impl Report {
         self.outcomes.iter().filter(|outcome| !outcome.passed).count() + self.setup_errors.len()
     }
 
+    /// Whether all tests and setup steps have passed.
+    ///
+    /// # Errors
+    /// When no test ran.
+    pub fn has_passed(&self) -> Result<bool> {
+        ensure!(!self.outcomes.is_empty(), "no test ran: check --focus, --skip and --sig");
+        Ok(self.failed() == 0)
+    }
+
     /// Tables of results by SIG, of the slowest tests, of reasons for skipping, and of failures.
     #[must_use]
     pub fn render(&self) -> String {
@@ -198,6 +207,19 @@ mod tests {
         assert!(text.contains("FAILED [sig-auth] A b [Conformance]\n  expected 1\n"), "{text}");
         assert!(text.ends_with("FAILED before or after the tests: no node\n"), "{text}");
         assert!(text.contains("1.5   [sig-node] Pods run [Conformance]"), "{text}");
+    }
+
+    #[test]
+    fn a_run_passes_only_if_a_test_ran_and_none_failed() {
+        let with = |state: &str| {
+            let test =
+                serde_json::json!({"LeafNodeType": "It", "LeafNodeText": "a", "State": state, "RunTime": 0});
+            let text = serde_json::json!([{"SpecReports": [test]}]).to_string();
+            Report::parse(text.as_bytes()).unwrap().has_passed()
+        };
+        assert!(with("passed").unwrap() && !with("failed").unwrap());
+        let error = with("skipped").unwrap_err().to_string();
+        assert!(error.starts_with("no test ran"), "{error}");
     }
 
     #[test]
