@@ -98,6 +98,15 @@ impl Connection {
         Self::Udp(socket)
     }
 
+    fn port(&self) -> u16 {
+        match self {
+            Self::Tcp(stream) => stream.local_addr(),
+            Self::Udp(socket) => socket.local_addr(),
+        }
+        .unwrap()
+        .port()
+    }
+
     fn peer(&self) -> SocketAddr {
         match self {
             Self::Tcp(stream) => stream.peer_addr(),
@@ -167,6 +176,9 @@ impl Connected {
         dataplane.sync_services(&view()).unwrap();
         // Outside the cgroup, packets get DNAT; inside it, the socket hooks translate addresses.
         let mut open = pods[0].run(|| vec![Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
+        // Later sockets of the pod connect to the backend itself, which fails from the port of the open connection with DNAT.
+        let port = open[0].port().to_string();
+        pods[0].run(move || std::fs::write("/proc/sys/net/ipv4/ip_local_reserved_ports", port).unwrap());
         open.extend(pods[0].run(|| vec![Connection::tcp((WORLD, 8080)), Connection::udp((WORLD, 8080))]));
         sandbox.enter_cgroup();
         open.extend([Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
