@@ -145,6 +145,11 @@ impl Simulation for World {
 
     fn check_end(&self) {
         let placement = self.set.placement();
+        // If no node should run a pod, a percentage of the nodes allows no update. Kubernetes keeps the old pods then, too.
+        let desired = self.set.status.desired_number_scheduled;
+        let updates =
+            self.set.rolling() && self.set.max_surge(desired) + self.set.max_unavailable(desired) > 0;
+        assert!(updates || !self.set.rolling() || desired == 0);
         let mut expected = 0;
         for node in &self.nodes {
             let pods: Vec<&PodObject> = self.active(&node.meta().name).collect();
@@ -157,7 +162,7 @@ impl Simulation for World {
             for pod in pods {
                 expected += 1;
                 assert!(pod.is_ready(), "{name}");
-                assert!(!self.set.rolling() || self.set.updated(pod, self.hash), "{name} has an old pod");
+                assert!(!updates || self.set.updated(pod, self.hash), "{name} has an old pod");
             }
         }
         assert_eq!(self.pods.list.len(), expected, "pods are left over");
