@@ -105,12 +105,8 @@ mod tests {
         for file in inside {
             // The version is that of Cargo.toml.
             let text = fs::read_to_string(file).unwrap().replace("crate::publish::VERSION", "");
-            for path in text.split("crate::").skip(1) {
-                let list = path.strip_prefix('{').and_then(|list| list.split(';').next());
-                let words = list.unwrap_or(path).split(|c: char| !c.is_alphanumeric() && c != '_');
-                for name in words.take(if list.is_some() { usize::MAX } else { 1 }) {
-                    assert!(!names.contains(OsStr::new(name)), "{} uses {name}", file.display());
-                }
+            for name in crate::tidy::cycles::names_after(&text, "crate::") {
+                assert!(!names.contains(OsStr::new(&name)), "{} uses {name}", file.display());
             }
         }
     }
