@@ -15,6 +15,11 @@ use crate::proc::Process;
 use crate::run::{captured, command, text, which};
 use crate::ui::Step;
 
+/// The file with the output of a run.
+const LOG: &str = "e2e.log";
+/// The file with its results.
+const REPORT: &str = "report.json";
+
 /// The suite and the programs that it needs.
 pub struct Suite {
     pub(super) program: PathBuf,
@@ -120,22 +125,36 @@ impl Suite {
         procs: u32,
         minutes: u32,
     ) -> Result<Report> {
-        let (log, file) = (reports.join("e2e.log"), reports.join("report.json"));
-        let _ = fs::remove_file(&file);
+        let _ = fs::remove_file(reports.join(REPORT));
+        match &self.ginkgo {
+            Some(ginkgo) => eprintln!("running {procs} processes with {}", ginkgo.display()),
+            None => eprintln!(
+                "running one test at a time, because ginkgo is neither in the suite's folder nor on PATH"
+            ),
+        }
+        self.watch(self.command(target, reports, selection, procs, minutes), &reports.join(LOG), progress)?;
+        report_in(reports)
+    }
+
+    /// The command that runs the selected tests, and writes its report into `reports`.
+    fn command(
+        &self,
+        target: Target<'_>,
+        reports: &Path,
+        selection: &Selection<'_>,
+        procs: u32,
+        minutes: u32,
+    ) -> Command {
         let mut run = self.environment(match &self.ginkgo {
             Some(ginkgo) => command(ginkgo),
             None => command(&self.program),
         });
         let prefix = if self.ginkgo.is_some() { "--" } else { "--ginkgo." };
-        if let Some(ginkgo) = &self.ginkgo {
-            eprintln!("running {procs} processes with {}", ginkgo.display());
+        if self.ginkgo.is_some() {
             run.arg("run").arg(format!("--procs={procs}")).arg(format!("--output-dir={}", reports.display()));
-            run.arg("--json-report=report.json");
+            run.arg(format!("--json-report={REPORT}"));
         } else {
-            eprintln!(
-                "running one test at a time, because ginkgo is neither in the suite's folder nor on PATH"
-            );
-            run.arg(format!("--ginkgo.json-report={}", file.display()));
+            run.arg(format!("--ginkgo.json-report={}", reports.join(REPORT).display()));
         }
         run.args([
             format!("{prefix}no-color"),
@@ -154,8 +173,7 @@ impl Suite {
         run.arg(format!("--kubectl-path={}", self.kubectl.display()));
         run.arg(format!("--report-dir={}", reports.display()));
         run.args(["--provider=skeleton", "--disable-log-dump", "--allowed-not-ready-nodes=0"]);
-        self.watch(run, &log, progress)?;
-        Report::read(&file).with_context(|| format!("the suite wrote no report: see {}", log.display()))
+        run
     }
 
     /// Runs the command of the suite and shows the progress. The suite itself has a time limit.
@@ -209,6 +227,12 @@ impl Selection<'_> {
             (None, None) => format!("{sig}{mark}"),
         }
     }
+}
+
+/// Reads the report of a run from its folder.
+fn report_in(reports: &Path) -> Result<Report> {
+    Report::read(&reports.join(REPORT))
+        .with_context(|| format!("the suite wrote no report: see {}", reports.join(LOG).display()))
 }
 
 /// Escapes a text for use in a regular expression.
