@@ -12,8 +12,7 @@ pub enum Group {
     /// The conformance tests.
     #[default]
     Conformance,
-    /// The tests of network policies, which are not part of conformance. Three need SCTP in the kernel: `--skip SCTPConnectivity`
-    /// skips them.
+    /// The tests of network policies, which are not part of conformance. Three need SCTP in the kernel: see `--emulate`.
     NetworkPolicy,
     /// The tests that every node should pass, `[NodeConformance]`.
     Node,
@@ -54,6 +53,15 @@ impl Group {
         ensure!(
             self != Self::Storage || nodes == 1,
             "--group storage needs one node, because the suite expects the agent's directory at the same path on all nodes: omit --agents"
+        );
+        Ok(())
+    }
+
+    /// Refuses the emulation for tests that need more than a plain cluster.
+    pub(super) fn check_emulation(self, is_emulated: bool) -> Result<()> {
+        ensure!(
+            !is_emulated || !matches!(self, Self::Storage | Self::Gateway),
+            "the emulated machine has neither CSI drivers nor the gateway: omit --emulate"
         );
         Ok(())
     }

@@ -51,6 +51,12 @@ pub struct ConformanceArgs {
     /// Run the nodes with CRI-O instead of containerd: a folder with `crio` and `pinns`. The results have a record of their own.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["against", "group"])]
     crio: Option<PathBuf>,
+    /// Run the tests of --focus on an emulated Debian machine, whose kernel has SCTP and `dummy` interfaces. The machine is slow, and
+    /// has only the images `pause`, `busybox` and `agnhost`.
+    #[arg(long, requires = "focus", conflicts_with_all = [
+        "against", "crio", "images", "procs", "agents", "apply", "hardening", "agent_args", "keep", "no_build",
+    ])]
+    emulate: bool,
     /// Which tests to run and record.
     #[arg(long, value_enum, default_value_t)]
     group: Group,
@@ -114,6 +120,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         _ => "with --role, the tests of this group would test the kubelet: omit --against and --role",
     })?;
     args.group.check_nodes(args.agents)?;
+    args.group.check_emulation(args.emulate)?;
     args.group.machine_ready()?;
     let suite = Suite::find(&args.suite)?;
     let others = other_programs(args)?;
@@ -200,6 +207,9 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let report = match others {
         Some((programs, role)) => beside_kubelet::start(layout, &programs, create, role, args.keep)
             .and_then(|cluster| work(&cluster.config, cluster.kubeconfig())),
+        None if args.emulate => {
+            suite.run_emulated(layout, &images::basic(&archives), &reports, &selection, args.timeout)
+        }
         None => on_cluster(layout, &create()?, args.keep, work),
     }?;
     if args.group == Group::Storage {
@@ -317,6 +327,19 @@ mod tests {
             (Ok(1), Ok(2), Ok(3))
         );
         assert!(nodes("--group storage --agents 2").unwrap_err().ends_with("omit --agents"));
+    }
+
+    #[test]
+    fn emulation_refuses_what_its_machine_would_ignore() {
+        let is_accepted = |line: &str| {
+            let words = format!("conformance --suite e2e.test --emulate {line}");
+            Line::try_parse_from(words.split(' '))
+                .is_ok_and(|Line { args }| args.group.check_emulation(args.emulate).is_ok())
+        };
+        assert!(is_accepted("--focus x --group node") && !is_accepted("--group node"));
+        for flag in ["--group storage", "--group gateway", "--hardening cis", "--agents 2", "--no-build"] {
+            assert!(!is_accepted(&format!("--focus x {flag}")), "{flag}");
+        }
     }
 
     #[test]

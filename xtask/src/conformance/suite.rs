@@ -11,6 +11,8 @@ use anyhow::{Context, Result, bail};
 use super::group::Group;
 use super::report::Report;
 use crate::at_end::AtEnd;
+use crate::layout::Layout;
+use crate::machines::client::{self, Client};
 use crate::proc::Process;
 use crate::run::{captured, command, text, which};
 use crate::ui::Step;
@@ -133,6 +135,25 @@ impl Suite {
             ),
         }
         self.watch(self.command(target, reports, selection, procs, minutes), &reports.join(LOG), progress)?;
+        report_in(reports)
+    }
+
+    /// Runs the selected tests, one at a time, on an emulated machine that imports the archives `images`.
+    pub(super) fn run_emulated(
+        &self,
+        layout: &Layout,
+        images: &[PathBuf],
+        reports: &Path,
+        selection: &Selection<'_>,
+        minutes: u32,
+    ) -> Result<Report> {
+        let _ = fs::remove_file(reports.join(REPORT));
+        let files = Path::new(client::FILES);
+        let program = files.join(self.program.file_name().unwrap_or_default());
+        let in_machine = Suite { program, ginkgo: None, kubectl: files.join("kubectl") };
+        let target = Target { kubeconfig: Path::new(client::KUBECONFIG), kubelet_dir: None };
+        let command = in_machine.command(target, Path::new(client::RESULTS), selection, 1, minutes);
+        Client { program: &self.program, command, images, log: LOG, minutes }.run(layout, reports)?;
         report_in(reports)
     }
 

@@ -220,12 +220,15 @@ impl Machine {
         }
     }
 
+    /// Copies the machine's logs, and the files that steps have written to `/kept`, into a directory.
+    pub(super) fn fetch_logs(&mut self, to: &Path) -> Result<()> {
+        self.run("logs", &[], Duration::from_secs(180))?;
+        captured(command("tar").arg("-xf").arg(self.dir.join("kept")).arg("-C").arg(to)).map(drop)
+    }
+
     /// Fetches the machine's logs; returns the directory with them and the console's output.
     pub fn logs(&mut self) -> &Path {
-        let fetched = self.run("logs", &[], Duration::from_secs(180)).and_then(|_| {
-            captured(command("tar").arg("-xf").arg(self.dir.join("kept")).arg("-C").arg(&self.dir))
-        });
-        if let Err(error) = fetched {
+        if let Err(error) = self.fetch_logs(&self.dir.clone()) {
             eprintln!("the machine's logs could not be fetched: {error:#}");
         }
         &self.dir

@@ -2,6 +2,7 @@
 //! is installed, and a cluster is created, used, upgraded, rebooted and removed.
 
 mod arm;
+pub(crate) mod client;
 mod crio;
 mod crowded;
 pub mod docker;
@@ -280,6 +281,11 @@ fn run(machine: &mut Machine, check: &Check, arguments: &[&str]) -> Result<Strin
 /// Builds the packages for this host and for `target`, and makes the disk that carries them into machines with the scripts, what these
 /// need, and `more` files.
 fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path]) -> Result<PathBuf> {
+    into_disk(&files_tree(layout, long, target, more)?)
+}
+
+/// Creates the folder with the content of [`files_disk`].
+fn files_tree(layout: &Layout, long: bool, target: Architecture, more: &[&Path]) -> Result<PathBuf> {
     let profile = if long { Profile::Release } else { Profile::Tests };
     let tree = new_tree(layout, "files")?;
     let mut demos = Vec::new();
@@ -317,7 +323,7 @@ fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path])
     let image = tree.join("image.tar");
     oci::write_variants(&variants.collect::<Vec<_>>(), fs::File::create(&image)?)?;
     tar::Archive::new(fs::File::open(&image)?).unpack(tree.join("registry"))?;
-    into_disk(&tree)
+    Ok(tree)
 }
 
 /// Creates the folder for the files of the disk `name`, with the script of the steps.

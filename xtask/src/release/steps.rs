@@ -120,7 +120,11 @@ pub(super) const STEPS: &[Step] = &[
     shell("soak", "faults under load for 30 minutes", "xtask soak"),
 
     shell("conformance", "Kubernetes' conformance tests", r#"xtask conformance --suite "$suite" --timeout 240"#).with(&["suite"]),
-    shell("conformance-node", "those of nodes", r#"xtask conformance --suite "$suite" --timeout 240 --group node --procs 12"#)
+    shell("conformance-node", "those of nodes",
+        r#"xtask conformance --suite "$suite" --timeout 240 --group node --procs 12 --skip PrivilegedPod"#)
+        .with(&["suite"]),
+    shell("conformance-dummy", "the one that needs dummy interfaces",
+        r#"xtask conformance --suite "$suite" --group node --emulate --focus PrivilegedPod"#)
         .with(&["suite"]),
     shell("conformance-crio", "those of nodes, with CRI-O",
         r#"xtask conformance --suite "$suite" --timeout 240 --crio "$against/bin" --sig node"#)
@@ -131,6 +135,9 @@ pub(super) const STEPS: &[Step] = &[
         .with(&["suite", "snapshots"]),
     shell("conformance-policy", "those of policies, without SCTP",
         r#"xtask conformance --suite "$suite" --timeout 240 --group network-policy --skip SCTPConnectivity"#)
+        .with(&["suite"]),
+    shell("conformance-sctp", "those of policies, with SCTP",
+        r#"xtask conformance --suite "$suite" --group network-policy --emulate --focus SCTPConnectivity"#)
         .with(&["suite"]),
     shell("conformance-network", "the chart as the network of Kubernetes",
         r#"xtask conformance --suite "$suite" --timeout 240 --against "$kubernetes" --role network --sig network"#)

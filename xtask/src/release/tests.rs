@@ -242,6 +242,17 @@ fn steps_are_valid_commands_and_name_what_they_need() {
 }
 
 #[test]
+fn tests_that_one_step_skips_run_in_another() {
+    let with = |flag: &str| {
+        Vec::from_iter(STEPS.iter().flat_map(calls).filter_map(|call| {
+            let value = |flag: &str| call.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
+            Some((value("--group"), value(flag)?))
+        }))
+    };
+    assert_eq!(with("--skip"), with("--focus"));
+}
+
+#[test]
 fn all_that_is_checked_for_a_release_is_a_step() {
     let calls: Vec<_> = STEPS.iter().flat_map(calls).collect();
     let is_step = |words: &[&str]| calls.iter().any(|call| words.iter().all(|word| call.contains(word)));

@@ -41,6 +41,17 @@ pub fn archives(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+/// Selects from the result of [`build`] the archives that most tests use.
+pub(super) fn basic(archives: &[PathBuf]) -> Vec<PathBuf> {
+    // The archive of an image's current tag comes first.
+    let first = |prefix: &str| {
+        archives
+            .iter()
+            .find(|file| file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)))
+    };
+    ["pause_", "busybox_", "agnhost_"].into_iter().filter_map(first).cloned().collect()
+}
+
 /// Imports archives on all nodes.
 ///
 /// # Errors

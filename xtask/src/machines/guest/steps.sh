@@ -947,6 +947,19 @@ step_test() {
     grep -q '^test result: ok. 1 passed' /test/output || fail "$1 has no test $2"
 }
 
+step_import() {
+    local archive
+    for archive in /test/images/*.tar; do
+        ctr --address /run/skep/containerd.sock --namespace k8s.io images import "$archive"
+    done
+}
+
+# step_client LOG: runs a program that uses the cluster. The host reads its results.
+step_client() {
+    mkdir -p /kept
+    xargs --null --arg-file /test/command env >"/kept/$1" 2>&1 || tail "/kept/$1"
+}
+
 # Writes logs to the third disk.
 step_logs() {
     mkdir -p /kept
