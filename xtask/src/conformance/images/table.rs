@@ -313,8 +313,10 @@ pub(super) const IMAGES: &[ImageSpec] = &[
     sidecar!("csi-provisioner", "v6.1.1"),
     sidecar!("csi-resizer", "v2.1.0"),
     sidecar!("csi-snapshotter", "v8.5.0"),
+    sidecar!("hello-populator", "v1.0.1"),
     sidecar!("livenessprobe", "v2.18.0"),
     sidecar!("snapshot-controller", "v8.5.0"),
+    sidecar!("volume-data-source-validator", "v1.0.0"),
 ];
 
 /// The images of the suite of Gateway API 1.6.
