@@ -15,7 +15,7 @@ use super::{Connection, Direction, allowed, cluster_policy, labels, network_poli
 use crate::{Cluster, Compiler, Labels, LocalPod, Party, Pod, Server, Verdicts};
 
 /// Clusters by default, and with `SKEP_TEST_LONG`: then there are 100,000 states.
-const CLUSTERS: (u64, u64) = (30, 20_000);
+const CLUSTERS: (u64, u64) = (150, 20_000);
 /// States of a cluster, one after the other.
 const STATES: usize = 5;
 /// Connections in each state.
@@ -275,10 +275,10 @@ fn verdict(verdicts: &Verdicts, cluster: &Cluster, connection: &Connection) -> O
         return None;
     }
     let own = Party { address: NODE.into(), pod: Some(pod), domain: None };
-    let other = Party {
+    let other = |domain| Party {
         address: connection.peer,
         pod: cluster.addresses.get(&connection.peer).map(|pod| &**pod),
-        domain: None,
+        domain,
     };
     let between = |client, server| crate::Connection {
         client,
@@ -286,10 +286,13 @@ fn verdict(verdicts: &Verdicts, cluster: &Cluster, connection: &Connection) -> O
         protocol: connection.proto,
         port: connection.port,
     };
-    Some(match connection.direction {
-        Direction::Ingress => verdicts.ingress(&between(other, own)).is_none(),
-        Direction::Egress => verdicts.egress(&between(own, other)).is_none(),
-    })
+    let allows = |domain| match connection.direction {
+        Direction::Ingress => verdicts.ingress(&between(other(domain), own)).is_none(),
+        Direction::Egress => verdicts.egress(&between(own, other(domain))).is_none(),
+    };
+    // Rules with domain names only accept, so one allowed name of the address is enough.
+    let domains = cluster.domains.iter().filter(|(_, addresses)| addresses.contains(&connection.peer));
+    Some(domains.map(|(name, _)| allows(Some(&**name))).max().unwrap_or_else(|| allows(None)))
 }
 
 /// Compares the states of a cluster with the model. Returns how many updates had how many steps.
