@@ -135,7 +135,8 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     prereq::ensure(&prerequisites(args, programs.is_some()))?;
     let commit = crate::commit::PRODUCT.clean(&layout.root).ok().filter(|_| !args.no_build);
     if !args.no_build {
-        builder::build(layout, builder::Profile::Release)?;
+        let profile = if args.emulate { builder::Profile::Tests } else { builder::Profile::Release };
+        builder::build(layout, profile)?;
     }
     // The checkout may have changed during the build.
     let commit =

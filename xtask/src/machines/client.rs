@@ -38,10 +38,10 @@ pub(crate) struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// Runs the program beside the optimized package, and copies its results and the machine's logs to `results`.
+    /// Runs the program beside the unoptimized package, and copies its results and the machine's logs to `results`.
     pub(crate) fn run(&self, layout: &Layout, results: &Path) -> Result<()> {
         ensure_host()?;
-        let tree = files_tree(layout, true, Architecture::HOST, &[self.program])?;
+        let tree = files_tree(layout, false, Architecture::HOST, &[self.program])?;
         fs::write(tree.join("command"), words(&self.command))?;
         fs::create_dir(tree.join("images"))?;
         for (number, archive) in self.images.iter().enumerate() {
