@@ -12,7 +12,8 @@ pub enum Group {
     /// The conformance tests.
     #[default]
     Conformance,
-    /// The tests of network policies, which are not part of conformance. Three need SCTP in the kernel: see `--emulate`.
+    /// The tests of network policies, which are not part of conformance. Three need SCTP in the kernel: `--skip SCTPConnectivity`
+    /// skips them.
     NetworkPolicy,
     /// The tests that every node should pass, `[NodeConformance]`.
     Node,

@@ -51,7 +51,7 @@ pub struct ConformanceArgs {
     /// Run the nodes with CRI-O instead of containerd: a folder with `crio` and `pinns`. The results have a record of their own.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["against", "group"])]
     crio: Option<PathBuf>,
-    /// Run the tests of --focus on an emulated Debian machine, whose kernel has SCTP and `dummy` interfaces. The machine is slow, and
+    /// Run the tests of --focus on an emulated Debian machine, whose kernel has `dummy` interfaces. The machine is slow, and
     /// has only the images `pause`, `busybox` and `agnhost`.
     #[arg(long, requires = "focus", conflicts_with_all = [
         "against", "crio", "images", "procs", "agents", "apply", "hardening", "agent_args", "keep", "no_build",

@@ -242,14 +242,16 @@ fn steps_are_valid_commands_and_name_what_they_need() {
 }
 
 #[test]
-fn tests_that_one_step_skips_run_in_another() {
+fn only_the_tests_of_sctp_are_skipped_by_one_step_and_run_by_no_other() {
     let with = |flag: &str| {
         Vec::from_iter(STEPS.iter().flat_map(calls).filter_map(|call| {
             let value = |flag: &str| call.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
             Some((value("--group"), value(flag)?))
         }))
     };
-    assert_eq!(with("--skip"), with("--focus"));
+    let (mut omitted, focused) = (with("--skip"), with("--focus"));
+    omitted.retain(|tests| !focused.contains(tests));
+    assert_eq!(omitted, [(Some("network-policy"), "SCTPConnectivity")]);
 }
 
 #[test]
