@@ -23,6 +23,7 @@ use crate::ui::Step;
 use crate::{builder, prereq};
 use beside_kubelet::Role;
 use group::Group;
+use images::Extent;
 use ledger::Ledger;
 use report::Report;
 use suite::{Selection, Suite, Target};
@@ -51,8 +52,8 @@ pub struct ConformanceArgs {
     /// Run the nodes with CRI-O instead of containerd: a folder with `crio` and `pinns`. The results have a record of their own.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["against", "group"])]
     crio: Option<PathBuf>,
-    /// Run the tests of --focus on an emulated Debian machine, whose kernel has `dummy` interfaces. The machine is slow, and
-    /// has only the images `pause`, `busybox` and `agnhost`.
+    /// Run a few tests, selected by --focus, on an emulated Debian machine, whose kernel has `dummy` interfaces. The machine is
+    /// slow, and has only the images `pause`, `busybox` and `agnhost`.
     #[arg(long, requires = "focus", conflicts_with_all = [
         "against", "crio", "images", "procs", "agents", "apply", "hardening", "agent_args", "keep", "no_build",
     ])]
@@ -183,7 +184,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     }
 
     let step = Step::begin("listing the suite's tests");
-    let mut known = suite.names(&reports, args.group)?;
+    let mut known = suite.names(&reports, &Selection::all(args.group))?;
     if let Some(sig) = &sig {
         known.retain(|name| report::sig(name) == sig);
         ensure!(!known.is_empty(), "--sig: no test of this group (--group) begins with [{sig}]");
@@ -191,9 +192,12 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     if let Some(unknown) = listed.iter().flatten().find(|name| !known.contains(*name)) {
         bail!("--tests: the suite has no test {unknown:?} in this group (--group, --sig)");
     }
+    if args.emulate {
+        check_emulated(&suite.names(&reports, &selection)?)?;
+    }
     step.done(&format!("{} tests", known.len()));
 
-    let archives = image_archives(layout, programs.as_deref(), args.images.as_deref())?;
+    let archives = image_archives(layout, programs.as_deref(), args)?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;
         images::serve(config, &archives)?;
@@ -208,9 +212,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     let report = match others {
         Some((programs, role)) => beside_kubelet::start(layout, &programs, create, role, args.keep)
             .and_then(|cluster| work(&cluster.config, cluster.kubeconfig())),
-        None if args.emulate => {
-            suite.run_emulated(layout, &images::basic(&archives), &reports, &selection, args.timeout)
-        }
+        None if args.emulate => suite.run_emulated(layout, &archives, &reports, &selection, args.timeout),
         None => on_cluster(layout, &create()?, args.keep, work),
     }?;
     if args.group == Group::Storage {
@@ -218,6 +220,22 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         known = report.names();
     }
     conclude(&suite.version()?, &known, &report)
+}
+
+/// Refuses a selection of tests that cannot pass on the emulated machine, or would take hours there.
+fn check_emulated(tests: &BTreeSet<String>) -> Result<()> {
+    const MOST: usize = 10;
+    ensure!(
+        (1..=MOST).contains(&tests.len()),
+        "the emulated machine runs 1 to {MOST} tests, and {} are selected: change --focus",
+        tests.len()
+    );
+    // Their server closes without reading, and their client fails with EPIPE.
+    ensure!(
+        !tests.iter().any(|name| name.contains("SCTPConnectivity")),
+        "the tests of SCTP fail on the emulated machine: omit --emulate, and use a kernel with SCTP"
+    );
+    Ok(())
 }
 
 /// Writes the results into a record; returns whether a test has failed that passed before.
@@ -269,10 +287,13 @@ fn image_programs(suite: &Suite, args: &ConformanceArgs) -> Option<PathBuf> {
 }
 
 /// The archives of the suite's images.
-fn image_archives(layout: &Layout, programs: Option<&Path>, images: Option<&Path>) -> Result<Vec<PathBuf>> {
-    match (programs, images) {
+fn image_archives(layout: &Layout, programs: Option<&Path>, args: &ConformanceArgs) -> Result<Vec<PathBuf>> {
+    let extent = if args.emulate { Extent::Basic } else { Extent::All };
+    match (programs, &args.images) {
         (_, Some(folder)) => images::archives(folder),
-        (Some(programs), None) => images::build(layout, programs, &layout.target.join("conformance-images")),
+        (Some(programs), None) => {
+            images::build(layout, programs, extent, &layout.target.join("conformance-images"))
+        }
         (None, None) => {
             eprintln!(
                 "tests whose pods need an image will fail: the suite's folder has no `agnhost`; add --programs or --images"
@@ -341,6 +362,14 @@ mod tests {
         for flag in ["--group storage", "--group gateway", "--hardening cis", "--agents 2", "--no-build"] {
             assert!(!is_accepted(&format!("--focus x {flag}")), "{flag}");
         }
+    }
+
+    #[test]
+    fn emulation_takes_few_tests_and_none_of_sctp() {
+        let is_accepted =
+            |count: usize| check_emulated(&(0..count).map(|test| test.to_string()).collect()).is_ok();
+        assert_eq!([0, 1, 10, 11].map(is_accepted), [false, true, true, false]);
+        assert!(check_emulated(&["Netpol [Feature:SCTPConnectivity] a".to_owned()].into()).is_err());
     }
 
     #[test]

@@ -83,20 +83,15 @@ impl Suite {
         Ok(text(command(&self.program).arg("--version"))?.trim().to_owned())
     }
 
-    /// The names of all tests of a group, from a dry run.
+    /// The names of the selected tests, from a dry run.
     ///
     /// # Errors
     /// When the suite fails.
-    pub fn names(&self, reports: &Path, group: Group) -> Result<BTreeSet<String>> {
+    pub fn names(&self, reports: &Path, selection: &Selection<'_>) -> Result<BTreeSet<String>> {
         let file = reports.join("names.json");
         let mut list = self.environment(command(&self.program));
-        list.args([
-            "--ginkgo.dry-run",
-            "--ginkgo.silence-skips",
-            "--ginkgo.focus",
-            group.mark(),
-            "--provider=skeleton",
-        ]);
+        list.args(["--ginkgo.dry-run", "--ginkgo.silence-skips", "--provider=skeleton"]);
+        list.args(selection.flags("--ginkgo."));
         list.arg("--ginkgo.json-report").arg(&file).arg("--kubeconfig=/nonexistent");
         captured(&mut list)?;
         Ok(Report::read(&file)?.names())
@@ -152,7 +147,9 @@ impl Suite {
         let program = files.join(self.program.file_name().unwrap_or_default());
         let in_machine = Suite { program, ginkgo: None, kubectl: files.join("kubectl") };
         let target = Target { kubeconfig: Path::new(client::KUBECONFIG), kubelet_dir: None };
-        let command = in_machine.command(target, Path::new(client::RESULTS), selection, 1, minutes);
+        let mut command = in_machine.command(target, Path::new(client::RESULTS), selection, 1, minutes);
+        // The steps of each test are printed as they begin, and show the progress.
+        command.arg("--ginkgo.v");
         Client { program: &self.program, command, images, log: LOG, minutes }.run(layout, reports)?;
         report_in(reports)
     }
@@ -182,10 +179,7 @@ impl Suite {
             format!("{prefix}silence-skips"),
             format!("{prefix}timeout={minutes}m"),
         ]);
-        run.arg(format!("{prefix}focus={}", selection.focus()));
-        if let Some(skip) = selection.skip {
-            run.arg(format!("{prefix}skip={skip}"));
-        }
+        run.args(selection.flags(prefix));
         if self.ginkgo.is_some() {
             run.arg(&self.program).arg("--");
         }
@@ -235,6 +229,17 @@ impl Suite {
 }
 
 impl Selection<'_> {
+    /// All tests of a group.
+    pub(super) const fn all(group: Group) -> Self {
+        Selection { group, sig: None, focus: None, skip: None, names: None }
+    }
+
+    /// The flags for ginkgo, whose names begin with `prefix`.
+    fn flags(&self, prefix: &str) -> impl Iterator<Item = String> {
+        let skip = self.skip.map(|skip| format!("{prefix}skip={skip}"));
+        [format!("{prefix}focus={}", self.focus())].into_iter().chain(skip)
+    }
+
     /// The regular expression for ginkgo, which matches it against the full name.
     fn focus(&self) -> String {
         let mark = self.group.mark();
@@ -284,8 +289,7 @@ mod tests {
 
     #[test]
     fn focus_selects_tests_of_the_group_alone() {
-        let group = Group::NetworkPolicy;
-        let all = Selection { group, sig: None, focus: None, skip: None, names: None };
+        let all = Selection::all(Group::NetworkPolicy);
         assert_eq!(all.focus(), r"\[sig-network\] Netpol");
         let some = Selection { focus: Some("UDP"), ..all };
         assert_eq!(some.focus(), r"(?:UDP).*\[sig-network\] Netpol|\[sig-network\] Netpol.*(?:UDP)");

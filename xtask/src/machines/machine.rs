@@ -96,6 +96,17 @@ impl Machine {
     /// # Errors
     /// When it fails, does not end in time, or the machine ends; with the last lines of its output.
     pub fn run(&mut self, step: &str, arguments: &[&str], limit: Duration) -> Result<String> {
+        self.run_with_notes(step, arguments, limit, |_| {})
+    }
+
+    /// Like [`Machine::run`], and calls `note` at once with each line that the step prints as `@note TEXT`.
+    pub(super) fn run_with_notes(
+        &mut self,
+        step: &str,
+        arguments: &[&str],
+        limit: Duration,
+        note: impl Fn(&str),
+    ) -> Result<String> {
         let mut request = format!("{} {step}", limit.as_secs());
         for argument in arguments {
             request += " ";
@@ -118,7 +129,10 @@ impl Machine {
                 }
                 // A machine repeats that it is ready until the first request arrives.
                 None if line.is_empty() || line == "@ready" => {}
-                None => output.push(line),
+                None => match line.strip_prefix("@note ") {
+                    Some(text) => note(text),
+                    None => output.push(line),
+                },
             }
         }
     }

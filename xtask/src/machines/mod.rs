@@ -263,7 +263,8 @@ fn run(machine: &mut Machine, check: &Check, arguments: &[&str]) -> Result<Strin
     let result = if check.step == REBOOT.step {
         machine.reboot().map(|()| String::new())
     } else {
-        machine.run(check.step, arguments, Duration::from_secs(check.seconds * BUSY))
+        let limit = Duration::from_secs(check.seconds * BUSY);
+        machine.run_with_notes(check.step, arguments, limit, |text| step.note(text))
     };
     match result {
         Ok(output) => {

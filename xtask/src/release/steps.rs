@@ -133,7 +133,6 @@ pub(super) const STEPS: &[Step] = &[
     shell("conformance-storage", "those of volumes", r#"unshare --pid --fork --mount-proc sh -c '
         xtask conformance --suite "$suite" --timeout 240 --group storage --procs 12 --apply "$snapshots"; exit $?'"#)
         .with(&["suite", "snapshots"]),
-    // The tests of SCTP do not work with --emulate: their server closes without reading, and their client then fails with EPIPE.
     shell("conformance-policy", "those of policies, without SCTP",
         r#"xtask conformance --suite "$suite" --timeout 240 --group network-policy --skip SCTPConnectivity"#)
         .with(&["suite"]),

@@ -17,10 +17,29 @@ use crate::ui::Step;
 use registry::Registry;
 use rootfs::{Rootfs, Sources};
 pub(crate) use table::Content;
-use table::{GATEWAY_IMAGES, IMAGES, ImageSpec, PACKAGES, REGISTRY};
+use table::{BASIC, GATEWAY_IMAGES, IMAGES, ImageSpec, PACKAGES, REGISTRY};
 
 /// `PATH` in the images.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Which of the suite's images are built.
+#[derive(Clone, Copy)]
+pub(super) enum Extent {
+    All,
+    /// The current tags of the images that most tests use.
+    Basic,
+}
+
+impl Extent {
+    fn images(self) -> impl Iterator<Item = ImageSpec> {
+        IMAGES.iter().filter_map(move |&image| match self {
+            Self::All => Some(image),
+            Self::Basic => {
+                BASIC.contains(&image.name()).then(|| ImageSpec { tags: &image.tags[..1], ..image })
+            }
+        })
+    }
+}
 
 /// The OCI archives in a folder.
 ///
@@ -39,17 +58,6 @@ pub fn archives(folder: &Path) -> Result<Vec<PathBuf>> {
     }
     found.sort();
     Ok(found)
-}
-
-/// Selects from the result of [`build`] the archives that most tests use.
-pub(super) fn basic(archives: &[PathBuf]) -> Vec<PathBuf> {
-    // The archive of an image's current tag comes first.
-    let first = |prefix: &str| {
-        archives
-            .iter()
-            .find(|file| file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix)))
-    };
-    ["pause_", "busybox_", "agnhost_"].into_iter().filter_map(first).cloned().collect()
 }
 
 /// Imports archives on all nodes.
@@ -83,11 +91,8 @@ pub fn serve(config: &Config, archives: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Builds all images whose programs are in `programs`, as archives in `out`. The pause program may be Skep's own.
-///
-/// # Errors
-/// When packages cannot be downloaded or an image cannot be built.
-pub fn build(layout: &Layout, programs: &Path, out: &Path) -> Result<Vec<PathBuf>> {
+/// Builds the images whose programs are in `programs`, as archives in `out`. The pause program may be Skep's own.
+pub(super) fn build(layout: &Layout, programs: &Path, extent: Extent, out: &Path) -> Result<Vec<PathBuf>> {
     let programs =
         fs::canonicalize(programs).with_context(|| format!("--programs {}", programs.display()))?;
     let pause = layout.bin().join("skep-pause");
@@ -95,7 +100,7 @@ pub fn build(layout: &Layout, programs: &Path, out: &Path) -> Result<Vec<PathBuf
     fetch(&sources.unpacked)?;
     let step = Step::begin("building the suite's images");
     let mut archives = Vec::new();
-    for image in IMAGES {
+    for image in extent.images() {
         let missing = image.content.iter().find_map(|content| match content {
             Content::Program(from, ..) if !sources.program(from).is_file() => Some(*from),
             _ => None,
@@ -105,7 +110,7 @@ pub fn build(layout: &Layout, programs: &Path, out: &Path) -> Result<Vec<PathBuf
             continue;
         }
         step.note(image.repository);
-        let built = build_image(image, &sources, out);
+        let built = build_image(&image, &sources, out);
         archives.extend(built.with_context(|| format!("image {}", image.repository))?);
     }
     step.done(&format!("{} archives in {}", archives.len(), out.display()));
@@ -136,7 +141,7 @@ fn is_current(archive: &Path, spec: &ImageSpec, sources: &Sources) -> bool {
 
 /// Builds an image, with an archive for each tag, unless its archives are current.
 fn build_image(spec: &ImageSpec, sources: &Sources, out: &Path) -> Result<Vec<PathBuf>> {
-    let name = spec.repository.rsplit('/').next().unwrap_or(spec.repository);
+    let name = spec.name();
     let archives: Vec<(PathBuf, String)> = spec
         .tags
         .iter()
@@ -251,6 +256,12 @@ mod tests {
         assert!(is_current(&archive, spec, &sources));
         write(&sources.program("csi/hostpathplugin"), 3);
         assert!(!is_current(&archive, spec, &sources));
+    }
+
+    #[test]
+    fn each_basic_image_is_built_with_one_tag() {
+        let built: Vec<_> = Extent::Basic.images().map(|image| (image.name(), image.tags.len())).collect();
+        assert_eq!(built, BASIC.map(|name| (name, 1)));
     }
 
     #[test]

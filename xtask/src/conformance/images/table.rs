@@ -4,10 +4,11 @@
 //! expect of the original images, which are based on Alpine or BusyBox.
 
 /// An image.
+#[derive(Clone, Copy)]
 pub(super) struct ImageSpec {
     /// Repository; without a slash, it is below [`REGISTRY`].
     pub repository: &'static str,
-    /// Tags.
+    /// Tags, the current one first.
     pub tags: &'static [&'static str],
     /// Whether it has the common userland: BusyBox, with bash as the shell.
     pub userland: bool,
@@ -20,6 +21,16 @@ pub(super) struct ImageSpec {
     /// User; empty for root.
     pub user: &'static str,
 }
+
+impl ImageSpec {
+    /// The last part of its repository.
+    pub(super) fn name(&self) -> &'static str {
+        self.repository.rsplit('/').next().unwrap_or(self.repository)
+    }
+}
+
+/// The names of the images that most tests use.
+pub(super) const BASIC: [&str; 3] = ["pause", "busybox", "agnhost"];
 
 /// A file, link or folder of an image.
 pub(crate) enum Content {

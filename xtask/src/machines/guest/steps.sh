@@ -957,7 +957,7 @@ step_import() {
 # step_client LOG: runs a program that uses the cluster. The host reads its results.
 step_client() {
     mkdir -p /kept
-    xargs --null --arg-file /test/command env >"/kept/$1" 2>&1 || tail "/kept/$1"
+    xargs --null --arg-file /test/command env 2>&1 | tee "/kept/$1" | sed -nuE 's/^ *STEP: ([^@]{1,40}).*/@note \1/p' || tail "/kept/$1"
 }
 
 # Writes logs to the third disk.
