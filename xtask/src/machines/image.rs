@@ -246,6 +246,8 @@ impl Image {
         if started && ended.is_none() {
             let mut monitor = child.stdin.take().context("the emulator has no monitor")?;
             let state = self.from_run("state");
+            // The copy of a running machine's memory can be inconsistent, and its kernel then crashes after each resume.
+            writeln!(monitor, "stop")?;
             write!(monitor, "migrate_set_parameter max-bandwidth 4G\nmigrate \"exec:cat >{state}\"\nquit\n")?;
             let is_over = until(START, || {
                 ended = child.try_wait().ok().flatten();

@@ -229,4 +229,7 @@ pub const HARDWARE: &[&str] = &[
     "none",
     "-serial",
     "file:console",
+    // A machine that was paused when it was saved runs when it is resumed.
+    "-global",
+    "migration.store-global-state=off",
 ];
