@@ -230,7 +230,7 @@ fn check_emulated(tests: &BTreeSet<String>) -> Result<()> {
         "the emulated machine runs 1 to {MOST} tests, and {} are selected: change --focus",
         tests.len()
     );
-    // Their server closes without reading, and their client fails with EPIPE.
+    // The client of the SCTP tests fails with EPIPE there, probably because their server closes without reading.
     ensure!(
         !tests.iter().any(|name| name.contains("SCTPConnectivity")),
         "the tests of SCTP fail on the emulated machine: omit --emulate, and use a kernel with SCTP"

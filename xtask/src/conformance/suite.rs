@@ -234,7 +234,7 @@ impl Selection<'_> {
         Selection { group, sig: None, focus: None, skip: None, names: None }
     }
 
-    /// The flags for ginkgo, whose names begin with `prefix`.
+    /// ginkgo's flags for this selection. Each flag begins with `prefix`.
     fn flags(&self, prefix: &str) -> impl Iterator<Item = String> {
         let skip = self.skip.map(|skip| format!("{prefix}skip={skip}"));
         [format!("{prefix}focus={}", self.focus())].into_iter().chain(skip)

@@ -229,7 +229,7 @@ pub const HARDWARE: &[&str] = &[
     "none",
     "-serial",
     "file:console",
-    // A machine that was paused when it was saved runs when it is resumed.
+    // The saved state omits that the machine was paused, so the emulator starts the machine after loading it.
     "-global",
     "migration.store-global-state=off",
 ];
