@@ -130,7 +130,7 @@ fn close(checkpoints: &Mutex<Checkpoints>, log: &Log) {
 impl Store {
     /// Opens the store in `config.dir`, creating it if the directory is empty, and recovers it from checkpoint and log. Returns when
     /// every acknowledged write is applied and the store accepts writes; a member of a cluster of several stores returns as soon as
-    /// its own state is recovered.
+    /// its own state is recovered. After an error, the directory can be opened again at once.
     ///
     /// Must be called within a tokio runtime, which then runs the store's tasks.
     pub fn open(config: Config) -> BoxFuture<Result<Store, StoreError>> {

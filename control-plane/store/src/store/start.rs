@@ -69,7 +69,14 @@ impl Store {
             history_limit: config.history_bytes,
         };
         let network = Network { peers: peers.clone(), log: log.clone() };
-        let (raft, leads) = start_raft(&config, id, network, applier).await?;
+        let (raft, leads) = match start_raft(&config, id, network, applier).await {
+            Ok(started) => started,
+            Err(error) => {
+                // All writes must end before the directory is unlocked.
+                let _ = blocking::spawn(move || close(&checkpoints, &log)).await;
+                return Err(error);
+            }
+        };
 
         let (proposals, queued) = mpsc::channel(proposer::QUEUE_CAPACITY);
         let queue = Arc::new(Mutex::new(Some(proposals)));
@@ -109,8 +116,7 @@ impl Store {
             leadership: leadership.clone(),
             replica: replica.clone(),
         };
-        let mut tasks =
-            vec![tokio::spawn(proposer.run(queued)), tokio::spawn(checkpointer.run(stopped.clone()))];
+        let tasks = vec![tokio::spawn(proposer.run(queued)), tokio::spawn(checkpointer.run(stopped.clone()))];
         let inner = Inner {
             id,
             shared,
@@ -123,21 +129,25 @@ impl Store {
             outage,
             queue,
             stop,
-            tasks: Mutex::default(),
+            tasks: Mutex::new(tasks),
             dir,
         };
         let store = Store { inner: Arc::new(inner) };
         if leads {
-            store.confirm_leadership().await?;
+            if let Err(error) = store.confirm_leadership().await {
+                // Dropping the store would unlock the directory only after this function has returned.
+                store.shutdown().await;
+                return Err(error);
+            }
             let leader = store.inner.raft.server_metrics().borrow().vote.leader_id;
             let term = Some(raft::term(&leader));
             store.inner.leadership.send_replace(Leadership { leader: Some(id), term });
         }
         if let Some(replica) = replica {
+            let mut tasks = store.inner.tasks.lock();
             tasks.push(tokio::spawn(replica.clone().announce()));
             tasks.push(tokio::spawn(Follower::new(replica).run(stopped)));
         }
-        *store.inner.tasks.lock() = tasks;
         Ok(store)
     }
 }
@@ -149,7 +159,7 @@ async fn start_raft(
     network: Network,
     applier: Applier,
 ) -> Result<(Raft, bool), StoreError> {
-    let (log, checkpoints) = (applier.log.clone(), applier.checkpoints.clone());
+    let log = applier.log.clone();
     let to_error = |what: String| match log.failure().or_else(|| log.full()) {
         Some(failure) => StoreError::Failed(failure.to_string()),
         None => StoreError::Failed(what),
@@ -162,9 +172,7 @@ async fn start_raft(
     match lead_if_alone(&raft, id, address, &to_error).await {
         Ok(leads) => Ok((raft, leads)),
         Err(error) => {
-            // So that the directory can be opened again.
             let _ = raft.shutdown().await;
-            let _ = blocking::spawn(move || close(&checkpoints, &log)).await;
             Err(error)
         }
     }

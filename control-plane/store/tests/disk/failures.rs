@@ -3,8 +3,10 @@
 
 use std::{path::Path, time::Duration};
 
-use skep_store::{Config, DiskSpace, Op, Store, Txn, TxnOutcome};
+use skep_store::{Config, DataDir, DiskSpace, Op, Store, Txn, TxnOutcome};
 use skep_testing::{Random, run, wait};
+use tokio::runtime::{Builder, Runtime};
+use tracing::Level;
 
 use super::recorder::{self, Change, Failure};
 use crate::{Acknowledged, config, directory, key, recover, runtime, value};
@@ -13,6 +15,8 @@ use crate::{Acknowledged, config, directory, key, recover, runtime, value};
 const SAMPLE: (usize, usize) = (1, 10);
 /// Writes in each run of the store.
 const WRITES: u64 = 40;
+/// More than the number of operations in one start of the store.
+const START_OPERATIONS: usize = 60;
 
 /// Runs a store three times, each time until a write fails. Returns the acknowledged writes.
 async fn work(dir: &Path) -> Acknowledged {
@@ -96,5 +100,50 @@ fn a_store_opens_with_all_acknowledged_writes_after_any_operation_has_failed() {
                 recovered.unwrap_or_else(|what| panic!("{case}: {what}"));
             }
         }
+    }
+}
+
+/// When the first write of a new leader fails, raft reports its leadership, logs the error, and only then reports that it has stopped.
+/// With a slow log, the start continues in between.
+fn runtime_with_slow_log() -> Runtime {
+    let slow_writer = || {
+        std::thread::sleep(Duration::from_millis(20));
+        std::io::sink()
+    };
+    let set_log = move || {
+        let log = tracing_subscriber::fmt().with_max_level(Level::ERROR).with_writer(slow_writer);
+        // The guard is needed until the thread ends.
+        std::mem::forget(tracing::subscriber::set_default(log.finish()));
+    };
+    Builder::new_multi_thread().worker_threads(1).on_thread_start(set_log).enable_all().build().unwrap()
+}
+
+#[test]
+fn a_failed_start_has_unlocked_the_directory_when_it_returns() {
+    let runtime = runtime_with_slow_log();
+    for has_data in [false, true] {
+        let mut failed_starts = 0;
+        for skipped in 0..START_OPERATIONS {
+            let dir = directory("failed-start");
+            if has_data {
+                runtime.block_on(recover(&dir.0, &Acknowledged::new())).unwrap();
+            }
+            let _alone = recorder::start(&dir.0);
+            let mut positions = 0..;
+            let begins = Box::new(move |_: &Change| positions.next() == Some(skipped));
+            recorder::fail(Failure { error: libc::EIO, lasts: false, begins });
+            let started = runtime.block_on(Store::open(config(&dir.0)));
+            let operations = recorder::stop().len();
+            assert!(operations < START_OPERATIONS, "a start has {operations} operations");
+            match started {
+                Ok(store) => runtime.block_on(store.shutdown()),
+                Err(error) => {
+                    failed_starts += 1;
+                    let locked = DataDir::lock(&config(&dir.0).dir);
+                    locked.unwrap_or_else(|why| panic!("operation {skipped} failed with `{error}`: {why}"));
+                }
+            }
+        }
+        assert!(failed_starts > 0);
     }
 }
