@@ -1,16 +1,16 @@
 //! Translates a command's streams between WebSocket (`v5.channel.k8s.io`) and SPDY. Both directions run
 //! independently, so that a command blocked on its output does not block its input.
 
+mod linger;
+
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use skep_object::Status;
 use skep_streams::spdy::{Event, Reader, Writer};
 use skep_streams::websocket::{self, Message, Socket, io_error};
 use std::io;
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -21,10 +21,6 @@ const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 /// Maximum size of the command's status, in bytes.
 const STATUS: usize = 64 << 10;
-/// How long [`linger`] waits at most. On a busy node, a command can take a minute to start.
-const LINGER: Duration = Duration::from_secs(300);
-/// How long [`linger`] discards output at most. A command that writes has started.
-const DISCARD: Duration = Duration::from_secs(10);
 
 /// Streams requested by a client.
 #[derive(Debug, Clone, Copy, Default)]
@@ -106,43 +102,10 @@ pub async fn streams(socket: Socket, runtime: impl AsyncRead + AsyncWrite, optio
     };
     let end_runtime = async move {
         if lingers {
-            let _ = timeout(LINGER, linger(reader, writer, stdin)).await;
+            linger::COMMANDS.wait(reader, writer, stdin).await;
         }
     };
     tokio::join!(end_client, end_runtime);
-}
-
-/// Closes standard input if it is open, and waits for the command to exit. Some clients close right after their last input, and a
-/// runtime discards the input that it has not passed to the command when its connection ends.
-async fn linger<R, W>(mut reader: Reader<R>, mut writer: Writer<W>, stdin: Option<u32>)
-where
-    R: AsyncRead + Unpin,
-    W: AsyncWrite + Unpin,
-{
-    let close_input = async {
-        if let Some(id) = stdin {
-            let _ = writer.data(id, &[], true).await;
-        }
-        std::future::pending().await
-    };
-    let discard_output = async {
-        let mut first_output = None;
-        loop {
-            match reader.next().await {
-                Ok(Some(Event::Data { .. })) => {
-                    if first_output.get_or_insert_with(Instant::now).elapsed() > DISCARD {
-                        break;
-                    }
-                }
-                Ok(Some(Event::Reset(_) | Event::Ping(_))) => {}
-                Ok(Some(Event::GoAway) | None) | Err(_) => break,
-            }
-        }
-    };
-    tokio::select! {
-        () = close_input => {}
-        () = discard_output => {}
-    }
 }
 
 /// Opens the SPDY streams; the runtime starts once all expected ones exist.

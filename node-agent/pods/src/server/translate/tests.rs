@@ -54,7 +54,7 @@ async fn start(kind: Kind) -> (TcpListener, TcpStream) {
     (runtime, client)
 }
 
-fn data(id: u32, bytes: &[u8], last: bool) -> Vec<u8> {
+pub(super) fn data(id: u32, bytes: &[u8], last: bool) -> Vec<u8> {
     let mut out = BytesMut::new();
     out.put_u32(id);
     out.put_u32((u32::from(last) << 24) | bytes.len() as u32);
@@ -155,20 +155,6 @@ async fn a_command_gets_all_input_of_a_client_that_does_not_wait_for_it() {
     }
     stream.shutdown().await.unwrap();
     assert_eq!(stream.read(&mut [0]).await.unwrap(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn endless_output_without_a_client_is_not_read_for_ever() {
-    let (near, mut runtime) = tokio::io::duplex(64);
-    let (reader, writer) = tokio::io::split(near);
-    tokio::spawn(linger(Reader::new(reader), Writer::new(writer), None));
-    for _ in 0..2 * DISCARD.as_secs() {
-        if runtime.write_all(&data(5, b"y\n", false)).await.is_err() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    panic!("the connection is still open");
 }
 
 #[tokio::test]
