@@ -153,13 +153,20 @@ pub fn daemon(command: &std::process::Command, log: &Path) -> Result<Process> {
 /// # Errors
 /// The first error, after all threads have ended.
 pub fn in_parallel<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
-    let results: Vec<Result<()>> = std::thread::scope(|scope| {
+    map_in_parallel(items, work).into_iter().collect()
+}
+
+/// As [`in_parallel`], but returns the result of each item.
+pub fn map_in_parallel<T: Sync, R: Send>(
+    items: &[T],
+    work: impl Fn(&T) -> Result<R> + Sync,
+) -> Vec<Result<R>> {
+    std::thread::scope(|scope| {
         let work = &work;
         let threads: Vec<_> = items.iter().map(|item| scope.spawn(move || work(item))).collect();
         let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
         joined.map(|result| result.unwrap_or_else(|_| bail!("a thread panicked"))).collect()
-    });
-    results.into_iter().collect()
+    })
 }
 
 /// The last lines of a log.

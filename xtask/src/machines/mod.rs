@@ -32,6 +32,7 @@ use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::oci::{self, Files};
 use crate::pebble;
+use crate::proc::map_in_parallel;
 use crate::ui::Step;
 use crate::{cross, kubectl, package, prereq};
 use image::{FILES_DISK, Image, write_disk};
@@ -121,13 +122,9 @@ pub fn test_releases(layout: &Layout, long: bool) -> Result<()> {
     });
     let (images, files) = (images?, files?);
     // The machines wait much of the time, so the tests take less time in parallel.
-    thread::scope(|scope| {
-        let test = |(suite, image): &(&Suite, Image)| {
-            single_node(layout, image, suite, &files, long).context(suite.title)
-        };
-        let threads: Vec<_> = images.iter().map(|image| scope.spawn(move || test(image))).collect();
-        all_of(threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| bail!("a thread panicked"))))
-    })
+    all_of(map_in_parallel(&images, |(suite, image)| {
+        single_node(layout, image, suite, &files, long).context(suite.title)
+    }))
 }
 
 /// Tests a cluster of three machines; with `long`, with optimized programs.

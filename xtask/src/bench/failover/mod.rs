@@ -10,9 +10,8 @@ pub mod round;
 pub mod watch;
 
 use std::sync::LazyLock;
-use std::thread;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 
@@ -20,6 +19,7 @@ use super::{BenchContext, Figure, Goal, median};
 use crate::cluster::{down, new, up};
 use crate::layout::Layout;
 use crate::prereq;
+use crate::proc::map_in_parallel;
 use crate::ui::Step;
 use keepalived::{Keepalived, Tuning};
 use nodes::Nodes;
@@ -109,10 +109,7 @@ fn share(groups: &[&dyn Group], watcher: &Watcher, event: Event, rounds: usize) 
 
 /// The results of `work` for all items, with a thread for each.
 fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
-    thread::scope(|scope| {
-        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| work(item))).collect();
-        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
-    })
+    map_in_parallel(items, work).into_iter().collect()
 }
 
 /// The name of an event in `--only`.
