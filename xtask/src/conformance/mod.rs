@@ -134,14 +134,6 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     cluster::new::ensure_empty(&dir)?;
     prereq::disk_ready(&dir, 1)?;
     prereq::ensure(&prerequisites(args, programs.is_some()))?;
-    let commit = crate::commit::PRODUCT.clean(&layout.root).ok().filter(|_| !args.no_build);
-    if !args.no_build {
-        let profile = if args.emulate { builder::Profile::Tests } else { builder::Profile::Release };
-        builder::build(layout, profile)?;
-    }
-    // The checkout may have changed during the build.
-    let commit =
-        commit.filter(|before| crate::commit::PRODUCT.clean(&layout.root).is_ok_and(|now| now == *before));
     let reports = std::path::absolute(named_dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 
@@ -166,7 +158,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         names: listed.as_ref(),
     };
     // Prints and records the results; returns the exit code.
-    let conclude = |version: &str, known: &BTreeSet<String>, report: &Report| {
+    let conclude = |version: &str, commit: Option<String>, known: &BTreeSet<String>, report: &Report| {
         print!("{}", report.render());
         println!("\nThe logs of the tests are in {}", reports.display());
         let has_passed = report.has_passed()?;
@@ -175,12 +167,13 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         Ok(if has_passed && !regresses { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     };
     if args.group == Group::Gateway {
+        let commit = build(layout, args)?;
         let config = create()?;
         let work =
             |config: &Config, _: &Path| gateway::run(layout, config, &suite, args, &selection, &reports);
         let gateway::Run { version, known, mut report } = on_cluster(layout, &config, args.keep, work)?;
         gateway::fail_dropped_tests(&Ledger::read(&layout.root.join(record))?, &known, &mut report);
-        return conclude(&version, &known, &report);
+        return conclude(&version, commit, &known, &report);
     }
 
     let step = Step::begin("listing the suite's tests");
@@ -197,6 +190,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     }
     step.done(&format!("{} tests", known.len()));
 
+    let commit = build(layout, args)?;
     let archives = image_archives(layout, programs.as_deref(), args)?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;
@@ -219,7 +213,19 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         // The suite defines each test for each driver and kind of volume, and skips the thousands of combinations that cannot work.
         known = report.names();
     }
-    conclude(&suite.version()?, &known, &report)
+    conclude(&suite.version()?, commit, &known, &report)
+}
+
+/// Builds the programs, unless `--no-build` is given. Returns the commit of the product that they were built from, if that is certain.
+fn build(layout: &Layout, args: &ConformanceArgs) -> Result<Option<String>> {
+    if args.no_build {
+        return Ok(None);
+    }
+    let commit = || crate::commit::PRODUCT.clean(&layout.root).ok();
+    let before = commit();
+    builder::build(layout, if args.emulate { builder::Profile::Tests } else { builder::Profile::Release })?;
+    // The checkout may have changed during the build.
+    Ok(commit().filter(|now| Some(now) == before.as_ref()))
 }
 
 /// Refuses a selection of tests that cannot pass on the emulated machine, or would take hours there.
