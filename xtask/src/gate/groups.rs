@@ -240,7 +240,7 @@ pub(super) fn bpf(gate: &Gate) -> Result<()> {
         Some((known, _)) => {
             eprintln!("comparing the verifier's statistics on {release} with those recorded for {known}")
         }
-        None => eprintln!("no verifier statistics are recorded for {release}"),
+        None => eprintln!("no verifier statistics are recorded for {release}: comparing only bytes of code"),
     }
     verifier::ensure_no_faults(&ledger.faults(&release, &counts))
 }

@@ -55,7 +55,8 @@ pub fn test(layout: &Layout, record: bool) -> Result<()> {
     }
     builder::provide_ebpf(layout)?;
     let guest = guest::build(layout, !record)?;
-    let mut ledger = Ledger::read(layout)?;
+    // The statistics of a kernel that is not measured now, such as that of another machine, would be those of older programs.
+    let mut ledger = if record { Ledger::default() } else { Ledger::read(layout)? };
     let reports = boot_all(layout, &emulator, &guest, &ready)?;
 
     let mut table =

@@ -106,30 +106,41 @@ impl Ledger {
         Some((known, counts))
     }
 
-    /// Programs that have grown, are not recorded, or no longer exist. Empty if nothing is recorded for this kernel version.
+    /// Programs that have grown, are not recorded, or no longer exist. For a kernel version without statistics, the bytes of code are
+    /// compared with those of the newest version, because they hardly depend on the kernel.
     #[must_use]
     pub fn faults(&self, release: &str, counts: &Counts) -> Vec<String> {
-        let Some((known, recorded)) = self.of(release) else { return Vec::new() };
-        let mut faults = Vec::new();
-        for (program, now) in counts {
-            let Some(then) = recorded.get(program) else {
-                faults.push(format!("{program} is not recorded for {known}"));
-                continue;
-            };
-            for (what, now, then) in [
-                ("instructions for the verifier", now.instructions, then.instructions),
-                ("bytes of code", now.bytes, then.bytes),
-            ] {
-                if now > allowed(then) {
-                    faults.push(format!("{program} has {now} {what} on {release}, but {then} are recorded"));
-                }
-            }
-        }
-        for program in recorded.keys().filter(|program| !counts.contains_key(*program)) {
-            faults.push(format!("{program} is recorded for {known}, but does not exist"));
-        }
-        faults
+        let newest = self.kernels.iter().max_by_key(|(known, _)| series(known));
+        let newest = newest.map(|(known, counts)| (known.as_str(), counts));
+        let compared = self.of(release).or(newest);
+        compared.map(|recorded| differences((release, counts), recorded)).unwrap_or_default()
     }
+}
+
+/// The faults of one kernel's statistics against recorded ones. Instructions are compared only within a kernel version.
+fn differences((release, counts): (&str, &Counts), (known, recorded): (&str, &Counts)) -> Vec<String> {
+    let mut faults = Vec::new();
+    for (program, now) in counts {
+        let Some(then) = recorded.get(program) else {
+            faults.push(format!("{program} is not recorded for {known}"));
+            continue;
+        };
+        let mut compare = |what: &str, now: u32, then: u32| {
+            if now > allowed(then) {
+                faults.push(format!(
+                    "{program} has {now} {what} on {release}, but {then} are recorded for {known}"
+                ));
+            }
+        };
+        if series(release) == series(known) {
+            compare("instructions for the verifier", now.instructions, then.instructions);
+        }
+        compare("bytes of code", now.bytes, then.bytes);
+    }
+    for program in recorded.keys().filter(|program| !counts.contains_key(*program)) {
+        faults.push(format!("{program} is recorded for {known}, but does not exist"));
+    }
+    faults
 }
 
 /// Largest number that does not count as growth. Different compiler versions differ by less.
@@ -195,8 +206,20 @@ mod tests {
         assert_eq!(faults("6.1.0-50-cloud-amd64", &counts(10_501, 765)).len(), 2);
         assert_eq!(faults("6.1.0-52-cloud-amd64", &counts(20_000, 700)).len(), 1, "the same version");
         assert!(faults("6.10.1", &counts(20_000, 700)).is_empty(), "a version without statistics");
+        assert_eq!(faults("6.10.1", &counts(20_000, 765)).len(), 1, "its bytes are still compared");
         assert_eq!(faults("6.1.0-50-cloud-amd64", &Counts::new()).len(), 1, "a removed program");
         let message = ensure_no_faults(&faults("6.1.9", &counts(20_000, 700))).unwrap_err().to_string();
         assert!(message.contains("--record") && message.contains("10000"), "{message}");
+    }
+
+    #[test]
+    fn all_kernels_in_the_file_have_statistics_of_the_same_programs() {
+        let ledger = Ledger::read(&Layout::find()).unwrap();
+        assert!(ledger.kernels.len() >= crate::kernels::table::KERNELS.len());
+        for (release, counts) in &ledger.kernels {
+            for (known, recorded) in &ledger.kernels {
+                ensure_no_faults(&differences((release, counts), (known, recorded))).unwrap();
+            }
+        }
     }
 }
