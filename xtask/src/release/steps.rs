@@ -68,11 +68,11 @@ impl Step {
     }
 }
 
-/// A script that runs a benchmark in a new cluster. `$up` are further flags for that cluster.
+/// A script that runs a benchmark in a new cluster of optimized programs. `$up` are further flags for that cluster.
 macro_rules! in_cluster {
     ($up:literal, $bench:literal) => {
         concat!(
-            r#"xtask up --no-demo --dir "$target/bench-cluster""#,
+            r#"xtask build && xtask up --no-build --no-demo --dir "$target/bench-cluster""#,
             $up,
             " && xtask bench ",
             $bench,
