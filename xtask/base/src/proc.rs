@@ -152,7 +152,7 @@ pub fn daemon(command: &std::process::Command, log: &Path) -> Result<Process> {
 ///
 /// # Errors
 /// The first error, after all threads have ended.
-pub fn in_parallel<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+pub fn in_parallel<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
     map_in_parallel(items, work).into_iter().collect()
 }
 

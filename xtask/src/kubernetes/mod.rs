@@ -207,7 +207,8 @@ impl Cluster {
             let mut list = self.on_node(node, command("nft").args(["list", "table", "ip", "kube-proxy"]));
             self.run(&process_name("kube-proxy", node), node, &proxy, || captured(&mut list).is_ok())
                 .map(drop)
-        })
+        })?;
+        Ok(())
     }
 
     /// Waits until all nodes are Ready, and adds this machine's routes to their pods.

@@ -66,7 +66,8 @@ fn test(layout: &Layout, name: &str, suite: &'static Suite, tests: Tests, files:
             run(&mut machine, &check("test", test, 240), &[program, test])?;
         }
         machine.discard()
-    })
+    })?;
+    Ok(())
 }
 
 /// Builds the tests, and makes a disk with their programs and with `files`. The files keep their paths, because the paths are

@@ -188,7 +188,8 @@ pub fn import(config: &Config, archives: &[PathBuf]) -> Result<()> {
             };
         }
         Ok(())
-    })
+    })?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -106,7 +106,8 @@ fn start_missing(program: &Program, config: &Config, layout: &Layout) -> Result<
             start(program, config, node, layout)?;
         }
         Ok(())
-    })
+    })?;
+    Ok(())
 }
 
 /// As [`start_missing`]; shows the processes of all nodes.

@@ -19,7 +19,7 @@ use super::{BenchContext, Figure, Goal, median};
 use crate::cluster::{down, new, up};
 use crate::layout::Layout;
 use crate::prereq;
-use crate::proc::map_in_parallel;
+use crate::proc::in_parallel;
 use crate::ui::Step;
 use keepalived::{Keepalived, Tuning};
 use nodes::Nodes;
@@ -90,7 +90,7 @@ fn measure(layout: &Layout, events: &[Event], rounds: usize, figures: &mut Vec<F
         }
         let step = Step::begin(format!("{}: {rounds} rounds", name(event)));
         let of_groups = |groups: &Vec<&dyn Group>| share(groups, &watcher, event, rounds);
-        let results = nodes.amid(event, || at_once(&groups, of_groups))?;
+        let results = nodes.amid(event, || in_parallel(&groups, of_groups))?;
         step.done("");
         figures.extend(summary(event, &results));
     }
@@ -100,16 +100,11 @@ fn measure(layout: &Layout, events: &[Event], rounds: usize, figures: &mut Vec<F
 /// Runs the rounds of an event, divided among groups of the same kind.
 fn share(groups: &[&dyn Group], watcher: &Watcher, event: Event, rounds: usize) -> Result<Vec<Round>> {
     let numbered: Vec<_> = groups.iter().enumerate().collect();
-    let shares = at_once(&numbered, |&(first, &group)| {
+    let shares = in_parallel(&numbered, |&(first, &group)| {
         let numbers = (first..rounds).step_by(groups.len());
         numbers.map(|number| round::run(group, watcher, event, number)).collect::<Result<Vec<_>>>()
     })?;
     Ok(shares.into_iter().flatten().collect())
-}
-
-/// The results of `work` for all items, with a thread for each.
-fn at_once<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> Result<R> + Sync) -> Result<Vec<R>> {
-    map_in_parallel(items, work).into_iter().collect()
 }
 
 /// The name of an event in `--only`.
