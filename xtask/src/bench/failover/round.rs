@@ -9,11 +9,13 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 
 use super::neighbours::{Mac, mac_of};
-use super::watch::{Log, Watcher};
+use super::watch::{Log, Pace, Watcher};
 use crate::cluster::{Config, lan};
 
 /// Time limit for each step of an attempt. The kernel would repeat a lost SYN after a second, and so hide the loss.
 const ATTEMPT: Duration = Duration::from_millis(500);
+/// The same while all CPUs are busy.
+const ATTEMPT_UNDER_LOAD: Duration = Duration::from_secs(10);
 /// Duration of an event that should move nothing. A silent holder is replaced sooner.
 const UNEVENTFUL: Duration = Duration::from_millis(800);
 
@@ -139,9 +141,13 @@ impl Round {
 /// When the address does not work with one holder before, during or after the event.
 pub fn run(group: &dyn Group, watcher: &Watcher, event: Event, number: usize) -> Result<Round> {
     let (config, target) = (group.config(), group.target(event, number));
-    let attempt =
-        || skep_images::load::get(target, "/", ATTEMPT).is_ok_and(|response| response.status == 200);
-    let watched = watcher.watch(target.ip(), attempt, |watch| {
+    let (pace, limit) = match event {
+        // A server that is slower than a steady client would only accept connections that the client has already given up.
+        Event::Load => (Pace::OneAtATime, ATTEMPT_UNDER_LOAD),
+        _ => (Pace::Steady, ATTEMPT),
+    };
+    let attempt = || skep_images::load::get(target, "/", limit).is_ok_and(|response| response.status == 200);
+    let watched = watcher.watch(target.ip(), pace, attempt, |watch| {
         // Multiples of the golden ratio spread the events evenly over the period.
         thread::sleep(group.period().mul_f64((number as f64 * 0.618).fract()));
         let mac = watch.await_holder(None)?;

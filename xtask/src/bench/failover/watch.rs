@@ -25,6 +25,15 @@ const SETTLED: usize = 5;
 /// Host number of the observer.
 const OBSERVER: u8 = 100;
 
+/// When the client begins its next attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pace {
+    /// On time, also if earlier ones are still waiting.
+    Steady,
+    /// Not before the last one has ended.
+    OneAtATime,
+}
+
 /// The client and the observer.
 pub struct Watcher {
     /// Mount point of the client's network namespace.
@@ -55,20 +64,22 @@ impl Watcher {
         Question::new(&self.observer, self.addresses, address)?.ask()
     }
 
-    /// Watches an address during `work`. Each `attempt` has a thread of its own on the client, and returns whether it was answered.
+    /// Watches an address during `work`. Each `attempt` runs on the client, and returns whether it was answered.
     ///
     /// # Errors
     /// Those of `work`, and when a host is gone.
     pub fn watch<T>(
         &self,
         address: IpAddr,
+        pace: Pace,
         attempt: impl Fn() -> bool + Sync,
         work: impl FnOnce(&Watch) -> Result<T>,
     ) -> Result<(T, Log)> {
         let question = Question::new(&self.observer, self.addresses, address)?;
         let watch = Watch { address, log: Mutex::default(), is_over: AtomicBool::new(false) };
         let outcome = thread::scope(|scope| {
-            let client = scope.spawn(|| kernel::in_netns(Some(&self.client), || watch.connect(&attempt)));
+            let client =
+                scope.spawn(|| kernel::in_netns(Some(&self.client), || watch.connect(pace, &attempt)));
             let observer = scope.spawn(|| watch.observe(question));
             let outcome = work(&watch);
             watch.is_over.store(true, Ordering::Relaxed);
@@ -93,19 +104,23 @@ impl Watch {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn connect(&self, attempt: &(dyn Fn() -> bool + Sync)) {
+    fn connect(&self, pace: Pace, attempt: &(dyn Fn() -> bool + Sync)) {
+        let record = || {
+            let (begun, is_answered) = (Instant::now(), attempt());
+            let mut log = self.log();
+            if is_answered {
+                log.answers.push(begun..Instant::now());
+            } else {
+                log.unanswered += 1;
+            }
+        };
         thread::scope(|scope| {
             let mut next = Instant::now();
             while !self.is_over.load(Ordering::Relaxed) {
-                scope.spawn(|| {
-                    let (begun, is_answered) = (Instant::now(), attempt());
-                    let mut log = self.log();
-                    if is_answered {
-                        log.answers.push(begun..Instant::now());
-                    } else {
-                        log.unanswered += 1;
-                    }
-                });
+                match pace {
+                    Pace::Steady => drop(scope.spawn(record)),
+                    Pace::OneAtATime => record(),
+                }
                 next = Instant::now().max(next + EVERY);
                 thread::sleep(next.saturating_duration_since(Instant::now()));
             }
