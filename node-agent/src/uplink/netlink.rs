@@ -3,16 +3,13 @@
 use super::{Address, DefaultRoute, Header, Link, Network, Settings, Uplinks, choose};
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
-use anyhow::Context as _;
-use futures::channel::mpsc::UnboundedReceiver;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use futures::TryStreamExt as _;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::sys::SocketAddr;
 use rtnetlink::{Handle, MulticastGroup};
+use skep_network::monitor::Monitor;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -31,9 +28,6 @@ const SETTLE: Duration = Duration::from_millis(20);
 const PERIOD: Duration = Duration::from_secs(30);
 /// Delay after a failure.
 const RETRY: Duration = Duration::from_secs(1);
-
-/// Notifications.
-type Messages = UnboundedReceiver<(NetlinkMessage<RouteNetlinkMessage>, SocketAddr)>;
 
 /// Keeps the eBPF programs attached to the uplinks, and the node's own addresses up to date in the maps.
 /// Publishes the uplinks in `published`.
@@ -58,11 +52,11 @@ async fn follow_changes(
     status: &AgentStatus,
     published: &watch::Sender<Uplinks>,
 ) -> anyhow::Result<()> {
-    let mut monitor = Monitor::open()?;
+    let mut monitor = Monitor::open(&GROUPS);
     let mut looked = None;
     loop {
         let known = published.borrow().clone();
-        let found = monitor.uplinks(settings, &known).await?;
+        let found = find(settings, &known).await?;
         if found != known {
             tracing::info!(uplinks = ?found, "uplinks changed");
         }
@@ -81,9 +75,7 @@ async fn follow_changes(
         let addresses = dataplane.sync_addresses().await;
         let problem = addresses.err().map(|error| format!("cannot update the node's own addresses: {error}"));
         status.set_problems(Subject::Addresses, problem.into_iter().collect());
-        if let Ok(changed) = tokio::time::timeout(PERIOD, monitor.change()).await {
-            changed?;
-        }
+        let _ = tokio::time::timeout(PERIOD, monitor.changed(SETTLE, matters)).await;
     }
 }
 
@@ -92,44 +84,19 @@ async fn follow_changes(
 /// # Errors
 /// When reading from the kernel fails.
 pub(crate) async fn find(settings: &Settings, former: &Uplinks) -> anyhow::Result<Uplinks> {
-    Monitor::open()?.uplinks(settings, former).await
+    // This socket has no subscription: the library would take a notification with the sequence number of a request for the reply.
+    let (connection, handle, _) = rtnetlink::new_connection()?;
+    tokio::spawn(connection);
+    Ok(choose(&read(&handle).await?, settings, former))
 }
 
-/// A netlink connection with a subscription.
-struct Monitor {
-    handle: Handle,
-    messages: Messages,
-}
-
-impl Monitor {
-    fn open() -> anyhow::Result<Self> {
-        let (connection, handle, messages) = rtnetlink::new_multicast_connection(&GROUPS)?;
-        tokio::spawn(connection);
-        Ok(Self { handle, messages })
-    }
-
-    async fn uplinks(&self, settings: &Settings, former: &Uplinks) -> anyhow::Result<Uplinks> {
-        Ok(choose(&read(&self.handle).await?, settings, former))
-    }
-
-    /// Waits for a change that may affect [`choose`].
-    async fn change(&mut self) -> anyhow::Result<()> {
-        loop {
-            let (message, _) = self.messages.next().await.context("the netlink subscription has ended")?;
-            let of_others = match message.payload {
-                NetlinkPayload::InnerMessage(
-                    RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route),
-                ) => route.header.destination_prefix_length != 0,
-                _ => false,
-            };
-            if !of_others {
-                break;
-            }
+/// Whether a change may affect [`choose`].
+fn matters(change: Option<&RouteNetlinkMessage>) -> bool {
+    match change {
+        Some(RouteNetlinkMessage::NewRoute(route) | RouteNetlinkMessage::DelRoute(route)) => {
+            route.header.destination_prefix_length == 0
         }
-        tokio::time::sleep(SETTLE).await;
-        // The next read covers their changes.
-        while self.messages.next().now_or_never().flatten().is_some() {}
-        Ok(())
+        _ => true,
     }
 }
 
@@ -230,29 +197,32 @@ fn default_routes(message: &RouteMessage) -> Vec<DefaultRoute> {
 mod tests {
     use super::*;
     use crate::addresses::parse_subnet;
-    use crate::routes::isolated::isolated;
+    use crate::routes::isolated::{handle, interface, isolated, route};
     use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder, RouteNextHopBuilder};
     use std::net::Ipv4Addr;
 
-    /// Waits until the uplinks are as expected, reading them again at each notification.
-    async fn until(monitor: &mut Monitor, known: &mut Uplinks, expected: impl Fn(&Uplinks) -> bool) {
-        let settings = Settings {
+    fn settings() -> Settings {
+        Settings {
             only: None,
             node: "192.0.2.10".parse().unwrap(),
             pods: vec![parse_subnet("10.244.0.0/16").unwrap()].into(),
-        };
+        }
+    }
+
+    /// Waits until the uplinks are as expected, reading them again at each notification.
+    async fn until(monitor: &mut Monitor, known: &mut Uplinks, expected: impl Fn(&Uplinks) -> bool) {
         loop {
-            *known = monitor.uplinks(&settings, known).await.unwrap();
+            *known = find(&settings(), known).await.unwrap();
             if expected(known) {
                 return;
             }
-            tokio::time::timeout(Duration::from_secs(20), monitor.change()).await.unwrap().unwrap();
+            tokio::time::timeout(Duration::from_secs(20), monitor.changed(SETTLE, matters)).await.unwrap();
         }
     }
 
     async fn changes() {
-        let mut monitor = Monitor::open().unwrap();
-        let (handle, mut known) = (monitor.handle.clone(), Uplinks::default());
+        let mut monitor = Monitor::open(&GROUPS);
+        let (handle, mut known) = (handle(), Uplinks::default());
         until(&mut monitor, &mut known, |uplinks| *uplinks == Uplinks::default()).await;
         for made_anew in [false, true] {
             handle.link().add(LinkVeth::new("up", "peer").build()).execute().await.unwrap();
@@ -276,6 +246,28 @@ mod tests {
     #[test]
     fn follows_interfaces_addresses_and_routes() {
         isolated(changes);
+    }
+
+    /// A notification has the sequence number of the request that caused it, and all sockets count from one.
+    #[test]
+    fn changes_by_others_are_not_taken_for_replies() {
+        isolated(async || {
+            interface("up", "192.0.2.10/24").await;
+            route("0.0.0.0/0", "192.0.2.1").await;
+            let (settings, former) = (settings(), Uplinks::default());
+            for round in 0..20 {
+                let change = async {
+                    let handle = handle();
+                    for number in 0..8 {
+                        let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway([192, 0, 2, 1].into());
+                        let route = route.destination_prefix([10, round, number, 0].into(), 24);
+                        handle.route().add(route.build()).execute().await.unwrap();
+                    }
+                };
+                let ((), found) = tokio::join!(change, find(&settings, &former));
+                assert_eq!(found.unwrap().main_name().as_deref(), Some("up"), "round {round}");
+            }
+        });
     }
 
     fn default_route(link: u32) -> DefaultRoute {
