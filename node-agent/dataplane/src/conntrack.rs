@@ -9,7 +9,8 @@ use skep_abi::{CtEntry, CtKey, CtKind, limits};
 
 use crate::error::Result;
 use crate::expiry::{
-    Removal, Verdict, estimate, is_nearly_full, look_interval, other_direction, pause, verdict,
+    Removal, SAMPLE, Verdict, estimate, fullest, is_nearly_full, look_interval, other_direction, pause,
+    verdict,
 };
 use crate::maps::{Raw, map_error, optional, removed};
 use crate::pins::{Pins, open_pin, syscall};
@@ -21,9 +22,6 @@ type Table = HashMap<MapData, Raw<CtKey>, Raw<CtEntry>>;
 
 /// Maximum number of entries checked by one [`ConntrackCleaner::run`].
 const MAX_CHECKED: usize = 16_384;
-
-/// Number of entries from which the fill level is estimated, within a few percent.
-const SAMPLE: usize = 1_024;
 
 /// Result of [`crate::Dataplane::remove_expired_connections`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,17 +41,15 @@ pub struct ConntrackCleanup {
 pub(crate) struct ConntrackCleaner {
     /// Where to continue; `None` at the start of a pass.
     at: Option<batch::Cursor>,
-    /// Entries kept so far in this pass.
-    kept: u64,
     /// Entries removed so far in this pass.
     removed: u64,
-    /// Whether the table has been nearly full in this pass.
+    /// Whether the table was nearly full at the start of this pass.
     is_nearly_full: bool,
 }
 
 impl ConntrackCleaner {
     pub(crate) const fn new() -> Self {
-        Self { at: None, kept: 0, removed: 0, is_nearly_full: false }
+        Self { at: None, removed: 0, is_nearly_full: false }
     }
 
     /// Checks the next entries, and removes those that have expired at `now`, or give way to others in a nearly full
@@ -69,27 +65,25 @@ impl ConntrackCleaner {
             });
         };
         let limit = size(&fd)?;
+        if !self.is_nearly_full && is_nearly_full(fill_level(&fd, limit)?, limit) {
+            // A pass that is under way has kept too much, and begins again.
+            *self = Self { is_nearly_full: true, ..Self::new() };
+        }
+        let removal = if self.is_nearly_full { Removal::NearlyFull } else { Removal::Expired };
         while cleanup.checked < MAX_CHECKED {
             let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), self.at, batch::SIZE)
                 .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
             cleanup.checked += found.len();
-            // The table can fill up during a pass. The last batch may be too small for an estimate.
-            self.is_nearly_full |=
-                found.len() >= SAMPLE && is_nearly_full(estimate(found.len(), self.at, next, limit), limit);
-            let removal = if self.is_nearly_full { Removal::NearlyFull } else { Removal::Expired };
             for (key, entry) in &found {
-                match remove_if_due(&mut table, key, entry, now, removal)? {
-                    Some(removed) => {
-                        cleanup.removed += removed;
-                        self.removed += removed as u64;
-                    }
-                    None => self.kept += 1,
-                }
+                let removed = remove_if_due(&mut table, key, entry, now, removal)?.unwrap_or(0);
+                cleanup.removed += removed;
+                self.removed += removed as u64;
             }
             self.at = next;
             if next.is_none() {
-                cleanup.pause = pause(self.kept, self.removed, limit);
-                cleanup.look = look_interval(self.kept, limit);
+                let entries = fill_level(&fd, limit)?;
+                cleanup.pause = pause(entries, self.removed, limit);
+                cleanup.look = look_interval(entries, limit);
                 *self = Self::new();
                 return Ok(cleanup);
             }
@@ -135,11 +129,16 @@ fn size(table: &OwnedFd) -> Result<u64> {
 pub(crate) fn look(pins: &Pins) -> Result<Option<Duration>> {
     let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(look_interval(0, limits::CONNTRACK.into())) };
     let limit = size(&fd)?;
-    // Only the last buckets: in a nearly empty table, the kernel would search all others for the entries of a sample.
-    let first = u32::try_from(limit.next_power_of_two().saturating_sub(2 * SAMPLE as u64)).ok();
-    let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), first, SAMPLE)
-        .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
-    Ok(look_interval(estimate(found.len(), first, next, limit), limit))
+    Ok(look_interval(fill_level(&fd, limit)?, limit))
+}
+
+/// The number of entries that the table would have if it were everywhere as full as at its [fullest].
+fn fill_level(table: &OwnedFd, limit: u64) -> Result<u64> {
+    fullest(limit, |first| {
+        let (found, next) = batch::next::<CtKey, CtEntry>(table.as_fd(), first, SAMPLE)
+            .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
+        Ok(estimate(found.len(), first, next, limit))
+    })
 }
 
 /// Removes an entry if it is due, together with that of the other direction if that is due, too. Returns the number of

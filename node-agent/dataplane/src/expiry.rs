@@ -24,6 +24,8 @@ const ESTABLISHED: u32 = 7440;
 /// Seconds without packets after which a connection counts as closed if the programs cannot see its end. As above, at least one second
 /// passes.
 const SILENCE: u32 = 2;
+/// Number of entries from which the fill level is estimated, within a few percent.
+pub(crate) const SAMPLE: usize = 1_024;
 
 /// Which entries are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,7 +136,7 @@ pub(crate) fn verdict<E>(
 }
 
 /// Whether new connections may soon be refused by a table with `entries` of `limit` entries. The rest lasts a busy node port
-/// for most of a second, in which the agent has to notice it and to pass through the table.
+/// for most of a second, in which the agent has to notice it and to begin a pass through the table.
 pub(crate) const fn is_nearly_full(entries: u64, limit: u64) -> bool {
     entries >= limit / 4 * 3
 }
@@ -168,6 +170,16 @@ pub(crate) fn estimate(found: usize, first: Option<u32>, next: Option<u32>, limi
     let buckets = limit.next_power_of_two();
     let read = next.map_or(buckets, u64::from).saturating_sub(first.map_or(0, u64::from));
     (found as u64 * buckets).checked_div(read).unwrap_or(found as u64)
+}
+
+/// The higher one of the [estimates](estimate) at both ends of a table. `sample` makes one from the buckets that begin with a given one.
+///
+/// A pass leaves the table uneven: while it goes on, new entries fill the first buckets again. By the last buckets alone, the next pass
+/// would begin too late, and the more so the slower the CPU is.
+pub(crate) fn fullest<E>(limit: u64, sample: impl Fn(Option<u32>) -> Result<u64, E>) -> Result<u64, E> {
+    let last = sample(u32::try_from(limit.next_power_of_two().saturating_sub(2 * SAMPLE as u64)).ok())?;
+    // In a nearly empty table, the kernel would search all buckets for the entries of a sample that begins with the first one.
+    Ok(if last < limit / 8 { last } else { last.max(sample(None)?) })
 }
 
 #[cfg(test)]
@@ -343,43 +355,58 @@ mod tests {
         assert_eq!(pause(60, 10, 100), pauses[&60]);
     }
 
-    /// Ten minutes in which clients open and close 20,000 connections a second through a node port to endpoints on other nodes, none
-    /// with the address and port of another one.
     #[test]
     fn short_connections_never_fill_the_table() {
-        const LIMIT: u64 = skep_abi::limits::CONNTRACK as u64;
+        for milliseconds in [160, 480, 960, 1440, 1920] {
+            let most = most_entries(milliseconds);
+            assert!(most <= LIMIT, "{most} entries if a pass takes {milliseconds} ms");
+        }
+    }
+
+    const LIMIT: u64 = skep_abi::limits::CONNTRACK as u64;
+
+    /// The most entries within a minute in which clients open and close 20,000 connections a second through a node port to endpoints on
+    /// other nodes, none with the address and port of another one. A pass through the table takes `pass` milliseconds.
+    fn most_entries(pass: u64) -> u64 {
         const STEP: u64 = 10;
-        /// How long a removal takes, in milliseconds.
-        const REMOVAL: u64 = 260;
-        let added = 4 * 20_000 * STEP / 1000;
+        const PARTS: u64 = 16;
         let closed = state::REPLIED | state::FIN | state::CLOSED;
         let after = |start: u64, pause: Duration| start + pause.as_millis() as u64;
-        // Numbers of entries by the second in which they were last used.
-        let mut table: BTreeMap<u32, u64> = BTreeMap::new();
-        let (mut removal_at, mut look_at) = (0, 0);
-        for now in (0..600_000_u64).step_by(STEP as usize) {
+        // For each part of the table, the numbers of entries by the second in which they were last used.
+        let mut table = vec![BTreeMap::<u32, u64>::new(); PARTS as usize];
+        let level = |table: &[BTreeMap<u32, u64>]| {
+            let part = |bucket: Option<u32>| (u64::from(bucket.unwrap_or(0)) * PARTS / LIMIT) as usize;
+            let sample = |first| Ok::<_, Infallible>(table[part(first)].values().sum::<u64>() * PARTS);
+            fullest(LIMIT, sample).unwrap()
+        };
+        let (mut run_at, mut look_at, mut most) = (0, None, 0);
+        let (mut part, mut removed, mut removal) = (0, 0, Removal::Expired);
+        for now in (0..60_000_u64).step_by(STEP as usize) {
             let second = (now / 1000) as u32;
-            *table.entry(second).or_default() += added;
-            let entries: u64 = table.values().sum();
-            assert!(entries + added * REMOVAL / STEP <= LIMIT, "{entries} entries after {now} ms");
-            if now >= look_at {
-                match look_interval(entries, LIMIT) {
-                    Some(interval) => look_at = after(now, interval),
-                    None => removal_at = now,
-                }
+            for entries in &mut table {
+                *entries.entry(second).or_default() += 4 * 20_000 * STEP / 1000 / PARTS;
             }
-            if now >= removal_at {
-                let nearly_full = is_nearly_full(entries, LIMIT);
-                let removal = if nearly_full { Removal::NearlyFull } else { Removal::Expired };
-                let is_kept =
-                    |used: u32| decide_by(removal, &of_service(closed, used), second)[0] == Verdict::Keep;
-                table.retain(|used, _| is_kept(*used));
-                let kept: u64 = table.values().sum();
-                removal_at = after(now + REMOVAL, pause(kept, entries - kept, LIMIT));
-                let interval = look_interval(kept, LIMIT);
-                look_at = interval.map_or(removal_at, |interval| after(now + REMOVAL, interval));
+            most = most.max(table.iter().flat_map(BTreeMap::values).sum());
+            if look_at.is_some_and(|at| now >= at) {
+                look_at = look_interval(level(&table), LIMIT).map(|interval| after(now, interval));
+                run_at = look_at.map_or(now, |_| run_at);
+            }
+            if now < run_at {
+                continue;
+            }
+            if removal == Removal::Expired && is_nearly_full(level(&table), LIMIT) {
+                (part, removal) = (0, Removal::NearlyFull);
+            }
+            let is_due = |used| decide_by(removal, &of_service(closed, used), second)[0] != Verdict::Keep;
+            removed += table[part].extract_if(.., |used, _| is_due(*used)).map(|(_, n)| n).sum::<u64>();
+            (part, run_at, look_at) = (part + 1, now + pass / PARTS, None);
+            if part == table.len() {
+                look_at = look_interval(level(&table), LIMIT).map(|interval| after(run_at, interval));
+                run_at = after(run_at, pause(level(&table), removed, LIMIT));
+                (part, removed, removal) = (0, 0, Removal::Expired);
             }
         }
+        most
     }
 
     #[test]

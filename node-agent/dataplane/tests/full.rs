@@ -150,6 +150,11 @@ fn flood(sandbox: &Sandbox, size: usize) {
     fill(&mut table, forged, usize::MAX);
     assert_eq!(table.keys().count(), size);
     assert_eq!(node.dataplane.look_at_connections().unwrap(), None);
+    // As after a slow pass: the first buckets are full again, and the last ones, like the whole table, are not.
+    let later: Vec<Key> = table.keys().skip(size / 2).map(Result::unwrap).collect();
+    let thinned = later.iter().filter(|key| key.0.kind == CtKind::Direct as u8 && key.0.sport % 3 != 0);
+    thinned.for_each(|key| table.remove(key).unwrap());
+    assert_eq!(node.dataplane.look_at_connections().unwrap(), None);
     // More calls than a pass through the table needs.
     for _ in 0..40 {
         node.dataplane.remove_expired_connections().unwrap();
