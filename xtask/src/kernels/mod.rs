@@ -53,6 +53,10 @@ pub fn test(layout: &Layout, record: bool) -> Result<()> {
             Err(why) => missing.push(format!("the kernel of {}: {why:#}", kernel.suite)),
         }
     }
+    if record && !missing.is_empty() {
+        // The file is replaced as a whole, and would lose the rows of these kernels.
+        return Err(CannotRun(format!("{}; nothing was recorded", missing.join("; "))).into());
+    }
     builder::provide_ebpf(layout)?;
     let guest = guest::build(layout, !record)?;
     // The statistics of a kernel that is not measured now, such as that of another machine, would be those of older programs.
