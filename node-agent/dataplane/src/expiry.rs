@@ -365,7 +365,7 @@ mod tests {
 
     const LIMIT: u64 = skep_abi::limits::CONNTRACK as u64;
 
-    /// The most entries within a minute in which clients open and close 20,000 connections a second through a node port to endpoints on
+    /// The most entries within ten minutes in which clients open and close 20,000 connections a second through a node port to endpoints on
     /// other nodes, none with the address and port of another one. A pass through the table takes `pass` milliseconds.
     fn most_entries(pass: u64) -> u64 {
         const STEP: u64 = 10;
@@ -381,7 +381,7 @@ mod tests {
         };
         let (mut run_at, mut look_at, mut most) = (0, None, 0);
         let (mut part, mut removed, mut removal) = (0, 0, Removal::Expired);
-        for now in (0..60_000_u64).step_by(STEP as usize) {
+        for now in (0..600_000_u64).step_by(STEP as usize) {
             let second = (now / 1000) as u32;
             for entries in &mut table {
                 *entries.entry(second).or_default() += 4 * 20_000 * STEP / 1000 / PARTS;
