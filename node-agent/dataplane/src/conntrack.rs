@@ -66,7 +66,7 @@ impl ConntrackCleaner {
         };
         let limit = size(&fd)?;
         if !self.is_nearly_full && is_nearly_full(fill_level(&fd, limit)?, limit) {
-            // A pass that is under way has kept too much, and begins again.
+            // Restart a running pass: it has kept entries that must now be removed.
             *self = Self { is_nearly_full: true, ..Self::new() };
         }
         let removal = if self.is_nearly_full { Removal::NearlyFull } else { Removal::Expired };
@@ -132,7 +132,7 @@ pub(crate) fn look(pins: &Pins) -> Result<Option<Duration>> {
     Ok(look_interval(fill_level(&fd, limit)?, limit))
 }
 
-/// The number of entries that the table would have if it were everywhere as full as at its [fullest].
+/// Estimates the number of entries from the fuller end of the table ([`fullest`]).
 fn fill_level(table: &OwnedFd, limit: u64) -> Result<u64> {
     fullest(limit, |first| {
         let (found, next) = batch::next::<CtKey, CtEntry>(table.as_fd(), first, SAMPLE)

@@ -172,10 +172,11 @@ pub(crate) fn estimate(found: usize, first: Option<u32>, next: Option<u32>, limi
     (found as u64 * buckets).checked_div(read).unwrap_or(found as u64)
 }
 
-/// The higher one of the [estimates](estimate) at both ends of a table. `sample` makes one from the buckets that begin with a given one.
+/// The higher of two [estimates](estimate), from the first and from the last buckets of a table. `sample` makes an estimate that starts at
+/// a given bucket.
 ///
-/// A pass leaves the table uneven: while it goes on, new entries fill the first buckets again. By the last buckets alone, the next pass
-/// would begin too late, and the more so the slower the CPU is.
+/// A pass cleans the first buckets first, so they have the most new entries when it ends. An estimate from the last buckets alone would
+/// start the next pass too late, especially on a slow CPU.
 pub(crate) fn fullest<E>(limit: u64, sample: impl Fn(Option<u32>) -> Result<u64, E>) -> Result<u64, E> {
     let last = sample(u32::try_from(limit.next_power_of_two().saturating_sub(2 * SAMPLE as u64)).ok())?;
     // In a nearly empty table, the kernel would search all buckets for the entries of a sample that begins with the first one.

@@ -84,7 +84,7 @@ async fn follow_changes(
 /// # Errors
 /// When reading from the kernel fails.
 pub(crate) async fn find(settings: &Settings, former: &Uplinks) -> anyhow::Result<Uplinks> {
-    // This socket has no subscription: the library would take a notification with the sequence number of a request for the reply.
+    // Requests need a socket without a subscription: netlink-proto mistakes a notification for a reply if their sequence numbers match.
     let (connection, handle, _) = rtnetlink::new_connection()?;
     tokio::spawn(connection);
     Ok(choose(&read(&handle).await?, settings, former))

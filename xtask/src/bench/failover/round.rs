@@ -14,7 +14,7 @@ use crate::cluster::{Config, lan};
 
 /// Time limit for each step of an attempt. The kernel would repeat a lost SYN after a second, and so hide the loss.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// The same while all CPUs are busy.
+/// Time limit for each step of an attempt while all CPUs are busy.
 const ATTEMPT_UNDER_LOAD: Duration = Duration::from_secs(10);
 /// Duration of an event that should move nothing. A silent holder is replaced sooner.
 const UNEVENTFUL: Duration = Duration::from_millis(800);
@@ -142,7 +142,7 @@ impl Round {
 pub fn run(group: &dyn Group, watcher: &Watcher, event: Event, number: usize) -> Result<Round> {
     let (config, target) = (group.config(), group.target(event, number));
     let (pace, limit) = match event {
-        // A server that is slower than a steady client would only accept connections that the client has already given up.
+        // A steady client would fill the accept queue of a slow server with connections that have already timed out.
         Event::Load => (Pace::OneAtATime, ATTEMPT_UNDER_LOAD),
         _ => (Pace::Steady, ATTEMPT),
     };
