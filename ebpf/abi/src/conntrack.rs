@@ -74,7 +74,7 @@ pub struct CtEntry {
     pub last_seen: u32,
     /// Backend number, for [`CtKind::Service`].
     pub backend: u32,
-    /// [`crate::Service::id`], for the Service kinds.
+    /// [`crate::Service::id`], for the Service kinds. Zero with direct server return, and if only the source port is changed.
     pub service: u32,
     /// When the entry was created, in seconds of `CLOCK_MONOTONIC`; zero in an entry of an older version.
     pub created: u32,
@@ -176,14 +176,19 @@ impl CtEntry {
         now.wrapping_sub(self.last_seen) > idle_timeout(protocol, state) && now > self.last_seen
     }
 
+    /// Whether the connection was reset, or closed by both sides.
+    #[inline(always)]
+    pub const fn has_ended(&self) -> bool {
+        self.state & state::RST != 0 || self.state & state::CLOSED == state::CLOSED
+    }
+
     /// Whether a packet with these TCP flags, between client and backend, belongs to another connection, which the client has opened
     /// without NAT from the port of this one. Through the Service, its SYN would have opened this one again.
     #[inline(always)]
     pub const fn is_followed_by(&self, tcp: u8) -> bool {
-        let has_ended = self.state & state::RST != 0 || self.state & state::CLOSED == state::CLOSED;
         // For the client's SYN one FIN suffices: of two that pass on different CPUs at once, only one may be recorded.
         let is_ending = self.state & state::FIN != 0 && tcp & tcp_flags::ACK == 0;
-        (has_ended || is_ending) && tcp & tcp_flags::SYN != 0
+        (self.has_ended() || is_ending) && tcp & tcp_flags::SYN != 0
     }
 
     /// Whether another connection may take over the port for SNAT at `now` (seconds). A closed one keeps it for a moment,
@@ -191,7 +196,7 @@ impl CtEntry {
     /// agent somewhat longer than [`Self::expired`] says, which takes more branches.
     #[inline(always)]
     pub const fn releases_port(&self, now: u32) -> bool {
-        let seconds = if self.state & state::RST != 0 || self.state & state::CLOSED == state::CLOSED {
+        let seconds = if self.has_ended() {
             3
         } else if self.state & state::OPENING != 0 {
             idle_timeout(proto::UDP, state::REPLIED)

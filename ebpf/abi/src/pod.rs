@@ -18,8 +18,8 @@ pub struct LocalEndpoint {
 
 /// Bits of [`LocalEndpoint::flags`].
 pub mod endpoint_flags {
-    /// The pod has, or had, connections with per-packet DNAT: packets to it are looked up in `CONNTRACK`. Set by the
-    /// program that tracks the first one.
+    /// The pod has, or had, connections with per-packet DNAT: packets to it, and its packets to other pods, are looked up in
+    /// `CONNTRACK`. Set by the program that tracks the first one.
     pub const TRACKED: u32 = 1;
     /// The pod's interface has a qdisc with a rate limit: packets to it must pass the host's network stack, since
     /// `bpf_redirect_peer` skips qdiscs.

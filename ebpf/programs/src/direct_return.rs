@@ -102,7 +102,7 @@ fn track(config: &Config, packet: &mut Packet) -> Packed {
     let tuple = &mut packet.tuple;
     let backend = Backend { addr: tuple.dst, port: tuple.dport, ..Backend::default() };
     (tuple.dst, tuple.dport) = (packet.new_addr, packet.new_port);
-    let tracked = dnat::track(config, packet, &SelectedBackend { id: 0, backend }, now);
+    let tracked = dnat::track(config, packet, &SelectedBackend { id: 0, backend }, false, now);
     // The packet itself has the pod's address, which is the new one of the tracked connection.
     (packet.tuple.dst, packet.tuple.dport) = (packet.new_addr, packet.new_port);
     tracked

@@ -14,7 +14,16 @@ use crate::balance::{self, Selection};
 use crate::family::Family;
 use crate::maps::{CONNTRACK, ENDPOINTS};
 use crate::packet::{End, Packed, Packet};
-use crate::{fragment, icmp_error, ports, rewrite, skb};
+use crate::{fragment, icmp_error, ports, rewrite, shared_port, skb};
+
+/// Where a packet enters the node.
+#[derive(Clone, Copy)]
+pub(crate) enum Ingress<'a> {
+    /// At the interface of the pod that sent it.
+    Pod(&'a TcContext),
+    /// At an uplink.
+    Uplink(Origin),
+}
 
 /// The client that sent a packet.
 struct Client<'a> {
@@ -58,7 +67,7 @@ pub(crate) fn to_backend<F: Family>(
     ctx: &TcContext,
     config: &Config,
     packet: &mut Packet,
-    origin: Origin,
+    ingress: Ingress<'_>,
 ) -> Packed {
     if !packet.has_ports() {
         return to_backend_without_ports::<F>(ctx, packet);
@@ -67,7 +76,7 @@ pub(crate) fn to_backend<F: Family>(
         return Packed::ok(0);
     }
     let now = skb::now();
-    let found = find_backend(config, packet, origin, now);
+    let found = find_backend(config, packet, ingress, now);
     if found.failed() || found.value() == 0 {
         return found;
     }
@@ -77,20 +86,28 @@ pub(crate) fn to_backend<F: Family>(
     rewrite::both::<F>(ctx, packet, End::Destination)
 }
 
-/// Finds the backend for a packet with ports: returns 1 if it is for a Service, with [`Packet::new_addr`] and its port
-/// set, and the connection tracked.
+/// Finds the backend for a packet with ports: returns 1 if it is for a Service or needs another source port ([`shared_port`]), with
+/// [`Packet::new_addr`] and its port set, and the connection tracked.
 #[inline(always)]
-pub(crate) fn find_backend(config: &Config, packet: &mut Packet, origin: Origin, now: u32) -> Packed {
+pub(crate) fn find_backend(config: &Config, packet: &mut Packet, ingress: Ingress<'_>, now: u32) -> Packed {
     if existing(packet, now) != 0 {
         return Packed::ok(1);
     }
+    let origin = if let Ingress::Uplink(origin) = ingress { origin } else { Origin::Cluster };
     let mut chosen = balance::SelectedBackend { id: 0, backend: Backend::default() };
-    match choose(packet, origin, &mut chosen) {
-        choice::NOT_A_SERVICE => return Packed::ok(0),
-        choice::BACKEND => {}
-        reason => return Packed::err(refusal(reason)),
-    }
-    track(config, packet, &chosen, now)
+    let shares_port = match (choose(packet, origin, &mut chosen), ingress) {
+        (choice::BACKEND, Ingress::Pod(ctx)) => {
+            shared_port::with_direct_connection(ctx, packet, &chosen.backend)
+        }
+        (choice::BACKEND, Ingress::Uplink(_)) => 0,
+        (choice::NOT_A_SERVICE, Ingress::Pod(_)) if shared_port::with_service_connection(packet) != 0 => {
+            (chosen.backend.addr, chosen.backend.port) = (packet.tuple.dst, packet.tuple.dport);
+            1
+        }
+        (choice::NOT_A_SERVICE, _) => return Packed::ok(0),
+        (reason, _) => return Packed::err(refusal(reason)),
+    };
+    track(config, packet, &chosen, shares_port != 0, now)
 }
 
 /// Results of [`choose`].
@@ -152,7 +169,8 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
         if (*entry).expired(tuple.proto, now) {
             return 0;
         }
-        if packet.opens() && balance::backend((*entry).backend, (*entry).service).is_none() {
+        let is_direct = (*entry).service == 0 && (*entry).other_port != 0;
+        if packet.opens() && !is_direct && balance::backend((*entry).backend, (*entry).service).is_none() {
             return 0;
         }
         packet.new_addr = (*entry).addr;
@@ -187,13 +205,14 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
     1
 }
 
-/// Tracks a new connection in both directions, and sets its destination. Returns 1. A backend with Service 0 was
-/// selected by another node (direct server return).
+/// Tracks a new connection in both directions, and sets its destination. Returns 1. With `shares_port`, the connection gets another
+/// source port. Otherwise a backend with Service 0 was selected by another node (direct server return).
 #[inline(never)]
 pub(crate) fn track(
     config: &Config,
     packet: &mut Packet,
     chosen: &balance::SelectedBackend,
+    shares_port: bool,
     now: u32,
 ) -> Packed {
     let backend = &chosen.backend;
@@ -204,12 +223,13 @@ pub(crate) fn track(
     let mut key = reply_key(packet, packet.tuple.sport);
     let any = u64::from(BPF_ANY);
     let mut entry = reply_entry(packet, backend.service, now);
-    if is_reply_key_used(&packet.tuple, &key, now) {
+    if shares_port || other_connection(&packet.tuple, &key, now).is_some() {
         // An SCTP checksum can be updated for one port only, and another node expects this port.
-        if packet.tuple.proto == proto::SCTP || backend.service == 0 {
+        if packet.tuple.proto == proto::SCTP || backend.service == 0 && !shares_port {
             return Packed::err(DropReason::TupleInUse);
         }
-        entry.other_port = packet.tuple.sport;
+        // The allocation must not prefer the client's own port.
+        (entry.other_port, key.dport) = (packet.tuple.sport, 0);
         match ports::allocate(config, &mut key, &entry).unpack() {
             Ok(port) => packet.other_port = port as u16,
             Err(DropReason::NoPort) => return Packed::err(DropReason::TupleInUse),
@@ -233,26 +253,20 @@ pub(crate) fn track(
     Packed::ok(1)
 }
 
-/// Whether an active connection of the same client to the same backend exists through another front end: replies to
-/// both would have the same addresses and ports.
+/// The forward entry of an active connection of the same client to the same backend through another front end: replies to both would have
+/// this `key`.
 #[inline(always)]
-fn is_reply_key_used(tuple: &Tuple, key: &CtKey, now: u32) -> bool {
+pub(crate) fn other_connection(tuple: &Tuple, key: &CtKey, now: u32) -> Option<&'static CtEntry> {
     // SAFETY: an element that is written now can only be taken for that of another connection, whose own entry is
     // checked below.
-    let Some(reply) = (unsafe { CONNTRACK.get(key) }) else { return false };
-    if belongs_to(reply, key.dport, tuple) {
-        return false;
-    }
+    let reply = unsafe { CONNTRACK.get(key) }.filter(|reply| !belongs_to(reply, key.dport, tuple))?;
     // SAFETY: as above.
-    match unsafe { CONNTRACK.get(client_key(key, reply)) } {
-        Some(forward) => {
-            forward.addr.is(&key.src)
-                && forward.port == key.sport
-                && forward.other_port_of(reply.other_port_of(key.dport)) == key.dport
-                && !forward.expired(key.proto, now)
-        }
-        None => false,
-    }
+    unsafe { CONNTRACK.get(client_key(key, reply)) }.filter(|forward| {
+        forward.addr.is(&key.src)
+            && forward.port == key.sport
+            && forward.other_port_of(reply.other_port_of(key.dport)) == key.dport
+            && !forward.expired(key.proto, now)
+    })
 }
 
 /// Whether the reply entry, for replies to `port` of the client, belongs to the connection of `tuple`.

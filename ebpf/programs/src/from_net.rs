@@ -162,7 +162,7 @@ fn nat<F: Family>(
     }
     let from_pod = F::is_pod(config, &packet.tuple.src);
     let origin = if from_pod { Origin::Cluster } else { Origin::External };
-    if dnat::to_backend::<F>(ctx, config, packet, origin).unpack()? != 0 {
+    if dnat::to_backend::<F>(ctx, config, packet, dnat::Ingress::Uplink(origin)).unpack()? != 0 {
         // SAFETY: the context is valid for the program's run.
         unsafe { (*ctx.skb.skb).tc_index = TRANSLATED };
     }

@@ -8,7 +8,6 @@ use skep_abi::neighbor::ETH_P_ARP_BE;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_TX, endpoint_flags};
 use skep_abi::policy::Opener;
-use skep_abi::service::Origin;
 use skep_abi::{Config, DropReason, config::flags, proto};
 
 use crate::family::Family;
@@ -19,7 +18,8 @@ use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
 use crate::skb::{DROP, NEXT};
 use crate::{
-    balance, count, dnat, drops, edge, forward, gateway, policy, record, reorder, skb, snat, to_pod, tunnel,
+    balance, count, dnat, drops, edge, forward, gateway, policy, record, reorder, shared_port, skb, snat,
+    to_pod, tunnel,
 };
 
 /// Ingress of the host's side of a pod's veth pair.
@@ -79,9 +79,14 @@ fn deliver<F: Family>(
         policy::check_source(packet, ifindex).unpack()?;
     }
     let per_packet = config.flags & flags::PER_PACKET_SERVICES != 0;
-    let may_be_service =
-        per_packet && !F::is_pod(config, &packet.tuple.dst) && F::is_unicast_host(&packet.tuple.dst);
-    let has_dnat = may_be_service && to_backend::<F>(ctx, config, packet).unpack()? != 0;
+    let may_need_dnat = per_packet
+        && if F::is_pod(config, &packet.tuple.dst) {
+            // Extension headers may precede TCP.
+            packet.tuple.proto != proto::UDP && needs_other_port::<F>(ctx, packet) != 0
+        } else {
+            F::is_unicast_host(&packet.tuple.dst)
+        };
+    let has_dnat = may_need_dnat && to_backend::<F>(ctx, config, packet).unpack()? != 0;
     if tunnel::is_entered_by::<F>(ctx, config, packet) {
         return Err(DropReason::TunnelSender);
     }
@@ -119,13 +124,25 @@ fn deliver<F: Family>(
     Ok(to_pod::directly::<F>(ctx, config, packet, endpoint))
 }
 
-/// Notes a datagram that gets no DNAT, if its pod has connections that do.
-#[inline(never)]
-fn send_directly<F: Family>(ctx: &TcContext, packet: &mut Packet) {
+/// Whether a packet has ports, and its pod has connections with per-packet DNAT.
+#[inline(always)]
+fn may_meet_dnat<F: Family>(ctx: &TcContext, packet: &mut Packet) -> bool {
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let sender = unsafe { ENDPOINTS.get(&packet.tuple.src) };
     let is_tracked = sender.is_some_and(|sender| sender.flags & endpoint_flags::TRACKED != 0);
-    if is_tracked && skb::transport::<F>(ctx, packet) && packet.has_ports() {
+    is_tracked && skb::transport::<F>(ctx, packet) && packet.has_ports()
+}
+
+/// Whether a TCP packet to another pod needs another source port.
+#[inline(never)]
+fn needs_other_port<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
+    u32::from(may_meet_dnat::<F>(ctx, packet) && shared_port::needs_other_port(packet))
+}
+
+/// Notes a datagram that gets no DNAT, if its pod has connections that do.
+#[inline(never)]
+fn send_directly<F: Family>(ctx: &TcContext, packet: &mut Packet) {
+    if may_meet_dnat::<F>(ctx, packet) {
         dnat::leave_replies_alone(packet);
     }
 }
@@ -139,9 +156,9 @@ fn hairpin<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> 
     }
 }
 
-/// DNAT of a packet to an address outside the pod CIDR, if that is a Service's. Returns 1 if the destination was
-/// changed. Pings and other ports of a ClusterIP are refused: no network has a route for it. One that no Service has may
-/// be new, and then a repeated packet succeeds.
+/// DNAT of a packet to an address outside the pod CIDR, if that is a Service's, or a change of the source port ([`shared_port`]).
+/// Returns 1 if the packet was changed. Pings and other ports of a ClusterIP are refused: no network has a route for it. One that no Service
+/// has may be new, and then a repeated packet succeeds.
 #[inline(never)]
 fn to_backend<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Packed {
     if !skb::transport::<F>(ctx, packet) {
@@ -153,7 +170,7 @@ fn to_backend<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) 
     if unsnatted.failed() || unsnatted.value() != 0 {
         return unsnatted;
     }
-    let found = dnat::to_backend::<F>(ctx, config, packet, Origin::Cluster);
+    let found = dnat::to_backend::<F>(ctx, config, packet, dnat::Ingress::Pod(ctx));
     if packet.is_first != 0 && packet.tuple.proto == proto::UDP {
         edge::udp_packet(packet);
     }

@@ -117,7 +117,7 @@ fn set_destination(config: &Config, frame: &mut FrameContext, packet: &mut Packe
         if frame.is_external == 0 {
             return 0;
         }
-        let found = dnat::find_backend(config, packet, Origin::External, now);
+        let found = dnat::find_backend(config, packet, dnat::Ingress::Uplink(Origin::External), now);
         // `to_net` decides whether a new connection uses direct server return.
         let may_skip_snat = packet.direct_return != 0 || config.flags & flags::DIRECT_RETURN != 0;
         if found.failed() || found.value() == 0 || may_skip_snat && packet.opens() {

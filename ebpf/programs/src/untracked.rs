@@ -2,17 +2,15 @@
 //! whose entry was evicted. The client's next packet restores the entry. That of the server is allowed by the client's rules,
 //! so something other than the packet itself must show that the connection exists.
 
-use aya_ebpf::EbpfContext as _;
 use aya_ebpf::bindings::{BPF_TCP_LISTEN, BPF_TCP_SYN_SENT};
-use aya_ebpf::helpers::{bpf_sk_release, bpf_skc_lookup_tcp};
 use aya_ebpf::programs::TcContext;
 use skep_abi::packet::Tuple;
 use skep_abi::policy::{Opener, pod_flags};
 use skep_abi::{Addr, CtKind, FlowKey, proto};
 
-use crate::maps::{CONNTRACK, ENDPOINTS, PACKET_CLIENTS, POD_POLICIES, config, netns_cookie};
+use crate::maps::{CONNTRACK, PACKET_CLIENTS, POD_POLICIES, config, netns_cookie};
 use crate::packet::Packet;
-use crate::{balance, pod_ranges};
+use crate::{balance, pod_ranges, pod_socket};
 
 /// Whether a packet from or to the pod of an interface belongs to a connection that its receiver has opened.
 #[inline(never)]
@@ -68,30 +66,9 @@ fn is_in_cluster(addr: &Addr) -> bool {
 /// The state of the TCP socket in the pod that would receive the other side's packets; zero if there is none.
 #[inline(never)]
 fn socket_state(ctx: &TcContext, tuple: &Tuple, sender: Opener) -> u32 {
-    let FlowKey { pod, peer, pod_port, peer_port, .. } = FlowKey::new(tuple, sender);
-    // SAFETY: as in `is_reply`.
-    let namespace = unsafe { ENDPOINTS.get(&pod) }.map_or(0, |endpoint| endpoint.namespace);
-    if namespace == 0 || tuple.proto != proto::TCP {
+    if tuple.proto != proto::TCP {
         return 0;
     }
-    // `struct bpf_sock_tuple`: source, destination, and their ports.
-    let ([a, b], [c, d]) = (peer_port.to_ne_bytes(), pod_port.to_ne_bytes());
-    let ports = u32::from_ne_bytes([a, b, c, d]);
-    let (from, to) = (peer.words, pod.words);
-    let mut ends = [from[0], from[1], from[2], from[3], to[0], to[1], to[2], to[3], ports];
-    let mut size = 36;
-    if pod.is_v4() {
-        (ends[0], ends[1], ends[2], size) = (from[3], to[3], ports, 12);
-    }
-    // SAFETY: the helper reads `size` bytes, and returns null or a socket, which stays valid until it is released.
-    unsafe {
-        let socket =
-            bpf_skc_lookup_tcp(ctx.as_ptr(), ends.as_mut_ptr().cast(), size, u64::from(namespace - 1), 0);
-        if socket.is_null() {
-            return 0;
-        }
-        let state = (*socket).state;
-        bpf_sk_release(socket.cast());
-        state
-    }
+    let key = FlowKey::new(tuple, sender);
+    pod_socket::state(ctx, (&key.pod, key.pod_port), (&key.peer, key.peer_port))
 }

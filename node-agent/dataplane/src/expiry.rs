@@ -103,7 +103,7 @@ const fn has_ended(protocol: u8, entry: &CtEntry, now: u32) -> bool {
     let sides = entry.state & state::CLOSED;
     let is_silent = now.saturating_sub(entry.last_seen) >= SILENCE;
     let shows_end = proto::has_handshake(protocol) && (sides != 0 || entry.state & state::FIN == 0);
-    entry.state & state::RST != 0 || sides == state::CLOSED || !shows_end && is_silent
+    entry.has_ended() || !shows_end && is_silent
 }
 
 /// Decides about an entry at `now` (seconds of the monotonic clock). `other` looks up the other direction if that is

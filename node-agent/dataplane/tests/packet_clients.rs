@@ -82,6 +82,49 @@ fn endpoint_accepts_a_connection_from_the_port_of_one_through_its_service() {
 }
 
 #[test]
+fn connections_to_a_service_and_to_its_endpoint_can_share_a_source_port() {
+    both(|sandbox, p| {
+        let node = node_with_service(sandbox, p, Protocol::Tcp);
+        let [client, backend] = &node.pods;
+        let listener = backend.run(move || TcpListener::bind((p.pods[1], 8080)).unwrap());
+        // The first two ports are in the range from which NAT allocates.
+        for (port, is_direct_first) in [(62_000, true), (62_001, false), (40_000, true), (40_001, false)] {
+            let range = format!("{port} {port}");
+            client.run(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", range).unwrap());
+            let mut destinations = [(p.vip, 80), (p.pods[1], 8080)];
+            destinations.rotate_left(is_direct_first.into());
+            let mut connections = destinations.map(|to| {
+                let stream =
+                    client.run(move || TcpStream::connect_timeout(&to.into(), WAIT.unwrap()).unwrap());
+                assert_eq!(stream.local_addr().unwrap().port(), port);
+                (stream, listener.accept().unwrap().0)
+            });
+            let seen = connections.each_ref().map(|(_, server)| server.peer_addr().unwrap());
+            assert_eq!(
+                seen.map(|peer| (peer.ip(), peer.port() == port)),
+                [(p.pods[0], true), (p.pods[0], false)]
+            );
+            for (number, (client, server)) in (1..).zip(&mut connections) {
+                assert_eq!([pass(client, server, number), pass(server, client, number)], [number; 2]);
+            }
+            // The later connection keeps its port when the earlier one ends.
+            let [earlier, (mut client, mut server)] = connections;
+            drop(earlier);
+            assert_eq!([pass(&mut client, &mut server, 3), pass(&mut server, &mut client, 3)], [3; 2]);
+        }
+    });
+}
+
+/// Sends a byte, and returns what the other side receives.
+fn pass(sender: &mut TcpStream, receiver: &mut TcpStream, byte: u8) -> u8 {
+    let mut received = [0];
+    sender.write_all(&[byte]).unwrap();
+    receiver.set_read_timeout(WAIT).unwrap();
+    receiver.read_exact(&mut received).unwrap();
+    received[0]
+}
+
+#[test]
 fn service_without_endpoints_refuses_packets() {
     both(|sandbox, p| {
         let node = node_with_service(sandbox, p, Protocol::Tcp);
