@@ -27,6 +27,7 @@ mod pool;
 mod pool_addresses;
 mod released;
 mod sctp;
+mod shared_ports;
 mod trace;
 mod udp;
 mod uplinks;
