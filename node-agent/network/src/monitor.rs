@@ -11,33 +11,42 @@ use skep_base::Backoff;
 use std::io;
 use std::time::{Duration, Instant};
 
+/// Delay before a subscription that failed or ended is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
 /// Subscription to netlink notifications of this thread's network namespace.
-pub struct Monitor(Option<TokioSocket>);
+pub struct Monitor {
+    /// A bit for each multicast group.
+    groups: u32,
+    /// The socket, or the time of the next attempt to subscribe.
+    subscription: Result<TokioSocket, tokio::time::Instant>,
+}
 
 impl Monitor {
-    /// Subscribes to multicast groups, of which only the first 31 are supported. If that fails, no change is
-    /// reported; callers therefore also poll.
+    /// Subscribes to multicast groups, of which only the first 31 are supported. If that fails,
+    /// [`Monitor::changed`] retries. No change is reported until then, so callers also poll.
     pub fn open(groups: &[MulticastGroup]) -> Self {
-        let open = || -> io::Result<TokioSocket> {
-            let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-            let all = groups.iter().fold(0, |all, group| all | 1 << (*group as u32 - 1));
-            socket.socket_mut().bind(&SocketAddr::new(0, all))?;
-            Ok(socket)
-        };
-        let socket = open().inspect_err(|error| {
-            tracing::warn!(%error, "cannot subscribe to network changes; polling instead");
+        let groups = groups.iter().fold(0, |all, group| all | 1 << (*group as u32 - 1));
+        let subscription = subscribe(groups).map_err(|error| {
+            tracing::warn!(%error, "cannot subscribe to network changes; retrying");
+            next_attempt()
         });
-        Self(socket.ok())
+        Self { groups, subscription }
     }
 
     /// Waits for a change that `matters`, and then for `pause`, since changes usually come in groups. Messages
     /// of unknown type are `None`. Returns the name of the program that made the change, if known.
+    ///
+    /// Also returns if a change may have been missed.
     pub async fn changed(
         &mut self,
         pause: Duration,
         matters: impl Fn(Option<&RouteNetlinkMessage>) -> bool,
     ) -> Option<String> {
-        let Some(socket) = &self.0 else { return std::future::pending().await };
+        let Ok(socket) = &self.subscription else {
+            self.subscribe_again().await;
+            return None;
+        };
         let changed_by = loop {
             match socket.recv_from_full().await {
                 Ok((datagram, _)) => {
@@ -48,9 +57,9 @@ impl Monitor {
                 // Notifications were lost; one of them may have mattered.
                 Err(e) if e.raw_os_error() == Some(ENOBUFS) => break None,
                 Err(error) => {
-                    tracing::warn!(%error, "subscription to network changes ended; polling instead");
-                    self.0 = None;
-                    return std::future::pending().await;
+                    tracing::warn!(%error, "subscription to network changes ended; retrying");
+                    self.subscription = Err(next_attempt());
+                    return None;
                 }
             }
         };
@@ -60,6 +69,24 @@ impl Monitor {
         }
         changed_by
     }
+
+    async fn subscribe_again(&mut self) {
+        while let Err(at) = self.subscription {
+            tokio::time::sleep_until(at).await;
+            self.subscription = subscribe(self.groups).map_err(|_| next_attempt());
+        }
+        tracing::info!("subscribed to network changes");
+    }
+}
+
+fn subscribe(groups: u32) -> io::Result<TokioSocket> {
+    let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
+    socket.socket_mut().bind(&SocketAddr::new(0, groups))?;
+    Ok(socket)
+}
+
+fn next_attempt() -> tokio::time::Instant {
+    tokio::time::Instant::now() + RETRY
 }
 
 /// Netlink port of the sender of the first matching message.
