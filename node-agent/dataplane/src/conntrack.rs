@@ -1,4 +1,4 @@
-//! Removes entries from the conntrack table: expired ones, a bounded number per call, and before the programs are removed
+//! Removes entries from the conntrack table: those that the [`ConntrackCleaner`] asks for, and before the programs are removed
 //! those of all ended connections.
 
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -7,102 +7,84 @@ use std::time::Duration;
 use aya::maps::{HashMap, Map, MapData};
 use skep_abi::{CtEntry, CtKey, CtKind, limits};
 
-use crate::error::Result;
-use crate::expiry::{
-    Removal, SAMPLE, Verdict, estimate, fullest, is_nearly_full, look_interval, other_direction, pause,
-    verdict,
+use crate::batch::{self, Batch, Cursor};
+use crate::conntrack_cleaner::{
+    Cleaned, ConntrackCleaner, ConntrackCleanup, SAMPLE, Table, fill_level, look_interval,
 };
+use crate::error::Result;
+use crate::expiry::{Removal, Verdict, other_direction, verdict};
 use crate::maps::{Raw, map_error, optional, removed};
 use crate::pins::{Pins, open_pin, syscall};
-use crate::{batch, sys};
+use crate::sys;
 
 const MAP: &str = "CONNTRACK";
 
-type Table = HashMap<MapData, Raw<CtKey>, Raw<CtEntry>>;
+type Entries = HashMap<MapData, Raw<CtKey>, Raw<CtEntry>>;
 
-/// Maximum number of entries checked by one [`ConntrackCleaner::run`].
-const MAX_CHECKED: usize = 16_384;
-
-/// Result of [`crate::Dataplane::remove_expired_connections`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ConntrackCleanup {
-    /// Entries checked.
-    pub checked: usize,
-    /// Entries removed.
-    pub removed: usize,
-    /// Delay before the next call, unless the table fills up earlier.
-    pub pause: Duration,
-    /// Delay before that is checked ([`crate::Dataplane::look_at_connections`]); none if it need not be.
-    pub look: Option<Duration>,
+/// The pinned table.
+struct Pinned {
+    /// The descriptor by which the table is read in batches.
+    fd: OwnedFd,
+    entries: Entries,
+    /// An earlier version may have pinned a smaller table than this one would.
+    size: u64,
 }
 
-/// Progress of the current pass through the table.
-#[derive(Debug)]
-pub(crate) struct ConntrackCleaner {
-    /// Where to continue; `None` at the start of a pass.
-    at: Option<batch::Cursor>,
-    /// Entries removed so far in this pass.
-    removed: u64,
-    /// Whether the table was nearly full at the start of this pass.
-    is_nearly_full: bool,
-}
-
-impl ConntrackCleaner {
-    pub(crate) const fn new() -> Self {
-        Self { at: None, removed: 0, is_nearly_full: false }
+impl Pinned {
+    /// Returns `None` without a pin.
+    fn open(pins: &Pins) -> Result<Option<Self>> {
+        let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(None) };
+        let size =
+            sys::map_def(fd.as_fd()).map_err(syscall("BPF_OBJ_GET_INFO_BY_FD", MAP))?.max_entries.into();
+        let data = MapData::from_fd(fd.try_clone().map_err(syscall("dup", MAP))?).map_err(map_error(MAP))?;
+        let entries = Map::HashMap(data).try_into().map_err(map_error(MAP))?;
+        Ok(Some(Self { fd, entries, size }))
     }
 
-    /// Checks the next entries, and removes those that have expired at `now`, or give way to others in a nearly full
-    /// table.
-    pub(crate) fn run(&mut self, pins: &Pins, now: u32) -> Result<ConntrackCleanup> {
-        let mut cleanup = ConntrackCleanup::default();
-        let Some((fd, mut table)) = open(pins)? else {
-            let limit = u64::from(limits::CONNTRACK);
-            return Ok(ConntrackCleanup {
-                pause: pause(0, 0, limit),
-                look: look_interval(0, limit),
-                ..cleanup
-            });
-        };
-        let limit = size(&fd)?;
-        if !self.is_nearly_full && is_nearly_full(fill_level(&fd, limit)?, limit) {
-            // Restart a running pass: it has kept entries that must now be removed.
-            *self = Self { is_nearly_full: true, ..Self::new() };
+    fn read(&self, first: Option<Cursor>, count: usize) -> Result<Batch<CtKey, CtEntry>> {
+        batch::next(self.fd.as_fd(), first, count).map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))
+    }
+}
+
+impl Table for Pinned {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn now(&self) -> Result<Duration> {
+        monotonic()
+    }
+
+    fn sample(&self, first: Option<Cursor>) -> Result<(usize, Option<Cursor>)> {
+        self.read(first, SAMPLE).map(|(found, next)| (found.len(), next))
+    }
+
+    fn clean(&mut self, first: Option<Cursor>, now: u32, removal: Removal) -> Result<Cleaned> {
+        let (found, next) = self.read(first, batch::SIZE)?;
+        let mut removed = 0;
+        for (key, entry) in &found {
+            removed += remove_if_due(&mut self.entries, key, entry, now, removal)?.unwrap_or(0);
         }
-        let removal = if self.is_nearly_full { Removal::NearlyFull } else { Removal::Expired };
-        while cleanup.checked < MAX_CHECKED {
-            let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), self.at, batch::SIZE)
-                .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
-            cleanup.checked += found.len();
-            for (key, entry) in &found {
-                let removed = remove_if_due(&mut table, key, entry, now, removal)?.unwrap_or(0);
-                cleanup.removed += removed;
-                self.removed += removed as u64;
-            }
-            self.at = next;
-            if next.is_none() {
-                let entries = fill_level(&fd, limit)?;
-                cleanup.pause = pause(entries, self.removed, limit);
-                cleanup.look = look_interval(entries, limit);
-                *self = Self::new();
-                return Ok(cleanup);
-            }
-        }
-        // In the middle of a pass: continue soon, but let other tasks run.
-        cleanup.pause = Duration::from_millis(if self.is_nearly_full { 1 } else { 20 });
-        Ok(cleanup)
+        Ok(Cleaned { checked: found.len(), removed, next })
+    }
+}
+
+/// Lets the cleaner check the next entries.
+pub(crate) fn remove_expired(pins: &Pins, cleaner: &mut ConntrackCleaner) -> Result<ConntrackCleanup> {
+    match Pinned::open(pins)? {
+        Some(mut table) => cleaner.run(&mut table),
+        None => Ok(ConntrackCleanup::default().with_delays(0, limits::CONNTRACK.into())),
     }
 }
 
 /// Removes the entries of all connections that have ended. Returns the number of open connections through Services.
 pub(crate) fn remove_ended(pins: &Pins) -> Result<usize> {
-    let Some((fd, mut table)) = open(pins)? else { return Ok(0) };
+    let Some(mut table) = Pinned::open(pins)? else { return Ok(0) };
     let (now, mut at, mut open) = (now()?, None, 0);
     loop {
-        let (found, next) = batch::next::<CtKey, CtEntry>(fd.as_fd(), at, batch::SIZE)
-            .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
+        let (found, next) = table.read(at, batch::SIZE)?;
         for (key, entry) in &found {
-            let is_kept = remove_if_due(&mut table, key, entry, now, Removal::Ended)?.is_none();
+            let is_kept = remove_if_due(&mut table.entries, key, entry, now, Removal::Ended)?.is_none();
             open += usize::from(is_kept && key.kind == CtKind::Service as u8);
         }
         if next.is_none() {
@@ -112,39 +94,16 @@ pub(crate) fn remove_ended(pins: &Pins) -> Result<usize> {
     }
 }
 
-/// The table, and its descriptor, by which it is read in batches; `None` without a pin.
-fn open(pins: &Pins) -> Result<Option<(OwnedFd, Table)>> {
-    let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(None) };
-    let data = MapData::from_fd(fd.try_clone().map_err(syscall("dup", MAP))?).map_err(map_error(MAP))?;
-    let table: Table = Map::HashMap(data).try_into().map_err(map_error(MAP))?;
-    Ok(Some((fd, table)))
-}
-
-/// The number of entries for which the table has room. An earlier version may have pinned a smaller one than this one would.
-fn size(table: &OwnedFd) -> Result<u64> {
-    Ok(sys::map_def(table.as_fd()).map_err(syscall("BPF_OBJ_GET_INFO_BY_FD", MAP))?.max_entries.into())
-}
-
 /// Delay before the next call; none if the table is nearly full, estimated from a small part of it.
 pub(crate) fn look(pins: &Pins) -> Result<Option<Duration>> {
-    let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(look_interval(0, limits::CONNTRACK.into())) };
-    let limit = size(&fd)?;
-    Ok(look_interval(fill_level(&fd, limit)?, limit))
-}
-
-/// Estimates the number of entries from the fuller end of the table ([`fullest`]).
-fn fill_level(table: &OwnedFd, limit: u64) -> Result<u64> {
-    fullest(limit, |first| {
-        let (found, next) = batch::next::<CtKey, CtEntry>(table.as_fd(), first, SAMPLE)
-            .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))?;
-        Ok(estimate(found.len(), first, next, limit))
-    })
+    let Some(table) = Pinned::open(pins)? else { return Ok(look_interval(0, limits::CONNTRACK.into())) };
+    Ok(look_interval(fill_level(&table)?, table.size))
 }
 
 /// Removes an entry if it is due, together with that of the other direction if that is due, too. Returns the number of
 /// removed entries; `None` if this one is kept.
 fn remove_if_due(
-    table: &mut Table,
+    table: &mut Entries,
     key: &CtKey,
     entry: &CtEntry,
     now: u32,
@@ -167,6 +126,9 @@ fn remove_if_due(
 
 /// The time in seconds, by the clock that the eBPF programs use.
 pub(crate) fn now() -> Result<u32> {
-    let time = sys::monotonic().map_err(syscall("clock_gettime", "the monotonic clock"))?;
-    Ok(time.as_secs() as u32)
+    Ok(monotonic()?.as_secs() as u32)
+}
+
+fn monotonic() -> Result<Duration> {
+    sys::monotonic().map_err(syscall("clock_gettime", "the monotonic clock"))
 }

@@ -9,8 +9,6 @@
 //!
 //! Before the programs are removed, connections that have ended do not wait either ([`Removal::Ended`]).
 
-use std::time::Duration;
-
 use skep_abi::conntrack::state;
 use skep_abi::{CtEntry, CtKey, CtKind, proto};
 
@@ -24,8 +22,6 @@ const ESTABLISHED: u32 = 7440;
 /// Seconds without packets after which a connection counts as closed if the programs cannot see its end. As above, at least one second
 /// passes.
 const SILENCE: u32 = 2;
-/// Number of entries from which the fill level is estimated, within a few percent.
-pub(crate) const SAMPLE: usize = 1_024;
 
 /// Which entries are removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,59 +131,10 @@ pub(crate) fn verdict<E>(
     })
 }
 
-/// Whether new connections may soon be refused by a table with `entries` of `limit` entries. The rest lasts a busy node port
-/// for most of a second, in which the agent has to notice it and to begin a pass through the table.
-pub(crate) const fn is_nearly_full(entries: u64, limit: u64) -> bool {
-    entries >= limit / 4 * 3
-}
-
-/// Delay before the next pass through a table with `entries` of `limit` entries: shorter for a fuller table. Little
-/// expires within ten seconds, so shorter delays only help if space is needed. The shortest is for a table that is still nearly
-/// full although the last pass has `removed` much: it is filled by short connections, of which more are due at once.
-pub(crate) fn pause(entries: u64, removed: u64, limit: u64) -> Duration {
-    match entries {
-        n if is_nearly_full(n, limit) && removed >= limit / 32 => Duration::from_millis(50),
-        n if is_nearly_full(n, limit) => Duration::from_millis(500),
-        n if n < limit / 2 => Duration::from_secs(10),
-        _ => Duration::from_secs(3),
-    }
-}
-
-/// Delay before the fill level of the table is read again; none if it is nearly full. Many clients of a busy node port can add 80,000
-/// entries a second.
-pub(crate) fn look_interval(entries: u64, limit: u64) -> Option<Duration> {
-    match entries {
-        n if is_nearly_full(n, limit) => None,
-        n if n < limit / 2 => Some(Duration::from_millis(500)),
-        _ => Some(Duration::from_millis(100)),
-    }
-}
-
-/// The approximate number of entries in a hash table for `limit` entries, of which the buckets from `first` up to `next`
-/// have `found`. Without these, they begin and end with the table. The kernel spreads entries evenly, and has as many
-/// buckets as the next power of two.
-pub(crate) fn estimate(found: usize, first: Option<u32>, next: Option<u32>, limit: u64) -> u64 {
-    let buckets = limit.next_power_of_two();
-    let read = next.map_or(buckets, u64::from).saturating_sub(first.map_or(0, u64::from));
-    (found as u64 * buckets).checked_div(read).unwrap_or(found as u64)
-}
-
-/// The higher of two [estimates](estimate), from the first and from the last buckets of a table. `sample` makes an estimate that starts at
-/// a given bucket.
-///
-/// A pass cleans the first buckets first, so they have the most new entries when it ends. An estimate from the last buckets alone would
-/// start the next pass too late, especially on a slow CPU.
-pub(crate) fn fullest<E>(limit: u64, sample: impl Fn(Option<u32>) -> Result<u64, E>) -> Result<u64, E> {
-    let last = sample(u32::try_from(limit.next_power_of_two().saturating_sub(2 * SAMPLE as u64)).ok())?;
-    // In a nearly empty table, the kernel would search all buckets for the entries of a sample that begins with the first one.
-    Ok(if last < limit / 8 { last } else { last.max(sample(None)?) })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use skep_abi::Addr;
-    use std::collections::BTreeMap;
     use std::convert::Infallible;
 
     fn addr(last: u8) -> Addr {
@@ -334,80 +281,6 @@ mod tests {
             assert_eq!(ended(&table, 1001), [Keep, Keep]);
             assert_eq!(ended(&table, 1002), [Keep, RemoveBoth]);
         }
-    }
-
-    #[test]
-    fn entries_are_estimated_from_some_buckets() {
-        assert_eq!(estimate(70, None, None, 100), 70);
-        assert_eq!(estimate(70, None, Some(64), 100), 140);
-        assert_eq!(estimate(35, Some(32), Some(64), 100), 140);
-        assert_eq!(estimate(35, Some(96), None, 100), 140);
-        assert_eq!(estimate(1000, None, Some(1000), 131_072), 131_072);
-        assert!(is_nearly_full(estimate(1000, None, Some(1300), 131_072), 131_072));
-        assert!(!is_nearly_full(estimate(1000, None, Some(1400), 131_072), 131_072));
-    }
-
-    #[test]
-    fn fuller_tables_are_checked_more_often() {
-        let pauses: BTreeMap<u64, Duration> = (0..=100).map(|n| (n, pause(n, 0, 100))).collect();
-        assert!(pauses.values().is_sorted_by(|a, b| a >= b), "{pauses:?}");
-        assert_eq!(pauses[&100], Duration::from_millis(500));
-        assert!(pause(100, 10, 100) < pauses[&100], "short connections fill it");
-        assert_eq!(pause(60, 10, 100), pauses[&60]);
-    }
-
-    #[test]
-    fn short_connections_never_fill_the_table() {
-        for milliseconds in [160, 480, 960, 1440, 1920] {
-            let most = most_entries(milliseconds);
-            assert!(most <= LIMIT, "{most} entries if a pass takes {milliseconds} ms");
-        }
-    }
-
-    const LIMIT: u64 = skep_abi::limits::CONNTRACK as u64;
-
-    /// The most entries within ten minutes in which clients open and close 20,000 connections a second through a node port to endpoints on
-    /// other nodes, none with the address and port of another one. A pass through the table takes `pass` milliseconds.
-    fn most_entries(pass: u64) -> u64 {
-        const STEP: u64 = 10;
-        const PARTS: u64 = 16;
-        let closed = state::REPLIED | state::FIN | state::CLOSED;
-        let after = |start: u64, pause: Duration| start + pause.as_millis() as u64;
-        // For each part of the table, the numbers of entries by the second in which they were last used.
-        let mut table = vec![BTreeMap::<u32, u64>::new(); PARTS as usize];
-        let level = |table: &[BTreeMap<u32, u64>]| {
-            let part = |bucket: Option<u32>| (u64::from(bucket.unwrap_or(0)) * PARTS / LIMIT) as usize;
-            let sample = |first| Ok::<_, Infallible>(table[part(first)].values().sum::<u64>() * PARTS);
-            fullest(LIMIT, sample).unwrap()
-        };
-        let (mut run_at, mut look_at, mut most) = (0, None, 0);
-        let (mut part, mut removed, mut removal) = (0, 0, Removal::Expired);
-        for now in (0..600_000_u64).step_by(STEP as usize) {
-            let second = (now / 1000) as u32;
-            for entries in &mut table {
-                *entries.entry(second).or_default() += 4 * 20_000 * STEP / 1000 / PARTS;
-            }
-            most = most.max(table.iter().flat_map(BTreeMap::values).sum());
-            if look_at.is_some_and(|at| now >= at) {
-                look_at = look_interval(level(&table), LIMIT).map(|interval| after(now, interval));
-                run_at = look_at.map_or(now, |_| run_at);
-            }
-            if now < run_at {
-                continue;
-            }
-            if removal == Removal::Expired && is_nearly_full(level(&table), LIMIT) {
-                (part, removal) = (0, Removal::NearlyFull);
-            }
-            let is_due = |used| decide_by(removal, &of_service(closed, used), second)[0] != Verdict::Keep;
-            removed += table[part].extract_if(.., |used, _| is_due(*used)).map(|(_, n)| n).sum::<u64>();
-            (part, run_at, look_at) = (part + 1, now + pass / PARTS, None);
-            if part == table.len() {
-                look_at = look_interval(level(&table), LIMIT).map(|interval| after(run_at, interval));
-                run_at = after(run_at, pause(level(&table), removed, LIMIT));
-                (part, removed, removal) = (0, 0, Removal::Expired);
-            }
-        }
-        most
     }
 
     #[test]

@@ -13,6 +13,7 @@ mod batch;
 mod config;
 mod connected;
 mod conntrack;
+mod conntrack_cleaner;
 mod copy;
 mod dataplane;
 mod drain;
@@ -76,7 +77,7 @@ mod uplinks;
 pub use config::{
     Config, Forwarding, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks, XdpMode,
 };
-pub use conntrack::ConntrackCleanup;
+pub use conntrack_cleaner::ConntrackCleanup;
 pub use dataplane::{Dataplane, counters_from_pins, remove_all, status_from_pins, uplinks_from_pins};
 pub use drain::Drain;
 pub use error::{Error, Result};

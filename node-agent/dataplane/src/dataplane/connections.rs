@@ -1,7 +1,8 @@
 //! Connections: the conntrack table, and sockets connected to endpoints.
 
 use super::Dataplane;
-use crate::conntrack::{self, ConntrackCleanup};
+use crate::conntrack;
+use crate::conntrack_cleaner::ConntrackCleanup;
 use crate::error::Result;
 use crate::stale_sockets::SocketCleanup;
 use std::time::Duration;
@@ -14,7 +15,7 @@ impl Dataplane {
     /// # Errors
     /// When the table cannot be read or written.
     pub fn remove_expired_connections(&self) -> Result<ConntrackCleanup> {
-        self.conntrack.lock().run(&self.pins, conntrack::now()?)
+        conntrack::remove_expired(&self.pins, &mut self.conntrack.lock())
     }
 
     /// Delay before the next call; `None` if the conntrack table is nearly full, so that

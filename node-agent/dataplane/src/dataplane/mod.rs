@@ -20,7 +20,7 @@ use skep_abi::config::flags;
 use crate::config::Forwarding;
 use crate::config::{Config, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks};
 use crate::connected::{self, PodNamespaces};
-use crate::conntrack::ConntrackCleaner;
+use crate::conntrack_cleaner::ConntrackCleaner;
 use crate::error::Result;
 use crate::local_backends::LocalBackends;
 use crate::map_counts::MapCounts;
@@ -113,7 +113,7 @@ impl Dataplane {
             uplinks,
             growth,
         });
-        let conntrack = Mutex::new(ConntrackCleaner::new());
+        let conntrack = Mutex::new(ConntrackCleaner::default());
         Ok(Self {
             config,
             opened,
