@@ -12,6 +12,8 @@ use crate::expiry::Removal;
 pub(crate) const SAMPLE: usize = 1_024;
 /// Maximum number of entries checked by one [`ConntrackCleaner::run`].
 const MAX_CHECKED: usize = 16_384;
+/// How long a table counts as busy after a pass has removed many entries to make room.
+const BUSY: Duration = Duration::from_secs(10);
 
 /// The conntrack table. Its buckets are numbered; `None` stands for its start and for its end.
 pub(crate) trait Table {
@@ -74,6 +76,9 @@ struct Pass {
 #[derive(Debug, Default)]
 pub(crate) struct ConntrackCleaner {
     pass: Option<Pass>,
+    /// Until then, the table counts as nearly full at any fill level. If the cleaner waited for short connections to fill the table again, a
+    /// brief delay of the agent would make the node refuse new ones.
+    busy_until: Duration,
 }
 
 impl ConntrackCleaner {
@@ -102,7 +107,9 @@ impl ConntrackCleaner {
         let new = |removal| Pass { removal, began: now.as_secs(), at: None, removed: 0 };
         Ok(match self.pass {
             Some(pass) if pass.removal == Removal::NearlyFull => pass,
-            _ if is_nearly_full(fill_level(table)?, table.size()) => new(Removal::NearlyFull),
+            _ if now < self.busy_until || is_nearly_full(fill_level(table)?, table.size()) => {
+                new(Removal::NearlyFull)
+            }
             running => running.unwrap_or(new(Removal::Expired)),
         })
     }
@@ -116,7 +123,10 @@ impl ConntrackCleaner {
     ) -> Result<ConntrackCleanup> {
         let (entries, limit, now) = (fill_level(table)?, table.size(), table.now()?);
         let made_room = pass.removal == Removal::NearlyFull;
-        if !is_nearly_full(entries, limit) {
+        if made_room && pass.removed >= limit / 8 {
+            self.busy_until = now + BUSY;
+        }
+        if now >= self.busy_until && !is_nearly_full(entries, limit) {
             return Ok(cleanup.with_delays(entries, limit));
         }
         // The times of entries are whole seconds, so no more entries are due before the next one.

@@ -147,3 +147,25 @@ fn short_connections_never_fill_the_table() {
         assert!(table.most <= LIMIT, "{} entries if a pass takes {pass:?}", table.most);
     }
 }
+
+#[test]
+fn busy_table_has_room_for_a_second_without_the_agent() {
+    let (mut table, mut cleaner) =
+        (Simulated::new(BUSY_NODE_PORT, Duration::from_millis(500)), ConntrackCleaner::default());
+    // The agent stops at different points of a pass.
+    for milliseconds in (5000..6000).step_by(20) {
+        table.clean_for(&mut cleaner, Duration::from_millis(milliseconds));
+        table.wait(Duration::from_secs(1));
+    }
+    assert!(table.most <= LIMIT, "{} entries", table.most);
+}
+
+#[test]
+fn closed_connections_wait_for_their_timeout_again_when_the_load_has_ended() {
+    let (mut table, mut cleaner) =
+        (Simulated::new(BUSY_NODE_PORT, Duration::from_millis(500)), ConntrackCleaner::default());
+    table.clean_for(&mut cleaner, Duration::from_secs(10));
+    table.rate = 640;
+    table.clean_for(&mut cleaner, Duration::from_secs(100));
+    assert!(table.entries() >= 60 * table.rate, "{} entries", table.entries());
+}
