@@ -126,7 +126,7 @@ fn deliver<F: Family>(
 
 /// Whether a packet has ports, and its pod has connections with per-packet DNAT.
 #[inline(always)]
-fn may_meet_dnat<F: Family>(ctx: &TcContext, packet: &mut Packet) -> bool {
+fn has_tracked_sender<F: Family>(ctx: &TcContext, packet: &mut Packet) -> bool {
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let sender = unsafe { ENDPOINTS.get(&packet.tuple.src) };
     let is_tracked = sender.is_some_and(|sender| sender.flags & endpoint_flags::TRACKED != 0);
@@ -136,13 +136,13 @@ fn may_meet_dnat<F: Family>(ctx: &TcContext, packet: &mut Packet) -> bool {
 /// Whether a TCP packet to another pod needs another source port.
 #[inline(never)]
 fn needs_other_port<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
-    u32::from(may_meet_dnat::<F>(ctx, packet) && shared_port::needs_other_port(packet))
+    u32::from(has_tracked_sender::<F>(ctx, packet) && shared_port::needs_other_port(packet))
 }
 
 /// Notes a datagram that gets no DNAT, if its pod has connections that do.
 #[inline(never)]
 fn send_directly<F: Family>(ctx: &TcContext, packet: &mut Packet) {
-    if may_meet_dnat::<F>(ctx, packet) {
+    if has_tracked_sender::<F>(ctx, packet) {
         dnat::leave_replies_alone(packet);
     }
 }
@@ -156,9 +156,9 @@ fn hairpin<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> 
     }
 }
 
-/// DNAT of a packet to an address outside the pod CIDR, if that is a Service's, or a change of the source port ([`shared_port`]).
-/// Returns 1 if the packet was changed. Pings and other ports of a ClusterIP are refused: no network has a route for it. One that no Service
-/// has may be new, and then a repeated packet succeeds.
+/// DNAT of a packet to a Service's address, or a change of the source port of a direct connection ([`shared_port`]). Returns 1 if the
+/// packet was changed. Pings and other ports of a ClusterIP are refused: no network has a route for it. A ClusterIP that no Service has may
+/// be new, and then a repeated packet succeeds.
 #[inline(never)]
 fn to_backend<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Packed {
     if !skb::transport::<F>(ctx, packet) {

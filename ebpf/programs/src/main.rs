@@ -20,6 +20,7 @@ mod connect;
 mod count;
 mod direct_return;
 mod dnat;
+mod dnat_entries;
 mod drops;
 mod edge;
 mod event;

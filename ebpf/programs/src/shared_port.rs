@@ -1,7 +1,8 @@
 //! TCP connections of a pod with per-packet DNAT that reach one backend from one source port: one through a Service, and one directly.
 //!
 //! The pod's kernel sees two destinations, so it may use a port for both. The backend could not tell these connections apart. The later one
-//! therefore gets another source port ([`Packet::other_port`]). For a direct connection, that takes conntrack entries that keep its destination.
+//! therefore gets another source port ([`Packet::other_port`]). A direct connection gets conntrack entries for that, with its own
+//! destination as the backend.
 
 use aya_ebpf::bindings::{BPF_TCP_LISTEN, BPF_TCP_TIME_WAIT};
 use aya_ebpf::programs::TcContext;
@@ -9,7 +10,7 @@ use skep_abi::{Backend, CtKind, proto};
 
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
-use crate::{dnat, pod_socket, skb};
+use crate::{dnat_entries, pod_socket, skb};
 
 /// Whether the pod that sent a packet to a Service has a direct connection to this backend from the same port. Sockets in virtual machines and
 /// sandboxes are not found.
@@ -32,7 +33,7 @@ pub(crate) fn with_service_connection(packet: &Packet) -> u32 {
     if tuple.proto != proto::TCP || !packet.opens() || tuple.dst.is(&tuple.src) {
         return 0;
     }
-    let other = dnat::other_connection(tuple, &tuple.reply_key(CtKind::ServiceReply), skb::now());
+    let other = dnat_entries::other_connection(tuple, &tuple.reply_key(CtKind::ServiceReply), skb::now());
     u32::from(other.is_some_and(|other| !other.has_ended()))
 }
 
