@@ -32,6 +32,8 @@ pub enum Sequel {
     Edge,
     /// The packet arrives at its next hop, as it left the program.
     Onward,
+    /// The pod itself sends the packet as it left: to the endpoint, without the Service.
+    Direct,
     /// Its receiver replies.
     Answer,
     /// Its receiver, or a router, sends an ICMP error.
@@ -74,7 +76,8 @@ fn sequel(r: &mut Random) -> Sequel {
     match r.below(100) {
         0..15 => Sequel::Again(r.pick(&FLAGS)),
         15..25 => Sequel::Edge,
-        25..50 => Sequel::Onward,
+        25..45 => Sequel::Onward,
+        45..50 => Sequel::Direct,
         50..75 => Sequel::Answer,
         75..87 => Sequel::Error(r.pick(&[IcmpError::PortClosed, IcmpError::TooBig]), r.percent(30)),
         _ => Sequel::Rest(r.percent(40)),

@@ -13,7 +13,8 @@ use skep_abi::conntrack::state;
 use skep_dataplane::ServiceView;
 
 use super::headers::{
-    Body, Datagram, End, Flow, Headers, Piece, Side, UDP, Upper, dsr_option, has_room, put_address, put_port,
+    Body, Datagram, End, Flow, Headers, Piece, Side, TCP, UDP, Upper, dsr_option, has_room, put_address,
+    put_port,
 };
 use super::refusal::refusal;
 use super::services::{Answer, Port, Services};
@@ -168,6 +169,12 @@ fn next_state(state: u16, upper: &Upper, answer: bool) -> u16 {
     kept | mark(fin, state::FIN | of_side) | mark(rst, state::RST) | replied
 }
 
+/// Whether a connection was reset, or closed by both sides.
+const fn has_ended(row: &Row) -> bool {
+    let both = state::CLIENT_FIN | state::SERVER_FIN;
+    row.state & state::RST != 0 || row.state & both == both
+}
+
 impl Node {
     pub fn new(plan: &'static Plan, ports: RangeInclusive<u16>, direct_return: bool) -> Self {
         Self {
@@ -275,10 +282,13 @@ impl Node {
             if p.headers.upper.is_none() {
                 return Err(Stop::Drop);
             }
-            translated = self.translate(CtKind::SnatReply, p) || self.serve(false, p)?;
+            translated =
+                self.translate(CtKind::SnatReply, p) || self.serve(false, p)? || self.move_port(p)?;
             if !translated && p.ported().is_some() && self.services.has_cluster_ip(dst) {
                 return Err(Stop::Refuse);
             }
+        } else if self.is_pod(dst) && self.local_pod(p.headers.src).is_some() && p.ported().is_some() {
+            translated = self.serve(false, p)? || self.move_port(p)?;
         }
         if !translated && self.local_pod(p.headers.src).is_some() {
             self.send_directly(p);
@@ -342,7 +352,7 @@ impl Node {
         let back = (CtKind::ServiceReply as u8, upper.flow.reversed());
         let same = self.rows.get(&back).is_some_and(|row| row.to == service);
         if protocol != UDP || !same || !self.continues_direct_return(&upper) {
-            if self.is_taken(flow, pod) {
+            if self.other_connection(flow, pod).is_some() {
                 return Err(Stop::Drop);
             }
             self.rows.insert(back, Row { to: service, other: None, state: 0 });
@@ -491,12 +501,9 @@ impl Node {
         let Some(row) = self.rows.get(&back) else { return false };
         let ended = state_entry(CtKind::ServiceReply, answers, row).0;
         let opens = answers.protocol != UDP && matches!(upper.body, Body::Ports(flags) if flags & 2 != 0);
-        let both = state::CLIENT_FIN | state::SERVER_FIN;
         let is_first = matches!(upper.body, Body::Ports(flags) if flags & 0x10 == 0);
-        let has_ended = |row: &Row| {
-            row.state & state::RST != 0 || row.state & both == both || is_first && row.state & state::FIN != 0
-        };
-        if !opens || !self.rows.get(&ended).is_some_and(has_ended) {
+        let gives_way = |row: &Row| has_ended(row) || is_first && row.state & state::FIN != 0;
+        if !opens || !self.rows.get(&ended).is_some_and(gives_way) {
             return false;
         }
         self.rows.remove(&back);
@@ -547,7 +554,11 @@ impl Node {
         let Body::Ports(flags) = upper.body else { return Ok(false) };
         let flow = upper.flow;
         let begins = flow.protocol == 17 || flags & 0x12 == 0x02;
-        if self.tracked.get(&flow).is_some_and(|(_, lost)| !(begins && *lost)) && self.keeps_replies(flow) {
+        // A direct connection with another source port has no Service that could lose the endpoint.
+        let key = (CtKind::Service as u8, flow);
+        let is_direct = self.rows.get(&key).is_some_and(|row| row.to == flow.dst && row.other.is_some());
+        let continues = self.tracked.get(&flow).is_some_and(|(_, lost)| is_direct || !(begins && *lost));
+        if continues && self.keeps_replies(flow) {
             return Ok(self.translate(CtKind::Service, p));
         }
         if !begins && flow.dst.0 == self.plan.node {
@@ -560,22 +571,40 @@ impl Node {
             Answer::Dropped => return Err(Stop::Drop),
             Answer::Any(allowed) => allowed,
         };
-        let key = (CtKind::Service as u8, flow);
-        let chosen = p.chosen.get(&key).filter(|row| allowed.contains(&row.to)).copied();
+        let chosen = p.chosen.get(&key).filter(|row| allowed.contains(&row.to));
         let to = chosen.map_or_else(|| *allowed.first().unwrap(), |row| row.to);
-        let client = self.other_port(flow, to, chosen.and_then(|row| row.other))?;
+        self.open(flow, to, port, p)?;
+        self.services.chosen(&flow, outside, to);
+        Ok(true)
+    }
+
+    /// Gives a pod's direct TCP connection to an endpoint another source port, if an open connection through a Service has its own.
+    fn move_port(&mut self, p: &mut Passing<'_>) -> Result<bool, Stop> {
+        let Some(Upper { flow, body: Body::Ports(flags), .. }) = p.ported() else { return Ok(false) };
+        let opens = flow.protocol == TCP && flags & 0x12 == 0x02 && flow.src.0 != flow.dst.0;
+        if !opens || self.other_connection(flow, flow.dst).is_none_or(has_ended) {
+            return Ok(false);
+        }
+        self.open(flow, flow.dst, Port::default(), p)?;
+        Ok(true)
+    }
+
+    /// Tracks a new connection to an endpoint, and translates its first packet.
+    fn open(&mut self, flow: Flow, to: End, port: Port, p: &mut Passing<'_>) -> Result<(), Stop> {
+        let key = (CtKind::Service as u8, flow);
+        let chosen = p.chosen.get(&key).filter(|row| row.to == to).and_then(|row| row.other);
+        let client = self.other_port(flow, to, chosen)?;
         let answers = Flow { src: to, dst: (flow.src.0, client.unwrap_or(flow.src.1)), ..flow };
         let back = Row { to: flow.dst, other: client.map(|_| flow.src.1), state: 0 };
         self.rows.insert((CtKind::ServiceReply as u8, answers), back);
         self.sent_here.remove(&answers);
         self.rows.insert(key, Row { to, other: client, state: state::OPENING });
         self.tracked.insert(flow, (port, false));
-        self.services.chosen(&flow, outside, to);
         self.translate(CtKind::Service, p);
         if let Some(row) = self.rows.get_mut(&key) {
             row.state = state::OPENING; // the packet that opens a connection does not change its state
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Restores the entry for replies to a tracked connection; false if another connection has taken it.
@@ -589,20 +618,20 @@ impl Node {
 
     /// The client's port as the endpoint sees it, if its own belongs to another active connection with that endpoint.
     fn other_port(&self, flow: Flow, to: End, chosen: Option<u16>) -> Result<Option<u16>, Stop> {
-        if !self.is_taken(flow, to) {
+        if self.other_connection(flow, to).is_none() {
             return Ok(None);
         }
         let answers = |port| (CtKind::ServiceReply as u8, Flow { src: to, dst: (flow.src.0, port), ..flow });
         self.free_port(flow.src.1, chosen, |port| self.rows.contains_key(&answers(port))).map(Some)
     }
 
-    /// Whether replies of another active connection between client and endpoint would look the same.
-    fn is_taken(&self, flow: Flow, to: End) -> bool {
+    /// The entry of another active connection between client and endpoint, whose replies would look the same.
+    fn other_connection(&self, flow: Flow, to: End) -> Option<&Row> {
         let answers = Flow { src: to, dst: flow.src, ..flow };
-        let Some(row) = self.rows.get(&(CtKind::ServiceReply as u8, answers)) else { return false };
+        let row = self.rows.get(&(CtKind::ServiceReply as u8, answers))?;
         let key = state_entry(CtKind::ServiceReply, answers, row).0;
-        let lives = |row: &Row| row.to == to && row.other.unwrap_or(key.1.src.1) == flow.src.1;
-        key.1 != flow && self.rows.get(&key).is_some_and(lives)
+        let lives = |row: &&Row| row.to == to && row.other.unwrap_or(key.1.src.1) == flow.src.1;
+        self.rows.get(&key).filter(|row| key.1 != flow && lives(row))
     }
 
     /// An allocated port: the connection's own if possible, else the kernel's choice if that was free.

@@ -23,6 +23,9 @@ pub fn sequel(plan: &Plan, observed: &Observed, sequel: Sequel) -> Option<(Progr
         Sequel::Again(flags) => Some((observed.program, again(&observed.arrived, flags))),
         Sequel::Edge => Some((observed.program, edge(&observed.arrived, left?)?)),
         Sequel::Onward => Some((forwarded(plan, Headers::of(left?)?.dst), left?.clone())),
+        Sequel::Direct => {
+            matches!(observed.program, Program::FromPod(_)).then_some((observed.program, left?.clone()))
+        }
         Sequel::Answer => {
             ported(left?)?;
             let answer = left?.answer();
