@@ -4,6 +4,7 @@ use crate::access::{Access, Location};
 use crate::s3::Bucket;
 use crate::sealed;
 use anyhow::{Context, Result, bail};
+use jiff::Timestamp;
 use skep_apiserver::snapshots::parts_of;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -64,7 +65,10 @@ async fn choose(bucket: &Bucket, location: Location) -> Result<Location> {
     }
     let mut files = bucket.list(&location, "").await.with_context(|| format!("cannot list {location}"))?;
     // By the clock of the S3 server, since that of the lost machine may have been wrong.
-    files.sort_by_cached_key(|file| (file.last_modified.clone(), parts_of(&file.key).map(|(_, time)| time)));
+    files.sort_by_cached_key(|file| {
+        let arrived = file.last_modified.as_deref().and_then(|time| time.parse::<Timestamp>().ok());
+        (arrived, parts_of(&file.key).map(|(_, time)| time))
+    });
     // Names begin with `skep-` and the hash of the cluster's CA.
     let by_cluster =
         files.iter().filter_map(|file| Some((parts_of(&file.key)?.0.split('-').nth(1)?, &file.key)));

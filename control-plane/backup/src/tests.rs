@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -161,6 +162,19 @@ async fn the_newest_snapshots_are_kept_encrypted_and_found_among_other_files() {
     );
     fs::write(server.access.key_file.as_ref().unwrap(), "x".repeat(32)).unwrap();
     assert!(server.fetch(&newest).await.unwrap_err().contains("another key"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_snapshot_that_arrived_last_is_fetched() {
+    let Some(server) = Server::start().await else { return };
+    let uploads = server.uploads(3);
+    // The server omits zeros at the end of a time, so these times do not sort as texts.
+    for (day, milliseconds) in [(1, 120), (2, 123), (3, 0)] {
+        assert!(uploads.attempt(&server.snapshot(day, &[day])).await, "{:?}", uploads.error());
+        let file = fs::File::open(server.folder().join(name("0a1b2c3d", day))).unwrap();
+        file.set_modified(UNIX_EPOCH + Duration::from_millis(1_800_000_000_000 + milliseconds)).unwrap();
+    }
+    assert_eq!(server.fetch("s3://bucket/a b").await.unwrap(), [2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
