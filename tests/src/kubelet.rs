@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -227,10 +227,7 @@ impl<'a> KubeletNode<'a> {
             "CNI_ARGS",
             format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME={name};K8S_POD_UID={name}"),
         );
-        let mut add = on_node(&cluster.config, node, &add);
-        let mut child = add.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        child.stdin.take().context("stdin")?.write_all(network.to_string().as_bytes())?;
-        let output = child.wait_with_output()?;
+        let output = run_plugin(&mut on_node(&cluster.config, node, &add), network)?;
         ensure!(output.status.success(), "{plugin}: {output:?}");
         let result: Value = serde_json::from_slice(&output.stdout)?;
         let ip = result["ips"][0]["address"].as_str().and_then(|ip| ip.split('/').next());
@@ -395,4 +392,20 @@ fn heartbeat(config: &Config, node: &Node) -> Result<(Arc<AtomicBool>, JoinHandl
         }
     });
     Ok((ends, thread))
+}
+
+/// Runs a CNI plugin as container runtimes do, which retry for five seconds while its file is busy. A program that was just written is
+/// busy until each process that its writer has forked meanwhile has called `exec`.
+fn run_plugin(plugin: &mut Command, network: &Value) -> Result<Output> {
+    let mut retries = 0..5;
+    loop {
+        let mut child = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        // A plugin that did not start reads nothing, and its output tells why.
+        let _ = child.stdin.take().context("stdin")?.write_all(network.to_string().as_bytes());
+        let output = child.wait_with_output()?;
+        if !String::from_utf8_lossy(&output.stderr).contains("Text file busy") || retries.next().is_none() {
+            return Ok(output);
+        }
+        std::thread::sleep(Duration::from_secs(1));
+    }
 }
