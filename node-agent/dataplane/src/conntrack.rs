@@ -1,10 +1,10 @@
 //! Removes entries from the conntrack table: those that the [`ConntrackCleaner`] asks for, and before the programs are removed
 //! those of all ended connections.
 
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use aya::maps::{HashMap, Map, MapData};
+use aya::maps::{HashMap, IterableMap as _, Map, MapData};
 use skep_abi::{CtEntry, CtKey, CtKind, limits};
 
 use crate::batch::{self, Batch, Cursor};
@@ -23,8 +23,6 @@ type Entries = HashMap<MapData, Raw<CtKey>, Raw<CtEntry>>;
 
 /// The pinned table.
 struct Pinned {
-    /// The descriptor by which the table is read in batches.
-    fd: OwnedFd,
     entries: Entries,
     /// An earlier version may have pinned a smaller table than this one would.
     size: u64,
@@ -36,13 +34,14 @@ impl Pinned {
         let Some(fd) = open_pin(&pins.map(MAP))? else { return Ok(None) };
         let size =
             sys::map_def(fd.as_fd()).map_err(syscall("BPF_OBJ_GET_INFO_BY_FD", MAP))?.max_entries.into();
-        let data = MapData::from_fd(fd.try_clone().map_err(syscall("dup", MAP))?).map_err(map_error(MAP))?;
+        let data = MapData::from_fd(fd).map_err(map_error(MAP))?;
         let entries = Map::HashMap(data).try_into().map_err(map_error(MAP))?;
-        Ok(Some(Self { fd, entries, size }))
+        Ok(Some(Self { entries, size }))
     }
 
     fn read(&self, first: Option<Cursor>, count: usize) -> Result<Batch<CtKey, CtEntry>> {
-        batch::next(self.fd.as_fd(), first, count).map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))
+        batch::next(self.entries.map().fd().as_fd(), first, count)
+            .map_err(syscall("BPF_MAP_LOOKUP_BATCH", MAP))
     }
 }
 

@@ -76,8 +76,8 @@ struct Pass {
 #[derive(Debug, Default)]
 pub(crate) struct ConntrackCleaner {
     pass: Option<Pass>,
-    /// Until then, the table counts as nearly full at any fill level. If the cleaner waited for short connections to fill the table again, a
-    /// brief delay of the agent would make the node refuse new ones.
+    /// The time until which the table is cleaned every second, whatever its fill level. The space that this keeps free takes new connections
+    /// while the agent is delayed.
     busy_until: Duration,
 }
 
@@ -121,13 +121,16 @@ impl ConntrackCleaner {
         pass: &Pass,
         cleanup: ConntrackCleanup,
     ) -> Result<ConntrackCleanup> {
-        let (entries, limit, now) = (fill_level(table)?, table.size(), table.now()?);
+        let (limit, now) = (table.size(), table.now()?);
         let made_room = pass.removal == Removal::NearlyFull;
         if made_room && pass.removed >= limit / 8 {
             self.busy_until = now + BUSY;
         }
-        if now >= self.busy_until && !is_nearly_full(entries, limit) {
-            return Ok(cleanup.with_delays(entries, limit));
+        if now >= self.busy_until {
+            let entries = fill_level(table)?;
+            if !is_nearly_full(entries, limit) {
+                return Ok(cleanup.with_delays(entries, limit));
+            }
         }
         // The times of entries are whole seconds, so no more entries are due before the next one.
         let next = Duration::from_secs(pass.began + u64::from(made_room));
@@ -135,8 +138,7 @@ impl ConntrackCleaner {
     }
 }
 
-/// Whether new connections may soon be refused by a table with `entries` of `limit` entries. The rest lasts a busy node port
-/// for most of a second, in which the agent has to notice it and to begin a pass through the table.
+/// Whether a table with `entries` of `limit` entries needs a pass at once. A busy node port fills the last quarter in less than a second.
 const fn is_nearly_full(entries: u64, limit: u64) -> bool {
     entries >= limit / 4 * 3
 }
