@@ -4,12 +4,15 @@
 
 use crate::common;
 
+use std::collections::BTreeSet;
+
 use common::exposed::{exposed, sync};
-use common::node::{NEXT, Node, both, run};
+use common::node::{DROP, NEXT, Node, both, run, set_snat_ports};
 use common::packet::{IcmpError, Ip, Packet};
 use common::policies::{Policies, enforce, ports};
 use skep_abi::conntrack::tcp_flags::{ACK, RST, SYN};
 use skep_abi::proto;
+use skep_dataplane::DropReason;
 
 const CLASS: u64 = 1;
 
@@ -58,5 +61,47 @@ fn direct_connection_keeps_a_port_whose_other_connection_has_ended() {
         }
         let direct = Packet::tcp(Ip::new(p.pod_a, p.elsewhere), 40_000, 8080, SYN);
         assert_eq!(run(sandbox, "skep_from_pod", node.a, &direct).1.ports(), direct.ports());
+    });
+}
+
+#[test]
+fn many_direct_connections_get_different_ports() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        sync(&node, exposed(p, &[p.elsewhere]));
+        let mut seen_by_backend = BTreeSet::new();
+        for port in 40_000..40_500 {
+            for (to, to_port) in [(p.vip, 80), (p.elsewhere, 8080)] {
+                let syn = Packet::tcp(Ip::new(p.pod_a, to), port, to_port, SYN);
+                let (verdict, sent) = run(sandbox, "skep_from_pod", node.a, &syn);
+                assert_eq!(verdict, NEXT, "{syn:x?}");
+                assert!(seen_by_backend.insert(sent.ports()), "{syn:x?}");
+                assert_eq!(run(sandbox, "skep_to_pod", node.a, &sent.answer()).1, syn.answer());
+            }
+        }
+    });
+}
+
+#[test]
+fn direct_connection_is_dropped_until_another_port_is_free() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        set_snat_ports(sandbox, &(61_000..=61_000));
+        sync(&node, exposed(p, &[p.elsewhere]));
+        let send = |packet: &Packet| run(sandbox, "skep_from_pod", node.a, packet);
+        let to_service = |port| Packet::tcp(Ip::new(p.pod_a, p.vip), port, 80, SYN);
+        let direct = |port| Packet::tcp(Ip::new(p.pod_a, p.elsewhere), port, 8080, SYN);
+        let open = [to_service(40_000), to_service(40_001), direct(40_000)].map(|syn| (send(&syn).1, syn));
+        assert_eq!(open[2].0.ports().0, 61_000);
+
+        assert_eq!(send(&direct(40_001)).0, DROP);
+        assert_eq!(node.drops_of(node.a), [DropReason::TupleInUse]);
+        for (sent, syn) in &open {
+            assert_eq!(run(sandbox, "skep_to_pod", node.a, &sent.answer()).1, syn.answer());
+        }
+
+        set_snat_ports(sandbox, &(61_001..=61_001));
+        let (verdict, retransmitted) = send(&direct(40_001));
+        assert_eq!((verdict, retransmitted.ports().0), (NEXT, 61_001));
     });
 }
