@@ -394,15 +394,17 @@ fn heartbeat(config: &Config, node: &Node) -> Result<(Arc<AtomicBool>, JoinHandl
     Ok((ends, thread))
 }
 
-/// Runs a CNI plugin as container runtimes do, which retry for five seconds while its file is busy. A program that was just written is
-/// busy until each process that its writer has forked meanwhile has called `exec`.
+/// Runs a CNI plugin, and retries for five seconds on `ETXTBSY`, as container runtimes do. That error occurs if a child process of the
+/// agent has inherited the descriptor through which the plugin was installed, and has not called `exec` yet.
 fn run_plugin(plugin: &mut Command, network: &Value) -> Result<Output> {
     let mut retries = 0..5;
     loop {
         let mut child = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-        // A plugin that did not start reads nothing, and its output tells why.
-        let _ = child.stdin.take().context("stdin")?.write_all(network.to_string().as_bytes());
+        let written = child.stdin.take().context("stdin")?.write_all(network.to_string().as_bytes());
         let output = child.wait_with_output()?;
+        if output.status.success() {
+            written.context("cannot write the plugin's configuration")?;
+        }
         if !String::from_utf8_lossy(&output.stderr).contains("Text file busy") || retries.next().is_none() {
             return Ok(output);
         }
