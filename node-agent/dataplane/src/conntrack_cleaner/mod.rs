@@ -76,8 +76,7 @@ struct Pass {
 #[derive(Debug, Default)]
 pub(crate) struct ConntrackCleaner {
     pass: Option<Pass>,
-    /// The time until which the table is cleaned every second, whatever its fill level. The space that this keeps free takes new connections
-    /// while the agent is delayed.
+    /// Until this time, the table is cleaned every second, whatever its fill level. That leaves room for new connections if a pass is late.
     busy_until: Duration,
 }
 
