@@ -25,8 +25,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval between checks of the certificates.
-const PERIOD: Duration = Duration::from_secs(60);
+/// Interval between checks of the certificates. The DNS server cannot start until a damaged kubeconfig is replaced.
+const PERIOD: Duration = Duration::from_secs(20);
 
 /// Metrics of one certificate.
 #[derive(Clone, Copy, Debug, Default)]
@@ -119,7 +119,9 @@ impl Certificates {
                             PERIOD
                         }
                         Err(error) => {
-                            let pause = plan::backoff(failures);
+                            let found = this.read(kind).ok().flatten();
+                            let template = Template::new(kind, &this.node, known.clone());
+                            let pause = plan::retry(found.as_ref(), &template, this.now()).delay(failures);
                             failures += 1;
                             this.report_failure(kind, &error, pause);
                             pause
@@ -137,6 +139,11 @@ impl Certificates {
 
     fn template(&self, kind: Kind) -> Template {
         Template::new(kind, &self.node, Names::default())
+    }
+
+    /// The time of the API server if it is known, because the server issues the certificates and checks most of them.
+    fn now(&self) -> Timestamp {
+        self.clocks.of_server(recovery::CONTACT).unwrap_or_else(Timestamp::now)
     }
 
     /// The current certificate of that kind; `None` if there is no usable one.
@@ -167,9 +174,7 @@ impl Certificates {
             return Ok(false);
         }
         let template = Template::new(kind, &self.node, names);
-        // The server issues the certificates, and checks most of them.
-        let now = self.clocks.of_server(recovery::CONTACT).unwrap_or_else(Timestamp::now);
-        let why = match plan::decide(found.as_ref(), &template, now) {
+        let why = match plan::decide(found.as_ref(), &template, self.now()) {
             Decision::Keep => return Ok(false),
             Decision::Foreign(owner) => {
                 tracing::debug!(?kind, owner, "not renewing a certificate that the agent did not request");
@@ -290,6 +295,7 @@ mod tests {
     use serde_json::json;
     use std::fs;
     use std::path::Path;
+    use std::sync::atomic::Ordering;
 
     /// The certificates of a node that has joined with a client certificate for `user`.
     fn node(dir: &Path, user: &str) -> Certificates {
@@ -381,6 +387,30 @@ mod tests {
                 damage.apply(&dir.path().join(file)).unwrap();
                 repair().await;
                 assert_eq!(fs::read_to_string(&it.serving.client_authority).unwrap(), ca, "{damage:?}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_damaged_file_is_replaced_within_40_seconds_also_after_a_long_outage() {
+        const LIMIT: Duration = Duration::from_secs(40);
+        let (dir, api) = (tempfile::tempdir().unwrap(), skep_testing::api::Api::start());
+        let (it, signer) = (Arc::new(node(dir.path(), "system:node:n1")), Arc::new(Signer::new(false)));
+        let addresses = json!([{"type": "InternalIP", "address": "10.0.0.1"}]);
+        api.put("nodes", json!({"metadata": {"name": "n1"}, "status": {"addresses": addresses}}));
+        let ca = request::self_signed(&it.template(Kind::Serving)).unwrap().certificate;
+        fs::write(&it.serving.client_authority, ca).unwrap();
+        it.spawn_renewal(signer.clone(), &api.informer("nodes").await, &it.tls().unwrap());
+        tokio::time::sleep(LIMIT).await;
+        for (kind, file) in [(Kind::Dns, "dns.kubeconfig"), (Kind::Serving, "tls.crt")] {
+            for outage in [0, 1, 7, 55, 70, 130, 1200] {
+                signer.is_down.store(true, Ordering::Relaxed);
+                fs::write(dir.path().join(file), "").unwrap();
+                tokio::time::sleep(Duration::from_secs(outage)).await;
+                assert!(it.read(kind).unwrap().is_none());
+                signer.is_down.store(false, Ordering::Relaxed);
+                tokio::time::sleep(LIMIT).await;
+                assert!(it.read(kind).unwrap().is_some(), "{file} after an outage of {outage} s");
             }
         }
     }

@@ -3,6 +3,7 @@
 use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::Value;
+use skep_base::Backoff;
 use skep_object::certificates::signers;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -174,9 +175,15 @@ pub(crate) fn decide(found: Option<&Certificate>, template: &Template, now: Time
     Decision::Keep
 }
 
-/// Delay after this number of consecutive failures.
-pub(crate) fn backoff(failures: u32) -> Duration {
-    Duration::from_secs(2 << failures.min(9)).min(Duration::from_secs(600))
+/// Delays between failed requests for a certificate that is needed now.
+pub(crate) const URGENT_RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(32));
+/// Delays between failed renewals of a certificate that still works. Each attempt can leave a CertificateSigningRequest behind.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(600));
+
+/// The delays between failed attempts to replace the certificate in a file, if there is one.
+pub(crate) fn retry(found: Option<&Certificate>, template: &Template, now: Timestamp) -> Backoff {
+    let works = found.is_some_and(|it| it.is_valid(now) && it.names.lacks(&template.names).is_none());
+    if works { RETRY } else { URGENT_RETRY }
 }
 
 /// Time until a certificate expires.
@@ -249,8 +256,22 @@ mod tests {
     }
 
     #[test]
-    fn backoff_is_at_most_ten_minutes() {
-        let waits: Vec<u64> = [0, 1, 2, 8, 9, 1000].map(|n| backoff(n).as_secs()).into();
-        assert_eq!(waits, [2, 4, 8, 512, 600, 600]);
+    fn backoff_is_at_most_ten_minutes_and_shorter_without_a_working_certificate() {
+        let waits = |found: Option<&Certificate>, address: &str, day| {
+            let mut names = Names::default();
+            names.add(address);
+            let backoff = retry(found, &Template::new(Kind::Serving, "n1", names), at(day));
+            [0, 1, 2, 8, 9, 1000].map(|failures| backoff.delay(failures).as_secs())
+        };
+        let own = certificate(0);
+        assert_eq!(waits(Some(&own), "10.0.0.1", 70), [2, 4, 8, 512, 600, 600]);
+        for (found, address, day) in [
+            (None, "10.0.0.1", 70),
+            (Some(&own), "10.0.0.2", 70),
+            (Some(&own), "10.0.0.1", 91),
+            (Some(&own), "10.0.0.1", -1),
+        ] {
+            assert_eq!(waits(found, address, day), [2, 4, 8, 32, 32, 32], "{address} on day {day}");
+        }
     }
 }

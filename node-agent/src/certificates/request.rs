@@ -136,24 +136,30 @@ pub(super) mod tests {
     use super::*;
     use parking_lot::Mutex;
     use rcgen::{CertificateSigningRequestParams, Issuer};
+    use skep_object::Reason;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     /// Signs requests when they are read for the first time, or denies them.
     pub(in super::super) struct Signer {
         issuer: Issuer<'static, KeyPair>,
         pub(in super::super) asked: Mutex<Vec<Value>>,
         pub(in super::super) refuses: bool,
+        pub(in super::super) is_down: AtomicBool,
     }
 
     impl Signer {
         pub(in super::super) fn new(refuses: bool) -> Self {
             let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
-            Self { issuer, asked: Mutex::default(), refuses }
+            Self { issuer, asked: Mutex::default(), refuses, is_down: AtomicBool::new(false) }
         }
     }
 
     #[dyn_async]
     impl Requests for Signer {
         async fn create(&self, mut body: Value) -> Result<Value, Status> {
+            if self.is_down.load(Ordering::Relaxed) {
+                return Err(Status::new(Reason::ServiceUnavailable, "the server is down"));
+            }
             let mut asked = self.asked.lock();
             body["metadata"]["name"] = format!("csr-{}", asked.len()).into();
             asked.push(body.clone());

@@ -12,8 +12,6 @@ use skep_pods::volumes::Volumes;
 use std::sync::Arc;
 
 const KINDS: [Kind; 3] = [Kind::Client, Kind::Serving, Kind::Dns];
-/// Failures beyond this number do not lengthen the delay, since an administrator waits.
-const BACKOFF_STEPS: u32 = 4;
 
 /// What the tasks of a rotation change.
 struct Rotation {
@@ -56,7 +54,7 @@ impl Certificates {
                     while let Some(request) = &request
                         && let Err(error) = rotation.complete(request, Names::of_node(&node())).await
                     {
-                        let pause = plan::backoff(failures.min(BACKOFF_STEPS));
+                        let pause = plan::URGENT_RETRY.delay(failures);
                         failures += 1;
                         tracing::warn!(error = format!("{error:#}"), retry_in = ?pause, "cannot follow the rotation of the cluster's keys");
                         tokio::time::sleep(pause).await;
