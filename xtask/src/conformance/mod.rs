@@ -6,6 +6,7 @@ pub mod group;
 pub mod images;
 pub mod ledger;
 pub mod report;
+mod runtime;
 pub mod suite;
 
 use std::collections::BTreeSet;
@@ -134,6 +135,11 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     cluster::new::ensure_empty(&dir)?;
     prereq::disk_ready(&dir, 1)?;
     prereq::ensure(&prerequisites(args, programs.is_some()))?;
+    let tests_nodes =
+        matches!(args.group, Group::Conformance | Group::Node | Group::Storage) && args.role.is_none();
+    if tests_nodes && crio.is_none() && !args.emulate {
+        runtime::ensure_recent(layout)?;
+    }
     let reports = std::path::absolute(named_dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
 

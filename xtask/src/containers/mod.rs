@@ -126,7 +126,7 @@ pub(crate) fn docker(layout: &Layout) -> Result<PathBuf> {
 }
 
 /// The folder with these packages of Go programs, which need only the C library. It is named after the first one.
-fn unpacked(layout: &Layout, suite: &str, packages: &[&str]) -> Result<PathBuf> {
+pub(crate) fn unpacked(layout: &Layout, suite: &str, packages: &[&str]) -> Result<PathBuf> {
     let root = layout.tools().join(format!("{}-{suite}", packages[0]));
     apt::unpack_once(&root, suite, packages, |_, package| Ok(vec![package.to_owned()]))?;
     Ok(root)
