@@ -32,7 +32,7 @@ pub(super) fn ensure_recent(layout: &Layout) -> Result<()> {
     let folder = unpacked(layout, "sid", &["containerd"]).context(remedy.clone())?.join("usr/bin");
     ensure!(
         is_recent(&folder.join("containerd")),
-        "{remedy}, because that in {} is unusable",
+        "{remedy}; the one in {} is too old or does not run",
         folder.display()
     );
     eprintln!("using the containerd in {}", folder.display());
