@@ -22,7 +22,7 @@ pub const DEMO_IMAGE: &str = concat!("localhost/skep-demo:", env!("CARGO_PKG_VER
 /// Reference of the gateway's image, as the server of this version names it.
 const GATEWAY_IMAGE: &str = concat!("localhost/skep-gateway:", env!("CARGO_PKG_VERSION"));
 /// The tags that releases gave the pause and demo images. Manifests and settings name them, so they stay.
-const RELEASED_TAGS: [&str; 2] = ["0.1.0", "0.2.0"];
+const RELEASED_TAGS: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
 
 /// The current reference of the pause or demo image, and those of releases.
 fn references(current: &str) -> Vec<String> {
