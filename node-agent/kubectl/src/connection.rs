@@ -1,8 +1,10 @@
 //! Which cluster and user a command is for: options with the names and the meaning that they have in kubectl.
 
+use crate::output::warning;
 use crate::trace::namespace;
 use anyhow::{Result, bail};
 use jiff::SignedDuration;
+use skep_client::net::ProxyVariables;
 use skep_client::{Config, Overrides, SERVICE_ACCOUNT};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -125,8 +127,14 @@ impl ConnectionOptions {
             as_groups: self.as_groups,
             as_user_extra,
             request_timeout: self.request_timeout,
+            proxy_variables: ProxyVariables::read(|name| std::env::var(name).ok()),
         };
-        Ok(Config::with_overrides(&files, overrides)?)
+        let config = Config::with_overrides(&files, overrides)?;
+        if let Some(name) = config.ignored_proxy_variable() {
+            let remedy = "Set it to a URL with http:// or socks5://, or add the server to NO_PROXY.";
+            eprintln!("{}", warning(&format!("{name} has an unsupported value, and is ignored. {remedy}")));
+        }
+        Ok(config)
     }
 }
 

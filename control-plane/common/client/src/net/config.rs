@@ -185,8 +185,16 @@ impl Config {
     }
 
     fn read(files: &[PathBuf], overrides: Overrides) -> Result<Self, ConfigError> {
-        let config = kubeconfig::File::open(files)?.configuration(&overrides)?;
+        let mut config = kubeconfig::File::open(files)?.configuration(&overrides)?;
+        if config.connection.proxy.is_none() {
+            config.connection.proxy = overrides.proxy_variables.proxy(&config.server).unwrap_or_default();
+        }
         Ok(Config { files: files.to_vec(), overrides, ..config })
+    }
+
+    /// The variable whose proxy would apply to the server, if that kind of proxy is not supported.
+    pub fn ignored_proxy_variable(&self) -> Option<&'static str> {
+        self.overrides.proxy_variables.proxy(&self.server).err().filter(|_| self.connection.proxy.is_none())
     }
 
     /// The same credentials for another server of the cluster.
@@ -233,5 +241,29 @@ mod tests {
     fn passwords_are_sent_as_basic_authentication() {
         let credentials = Credentials::Password { user: "a".to_owned(), password: "b:c".to_owned() };
         assert_eq!(credentials.login().authorization.as_deref(), Some("Basic YTpiOmM="));
+    }
+
+    #[test]
+    fn proxy_url_takes_precedence_over_the_variables() {
+        use crate::net::{Proxy, ProxyVariables};
+        let dir = tempfile::tempdir().unwrap();
+        let files = [dir.path().join("config")];
+        for (url, variable, expected, is_ignored) in [
+            ("", "http://b", "http://b", false),
+            ("http://a", "http://b", "http://a", false),
+            ("http://a", "https://b", "http://a", false),
+            ("", "https://b", "", true),
+        ] {
+            let cluster = format!("{{server: 'https://api.test', proxy-url: '{url}'}}");
+            std::fs::write(&files[0], format!("clusters: [{{name: k, cluster: {cluster}}}]")).unwrap();
+            let proxy_variables =
+                ProxyVariables::read(|name| (name == "HTTPS_PROXY").then(|| variable.to_owned()));
+            let overrides = Overrides { cluster: Some("k".into()), proxy_variables, ..Overrides::default() };
+            let config = Config::with_overrides(&files, overrides).unwrap();
+            assert_eq!(config.ignored_proxy_variable().is_some(), is_ignored, "{url} {variable}");
+            for config in [config.reread().unwrap(), config.at("https://other.test"), config] {
+                assert_eq!(config.connection.proxy, Proxy::parse(expected).ok(), "{url} {variable}");
+            }
+        }
     }
 }

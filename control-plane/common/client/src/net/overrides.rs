@@ -1,5 +1,6 @@
 //! What the options of a command line say instead of a kubeconfig.
 
+use super::proxy_variables::ProxyVariables;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -40,4 +41,6 @@ pub struct Overrides {
     pub as_user_extra: BTreeMap<String, Vec<String>>,
     /// How long a request may take.
     pub request_timeout: Option<Duration>,
+    /// The proxy for a cluster that has no `proxy-url`.
+    pub proxy_variables: ProxyVariables,
 }
