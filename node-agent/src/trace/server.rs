@@ -11,6 +11,9 @@ use skep_dataplane::trace::{Direction, FirstPacket, LiveMaps, PodConnection};
 use skep_observe::{TraceReport, TraceStep};
 use std::net::{IpAddr, SocketAddr};
 
+/// Maximum number of open ports that a remedy offers.
+const MAX_PORTS: usize = 5;
+
 impl Tracer {
     /// Adds what this node does with packets to a server at `address`, which come from `from`.
     pub(super) fn trace_server(
@@ -100,11 +103,17 @@ fn explain(server: &str, packet: &FirstPacket, port: &Port) -> TraceStep {
                 "configure the server to listen on all addresses (0.0.0.0 or ::)",
             )
         }
-        Port::Closed => TraceStep::fail(
-            STAGE,
-            format!("nothing listens on {name} in {server}"),
-            "compare the port with that of the server's process; for a Service, targetPort must be the same",
-        ),
+        Port::Closed(open) => {
+            let ports = Vec::from_iter(open.iter().map(u16::to_string));
+            let remedy = match ports.len() {
+                0 => "start the server, or configure it to listen on that port".to_owned(),
+                1..=MAX_PORTS => {
+                    format!("use an open port ({}); in a Service, as its targetPort", ports.join(", "))
+                }
+                _ => "use the port of the server's process; in a Service, as its targetPort".to_owned(),
+            };
+            TraceStep::fail(STAGE, format!("nothing listens on {name} in {server}"), remedy)
+        }
     }
 }
 
@@ -124,7 +133,9 @@ mod tests {
         };
         let step = |port: &Port| explain("pod default/web", &packet, port);
         assert_eq!(step(&Port::Open).outcome, TraceOutcome::Pass);
-        let closed = step(&Port::Closed);
+        let closed = step(&Port::Closed([80, 443].into()));
+        assert!(closed.remedy.starts_with("use an open port (80, 443)"), "{closed:?}");
+        assert!(step(&Port::Closed(BTreeSet::new())).remedy.starts_with("start the server"));
         assert_eq!(closed.finding, "nothing listens on TCP port 8080 in pod default/web");
         let loopback = step(&Port::Elsewhere(BTreeSet::from([IpAddr::from([127, 0, 0, 1])])));
         assert!(loopback.finding.ends_with("only at 127.0.0.1") && loopback.remedy.contains("0.0.0.0"));

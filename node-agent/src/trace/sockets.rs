@@ -19,8 +19,8 @@ pub(super) enum Port {
     Open,
     /// They have only these other addresses.
     Elsewhere(BTreeSet<IpAddr>),
-    /// There are none.
-    Closed,
+    /// There are none; these other ports are open at the address.
+    Closed(BTreeSet<u16>),
 }
 
 /// Looks for the socket of a server at an address in a network namespace, or in that of this thread. `None` for protocols whose
@@ -49,7 +49,7 @@ pub(super) fn find(
 fn state(table: &str, protocol: Protocol, address: IpAddr, port: u16) -> Port {
     let servers = table.lines().filter_map(|line| server(line, protocol));
     let bound: BTreeSet<IpAddr> =
-        servers.filter(|bound| bound.port() == port).map(|bound| bound.ip()).collect();
+        servers.clone().filter(|bound| bound.port() == port).map(|bound| bound.ip()).collect();
     let accepts = |bound: &IpAddr| match bound {
         IpAddr::V4(ip) if ip.is_unspecified() => address.is_ipv4(),
         // Usually also for IPv4.
@@ -57,7 +57,7 @@ fn state(table: &str, protocol: Protocol, address: IpAddr, port: u16) -> Port {
         bound => *bound == address,
     };
     if bound.is_empty() {
-        Port::Closed
+        Port::Closed(servers.filter(|other| accepts(&other.ip())).map(|other| other.port()).collect())
     } else if bound.iter().any(accepts) {
         Port::Open
     } else {
@@ -128,8 +128,8 @@ mod tests {
         let state = |ip: &str, port| state(&table, Protocol::Tcp, ip.parse().unwrap(), port);
         assert_eq!(state("10.0.0.1", 80), Port::Open);
         assert_eq!(state("10.0.0.2", 80), Port::Elsewhere(BTreeSet::from([IpAddr::from([10, 0, 0, 1])])));
-        assert_eq!(state("10.0.0.1", 81), Port::Closed, "a connection, not a server");
+        assert_eq!(state("10.0.0.1", 81), Port::Closed([80, 82].into()), "a connection, not a server");
         assert_eq!((state("10.0.0.2", 82), state("fd00::1", 82)), (Port::Open, Port::Open));
-        assert_eq!(state("10.0.0.2", 83), Port::Closed);
+        assert_eq!(state("10.0.0.2", 83), Port::Closed([82].into()));
     }
 }

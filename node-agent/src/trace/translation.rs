@@ -92,7 +92,7 @@ fn refusal(target: &Target<'_>, service: &str, reason: DropReason, is_outdated: 
         _ => TraceStep::fail(
             STAGE,
             format!("{service} has no ready endpoint for {to}"),
-            "its selector must match the labels of pods that are Ready",
+            "trace the connection to service/NAME:PORT, which names the cause",
         ),
     }
 }
