@@ -102,6 +102,11 @@ fn policies_follow_from_what_was_seen(cluster: &TestCluster, servers: &Servers<'
     let misspelt =
         cluster.shell(&format!("sed s/matchLabels/matchlabels/ {file} | kubectl skep policy check -f -"))?;
     assert!(misspelt.code == Some(1) && misspelt.stdout.contains("matchlabels"), "{misspelt:?}");
+    for (edit, code) in [("s/6379/6380/", 3), ("s/matchLabels/matchlabels/", 1)] {
+        let output = cluster
+            .shell(&format!("sed {edit} {file} | kubectl skep policy check --detailed-exit-code -f -"))?;
+        assert_eq!(output.code, Some(code), "{output:?}");
+    }
     assert_eq!(cluster.kubectl(&["get", "networkpolicies", "--output=name"])?, "");
 
     cluster.kubectl(&["apply", "--filename", &file])?;

@@ -1,8 +1,8 @@
 //! Status of a node's dataplane: `kubectl skep status`, the health check of the Service proxy, and metrics.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use skep_tests::traffic::plugin;
 use skep_tests::{Output, TestCluster, objects};
 use xtask::api::Kubeconfig;
 
@@ -57,7 +58,49 @@ fn status_is_reported_to_users_and_load_balancers() -> Result<()> {
     let cluster = TestCluster::start()?;
     cluster.serve("web", 2)?;
     kubectl_skep_status_reports_problems_to_authorized_users(&cluster)?;
+    plugin_uses_the_proxy_of_the_environment(&cluster)?;
+    refused_ingress_and_missing_file_have_different_exit_codes(&cluster)?;
     health_check_says_whether_a_node_is_eligible(&cluster)
+}
+
+fn plugin_uses_the_proxy_of_the_environment(cluster: &TestCluster) -> Result<()> {
+    let proxy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let address = proxy.local_addr()?;
+    let (sender, requests) = std::sync::mpsc::channel();
+    std::thread::spawn(move || -> Result<()> {
+        let (mut client, mut line) = (BufReader::new(proxy.accept()?.0), String::new());
+        client.read_line(&mut line)?;
+        Ok(sender.send(line)?)
+    });
+    let server = format!("api.localhost:{}", address.port());
+    let mut status = plugin(&cluster.config.kubeconfig());
+    status.env_clear().env("HTTPS_PROXY", address.to_string());
+    let output = status.args(["status", "--server", &server]).output()?;
+    assert_eq!(requests.try_recv(), Ok(format!("CONNECT {server} HTTP/1.1\r\n")), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the proxy"), "{output:?}");
+    Ok(())
+}
+
+fn refused_ingress_and_missing_file_have_different_exit_codes(cluster: &TestCluster) -> Result<()> {
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"name": "a", "annotations": {"nginx.ingress.kubernetes.io/server-snippet": "return 403; lua x;"}},
+        "spec": {"ingressClassName": "skep", "defaultBackend": {"service": {"name": "a", "port": {"number": 80}}}},
+    });
+    fs::write(cluster.config.dir.join("ingress.json"), ingress.to_string())?;
+    let detailed = Some("--detailed-exit-code");
+    for (file, flag, code) in
+        [("ingress.json", None, 1), ("ingress.json", detailed, 3), ("missing", detailed, 1)]
+    {
+        let mut check = plugin(&cluster.config.kubeconfig());
+        let output = check
+            .args(["check", "ingresses", "-f"])
+            .arg(cluster.config.dir.join(file))
+            .args(flag)
+            .output()?;
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
+    Ok(())
 }
 
 fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluster) -> Result<()> {
@@ -83,10 +126,13 @@ fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluste
     cluster.wait("the conflict to be reported", || {
         report(cluster).is_ok_and(|status| status["problems"].as_array().is_some_and(|list| list.len() == 2))
     })?;
-    let table = skep(cluster, &cluster.config.kubeconfig(), &["status", "node-1"])?.stdout;
+    let table = skep(cluster, &cluster.config.kubeconfig(), &["status", "node-1", "--details"])?.stdout;
     let line = table.lines().find(|line| line.contains("conflicts")).context(table.clone())?;
     assert!(line.contains("default/two 192.0.2.77:80"), "{line}");
     assert!(table.lines().any(|line| line.starts_with("node-1") && line.contains("CONNTRACK")), "{table}");
+    let brief = skep(cluster, &cluster.config.kubeconfig(), &["status", "--detailed-exit-code"])?;
+    assert!(brief.stdout.lines().next().is_some_and(|head| head.contains("SUBJECT")), "{brief:?}");
+    assert!(brief.code == Some(3) && !brief.stdout.contains("CONNTRACK"), "{brief:?}");
     cluster.kubectl(&["delete", "service", "one"])?;
     cluster.wait("the conflict to be resolved", || {
         report(cluster).is_ok_and(|status| status["problems"] == json!([]))
@@ -107,7 +153,7 @@ fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluste
     ];
     cluster.kubectl(&binding)?;
     cluster.wait("the new role to be effective", || {
-        skep(cluster, &account, &["status"])
+        skep(cluster, &account, &["status", "--details", "--detailed-exit-code"])
             .is_ok_and(|o| o.code == Some(0) && o.stdout.contains("skep_connect4"))
     })?;
 

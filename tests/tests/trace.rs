@@ -109,11 +109,41 @@ fn trace_names_the_reason_why_a_connection_fails() -> Result<()> {
     scene.fails("service/empty:80", &format!("{empty}:80"), "no pod has the labels app=empty")?;
 
     policies_are_named(&scene)?;
+    wrong_target_ports_are_named(&scene)?;
 
     demo_on(&cluster, 2, &format!("get {pod} /ready/off"))?;
     cluster.wait_endpoints("web", 0)?;
     scene.fails("service/web:80", &port(80), "pod default/web is not Ready")?;
     scene.fails("web.default:80", "web.default:80", "Readiness probe failed")
+}
+
+/// A correct policy also blocks a wrong `targetPort`, but neither the policy nor the selector is the cause.
+fn wrong_target_ports_are_named(scene: &Scene<'_>) -> Result<()> {
+    let cluster = scene.cluster;
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "correct"},
+        "spec": {"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"ports": [{"port": 8080}]}]},
+    });
+    cluster.create(POLICIES, &policy)?;
+    for (name, target, cause, origin) in [
+        ("number", json!(81), "port 81 in pod default/web: use an open port (8080", "server"),
+        ("name", json!("htpp"), "targetPort \"htpp\", but pod default/web declares", "service"),
+    ] {
+        let mut service = objects::service(name);
+        service["spec"] = json!({"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": target}]});
+        cluster.create(SERVICES, &service)?;
+        scene.wait("the wrong targetPort as the only cause", || {
+            let (answer, is_failure) = scene.trace("pod/client", &format!("service/{name}:80"))?;
+            let conclusion = answer["conclusion"].as_str().unwrap_or_default();
+            ensure!(is_failure && conclusion.contains(cause), "{answer:#}");
+            let remedy = format!("correct the step \"{origin}\" first");
+            let mut steps = answer["steps"].as_array().into_iter().flatten();
+            ensure!(steps.any(|step| step["remedy"] == remedy), "{answer:#}");
+            Ok(())
+        })?;
+    }
+    cluster.api.delete(&format!("{POLICIES}/correct"))?.success()?;
+    Ok(())
 }
 
 fn policies_are_named(scene: &Scene<'_>) -> Result<()> {

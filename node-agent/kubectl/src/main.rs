@@ -4,6 +4,7 @@ mod agents;
 mod check;
 mod completion;
 mod connection;
+mod exit;
 mod flows;
 mod holders;
 mod manifests;
@@ -18,6 +19,7 @@ mod why;
 use anyhow::{Result, bail};
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
 use connection::ConnectionOptions;
+use exit::ExitCodes;
 use futures::StreamExt as _;
 use render::NodeResponse;
 use skep_client::servers::short_lived::{connect, remember};
@@ -26,6 +28,7 @@ use skep_object::well_known::GATEWAY_MANAGED;
 use skep_routes::{Name, pod};
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 const AGENT: &str = "kubectl-skep";
 
@@ -46,14 +49,20 @@ struct Flags {
 enum Command {
     /// Show the state of the dataplane on each node, and its problems.
     ///
-    /// Lists eBPF programs, map usage and the last synchronization. Requires permission to get nodes/traffic and, unless nodes are named,
-    /// to list nodes. On other Kubernetes distributions, all commands need nodes/proxy instead of nodes/traffic.
+    /// Lists the problems first. Exits with code 1 if a node does not answer; problems change the code only with --detailed-exit-code.
+    /// Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. On other Kubernetes distributions, all commands
+    /// need nodes/proxy instead of nodes/traffic.
     Status {
         /// Node names; default: all nodes.
         nodes: Vec<String>,
         /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
+        /// Also list the eBPF programs and the usage of maps.
+        #[arg(long)]
+        details: bool,
+        #[command(flatten)]
+        codes: ExitCodes,
     },
     /// Show connections, drops and DNS queries live, or recent failures.
     ///
@@ -108,7 +117,13 @@ enum Output {
     Json,
 }
 
-fn main() -> Result<()> {
+fn main() -> ExitCode {
+    let Err(error) = start() else { return ExitCode::SUCCESS };
+    eprintln!("Error: {error:?}");
+    exit::code(&error).into()
+}
+
+fn start() -> Result<()> {
     let mut words = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
     if words.next().is_some_and(|word| word == completion::ARGUMENT) {
         output::write(&mut std::io::stdout(), &completion::answer(Flags::command(), &Vec::from_iter(words)))?;
@@ -142,11 +157,13 @@ fn main() -> Result<()> {
 /// `namespace` is that of the command line.
 async fn run(command: Command, config: &Config, client: &HttpClient, namespace: Option<&str>) -> Result<()> {
     match command {
-        Command::Status { nodes, output } => {
-            let shown = show_status(&fetch_reports(client, nodes).await?, output);
-            warn_of_pod_cidrs(client).await;
-            warn_of_certificates(client).await;
-            shown
+        Command::Status { nodes, output, details, codes } => {
+            let responses = fetch_reports(client, nodes).await?;
+            show_status(&responses, output, details)?;
+            let mut warnings = Vec::from_iter(pod_cidr_shortage(client).await);
+            warnings.extend(certificate_failures(client).await);
+            warnings.iter().for_each(|text| eprintln!("{}", output::warning(text)));
+            status_result(&responses, warnings.len(), codes)
         }
         Command::Check(check::Subject::Ingresses(options)) => {
             check::of_cluster(client, &options, namespace).await
@@ -171,40 +188,48 @@ fn client(config: &Config) -> Result<HttpClient, ConfigError> {
     HttpClient::new(config, AGENT)
 }
 
-fn show_status(responses: &[NodeResponse], output: Output) -> Result<()> {
+fn show_status(responses: &[NodeResponse], output: Output, details: bool) -> Result<()> {
     let text = match output {
-        Output::Table if std::io::stdout().is_terminal() => output::wrapped(&render::tables(responses, true)),
-        Output::Table => render::tables(responses, false),
+        Output::Table if std::io::stdout().is_terminal() => {
+            output::wrapped(&render::tables(responses, true, details))
+        }
+        Output::Table => render::tables(responses, false, details),
         Output::Json => format!("{:#}\n", render::json(responses)),
     };
     output::write(&mut std::io::stdout(), &text)?;
+    Ok(())
+}
+
+/// How `status` ends. Scripts rely on the code 0 for nodes that report problems, unless they ask for detailed codes.
+fn status_result(responses: &[NodeResponse], warnings: usize, codes: ExitCodes) -> Result<()> {
     let failed = responses.iter().filter(|response| response.report.is_err()).count();
     if failed > 0 {
         bail!("no report from {failed} of {} nodes; the output has the reasons", responses.len());
     }
+    let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
+    if codes.are_detailed && (warnings > 0 || reports.any(|report| !report.problems.is_empty())) {
+        return Err(codes.problem("the cluster has problems; the output lists them".to_owned()));
+    }
     Ok(())
 }
 
-/// Prints the cluster's warning that its pod CIDRs are nearly exhausted, if the user may read it.
-async fn warn_of_pod_cidrs(client: &HttpClient) {
+/// The cluster's warning that its pod CIDRs are nearly exhausted, if the user may read it.
+async fn pod_cidr_shortage(client: &HttpClient) -> Option<String> {
     let target = Collection::core("configmaps").item(pod_cidrs::NAMESPACE, pod_cidrs::CONFIG_MAP);
-    let Ok(map) = client.get(&target).await else { return };
-    if let Some(warning) = pod_cidrs::shortage(&map.value()) {
-        eprint!("{}", output::wrapped(&format!("Warning: {}\n", output::printable_line(warning))));
-    }
+    let map = client.get(&target).await.ok()?.value();
+    pod_cidrs::shortage(&map).map(str::to_owned)
 }
 
-/// Prints why orders of certificates fail, if the user may list Secrets.
-async fn warn_of_certificates(client: &HttpClient) {
+/// Why orders of certificates fail, if the user may list Secrets.
+async fn certificate_failures(client: &HttpClient) -> Vec<String> {
     let managed = ListOptions::labels(format!("{}={}", GATEWAY_MANAGED.0, GATEWAY_MANAGED.1));
-    for secret in
-        client.list(&Collection::core("secrets"), &managed).await.into_iter().flat_map(|list| list.items)
-    {
-        if let Some(cause) = secret.value()["metadata"]["annotations"][pod::ACME_FAILURE].as_str() {
-            let warning = output::printable_line(&format!("Secret {}: {cause}.", Name::of(&secret)));
-            eprintln!("{}", output::fill("Warning: ", &warning));
-        }
-    }
+    let list = client.list(&Collection::core("secrets"), &managed).await;
+    let failures = list.into_iter().flat_map(|list| list.items).filter_map(|secret| {
+        let tree = secret.value();
+        let cause = tree["metadata"]["annotations"][pod::ACME_FAILURE].as_str()?;
+        Some(format!("Secret {}: {cause}.", Name::of(&secret)))
+    });
+    failures.collect()
 }
 
 /// The directory that caches the addresses of a cluster's servers. It is below kubectl's cache, and named after the server in the
@@ -257,5 +282,27 @@ mod tests {
     #[test]
     fn released_flags_are_there() {
         skep_reference::released::check_command("kubectl-skep", &super::Flags::command());
+    }
+
+    #[test]
+    fn problems_change_the_exit_code_of_status_only_on_request() {
+        use skep_observe::{NodeReport, Problem};
+        let problems = vec![Problem { subject: "maps".into(), message: "full".into() }];
+        let (healthy, troubled) = (NodeReport::default(), NodeReport { problems, ..NodeReport::default() });
+        for (reports, warnings, expected) in [
+            (vec![Ok(healthy.clone())], 0, [0, 0]),
+            (vec![Ok(healthy.clone())], 1, [0, 3]),
+            (vec![Ok(healthy), Ok(troubled.clone())], 0, [0, 3]),
+            (vec![Ok(troubled), Err("refused".to_owned())], 0, [1, 1]),
+        ] {
+            let responses = Vec::from_iter(
+                reports.into_iter().map(|report| super::NodeResponse { node: "a".into(), report }),
+            );
+            let codes = [false, true].map(|are_detailed| {
+                let result = super::status_result(&responses, warnings, super::ExitCodes { are_detailed });
+                result.err().map_or(0, |error| crate::exit::code(&error))
+            });
+            assert_eq!(codes, expected, "{responses:?}");
+        }
     }
 }

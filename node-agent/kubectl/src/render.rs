@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use skep_observe::{NodeReport, PolicyReport};
 
 /// Where the problems that nodes report are explained.
-const REMEDIES: &str = "docs/troubleshooting.md";
+const REMEDIES: &str = "/usr/share/skep/manual/troubleshooting.md in Skep's package";
 
 /// Response of one node: its report or an error.
 #[derive(Debug)]
@@ -25,8 +25,9 @@ pub(crate) fn json(responses: &[NodeResponse]) -> Value {
     json!({"items": responses.iter().map(one).collect::<Vec<_>>()})
 }
 
-/// Tables of nodes, network policies, host routing, programs, maps and problems. On a terminal, the table of nodes is split in two to fit the width.
-pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
+/// Tables of problems, nodes, network policies and host routing; with `details`, also of programs and maps. On a terminal, the table of
+/// nodes is split in two to fit the width.
+pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool, details: bool) -> String {
     let mut nodes = table(&[
         "NODE",
         "VERSION",
@@ -97,11 +98,14 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool) -> String {
     all.extend(
         [policies, routing, crate::holders::rows(&reports), bgp, encryption].into_iter().filter(has_rows),
     );
-    all.extend([programs, maps]);
-    let mut texts: Vec<String> = all.iter().map(|rows| lines(rows)).collect();
+    if details {
+        all.extend([programs, maps]);
+    }
+    let mut texts = Vec::new();
     if has_rows(&problems) {
         texts.extend([lines(&problems), format!("Causes and remedies: {REMEDIES}\n")]);
     }
+    texts.extend(all.iter().map(|rows| lines(rows)));
     printable(&texts.join("\n"))
 }
 
@@ -231,7 +235,7 @@ mod tests {
 
     #[test]
     fn renders_tables() {
-        let text = tables(&responses(), false);
+        let text = tables(&responses(), false, true);
         let squeezed: Vec<String> =
             text.lines().map(|l| l.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
@@ -249,25 +253,27 @@ mod tests {
         ] {
             assert!(squeezed.iter().any(|l| l == line), "{line} is not in\n{text}");
         }
-        let head = text.lines().next().unwrap();
+        let mut of_nodes = text.lines().skip_while(|line| !line.contains("VERSION"));
+        let head = of_nodes.next().unwrap();
         let at = head.find("VERSION").unwrap();
-        assert_eq!(text.lines().nth(1).unwrap().find("0.1.0"), Some(at), "columns are aligned");
+        assert_eq!(of_nodes.next().unwrap().find("0.1.0"), Some(at), "columns are aligned");
         let mut healthy = responses();
         healthy.truncate(1);
         let report = healthy[0].report.as_mut().unwrap();
         report.problems.clear();
         report.policies = Some(PolicyReport { policies: 2, ..PolicyReport::default() });
-        let text = tables(&healthy, false);
+        let text = tables(&healthy, false, false);
         assert!(!text.contains("SUBJECT") && !text.contains(REMEDIES), "no problems");
         assert!(text.contains("node-1   2          not enforced by Skep   -"), "{text}");
         healthy[0].report.as_mut().unwrap().policies = Some(PolicyReport::default());
-        assert!(!tables(&healthy, false).contains("POLICIES"), "no policies");
+        assert!(!tables(&healthy, false, false).contains("POLICIES"), "no policies");
     }
 
     #[test]
     fn tables_of_nodes_fit_a_terminal() {
-        let text = tables(&responses(), true);
-        let of_nodes: Vec<&str> = text.lines().take_while(|line| !line.contains("POLICIES")).collect();
+        let text = tables(&responses(), true, false);
+        let rest = text.lines().skip_while(|line| !line.contains("VERSION"));
+        let of_nodes: Vec<&str> = rest.take_while(|line| !line.contains("POLICIES")).collect();
         let expected = [
             "NODE     VERSION   PROGRAMS   PODS   PROBLEMS",
             "node-1   0.1.0     3          4      1",
@@ -290,7 +296,7 @@ mod tests {
     #[test]
     fn bgp_sessions_have_a_table() {
         let mut responses = responses();
-        assert!(!tables(&responses, true).contains("BGP"));
+        assert!(!tables(&responses, true, false).contains("BGP"));
         let sessions = json!([
             {"name": "rack-1", "state": "established", "routes": 12, "gracefulRestart": true},
             {"name": "rack-2", "state": "down"},
@@ -301,20 +307,27 @@ mod tests {
             "node-1   rack-1     established   12       yes",
             "node-1   rack-2     down          0        -\n",
         ];
-        assert!(tables(&responses, true).contains(&expected.join("\n")));
+        assert!(tables(&responses, true, false).contains(&expected.join("\n")));
     }
 
     #[test]
-    fn problems_lead_to_the_section_with_their_remedies() {
-        let text = tables(&responses(), false);
-        assert!(text.ends_with("\n\nCauses and remedies: docs/troubleshooting.md\n"), "{text}");
-        assert!(include_str!("../../../docs/troubleshooting.md").starts_with("# Troubleshooting\n"));
+    fn problems_and_the_page_with_their_remedies_come_first() {
+        let text = tables(&responses(), false, false);
+        let expected = [
+            "NODE     SUBJECT     PROBLEM",
+            "node-1   conflicts   default/web 10.96.0.10:80",
+            "node-2   node        connection refused",
+            "",
+            "Causes and remedies: /usr/share/skep/manual/troubleshooting.md in Skep's package",
+        ];
+        assert_eq!(Vec::from_iter(text.lines().take(5)), expected);
+        assert!(!text.contains("skep_connect4") && !text.contains("CONNTRACK"), "{text}");
     }
 
     #[test]
     fn messages_of_nodes_cannot_control_the_terminal() {
         let response = NodeResponse { node: "node-1".into(), report: Err("\x1b[2Jrefused".into()) };
-        let text = tables(&[response], false);
+        let text = tables(&[response], false, false);
         assert!(text.contains("?[2Jrefused\n") && !text.contains('\x1b'), "{text:?}");
     }
 

@@ -4,6 +4,7 @@ mod files;
 mod verdict;
 
 use crate::Output;
+use crate::exit::ExitCodes;
 use crate::manifests::{self, Manifests};
 use crate::output::{self, fill, printable_line};
 use anyhow::{Context as _, Result, bail};
@@ -41,6 +42,8 @@ pub(crate) struct Options {
     /// Output format.
     #[arg(short, long, default_value = "table")]
     output: Output,
+    #[command(flatten)]
+    codes: ExitCodes,
 }
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
@@ -57,7 +60,7 @@ pub(crate) fn of_files(options: &Options, namespace: Option<&str>) -> Result<()>
     let mut objects = files::objects(found, namespace.unwrap_or("default"));
     objects.assume_backends();
     let plan = objects.plan(&options.classes, &options.annotations);
-    show(&objects.report(&plan, None), options.output)
+    show(&objects.report(&plan, None), options)
 }
 
 /// Checks a cluster, and shows the Ingresses of one namespace or of all.
@@ -96,11 +99,11 @@ pub(crate) async fn of_cluster(
         }
     }
     objects.has_all_secrets = knows_secrets;
-    show(&objects.report(&plan, namespace), options.output)
+    show(&objects.report(&plan, namespace), options)
 }
 
-fn show(report: &Report, format: Output) -> Result<()> {
-    let text = match format {
+fn show(report: &Report, options: &Options) -> Result<()> {
+    let text = match options.output {
         Output::Table => table(report),
         Output::Json => {
             let item = |one: &verdict::Verdict| {
@@ -121,7 +124,10 @@ fn show(report: &Report, format: Output) -> Result<()> {
     match report.verdicts.iter().filter(|one| one.outcome != Outcome::Served).count() {
         _ if report.verdicts.is_empty() => bail!("there is no Ingress of networking.k8s.io/v1 to check"),
         0 => Ok(()),
-        count => bail!("{count} of {} Ingresses would not be served as written", report.verdicts.len()),
+        count => {
+            let all = report.verdicts.len();
+            Err(options.codes.problem(format!("{count} of {all} Ingresses would not be served as written")))
+        }
     }
 }
 

@@ -195,7 +195,7 @@ impl Objects {
         if self.classes.values().any(|(controller, _)| controller != pod::CONTROLLER) {
             notes.push(
                 "The settings of the present controller are not read. A default certificate, a login for all sites, HSTS and trusted \
-                 proxies become annotations of the class: see docs/ingresses.md."
+                 proxies become annotations of the class: see /usr/share/skep/manual/ingresses.md in Skep's package."
                     .to_owned(),
             );
         }

@@ -9,10 +9,11 @@ mod suggest;
 #[cfg(test)]
 mod tests;
 
+use crate::exit::ExitCodes;
 use crate::manifests::{self, Manifests};
 use crate::output::{self, printable_line, warning};
 use crate::{AT_ONCE, Output, agents, flows};
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use futures::StreamExt as _;
 use records::Records;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions, Patch, WriteOptions};
@@ -43,6 +44,8 @@ pub(crate) enum Action {
         /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
+        #[command(flatten)]
+        codes: ExitCodes,
     },
 }
 
@@ -70,7 +73,7 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
             }
             records.ensure_all_nodes()
         }
-        Action::Check { files, period, output } => {
+        Action::Check { files, period, output, codes } => {
             let mut found = Manifests::default();
             files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
             let new = check::policies(found.objects, namespace)?;
@@ -84,11 +87,13 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
                 report.text()
             };
             output::write(&mut stdout(), &text)?;
-            ensure!(
-                report.refused.is_empty(),
-                "the policies would refuse connections that were seen; add rules for those that are needed"
-            );
-            records.ensure_all_nodes()
+            records.ensure_all_nodes()?;
+            if report.refused.is_empty() {
+                return Ok(());
+            }
+            let message =
+                "the policies would refuse connections that were seen; add rules for those that are needed";
+            Err(codes.problem(message.to_owned()))
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The answer: the steps of the connection, and whether it works. Pure: no clock or I/O.
 
+use crate::exit::{self, ExitCodes};
 use crate::output::printable;
 use serde_json::{Value, json};
 use skep_observe::{TraceOutcome, TraceReport, TraceStep};
@@ -25,6 +26,28 @@ impl Answer {
         self.steps.extend(report.steps);
         self.contradictions.extend(report.contradictions);
         self.is_tested |= report.tested;
+        // A node does not know the other steps, so its remedy may change something that is correct.
+        for at in 0..self.steps.len() {
+            if let Some(origin) = self.origin(&self.steps[at]) {
+                self.steps[at].remedy = format!("correct the step \"{origin}\" first");
+            }
+        }
+    }
+
+    /// The stage of another failure that can explain the failure of this step.
+    fn origin(&self, step: &TraceStep) -> Option<&'static str> {
+        let stage = match step.stage.as_str() {
+            // Rules that allow only the server's real port block a wrong one, too.
+            "egress policies" | "ingress policies" | "firewall" => "server",
+            "translation" if step.finding.contains("no ready endpoint") => "service",
+            _ => return None,
+        };
+        (step.outcome == TraceOutcome::Fail && self.failures().any(|other| other.stage == stage))
+            .then_some(stage)
+    }
+
+    fn failures(&self) -> impl Iterator<Item = &TraceStep> {
+        self.steps.iter().filter(|step| step.outcome == TraceOutcome::Fail)
     }
 
     fn first(&self, outcome: TraceOutcome) -> Option<&TraceStep> {
@@ -32,14 +55,22 @@ impl Answer {
     }
 
     /// Whether the connection certainly fails, or the node has a defect.
-    pub(super) fn is_failure(&self) -> bool {
+    fn is_failure(&self) -> bool {
         self.first(TraceOutcome::Fail).is_some() || !self.contradictions.is_empty()
+    }
+
+    pub(super) fn exit_code(&self, codes: ExitCodes) -> u8 {
+        match (codes.are_detailed, self.is_failure()) {
+            (true, true) => exit::PROBLEM,
+            (true, false) => self.first(TraceOutcome::Unknown).is_some().into(),
+            (false, is_failure) => is_failure.into(),
+        }
     }
 
     /// The step that the conclusion is about.
     fn cause(&self) -> Option<&TraceStep> {
         let unknown = self.first(TraceOutcome::Unknown).filter(|_| self.contradictions.is_empty());
-        self.first(TraceOutcome::Fail).or(unknown)
+        self.failures().find(|step| self.origin(step).is_none()).or(unknown)
     }
 
     fn conclusion(&self) -> String {
@@ -151,5 +182,48 @@ mod tests {
         });
         assert!(answer.is_failure() && answer.conclusion().ends_with("please report it."));
         assert!(answer.text().contains("DEFECT") && !answer.text().contains("the same"), "{}", answer.text());
+    }
+
+    #[test]
+    fn a_closed_port_is_the_cause_although_rules_block_it_too() {
+        for stage in ["egress policies", "ingress policies", "firewall"] {
+            let with = |server| {
+                let mut answer = answer(vec![TraceStep::fail(stage, "a denies 81", "open a")]);
+                answer.add(TraceReport { steps: vec![server], ..TraceReport::default() });
+                answer
+            };
+            let closed = with(TraceStep::fail("server", "nothing listens on 81", "use 80"));
+            assert!(closed.conclusion().ends_with("because nothing listens on 81: use 80."), "{closed:?}");
+            assert!(closed.text().contains("a denies 81: correct the step \"server\" first"), "{closed:?}");
+            for server in
+                [TraceStep::pass("server", "b listens"), TraceStep::unknown("server", "b is slow", "wait")]
+            {
+                assert!(with(server).conclusion().ends_with("because a denies 81: open a."));
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_service_explains_why_it_has_no_endpoint() {
+        for (finding, keeps_remedy) in [("a has no ready endpoint", false), ("b is not in the ranges", true)]
+        {
+            let mut answer = answer(vec![TraceStep::fail("service", "a has a wrong port", "correct a")]);
+            let steps = vec![TraceStep::fail("translation", finding, "change c")];
+            answer.add(TraceReport { steps, ..TraceReport::default() });
+            assert_eq!(answer.text().contains("change c"), keeps_remedy, "{answer:?}");
+        }
+    }
+
+    #[test]
+    fn detailed_exit_codes_tell_a_failure_from_an_uncertain_result() {
+        for (outcome, expected) in
+            [(TraceOutcome::Pass, [0, 0]), (TraceOutcome::Unknown, [0, 1]), (TraceOutcome::Fail, [1, 3])]
+        {
+            let answer = answer(vec![TraceStep { outcome, ..TraceStep::default() }]);
+            assert_eq!(
+                [false, true].map(|are_detailed| answer.exit_code(ExitCodes { are_detailed })),
+                expected
+            );
+        }
     }
 }

@@ -9,6 +9,7 @@ mod pod;
 mod service;
 mod url;
 
+use crate::exit::ExitCodes;
 use crate::{Output, output};
 use agent::{Question, Side};
 use answer::Answer;
@@ -42,6 +43,8 @@ pub(crate) struct Options {
     #[arg(short, long, default_value = "table")]
     output: Output,
     #[command(flatten)]
+    codes: ExitCodes,
+    #[command(flatten)]
     request: url::RequestOptions,
 }
 
@@ -63,7 +66,7 @@ impl Protocol {
     }
 }
 
-/// Prints why the connection works or fails. Ends the program with exit code 1 if it fails.
+/// Prints why the connection works or fails. Ends the program unless the exit code is 0.
 pub(crate) async fn run(api: &HttpClient, namespace: &str, options: &Options) -> Result<()> {
     let (namespace, protocol) = (namespace.to_owned(), options.protocol.name());
     let tracer = Tracer { api, objects: Objects(api), namespace, protocol };
@@ -89,10 +92,10 @@ pub(crate) async fn run(api: &HttpClient, namespace: &str, options: &Options) ->
         Output::Json => format!("{:#}\n", answer.json()),
     };
     output::write(&mut std::io::stdout(), &text)?;
-    if answer.is_failure() {
-        std::process::exit(1);
+    match answer.exit_code(options.codes) {
+        0 => Ok(()),
+        code => std::process::exit(code.into()),
     }
-    Ok(())
 }
 
 /// The client of the connection.
@@ -289,10 +292,7 @@ impl Tracer<'_> {
         let Some(service) = self.objects.service(&known.namespace, &known.name).await? else {
             return Ok(None);
         };
-        // The port has another number (the NodePort) if the address belongs to a node.
-        let Ok(port) = service::find_port(&service, &Port::Number(to.port), self.protocol) else {
-            return Ok(None);
-        };
+        let Some(port) = service::reached_port(&service, to.port, self.protocol) else { return Ok(None) };
         let is_ipv6 = service::uses_ipv6(&service, client.addresses());
         let step = self.objects.view(&service, &port, is_ipv6).await?.step;
         Ok(Some(step).filter(|step| step.outcome == TraceOutcome::Fail))

@@ -20,6 +20,8 @@ pub(super) struct PodView {
     pub(super) has_ended: bool,
     /// Why it is not Ready; `None` if it is.
     pub(super) trouble: Option<String>,
+    /// The entries in `ports` of its containers and sidecars.
+    pub(super) ports: Vec<Value>,
 }
 
 impl PodView {
@@ -40,6 +42,7 @@ impl PodView {
             node_addresses: ips("hostIPs"),
             has_ended: matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")),
             trouble: trouble(pod),
+            ports: ports(pod),
         }
     }
 
@@ -64,6 +67,12 @@ impl PodView {
     pub(super) fn parameter(&self) -> Option<String> {
         (!self.on_host).then(|| self.key())
     }
+}
+
+fn ports(pod: &Value) -> Vec<Value> {
+    let list = |field: &str| pod["spec"][field].as_array().into_iter().flatten();
+    let sidecars = list("initContainers").filter(|container| container["restartPolicy"] == "Always");
+    list("containers").chain(sidecars).filter_map(|one| one["ports"].as_array()).flatten().cloned().collect()
 }
 
 fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {

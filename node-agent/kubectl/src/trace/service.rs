@@ -19,13 +19,16 @@ pub(super) struct Endpoint {
 }
 
 /// A port of a Service.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ServicePort {
     pub(super) number: u16,
     name: String,
     protocol: String,
     /// Whether clients use this number at the endpoints, without translation.
     is_direct: bool,
+    /// Its `targetPort`, if that is a name.
+    target_name: Option<String>,
+    node_port: Option<u64>,
 }
 
 /// A Service port with its endpoints.
@@ -44,8 +47,10 @@ impl ServicePort {
             Some(Self {
                 number: port["port"].as_u64()?.try_into().ok()?,
                 name: port["name"].as_str().unwrap_or_default().to_owned(),
-                protocol: port["protocol"].as_str().unwrap_or("TCP").to_owned(),
+                protocol: protocol_of(port).to_owned(),
                 is_direct: false,
+                target_name: port["targetPort"].as_str().map(str::to_owned),
+                node_port: port["nodePort"].as_u64(),
             })
         };
         ports.filter_map(port).collect()
@@ -58,23 +63,53 @@ impl ServicePort {
         }
         let ports = slice["ports"].as_array().into_iter().flatten();
         let same = ports.filter(|one| {
-            one["name"].as_str().unwrap_or_default() == self.name
-                && one["protocol"].as_str().unwrap_or("TCP") == self.protocol
+            one["name"].as_str().unwrap_or_default() == self.name && protocol_of(one) == self.protocol
         });
         same.filter_map(|one| one["port"].as_u64()?.try_into().ok()).collect()
     }
 
     fn described(&self) -> String {
-        let name = if self.name.is_empty() { String::new() } else { format!(" ({})", self.name) };
-        format!("{} {}{name}", self.protocol, self.number)
+        described(&self.protocol, self.number.into(), &self.name)
     }
+
+    /// Whether the `targetPort` is a number, or a name that the pod declares for the same protocol.
+    fn has_target_in(&self, pod: &PodView) -> bool {
+        let Some(name) = &self.target_name else { return true };
+        pod.ports.iter().any(|port| port["name"] == *name && protocol_of(port) == self.protocol)
+    }
+}
+
+fn protocol_of(port: &Value) -> &str {
+    port["protocol"].as_str().unwrap_or("TCP")
+}
+
+fn described(protocol: &str, number: u64, name: &str) -> String {
+    let name = if name.is_empty() { String::new() } else { format!(" ({name})") };
+    format!("{protocol} {number}{name}")
+}
+
+/// The ports that a pod declares, for a sentence.
+fn declared_ports(pod: &PodView) -> String {
+    let all = Vec::from_iter(pod.ports.iter().map(|port| {
+        let number = port["containerPort"].as_u64().unwrap_or_default();
+        described(protocol_of(port), number, port["name"].as_str().unwrap_or_default())
+    }));
+    if all.is_empty() { "no ports".to_owned() } else { format!("only {}", all.join(", ")) }
+}
+
+/// The port of a Service that has this number at an address of the Service or of a node.
+pub(super) fn reached_port(service: &Value, number: u16, protocol: &str) -> Option<ServicePort> {
+    let is_node_port =
+        |port: &ServicePort| port.node_port == Some(number.into()) && port.protocol == protocol;
+    let own = find_port(service, &Port::Number(number), protocol).ok();
+    own.or_else(|| ServicePort::all(service).into_iter().find(is_node_port))
 }
 
 /// The port of a Service that a client asks for, or the step that fails.
 pub(super) fn find_port(service: &Value, port: &Port, protocol: &str) -> Result<ServicePort, Box<TraceStep>> {
     if let (true, Port::Number(number)) = (is_headless(service), port) {
         let (number, protocol) = (*number, protocol.to_owned());
-        return Ok(ServicePort { number, name: String::new(), protocol, is_direct: true });
+        return Ok(ServicePort { number, protocol, is_direct: true, ..ServicePort::default() });
     }
     let all = ServicePort::all(service);
     let is_same = |one: &&ServicePort| {
@@ -201,6 +236,20 @@ pub(super) fn explain(
             "create EndpointSlices for the Service, or add a selector",
         );
     };
+    let (pods, without_target): (Vec<&PodView>, Vec<&PodView>) =
+        pods.iter().partition(|pod| pod.has_ended || port.has_target_in(pod));
+    if let (Some(target), Some(pod)) = (&port.target_name, without_target.first())
+        && pods.iter().all(|pod| pod.has_ended)
+    {
+        let (protocol, declared, pod) = (&port.protocol, declared_ports(pod), pod.key());
+        return TraceStep::fail(
+            STAGE,
+            format!(
+                "Service {key} has the {protocol} targetPort {target:?}, but pod {pod} declares {declared}"
+            ),
+            "set targetPort to the server's port number, or give a port of the container that name",
+        );
+    }
     let Some(first) = pods.iter().find(|pod| pod.trouble.is_none()).or(pods.first()) else {
         return TraceStep::fail(
             STAGE,
@@ -213,7 +262,7 @@ pub(super) fn explain(
         return TraceStep::fail(
             STAGE,
             format!("Service {key} has no ready endpoint for port {name}, although pod {pod} is Ready"),
-            "the Service's targetPort may be a name that no container declares; otherwise wait a few seconds",
+            "if that lasts longer than a few seconds, read the events of the Service",
         );
     };
     let more = match pods.len() - 1 {
@@ -358,5 +407,28 @@ mod tests {
         let expected = ["the Service", "EndpointSlice web-a", "EndpointSlice web-b"];
         assert_eq!(missing(6, &[object("web-a", 8), object("web-b", 8)]), expected);
         assert_eq!(outdated(None, &known), ["the Service"]);
+    }
+
+    #[test]
+    fn an_undeclared_target_port_is_named_with_the_declared_ports() {
+        let mut service = service();
+        service["spec"]["ports"][0] = json!({"port": 80, "targetPort": "web", "nodePort": 30080});
+        let port = reached_port(&service, 30080, "TCP").unwrap();
+        assert_eq!(reached_port(&service, 30080, "UDP"), None);
+        let pod = |spec: &Value| {
+            PodView::read(&json!({"metadata": {"namespace": "shop", "name": "a"}, "spec": spec}))
+        };
+        let finding = |pods: &[PodView]| explain(&service, &port, &[], pods).finding;
+        let others = json!([{"containerPort": 81}, {"name": "web", "containerPort": 82, "protocol": "UDP"}]);
+        let wrong = pod(&json!({"containers": [{"ports": others}]}));
+        let mut init = json!({"initContainers": [{"ports": [{"name": "web", "containerPort": 83}]}]});
+        assert!(finding(&[pod(&init)]).ends_with("declares no ports"));
+        init["initContainers"][0]["restartPolicy"] = "Always".into();
+        assert_eq!(
+            finding(&[wrong.clone(), PodView { has_ended: true, ..pod(&init) }]),
+            "Service shop/web has the TCP targetPort \"web\", but pod shop/a declares only TCP 81, UDP 82 (web)"
+        );
+        let rollout = finding(&[PodView { trouble: None, ..wrong }, pod(&init)]);
+        assert!(rollout.ends_with("is not Ready (its phase is Pending)"), "{rollout}");
     }
 }
