@@ -39,7 +39,8 @@ fn flags(line: &[OsString]) -> Flags {
         flags.entry(name.to_owned()).or_default().push(value.into_owned());
     }
     if ["help", "h", "version"].iter().any(|name| flags.contains_key(*name)) {
-        println!("skep-server {} for envtest: see docs/testing.md", env!("CARGO_PKG_VERSION"));
+        println!("skep-server {} for envtest", env!("CARGO_PKG_VERSION"));
+        println!("See /usr/share/skep/manual/testing.md in Skep's package.");
         std::process::exit(0);
     }
     flags

@@ -14,6 +14,7 @@ use crate::file::{set_modes, strip};
 use crate::layout::Layout;
 use crate::oci;
 use crate::prefixes::Prefixes;
+use crate::publish::{Addresses, pages};
 use crate::run::{captured, command, text};
 
 /// Programs in `/usr/bin`.
@@ -72,6 +73,7 @@ pub(super) fn stage(layout: &Layout, programs: &Programs, root: &Path) -> Result
     containerd::image_archives(&programs.layout, &images)?;
     containerd::gateway_archive(built, &images)?;
     write(root, "usr/share/doc/skep/copyright", &fs::read(layout.root.join("LICENSE"))?)?;
+    add_manual(&layout.root, root)?;
     write(root, SBOM, &sbom::document(programs)?)?;
     // Those of another architecture do not run here.
     let runnable = Programs::of_host(layout, *profile).built;
@@ -91,6 +93,11 @@ pub(super) fn stage(layout: &Layout, programs: &Programs, root: &Path) -> Result
         }
     }
     set_modes(root)
+}
+
+/// Adds the pages to which the programs' messages refer.
+fn add_manual(checkout: &Path, root: &Path) -> Result<()> {
+    pages::write(checkout, &root.join(pages::INSTALLED.trim_matches('/')), &Addresses::read(checkout)?)
 }
 
 /// Fails when a program contains a path of this machine.
@@ -165,5 +172,16 @@ mod tests {
             "0 DF *UND* 0 (GLIBC_2.2.5) free\n0 DF *UND* 0 (GLIBC_2.34) x\n0 DF *UND* 0 (GLIBC_2.9) y\n";
         assert_eq!(newest_libc(symbols), (2, 34));
         assert_eq!(newest_libc(""), (0, 0));
+    }
+
+    #[test]
+    fn the_installed_manual_has_every_page_of_its_table_of_contents() {
+        let root = tempfile::tempdir().unwrap();
+        add_manual(&Layout::find().root, root.path()).unwrap();
+        let manual = root.path().join("usr/share/skep/manual");
+        let summary = fs::read_to_string(manual.join("SUMMARY.md")).unwrap();
+        let links = Vec::from_iter(summary.lines().flat_map(crate::markdown::links));
+        assert!(links.iter().any(|link| link == "troubleshooting.md"), "{links:?}");
+        assert_eq!(links.iter().find(|link| !manual.join(link).is_file()), None);
     }
 }

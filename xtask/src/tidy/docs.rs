@@ -1,11 +1,13 @@
 //! Rules for documents: the targets of links, their anchors and paths in backticks must exist, the manual's table of contents must list
-//! all pages, and the glossary's terms must be in the files that it names.
+//! all pages, and the glossary's terms must be in the files that it names. Programs must name pages by their installed paths.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use super::sources::{is_test, product_lines};
 use super::{Fault, Source};
 use crate::markdown::{self, DOCS, SUMMARY};
+use crate::publish::pages::INSTALLED;
 
 /// The limit of the manual's length, in words between white space.
 const MAX_WORDS: usize = 45_000;
@@ -17,6 +19,7 @@ pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
     let anchors: BTreeMap<_, _> =
         documents().map(|file| (&file.path, markdown::anchors(&file.text))).collect();
     let mut faults = unlisted_pages(files);
+    faults.extend(pages_of_messages(files));
     for file in documents() {
         let mut in_glossary = false;
         for (number, (line, is_code)) in markdown::lines(&file.text).enumerate() {
@@ -60,6 +63,37 @@ pub fn length(files: &[Source]) -> Option<Fault> {
         files.iter().filter(|file| counts(&file.path)).map(|file| file.text.split_whitespace().count()).sum();
     let what = format!("the manual has {words} words, more than {MAX_WORDS}: cut what no user acts on");
     (words > MAX_WORDS).then(|| Fault { at: DOCS.to_owned(), what })
+}
+
+/// The pages that messages and help texts of the product name, and that packages do not have at that path.
+fn pages_of_messages(files: &[Source]) -> Vec<Fault> {
+    let is_installed = |word: &str| {
+        let Some(link) = word.strip_prefix(INSTALLED) else { return false };
+        let (path, anchor) = markdown::resolve(SUMMARY, link);
+        let page = files.iter().find(|file| file.path == path && path.starts_with(DOCS));
+        page.is_some_and(|page| anchor.is_empty() || markdown::anchors(&page.text).contains(anchor))
+    };
+    let is_product = |path: &str| {
+        ["control-plane/", "node-agent/"].iter().any(|folder| path.starts_with(folder))
+            && path.ends_with(".rs")
+            && !is_test(path)
+    };
+    let mut faults = Vec::new();
+    for file in files.iter().filter(|file| is_product(&file.path) && file.text.contains(".md")) {
+        let has_help = file.text.contains("clap::");
+        for ((number, code), line) in product_lines(&file.text).zip(file.text.lines()) {
+            let is_shown = !code.trim().is_empty() || has_help && line.trim_start().starts_with("///");
+            let words = line.split(|c: char| !c.is_alphanumeric() && !"/.:#-_".contains(c));
+            for word in words.map(|word| word.trim_end_matches(['.', ':'])) {
+                let is_page = (word.ends_with(".md") || word.contains(".md#")) && !word.contains("://");
+                if is_shown && is_page && !is_installed(word) {
+                    let what = format!("packages do not have {word}: name a page in {INSTALLED}");
+                    faults.push(Fault { at: format!("{}:{number}", file.path), what });
+                }
+            }
+        }
+    }
+    faults
 }
 
 /// The pages that the manual would lack.
@@ -140,5 +174,21 @@ mod tests {
         let faults = check(root, &[source("docs/page.md", text)]);
         assert_eq!(faults.len(), 1, "{faults:?}");
         assert!(faults[0].what.contains("nothing.rs"));
+    }
+
+    #[test]
+    fn programs_may_name_only_pages_that_packages_have() {
+        for (code, faults) in [
+            (r#"bail!("see /usr/share/skep/manual/a.md.")"#, 0),
+            (r#""/usr/share/skep/manual/a.md#here, https://a.test/b.md""#, 0),
+            ("/// As docs/a.md says.", 0),
+            ("use clap::Args;\n/// As docs/a.md says.", 1),
+            (r#""use https://, as in `docs/a.md`""#, 1),
+            (r#""/usr/share/skep/manual/b.md""#, 1),
+            (r#""/usr/share/skep/manual/a.md#there""#, 1),
+        ] {
+            let files = [source("docs/a.md", "# Here"), source("node-agent/src/a.rs", code)];
+            assert_eq!(check(Path::new("."), &files).len(), faults, "{code}");
+        }
     }
 }

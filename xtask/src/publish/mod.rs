@@ -1,5 +1,7 @@
 //! Where releases are published.
 
+pub(crate) mod pages;
+
 use std::fs;
 use std::path::Path;
 
