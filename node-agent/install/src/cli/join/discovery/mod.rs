@@ -107,6 +107,12 @@ pub(super) fn clock_difference(server: &str, ca: &[u8]) -> Result<SignedDuration
     Ok(difference.certain())
 }
 
+/// The same from one short request without credentials. The server is not verified, because a wrong clock makes certificates invalid.
+pub(in crate::cli) fn unverified_clock_difference(server: &str) -> Result<SignedDuration> {
+    let (_, _, clock) = get(server, "/version", (*skep_tls::unverified()?).clone(), Duration::from_secs(2))?;
+    Ok(clock.certain())
+}
+
 struct Answer {
     map: Value,
     /// The difference between this machine's clock and the server's.
@@ -178,23 +184,32 @@ fn fetch_unverified(base: &str) -> Result<Answer> {
     fetch(base, (*skep_tls::unverified()?).clone())
 }
 
-fn fetch(base: &str, tls: ClientConfig) -> Result<Answer> {
+/// The status and body of a response, and what its date says about the clocks.
+fn get(base: &str, path: &str, tls: ClientConfig, limit: Duration) -> Result<(u16, Bytes, Difference)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let connector =
         hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
     let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).build(connector);
-    let uri = format!("{base}{INFO}").parse().with_context(|| format!("{base} is not a valid address"))?;
+    let uri = format!("{base}{path}").parse().with_context(|| format!("{base} is not a valid address"))?;
     let exchange = async {
         let response = client.get(uri).await?;
         let (head, body) = response.into_parts();
         anyhow::Ok((head, body.collect().await?.to_bytes()))
     };
     let before = Timestamp::now();
-    let answer = runtime.block_on(async { tokio::time::timeout(LIMIT, exchange).await });
+    let answer = runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
     let after = Timestamp::now();
     let (head, body) =
-        answer.with_context(|| format!("{base} did not answer within {} s", LIMIT.as_secs()))??;
-    match head.status.as_u16() {
+        answer.with_context(|| format!("{base} did not answer within {} s", limit.as_secs()))??;
+    let date = head.headers.get(http::header::DATE).and_then(|date| date.to_str().ok());
+    let date = date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok());
+    let clock = date.map_or(Difference::UNKNOWN, |date| Difference::new(before, date, after));
+    Ok((head.status.as_u16(), body, clock))
+}
+
+fn fetch(base: &str, tls: ClientConfig) -> Result<Answer> {
+    let (status, body, clock) = get(base, INFO, tls, LIMIT)?;
+    match status {
         200 => {}
         401 | 403 => bail!(
             "{base} does not show its cluster-info to machines without credentials: is it a Skep server of at least this version?"
@@ -206,9 +221,6 @@ fn fetch(base: &str, tls: ClientConfig) -> Result<Answer> {
             "{base} answers {code} instead of its cluster-info: check its log with `journalctl -u skep-server`"
         ),
     }
-    let date = head.headers.get(http::header::DATE).and_then(|date| date.to_str().ok());
-    let date = date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok());
-    let clock = date.map_or(Difference::UNKNOWN, |date| Difference::new(before, date, after));
     let map =
         serde_json::from_slice(&body).with_context(|| format!("{base} is not the server of a cluster"))?;
     Ok(Answer { map, clock })

@@ -149,3 +149,11 @@ fn a_refused_connection_is_reported_as_such() {
     let free = format!("127.0.0.1:{}", skep_testing::port::reserve());
     assert!(reach(&free).unwrap_err().to_string().contains(&format!("nothing listens at {free}")));
 }
+
+#[test]
+fn clocks_are_compared_despite_an_invalid_certificate_and_a_refusal() {
+    let (date, status) = (Some("Sat, 01 Jan 2000 00:00:00 GMT"), Some("401 Unauthorized"));
+    let server = Server::start(Differences { expired: true, date, status, name: None });
+    let ahead = unverified_clock_difference(&format!("https://{}", server.address)).unwrap();
+    assert!(ahead > SignedDuration::from_hours(24 * 365), "{ahead}");
+}

@@ -1,5 +1,8 @@
 //! `skep status`: the state of this machine and its cluster, in 80 columns.
 
+mod clock;
+mod pods;
+
 use super::api::{Api, readiness};
 use super::check::Part;
 use super::machine_runtime::MachineRuntime;
@@ -29,6 +32,8 @@ struct Report {
     units: Vec<units::Unit>,
     /// Files with the expiration time of their certificates.
     certificates: Vec<(String, Timestamp)>,
+    /// Findings whose cause may be a workload or another machine. They do not change the exit code.
+    warnings: Vec<String>,
     problems: Vec<String>,
 }
 
@@ -118,6 +123,8 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Err(error) => report.problems.push(format!("{error:#}")),
     }
     certificates(paths, record, &mut report);
+    let known = servers::known(paths).into_iter().map(|at| format!("https://{at}"));
+    report.warnings.extend(clock::warnings(&known.chain([record.server.clone()]).collect()));
     report
 }
 
@@ -220,11 +227,12 @@ fn cluster(api: &Api, record: &Record, machine: &Node, report: &mut Report) {
         let text = |key: &str| condition[key].as_str().unwrap_or_default().to_owned();
         report.problems.push(format!("{}: {}", text("type"), text("message")));
     }
-    if let Ok(pods) = api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}")) {
-        let pods: Vec<&Value> = pods["items"].as_array().into_iter().flatten().collect();
-        let running = pods.iter().filter(|pod| pod["status"]["phase"] == "Running").count();
-        report.facts.push(("Pods", format!("{running} of {} running", pods.len())));
-    }
+    let (count, warnings) = match api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}")) {
+        Ok(list) => pods::summary(&list),
+        Err(refusal) => ("unknown".to_owned(), vec![format!("the pods cannot be listed: {refusal}")]),
+    };
+    report.facts.push(("Pods", count));
+    report.warnings.extend(warnings);
 }
 
 fn certificates(paths: &Paths, record: &Record, report: &mut Report) {
@@ -237,10 +245,11 @@ fn certificates(paths: &Paths, record: &Record, report: &mut Report) {
     let now = Timestamp::now();
     for file in files.iter().filter(|file| file.exists()) {
         let shown = file.strip_prefix(paths.data()).unwrap_or(file).display().to_string();
-        let Some(end) = expiration(file) else {
+        let Some((start, end)) = validity(file).map(RangeInclusive::into_inner) else {
             report.problems.push(format!("{} has no readable certificate", file.display()));
             continue;
         };
+        report.warnings.extend(clock::before_certificate(&shown, start, now));
         let left = end.duration_since(now);
         if left < RENEWAL_FAILED {
             let when = if left.is_negative() {
@@ -270,11 +279,7 @@ pub(super) fn is_valid(kubeconfig: &Path) -> bool {
     validity(kubeconfig).is_some_and(|times| times.contains(&Timestamp::now()))
 }
 
-/// Expiration time of the certificate in a PEM file or a kubeconfig.
-fn expiration(file: &Path) -> Option<Timestamp> {
-    validity(file).map(|times| *times.end())
-}
-
+/// When the certificate in a PEM file or a kubeconfig is valid.
 fn validity(file: &Path) -> Option<RangeInclusive<Timestamp>> {
     let pem = match file.extension() {
         Some(extension) if extension == "crt" => std::fs::read(file).ok()?,
@@ -316,10 +321,12 @@ impl Report {
             let days = end.duration_since(now).as_hours() / 24;
             text.push_str(&format!("{file:33}{} (in {days} days)\n", date.get(..10).unwrap_or(&date)));
         }
-        if !self.problems.is_empty() {
-            text.push_str("\nPROBLEMS\n");
+        for (heading, findings) in [("WARNINGS", &self.warnings), ("PROBLEMS", &self.problems)] {
+            if !findings.is_empty() {
+                text.push_str(&format!("\n{heading}\n"));
+            }
+            findings.iter().for_each(|finding| text.push_str(&terminal::wrap(finding, "- ", "  ")));
         }
-        self.problems.iter().for_each(|problem| text.push_str(&terminal::wrap(problem, "- ", "  ")));
         text
     }
 }
@@ -362,10 +369,12 @@ mod tests {
             servers: vec![Server::default(), Server::default()],
             units: vec![unit],
             certificates: vec![("node/kubeconfig".into(), "2027-05-01T12:00:00Z".parse().unwrap())],
+            warnings: vec!["a warning ".repeat(10)],
             problems: vec!["a word and another ".repeat(10)],
         };
         let text = report.render(now);
         assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        assert!(text.contains("\nWARNINGS\n- a warning"), "{text}");
         assert!(text.contains("2027-05-01 (in 365 days)") && text.contains("64 MiB"), "{text}");
         assert_eq!(text.split("PROBLEMS").nth(1).unwrap().split_whitespace().count(), 41, "{text}");
     }
