@@ -33,6 +33,9 @@ pub(super) enum Verb {
 pub(super) struct Request {
     pub(super) verb: Verb,
     pub(super) units: Vec<String>,
+    /// Whether the answer waits until the started units are ready.
+    #[serde(default)]
+    pub(super) waits: bool,
 }
 
 /// Whether process 1 listens.
@@ -76,7 +79,9 @@ fn systemctl(arguments: &[String]) -> Result<Request> {
     if units.is_empty() && matches!(verb, Verb::Start | Verb::Stop | Verb::Restart | Verb::TryRestart) {
         bail!("name a unit: {}", units::ALL.join(", "));
     }
-    Ok(Request { verb, units })
+    // The setup uses `enable`. If that failed, the container would end, and nobody could correct the settings in it.
+    let waits = !arguments.iter().any(|word| word == "enable" || word == "--no-block");
+    Ok(Request { verb, units, waits })
 }
 
 fn journalctl(arguments: &[String]) -> Result<Request> {
@@ -90,7 +95,7 @@ fn journalctl(arguments: &[String]) -> Result<Request> {
             _ => {}
         }
     }
-    Ok(Request { verb: Verb::Log(lines), units: named(names.into_iter())? })
+    Ok(Request { verb: Verb::Log(lines), units: named(names.into_iter())?, waits: false })
 }
 
 /// The units that names stand for. kind knows them by the names in its own image.
@@ -137,5 +142,14 @@ mod tests {
         ] {
             assert!(read(line).unwrap_err().contains(cause), "{line}");
         }
+    }
+
+    #[test]
+    fn a_start_waits_unless_it_is_that_of_the_setup_or_must_not_block() {
+        let waits = |words: [&str; 2]| {
+            systemctl(&[words[0], words[1], "containerd"].map(str::to_owned)).unwrap().waits
+        };
+        let commands = [["restart", "-q"], ["start", "-q"], ["restart", "--no-block"], ["enable", "--now"]];
+        assert_eq!(commands.map(waits), [true, true, false, false]);
     }
 }

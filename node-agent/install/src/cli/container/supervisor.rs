@@ -1,6 +1,7 @@
 //! Process 1: starts the units, restarts them, collects their logs, reaps orphans, and stops everything in order.
 
 use super::control::{Request, SOCKET, Verb};
+use crate::Paths;
 use crate::cli::{entries, units};
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -12,13 +13,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// Where containerd reports that it is ready, as it does to systemd. No other unit has `Type=notify`.
+const NOTIFY_SOCKET: &str = "/run/skep/notify.sock";
+/// How long `systemctl start` waits for that report; systemd's default.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Time between SIGTERM and SIGKILL for `systemctl stop`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +38,8 @@ const MAX_BYTES: u64 = 16 << 10;
 struct Unit {
     is_wanted: bool,
     pid: Option<Pid>,
+    /// Whether the process has yet to report that it is ready.
+    is_starting: bool,
     /// Exits that nobody has asked for since the last explicit start.
     restarts: u32,
     log: VecDeque<String>,
@@ -62,7 +69,12 @@ fn with_unit<T>(name: &'static str, work: impl FnOnce(&mut Unit) -> T) -> T {
 pub(super) fn run(mut setup: Command) -> Result<()> {
     let mut signals = Signals::new([SIGCHLD, SIGTERM, SIGINT])?;
     let listener = UnixListener::bind(SOCKET).with_context(|| format!("cannot listen at {SOCKET}"))?;
-    fs::set_permissions(SOCKET, fs::Permissions::from_mode(0o600))?;
+    let reports =
+        UnixDatagram::bind(NOTIFY_SOCKET).with_context(|| format!("cannot listen at {NOTIFY_SOCKET}"))?;
+    for socket in [SOCKET, NOTIFY_SOCKET] {
+        fs::set_permissions(socket, fs::Permissions::from_mode(0o600))?;
+    }
+    thread::spawn(move || while receive_report(&reports).is_ok() {});
     state().setup = Some(spawn(&mut setup).context("cannot set the node up")?);
     thread::spawn(move || {
         listener.incoming().flatten().for_each(|stream| drop(thread::spawn(|| serve(stream))))
@@ -129,6 +141,8 @@ fn launch(name: &'static str) {
     let started = io::pipe().and_then(|(log, output)| {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["run", name.trim_start_matches("skep-")]).stdout(output.try_clone()?).stderr(output);
+        unit.is_starting = name == units::CONTAINERD;
+        command.envs(unit.is_starting.then_some(("NOTIFY_SOCKET", NOTIFY_SOCKET)));
         unit.pid = Some(spawn(&mut command)?);
         thread::spawn(move || collect(name, log));
         Ok(())
@@ -137,6 +151,30 @@ fn launch(name: &'static str) {
         say(&format!("cannot start {name}: {error}"));
         restart_later(name, unit);
     }
+}
+
+fn receive_report(socket: &UnixDatagram) -> io::Result<()> {
+    let mut report = [0; 4096];
+    let length = socket.recv(&mut report)?;
+    if lines(&report[..length]).any(|line| line == "READY=1") {
+        with_unit(units::CONTAINERD, |unit| unit.is_starting = false);
+    }
+    Ok(())
+}
+
+/// Waits until a unit is ready, if it is wanted.
+fn await_ready(name: &'static str, timeout: Duration) -> Result<(), String> {
+    let began = Instant::now();
+    while with_unit(name, |unit| unit.is_wanted && (unit.pid.is_none() || unit.is_starting)) {
+        if with_unit(name, |unit| unit.restarts > 0) {
+            return Err(format!("{name} has exited before it was ready: see `journalctl -u {name}`"));
+        }
+        if began.elapsed() >= timeout {
+            return Err(format!("{name} is not ready after {timeout:?}: see `journalctl -u {name}`"));
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
 }
 
 /// Copies the output of a unit to the container's log, and keeps its end.
@@ -182,6 +220,10 @@ fn stop(names: &[&'static str], timeout: Duration) {
 }
 
 fn start(name: &'static str) {
+    // The unit's `ConditionPathExists`.
+    if name == units::CONTAINERD && Paths::below("/".as_ref()).machine_runtime().exists() {
+        return;
+    }
     with_unit(name, |unit| (unit.is_wanted, unit.restarts) = (true, 0));
     launch(name);
 }
@@ -215,17 +257,17 @@ fn containers() -> Vec<Pid> {
 fn serve(mut stream: UnixStream) {
     let request =
         serde_json::from_reader(BufReader::new((&stream).take(MAX_BYTES))).map_err(|error| error.to_string());
-    let _ = stream.write_all(&serde_json::to_vec(&request.map(answer)).unwrap_or_default());
+    let _ = stream.write_all(&serde_json::to_vec(&request.and_then(answer)).unwrap_or_default());
 }
 
-fn answer(Request { verb, units: names }: Request) -> String {
+fn answer(Request { verb, units: names, waits }: Request) -> Result<String, String> {
     if verb == Verb::Health {
-        return format!("{}\n", health(&state()));
+        return Ok(format!("{}\n", health(&state())));
     }
     let known = |name: &String| units::ALL.iter().copied().find(|unit| unit == name);
     let names = if names.is_empty() { units::ALL.to_vec() } else { names.iter().filter_map(known).collect() };
     let mut text = String::new();
-    for name in names {
+    for &name in &names {
         match verb {
             Verb::Start => start(name),
             Verb::Stop => stop(&[name], STOP_TIMEOUT),
@@ -243,7 +285,10 @@ fn answer(Request { verb, units: names }: Request) -> String {
             Verb::Health | Verb::Nothing => {}
         }
     }
-    text
+    if waits && matches!(verb, Verb::Start | Verb::Restart | Verb::TryRestart) {
+        names.into_iter().try_for_each(|name| await_ready(name, START_TIMEOUT))?;
+    }
+    Ok(text)
 }
 
 /// The state of the container, in systemd's words.
@@ -254,6 +299,8 @@ fn health(state: &State) -> &'static str {
         "starting"
     } else if state.units.values().any(|unit| unit.is_wanted && unit.pid.is_none()) {
         "degraded"
+    } else if state.units.values().any(|unit| unit.is_wanted && unit.is_starting) {
+        "starting"
     } else {
         "running"
     }
@@ -262,6 +309,7 @@ fn health(state: &State) -> &'static str {
 /// The output of `systemctl show`.
 fn properties(name: &str, unit: &Unit) -> String {
     let (active, sub) = match (unit.pid, unit.is_wanted) {
+        (Some(_), _) if unit.is_starting => ("activating", "start"),
         (Some(_), _) => ("active", "running"),
         (None, true) => ("activating", "auto-restart"),
         (None, false) => ("inactive", "dead"),
@@ -292,5 +340,25 @@ mod tests {
         let mut answer = [0; 7];
         client.read_exact(&mut answer).unwrap();
         assert_eq!(&answer, br#"{"Err":"#);
+    }
+
+    #[test]
+    fn containerd_has_started_only_when_it_reports_that_it_is_ready() {
+        let name = units::CONTAINERD;
+        with_unit(name, |unit| {
+            (unit.is_wanted, unit.is_starting, unit.pid) = (true, true, Some(Pid::this()))
+        });
+        let (containerd, reports) = UnixDatagram::pair().unwrap();
+        let after = |report: &str| {
+            containerd.send(report.as_bytes()).unwrap();
+            receive_report(&reports).unwrap();
+            await_ready(name, Duration::ZERO)
+        };
+        assert!(after("STATUS=loading").unwrap_err().contains("is not ready after"));
+        assert_eq!(health(&state()), "starting");
+        assert_eq!(after("STATUS=serving\nREADY=1"), Ok(()));
+        assert_eq!(health(&state()), "running");
+        with_unit(name, |unit| (unit.pid, unit.restarts) = (None, 1));
+        assert!(await_ready(name, START_TIMEOUT).unwrap_err().contains("has exited"));
     }
 }
