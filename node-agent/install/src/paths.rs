@@ -39,6 +39,12 @@ impl Paths {
         self.at("/usr/lib/skep/node-image.yaml")
     }
 
+    /// Further defaults of a container that runs in place of k3s. Each start writes them again.
+    #[must_use]
+    pub fn k3s_defaults(&self) -> PathBuf {
+        self.at("/run/skep/k3s-defaults.yaml")
+    }
+
     /// The user's settings; there may be more in `config.yaml.d`.
     #[must_use]
     pub fn config(&self) -> PathBuf {

@@ -13,7 +13,10 @@ impl Settings {
     /// Names file, line and key.
     pub fn of_machine(paths: &crate::Paths) -> Result<Self> {
         let mut settings = Settings::default();
-        settings.add_file(&paths.image_defaults())?;
+        if paths.is_container() {
+            settings.add_file(&paths.image_defaults())?;
+            settings.add_file(&paths.k3s_defaults())?;
+        }
         settings.extend(Settings::read(&paths.config())?);
         Ok(settings)
     }

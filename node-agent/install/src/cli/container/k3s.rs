@@ -61,12 +61,9 @@ impl Flags {
         self.disable.iter().any(|name| name == add_on)
     }
 
-    /// The settings that the flags stand for, beside those in `files`.
-    fn settings(&self, files: &Settings) -> Result<Settings> {
+    /// The settings that the flags stand for.
+    fn settings(&self) -> Result<Settings> {
         let mut settings = Settings::default();
-        if files.origin("load-balancer").is_none() {
-            settings.set("load-balancer", ["nodes"])?;
-        }
         for (name, value) in ADD_ONS.iter().filter(|(name, _)| self.is_disabled(name)).filter_map(|it| it.1) {
             settings.set(name, [value])?;
         }
@@ -85,6 +82,11 @@ impl Flags {
     }
 }
 
+/// Writes the defaults that differ in k3s. As flags, they would be saved, and would take precedence over `config.yaml`.
+fn write_defaults(paths: &Paths) -> Result<()> {
+    files::replace(&paths.k3s_defaults(), b"load-balancer: nodes\n", 0o644)
+}
+
 fn file_mode(text: &str) -> Result<u32> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
     mode.context("the mode of the kubeconfig must be an octal number up to 777, such as 644")
@@ -95,7 +97,8 @@ pub(super) fn run(paths: &Paths, flags: &Flags) -> Result<()> {
     let mode = mode.as_deref().map_or(Ok(0o600), file_mode)?;
     let further =
         flags.write_kubeconfig.clone().or_else(|| Some(std::env::var_os("K3S_KUBECONFIG_OUTPUT")?.into()));
-    setup::init(paths, flags.settings(&Settings::of_machine(paths)?)?, None)?;
+    write_defaults(paths)?;
+    setup::init(paths, flags.settings()?, None)?;
     let kubeconfig = kubeconfigs::of_administrator(paths, None)?;
     for file in further.into_iter().chain([paths.at(KUBECONFIG)]) {
         files::replace(&file, kubeconfig.as_bytes(), mode)?;
@@ -148,7 +151,7 @@ mod tests {
     fn translated(line: &str) -> Result<String, String> {
         let command = Flags::augment_args(clap::Command::new("server").no_binary_name(true));
         let matches = command.try_get_matches_from(line.split(' ')).map_err(|error| error.to_string())?;
-        let settings = Flags::from_arg_matches(&matches).unwrap().settings(&Settings::default());
+        let settings = Flags::from_arg_matches(&matches).unwrap().settings();
         settings.map(|settings| settings.to_yaml()).map_err(|error| format!("{error:#}"))
     }
 
@@ -175,5 +178,19 @@ mod tests {
             ["644", "0600", "4755", "688", "rw", ""].map(|text| file_mode(text).ok()),
             [Some(0o644), Some(0o600), None, None, None, None]
         );
+    }
+
+    #[test]
+    fn a_later_edit_of_the_settings_replaces_a_default_of_k3s() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        let write = |file: PathBuf, text: &str| files::replace(&file, text.as_bytes(), 0o644).unwrap();
+        write(paths.image_defaults(), "tunnel: always");
+        write_defaults(&paths).unwrap();
+        write(paths.flags_config(), &translated("--disable=traefik --tls-san=a").unwrap());
+        let mode = || Settings::of_machine(&paths).unwrap().text("load-balancer").unwrap();
+        assert_eq!(mode(), "nodes");
+        write(paths.config(), "load-balancer: \"off\"");
+        assert_eq!(mode(), "off");
     }
 }
