@@ -234,4 +234,17 @@ mod tests {
                 .contains("remove the setting")
         );
     }
+
+    #[test]
+    fn the_record_of_0_3_0_opens_whole() {
+        let released = serde_json::json!({
+            "format": 1, "source": "s3://backups/cluster", "settings": {"gateway": "true"},
+            "nodes": [{"name": "one", "isServer": true, "hasPodCidr": true}],
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path().join("var/lib/skep");
+        std::fs::create_dir_all(&data).unwrap();
+        std::fs::write(data.join("restored.json"), released.to_string()).unwrap();
+        assert_eq!(serde_json::json!(Restored::read(&Paths::below(dir.path())).unwrap()), released);
+    }
 }
