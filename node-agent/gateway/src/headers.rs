@@ -12,8 +12,8 @@ pub(crate) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forward
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 pub(crate) const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 
-/// The number of those.
-pub(crate) const ADDED: usize = 5;
+/// The number of those, with `X-Request-ID`.
+pub(crate) const ADDED: usize = 6;
 
 /// How many gateway pods a request has passed. The connection to the backend writes it, so that no filter can remove it.
 pub(crate) const HOPS: &str = "x-skep-hops";

@@ -18,6 +18,7 @@ mod origin;
 mod random;
 pub mod refusal;
 mod request;
+mod request_id;
 mod resolver;
 mod routing;
 mod secrets;

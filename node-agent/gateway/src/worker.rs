@@ -5,6 +5,7 @@ use crate::endpoints::Endpoints;
 use crate::limits::{Admission, Buckets};
 use crate::metrics::{Metrics, Tally};
 use crate::random::Random;
+use crate::request_id::RequestIds;
 use crate::resolver::Resolver;
 use crate::routing::Routing;
 use crate::secrets::Secrets;
@@ -79,6 +80,7 @@ pub(crate) struct Worker {
     pub(crate) pools: Pools,
     pub(crate) tally: Arc<Tally>,
     pub(crate) random: Random,
+    pub(crate) request_ids: RefCell<RequestIds>,
     /// Copies of requests that are in progress.
     pub(crate) mirrors: Cell<u32>,
     pub(crate) resolver: Resolver,
@@ -100,6 +102,7 @@ impl Worker {
             shared,
             pools: Pools::default(),
             random: Random::seeded(RandomState::new().hash_one(())),
+            request_ids: RefCell::default(),
             mirrors: Cell::new(0),
             routing: RefCell::new((changes, Arc::default())),
             log,

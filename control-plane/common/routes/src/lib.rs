@@ -20,6 +20,7 @@ mod services;
 pub mod table;
 #[cfg(test)]
 mod tests;
+pub mod users;
 
 pub use key::{GATEWAY_API, Key, Kind, Name};
 pub use plan::Plan;

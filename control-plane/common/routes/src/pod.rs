@@ -25,10 +25,8 @@ pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
 pub const CHALLENGES: &str = "acme-challenges";
 /// Its annotation with the cause and remedy of the last failure, while orders fail.
 pub const ACME_FAILURE: &str = "gateway.skep.dev/acme-failure";
-/// The keys of a Secret under which ingress-nginx and Traefik expect a file of htpasswd.
-pub const USERS: [&str; 2] = ["auth", "users"];
-/// The beginnings of the hashes in such a file that the pods can check.
-pub(crate) const HASHES: [&str; 6] = ["{SHA}", "$apr1$", "$1$", "$2a$", "$2b$", "$2y$"];
+/// The header that identifies a request of an Ingress.
+pub const REQUEST_ID: http::HeaderName = http::HeaderName::from_static("x-request-id");
 /// The ConfigMap in [`NAMESPACE`] with the CAs that the servers' system trusts. The image has none, which would become outdated.
 pub const SYSTEM_AUTHORITIES: &str = "skep-gateway-authorities";
 

@@ -30,7 +30,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use reply::{Content, Record};
 use skep_routes::path::Path;
 use skep_routes::table::{Entry, Mode};
-use skep_routes::{Name, pod};
+use skep_routes::{Kind, Name, pod};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -121,6 +121,9 @@ async fn respond(
     let (entry, sent_path, certificate) = route(&client, origin, &host, &path, head)?;
     record.entry = Some(entry.clone());
     head.headers.remove(HOST);
+    if entry.rule.route.kind == Kind::Ingress {
+        client.worker.request_ids.borrow_mut().provide(&mut head.headers);
+    }
 
     let mut call = Call {
         client: &client,

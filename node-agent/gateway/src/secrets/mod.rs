@@ -20,6 +20,7 @@ use rustls::{ClientConfig, ServerConfig};
 use serde::Deserialize;
 use skep_object::Object;
 use skep_routes::table::{BackendTls, BasicAuth, Listener, Mode, Port, Trust};
+use skep_routes::users::{Password, of_secret};
 use skep_routes::{Key, Kind, Name, pod};
 use skep_tls::{Authorities, Pair};
 use std::collections::{BTreeMap, HashMap};
@@ -41,28 +42,29 @@ enum Content {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Data {
+    r#type: Option<String>,
     data: Option<BTreeMap<String, String>>,
 }
 
-/// The texts in a Secret or ConfigMap.
-fn texts(kind: Kind, object: &Object) -> BTreeMap<String, String> {
-    let mut data = object.read::<Data>().unwrap_or_default().data.unwrap_or_default();
+/// The type of a Secret, and the texts in a Secret or ConfigMap.
+fn texts(kind: Kind, object: &Object) -> (String, BTreeMap<String, String>) {
+    let Data { r#type, data } = object.read().unwrap_or_default();
+    let mut data = data.unwrap_or_default();
     for value in data.values_mut().filter(|_| kind == Kind::Secret) {
         let bytes = base64::engine::general_purpose::STANDARD.decode(&*value).unwrap_or_default();
         *value = String::from_utf8_lossy(&bytes).into_owned();
     }
-    data
+    (r#type.unwrap_or_default(), data)
 }
 
 impl Content {
-    fn of(kind: Kind, mut data: BTreeMap<String, String>) -> anyhow::Result<Self> {
+    fn of(kind: Kind, secret_type: &str, mut data: BTreeMap<String, String>) -> anyhow::Result<Self> {
         if kind == Kind::ConfigMap {
             return data.remove("ca.crt").map(Content::Authorities).context("the key ca.crt is missing");
         }
         let (Some(chain), Some(key)) = (data.get("tls.crt"), data.get("tls.key")) else {
-            let lines = pod::USERS.iter().filter_map(|key| data.get(*key)).flat_map(|file| file.lines());
-            let of_file = Users::new(lines.filter_map(|line| line.split_once(':')));
-            let of_keys = Users::new(data.iter().map(|(user, hash)| (&**user, &**hash)));
+            let of_file = Users::new(of_secret(secret_type, &data).into_iter());
+            let of_keys = Users::new(data.iter().map(|(user, hash)| (&**user, Password::Hashed(hash))));
             return Ok(Content::Users { of_file, of_keys });
         };
         Pair::from_pem(chain.as_bytes(), key.as_bytes())
@@ -123,7 +125,7 @@ impl Secrets {
 
     /// Sets or removes an object. A certificate stays until it is deleted or replaced by a usable one.
     pub(crate) fn set(&self, key: &Key, object: Option<&Object>) {
-        let mut data = object.map(|object| texts(key.kind, object));
+        let (secret_type, mut data) = object.map(|object| texts(key.kind, object)).unzip();
         match data.as_mut().and_then(|data| data.remove(pod::CHALLENGES)) {
             Some(answers) => self.challenges.write().insert(key.clone(), answers),
             None => self.challenges.write().remove(key),
@@ -141,7 +143,8 @@ impl Secrets {
         }
         // Its first certificate is being ordered.
         let data = data.filter(|data| data.get("tls.crt").is_none_or(|chain| !chain.is_empty()));
-        let content = data.map(|data| Content::of(key.kind, data)).transpose();
+        let content =
+            data.map(|data| Content::of(key.kind, &secret_type.unwrap_or_default(), data)).transpose();
         match content.inspect_err(|error| tracing::warn!("cannot use {key}: {error}")) {
             Ok(Some(content)) => self.contents.write().insert(key.clone(), content),
             Err(_) if key.kind == Kind::Secret && self.certificate(&key.name).is_some() => return,

@@ -11,6 +11,12 @@ const MAX_BCRYPT_COST: u32 = 12;
 /// The digits of crypt's base 64.
 const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
+/// A hash for [`verify`]. A slow one would protect nothing, because the Secret has the password itself.
+pub(super) fn hash(password: &str) -> String {
+    let sum = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, password.as_bytes());
+    format!("{{SHA}}{}", STANDARD.encode(sum))
+}
+
 /// Whether a password has this hash; `None` if the hash is of an unsupported kind.
 pub(crate) fn verify(password: &[u8], hash: &str) -> Option<bool> {
     let equal = |one: &[u8], other: &[u8]| Some(bool::from(one.ct_eq(other)));

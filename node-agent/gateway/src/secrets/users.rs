@@ -4,6 +4,7 @@ use super::password;
 use crate::refusal::Refusal;
 use http::StatusCode;
 use ring::digest::{Context, SHA256};
+use skep_routes::users::Password;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use subtle::ConstantTimeEq as _;
@@ -29,13 +30,16 @@ struct User {
 }
 
 impl Users {
-    /// From names and hashes; a comment may follow a hash after a colon.
-    pub(super) fn new<'a>(all: impl Iterator<Item = (&'a str, &'a str)>) -> Arc<Self> {
-        let user = |(name, hash): (&str, &str)| {
-            let hash = hash.split(':').next().unwrap_or_default().trim().to_owned();
+    /// From names and passwords; a comment may follow a hash after a colon.
+    pub(super) fn new<'a>(all: impl Iterator<Item = (&'a str, Password<'a>)>) -> Arc<Self> {
+        let user = |(name, given): (&str, Password<'_>)| {
+            let hash = match given {
+                Password::Hashed(line) => line.split(':').next().unwrap_or_default().trim().to_owned(),
+                Password::Plain(text) => password::hash(text),
+            };
             (name.as_bytes().into(), User { hash, known: OnceLock::new() })
         };
-        let by_name = all.filter(|(name, _)| !name.starts_with('#')).map(user).collect();
+        let by_name = all.map(user).collect();
         Arc::new(Users { by_name, waiting: Semaphore::new(MAX_WAITING) })
     }
 

@@ -101,6 +101,17 @@ async fn snippets_set_headers_deny_paths_and_redirect() {
 }
 
 #[tokio::test]
+async fn a_request_keeps_its_id_or_gets_one() {
+    let mut site = Site::new(&[]).await;
+    site.plain(&[("configuration-snippet", r#"more_set_headers "Request-Id: $req_id";"#)]);
+    for (sent, length) in [("", 32), ("X-Request-ID:\r\n", 32), ("X-Request-ID: own\r\n", 3)] {
+        let answer = site.gateway.ask("GET /", sent).await;
+        assert_eq!(answer.seen()["headers"]["x-request-id"], answer.header("request-id"), "{sent}");
+        assert_eq!(answer.header("request-id").len(), length, "{sent}");
+    }
+}
+
+#[tokio::test]
 async fn a_route_does_not_multiply_a_request() {
     let mut site = Site::new(&[]).await;
     let snippet = format!("add_header X {};", "$request_uri".repeat(16)).repeat(100);
@@ -218,6 +229,17 @@ async fn middlewares_set_headers_redirect_limit_and_ask_another_server() {
     );
     assert_eq!(site.gateway.ask("GET /caldav/a?b", "").await.header("location"), "https://site/dav/a?b");
     assert_eq!(site.gateway.ask("GET /other", "").await.status, 200);
+
+    set(&mut site, json!({"basicAuth": {"secret": "login"}}));
+    let encoded = |text: &str| base64::Engine::encode(&base64::engine::general_purpose::STANDARD, text);
+    let data = json!({"username": encoded("ann"), "password": encoded("a:b ")});
+    let secret =
+        Object::from_value(json!({"type": "kubernetes.io/basic-auth", "data": data}), 1, &[]).unwrap();
+    site.gateway.server.shared.secrets.set(&Kind::Secret.key("n", "login"), Some(&secret));
+    for (login, status) in [("ann:a:b ", 200), ("ann:a", 401), ("ann:", 401), ("bob:a:b ", 401)] {
+        let header = format!("Authorization: Basic {}\r\n", encoded(login));
+        assert_eq!(site.gateway.ask("GET /", &header).await.status, status, "{login}");
+    }
 
     set(&mut site, json!({"rateLimit": {"average": 1, "period": "1h"}}));
     assert_eq!(

@@ -5,7 +5,7 @@ use http::HeaderMap;
 use std::ops::Range;
 
 /// The usual spellings that are not one capital in each word.
-const IRREGULAR: [&str; 4] = ["ETag", "TE", "WWW-Authenticate", "X-Real-IP"];
+const IRREGULAR: [&str; 5] = ["ETag", "TE", "WWW-Authenticate", "X-Real-IP", "X-Request-ID"];
 
 /// The spelling of one head.
 #[derive(Clone, Debug, Default)]

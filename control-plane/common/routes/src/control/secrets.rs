@@ -3,7 +3,7 @@
 use super::Cluster;
 use crate::ingresses::Purpose;
 use crate::json::Fields;
-use crate::{Key, Kind, Name, Plan, Problem, class, pod};
+use crate::{Key, Kind, Name, Plan, Problem, class, pod, users};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -47,12 +47,13 @@ pub(super) fn check(
 
 /// What is wrong with a Secret of an Ingress or an IngressClass.
 pub(super) fn problem(cluster: &dyn Cluster, name: &Name, purpose: Purpose) -> Option<Problem> {
-    let Some(data) = data(cluster, Kind::Secret, name) else {
+    let Some(mut secret) = cluster.get(&Kind::Secret.collection(), name).map(|object| object.value()) else {
         return Some(Problem::new(
             "SecretNotFound",
             format!("The Secret {name} does not exist; create it or correct the name"),
         ));
     };
+    let data = secret["data"].take();
     let fault = match purpose {
         Purpose::Certificate => pair(&data).err(),
         Purpose::Authorities if Revocations::from_pem(&decoded(&data, "ca.crl")).is_none() => {
@@ -60,17 +61,10 @@ pub(super) fn problem(cluster: &dyn Cluster, name: &Name, purpose: Purpose) -> O
         }
         Purpose::Authorities => authorities(&decoded(&data, "ca.crt")).err(),
         Purpose::Users => {
-            let files = pod::USERS.map(|key| decoded(&data, key)).join(&b'\n');
-            let files = String::from_utf8_lossy(&files);
-            let users =
-                files.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(':'));
-            let hashes: Vec<&str> = users.map(|(_, hash)| hash.trim()).collect();
-            let is_known = |hash: &&str| pod::HASHES.iter().any(|start| hash.starts_with(start));
-            match &hashes[..] {
-                [] => Some("needs a file of htpasswd in the key auth or users"),
-                all => (!all.iter().all(is_known))
-                    .then_some("needs hashes of `htpasswd -B`, MD5 or SHA-1 for all users"),
-            }
+            let keys = data.as_object().into_iter().flat_map(|all| all.keys());
+            let texts =
+                keys.map(|key| (key.clone(), String::from_utf8_lossy(&decoded(&data, key)).into_owned()));
+            users::fault(secret.text("type"), &texts.collect())
         }
         Purpose::UserMap => None,
     };

@@ -408,7 +408,7 @@ impl Cors {
 /// HTTP basic authentication. The answer is 503 while the Secret is missing.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BasicAuth {
-    /// The Secret, with a file of htpasswd under one of [`crate::pod::USERS`].
+    /// The Secret, as [`crate::users::of_secret`] reads it.
     pub secret: Name,
     /// Whether the keys of the Secret are users instead, and its values their hashes.
     pub is_map: bool,

@@ -104,4 +104,7 @@ fn a_login_that_cannot_work_has_an_event() {
     world.put(Kind::Secret, "a/users", users("$6$a$b"));
     world.put(Kind::Ingress, "a/site", ingress("one", &[("/", "web")], &login));
     assert_eq!(world.reasons(&key), ["AnnotationIgnored", "SecretInvalid"]);
+    let data = json!({"username": STANDARD.encode("ann"), "password": STANDARD.encode("a")});
+    world.put(Kind::Secret, "a/users", json!({"type": "kubernetes.io/basic-auth", "data": data}));
+    assert_eq!(world.reasons(&key), ["AnnotationIgnored"]);
 }
