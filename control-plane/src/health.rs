@@ -15,22 +15,17 @@ use std::time::Duration;
 const STORE_CHECK: Duration = Duration::from_secs(10);
 /// Interval of the same check if the cluster has several servers, which can lose each other.
 const QUORUM_CHECK: Duration = Duration::from_secs(2);
+/// Interval of the same check while it fails, so that the server is ready soon after its store.
+const RECOVERY_CHECK: Duration = Duration::from_millis(100);
 /// Interval at which another server than the leader looks for the cluster's initial objects.
 const OBJECTS_CHECK: Duration = Duration::from_millis(100);
 
 /// The health of the server's components; clones share it.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Health {
     store_healthy: Arc<AtomicBool>,
     bootstrapped: Arc<AtomicBool>,
     stopping: Arc<AtomicBool>,
-}
-
-impl Default for Health {
-    fn default() -> Self {
-        let flag = |value| Arc::new(AtomicBool::new(value));
-        Health { store_healthy: flag(true), bootstrapped: flag(false), stopping: flag(false) }
-    }
 }
 
 impl Health {
@@ -83,21 +78,28 @@ impl Health {
         ]
     }
 
-    /// Checks the store periodically, and when it loses or finds its quorum, until the future is dropped.
+    /// Checks the store at once, periodically, and when it loses or finds its quorum, until the future is dropped.
     pub(crate) async fn monitor(self, store: Store) {
         let mut outage = store.outage();
+        // A healthy start is not logged.
+        let mut logged = true;
         loop {
-            let interval = if store.members().len() > 1 { QUORUM_CHECK } else { STORE_CHECK };
-            // The store cannot be dropped meanwhile.
-            let _ = tokio::time::timeout(interval, outage.changed()).await;
             let cause = match tokio::time::timeout(STORE_CHECK, store.barrier()).await {
                 Ok(answer) => answer.err().map(|error| error.to_string()),
                 Err(late) => Some(late.to_string()),
             };
             let healthy = cause.is_none();
-            if self.store_healthy.swap(healthy, Ordering::Relaxed) != healthy {
+            self.store_healthy.store(healthy, Ordering::Relaxed);
+            if std::mem::replace(&mut logged, healthy) != healthy {
                 tracing::warn!(healthy, cause, "store health changed");
             }
+            let interval = match healthy {
+                false => RECOVERY_CHECK,
+                true if store.members().len() > 1 => QUORUM_CHECK,
+                true => STORE_CHECK,
+            };
+            // The store cannot be dropped meanwhile.
+            let _ = tokio::time::timeout(interval, outage.changed()).await;
         }
     }
 }
@@ -126,4 +128,28 @@ impl Source for Components {
 fn check(name: &'static str, flag: &Arc<AtomicBool>, expected: bool, error: &'static str) -> Check {
     let flag = flag.clone();
     (name, Arc::new(move || (flag.load(Ordering::Relaxed) != expected).then(|| error.to_owned())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::{Context, Waker};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_store_is_healthy_only_after_a_check_and_the_first_check_does_not_wait() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(skep_store::Config::new(dir.path())).await.unwrap();
+        let health = Health::default();
+        health.set_bootstrapped();
+        let failures = || health.live().iter().filter_map(|(_, check)| check()).collect::<Vec<_>>();
+        let passes_first_check = || {
+            let monitor = std::pin::pin!(health.clone().monitor(store.clone()));
+            assert!(monitor.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            failures().is_empty()
+        };
+        assert_eq!(failures(), ["the store does not answer"]);
+        assert!(passes_first_check());
+        store.clone().shutdown().await;
+        assert!(!passes_first_check());
+    }
 }
