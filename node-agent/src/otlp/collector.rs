@@ -75,19 +75,19 @@ impl Collector {
         Self { url, headers, services, connection: None }
     }
 
-    /// Sends a body of [`compressed`].
-    pub(super) async fn send(&mut self, body: Bytes) -> Result<(), Failure> {
+    /// Sends a body of [`compressed`]. Returns the number of items that the receiver rejects although it accepts the request.
+    pub(super) async fn send(&mut self, body: Bytes) -> Result<u64, Failure> {
         let sent = tokio::time::timeout(TIMEOUT, self.exchange(body)).await;
         let (why, is_final) =
             match sent.ok().with_context(|| format!("no answer within {} s", TIMEOUT.as_secs())).flatten() {
-                Ok(status) if status.is_success() => return Ok(()),
-                Ok(status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) => {
+                Ok((status, body)) if status.is_success() => return Ok(super::messages::rejected(&body)),
+                Ok((status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) => {
                     (format!("{status}; check --otlp-headers-file"), true)
                 }
-                Ok(status @ StatusCode::NOT_FOUND) => {
+                Ok((status @ StatusCode::NOT_FOUND, _)) => {
                     (format!("{status}; check the path, and that the receiver accepts OTLP"), true)
                 }
-                Ok(status) => (status.to_string(), !matches!(status.as_u16(), 429 | 502..=504)),
+                Ok((status, _)) => (status.to_string(), !matches!(status.as_u16(), 429 | 502..=504)),
                 Err(error) => {
                     self.connection = None;
                     (format!("{error:#}"), false)
@@ -97,7 +97,7 @@ impl Collector {
         Err(Failure { message: format!("cannot send to {host}:{port}{}: {why}", uri.path()), is_final })
     }
 
-    async fn exchange(&mut self, body: Bytes) -> Result<StatusCode> {
+    async fn exchange(&mut self, body: Bytes) -> Result<(StatusCode, Bytes)> {
         let uri = &self.url.uri;
         let mut request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
             .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
@@ -119,10 +119,11 @@ impl Collector {
             .await
             .context("no valid response; the port must be that of OTLP over HTTP, not gRPC")?;
         let status = response.status();
-        if Limited::new(response.into_body(), MAX_RESPONSE).collect().await.is_err() {
+        let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
+        if body.is_err() {
             self.connection = None;
         }
-        Ok(status)
+        Ok((status, body.map(|all| all.to_bytes()).unwrap_or_default()))
     }
 
     async fn connect(&self) -> Result<Connection> {

@@ -172,3 +172,21 @@ pub(super) fn export(node: &str, items: Vec<Vec<u8>>) -> Vec<u8> {
     let resource = Resource { attributes: names.map(|(key, text)| Attribute::text(key, text)).into() };
     Export { of_resource: OfResource { resource, of_scope: OfScope { items } } }.encode_to_vec()
 }
+
+/// `ExportMetricsServiceResponse` or `ExportLogsServiceResponse`.
+#[derive(Clone, PartialEq, Message)]
+struct Exported {
+    #[prost(message, required, tag = "1")]
+    partial_success: PartialSuccess,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    rejected: i64,
+}
+
+/// The number of items that the body of a successful response rejects.
+pub(super) fn rejected(body: &[u8]) -> u64 {
+    Exported::decode(body).unwrap_or_default().partial_success.rejected.try_into().unwrap_or_default()
+}

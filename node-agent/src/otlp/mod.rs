@@ -13,11 +13,13 @@ use crate::node_report::NodeReporter;
 use crate::otlp_flags::Url;
 use crate::status::Subject;
 use crate::tasks;
-use collector::{Collector, Services, compressed};
+use bytes::Bytes;
+use collector::{Collector, Failure, Services, compressed};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use prost::Message as _;
 use skep_dataplane::k8s::Service;
+use skep_observe::FlowEvent;
 use skep_pods::server::AgentEndpoints as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +74,7 @@ async fn export_flows(mut collector: Collector, reporter: NodeReporter) {
     let set_problem = |problem: Option<String>| {
         reporter.status.set_problems(Subject::OtlpFlows, problem.into_iter().collect())
     };
+    let mut refused = 0;
     loop {
         let mut lines = match reporter.traffic.listen() {
             Ok(lines) => Box::pin(lines.fuse()),
@@ -84,16 +87,73 @@ async fn export_flows(mut collector: Collector, reporter: NodeReporter) {
         while let Some(first) = lines.next().await {
             let more = lines.by_ref().take(BATCH.1 - 1).take_until(sleep(BATCH.0));
             let batch = [vec![first], more.collect().await].concat();
-            let records = batch.into_iter().filter_map(|line| Some(flows::record(&line)?.encode_to_vec()));
-            let body = compressed(&messages::export(&reporter.node, records.collect()));
             loop {
-                let Err(failure) = collector.send(body.clone()).await else { break set_problem(None) };
+                let sent = send_flows(&mut collector, &reporter.node, &batch, &mut refused).await;
+                let Err(failure) = sent else { break set_problem(None) };
                 set_problem(Some(failure.message));
                 sleep(RETRY).await;
                 if failure.is_final {
                     break;
                 }
             }
+        }
+    }
+}
+
+/// Sends lines of flows. `refused` counts the flows that the receiver has refused for good, until it accepts a record with their number.
+async fn send_flows(
+    collector: &mut Collector,
+    node: &str,
+    batch: &[Bytes],
+    refused: &mut u64,
+) -> Result<(), Failure> {
+    let omission = (*refused > 0).then(|| {
+        let event = FlowEvent::omission(format!("{:.6}", Timestamp::now()), *refused);
+        Bytes::from(serde_json::to_vec(&FlowEvent { node: node.to_owned(), ..event }).unwrap_or_default())
+    });
+    let lines: Vec<&Bytes> = omission.iter().chain(batch).collect();
+    let records = lines.iter().filter_map(|line| Some(flows::record(line)?.encode_to_vec())).collect();
+    let sent = collector.send(compressed(&messages::export(node, records))).await;
+    match &sent {
+        Err(failure) if !failure.is_final => {}
+        Ok(rejected) if *rejected < lines.len() as u64 => *refused = *rejected,
+        _ => {
+            let events = lines.iter().filter_map(|line| serde_json::from_slice::<FlowEvent>(line).ok());
+            *refused = events.map(|event| event.omitted.max(1)).fold(0, u64::saturating_add);
+        }
+    }
+    sent.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plain_http;
+
+    #[tokio::test]
+    async fn refused_flows_are_counted_until_the_receiver_accepts_their_number() {
+        let at = "2026-05-01T12:00:00Z";
+        let opened = FlowEvent { at: at.into(), kind: "opened".into(), ..FlowEvent::default() };
+        let batch = [opened, FlowEvent::omission(at.into(), 5)]
+            .map(|event| Bytes::from(serde_json::to_vec(&event).unwrap()));
+        let (rejects_all, rejects_one) = ("\x0a\x02\x08\x03", "\x0a\x02\x08\x01");
+        let mut refused = 0;
+        for (status, body, expected) in [
+            (400_u16, "", 6),
+            (503, "", 6),
+            (401, "", 12),
+            (200, rejects_all, 18),
+            (200, rejects_one, 1),
+            (200, "", 0),
+        ] {
+            let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+            let url = format!("http://{}/v1/logs", listener.local_addr().unwrap());
+            tokio::spawn(plain_http::serve(listener, move |_| async move {
+                plain_http::answer(status.try_into().unwrap(), "application/x-protobuf", body)
+            }));
+            let mut collector = Collector::new(url.parse().unwrap(), None, Arc::new(|_, _| None));
+            let sent = send_flows(&mut collector, "a", &batch, &mut refused).await;
+            assert_eq!((sent.is_ok(), refused), (status == 200, expected), "{status} {body:?}");
         }
     }
 }
