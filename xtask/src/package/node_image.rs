@@ -70,7 +70,8 @@ const FILES: &[(&str, &str)] = &[
     ("etc/os-release", concat!("ID=skep\nPRETTY_NAME=\"Skep ", env!("CARGO_PKG_VERSION"), " node image\"\n")),
     // kind applies patches to it.
     ("etc/containerd/config.toml", "version = 2\n"),
-    ("kind/version", "v1.36.0\n"),
+    // kind chooses the format of kubeadm's configuration by it.
+    ("kind/version", concat!("v", skep_object::kubernetes_version!(), ".0\n")),
     (
         "kind/manifests/default-storage.yaml",
         include_str!("../../../node-agent/install/packaging/node/standard.yaml"),
@@ -158,4 +159,13 @@ fn bundle(package: &Path) -> Result<Vec<u8>> {
     let entries = fs::read_dir(package.join("usr/share/ca-certificates/mozilla"))?;
     let files: std::collections::BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     Ok(files.iter().map(fs::read).collect::<Result<Vec<_>, _>>()?.join(&b'\n'))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn kind_reads_the_version_that_nodes_report() {
+        let (_, text) = super::FILES.iter().find(|(path, _)| *path == "kind/version").unwrap();
+        assert_eq!(Vec::from_iter(text.lines()), [skep_object::version::KUBELET]);
+    }
 }
