@@ -8,8 +8,9 @@ use skep_object::duration;
 
 /// Annotation of a pod with the longest wait, such as `5s`; `0` for none.
 const TIMEOUT_ANNOTATION: &str = "skep.dev/endpoint-removal-timeout";
-/// The longest wait of other pods.
-const DEFAULT_TIMEOUT: SignedDuration = SignedDuration::from_secs(2);
+/// The longest wait of other pods. The wait ends as soon as each node has confirmed the removal or counts as silent. A node counts as
+/// silent after 4 s without a report to the API server and 4 s without a direct answer, so a shorter limit would give up on busy nodes.
+const DEFAULT_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
 
 /// The longest wait of a pod.
 ///
@@ -21,7 +22,7 @@ pub fn timeout(pod: &Pod) -> Result<SignedDuration, String> {
         return Ok(DEFAULT_TIMEOUT);
     };
     duration::parse_signed(text)
-        .map_err(|why| format!("annotation {TIMEOUT_ANNOTATION}: {why}; the default of 2s applies"))
+        .map_err(|why| format!("annotation {TIMEOUT_ANNOTATION}: {why}; the default of 10s applies"))
 }
 
 /// When the wait ends at the latest; `None` if the pod does not wait, or not any more.

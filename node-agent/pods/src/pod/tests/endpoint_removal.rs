@@ -27,11 +27,11 @@ fn wait(world: &World) -> Option<i128> {
 #[test]
 fn containers_are_stopped_only_after_the_wait() {
     let mut world = deleted(30, None);
-    assert_eq!(wait(&world), Some(2000));
+    assert_eq!(wait(&world), Some(10_000));
     world.state.in_flight.insert(Op::EndpointRemoval);
     let p = world.step();
     assert!(p.actions.is_empty(), "{:?}", p.actions);
-    assert_eq!(p.wake_at, Some(at(2)));
+    assert_eq!(p.wake_at, Some(at(10)));
     assert_eq!(condition(&p.status, "Ready").0, "True", "it still serves");
     world.state.in_flight.clear();
     world.state.endpoints_removed = true;
@@ -43,8 +43,10 @@ fn containers_are_stopped_only_after_the_wait() {
 fn wait_ends_in_time_even_if_its_task_hangs() {
     let mut world = deleted(30, None);
     world.state.in_flight.insert(Op::EndpointRemoval);
-    world.now = 2;
-    assert_eq!(stops(&world.plan()), [("c0".to_owned(), 28)]);
+    world.now = 9;
+    assert!(stops(&world.plan()).is_empty(), "a busy node may still confirm the removal");
+    world.now = 10;
+    assert_eq!(stops(&world.plan()), [("c0".to_owned(), 20)]);
 }
 
 #[test]
@@ -56,8 +58,8 @@ fn half_of_the_grace_period_is_left() {
         (1, None, Some(500)),
         (0, None, None),
         (30, Some("0"), None),
-        (30, Some("soon"), Some(2000)),
-        (30, Some("-1s"), Some(2000)),
+        (30, Some("soon"), Some(10_000)),
+        (30, Some("-1s"), Some(10_000)),
     ] {
         assert_eq!(wait(&deleted(grace, timeout)), expected, "{grace} {timeout:?}");
     }

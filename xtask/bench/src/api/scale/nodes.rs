@@ -26,7 +26,7 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
 const STATUS_PERIOD: Duration = Duration::from_secs(300);
 /// How long an agent delays SIGTERM at most, until no node sends new connections to a pod.
-const SIGTERM_LIMIT: Duration = Duration::from_secs(2);
+const SIGTERM_LIMIT: Duration = Duration::from_secs(10);
 /// Number of nodes that register at the same time.
 const REGISTERING: usize = 200;
 
