@@ -61,6 +61,7 @@ fn connections_survive_a_layout_change() {
         );
         assert!(!pins(sandbox, OLDER).exists());
         assert_eq!(dataplane.sync_services(&view()).unwrap().writes, 0, "all Service maps were adopted");
+        connected.assert_port_can_be_shared();
         connected.assert_works();
         let counters = dataplane.counters().unwrap();
         for veth in connected.veths {

@@ -176,13 +176,33 @@ impl Connected {
         dataplane.sync_services(&view()).unwrap();
         // Outside the cgroup, packets get DNAT; inside it, the socket hooks translate addresses.
         let mut open = pods[0].run(|| vec![Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
-        // Later sockets of the pod connect to the backend itself, which fails from the port of the open connection with DNAT.
-        let port = open[0].port().to_string();
-        pods[0].run(move || std::fs::write("/proc/sys/net/ipv4/ip_local_reserved_ports", port).unwrap());
         open.extend(pods[0].run(|| vec![Connection::tcp((WORLD, 8080)), Connection::udp((WORLD, 8080))]));
         sandbox.enter_cgroup();
         open.extend([Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
         Self { pods, veths, world, open, sent: 0 }
+    }
+
+    /// Keeps later sockets of the pod off the source port of its open connection with DNAT. The programs of version 0.1.0 cannot tell
+    /// two connections from one port to one backend apart.
+    pub fn reserve_port(&self) {
+        let port = self.open[0].port().to_string();
+        self.pods[0].run(move || std::fs::write("/proc/sys/net/ipv4/ip_local_reserved_ports", port).unwrap());
+    }
+
+    /// Asserts that the pod reaches the backend directly from the source port of its open connection with DNAT.
+    pub fn assert_port_can_be_shared(&mut self) {
+        const RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
+        let port = self.open[0].port();
+        let mut direct = self.pods[0].run(move || {
+            let range = std::fs::read(RANGE).unwrap();
+            std::fs::write(RANGE, format!("{port} {port}")).unwrap();
+            let direct = Connection::tcp((PODS[1], 8080));
+            std::fs::write(RANGE, range).unwrap();
+            direct
+        });
+        assert_eq!(direct.port(), port);
+        direct.exchange(1);
+        self.open[0].exchange(2);
     }
 
     /// Asserts that every open connection still works, and that new ones succeed.
