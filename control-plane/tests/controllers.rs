@@ -1,7 +1,6 @@
 //! Controllers with a real API server in the same process, with the authorization and admission of a cluster.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
-
+#[path = "scheduling/mod.rs"]
 mod scheduling;
 
 use base64::{Engine, engine::general_purpose::STANDARD};

@@ -1,7 +1,5 @@
 //! The server as envtest starts it, with certificates and keys that OpenSSL has made.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
-
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::Method;
 use serde_json::{Value, json};

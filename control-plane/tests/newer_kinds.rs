@@ -1,7 +1,5 @@
 //! The controllers of StorageVersionMigrations, DeviceTaintRules and ClusterTrustBundles in a running server, with their own rights.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
-
 use serde_json::{Value, json};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, HttpClient, ListOptions, Patch, Target, WriteOptions,

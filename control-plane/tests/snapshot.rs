@@ -1,7 +1,5 @@
 //! Snapshots of real servers, and of the data of the first release.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
-
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_apiserver::encryption::{self, Settings};

@@ -1,7 +1,5 @@
 //! Real servers on the loopback interface, without agents.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
-
 mod import;
 mod manifests;
 mod rejoin;

@@ -1,0 +1,10 @@
+//! The integration tests of the server. They are one program, because linking takes longer than compiling them.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
+
+mod controllers;
+mod envtest;
+mod newer_kinds;
+mod released;
+mod servers;
+mod snapshot;
