@@ -6,12 +6,12 @@
 //! |---|---|
 //! | `server/` | the data directory of a stopped server |
 //! | `cluster.snapshot` | a snapshot of that server, in some archives |
+//! | `encrypted.snapshot`, `backup.key` | an encrypted snapshot and its key, since 0.3.0 |
+//! | `manifests/` | the manifests folder of that server, since 0.3.0 |
 //! | `objects.yaml` | the manifests that were applied |
 //! | `expected.json` | a list of objects as that server returned them, without `managedFields` |
 //!
 //! The certificates may expire: the server renews its own when it starts, and rustls does not check the dates of a trusted CA.
-
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
 use http::Method;
 use serde_json::{Value, json};
@@ -29,6 +29,7 @@ enum Opening {
     Start,
     Recover,
     Restore,
+    Decrypt,
 }
 
 /// One test for each row: the archive, how it is opened, and the number of expected objects.
@@ -48,6 +49,9 @@ cases! {
     one_of_three_servers_of_the_second_release_is_recovered: "2f58f2da-servers", Recover, 20;
     data_of_0_2_0_opens_during_a_rotation: "c648a923", Start, 22;
     a_snapshot_of_0_2_0_is_restored_during_a_rotation: "c648a923", Restore, 22;
+    data_of_0_3_0_opens: "19c35eac", Start, 24;
+    a_snapshot_of_0_3_0_is_restored: "19c35eac", Restore, 24;
+    an_encrypted_snapshot_of_0_3_0_is_restored: "19c35eac", Decrypt, 24;
 }
 
 fn program(arguments: &[&str], data_dir: &Path) -> Command {
@@ -82,7 +86,9 @@ async fn start(data_dir: &Path) -> (Server, HttpClient) {
     let released = fs::read(&kubeconfig).ok();
     // Controllers would change the objects, and connect to the nodes in the data for their metrics.
     let flags = ["--bind-address=127.0.0.1", "--secure-port=0", "--controllers=", "--scheduler=false"];
-    let mut server = Server { process: program(&flags, data_dir).spawn().unwrap(), kubeconfig };
+    // Without a folder, the server leaves the record of the manifests as it is.
+    let process = program(&flags, data_dir).arg("--manifests-dir=").spawn().unwrap();
+    let mut server = Server { process, kubeconfig };
     let client = wait::value("the server is ready", async || {
         assert_eq!(server.process.try_wait().unwrap(), None, "the server has ended");
         if fs::read(&server.kubeconfig).ok() == released {
@@ -152,9 +158,24 @@ async fn check(archive: &str, opening: Opening, count: usize) {
             fs::remove_dir_all(&data_dir).unwrap();
             run(program(&["snapshot", "restore"], &data_dir).arg(dir.path().join("cluster.snapshot")));
         }
+        Opening::Decrypt => {
+            fs::remove_dir_all(&data_dir).unwrap();
+            let mut restore = program(&["snapshot", "restore"], &data_dir);
+            let without_key = restore.arg(dir.path().join("encrypted.snapshot")).output().unwrap();
+            let error = String::from_utf8_lossy(&without_key.stderr);
+            assert!(!without_key.status.success() && error.contains("snapshot-key-file"), "{error}");
+            run(restore.arg("--snapshot-key-file").arg(dir.path().join("backup.key")));
+        }
     }
     let (server, client) = start(&data_dir).await;
     assert_unchanged(&client, objects).await;
+    let manifests = dir.path().join("manifests");
+    if manifests.exists() {
+        let (namespace, name) = skep_manifests::RECORD;
+        let map = client.get(&Collection::core("configmaps").within(namespace).object(name)).await.unwrap();
+        let status = skep_manifests::status(&manifests, skep_manifests::Record::read(&map), false);
+        assert_eq!(status, (Some(format!("1 applied from {}", manifests.display())), Vec::new()));
+    }
     let secrets = Collection::core("secrets").within("kept");
     let new = json!({"metadata": {"name": "new"}, "data": {"a": "Yg=="}});
     client.create(&secrets, new.clone(), &WriteOptions::default()).await.unwrap();

@@ -76,4 +76,22 @@ mod tests {
         assert!(status(own.path(), record, false).1.is_empty());
         assert!(status(own.path(), Record::default(), false).1.concat().contains("same files"));
     }
+
+    #[test]
+    fn the_record_of_0_3_0_opens_whole_and_matches_its_folder() {
+        let released = json!({
+            "server": "one", "digest": "dc61cecf8c856f5c0d6f68c1d0c77d65", "applied": 1, "problems": ["a.yaml:1: no kind"],
+            "objects": {"5f1c": ["apps", "v1", "deployments", "shop", "web"]},
+        });
+        let map = json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "data": {"record": released.to_string()},
+            "metadata": {"namespace": "kube-system", "name": "skep-manifests"},
+        });
+        let record = Record::read(&Object::from_value(map.clone(), 1, &[]).unwrap());
+        assert_eq!(json!(record), released);
+        assert_eq!(record.config_map()["metadata"], map["metadata"]);
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("a.yaml"), "# a").unwrap();
+        assert_eq!(status(dir.path(), record, false).1, ["a.yaml:1: no kind"]);
+    }
 }

@@ -209,4 +209,13 @@ mod tests {
         let third = open(&mut domains, 900).report();
         assert_eq!((third.since, third.connections.len()), (900, 0));
     }
+
+    #[test]
+    fn the_file_of_0_3_0_opens_whole() {
+        let released = include_str!("../../../../tests/fixtures/released/seen-connections-1.json");
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("seen-connections.json"), released).unwrap();
+        let records = SeenRecords::open(dir.path(), Vec::new().into(), &mut Domains::default(), 1000);
+        assert_eq!(serde_json::json!(records.report()), released.parse::<serde_json::Value>().unwrap());
+    }
 }
