@@ -349,7 +349,7 @@ mod tests {
     fn names_of_released_maps_and_programs_are_kept() {
         use skep_reference::released::check_names;
         check_names("map", "dataplane", MAPS.iter().copied());
-        check_names("program", "dataplane", HOOKS.iter().map(|hook| hook.program));
+        check_names("program", "dataplane", HOOKS.iter().chain(CALL_HOOKS).map(|hook| hook.program));
     }
 
     #[test]
