@@ -3,16 +3,15 @@
 use anyhow::Result;
 
 use crate::layout::Layout;
-use crate::lints;
 use crate::run::{cargo, passthrough};
 
 /// Tests that compare a section of the page with the program's definition: package, target and name. When the variable
 /// [`WRITE`] is set, they write the section instead.
 const SECTIONS: &[(&str, &[&str], &str)] = &[
-    ("skep", &["--test", "reference"], "settings_are_documented"),
+    ("skep", &["--test", "install"], "settings_are_documented"),
     ("skep-server", &["--bins"], "released_flags_are_there_and_documented"),
     ("skep-agent", &["--bins"], "released_flags_are_there_and_documented"),
-    ("skep-dns", &["--test", "reference"], "released_flags_are_there_and_documented"),
+    ("skep-dns", &["--test", "dns"], "released_flags_are_there_and_documented"),
 ];
 const WRITE: &str = "SKEP_WRITE_DOCS";
 
@@ -34,7 +33,6 @@ pub fn write(layout: &Layout) -> Result<()> {
             "skep-features",
         ]);
         run.args(*target).arg("--target-dir").arg(&layout.target).args(["--", test]);
-        lints::add_if_kept(&mut run, layout)?;
         passthrough(&mut run)?;
     }
     println!("docs/configuration.md is up to date");

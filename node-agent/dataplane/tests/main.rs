@@ -1,9 +1,9 @@
-//! Most tests of the eBPF programs in the running kernel. They are one program, because to link each file with all libraries takes
-//! longer than to compile it. Only the files that also run on other kernels are programs of their own.
+//! The tests of the eBPF programs in the running kernel. They are one program, which is linked once.
 
 mod common;
 
 mod bypass;
+mod connections;
 mod direct_return;
 mod drain;
 mod edges;
@@ -15,6 +15,7 @@ mod gateway;
 mod growth;
 mod handover;
 mod host_routing;
+mod http;
 mod ipv6;
 mod isolation;
 mod model;
@@ -23,11 +24,14 @@ mod order;
 mod packet_clients;
 mod packets;
 mod policies;
+mod policy_updates;
 mod pool;
 mod pool_addresses;
 mod released;
 mod sctp;
 mod shared_ports;
+mod sockets;
 mod trace;
+mod traffic;
 mod udp;
 mod uplinks;

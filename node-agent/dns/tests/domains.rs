@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-mod common;
+use crate::common;
 
 use common::{FakeUpstream, addresses, datagram, pipelined, question, server, zone};
 use hickory_proto::op::Message;

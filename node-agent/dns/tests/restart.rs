@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-mod common;
+use crate::common;
 
 use common::{FakeUpstream, addresses, over_tcp, over_udp, zone};
 use hickory_proto::op::ResponseCode;

@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-mod common;
+use crate::common;
 
 use common::{
     FakeUpstream, addresses, datagram, name, over_tcp, over_udp, pipelined, question, server, server_with,

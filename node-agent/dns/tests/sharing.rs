@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
-mod common;
+use crate::common;
 
 use common::{
     FakeUpstream, TIMEOUT, addresses, datagram, over_tcp, over_udp, question, server,

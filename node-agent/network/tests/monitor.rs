@@ -1,7 +1,7 @@
 //! A test that takes all file descriptors of its process, so it has a program of its own.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod common;
+use crate::common;
 
 use common::{address, isolated};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};

@@ -1,7 +1,7 @@
 //! Tests of pod networking while other programs change interfaces.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod common;
+use crate::common;
 
 use common::{PodNamespace, address, isolated};
 use futures::TryStreamExt;

@@ -20,7 +20,9 @@ use skep_dataplane::trial::Trial;
 const OBJECT: &str = "/skep-ebpf.o";
 /// Modules, loaded in the order of their names.
 const MODULES: &str = "/modules";
-/// Test programs.
+/// The program with all tests.
+const PROGRAM: &str = "/bin/tests";
+/// An empty file for each of its modules that is to run.
 const TESTS: &str = "/tests";
 /// A test that is skipped, because it takes a quarter of an hour under emulation.
 const SKIPPED: &str = "no_connection_fails_during_updates_and_restarts";
@@ -94,13 +96,13 @@ fn load() {
     }
 }
 
-/// Runs a test program, which prints the results of its tests.
-fn run(program: &Path) {
-    let name = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
+/// Runs the tests of a module, which print their results.
+fn run(module: &Path) {
+    let name = module.file_name().unwrap_or_default().to_string_lossy().into_owned();
     report(&format!("begin {name}"));
-    let mut command = Command::new(program);
+    let mut command = Command::new(PROGRAM);
     command
-        .args(["--test-threads=1", "--include-ignored", "--skip", SKIPPED])
+        .args(["--test-threads=1", "--include-ignored", "--skip", SKIPPED, &format!("{name}::")])
         .env("SKEP_BPF_OBJECT", OBJECT)
         // The tests share the loaded programs, because each load takes 20 s under emulation.
         .env("SKEP_BPF_POOL", "/sys/fs/bpf/pool")

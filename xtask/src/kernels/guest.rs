@@ -10,7 +10,7 @@ use super::initramfs::Archive;
 use super::table::TESTS;
 use crate::builder::{static_cargo, static_dir};
 use crate::layout::Layout;
-use crate::run::{captured, passthrough};
+use crate::run::{passthrough, text};
 
 /// Files for the virtual machines.
 pub(super) struct Guest {
@@ -18,13 +18,13 @@ pub(super) struct Guest {
     init: PathBuf,
     /// The eBPF object.
     object: PathBuf,
-    /// Names and paths of test programs.
-    tests: Vec<(String, PathBuf)>,
+    /// The program with the dataplane's tests.
+    tests: Option<PathBuf>,
 }
 
 impl Guest {
     pub(super) fn test_names(&self) -> Vec<String> {
-        self.tests.iter().map(|(name, _)| name.clone()).collect()
+        self.tests.iter().flat_map(|_| TESTS).map(|name| (*name).to_owned()).collect()
     }
 
     pub(super) fn archive(&self, modules: &[PathBuf]) -> Result<Vec<u8>> {
@@ -41,8 +41,9 @@ impl Guest {
             let name = module.file_name().unwrap_or_default().to_string_lossy();
             archive.file(&format!("modules/{name}"), &read(module)?);
         }
-        for (name, program) in &self.tests {
-            archive.file(&format!("tests/{name}"), &read(program)?);
+        if let Some(program) = &self.tests {
+            archive.file("bin/tests", &read(program)?);
+            TESTS.iter().for_each(|module| archive.file(&format!("tests/{module}"), &[]));
         }
         Ok(archive.finish())
     }
@@ -59,14 +60,13 @@ pub(super) fn build(layout: &Layout, with_tests: bool) -> Result<Guest> {
     let init = static_dir(layout).join("skep-guest");
     let object = layout.bin().join("skep-ebpf.o");
     if !with_tests {
-        return Ok(Guest { init, object, tests: Vec::new() });
+        return Ok(Guest { init, object, tests: None });
     }
     let mut build = static_cargo(layout, "test")?;
     build.args(["--no-run", "--package", "skep-dataplane", "--message-format", "json"]);
-    build.args(TESTS.iter().flat_map(|name| ["--test", name]));
-    let output = captured(&mut build)?;
-    let tests = test_programs(&String::from_utf8_lossy(&output.stdout));
-    Ok(Guest { init, object, tests })
+    let built = test_programs(&text(build.args(["--test", "dataplane"]))?);
+    let (_, program) = built.into_iter().next().context("cargo has built no tests of the dataplane")?;
+    Ok(Guest { init, object, tests: Some(program) })
 }
 
 /// Names and paths of integration tests, from cargo's messages.

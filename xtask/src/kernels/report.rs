@@ -43,6 +43,7 @@ pub fn parse(console: &str) -> Report {
         }
         let mut result = line;
         if let Some((name, rest)) = line.strip_prefix("test ").and_then(|rest| rest.split_once(" ... ")) {
+            let name = name.split_once("::").map_or(name, |(_module, name)| name);
             // Failed until its result follows, because the kernel may crash in this test.
             report.tests.insert(name.to_owned(), false);
             running = Some(name.to_owned());
@@ -76,7 +77,7 @@ fn add_fact(report: &mut Report, fact: &str) {
     }
 }
 
-/// Differences from the expected results; `programs` are the names of the test programs that ran.
+/// Differences from the expected results; `programs` are the modules of tests that ran.
 #[must_use]
 pub fn faults(kernel: &Kernel, report: &Report, programs: &[String]) -> Vec<String> {
     let mut faults = report.failures.clone();
@@ -119,7 +120,7 @@ mod tests {
 
     const CONSOLE: &str = "SeaBIOS\r\n\r\n@skep kernel 6.1.0-50-cloud-amd64\r\n@skep program skep_to_pod 2574 6840\r\n\
         @skep begin packets\r\ntest one ... ok\r\ntest two ... maps: 3 KiB\r\nok\r\n\
-        test three ... FAILED\r\n@skep done packets 101\r\n@skep failed load skep_x: refused\r\n@skep-more R1 !read_ok\r\n@skep end\r\n";
+        test packets::three ... FAILED\r\n@skep done packets 101\r\n@skep failed load skep_x: refused\r\n@skep-more R1 !read_ok\r\n@skep end\r\n";
 
     #[test]
     fn console_output_is_parsed() {

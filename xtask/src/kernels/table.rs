@@ -33,7 +33,7 @@ pub const MODULES: &[&str] = &[
 /// A dependency of SCTP that is built in since Linux 6.15.
 pub const LIBCRC32C: &str = "lib/libcrc32c";
 
-/// The dataplane's test programs that are run: those with real sockets and interfaces, whose results depend on the kernel.
+/// The modules of the dataplane's tests that are run: those with real sockets and interfaces, whose results depend on the kernel.
 /// Tests with single packets have the same results on all kernels.
 pub const TESTS: &[&str] = &["connections", "http", "policy_updates", "sockets", "traffic"];
 

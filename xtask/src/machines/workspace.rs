@@ -25,14 +25,14 @@ const MACHINES: usize = 2;
 type Tests = &'static [(&'static str, &'static str)];
 
 /// This test is marked `#[ignore]`, because the host's kernel may lack SCTP.
-const SCTP: Tests = &[("traffic", "sctp_sockets_reach_services_and_external_servers")];
+const SCTP: Tests = &[("dataplane", "traffic::sctp_sockets_reach_services_and_external_servers")];
 
 /// They create, read or compare cgroups themselves. The longest come first.
 const CGROUPS: Tests = &[
     ("clusters", "pods::resizing_changes_the_cgroups_of_pods"),
-    ("without_package", "node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone"),
+    ("install", "without_package::node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone"),
     ("clusters", "nodes::a_node_has_a_cgroup_that_is_removed_with_the_cluster"),
-    ("without_package", "programs_without_a_package_become_a_node"),
+    ("install", "without_package::programs_without_a_package_become_a_node"),
     ("clusters", "containerd::imported_images_run_and_are_removed_with_the_cluster"),
 ];
 

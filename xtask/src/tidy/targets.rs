@@ -49,8 +49,8 @@ mod tests {
     #[test]
     fn programs_in_the_manifest_are_no_modules() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let file = |name: &str| source(&format!("node-agent/dataplane/tests/{name}.rs"), "");
-        assert_eq!(check(root, &[file("main"), file("sockets")]), []);
-        assert_eq!(check(root, &[file("main"), file("packets")]).len(), 1);
+        let file = |name: &str| source(&format!("control-plane/store/tests/{name}.rs"), "");
+        assert_eq!(check(root, &[file("main"), file("crash")]), []);
+        assert_eq!(check(root, &[file("main"), file("members")]).len(), 1);
     }
 }

@@ -1,6 +1,6 @@
 //! Shared by the kernel tests: a network namespace, a BPF file system and a cgroup for each test, which the kernel
 //! removes however the test ends. In a [`pool`], the next test removes what one has left.
-#![allow(dead_code, unreachable_pub)] // each test binary uses its part
+#![allow(unreachable_pub)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
 pub mod connected;

@@ -1,5 +1,5 @@
 //! Network namespaces for tests; the kernel removes them when the test ends, however it ends.
-#![allow(dead_code, unreachable_pub)] // each test binary uses its part
+#![allow(unreachable_pub)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
 use nix::mount::{MsFlags, mount};

@@ -1,0 +1,5 @@
+//! The integration tests of `skep`. They are one program, which is linked once.
+
+mod machines;
+mod reference;
+mod without_package;
