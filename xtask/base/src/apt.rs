@@ -1,27 +1,35 @@
 //! Downloads packages of any Debian suite and unpacks them, without installing them. They have separate sources and package
 //! lists, so the suite of this machine does not matter.
 
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
 use crate::architecture::Architecture;
+use crate::file;
+use crate::layout::Layout;
 use crate::run::{captured, command, text, which};
 use crate::ui::Step;
 
 /// Keys that sign Debian's archive, from the package `debian-archive-keyring`.
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 
-/// A suite with its package lists.
+/// How long package lists are used. Mirrors keep a replaced package for longer.
+const FRESH: Duration = Duration::from_secs(3600);
+
+/// A suite with its package lists. All downloads of a checkout share the lists, because apt needs several seconds to index them.
 pub struct Suite {
-    dir: PathBuf,
+    downloads: PathBuf,
     options: Vec<String>,
 }
 
 impl Suite {
-    /// Downloads the package lists of a suite into `dir`, which must be used for nothing else.
+    /// Opens a suite. Its packages are downloaded into `dir`, which must be used for nothing else.
     ///
     /// # Errors
     /// Without apt-get or a mirror, and when apt-get fails.
@@ -34,12 +42,7 @@ impl Suite {
     /// # Errors
     /// As [`Suite::open`].
     pub fn of(dir: &Path, suite: &str, architecture: Architecture) -> Result<Self> {
-        let list = dir.join("sources.list");
-        let options =
-            vec![format!("Dir::Etc::SourceList={}", list.display()), "Dir::Etc::SourceParts=-".to_owned()];
-        let empty = Self::new(dir, architecture, options)?;
-        fs::write(list, source(suite)? + "\n")?;
-        empty.updated()
+        Self::new(dir, Some(suite), architecture)
     }
 
     /// The same for the suites of this machine's sources, with packages of another architecture.
@@ -47,17 +50,27 @@ impl Suite {
     /// # Errors
     /// As [`Suite::open`].
     pub fn of_machine(dir: &Path, architecture: Architecture) -> Result<Self> {
-        Self::new(dir, architecture, Vec::new())?.updated()
+        Self::new(dir, None, architecture)
     }
 
-    fn new(dir: &Path, architecture: Architecture, mut options: Vec<String>) -> Result<Self> {
+    fn new(downloads: &Path, suite: Option<&str>, architecture: Architecture) -> Result<Self> {
         if which("apt-get").is_none() {
             bail!("this is not Debian or Ubuntu (no apt-get)");
         }
+        fs::create_dir_all(downloads)?;
+        let name = format!("{}-{}", suite.unwrap_or("machine"), architecture.debian);
+        let dir = Layout::find().tools().join("package-lists").join(name);
         for part in ["lists/partial", "cache/archives/partial"] {
             fs::create_dir_all(dir.join(part))?;
         }
-        fs::write(dir.join("status"), "")?;
+        file::update(&dir.join("status"), b"", 0o644)?;
+        let mut options = Vec::new();
+        if let Some(suite) = suite {
+            let list = dir.join("sources.list");
+            file::update(&list, (source(suite)? + "\n").as_bytes(), 0o644)?;
+            options.push(format!("Dir::Etc::SourceList={}", list.display()));
+            options.push("Dir::Etc::SourceParts=-".to_owned());
+        }
         options.extend(
             ["Architecture", "Architectures"].map(|key| format!("APT::{key}={}", architecture.debian)),
         );
@@ -70,19 +83,32 @@ impl Suite {
             format!("Dir::Cache={}", dir.join("cache").display()),
             // Container images disable this cache, so that each call of apt would parse all lists again.
             "Dir::Cache::pkgcache=pkgcache.bin".to_owned(),
+            // They also compress the lists, so that each description would be read from the start of its list.
+            "Acquire::GzipIndexes=false".to_owned(),
             "APT::Sandbox::User=root".to_owned(),
         ]);
-        Ok(Self { dir: dir.to_owned(), options })
+        let suite = Self { downloads: downloads.to_owned(), options };
+        suite.update(&dir)?;
+        Ok(suite)
     }
 
-    fn updated(self) -> Result<Self> {
-        captured(self.apt("apt-get").arg("update"))?;
-        Ok(self)
+    /// Downloads the lists into their folder, unless they are fresh.
+    fn update(&self, dir: &Path) -> Result<()> {
+        let (_lock, mark) = (file::lock(dir)?, dir.join("updated"));
+        let updated = fs::metadata(&mark).and_then(|mark| mark.modified());
+        if !updated.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < FRESH)) {
+            // Otherwise, an unreachable mirror is only a warning.
+            captured(self.apt("apt-get").args(["update", "-o", "APT::Update::Error-Mode=any"]))?;
+            fs::write(mark, "\n")?;
+        }
+        Ok(())
     }
 
     fn apt(&self, program: &str) -> Command {
         let mut apt = command(program);
-        apt.arg("-qq").args(self.options.iter().flat_map(|option| ["-o", option])).current_dir(&self.dir);
+        apt.arg("-qq")
+            .args(self.options.iter().flat_map(|option| ["-o", option]))
+            .current_dir(&self.downloads);
         apt
     }
 
@@ -111,8 +137,16 @@ impl Suite {
     /// # Errors
     /// When the suite has no such package, and when apt-get or dpkg fails.
     pub fn unpack(&self, package: &str, to: &Path) -> Result<()> {
-        captured(self.apt("apt-get").args(["download", package]))?;
-        unpack_all(&self.dir, to)
+        self.unpack_several([package], to)
+    }
+
+    /// The same for several packages.
+    ///
+    /// # Errors
+    /// As [`Suite::unpack`].
+    pub fn unpack_several(&self, packages: impl IntoIterator<Item: AsRef<OsStr>>, to: &Path) -> Result<()> {
+        captured(self.apt("apt-get").arg("download").args(packages))?;
+        unpack_all(&self.downloads, to)
     }
 }
 
@@ -142,11 +176,8 @@ pub fn unpack_once(
     let work = root.with_added_extension(std::process::id().to_string());
     let suite = Suite::open(&work.join("apt"), suite)?;
     let needed = packages.iter().map(|package| needs(&suite, package)).collect::<Result<Vec<_>>>()?;
-    for package in
-        std::collections::BTreeSet::from_iter(needed.concat()).iter().filter(|package| *package != "libc6")
-    {
-        suite.unpack(package, &work.join("tree")).with_context(|| format!("cannot download {package}"))?;
-    }
+    let needed = BTreeSet::from_iter(needed.concat());
+    suite.unpack_several(needed.iter().filter(|package| *package != "libc6"), &work.join("tree"))?;
     // Last, so that an interrupted download is repeated. Another process may have been faster.
     fs::rename(work.join("tree"), root).or_else(|error| if root.is_dir() { Ok(()) } else { Err(error) })?;
     fs::remove_dir_all(work)?;
@@ -160,7 +191,8 @@ pub fn unpack_once(
 /// When dpkg fails.
 pub fn unpack_all(from: &Path, to: &Path) -> Result<()> {
     let files = fs::read_dir(from)?.flatten().map(|entry| entry.path());
-    for archive in files.filter(|path| path.extension().is_some_and(|ext| ext == "deb")) {
+    for archive in BTreeSet::from_iter(files.filter(|path| path.extension().is_some_and(|ext| ext == "deb")))
+    {
         captured(command("dpkg-deb").arg("-x").arg(&archive).arg(to))?;
         fs::remove_file(archive)?;
     }

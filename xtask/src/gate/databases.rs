@@ -197,9 +197,7 @@ impl Database {
             closures.collect::<Result<Vec<_>>>()?.into_iter().flatten().collect();
         packages.retain(|package| !self.optional.iter().any(|part| package.starts_with(part)));
         packages.insert(SHELL.to_owned());
-        for package in &packages {
-            suite.unpack(package, &tree)?;
-        }
+        suite.unpack_several(&packages, &tree)?;
         for file in self.unusable {
             fs::remove_file(tree.join(file)).with_context(|| (*file).to_owned())?;
         }

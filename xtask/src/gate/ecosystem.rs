@@ -50,7 +50,7 @@ fn image(suite: &Suite, root: &Path) -> Result<()> {
     packages.push("busybox-static".to_owned());
     packages.sort();
     packages.dedup();
-    packages.iter().try_for_each(|package| suite.unpack(package, root))?;
+    suite.unpack_several(&packages, root)?;
     captured(command("chroot").arg(root).args(["/bin/busybox", "--install", "-s", "/bin"]))?;
     std::os::unix::fs::symlink("python3.11", root.join("usr/bin/python"))?;
     fs::create_dir_all(root.join("tmp"))?;
