@@ -401,7 +401,7 @@ impl TestCluster {
     /// # Errors
     /// At the time limit; the message has `what` and the last lines of the logs.
     pub fn wait(&self, what: &str, done: impl FnMut() -> bool) -> Result<()> {
-        if wait::within(wait::LIMIT, done) {
+        if crate::poll(done) {
             return Ok(());
         }
         anyhow::bail!("timed out waiting for {what}\n{}", logs(&self.config, 15))

@@ -36,6 +36,16 @@ pub use load::LoadClient;
 pub use machine::Snapshot;
 pub use xtask::proc::until;
 
+/// Blocks until `holds` returns true; returns false at the time limit of tests. The pauses grow with the wait, because each attempt takes
+/// CPU time from the clusters.
+pub(crate) fn poll(mut holds: impl FnMut() -> bool) -> bool {
+    let start = std::time::Instant::now();
+    until(skep_testing::wait::LIMIT, || {
+        std::thread::sleep((start.elapsed() / 5).min(std::time::Duration::from_millis(250)));
+        holds()
+    })
+}
+
 /// Size of a sample: the first number in the gate, the second with `cargo xtask test --long`.
 pub fn sample((gate, long): (usize, usize)) -> usize {
     if skep_testing::run::is_long() { long } else { gate }

@@ -5,7 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use aya::programs::ProgramInfo;
 use xtask::{kernel, proc};
+
+use crate::TestCluster;
 
 /// Where systemd mounts file systems on demand.
 const SYSTEMD_MOUNTS: [&str; 3] = ["/run/credentials", "/run/user", "/proc/sys/fs/binfmt_misc"];
@@ -60,6 +63,21 @@ impl Snapshot {
         later.kinds.iter().flat_map(added).collect()
     }
 
+    /// The resources that have a cluster's name, the processes with that name in their arguments or cgroups, and these eBPF programs.
+    fn of_cluster(&self, name: &str, programs: &[u32]) -> Vec<String> {
+        let has_name = |text: &str| text.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == name);
+        let is_own = |kind: &str, item: &str| match kind {
+            "eBPF program" => programs.iter().any(|id| item.starts_with(&format!("{id} "))),
+            "process" => ["cmdline", "cgroup"].iter().any(|file| {
+                let pid = item.rsplit(' ').next().unwrap_or_default();
+                fs::read_to_string(format!("/proc/{pid}/{file}")).is_ok_and(|text| has_name(&text))
+            }),
+            _ => has_name(item),
+        };
+        let all = self.kinds.iter().flat_map(|(kind, items)| items.iter().map(move |item| (kind, item)));
+        all.filter(|(kind, item)| is_own(kind, item)).map(|(kind, item)| format!("{kind}: {item}")).collect()
+    }
+
     /// Resources that are new since this snapshot. Waits for a while if there are any, because the kernel removes some
     /// asynchronously.
     #[must_use]
@@ -70,6 +88,31 @@ impl Snapshot {
             added.is_empty()
         });
         added
+    }
+}
+
+impl TestCluster {
+    /// Removes a cluster whose nodes are in network namespaces, and returns what is left of it. Other clusters may run meanwhile, because
+    /// only what has this cluster's name counts.
+    ///
+    /// # Panics
+    /// When the search does not find the running cluster.
+    #[must_use]
+    pub fn stop_and_find_leaks(self) -> Vec<String> {
+        let name = self.config.name.clone();
+        let pinned = tree(&self.config.pins()).into_iter().filter(|pin| pin.contains("/programs/"));
+        let programs = Vec::from_iter(pinned.filter_map(|pin| Some(ProgramInfo::from_pin(pin).ok()?.id())));
+        let find = || Snapshot::take().of_cluster(&name, &programs);
+        let mut found = find();
+        for kind in ["process", "pin", "cgroup", "mount", "interface", "route", "file", "eBPF program"] {
+            assert!(found.iter().any(|line| line.starts_with(kind)), "the cluster has no {kind}: {found:?}");
+        }
+        let left = self.stop();
+        let _ = crate::poll(|| {
+            found = find();
+            found.is_empty()
+        });
+        [left, found].concat()
     }
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_testing::skip;
 use skep_tests::connectivity::{Server, agents_repair_routes, demo_on, node_reaches, strings};
-use skep_tests::{Snapshot, TestCluster, objects};
+use skep_tests::{TestCluster, objects};
 
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 
@@ -59,7 +59,6 @@ fn service(cluster: &TestCluster, name: &str, policy: Option<&str>) -> Result<Va
 
 #[test]
 fn pods_and_services_are_reached_over_ipv4_and_ipv6() -> Result<()> {
-    let before = Snapshot::take();
     let cluster = TestCluster::start_nodes(2)?;
     if skip::unless(cluster.config.ipv6.is_some(), "IPv6 in the kernel") {
         return Ok(());
@@ -73,8 +72,7 @@ fn pods_and_services_are_reached_over_ipv4_and_ipv6() -> Result<()> {
     ip_family_policy_can_be_changed(&cluster)?;
     services_have_both(&cluster, &servers)?;
     pods_are_reached_without_agents(&cluster, &servers)?;
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    assert_eq!(before.added_since(), Vec::<String>::new());
+    assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
     Ok(())
 }
 

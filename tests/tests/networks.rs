@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 use skep_images::load::Outcome;
 use skep_tests::connectivity::{Server, demo_on, node_reaches, on};
-use skep_tests::{Snapshot, TestCluster, objects};
+use skep_tests::{TestCluster, objects};
 use xtask::cluster::lan;
 use xtask::run::{command, text};
 
@@ -22,7 +22,6 @@ fn service(cluster: &TestCluster, server: &Server) -> Result<SocketAddr> {
 
 #[test]
 fn pods_on_different_networks_are_reached_through_the_tunnel() -> Result<()> {
-    let before = Snapshot::take();
     let cluster = TestCluster::start_nodes_on_networks(2, 2)?;
     let (a, b) = (cluster.node(1)?.ip.octets(), cluster.node(2)?.ip.octets());
     assert_ne!(a[..3], b[..3], "the nodes are on one network");
@@ -34,8 +33,7 @@ fn pods_on_different_networks_are_reached_through_the_tunnel() -> Result<()> {
     external_client_uses_node_port(&cluster, &servers[1])?;
     api_server_reaches_pod(&cluster, &servers[1])?;
     tunnel_works_without_agents(&cluster, &servers)?;
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    assert_eq!(before.added_since(), Vec::<String>::new());
+    assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
     Ok(())
 }
 

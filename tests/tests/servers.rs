@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use skep_tests::servers::{Loss, REPLICAS, ROLLED, Servers};
-use skep_tests::{Snapshot, TestCluster, objects};
+use skep_tests::{TestCluster, objects};
 use xtask::bench::median;
 
 /// Number of losses of the leader in the gate, and with `cargo xtask test --long`.
@@ -23,14 +23,12 @@ const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[test]
 fn writes_watches_and_rollouts_survive_the_loss_of_servers() -> Result<()> {
-    let before = Snapshot::take();
     let cluster = TestCluster::start_servers(3)?;
     let service = cluster.serve(ROLLED, REPLICAS)?;
     let mut servers = Servers::start(&cluster)?;
     let result = lose_servers(&cluster, &mut servers, &service);
     servers.end(result).with_context(|| cluster.logs())?;
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    assert_eq!(before.added_since(), Vec::<String>::new());
+    assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
     Ok(())
 }
 
