@@ -9,17 +9,47 @@ use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::run::{captured, cargo, command, passthrough};
 
-/// The commit of the last release.
-const LAST: &str = "c648a923";
+/// A release from which tests upgrade.
+pub(crate) struct Release {
+    pub(crate) version: &'static str,
+    commit: &'static str,
+}
 
-/// `skep-server` of the last release.
-pub(crate) fn server(layout: &Layout) -> Result<PathBuf> {
-    let arguments = ["build", "--locked", "--package", "skep-server", "--bin", "skep-server"];
-    built(layout, LAST, &arguments, Path::new("debug/skep-server"))
+/// The last release.
+pub(crate) const LAST: Release = Release { version: "0.3.0", commit: "19c35eac" };
+/// The last release with an earlier version of Kubernetes.
+const FORMER_KUBERNETES: Release = Release { version: "0.2.0", commit: "c648a923" };
+/// The oldest release with a package.
+pub(crate) const FIRST_PACKAGE: Release = Release { version: "0.1.0", commit: "2f58f2da" };
+
+impl Release {
+    /// The file name of its Debian package.
+    pub(crate) fn package_name(&self) -> String {
+        format!("skep_{}_amd64.deb", self.version)
+    }
+
+    /// A Debian package with the scripts, units and formats of the released one.
+    pub(crate) fn package(&self, layout: &Layout) -> Result<PathBuf> {
+        let output = Path::new("package").join(self.package_name());
+        built(layout, self.commit, &["xtask", "package", "--dev"], &output)
+    }
+
+    fn server(&self, layout: &Layout) -> Result<String> {
+        let arguments = ["build", "--locked", "--package", "skep-server", "--bin", "skep-server"];
+        Ok(built(layout, self.commit, &arguments, Path::new("debug/skep-server"))?.display().to_string())
+    }
+}
+
+/// The variables that give the upgrade tests of `skep-server` their released programs.
+pub(crate) fn servers(layout: &Layout) -> Result<[(&'static str, String); 2]> {
+    Ok([
+        ("SKEP_RELEASED_SERVER", LAST.server(layout)?),
+        ("SKEP_FORMER_KUBERNETES_SERVER", FORMER_KUBERNETES.server(layout)?),
+    ])
 }
 
 /// A file that cargo with these arguments writes into the target directory of a commit. It is built once.
-pub(crate) fn built(layout: &Layout, commit: &str, arguments: &[&str], output: &Path) -> Result<PathBuf> {
+fn built(layout: &Layout, commit: &str, arguments: &[&str], output: &Path) -> Result<PathBuf> {
     let dir = layout.target.join("released").join(commit);
     let file = dir.join(output.file_name().unwrap_or_default());
     if file.is_file() {
@@ -44,4 +74,27 @@ pub(crate) fn built(layout: &Layout, commit: &str, arguments: &[&str], output: &
     fs::remove_file(archive)?;
     [tree, target].iter().try_for_each(fs::remove_dir_all)?;
     Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_release_before_this_version_is_pinned() {
+        let read = |path: &str| fs::read_to_string(Layout::find().root.join(path)).unwrap();
+        let Release { version, commit } = LAST;
+        let changelog = read("CHANGELOG.md");
+        let mut versions = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
+        let previous = versions.find(|listed| *listed != env!("CARGO_PKG_VERSION"));
+        assert_eq!(previous, Some(version), "set LAST to the previous release of the changelog");
+        for (path, text) in [
+            ("tests/reference/released.tsv", format!("# Names that were added in {version}.")),
+            ("tests/reference/released.tsv", format!("localhost/skep-pause:{version}")),
+            ("control-plane/tests/released.rs", format!("{commit:?}, Start")),
+            ("control-plane/tests/released.rs", format!("{commit:?}, Decrypt")),
+        ] {
+            assert!(read(path).contains(&text), "add the release {version} to {path}, which lacks `{text}`");
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Three servers of the last release are upgraded one at a time, under load. As behind a load balancer, a server gets no new requests from
+//! Three servers of a release are upgraded one at a time, under load. As behind a load balancer, a server gets no new requests from
 //! its stop until it is ready again. No request is repeated.
 
 use super::*;
@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 const WRITERS: usize = 4;
 /// The last object that is written.
 const END: &str = "end";
-/// A kind that the last release does not know.
+/// A kind that Kubernetes 1.37 has added.
 const NEW_KIND: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
 
 struct Load {
@@ -95,7 +95,18 @@ impl Server {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the server of the last release: run `cargo xtask test server-upgrade`"]
 async fn three_servers_are_upgraded_without_a_failed_request_or_a_lost_write() {
-    let released = std::env::var_os("SKEP_RELEASED_SERVER").expect("run `cargo xtask test server-upgrade`");
+    upgrade("SKEP_RELEASED_SERVER", 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the server of an earlier release: run `cargo xtask test server-upgrade`"]
+async fn servers_of_the_former_kubernetes_serve_new_kinds_when_the_last_one_is_upgraded() {
+    upgrade("SKEP_FORMER_KUBERNETES_SERVER", 404).await;
+}
+
+/// Upgrades from the program that `variable` names. Until the last server is upgraded, [`NEW_KIND`] must answer with `status_meanwhile`.
+async fn upgrade(variable: &str, status_meanwhile: u16) {
+    let released = std::env::var_os(variable).expect("run `cargo xtask test server-upgrade`");
     let dir = tempfile::tempdir().unwrap();
     let mut servers = ["one", "two", "three"]
         .map(|name| Server { program: PathBuf::from(&released), ..Server::new(dir.path().join(name)) });
@@ -123,7 +134,7 @@ async fn three_servers_are_upgraded_without_a_failed_request_or_a_lost_write() {
         load.goes_on(&mut writers).await;
         // The stopped server is still a member with the former version.
         for upgraded in &servers[..at] {
-            assert_eq!(upgraded.status(NEW_KIND).await, 404);
+            assert_eq!(upgraded.status(NEW_KIND).await, status_meanwhile);
         }
         servers[at].program = PROGRAM.into();
         servers[at].start().await;

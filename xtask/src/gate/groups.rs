@@ -337,9 +337,9 @@ pub(super) fn upgrade(gate: &Gate) -> Result<()> {
 }
 
 pub(super) fn server_upgrade(gate: &Gate) -> Result<()> {
-    let server = [("SKEP_RELEASED_SERVER", crate::released::server(&gate.layout)?.display().to_string())];
+    let server = crate::released::servers(&gate.layout)?;
     gate.nextest_with(
-        "package(skep-server) and binary(servers) and test(/^upgrade::/)",
+        "package(skep-server) and test(/^servers::upgrade::/)",
         "--run-ignored=only",
         &server,
     )

@@ -1,9 +1,8 @@
-//! A server and a node that run the oldest release with a package are upgraded, by the steps of docs/upgrades.md.
+//! A server and a node are upgraded by the steps of docs/upgrades.md: from the last release, and from the oldest one with a package.
 
-use std::path::Path;
 use std::thread;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 
 use super::image::Image;
 use super::machine::Machine;
@@ -11,44 +10,44 @@ use super::multi_node::{
     CONNECTIVITY, IMAGES, JOIN_COMMAND, NETWORK, NODES, ROLLOUT, SPREAD, join_arguments, joined,
     on_one_network,
 };
-use super::table::WITH_CNI_PLUGINS;
+use super::table::{SUITES, WITH_CNI_PLUGINS};
 use super::{Check, REMOVAL, UPGRADE, check, files_disk, run};
 use crate::architecture::Architecture;
 use crate::layout::Layout;
-use crate::released;
+use crate::released::{FIRST_PACKAGE, LAST};
 
-/// The commit of the oldest release with a package.
-const RELEASE: &str = "2f58f2da";
-/// The name of its Debian package.
-const PACKAGE: &str = "skep_0.1.0_amd64.deb";
-
-const INSTALL: Check = check("install", "installing the package of the last release", 240);
+const INSTALL: Check = check("install", "installing the released package", 240);
 const INIT: Check = check("init", "skep init", 360);
 const JOIN: Check = check("join", "skep join", 360);
 const SECRET: Check = check("secret", "a Secret", 60);
 const REMOTE_POD: Check = check("remote_pod", "the address of a pod on the other machine", 30);
 const STREAM_BEGIN: Check = check("stream_begin", "a connection to it", 60);
 const STREAM_END: Check = check("stream_end", "the connection has survived", 120);
-const NO_PLUGINS: Check = check("no_plugins", "removing the CNI plugins that the last release needed", 60);
+const NO_PLUGINS: Check = check("no_plugins", "removing the CNI plugins that the release needed", 60);
 const NEW_KEYS: Check = check("new_keys", "replacing the cluster's keys", 480);
 const UPGRADED: Check =
     check("upgraded", "new pods run, the Secret is intact, and no problem is reported", 360);
 
-/// Starts the machines and tests them; with `long`, the new programs are optimized.
+/// Starts the machines and tests them; with `long`, the new programs are optimized. The variable `SKEP_ONLY_LAST_RELEASE` omits the oldest
+/// release.
 pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
-    // It has the scripts, units and formats of the released package.
-    let package = Path::new("package").join(PACKAGE);
-    let released = released::built(layout, RELEASE, &["xtask", "package", "--dev"], &package)?;
-    let image = Image::ensure(layout, &WITH_CNI_PLUGINS)?;
-    let files = files_disk(layout, long, Architecture::HOST, &[&released])?;
-    on_one_network(layout, &[&image; 2], &files, |_, machines| scenario(machines))
+    let first = std::env::var_os("SKEP_ONLY_LAST_RELEASE").is_none().then_some((FIRST_PACKAGE, true));
+    for (release, has_plugins) in [(LAST, false)].into_iter().chain(first) {
+        eprintln!("Upgrade from {}", release.version);
+        let image = Image::ensure(layout, if has_plugins { &WITH_CNI_PLUGINS } else { &SUITES[0] })?;
+        let files = files_disk(layout, long, Architecture::HOST, &[&release.package(layout)?])?;
+        let package = release.package_name();
+        on_one_network(layout, &[&image; 2], &files, |_, machines| scenario(machines, &package, has_plugins))
+            .with_context(|| format!("the upgrade from {}", release.version))?;
+    }
+    Ok(())
 }
 
-fn scenario(machines: &mut [Machine]) -> Result<()> {
+fn scenario(machines: &mut [Machine], package: &str, has_plugins: bool) -> Result<()> {
     let [server, node] = machines else { bail!("expected two machines") };
     let prepare = |machine: &mut Machine, number: &str| {
         run(machine, &NETWORK, &[number])?;
-        run(machine, &INSTALL, &[PACKAGE])?;
+        run(machine, &INSTALL, &[package])?;
         run(machine, &IMAGES, &[])
     };
     thread::scope(|scope| {
@@ -70,8 +69,11 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
     run(node, &UPGRADE, &[])?;
     run(server, &STREAM_END, &[])?;
 
-    run(node, &NO_PLUGINS, &[])?;
-    for check in [NO_PLUGINS, NEW_KEYS, ROLLOUT, UPGRADED, CONNECTIVITY] {
+    if has_plugins {
+        run(node, &NO_PLUGINS, &[])?;
+        run(server, &NO_PLUGINS, &[])?;
+    }
+    for check in [NEW_KEYS, ROLLOUT, UPGRADED, CONNECTIVITY] {
         run(server, &check, &[])?;
     }
     for machine in [node, server] {
