@@ -1,12 +1,14 @@
 //! Programs of conda-forge.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
 use crate::layout::Layout;
 use crate::run::{captured, command, which};
+use crate::tools::Tool;
 use crate::ui::Step;
 
 /// Installs packages of conda-forge in a folder, unless they are there.
@@ -18,6 +20,25 @@ pub(crate) fn install(dir: &Path, name: &str, packages: &[&str]) -> Result<PathB
             ["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"];
         captured(command(micromamba).args(arguments).arg(to).args(packages)).map(drop)
     })
+}
+
+/// A tool in `target/tools/bin`. Only a machine that cannot get the package compiles the tool.
+pub(crate) fn tool(layout: &Layout, tool: &Tool) -> Result<PathBuf> {
+    let tools = layout.tools();
+    if tool.installed(&tools).is_none() {
+        let Tool { name, version, .. } = tool;
+        let folder = format!("{name}-{version}");
+        match install(&tools, &folder, &[&format!("{name}={version}")]) {
+            Ok(_) => {
+                let link = tool.program(&tools);
+                fs::create_dir_all(tools.join("bin"))?;
+                let _ = fs::remove_file(&link);
+                symlink(tool.program(&Path::new("..").join(folder)), link)?;
+            }
+            Err(why) => eprintln!("compiling {name} instead of downloading it: {why:#}"),
+        }
+    }
+    tool.ensure(&tools, |install| _ = install.arg("--debug").env("CARGO_PROFILE_DEV_DEBUG", "0"))
 }
 
 /// The folder with rclone, which is the S3 server of tests, and restic.

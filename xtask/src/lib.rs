@@ -32,6 +32,6 @@ pub mod tidy;
 pub mod webhooks;
 
 pub use xtask_base::{
-    api, apt, architecture, at_end, builder, cluster, ebpf, file, json, kernel, kubectl, layout, lints, oci,
-    pebble, prefixes, prereq, proc, repository, run, tools, ui,
+    api, apt, architecture, at_end, builder, cluster, ebpf, file, json, kernel, kubectl, layout, oci, pebble,
+    prefixes, prereq, proc, repository, run, tools, ui,
 };

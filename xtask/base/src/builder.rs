@@ -11,7 +11,6 @@ use crate::architecture::Architecture;
 use crate::ebpf::{self, EbpfOptions, embedded};
 use crate::file;
 use crate::layout::Layout;
-use crate::lints;
 use crate::prefixes::Prefixes;
 use crate::prereq;
 use crate::run::{cargo, passthrough, rustc};
@@ -40,7 +39,9 @@ pub enum Profile {
     /// `Dev`, together with all tests of the workspace. Cargo unifies the features of libraries over all of one build, so it
     /// compiles them only once for programs and tests.
     Tests,
-    /// For packages and benches.
+    /// For benchmarks while code is tuned: optimized, but incrementally and without link-time optimization.
+    Tuning,
+    /// For packages and published figures.
     Release,
 }
 
@@ -50,6 +51,7 @@ impl Profile {
     pub fn name(self) -> &'static str {
         match self {
             Profile::Dev | Profile::Tests => "dev",
+            Profile::Tuning => "tuning",
             Profile::Release => "release",
         }
     }
@@ -59,7 +61,7 @@ impl Profile {
     pub fn dir(self) -> &'static str {
         match self {
             Profile::Dev | Profile::Tests => "debug",
-            Profile::Release => "release",
+            Profile::Tuning | Profile::Release => self.name(),
         }
     }
 }
@@ -114,36 +116,40 @@ pub fn build_binaries(layout: &Layout, profile: Profile) -> Result<()> {
 
 /// The command that compiles them.
 pub fn binaries(layout: &Layout, profile: Profile) -> Result<Command> {
+    let mut build = cargo_build(layout, profile)?;
+    build.args(match profile {
+        Profile::Dev => dev_selection(),
+        Profile::Tests => vec!["--workspace", "--bins", "--tests"],
+        Profile::Tuning | Profile::Release => selection(BINARIES),
+    });
+    Ok(build)
+}
+
+fn cargo_build(layout: &Layout, profile: Profile) -> Result<Command> {
     let mut build = cargo();
-    build
-        .current_dir(&layout.root)
-        .args(["build", "--profile", profile.name(), "--locked"])
-        .arg("--target-dir")
-        .arg(&layout.target);
-    if profile == Profile::Tests {
-        build.args(["--workspace", "--bins", "--tests"]);
-        lints::add_if_kept(&mut build, layout)?;
-    } else {
-        if profile == Profile::Release {
-            build.env("CARGO_ENCODED_RUSTFLAGS", release_flags(layout)?.join("\x1f"));
-        }
-        build.args(if profile == Profile::Dev { dev_selection() } else { selection(BINARIES) });
+    build.current_dir(&layout.root).args(["build", "--profile", profile.name(), "--locked"]);
+    build.arg("--target-dir").arg(&layout.target);
+    if profile == Profile::Release {
+        set_flags(&mut build, &release_flags(layout)?);
     }
     Ok(build)
 }
 
-/// Builds the programs of the benchmarks. They get the flags of the release profile's binaries and the features of their libraries, because
-/// cargo would otherwise compile all libraries again for each of the two builds.
+/// Builds the load generators of the benchmarks.
 ///
 /// # Errors
 /// When cargo fails.
 pub fn build_benchmarks(layout: &Layout) -> Result<()> {
-    let mut build = cargo();
-    build
-        .current_dir(&layout.root)
-        .args(["build", "--release", "--locked", "--target-dir"])
-        .arg(&layout.target);
-    build.env("CARGO_ENCODED_RUSTFLAGS", release_flags(layout)?.join("\x1f"));
+    build_benchmarks_as(layout, Profile::Tuning)
+}
+
+/// Builds the programs of the benchmarks with a profile. Their libraries get the same features as for Skep's programs, because cargo
+/// would otherwise compile them again.
+///
+/// # Errors
+/// When cargo fails.
+pub fn build_benchmarks_as(layout: &Layout, profile: Profile) -> Result<()> {
+    let mut build = cargo_build(layout, profile)?;
     build.args(BINARIES.iter().flat_map(|(package, _)| ["--package", *package]));
     passthrough(build.args(["--package", "skep-bench", "--bin", "skep-bench-*"]))
 }
@@ -162,6 +168,11 @@ pub fn dev_selection() -> Vec<&'static str> {
 /// Flags that keep this machine's paths out of programs.
 pub fn release_flags(layout: &Layout) -> Result<Vec<String>> {
     Ok(Prefixes::of_checkout(&layout.root, &layout.target)?.flags().collect())
+}
+
+/// Sets the compiler's flags, and turns `xtask/lints.sh` off, because cargo makes the names of symbols depend on that script's path.
+pub fn set_flags<'a>(cargo: &'a mut Command, flags: &[String]) -> &'a mut Command {
+    cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).env("RUSTC_WORKSPACE_WRAPPER", "")
 }
 
 /// Builds the programs of the pause and demo images and the CNI plugin, which are linked statically.
@@ -195,8 +206,7 @@ pub fn static_cargo(layout: &Layout, subcommand: &str) -> Result<Command> {
         &Architecture::HOST.triple(),
     ]);
     build.arg("--target-dir").arg(&layout.target);
-    let flags = [vec![STATIC_FLAG.to_owned()], release_flags(layout)?].concat();
-    build.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+    set_flags(&mut build, &[vec![STATIC_FLAG.to_owned()], release_flags(layout)?].concat());
     Ok(build)
 }
 

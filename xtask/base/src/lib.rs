@@ -14,7 +14,6 @@ pub mod json;
 pub mod kernel;
 pub mod kubectl;
 pub mod layout;
-pub mod lints;
 pub mod oci;
 pub mod pebble;
 pub mod prefixes;

@@ -23,7 +23,7 @@ pub struct Source {
     pub text: String,
 }
 
-/// All files of the checkout, without build output and without hidden folders other than `.ci`.
+/// All files of the checkout, without build output and without hidden folders other than `.ci` and `.github`.
 ///
 /// # Errors
 /// When a folder cannot be read.
@@ -37,7 +37,7 @@ pub fn files(root: &Path) -> Result<Vec<PathBuf>> {
             let name = name.to_string_lossy();
             if !entry.file_type()?.is_dir() {
                 files.push(entry.path());
-            } else if name != "target" && (!name.starts_with('.') || name == ".ci") {
+            } else if name != "target" && (!name.starts_with('.') || name == ".ci" || name == ".github") {
                 folders.push(entry.path());
             }
         }

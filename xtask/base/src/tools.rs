@@ -21,19 +21,21 @@ pub struct Tool {
 /// Checks licences, sources and bans of dependencies.
 pub const CARGO_DENY: Tool = Tool {
     name: "cargo-deny",
-    version: "0.20.2",
+    version: "0.19.0",
     purpose: "checks licences and sources of dependencies (takes a few minutes to build, once)",
 };
 
 /// Runs each test in a process of its own, which the tests of namespaces and clusters rely on.
 pub const NEXTEST: Tool = Tool {
     name: "cargo-nextest",
-    version: "0.9.143",
+    version: "0.9.132",
     purpose: "runs the tests (takes a few minutes to build, once)",
 };
 
 impl Tool {
-    fn program(&self, tools: &Path) -> PathBuf {
+    /// Its path in `tools`.
+    #[must_use]
+    pub fn program(&self, tools: &Path) -> PathBuf {
         tools.join("bin").join(self.name)
     }
 

@@ -8,7 +8,7 @@ use std::{fs, io, thread};
 use anyhow::{Context, Result, bail};
 
 use super::Group;
-use super::report::{CANNOT_RUN, Report};
+use super::report::{CANNOT_RUN, Report, Time};
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
@@ -37,6 +37,7 @@ pub(super) struct Background<'a> {
 impl<'a> Background<'a> {
     /// Starts the group, with a priority as for nice(1).
     pub(super) fn start(layout: &Layout, group: &'a Group, long: bool, niceness: i8) -> Result<Self> {
+        eprintln!("\n=== {}: {}", group.name, group.about);
         // Build everything first: this group and the next ones must not do so at the same time.
         builder::build(layout, builder::Profile::Tests)?;
         let log = layout.target.join(format!("test-{}.log", group.name));
@@ -57,7 +58,8 @@ impl<'a> Background<'a> {
         let result = self.wait();
         // The process may have ended long ago, with its last output.
         let ended = fs::metadata(&self.log).and_then(|log| log.modified()).unwrap_or(self.begun);
-        report.add(self.group.name, ended.duration_since(self.begun).unwrap_or_default(), result);
+        let elapsed = ended.duration_since(self.begun).unwrap_or_default();
+        report.add(self.group.name, Time { elapsed, cpu: None }, result);
     }
 
     fn wait(&mut self) -> Result<()> {

@@ -6,6 +6,7 @@ pub mod databases;
 pub mod ecosystem;
 mod groups;
 mod long;
+mod nextest;
 mod report;
 pub mod routers;
 mod scripts;
@@ -14,7 +15,6 @@ pub mod soak;
 use std::fs;
 use std::path::PathBuf;
 use std::thread;
-use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -27,7 +27,7 @@ use crate::{builder, helm, kubectl, pebble, prereq, python};
 use background::Background;
 use groups::Gate;
 pub(crate) use groups::no_vulnerabilities;
-use report::Report;
+use report::{Clock, Report};
 
 /// Arguments of `cargo xtask test`.
 #[derive(Args, Default)]
@@ -37,7 +37,7 @@ pub struct TestArgs {
     /// Run the second stage instead of the first: the groups `machines`, `slow` and `docker`.
     #[arg(long, conflicts_with_all = ["groups", "long"])]
     second_stage: bool,
-    /// Run both stages with larger samples, and the groups `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
+    /// Run both stages with larger samples, and the groups `store`, `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
     #[arg(long)]
     long: bool,
     /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
@@ -90,7 +90,15 @@ pub struct Group {
     pub about: &'static str,
     /// When it runs.
     schedule: Schedule,
-    run: fn(&Gate) -> Result<()>,
+    run: Run,
+}
+
+/// How a group runs.
+#[derive(Clone, Copy)]
+enum Run {
+    Alone(fn(&Gate) -> Result<()>),
+    /// In one run of nextest with the next such groups. The function prepares the group's tests, and returns their filter.
+    Together(fn(&Gate) -> Result<String>),
 }
 
 /// When a group runs.
@@ -121,7 +129,11 @@ const fn group(
     schedule: Schedule,
     run: fn(&Gate) -> Result<()>,
 ) -> Group {
-    Group { name, about, schedule, run }
+    Group { name, about, schedule, run: Run::Alone(run) }
+}
+
+const fn together(name: &'static str, about: &'static str, filter: fn(&Gate) -> Result<String>) -> Group {
+    Group { name, about, schedule: Schedule::Next, run: Run::Together(filter) }
 }
 
 const fn part(name: &'static str, about: &'static str, run: fn(&Gate) -> Result<()>) -> Group {
@@ -146,22 +158,17 @@ pub const GROUPS: &[Group] = &[
     ),
     group("clippy", "compilation of everything with lints, warnings denied", Schedule::First, groups::clippy),
     group("ruff", "lints of the Python programs of the tests", Schedule::Next, groups::ruff),
-    group(
-        "scripts",
-        "lints of shell scripts, lints and types of JavaScript",
-        Schedule::Next,
-        groups::scripts,
-    ),
+    group("scripts", "lints of shell scripts, JavaScript and the workflow", Schedule::Next, groups::scripts),
     group(
         "doc",
         "documentation of the libraries, warnings denied, and its examples",
         Schedule::Idle,
         groups::doc,
     ),
-    group("unit", "tests of single crates", Schedule::Next, groups::unit),
-    group("bpf", "eBPF programs run by the kernel on test packets", Schedule::Next, groups::bpf),
-    group("api", "API servers without nodes, with kubectl and other clients", Schedule::Next, groups::api),
-    group("e2e", "clusters with containerd and kubectl", Schedule::Next, groups::e2e),
+    together("unit", "tests of single crates", groups::unit),
+    together("bpf", "eBPF programs run by the kernel on test packets", groups::bpf),
+    together("api", "API servers without nodes, with kubectl and other clients", groups::api),
+    together("e2e", "clusters with containerd and kubectl", groups::e2e),
     group(
         "machines",
         "the package on Debian machines with systemd, under emulation",
@@ -175,7 +182,7 @@ pub const GROUPS: &[Group] = &[
     part("power", "a machine loses its power and starts with wrong clocks", groups::power),
     part("small", "a machine with 384 MiB serves a site", groups::small),
     part("restore", "a lost machine is rebuilt from S3 by the manual", groups::restore),
-    part("upgrade", "two machines with the first package are upgraded", groups::upgrade),
+    part("upgrade", "two machines are upgraded from the last and the first package", groups::upgrade),
     part("arm", "two ARM64 machines join a server", groups::arm),
     group(
         "slow",
@@ -184,6 +191,7 @@ pub const GROUPS: &[Group] = &[
         groups::slow,
     ),
     group("docker", "a cluster of the node image in Docker", Schedule::Second, groups::docker),
+    group("store", "the tests of the store, optimized for its large samples", Schedule::Long, groups::store),
     group(
         "server-upgrade",
         "three servers of the last release are upgraded under load",
@@ -253,13 +261,15 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         let (layout, names) = (layout.clone(), groups.iter().map(|group| group.name).collect::<Vec<_>>());
         thread::spawn(move || prepare(&layout, &names, long))
     });
-    if args.second_stage {
-        // Its groups run at the same time, and must not install the same things.
+    if groups.iter().any(|group| group.name == "slow") {
+        // Tests and groups that run at the same time must not install the same things.
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST, prereq::MACHINES]);
         prepare(layout, &["unit", "e2e", "slow"], long);
     }
     let mut background: Vec<Background> = Vec::new();
-    for (number, group) in groups.iter().enumerate() {
+    let is_together = |group: &Group| !long && matches!(group.run, Run::Together(_));
+    let mut batches = groups.chunk_by(|a, b| is_together(a) && is_together(b)).peekable();
+    while let Some(batch @ [group, ..]) = batches.next() {
         if group.schedule != Schedule::First
             && let Some(thread) = preparation.take()
         {
@@ -275,19 +285,13 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         if is_alone {
             background.drain(..).for_each(|process| process.finish(&mut report));
         }
-        eprintln!("\n=== {}: {}", group.name, group.about);
-        let begun = Instant::now();
-        let result = match niceness.filter(|_| number + 1 < groups.len()) {
-            None => (group.run)(&gate),
+        match niceness.filter(|_| batches.peek().is_some()) {
+            None => run(&gate, batch, &mut report),
             Some(niceness) => match Background::start(layout, group, long, niceness) {
-                Ok(process) => {
-                    background.push(process);
-                    continue;
-                }
-                Err(error) => Err(error),
+                Ok(process) => background.push(process),
+                Err(error) => report.add(group.name, Default::default(), Err(error)),
             },
-        };
-        report.add(group.name, begun.elapsed(), result);
+        }
     }
     background.into_iter().for_each(|process| process.finish(&mut report));
     let skips = fs::read_to_string(&gate.skips).with_context(|| format!("{}", gate.skips.display()))?;
@@ -302,6 +306,31 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
     report.finish()
 }
 
+/// Runs one group, or several whose tests run together.
+fn run(gate: &Gate, batch: &[&Group], report: &mut Report) {
+    let clock = Clock::start();
+    let (mut names, mut filters) = (Vec::new(), Vec::new());
+    for group in batch {
+        eprintln!("\n=== {}: {}", group.name, group.about);
+        let result = match group.run {
+            Run::Alone(run) => run(gate),
+            Run::Together(prepare) => match prepare(gate) {
+                Ok(filter) => {
+                    names.push(group.name);
+                    filters.push(filter);
+                    continue;
+                }
+                Err(error) => Err(error),
+            },
+        };
+        report.add(group.name, clock.stop(), result);
+    }
+    if !names.is_empty() {
+        let result = groups::tests(gate, &filters);
+        report.add(&names.join(", "), clock.stop(), result);
+    }
+}
+
 /// Installs and builds what these groups need, while the workspace is compiled: the compiler leaves a CPU idle when only one large
 /// crate is left. After a failure here, the group that needs the step repeats it and reports the error.
 fn prepare(layout: &Layout, groups: &[&str], long: bool) {
@@ -310,7 +339,8 @@ fn prepare(layout: &Layout, groups: &[&str], long: bool) {
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST]);
     }
     if needs(&["unit"]) {
-        let _ = routers::install(layout);
+        let _ = nextest::install(layout);
+        let _ = groups::install_servers(layout);
     }
     if needs(&["scripts"]) {
         let _ = scripts::Linters::ensure(layout);
@@ -370,8 +400,16 @@ mod tests {
             |name: &str, long| names(TestArgs { groups: vec![name.to_owned()], long, ..TestArgs::default() });
         let parts =
             ["debian", "three-servers", "crowded", "runtimes", "power", "small", "restore", "upgrade", "arm"];
-        let others =
-            ["server-upgrade", "containers", "docker-host", "systemd", "encryption", "ecosystem", "kernels"];
+        let others = [
+            "store",
+            "server-upgrade",
+            "containers",
+            "docker-host",
+            "systemd",
+            "encryption",
+            "ecosystem",
+            "kernels",
+        ];
         assert_eq!(long, [&first[..], &parts, &others].concat());
         assert_eq!(named("machines", true), parts);
         assert_eq!(named("machines", false), ["machines"]);

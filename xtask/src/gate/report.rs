@@ -1,7 +1,7 @@
 //! The summary at the end of `cargo xtask test`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
@@ -11,11 +11,41 @@ use crate::ui::Table;
 /// The result of a group that this machine cannot run.
 pub(super) const CANNOT_RUN: &str = "cannot run here";
 
+/// What a group has cost.
+#[derive(Default, Clone, Copy)]
+pub(super) struct Time {
+    pub(super) elapsed: Duration,
+    /// That of the whole machine, because the daemons of clusters are no children of the gate. It includes groups in the background.
+    pub(super) cpu: Option<Duration>,
+}
+
+/// Measures a [`Time`].
+pub(super) struct Clock(Instant, Option<Duration>);
+
+impl Clock {
+    pub(super) fn start() -> Self {
+        Self(Instant::now(), cpu_time())
+    }
+
+    pub(super) fn stop(&self) -> Time {
+        let cpu = cpu_time().zip(self.1).map(|(now, start)| now.saturating_sub(start));
+        Time { elapsed: self.0.elapsed(), cpu }
+    }
+}
+
+/// How long all CPUs have been busy since the boot.
+fn cpu_time() -> Option<Duration> {
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    let ticks: Vec<u64> = stat.split_whitespace().skip(1).map_while(|word| word.parse().ok()).collect();
+    let [user, nice, system, _idle, _io, irq, softirq, ..] = ticks[..] else { return None };
+    Some(Duration::from_millis(10 * (user + nice + system + irq + softirq)))
+}
+
 /// The results of the groups.
 pub(super) struct Report {
     table: Table,
     /// Names of the groups that make the command fail.
-    failed: Vec<&'static str>,
+    failed: Vec<String>,
     /// Why groups did not pass.
     reasons: Vec<String>,
     /// Tests and groups that were skipped, by what they need.
@@ -26,24 +56,25 @@ pub(super) struct Report {
 impl Report {
     /// With `ci`, a group that cannot run is a failure.
     pub(super) fn new(ci: bool) -> Self {
-        let table = Table::new(&["GROUP", "RESULT", "SECONDS"]);
+        let table = Table::new(&["GROUP", "RESULT", "SECONDS", "CPU SECONDS"]);
         Self { table, failed: Vec::new(), reasons: Vec::new(), skips: BTreeMap::new(), ci }
     }
 
-    pub(super) fn add(&mut self, group: &'static str, time: Duration, result: Result<()>) {
+    pub(super) fn add(&mut self, group: &str, time: Time, result: Result<()>) {
         let (verdict, fails) = match &result {
             Ok(()) => ("passed", false),
             Err(why) if why.is::<NotChecked>() => ("not checked", false),
             Err(why) if why.is::<CannotRun>() => (CANNOT_RUN, self.ci),
             Err(_) => ("FAILED", true),
         };
-        self.failed.extend(fails.then_some(group));
+        self.failed.extend(fails.then(|| group.to_owned()));
         if let Err(why) = result {
             let reason = format!("{group}: {verdict}: {why:#}");
             eprintln!("{reason}");
             self.reasons.push(reason);
         }
-        self.table.row([group.to_owned(), verdict.to_owned(), time.as_secs().to_string()]);
+        let cpu = time.cpu.map_or("-".to_owned(), |cpu| cpu.as_secs().to_string());
+        self.table.row([group.to_owned(), verdict.to_owned(), time.elapsed.as_secs().to_string(), cpu]);
     }
 
     pub(super) fn skip(&mut self, test: &str, needs: &str) {
@@ -82,9 +113,9 @@ mod tests {
     #[test]
     fn a_missing_database_is_reported_but_fails_no_run() {
         let mut report = Report::new(true);
-        report.add("advisories", Duration::ZERO, Err(NotChecked("no database".to_owned()).into()));
+        report.add("advisories", Time::default(), Err(NotChecked("no database".to_owned()).into()));
         assert!(report.failed.is_empty() && report.render().contains("no database"));
-        report.add("bpf", Duration::ZERO, Err(CannotRun("no root".to_owned()).into()));
+        report.add("bpf", Time::default(), Err(CannotRun("no root".to_owned()).into()));
         assert_eq!(report.failed, ["bpf"]);
     }
 

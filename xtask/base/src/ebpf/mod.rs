@@ -104,6 +104,7 @@ fn build_command(root: &Path, toolchain: &Toolchain, linker: &Path, options: &Eb
         build.env("RUSTUP_HOME", home);
     }
     build
+        .env("RUSTC_WORKSPACE_WRAPPER", "")
         .current_dir(root.join("ebpf/programs"))
         .env("RUSTC", toolchain.sysroot.join("bin/rustc"))
         // Allows `-Z build-std` with stable compilers.
