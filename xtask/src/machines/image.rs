@@ -7,11 +7,11 @@ use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
+use super::sharing;
 use super::table::{Computer, ENABLED, FILES, HARDWARE, LINKS, MASKED, PACKAGES, Suite};
 use crate::apt;
 use crate::architecture::Architecture;
@@ -58,8 +58,8 @@ impl Image {
     pub fn ensure(layout: &Layout, suite: &'static Suite) -> Result<Self> {
         let dir = layout.target.join("machines").join(suite.name);
         // Images share emulators and packages, and may be made at the same time.
-        static SHARED: Mutex<()> = Mutex::new(());
-        let shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = sharing::lock(layout, suite.name)?;
+        let shared = sharing::lock(layout, "images")?;
         let emulator = Emulator::ensure(layout, suite.computer.architecture).map_err(CannotRun::because)?;
         let image = Self { dir, emulator, suite };
         let inputs = inputs(&image.emulator, suite)?;
@@ -289,7 +289,7 @@ impl Image {
 /// # Errors
 /// I/O errors.
 pub fn run_dir(machines: &Path, name: &str) -> Result<PathBuf> {
-    let run = machines.join("logs").join(name);
+    let run = machines.join("logs").join(sharing::own(name));
     let _ = fs::remove_dir_all(&run);
     fs::create_dir_all(&run).with_context(|| format!("{}", run.display()))?;
     Ok(run)

@@ -14,6 +14,7 @@ pub mod network;
 mod power;
 mod restore;
 mod runtimes;
+pub(crate) mod sharing;
 mod small;
 pub mod table;
 mod upgrade;
@@ -286,6 +287,7 @@ fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path])
 fn files_tree(layout: &Layout, long: bool, target: Architecture, more: &[&Path]) -> Result<PathBuf> {
     let profile = if long { Profile::Release } else { Profile::Tests };
     let tree = new_tree(layout, "files")?;
+    let _lock = sharing::lock(layout, "package")?;
     let mut demos = Vec::new();
     for programs in cross::build_all(layout, profile, target)? {
         fs::copy(
@@ -326,7 +328,7 @@ fn files_tree(layout: &Layout, long: bool, target: Architecture, more: &[&Path])
 
 /// Creates the folder for the files of the disk `name`, with the script of the steps.
 fn new_tree(layout: &Layout, name: &str) -> Result<PathBuf> {
-    let tree = layout.target.join("machines").join(name).join("tree");
+    let tree = layout.target.join("machines").join(sharing::own(name)).join("tree");
     let _ = fs::remove_dir_all(&tree);
     fs::create_dir_all(&tree)?;
     fs::write(tree.join("steps.sh"), include_str!("guest/steps.sh"))?;

@@ -28,7 +28,7 @@ impl Network {
     /// # Errors
     /// When the namespace or the bridge cannot be created.
     pub fn create(dir: &Path) -> Result<Self> {
-        let network = Self { namespace: dir.join("network") };
+        let network = Self { namespace: dir.join(super::sharing::own("network")) };
         // A killed run may have left its namespace mounted.
         kernel::unmount_below(&network.namespace);
         kernel::ensure_netns(&network.namespace)?;
