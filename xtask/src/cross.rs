@@ -116,7 +116,9 @@ impl Compiler {
             }
             let mut build = cargo();
             build.current_dir(&layout.root).env("RUSTC", &self.rustc);
-            build.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
+            builder::set_flags(&mut build, &flags);
+            // Full link-time optimization uses only one CPU, and no published figure is of these programs.
+            build.env("CARGO_PROFILE_RELEASE_LTO", "thin");
             build.args(["build", "--profile", profile.name(), "--locked", "--target", &triple]);
             passthrough(build.arg("--target-dir").arg(&dir).args(builder::selection(packages)))?;
             for name in names {
