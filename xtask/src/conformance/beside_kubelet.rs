@@ -50,7 +50,7 @@ impl Role {
 }
 
 /// The absolute path of the folder in `--against`, with programs that suit this machine and the chart.
-pub(super) fn programs(folder: &Path) -> Result<PathBuf> {
+pub(crate) fn programs(folder: &Path) -> Result<PathBuf> {
     let folder = kubernetes::programs(folder, kubernetes::PROGRAMS)?;
     let printed = text(command(folder.join("kube-apiserver")).arg("--version"))?;
     ensure!(

@@ -16,7 +16,9 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
+use crate::cannot_run::CannotRun;
 use crate::cluster::{self, Config, down, up};
 use crate::layout::Layout;
 use crate::prereq::Prerequisite;
@@ -112,7 +114,7 @@ pub struct ConformanceArgs {
 /// # Errors
 /// When the suite or the cluster cannot be started, or no test runs.
 pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
-    let crio = args.crio.as_deref().map(cluster::crio::folder).transpose()?;
+    let crio = args.crio.as_deref().map(cluster::crio::folder).transpose().map_err(CannotRun::because)?;
     let record = crio.as_ref().map(|_| ledger::OF_CRIO).or(ledger::file_of(args.group, args.role));
     let record = record.context(match args.group {
         Group::NetworkPolicy => {
@@ -123,22 +125,23 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     })?;
     args.group.check_nodes(args.agents)?;
     args.group.check_emulation(args.emulate)?;
-    args.group.machine_ready()?;
-    let suite = Suite::find(&args.suite)?;
-    let others = other_programs(args)?;
+    args.group.machine_ready().map_err(CannotRun::because)?;
+    let suite = Suite::find(&args.suite).map_err(CannotRun::because)?;
+    let others = other_programs(args).map_err(CannotRun::because)?;
     let programs = image_programs(&suite, args);
-    prereq::kernel_ready()?;
+    prereq::kernel_ready().map_err(CannotRun::because)?;
     let named_dir = args.dir.clone().unwrap_or_else(|| layout.target.join("conformance"));
     let dir =
         if args.group == Group::Storage { group::short_dir(args.dir.as_deref())? } else { named_dir.clone() };
-    cluster::record::ensure_none(&dir)?;
-    cluster::new::ensure_empty(&dir)?;
-    prereq::disk_ready(&dir, 1)?;
-    prereq::ensure(&prerequisites(args, programs.is_some()))?;
+    cluster::record::ensure_none(&dir)
+        .and_then(|()| cluster::new::ensure_empty(&dir))
+        .and_then(|()| prereq::disk_ready(&dir, 1))
+        .and_then(|()| prereq::ensure(&prerequisites(args, programs.is_some())))
+        .map_err(CannotRun::because)?;
     let tests_nodes =
         matches!(args.group, Group::Conformance | Group::Node | Group::Storage) && args.role.is_none();
     if tests_nodes && crio.is_none() && !args.emulate {
-        runtime::ensure_recent(layout)?;
+        runtime::ensure_recent(layout).map_err(CannotRun::because)?;
     }
     let reports = std::path::absolute(named_dir.with_extension("reports"))?;
     fs::create_dir_all(&reports).with_context(|| format!("{}", reports.display()))?;
@@ -183,7 +186,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     }
 
     let step = Step::begin("listing the suite's tests");
-    let mut known = suite.names(&reports, &Selection::all(args.group))?;
+    let mut known = suite.names(&reports, &Selection::all(args.group)).map_err(CannotRun::because)?;
     if let Some(sig) = &sig {
         known.retain(|name| report::sig(name) == sig);
         ensure!(!known.is_empty(), "--sig: no test of this group (--group) begins with [{sig}]");
@@ -193,11 +196,13 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     }
     if args.emulate {
         check_emulated(&suite.names(&reports, &selection)?)?;
+    } else if args.group == Group::NetworkPolicy && !kernel_has_sctp() {
+        check_without_sctp(&suite.names(&reports, &selection)?)?;
     }
     step.done(&format!("{} tests", known.len()));
 
     let commit = build(layout, args)?;
-    let archives = image_archives(layout, programs.as_deref(), args)?;
+    let archives = image_archives(layout, programs.as_deref(), args).map_err(CannotRun::because)?;
     let work = |config: &Config, kubeconfig: &Path| {
         images::load(config, &archives)?;
         images::serve(config, &archives)?;
@@ -234,6 +239,21 @@ fn build(layout: &Layout, args: &ConformanceArgs) -> Result<Option<String>> {
     Ok(commit().filter(|now| Some(now) == before.as_ref()))
 }
 
+/// A part of the names of the tests that need SCTP in the kernel.
+const SCTP: &str = "SCTPConnectivity";
+
+fn kernel_has_sctp() -> bool {
+    socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, SockProtocol::Sctp).is_ok()
+}
+
+/// Refuses a selection of tests that cannot pass on a kernel without SCTP.
+fn check_without_sctp(tests: &BTreeSet<String>) -> Result<(), CannotRun> {
+    match tests.iter().any(|name| name.contains(SCTP)) {
+        true => Err(CannotRun(format!("the kernel has no SCTP: run `modprobe sctp`, or add --skip {SCTP}"))),
+        false => Ok(()),
+    }
+}
+
 /// Refuses a selection of tests that cannot pass on the emulated machine, or would take hours there.
 fn check_emulated(tests: &BTreeSet<String>) -> Result<()> {
     const MOST: usize = 10;
@@ -244,7 +264,7 @@ fn check_emulated(tests: &BTreeSet<String>) -> Result<()> {
     );
     // The client of the SCTP tests fails with EPIPE there, probably because their server closes without reading.
     ensure!(
-        !tests.iter().any(|name| name.contains("SCTPConnectivity")),
+        !tests.iter().any(|name| name.contains(SCTP)),
         "the tests of SCTP fail on the emulated machine: omit --emulate, and use a kernel with SCTP"
     );
     Ok(())
@@ -382,6 +402,13 @@ mod tests {
             |count: usize| check_emulated(&(0..count).map(|test| test.to_string()).collect()).is_ok();
         assert_eq!([0, 1, 10, 11].map(is_accepted), [false, true, true, false]);
         assert!(check_emulated(&["Netpol [Feature:SCTPConnectivity] a".to_owned()].into()).is_err());
+    }
+
+    #[test]
+    fn only_three_tests_of_policies_need_sctp() {
+        let record = ledger::file_of(Group::NetworkPolicy, None).unwrap();
+        let names = Ledger::read(&Layout::find().root.join(record)).unwrap().tests.into_keys();
+        assert_eq!(names.filter(|name| check_without_sctp(&[name.clone()].into()).is_err()).count(), 3);
     }
 
     #[test]
