@@ -11,6 +11,7 @@ use xtask_base::cli::{ClusterTask, exit_code};
 
 use crate::architecture::Architecture;
 use crate::bench::{self, BenchContext, DataplaneOptions, Selection};
+use crate::cannot_run::CannotRun;
 use crate::conformance::{self, ConformanceArgs};
 use crate::ebpf;
 use crate::fuzz::{self, FuzzArgs};
@@ -48,7 +49,7 @@ Test:
   tidy         repository rules: dependencies between crates, names, file sizes, links
   conformance  run Kubernetes' conformance suite against a new cluster
   fuzz         coverage-guided fuzzing of all parsers
-  bench        run benchmarks and compare the results with the goals
+  bench        run benchmarks, which fail for a defect or a regression
   docs         write the generated sections of docs/configuration.md
   facts        write the facts about Kubernetes' kinds from its Go types
 
@@ -80,9 +81,9 @@ enum Task {
     },
     /// Build the manual as HTML with a search, into target/manual. Fails if a link or an anchor is broken.
     Manual,
-    /// Build packages, images, chart, manual and install script from a clean commit into target/release-VERSION/files, and run all that is
-    /// checked for a release. That takes hours, as root on an idle machine. A second run continues with the steps that have not passed on
-    /// this commit. Exits with 1 while the release is incomplete.
+    /// Build packages, images, chart, manual and install script from a clean commit into target/release-VERSION/files, and run the checks
+    /// that block a release. That takes hours, as root on an idle machine. A second run continues with the steps that have not passed on
+    /// their present inputs. Exits with 1 while the release is incomplete.
     Release(release::ReleaseArgs),
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
@@ -109,16 +110,15 @@ enum Task {
     Conformance(ConformanceArgs),
     /// Fuzz all parsers with libFuzzer; the targets are in `tests/fuzz`. Exits with 1 if a target fails.
     Fuzz(FuzzArgs),
-    /// Run a benchmark and compare the results with the goals. Exits with 1 if a goal is missed. Without a name, lists the
-    /// benchmarks.
+    /// Run a benchmark. Exits with 1 for a defect, a broken promise of SPECIFICATION.md, or a ratio that misses its floor. Without a
+    /// name, lists the benchmarks.
     Bench {
         /// Name of the benchmark.
         target: Option<String>,
         /// Print a line of JSON for each result.
         #[arg(long)]
         json: bool,
-        /// Exit with 1 only for a fault, such as a failed request, a leak or a broken promise of SPECIFICATION.md. Other missed goals
-        /// are still marked.
+        /// Do not exit with 1 for a ratio that misses its floor.
         #[arg(long)]
         promises: bool,
         /// Directory of the cluster [default: target/cluster].
@@ -150,7 +150,9 @@ enum Task {
 /// Runs the command line and returns the exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    exit_code(run(Cli::parse().command))
+    let mark =
+        |why: anyhow::Error| if why.is::<CannotRun>() { why.context(release::CANNOT_RUN) } else { why };
+    exit_code(run(Cli::parse().command).map_err(mark))
 }
 
 /// The definition of the command line, for tests.

@@ -1,5 +1,6 @@
 //! The commit that results are recorded with.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -10,7 +11,7 @@ use crate::run::{command, text};
 pub(crate) const RELEASE_RECORD: &str = "tests/release.json";
 
 /// Some files of the repository: those that match a path of `included`, and none of `excluded`.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(crate) struct Files {
     included: &'static [&'static str],
     excluded: &'static [&'static str],
@@ -20,7 +21,7 @@ pub(crate) struct Files {
 pub(crate) const ALL: Files =
     Files { included: &["."], excluded: &["tests/conformance/*.json", RELEASE_RECORD] };
 
-/// The files that decide what packages, images and the chart contain.
+/// The files that decide what packages, images and the chart contain, apart from the manual.
 pub(crate) const PRODUCT: Files = Files {
     included: &[
         ".cargo",
@@ -36,12 +37,42 @@ pub(crate) const PRODUCT: Files = Files {
         "xtask/rpm",
         "xtask/src/cross.rs",
         "xtask/src/lock_file.rs",
+        "xtask/src/markdown.rs",
         "xtask/src/package",
+        "xtask/src/publish",
     ],
-    excluded: &["*/tests/*", "*/tests.rs", "*.md", "ebpf/verifier.tsv"],
+    excluded: SOURCES.excluded,
 };
 
+/// All files except tests and documents.
+pub(crate) const SOURCES: Files =
+    Files { included: &["."], excluded: &["*/tests/*", "*/tests.rs", "*.md", "ebpf/verifier.tsv"] };
+
+/// Whether `path` is the file `named`, or is in that folder.
+pub(crate) fn is_below(path: &str, named: &str) -> bool {
+    named == "." || path.strip_prefix(named).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Whether a path matches a pattern with at most one `*`, or with one at each end.
+fn matches(path: &str, pattern: &str) -> bool {
+    let Some((begin, end)) = pattern.split_once('*') else { return is_below(path, pattern) };
+    let Some(rest) = path.strip_prefix(begin) else { return false };
+    end.strip_suffix('*').map_or_else(|| rest.ends_with(end), |middle| rest.contains(middle))
+}
+
+/// The path of each file of the last commit, with its mode and the ID of its object.
+pub(crate) fn objects(root: &Path) -> Result<BTreeMap<String, String>> {
+    let list = Files { included: &["."], excluded: &[] }.git(root, &["ls-tree", "-r", "-z", "HEAD"])?;
+    let entries = list.split('\0').filter_map(|entry| entry.split_once('\t'));
+    Ok(entries.map(|(id, path)| (path.to_owned(), id.to_owned())).collect())
+}
+
 impl Files {
+    pub(crate) fn contains(self, path: &str) -> bool {
+        self.included.iter().any(|named| is_below(path, named))
+            && !self.excluded.iter().any(|pattern| matches(path, pattern))
+    }
+
     fn git(self, root: &Path, arguments: &[&str]) -> Result<String> {
         let mut git = command("git");
         git.arg("-C").arg(root).args(arguments).arg("--").args(self.included);
@@ -81,7 +112,7 @@ mod tests {
         for path in PRODUCT.included {
             assert!(root.join(path).exists(), "{path}");
         }
-        let others = [".ci", "docs", "tests", "xtask"];
+        let others = [".ci", ".github", "docs", "tests", "xtask"];
         for file in crate::repository::files(&root).unwrap() {
             let path = file.strip_prefix(&root).unwrap().to_string_lossy();
             let Some((folder, _)) = path.split_once('/') else { continue };
@@ -103,8 +134,7 @@ mod tests {
         );
         assert!(inside.len() > 3 && names.len() > 3);
         for file in inside {
-            // The version is that of Cargo.toml.
-            let text = fs::read_to_string(file).unwrap().replace("crate::publish::VERSION", "");
+            let text = fs::read_to_string(file).unwrap();
             for name in crate::tidy::cycles::names_after(&text, "crate::") {
                 assert!(!names.contains(OsStr::new(&name)), "{} uses {name}", file.display());
             }

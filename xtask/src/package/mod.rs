@@ -36,6 +36,8 @@ const SUMMARY: &str = "Kubernetes-compatible cluster with an eBPF dataplane";
 const DESCRIPTION: &str = "Control plane and node agent. `skep init` creates a cluster on this machine, `skep join` adds the machine to a cluster.";
 /// The newest format of the store's data that this version reads.
 const STORE_FORMAT: &str = "3";
+/// The variable with the folder of a release's files. Tests of optimized programs then take these files instead of making their own.
+pub(crate) const FINISHED: &str = "SKEP_RELEASE_FILES";
 
 /// Properties that all formats of one architecture share.
 struct Package {
@@ -91,11 +93,25 @@ pub fn folder(layout: &Layout) -> PathBuf {
     layout.target.join("package")
 }
 
+/// The release's file whose name ends with `end`, if a release runs the tests: see [`FINISHED`].
+fn finished(profile: Profile, end: &str) -> Option<Result<PathBuf>> {
+    let folder = PathBuf::from(std::env::var_os(FINISHED).filter(|_| profile == Profile::Release)?);
+    Some(crate::repository::files(&folder).and_then(|files| {
+        let file = files.into_iter().find(|file| file.to_string_lossy().ends_with(end));
+        file.with_context(|| {
+            format!("{} has no file *{end}: run `cargo xtask release packages`", folder.display())
+        })
+    }))
+}
+
 /// Writes the Debian package of these programs.
 ///
 /// # Errors
 /// I/O errors.
 pub fn deb(layout: &Layout, programs: &Programs) -> Result<PathBuf> {
+    if let Some(file) = finished(programs.profile, &format!("_{}.deb", programs.architecture.debian)) {
+        return file;
+    }
     let package = Package::stage(layout, programs)?;
     write_deb(&package, layout, &package.tarball()?)
 }
@@ -111,6 +127,9 @@ fn write_deb(package: &Package, layout: &Layout, files: &[u8]) -> Result<PathBuf
 /// # Errors
 /// When they were not built with this profile, and I/O errors.
 pub fn image(layout: &Layout, profile: Profile) -> Result<PathBuf> {
+    if let Some(file) = finished(profile, "-image.tar") {
+        return file;
+    }
     let step = Step::begin("writing the container image");
     let image = write_image(&[Package::stage(layout, &Programs::of_host(layout, profile))?], layout)?;
     step.done("");
@@ -122,6 +141,9 @@ pub fn image(layout: &Layout, profile: Profile) -> Result<PathBuf> {
 /// # Errors
 /// As [`image`], and when Debian's packages cannot be downloaded.
 pub fn node_image(layout: &Layout, profile: Profile) -> Result<PathBuf> {
+    if let Some(file) = finished(profile, &format!("-node-{}.tar", Architecture::HOST.debian)) {
+        return file;
+    }
     let step = Step::begin("writing the node image");
     // Other tests stage the package at the same time.
     let tree = layout.target.join("containers/tree");

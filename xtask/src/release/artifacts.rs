@@ -11,10 +11,17 @@ use crate::at_end::AtEnd;
 use crate::builder::Profile;
 use crate::publish::VERSION;
 use crate::run::{captured, cargo, command, passthrough, text, which};
-use crate::{gate, helm, oci, package, prereq};
+use crate::{gate, helm, oci, package};
 
-/// The crates that users give to `cargo install`.
-const CRATES: [&str; 6] = ["skep", "skep-server", "skep-agent", "skep-dns", "skep-cni", "skep-kubectl"];
+/// The crates that users give to `cargo install`, each with its program.
+const CRATES: [(&str, &str); 6] = [
+    ("skep", "skep"),
+    ("skep-server", "skep-server"),
+    ("skep-agent", "skep-agent"),
+    ("skep-dns", "skep-dns"),
+    ("skep-cni", "skep-cni"),
+    ("skep-kubectl", "kubectl-skep"),
+];
 
 /// Unlike the group of the gate, it fails without a database.
 pub(super) fn advisories(release: &Release<'_>) -> Result<()> {
@@ -62,10 +69,17 @@ pub(super) fn try_install_script(release: &Release<'_>) -> Result<()> {
     installer::try_packages(&release.files(), &release.dir.join("overlay"))
 }
 
+pub(super) fn install_one_crate(release: &Release<'_>) -> Result<()> {
+    cargo_install(release, &CRATES[..1])
+}
+
+pub(super) fn install_all_crates(release: &Release<'_>) -> Result<()> {
+    cargo_install(release, &CRATES)
+}
+
 /// Builds in a temporary directory, where cargo finds neither the files nor the configuration of the checkout. It does not optimize,
 /// because cargo builds the libraries again for each crate, and the step `packages` covers the release profile.
-pub(super) fn cargo_install(release: &Release<'_>) -> Result<()> {
-    prereq::ensure(&[prereq::BUILD])?;
+fn cargo_install(release: &Release<'_>, crates: &[(&str, &str)]) -> Result<()> {
     let dir = env::temp_dir().join(format!("skep-cargo-install-{}", std::process::id()));
     fs::create_dir(&dir).with_context(|| format!("{}", dir.display()))?;
     let (root, removed) = (&release.layout.root, dir.clone());
@@ -81,13 +95,15 @@ pub(super) fn cargo_install(release: &Release<'_>) -> Result<()> {
         "--target-dir",
         "target",
     ]);
-    passthrough(
-        install.args(["--git", &format!("file://{}", root.display()), "--rev", head.trim()]).args(CRATES),
-    )?;
-    for program in package::PROGRAMS {
-        let version = text(command(dir.join("bin").join(program)).arg("--version"))?;
-        ensure!(version.contains(VERSION), "the installed {program} reports {version:?}");
+    install.args(["--git", &format!("file://{}", root.display()), "--rev", head.trim()]);
+    passthrough(install.args(crates.iter().map(|(name, _)| name)))?;
+    for (_, program) in crates {
+        let file = dir.join("bin").join(program);
+        ensure!(file.is_file(), "{program} was not installed");
+        if package::PROGRAMS.contains(program) {
+            let version = text(command(file).arg("--version"))?;
+            ensure!(version.contains(VERSION), "the installed {program} reports {version:?}");
+        }
     }
-    ensure!(dir.join("bin/skep-cni").is_file(), "skep-cni was not installed");
     Ok(())
 }

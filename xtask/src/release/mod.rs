@@ -1,37 +1,59 @@
 //! `cargo xtask release`: builds the files of a release from a clean commit, and runs the checks that no stage of the gate runs. The result
-//! of each step is recorded with the commit, so that a later run continues with the steps that have not passed, also on another machine.
+//! of each step is recorded with a digest of its inputs, and counts until these change, also on another machine.
 
 mod artifacts;
+mod inputs;
 mod installer;
 mod results;
+mod schedule;
 mod steps;
+mod table;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{ExitCode, ExitStatus};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{env, thread};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use nix::libc::{SIGHUP, SIGINT, SIGTERM};
 
+use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
-use crate::package::SigningKey;
+use crate::package::{self, SigningKey};
 use crate::publish::{self, Addresses, VERSION};
 use crate::run::{captured, command};
-use crate::{bench, file, proc, ui};
-use results::Results;
-use steps::{Action, STEPS, Step};
+use crate::{conformance, file, machines, prereq, proc, ui};
+use results::{Outcome, Results};
+use schedule::{Choice, Interrupted};
+use steps::{Action, Kind, Step};
+use table::{PACKAGES, STEPS};
+
+/// How the error of a command begins that this machine cannot run.
+pub(crate) const CANNOT_RUN: &str = "cannot run here";
+/// How the gate's summary ends if it has skipped something.
+const SKIPPED: &str = "no group failed; tests and groups that did not run";
 
 /// Arguments of `cargo xtask release`.
 #[derive(Args)]
 pub struct ReleaseArgs {
     /// Run only these steps, even if they have passed.
+    #[arg(group = "choice")]
     steps: Vec<String>,
     /// List the steps with their results, and run none.
-    #[arg(long, conflicts_with = "steps")]
+    #[arg(long, group = "choice")]
     list: bool,
+    /// Run the checks that a release does not wait for, the stalest first, for about this time. A check begins only if its last
+    /// duration fits into the remaining time.
+    #[arg(long, group = "choice", value_name = "MINUTES", value_parser = clap::value_parser!(u32).range(1..))]
+    stalest: Option<u32>,
+    /// Build the files, sign them if --sign is given, and run no check.
+    #[arg(long, group = "choice")]
+    files_only: bool,
     /// The key of GnuPG that signs the files: a fingerprint or a user ID. The install script contains its public key.
     #[arg(long, value_name = "KEY")]
     sign: Option<String>,
@@ -53,6 +75,15 @@ pub struct ReleaseArgs {
 }
 
 impl ReleaseArgs {
+    fn choice(&self) -> Choice<'_> {
+        match self.stalest {
+            Some(minutes) => Choice::Stalest(Duration::from_secs(60 * u64::from(minutes))),
+            None if self.files_only => Choice::Files,
+            None if self.steps.is_empty() => Choice::Missing,
+            None => Choice::Named(&self.steps),
+        }
+    }
+
     /// The absolute paths that are given, by the names of their flags.
     fn paths(&self) -> Result<BTreeMap<&'static str, PathBuf>> {
         let all = [
@@ -87,11 +118,30 @@ impl Release<'_> {
         self.dir.join("files")
     }
 
-    /// Runs a step, and returns the number of goals that it has missed. A script gets `lock` as its input, so that no other release
-    /// begins while the script outlives this process.
-    fn execute(&self, step: &Step, progress: &ui::Step, lock: &File) -> Result<usize> {
+    /// Checks the machine before a step, so that a fault of the machine is not recorded as a failure of the product.
+    fn prepare(&self, step: &Step) -> Result<()> {
+        if step.kind == Kind::Build || step.name == "advisories" {
+            return Ok(());
+        }
+        // Only one lane at a time can install packages.
+        static APT: Mutex<()> = Mutex::new(());
+        let _apt = APT.lock().unwrap_or_else(PoisonError::into_inner);
+        prereq::kernel_ready()?;
+        prereq::disk_ready(&self.layout.target, 1)?;
+        prereq::ensure(&[prereq::BUILD, prereq::RUN, prereq::TEST])?;
+        if step.lane.is_some() {
+            prereq::ensure(&[prereq::MACHINES, prereq::ARM_MACHINES, prereq::CROSS])?;
+        }
+        if let Some(folder) = self.paths.get("kubernetes").filter(|_| step.flags.contains(&"kubernetes")) {
+            conformance::beside_kubelet::programs(folder).context("--kubernetes")?;
+        }
+        Ok(())
+    }
+
+    /// Runs a step. A script gets `lock` as its input, so that no other release begins while the script outlives this process.
+    fn execute(&self, step: &Step, progress: &ui::Step, lock: &File) -> Result<()> {
         let script = match step.action {
-            Action::Call(function) => return function(self).map(|()| 0),
+            Action::Call(function) => return function(self),
             Action::Shell(script) => script,
         };
         let log = self.dir.join(format!("logs/{}.log", step.name));
@@ -101,16 +151,15 @@ impl Release<'_> {
         shell.args(["-c", script]).current_dir(&self.layout.root);
         shell
             .env("PATH", env::join_paths([self.dir.join("bin")].into_iter().chain(env::split_paths(&path)))?);
-        // With CI=true, a test that cannot run is a failure.
+        // With CI=true, a test that cannot run does not pass.
         shell.env("CI", "true").env("target", &self.layout.target);
         shell.envs(self.paths.iter().map(|(flag, path)| (flag.replace('-', "_"), path)));
+        shell.envs(step.lane.map(|_| (machines::sharing::RUN, step.name)));
+        shell.envs(step.after.contains(&PACKAGES).then(|| (package::FINISHED, self.files())));
         let mut child = shell.stdin(lock.try_clone()?).stdout(output.try_clone()?).stderr(output).spawn()?;
         loop {
             match child.try_wait()? {
-                Some(status) if status.success() => {
-                    return Ok(String::from_utf8_lossy(&fs::read(&log)?).matches(bench::MISSED).count());
-                }
-                Some(status) => bail!("{status}; {} ends with:\n{}", log.display(), proc::tail(&log, 20)),
+                Some(status) => return verdict(status, &log),
                 None => progress.note(&proc::tail(&log, 1).chars().take(60).collect::<String>()),
             }
             thread::sleep(Duration::from_secs(2));
@@ -118,11 +167,33 @@ impl Release<'_> {
     }
 }
 
-fn title(results: &Results<'_>) -> String {
-    format!("Skep {VERSION}, commit {}; the product last changed in {}", results.commit, results.product)
+/// The result of a script that has ended.
+fn verdict(status: ExitStatus, log: &Path) -> Result<()> {
+    let signal = status.signal().or(status.code().map(|code| code - 128));
+    if matches!(signal, Some(SIGHUP | SIGINT | SIGTERM)) {
+        return Err(Interrupted.into());
+    }
+    let end = format!("{} ends with:\n{}", log.display(), proc::tail(log, 20));
+    let text = proc::tail(log, usize::MAX);
+    let cannot_run = match status.success() {
+        true => text.contains(SKIPPED),
+        false => {
+            let last_error = text.lines().rev().find_map(|line| line.strip_prefix("error: "));
+            last_error.is_some_and(|error| error.starts_with(CANNOT_RUN))
+        }
+    };
+    if cannot_run {
+        return Err(CannotRun(end).into());
+    }
+    ensure!(status.success(), "{status}; {end}");
+    Ok(())
 }
 
-/// Runs the command. Without names of steps, the exit code is 0 only if the release is complete.
+fn title(results: &Results<'_>) -> String {
+    format!("Skep {VERSION}, commit {}", results.commit)
+}
+
+/// Runs the command. Without a choice of steps, the exit code is 0 only if the release is complete.
 ///
 /// # Errors
 /// When the checkout has changes, an argument is wrong, or the results cannot be recorded.
@@ -141,22 +212,63 @@ pub fn run(layout: &Layout, args: &ReleaseArgs) -> Result<ExitCode> {
     lock.try_lock().ok().context("another release runs, or one of its steps: wait for its end")?;
     // Builds replace the file of this program.
     file::copy(Path::new("/proc/self/exe"), &dir.join("bin/xtask"))?;
-    let mut results = Results::read(STEPS, &layout.root, &dir)?;
+    let results = Results::read(STEPS, &layout.root, &dir)?;
     let release = Release { layout, dir, addresses, key, paths };
     eprintln!("{}\nThe logs are in {}.", title(&results), release.dir.join("logs").display());
-    results.run(&args.steps, &flags, |step, progress| release.execute(step, progress, &lock))?;
-
-    println!("\n{}", results.render());
-    let missing = results.missing();
-    if !missing.is_empty() {
-        println!("The release is incomplete: {} of {} steps have not passed.", missing.len(), STEPS.len());
-        let is_success = !args.steps.is_empty() && args.steps.iter().all(|name| results.has_passed(name));
-        return Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+    let choice = args.choice();
+    let outcomes = schedule::run(results, choice, &flags, |step, progress| {
+        release.prepare(step).map_err(CannotRun::because)?;
+        release.execute(step, progress, &lock)
+    })?;
+    // A commit during the run may have outdated earlier steps.
+    let results = Results::read(STEPS, &layout.root, &release.dir)?;
+    if args.files_only {
+        return finish_files(&release, &results).map(|()| ExitCode::SUCCESS);
     }
+    println!("\n{}", results.render());
+    match results.missing().len() {
+        0 => announce(&release, &results)?,
+        count => println!("The release is incomplete. Steps that block it: {count}."),
+    }
+    if !outcomes.is_empty() {
+        println!("Commit the records in tests/ once, after the last run.");
+    }
+    Ok(if is_success(choice, &outcomes, &results) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// `outcomes` are those of the steps that have just run.
+fn is_success(choice: Choice<'_>, outcomes: &[Outcome], results: &Results<'_>) -> bool {
+    match choice {
+        Choice::Missing => results.missing().is_empty(),
+        Choice::Stalest(_) => results.missing().iter().all(|step| step.kind.is_blocking()),
+        Choice::Files | Choice::Named(_) => outcomes.iter().all(|outcome| *outcome == Outcome::Passed),
+    }
+}
+
+/// Ends `--files-only`. Files without a signature get their digests.
+fn finish_files(release: &Release<'_>, results: &Results<'_>) -> Result<()> {
+    let is_needed = |step: &&Step| step.kind == Kind::Build && (step.name != "sign" || release.key.is_some());
+    if let Some(step) = results.missing().into_iter().find(is_needed) {
+        bail!("the files are incomplete, because the step {} has not passed (see above)", step.name);
+    }
+    if results.has_passed("sign") {
+        ensure_as_signed(release)?;
+    } else {
+        installer::leave_unsigned(&release.files())?;
+        println!("The signature and the install script are missing: add --sign KEY for them.");
+    }
+    println!("No check has run. The files are in {}.", release.files().display());
+    Ok(())
+}
+
+fn ensure_as_signed(release: &Release<'_>) -> Result<()> {
     captured(command("sha256sum").current_dir(release.files()).args(["--check", "--quiet", "SHA256SUMS"]))
-        .context(
-            "files have changed since they were signed: run `cargo xtask release packages chart manual`",
-        )?;
+        .map(drop)
+        .context("files have changed since they were signed: run `cargo xtask release packages chart manual`")
+}
+
+fn announce(release: &Release<'_>, results: &Results<'_>) -> Result<()> {
+    ensure_as_signed(release)?;
     println!("The release of commit {} is complete, in {}.", results.commit, release.files().display());
     match release.addresses.has_example() {
         true => println!(
@@ -165,7 +277,7 @@ pub fn run(layout: &Layout, args: &ReleaseArgs) -> Result<ExitCode> {
         ),
         false => println!("Publish its files at {}.", release.addresses.folder()),
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,68 +1,79 @@
-//! The results of the steps, each with its commit, and the choice of the steps that still have to run.
+//! The results of the steps, each with the digest of its inputs, and what they mean for a release.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use skep_base::file::{Durability, replace};
 
+use super::inputs::Tree;
 use super::steps::{Kind, Step};
+use crate::publish::VERSION;
 use crate::{commit, json, ui};
 
-/// The last run of a step.
+/// The assumed duration of a check that has never passed or failed.
+const UNKNOWN_DURATION: Duration = Duration::from_secs(30 * 60);
+
+/// The last result of a step.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     commit: String,
+    version: String,
+    /// See [`Step::digest`]. Results without a digest are outdated.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    inputs: String,
     outcome: Outcome,
     seconds: u64,
+    /// The time of the last attempt, also of one without a result, in seconds since 1970.
+    tried: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Outcome {
+pub(super) enum Outcome {
     /// The step runs, or was interrupted.
     Unfinished,
+    /// The machine lacks something that the step or one of its tests needs.
+    CannotRun,
     Failed,
+    /// The check has passed after a failure on the same inputs, which counts as a failure.
+    Flaky,
     Passed,
-    /// A benchmark has kept all promises, but missed this many goals of tuning.
-    MissedGoals(usize),
 }
 
 impl Outcome {
-    fn text(self) -> String {
-        match self {
-            Outcome::Unfinished => "unfinished".to_owned(),
-            Outcome::Failed => "failed".to_owned(),
-            Outcome::Passed => "passed".to_owned(),
-            Outcome::MissedGoals(1) => "missed 1 goal".to_owned(),
-            Outcome::MissedGoals(count) => format!("missed {count} goals"),
-        }
+    fn is_failure(self) -> bool {
+        matches!(self, Outcome::Failed | Outcome::Flaky)
+    }
+
+    /// Whether it says something about the product.
+    fn is_verdict(self) -> bool {
+        !matches!(self, Outcome::Unfinished | Outcome::CannotRun)
     }
 }
 
-/// The records of a table of steps, and the commits that are released.
+/// The records of a table of steps, and the commit that is released.
 pub(super) struct Results<'a> {
-    steps: &'a [Step],
-    root: &'a Path,
+    pub(super) steps: &'a [Step],
+    pub(super) root: &'a Path,
     pub(super) commit: String,
-    /// The last commit that changed the product.
-    pub(super) product: String,
-    /// The file for the results of checks.
+    /// The present digest of each step.
+    digests: BTreeMap<&'static str, String>,
     in_repository: PathBuf,
-    /// The file for the other results.
     beside_files: PathBuf,
     records: BTreeMap<&'static str, Record>,
 }
 
 impl<'a> Results<'a> {
     pub(super) fn read(steps: &'a [Step], root: &'a Path, dir: &Path) -> Result<Self> {
+        let tree = Tree::read(root)?;
         let mut results = Self {
             steps,
             root,
             commit: commit::ALL.last(root)?,
-            product: commit::PRODUCT.last(root)?,
+            digests: steps.iter().map(|step| (step.name, step.digest(&tree))).collect(),
             in_repository: root.join(commit::RELEASE_RECORD),
             beside_files: dir.join("results.json"),
             records: BTreeMap::new(),
@@ -78,47 +89,79 @@ impl<'a> Results<'a> {
     }
 
     fn file_of(&self, step: &Step) -> &Path {
-        if step.kind == Kind::Check { &self.in_repository } else { &self.beside_files }
+        if step.kind.is_local() { &self.beside_files } else { &self.in_repository }
     }
 
     fn steps_in(&self, file: &Path) -> impl Iterator<Item = &'static str> {
         self.steps.iter().filter(move |step| self.file_of(step) == file).map(|step| step.name)
     }
 
-    /// The commit for which the result of a step counts.
-    fn commit_of(&self, step: &Step) -> &str {
-        if step.kind.inputs() == commit::PRODUCT { &self.product } else { &self.commit }
+    /// The outcome of a step on its present inputs.
+    fn present(&self, name: &str) -> Option<Outcome> {
+        let last = self.records.get(name)?;
+        (Some(&last.inputs) == self.digests.get(name)).then_some(last.outcome)
     }
 
+    /// Whether a step has passed on its present inputs.
     pub(super) fn has_passed(&self, name: &str) -> bool {
-        let last = self.steps.iter().find(|step| step.name == name).zip(self.records.get(name));
-        last.is_some_and(|(step, last)| {
-            last.commit == self.commit_of(step)
-                && matches!(last.outcome, Outcome::Passed | Outcome::MissedGoals(_))
-        })
+        self.present(name) == Some(Outcome::Passed)
     }
 
-    /// The names of the steps that have not passed on this commit.
-    pub(super) fn missing(&self) -> Vec<&'static str> {
-        self.steps.iter().map(|step| step.name).filter(|name| !self.has_passed(name)).collect()
+    /// Whether the last result of a step is a failure, on whichever inputs.
+    fn has_failed(&self, step: &Step) -> bool {
+        self.records.get(step.name).is_some_and(|last| last.outcome.is_failure())
     }
 
-    /// Why a step cannot run now. `flags` are those that are given.
-    fn obstacle(&self, step: &Step, flags: &[&str]) -> Option<String> {
-        let flag = step.flags.iter().find(|flag| !flags.contains(flag)).map(|flag| format!("needs --{flag}"));
-        flag.or_else(|| {
-            step.after.iter().find(|name| !self.has_passed(name)).map(|name| format!("needs the step {name}"))
-        })
+    /// Whether a check has failed on its present inputs, so that a pass would not count.
+    pub(super) fn needs_fix(&self, step: &Step) -> bool {
+        step.kind != Kind::Build && self.present(step.name).is_some_and(Outcome::is_failure)
     }
 
-    fn record(&mut self, step: &Step, outcome: Outcome, seconds: u64) -> Result<()> {
-        let commit = self.commit_of(step).to_owned();
-        self.records.insert(step.name, Record { commit, outcome, seconds });
-        // The steps that have used the former output of this one have to run again.
+    /// The steps that block the release.
+    pub(super) fn missing(&self) -> Vec<&'a Step> {
+        let blocks =
+            |step: &&Step| self.has_failed(step) || step.kind.is_blocking() && !self.has_passed(step.name);
+        self.steps.iter().filter(blocks).collect()
+    }
+
+    /// The checks for `--stalest`: first the failed ones, and then those whose last attempt is the oldest.
+    pub(super) fn stalest(&self) -> Vec<&'a Step> {
+        let is_measured = |last: &Record| last.outcome == Outcome::Passed && last.version == VERSION;
+        let mut due = Vec::from_iter(self.steps.iter().filter(|step| match step.kind {
+            Kind::Periodic => !self.has_passed(step.name),
+            Kind::Figures => !self.records.get(step.name).is_some_and(is_measured),
+            Kind::Build | Kind::Local | Kind::Blocking => false,
+        }));
+        due.sort_by_key(|step| (!self.has_failed(step), self.records.get(step.name).map(|last| last.tried)));
+        due
+    }
+
+    /// How long a step will probably take.
+    pub(super) fn duration(&self, step: &Step) -> Duration {
+        let last = self.records.get(step.name).filter(|last| last.outcome.is_verdict());
+        last.map_or(UNKNOWN_DURATION, |last| Duration::from_secs(last.seconds))
+    }
+
+    /// Records an attempt, and returns the outcome that counts. An attempt without a verdict leaves a check's last verdict in place.
+    pub(super) fn record(&mut self, step: &Step, outcome: Outcome, seconds: u64) -> Result<Outcome> {
+        let outcome =
+            if outcome == Outcome::Passed && self.needs_fix(step) { Outcome::Flaky } else { outcome };
+        let tried = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        match self.records.get_mut(step.name) {
+            Some(last) if step.kind != Kind::Build && last.outcome.is_verdict() && !outcome.is_verdict() => {
+                last.tried = tried;
+            }
+            _ => {
+                let (commit, version) = (self.commit.clone(), VERSION.to_owned());
+                let inputs = self.digests[step.name].clone();
+                self.records.insert(step.name, Record { commit, version, inputs, outcome, seconds, tried });
+            }
+        }
+        // The local steps that have used the former output of this one have to run again.
         let mut outdated = vec![step.name];
-        for later in self.steps {
+        for later in self.steps.iter().filter(|later| later.kind.is_local()) {
             if later.after.iter().any(|name| outdated.contains(name)) {
-                self.records.remove(later.name);
+                self.records.retain(|name, last| *name != later.name || last.outcome.is_failure());
                 outdated.push(later.name);
             }
         }
@@ -126,80 +169,55 @@ impl<'a> Results<'a> {
         let own =
             BTreeMap::from_iter(self.steps_in(file).filter_map(|name| self.records.get_key_value(name)));
         let text = serde_json::to_string_pretty(&own)? + "\n";
-        replace(file, text.as_bytes(), 0o644, Durability::New).with_context(|| format!("{}", file.display()))
+        replace(file, text.as_bytes(), 0o644, Durability::New)
+            .with_context(|| format!("{}", file.display()))?;
+        Ok(outcome)
     }
 
-    fn ensure_clean(&self, step: &Step) -> Result<()> {
-        let (before, now) = (self.commit_of(step), step.kind.inputs().clean(self.root)?);
-        ensure!(now == before, "the checkout has moved from {before} to {now}: run the command again");
+    /// Fails if the checkout has changes, or if a commit has changed the inputs of a step since the results were read.
+    pub(super) fn ensure_unchanged(&self, step: &Step) -> Result<()> {
+        let now = commit::ALL.clean(self.root)?;
+        ensure!(
+            now == self.commit || step.digest(&Tree::read(self.root)?) == self.digests[step.name],
+            "the checkout has moved from {} to {now}: run the command again",
+            self.commit
+        );
         Ok(())
     }
 
-    /// Runs the named steps, or all that have not passed. A failure stops only the steps that depend on the failed one. `execute`
-    /// returns the number of missed goals.
-    pub(super) fn run(
-        &mut self,
-        names: &[String],
-        flags: &[&str],
-        mut execute: impl FnMut(&Step, &ui::Step) -> Result<usize>,
-    ) -> Result<()> {
-        if let Some(unknown) = names.iter().find(|name| !self.steps.iter().any(|step| step.name == **name)) {
-            bail!("there is no step {unknown}: see `cargo xtask release --list`");
+    /// The result of a step, as the list shows it.
+    pub(super) fn state(&self, name: &str) -> &'static str {
+        match self.records.get(name).map(|last| last.outcome) {
+            None => "not run",
+            Some(Outcome::Unfinished) => "unfinished",
+            Some(Outcome::CannotRun) => "cannot run",
+            Some(Outcome::Failed | Outcome::Flaky) => "FAILED",
+            Some(Outcome::Passed) if self.has_passed(name) => "passed",
+            Some(Outcome::Passed) => "outdated",
         }
-        commit::ALL.clean(self.root)?;
-        let steps = self.steps;
-        for (number, step) in steps.iter().enumerate() {
-            let is_named = names.iter().any(|name| name == step.name);
-            if !is_named && (!names.is_empty() || self.has_passed(step.name)) {
-                continue;
-            }
-            let title = format!("[{}/{}] {}", number + 1, steps.len(), step.name);
-            if let Some(obstacle) = self.obstacle(step, flags) {
-                ensure!(!is_named, "the step {} {obstacle}", step.name);
-                eprintln!("--  {title}: skipped, because it {obstacle}");
-                continue;
-            }
-            self.ensure_clean(step)?;
-            self.record(step, Outcome::Unfinished, 0)?;
-            let (progress, begun) = (ui::Step::begin(title), Instant::now());
-            let result = execute(step, &progress);
-            self.ensure_clean(step).with_context(|| format!("the result of {} does not count", step.name))?;
-            let outcome = match result {
-                Ok(0) => Outcome::Passed,
-                Ok(missed) => Outcome::MissedGoals(missed),
-                Err(_) => Outcome::Failed,
-            };
-            self.record(step, outcome, begun.elapsed().as_secs())?;
-            match result {
-                Ok(0) => progress.done(""),
-                Ok(_) => progress.done(&outcome.text()),
-                Err(error) => {
-                    drop(progress);
-                    eprintln!("{error:#}");
+    }
+
+    /// Tables of the steps with their results and needs, and a count of the results.
+    pub(super) fn render(&self) -> String {
+        let parts = [(true, "BLOCKING STEP"), (false, "OTHER CHECK")].map(|(is_blocking, title)| {
+            let mut table = ui::Table::new(&[title, "RESULT", "COMMIT", "CONTENT"]);
+            let mut counts = BTreeMap::<&str, usize>::new();
+            for step in self.steps.iter().filter(|step| step.kind.is_blocking() == is_blocking) {
+                let (last, state) = (self.records.get(step.name), self.state(step.name));
+                let commit = last.map(|last| format!("{:.8}", last.commit)).unwrap_or_default();
+                table.row([step.name, state, commit.as_str(), step.about].map(str::to_owned));
+                *counts.entry(state).or_default() += 1;
+                let mut note = |text: &str| table.row(["", "", "", text].map(str::to_owned));
+                if last.is_some_and(|last| last.outcome == Outcome::Flaky) {
+                    note("  passed only when repeated");
+                }
+                if !step.flags.is_empty() && !self.has_passed(step.name) {
+                    note(&format!("  needs --{}", step.flags.join(" and --")));
                 }
             }
-        }
-        Ok(())
-    }
-
-    /// A table of the steps, with the results of those that have run and the needs of the others.
-    pub(super) fn render(&self) -> String {
-        let mut table = ui::Table::new(&["STEP", "RESULT", "CONTENT"]);
-        for step in self.steps {
-            let result = match self.records.get(step.name) {
-                Some(last) if last.commit == self.commit_of(step) => last.outcome.text(),
-                Some(_) => "outdated".to_owned(),
-                None => "not run".to_owned(),
-            };
-            table.row([step.name.to_owned(), result, step.about.to_owned()]);
-            if !step.flags.is_empty() && !self.has_passed(step.name) {
-                table.row([
-                    String::new(),
-                    String::new(),
-                    format!("  needs --{}", step.flags.join(" and --")),
-                ]);
-            }
-        }
-        table.render()
+            let counts = Vec::from_iter(counts.iter().map(|(state, count)| format!("{count} {state}")));
+            format!("{}({})\n", table.render(), counts.join(", "))
+        });
+        parts.join("\n")
     }
 }

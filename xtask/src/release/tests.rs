@@ -1,15 +1,24 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::steps::{Kind, shell};
+use super::inputs::Input::{self, Everything, Paths, Product};
+use super::steps::{Lane, step};
 use super::*;
 use crate::commit::RELEASE_RECORD;
 
+const fn empty(kind: Kind, name: &'static str, inputs: &'static [Input]) -> Step {
+    step(kind, name, "", inputs, Action::Shell(""))
+}
+
 const TABLE: &[Step] = &[
-    shell("build", "", "").of(Kind::Build),
-    shell("sign", "", "").with(&["sign"]).after(&["build"]).of(Kind::Short),
-    shell("install", "", "").after(&["sign"]).of(Kind::Short),
-    shell("test", "", ""),
+    empty(Kind::Build, "build", &[Product]),
+    empty(Kind::Build, "sign", &[Everything]).with(&["sign"]).after(&["build"]),
+    empty(Kind::Local, "install", &[Everything]).after(&["sign"]),
+    empty(Kind::Blocking, "test", &[Product]),
+    empty(Kind::Periodic, "soak", &[Paths(&["soak"])]),
+    empty(Kind::Periodic, "fuzz", &[Paths(&["fuzz"])]),
+    empty(Kind::Figures, "bench", &[Paths(&["soak"])]),
 ];
+const AN_HOUR: Choice<'_> = Choice::Stalest(Duration::from_secs(3600));
 const ALL: [&str; 4] = ["build", "sign", "install", "test"];
 const NONE: [&str; 0] = [];
 
@@ -50,23 +59,52 @@ impl Checkout {
         Results::read(TABLE, self.root.path(), self.dir.path()).unwrap()
     }
 
-    /// Runs as a new process would, and returns the steps that ran.
+    fn missing(&self) -> Vec<&'static str> {
+        self.results().missing().iter().map(|step| step.name).collect()
+    }
+
+    fn edit(&self, file: &str) {
+        self.write(file);
+        self.commit();
+    }
+
+    /// Changes a field of a check's record.
+    fn set(&self, name: &str, field: &str, value: impl Into<serde_json::Value>) {
+        let file = self.root.path().join(RELEASE_RECORD);
+        let mut records: serde_json::Value = crate::json::read(&file).unwrap().unwrap();
+        records[name][field] = value.into();
+        fs::write(file, records.to_string()).unwrap();
+    }
+
+    /// Runs as a new process would, and returns the steps that ran and whether the command succeeds.
+    fn choose(
+        &self,
+        choice: Choice<'_>,
+        flags: &[&str],
+        step: impl Fn(&str) -> Result<()> + Sync,
+    ) -> Result<(Vec<&'static str>, bool)> {
+        let ran = Mutex::new(Vec::new());
+        let outcomes = schedule::run(self.results(), choice, flags, |one, _| {
+            ran.lock().unwrap().push(one.name);
+            step(one.name)
+        })?;
+        Ok((ran.into_inner().unwrap(), is_success(choice, &outcomes, &self.results())))
+    }
+
     fn run_with(
         &self,
         names: &[&str],
         flags: &[&str],
-        step: impl Fn(&str) -> Result<()>,
+        step: impl Fn(&str) -> Result<()> + Sync,
     ) -> Result<Vec<&'static str>> {
-        let mut ran = Vec::new();
-        self.results().run(
-            &Vec::from_iter(names.iter().map(|name| (*name).to_owned())),
-            flags,
-            |one, _| {
-                ran.push(one.name);
-                step(one.name).map(|()| 0)
-            },
-        )?;
-        Ok(ran)
+        let names = Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
+        Ok(self
+            .choose(if names.is_empty() { Choice::Missing } else { Choice::Named(&names) }, flags, step)?
+            .0)
+    }
+
+    fn stalest(&self) -> Vec<&'static str> {
+        self.choose(AN_HOUR, &[], |_| Ok(())).unwrap().0
     }
 
     fn run(&self, names: &[&str]) -> Result<Vec<&'static str>> {
@@ -85,10 +123,10 @@ fn an_interrupted_release_continues_with_the_interrupted_step() {
     assert!(checkout.results().render().contains("unfinished"));
     assert_eq!(checkout.run(&[]).unwrap(), ["install", "test"]);
     assert_eq!(checkout.run(&[]).unwrap(), NONE);
-    assert_eq!(checkout.results().missing(), NONE);
+    assert_eq!(checkout.missing(), NONE);
     // The files of the former run may be overwritten in part.
     interrupt(&["build"], "build");
-    assert_eq!(checkout.results().missing(), ["build", "sign", "install"]);
+    assert_eq!(checkout.missing(), ["build", "sign", "install"]);
 }
 
 #[test]
@@ -96,9 +134,9 @@ fn failed_and_skipped_steps_leave_the_release_incomplete() {
     let checkout = Checkout::new();
     let fails = |name: &str| if name == "build" { bail!("no space") } else { Ok(()) };
     assert_eq!(checkout.run_with(&[], &["sign"], fails).unwrap(), ["build", "test"]);
-    assert_eq!(checkout.results().missing(), ["build", "sign", "install"]);
+    assert_eq!(checkout.missing(), ["build", "sign", "install"]);
     assert_eq!(checkout.run_with(&[], &[], |_| Ok(())).unwrap(), ["build"]);
-    assert_eq!(checkout.results().missing(), ["sign", "install"]);
+    assert_eq!(checkout.missing(), ["sign", "install"]);
     assert_eq!(checkout.run(&["install"]).unwrap_err().to_string(), "the step install needs the step sign");
     assert_eq!(checkout.run(&[]).unwrap(), ["sign", "install"]);
 }
@@ -109,11 +147,11 @@ fn a_named_step_runs_again_and_outdates_the_steps_that_use_its_output() {
     assert!(checkout.run(&["tests"]).unwrap_err().to_string().contains("no step tests"));
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
     assert_eq!(checkout.run(&["build"]).unwrap(), ["build"]);
-    assert_eq!(checkout.results().missing(), ["sign", "install"]);
+    assert_eq!(checkout.missing(), ["sign", "install"]);
 }
 
 #[test]
-fn results_count_only_for_their_commit() {
+fn results_count_only_for_their_inputs() {
     let checkout = Checkout::new();
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
     checkout.write("tests/conformance/record.json");
@@ -123,7 +161,7 @@ fn results_count_only_for_their_commit() {
     checkout.write("node-agent/new");
     assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("commit or remove them\n?? node-agent/new"));
     checkout.commit();
-    assert_eq!(checkout.results().missing(), ALL);
+    assert_eq!(checkout.missing(), ALL);
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
 }
 
@@ -149,11 +187,129 @@ fn another_machine_makes_the_files_again_and_repeats_no_check() {
 }
 
 #[test]
-fn missed_goals_stay_visible_and_do_not_stop_the_release() {
+fn other_checks_are_listed_and_do_not_block_unless_they_have_failed() {
     let checkout = Checkout::new();
-    checkout.results().run(&["test".to_owned()], &[], |_, _| Ok(3)).unwrap();
-    assert!(checkout.results().render().contains("missed 3 goals"));
-    assert_eq!(checkout.results().missing(), ["build", "sign", "install"]);
+    checkout.run(&["soak"]).unwrap();
+    let commit = checkout.results().commit;
+    checkout.edit("soak/new");
+    assert_eq!(checkout.choose(Choice::Missing, &["sign"], |_| Ok(())).unwrap(), (ALL.to_vec(), true));
+    let list = Vec::from_iter(checkout.results().render().split_whitespace()).join(" ");
+    let end = format!("soak outdated {commit:.8} fuzz not run bench not run (2 not run, 1 outdated)");
+    assert!(list.ends_with(&end), "{list}");
+    assert!(!checkout.choose(AN_HOUR, &[], |_| bail!("a leak")).unwrap().1);
+    assert_eq!(checkout.missing(), ["soak", "fuzz", "bench"]);
+}
+
+#[test]
+fn a_failure_blocks_until_the_check_passes_on_other_inputs() {
+    let checkout = Checkout::new();
+    checkout.run_with(&["soak"], &[], |_| bail!("a leak")).unwrap();
+    checkout.edit("soak.md");
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+    checkout.run_with(&["soak"], &[], |_| Err(Interrupted.into())).unwrap_err();
+    checkout.run_with(&["soak"], &[], |_| Err(CannotRun(String::new()).into())).unwrap();
+    for _ in 0..2 {
+        let again = checkout.choose(Choice::Named(&["soak".to_owned()]), &[], |_| Ok(())).unwrap();
+        assert_eq!((again, checkout.missing()), ((vec!["soak"], false), vec!["soak"]));
+    }
+    assert!(checkout.results().render().contains("passed only when repeated"));
+    checkout.edit("soak/fix");
+    assert_eq!(checkout.missing(), ["sign", "install", "soak"]);
+    assert_eq!(checkout.run(&[]).unwrap(), ["sign", "install", "soak"]);
+    assert_eq!(checkout.missing(), NONE);
+}
+
+#[test]
+fn a_check_that_cannot_run_or_is_interrupted_has_neither_failed_nor_passed() {
+    let checkout = Checkout::new();
+    checkout.run_with(&["test"], &[], |_| Err(CannotRun(String::new()).into())).unwrap();
+    assert_eq!((checkout.results().state("test"), checkout.missing()), ("cannot run", ALL.to_vec()));
+    checkout.run_with(&["test"], &[], |_| Err(Interrupted.into())).unwrap_err();
+    assert_eq!(checkout.results().state("test"), "unfinished");
+    checkout.run(&["test"]).unwrap();
+    assert_eq!(checkout.results().state("test"), "passed");
+}
+
+#[test]
+fn the_stalest_checks_run_first_if_they_fit_into_the_time() {
+    let checkout = Checkout::new();
+    checkout.run(&["soak", "fuzz"]).unwrap();
+    let outdate = |file: &str| ["soak", "fuzz"].map(|folder| checkout.edit(&format!("{folder}/{file}")));
+    outdate("one");
+    checkout.set("fuzz", "tried", 1);
+    assert_eq!(checkout.stalest(), ["bench", "fuzz", "soak"]);
+    assert_eq!(checkout.stalest(), NONE);
+    outdate("two");
+    checkout.set("soak", "seconds", 3601);
+    assert_eq!(checkout.stalest(), ["fuzz"]);
+    checkout.set("soak", "seconds", 600);
+    let after = |seconds| AN_HOUR.obstacle(&checkout.results(), &TABLE[4], &[], Duration::from_secs(seconds));
+    assert_eq!([3000, 3001].map(after), [None, Some("needs 10 min".to_owned())]);
+}
+
+#[test]
+fn figures_are_measured_once_for_a_version() {
+    let checkout = Checkout::new();
+    assert_eq!(checkout.stalest(), ["soak", "fuzz", "bench"]);
+    checkout.edit("soak/new");
+    assert_eq!((checkout.stalest(), checkout.results().state("bench")), (vec!["soak"], "outdated"));
+    checkout.set("bench", "version", "0.1.0");
+    assert_eq!(checkout.stalest(), ["bench"]);
+}
+
+#[test]
+fn the_files_are_made_without_checks_and_without_a_key() {
+    let (checkout, layout) = (Checkout::new(), Layout::find());
+    let release = release(&layout, checkout.dir.path());
+    for name in ["skep.deb", "install.sh", "SHA256SUMS.asc"] {
+        fs::write(release.files().join(name), "").unwrap();
+    }
+    let finish = || finish_files(&release, &checkout.results());
+    assert!(finish().unwrap_err().to_string().contains("the step build has not passed"));
+    assert_eq!(checkout.choose(Choice::Files, &[], |_| Ok(())).unwrap().0, ["build"]);
+    finish().unwrap();
+    assert_eq!(fs::read_dir(release.files()).unwrap().count(), 2);
+    assert_eq!(checkout.choose(Choice::Files, &["sign"], |_| Ok(())).unwrap().0, ["sign"]);
+    finish().unwrap();
+    fs::write(release.files().join("skep.deb"), "other").unwrap();
+    assert!(finish().unwrap_err().to_string().contains("files have changed"));
+}
+
+#[test]
+fn two_lanes_run_at_the_same_time_and_other_steps_alone() {
+    let check = |name| empty(Kind::Blocking, name, &[]);
+    let steps = [
+        check("first").in_lane(Lane::Large),
+        check("second").in_lane(Lane::Large),
+        check("beside").in_lane(Lane::Small),
+        check("alone"),
+    ];
+    let (checkout, events) = (Checkout::new(), Mutex::new(Vec::new()));
+    let results = || Results::read(&steps, checkout.root.path(), checkout.dir.path()).unwrap();
+    let wait = |count: usize| {
+        assert!(proc::until(Duration::from_secs(120), || events.lock().unwrap().len() >= count))
+    };
+    schedule::run(results(), Choice::Missing, &[], |step, _| {
+        wait(usize::from(step.name == "first"));
+        events.lock().unwrap().push(step.name);
+        if step.name == "beside" {
+            wait(3);
+            events.lock().unwrap().push("its end");
+        }
+        Ok(())
+    })
+    .unwrap();
+    assert_eq!(*events.lock().unwrap(), ["beside", "first", "second", "its end", "alone"]);
+    assert!(results().missing().is_empty());
+}
+
+#[test]
+fn the_choices_of_steps_exclude_each_other() {
+    let parses = |line: &str| {
+        crate::cli::definition().try_get_matches_from(format!("xtask release {line}").split(' ')).is_ok()
+    };
+    assert_eq!(["soak api", "--stalest 60", "--files-only --sign a"].map(parses), [true; 3]);
+    assert_eq!(["soak --list", "--stalest 0", "--files-only --stalest 5"].map(parses), [false; 3]);
 }
 
 #[test]
@@ -185,95 +341,57 @@ fn damaged_results_are_refused() {
 }
 
 #[test]
-fn the_list_of_steps_fits_the_terminal() {
-    let checkout = Checkout::new();
-    let mut results = Results::read(STEPS, checkout.root.path(), checkout.dir.path()).unwrap();
-    results.run(&["bench-idle".to_owned()], &[], |_, _| Ok(25)).unwrap();
+fn the_recorded_results_belong_to_steps_and_their_list_fits_the_terminal() {
+    let (checkout, file) = (Checkout::new(), Layout::find().root.join(RELEASE_RECORD));
+    fs::copy(&file, checkout.root.path().join(RELEASE_RECORD)).unwrap();
+    for name in ["conformance", "soak"] {
+        checkout.set(name, "outcome", "cannot-run");
+    }
+    let results = Results::read(STEPS, checkout.root.path(), checkout.dir.path()).unwrap();
+    let records: BTreeMap<String, serde_json::Value> = crate::json::read(&file).unwrap().unwrap();
+    for name in records.keys() {
+        assert_ne!(results.state(name), "not run", "{name}");
+    }
     let list = results.render();
     assert!(list.lines().all(|line| line.chars().count() <= 80), "{list}");
+}
+
+fn release<'a>(layout: &'a Layout, dir: &Path) -> Release<'a> {
+    for name in ["files", "logs"] {
+        fs::create_dir(dir.join(name)).unwrap();
+    }
+    let (addresses, paths) =
+        (Addresses::read(&layout.root).unwrap(), [("gateway-suite", "/a b".into())].into());
+    Release { layout, dir: dir.to_owned(), addresses, key: None, paths }
 }
 
 #[test]
 fn a_script_gets_its_flags_and_its_failure_names_the_log() {
     let (layout, dir) = (Layout::find(), tempfile::tempdir().unwrap());
-    fs::create_dir(dir.path().join("logs")).unwrap();
-    let (addresses, paths) =
-        (Addresses::read(&layout.root).unwrap(), [("gateway-suite", "/a b".into())].into());
-    let release = Release { layout: &layout, dir: dir.path().to_owned(), addresses, key: None, paths };
-    let step = shell("one", "", r#"echo "$CI $gateway_suite" >&2; exit 3"#);
+    let release = release(&layout, dir.path());
+    let script = Action::Shell(r#"echo "$CI $gateway_suite $SKEP_RUN $SKEP_RELEASE_FILES" >&2; exit 3"#);
+    let step = step(Kind::Blocking, "one", "", &[], script).after(&[PACKAGES]).in_lane(Lane::Small);
     let error = release.execute(&step, &ui::Step::begin("one"), &tempfile::tempfile().unwrap()).unwrap_err();
-    assert!(error.to_string().ends_with("logs/one.log ends with:\ntrue /a b"), "{error}");
-    let step = shell("two", "", "echo '< 1, MISSED'; echo '< 2, met'; echo '< 3, MISSED'");
-    assert_eq!(release.execute(&step, &ui::Step::begin("two"), &tempfile::tempfile().unwrap()).unwrap(), 2);
-}
-
-/// The words of each call of xtask in a step.
-fn calls(step: &Step) -> Vec<Vec<&'static str>> {
-    let Action::Shell(script) = step.action else { return Vec::new() };
-    let commands =
-        script.split([';', '&', '\n']).filter_map(|part| Some(part[part.find("xtask ")?..].trim()));
-    commands.map(|call| call.split(' ').collect()).collect()
+    let end = format!("logs/one.log ends with:\ntrue /a b one {}", release.files().display());
+    assert!(error.to_string().ends_with(&end), "{error}");
 }
 
 #[test]
-fn steps_are_valid_commands_and_name_what_they_need() {
-    for (number, step) in STEPS.iter().enumerate() {
-        let is_earlier = |name: &&str| STEPS[..number].iter().any(|earlier| earlier.name == *name);
-        assert!(step.after.iter().all(is_earlier) && !is_earlier(&step.name), "{}", step.name);
-        // A step outdates only records in the same file.
-        let is_check =
-            |name: &&str| STEPS.iter().any(|other| other.name == *name && other.kind == Kind::Check);
-        assert!(
-            step.after.is_empty() || !(is_check(&step.name) || step.after.iter().any(is_check)),
-            "{}",
-            step.name
-        );
-        let Action::Shell(script) = step.action else { continue };
-        assert!(!calls(step).is_empty(), "{}", step.name);
-        for call in calls(step) {
-            crate::cli::definition()
-                .try_get_matches_from(&call)
-                .unwrap_or_else(|error| panic!("{call:?}: {error}"));
-        }
-        let variables = script.split("\"$").skip(1).filter_map(|rest| rest.split(['"', '/']).next());
-        let flags = variables.filter(|name| *name != "target").map(|name| name.replace('_', "-"));
-        assert_eq!(Vec::from_iter(flags), step.flags, "{}", step.name);
-    }
-}
-
-#[test]
-fn only_the_tests_of_sctp_are_skipped_by_one_step_and_run_by_no_other() {
-    let with = |flag: &str| {
-        Vec::from_iter(STEPS.iter().flat_map(calls).filter_map(|call| {
-            let value = |flag: &str| call.windows(2).find(|pair| pair[0] == flag).map(|pair| pair[1]);
-            Some((value("--group"), value(flag)?))
-        }))
-    };
-    let (mut omitted, focused) = (with("--skip"), with("--focus"));
-    omitted.retain(|tests| !focused.contains(tests));
-    assert_eq!(omitted, [(Some("network-policy"), "SCTPConnectivity")]);
-}
-
-#[test]
-fn all_that_is_checked_for_a_release_is_a_step() {
-    let calls: Vec<_> = STEPS.iter().flat_map(calls).collect();
-    let is_step = |words: &[&str]| calls.iter().any(|call| words.iter().all(|word| call.contains(word)));
-    let groups = crate::gate::long_groups();
-    for group in groups.iter().filter(|group| **group != "advisories") {
-        assert!(is_step(&["test", group]), "{group}");
-    }
-    for name in bench::names() {
-        assert!(is_step(&["bench", name]), "{name}");
-    }
-    let text = fs::read_to_string(Layout::find().root.join("SPECIFICATION.md")).unwrap();
-    let checks = text.lines().filter_map(|line| Some(line.split_once("checked for a release:")?.1));
-    let commands =
-        checks.flat_map(|check| check.split('`')).filter_map(|code| code.strip_prefix("cargo xtask "));
-    // The groups are covered above, and the whole benchmark `failover` includes its part `api`.
-    let others: Vec<_> =
-        commands.filter(|line| !line.starts_with("test ") && *line != "bench failover --only api").collect();
-    assert!(others.len() > 10, "{others:?}");
-    for line in others {
-        assert!(is_step(&Vec::from_iter(line.split(' ').filter(|word| *word != "DIR"))), "{line}");
+fn the_end_of_a_script_tells_failures_from_skips_and_interruptions() {
+    assert!(include_str!("../gate/report.rs").contains(SKIPPED));
+    let log = tempfile::NamedTempFile::new().unwrap();
+    for (script, text, expected) in [
+        ("exit 0", "no group failed", Outcome::Passed),
+        ("exit 0", SKIPPED, Outcome::CannotRun),
+        ("exit 1", SKIPPED, Outcome::Failed),
+        ("exit 1", "error: cannot run here: no SCTP\nok  removed", Outcome::CannotRun),
+        ("exit 1", "error: cannot run here: no SCTP\nerror: failed: unit", Outcome::Failed),
+        ("exit 130", "", Outcome::Unfinished),
+        ("kill -TERM $$", "", Outcome::Unfinished),
+        ("exit 139", "", Outcome::Failed),
+    ] {
+        fs::write(&log, text).unwrap();
+        let result = verdict(command("sh").args(["-c", script]).status().unwrap(), log.path());
+        assert_eq!(schedule::outcome(&result), expected, "{script}: {text}");
     }
 }

@@ -31,10 +31,22 @@ pub(super) fn sign(root: &Path, folder: &Path, url: &str, key: &SigningKey) -> R
         .replace("@AFTER@", read("rpm/post")?.trim_end());
     fs::write(folder.join(SCRIPT), script)?;
     fs::write(folder.join(KEY), key.public(true)?)?;
+    write_digests(folder, Some(key))
+}
+
+/// Writes only the digests, and removes what an earlier [`sign`] has added.
+pub(super) fn leave_unsigned(folder: &Path) -> Result<()> {
+    for name in [SCRIPT, KEY] {
+        let _ = fs::remove_file(folder.join(name));
+    }
+    write_digests(folder, None)
+}
+
+fn write_digests(folder: &Path, key: Option<&SigningKey>) -> Result<()> {
     let mut files = crate::repository::files(folder)?;
     files.retain(|file| !file.with_extension("").ends_with("SHA256SUMS"));
     files.sort();
-    signature::write(folder, &files, Some(key)).map(drop)
+    signature::write(folder, &files, key).map(drop)
 }
 
 /// Pipes the script from the URL `$2` to a shell with the further arguments, in an overlay of the root file system that is mounted in `$1`.
