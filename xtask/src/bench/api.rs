@@ -9,9 +9,8 @@ use anyhow::{Context, Result};
 use serde_json::json;
 
 use super::scratch::Scratch;
-use super::{BenchContext, Figure, Goal, results, with_goals};
+use super::{BenchContext, Figure, Goal, results};
 use crate::at_end::AtEnd;
-use crate::builder;
 use crate::cluster::{Config, up};
 use crate::kubernetes;
 use crate::kubernetes::apiserver::{KubeApiserver, PROGRAMS};
@@ -22,30 +21,15 @@ use crate::run::command;
 use crate::ui::Step;
 use crate::webhooks::WebhookServer;
 
-/// Goals for the ratio of Skep's value to kube-apiserver's, by prefix of the result's name.
-const GOALS: &[(&str, Goal)] = &[
-    ("create, 1 clients", Goal::Above(1.5)),
-    ("create, 64 clients", Goal::Above(3.0)),
-    ("CPU time per create", Goal::Below(0.2)),
-    ("CPU time per get", Goal::Below(0.1)),
-    ("CPU time per list", Goal::Below(0.1)),
-    ("list of", Goal::Below(0.25)),
-    ("time until the last of", Goal::Below(1.0 / 3.0)),
-    ("resident memory", Goal::Below(0.2)),
-    ("create that a webhook allows", Goal::AtMost(1.2)),
-];
-/// Goals for results of Skep that are ratios themselves, by prefix of the result's name.
-const OWN_GOALS: &[(&str, Goal)] = &[("create beside", Goal::AtMost(1.03))];
-
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let programs = context.against.map(|folder| kubernetes::programs(folder, PROGRAMS)).transpose()?;
     prereq::ensure(&[prereq::BUILD, prereq::CERTIFICATES])?;
-    builder::build_binaries(context.layout, builder::Profile::Release)?;
-    builder::build_benchmarks(context.layout)?;
+    context.selection.build_binaries(context.layout)?;
+    context.selection.build_generators(context.layout)?;
     let scratch = Scratch::new(context.layout, "api")?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     let outcome = measure(context.layout, programs.as_deref(), &scratch.dir, &mut ours, &mut theirs);
-    figures.extend(compare(with_goals(ours, OWN_GOALS), &theirs));
+    figures.extend(compare(ours, &theirs));
     outcome
 }
 
@@ -76,7 +60,7 @@ fn measure(
         .with_context(|| server.hint())
 }
 
-/// Skep's results, kube-apiserver's, and their ratios, which have the goals. A result of Skep that the other lacks stands alone.
+/// Skep's results, kube-apiserver's, and their ratios. A result of Skep that the other lacks stands alone.
 fn compare(ours: Vec<Figure>, theirs: &[Figure]) -> Vec<Figure> {
     let theirs: BTreeMap<&str, &Figure> = theirs.iter().map(|figure| (&*figure.name, figure)).collect();
     let mut figures = Vec::new();
@@ -85,10 +69,8 @@ fn compare(ours: Vec<Figure>, theirs: &[Figure]) -> Vec<Figure> {
             figures.push(own);
             continue;
         };
-        let goal =
-            GOALS.iter().find(|(name, _)| own.name.starts_with(name)).map_or(Goal::None, |(_, goal)| *goal);
-        let ratio = Figure::new(&format!("{}: ratio", own.name), own.value / other.value, "", goal);
-        let is_ratio = own.goal.is_some();
+        let ratio = Figure::new(&format!("{}: ratio", own.name), own.value / other.value, "", Goal::None);
+        let is_ratio = own.unit.is_empty();
         figures.push(Figure { name: format!("{}: theirs", own.name), ..(*other).clone() });
         figures.push(Figure { name: format!("{}: ours", own.name), ..own });
         if !is_ratio {
@@ -108,7 +90,7 @@ fn load(
     figures: &mut Vec<Figure>,
 ) -> Result<()> {
     let step = Step::begin(format!("measuring {name} under load"));
-    let mut bench = command(layout.target.join("release/skep-bench-api"));
+    let mut bench = command(super::generator(layout, "api"));
     bench.arg(kubeconfig).arg(format!("https://{}/allow", webhook.address)).arg(&webhook.authority);
     bench.args(processes.iter().map(|process| process.pid.to_string()));
     results::read(&mut bench, figures, || {})?;
@@ -146,16 +128,17 @@ impl SkepServer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::floors;
 
     #[test]
-    fn ratios_are_compared_with_their_goals() {
+    fn ratios_are_compared_with_their_floors() {
         let figure = |name: &str, value| Figure::new(name, value, "µs", Goal::None);
         let ours = vec![figure("CPU time per get, 64 clients", 9.0), figure("get, 64 clients", 3.0)];
         let theirs = [figure("CPU time per get, 64 clients", 100.0), figure("get, 64 clients", 1.0)];
-        let figures = compare(ours, &theirs);
+        let figures = floors::applied("api", compare(ours, &theirs));
         assert_eq!(figures.len(), 6);
-        assert_eq!((figures[2].value, figures[2].met), (0.09, Some(true)));
-        assert_eq!((figures[5].value, figures[5].met), (3.0, None));
+        assert_eq!((figures[2].value, figures[2].met), (0.09, None));
+        assert_eq!((figures[5].value, figures[5].met), (3.0, Some(false)));
     }
 
     #[test]
@@ -170,17 +153,8 @@ mod tests {
     #[test]
     fn own_ratios_are_compared_with_nothing_else() {
         let figure = |value| Figure::new("create beside others", value, "", Goal::None);
-        let figures = compare(with_goals(vec![figure(1.04)], OWN_GOALS), &[figure(2.0)]);
+        let figures = compare(vec![figure(1.04)], &[figure(2.0)]);
         let met: Vec<_> = figures.iter().map(|figure| (figure.value, figure.met)).collect();
-        assert_eq!(met, [(2.0, None), (1.04, Some(false))]);
-    }
-
-    #[test]
-    fn all_goals_belong_to_a_result() {
-        let source = include_str!("../../bench/src/api/main.rs");
-        for (name, _) in GOALS.iter().chain(OWN_GOALS) {
-            let stem = name.split(", ").next().unwrap();
-            assert!(source.contains(stem), "{name}");
-        }
+        assert_eq!(met, [(2.0, None), (1.04, None)]);
     }
 }

@@ -2,8 +2,7 @@
 
 use anyhow::Result;
 
-use super::{BenchContext, Figure, Goal, released_cluster, results};
-use crate::builder;
+use super::{BenchContext, Figure, Goal, optimized_cluster, results};
 use crate::run::command;
 use crate::ui::Step;
 
@@ -11,17 +10,13 @@ use crate::ui::Step;
 const SECONDS: u64 = 60;
 
 /// Goals by prefix of the result's name.
-const GOALS: &[(&str, Goal)] = &[
-    ("renewal of a lease, p99", Goal::AtMost(1000.0)),
-    ("failed renewals", Goal::Zero),
-    ("changes of the leader", Goal::Zero),
-];
+const GOALS: &[(&str, Goal)] = &[("failed renewals", Goal::Zero), ("changes of the leader", Goal::Zero)];
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
-    let config = released_cluster(context)?;
-    builder::build_benchmarks(context.layout)?;
+    let config = optimized_cluster(context)?;
+    context.selection.build_generators(context.layout)?;
     let step = Step::begin(format!("sending costly requests for {SECONDS} s"));
-    let mut bench = command(context.layout.target.join("release/skep-bench-api"));
+    let mut bench = command(super::generator(context.layout, "api"));
     bench.arg(config.kubeconfig()).arg("--costly").arg(SECONDS.to_string());
     let mut measured = Vec::new();
     let outcome = results::read(&mut bench, &mut measured, || {});

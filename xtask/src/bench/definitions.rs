@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let definitions = context.against.map_or_else(|| Ok(generated()), read)?;
     prereq::ensure(&[prereq::BUILD])?;
-    context.selection.build(context.layout)?;
+    context.selection.build_binaries(context.layout)?;
     let scratch = Scratch::new(context.layout, "definitions")?;
     let config = start::lone_server(&scratch.dir)?;
     let process = servers::launch(&config, &config.server(1), context.layout)?;
@@ -41,14 +41,14 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
         "MB",
         Goal::None,
     ));
-    let mut memory = |when: &str, pid, goal| -> Result<()> {
+    let mut memory = |when: &str, pid| -> Result<()> {
         thread::sleep(REST);
         let resident = mib(status::resident(pid).context("the server exited")?);
-        figures.push(Figure::new(&format!("memory {when}"), resident, "MiB", goal));
+        figures.push(Figure::new(&format!("memory {when}"), resident, "MiB", Goal::None));
         Ok(())
     };
     install(&Api::open(&config.kubeconfig())?, &definitions)?;
-    memory("after the installation", process.pid, Goal::None)?;
+    memory("after the installation", process.pid)?;
     drop(end);
 
     let (begun, api) = (Instant::now(), Api::open(&config.kubeconfig())?);
@@ -60,14 +60,14 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     );
     let seconds = begun.elapsed().as_secs_f64();
     definitions.iter().try_for_each(|definition| api.list(&collection(definition).0).map(drop))?;
-    memory("after a restart and a list of each kind", process.pid, Goal::AtMost(150.0))?;
+    memory("after a restart and a list of each kind", process.pid)?;
     // Whether the schema accepts the object does not matter.
     for (definition, (path, version)) in definitions.iter().map(|one| (one, collection(one))) {
         let kind = &definition["spec"]["names"]["kind"];
         api.create(&path, &json!({"apiVersion": version, "kind": kind, "metadata": {"name": "one"}}))?;
     }
-    memory("after a write to each kind", process.pid, Goal::None)?;
-    figures.push(Figure::new("restart until ready", seconds, "s", Goal::AtMost(1.0)));
+    memory("after a write to each kind", process.pid)?;
+    figures.push(Figure::new("restart until ready", seconds, "s", Goal::None));
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use super::pause_pods::{Pods, names};
-use super::{BenchContext, Figure, Goal, released_cluster};
+use super::{BenchContext, Figure, Goal, optimized_cluster};
 use crate::api::Api;
 use crate::cluster::program::{AGENT, CONTAINERD, DNS, process_name};
 use crate::cluster::status;
@@ -24,7 +24,7 @@ const MINUTES: u32 = 10;
 pub(super) const TICKS: f64 = 100.0;
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
-    let config = released_cluster(context)?;
+    let config = optimized_cluster(context)?;
     let node = config.nodes.first().context("the cluster has no nodes")?;
     let programs = [SERVER, AGENT.name, DNS.name, CONTAINERD.name];
     let find = |program: &str| {
@@ -67,6 +67,10 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     }
     let maps = skep_dataplane::status_from_pins(Path::new("/sys/fs/bpf"), &config.name, &node.name)?;
     let maps = mib(maps.map_bytes());
+    let promised = memory[0] + memory[1] + maps;
+    // The resident size includes the pages of the programs, which are larger without link-time optimization.
+    let waiver = (!context.selection.is_release())
+        .then(|| "The limit of memory counts only with --release, and without --no-build.".to_owned());
     figures.extend([
         Figure::new("eBPF maps", maps, "MiB", Goal::None),
         Figure::new(
@@ -80,8 +84,12 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
             "memory of server, agent, maps and DNS",
             memory[..3].iter().sum::<f64>() + maps,
             "MiB",
-            Goal::AtMost(80.0),
+            Goal::None,
         ),
+        Figure {
+            waiver,
+            ..Figure::new("memory of server, agent and maps", promised, "MiB", Goal::AtMost(96.0))
+        },
     ]);
     Ok(())
 }

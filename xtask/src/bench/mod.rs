@@ -1,4 +1,5 @@
-//! `cargo xtask bench`: benchmarks, whose results are compared with goals. The command fails if a goal is missed.
+//! `cargo xtask bench`: benchmarks. A benchmark fails for a defect, for a broken promise of SPECIFICATION.md, and for a ratio that
+//! misses its floor in `floors.rs`. All other figures are only printed, because they depend on the machine.
 
 mod api;
 mod budget;
@@ -6,6 +7,7 @@ mod churn;
 mod dataplane;
 mod definitions;
 pub mod failover;
+mod floors;
 mod gateway;
 mod idle;
 mod interval;
@@ -22,18 +24,18 @@ mod start_for_tests;
 mod store;
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 
+use crate::builder::Profile;
 use crate::cluster::{Config, lock, record, up};
 use crate::layout::Layout;
-use crate::{builder, prereq};
+use crate::prereq;
 pub use dataplane::Options as DataplaneOptions;
-pub(crate) use report::MISSED;
 pub use selection::Selection;
 
 /// A result.
@@ -43,7 +45,7 @@ pub struct Figure {
     pub name: String,
     /// Value.
     pub value: f64,
-    /// The 95 % confidence interval, if the value is a median of ratios.
+    /// The 95 % confidence interval, if the value is a median of several rounds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval: Option<[f64; 2]>,
     /// Unit.
@@ -52,25 +54,23 @@ pub struct Figure {
     pub goal: Option<String>,
     /// Whether the goal is met.
     pub met: Option<bool>,
-    /// Whether the goal is a promise to users, and not only an aim of tuning.
-    #[serde(skip)]
-    is_promise: bool,
+    /// Why a missed goal does not fail this run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    waiver: Option<String>,
 }
 
-/// A goal.
+/// The limit beyond which a result shows a defect, a broken promise or a regression.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Goal {
     /// No goal.
     None,
     /// Less than this.
     Below(f64),
-    /// More than this.
-    Above(f64),
     /// This or more.
     AtLeast(f64),
     /// This or less.
     AtMost(f64),
-    /// For a count of faults, such as failed requests. This goal is always a promise.
+    /// For a count of faults, such as failed requests.
     Zero,
 }
 
@@ -78,27 +78,30 @@ impl Figure {
     /// A result compared with its goal.
     #[must_use]
     pub fn new(name: &str, value: f64, unit: &str, goal: Goal) -> Self {
-        let text = |sign: &str, limit: f64| Some(format!("{sign} {}", (limit * 100.0).round() / 100.0));
-        let is_promise = goal == Goal::Zero;
-        let (goal, met) = match goal {
-            Goal::None => (None, None),
-            Goal::Below(limit) => (text("<", limit), Some(value < limit)),
-            Goal::Above(limit) => (text(">", limit), Some(value > limit)),
-            Goal::AtLeast(limit) => (text(">=", limit), Some(value >= limit)),
-            Goal::AtMost(limit) => (text("<=", limit), Some(value <= limit)),
-            Goal::Zero => (text("=", 0.0), Some(value == 0.0)),
-        };
-        Figure { name: name.to_owned(), value, interval: None, unit: unit.to_owned(), goal, met, is_promise }
+        let (name, unit) = (name.to_owned(), unit.to_owned());
+        Figure { name, value, interval: None, unit, goal: None, met: None, waiver: None }.with_goal(goal)
     }
 
-    /// Marks the goal as a promise: SPECIFICATION.md states it, or a miss would be a defect, such as a leak.
-    fn promised(self) -> Self {
-        Figure { is_promise: true, ..self }
+    /// Compares the result with a goal. A result with a confidence interval misses a limit only if the whole interval does.
+    fn with_goal(self, goal: Goal) -> Self {
+        let text = |sign: &str, limit: f64| Some(format!("{sign} {}", (limit * 100.0).round() / 100.0));
+        let [lower, upper] = self.interval.unwrap_or([self.value; 2]);
+        let (goal, met) = match goal {
+            Goal::None => (None, None),
+            Goal::Below(limit) => (text("<", limit), Some(lower < limit)),
+            Goal::AtLeast(limit) => (text(">=", limit), Some(upper >= limit)),
+            Goal::AtMost(limit) => (text("<=", limit), Some(lower <= limit)),
+            Goal::Zero => (text("=", 0.0), Some(self.value == 0.0)),
+        };
+        Figure { goal, met, ..self }
     }
 
     /// The median of the ratios of several rounds, with its interval.
-    fn ratio(name: &str, ratios: Vec<f64>, goal: Goal) -> Self {
-        Figure { interval: interval::of_median(ratios.clone()), ..Self::new(name, median(ratios), "", goal) }
+    fn ratio(name: &str, ratios: Vec<f64>) -> Self {
+        Figure {
+            interval: interval::of_median(ratios.clone()),
+            ..Self::new(name, median(ratios), "", Goal::None)
+        }
     }
 }
 
@@ -211,7 +214,7 @@ const BENCHES: &[Bench] = &[
     },
 ];
 
-/// Runs a benchmark, or lists all without `target`. With `only_promises`, other missed goals do not change the exit code.
+/// Runs a benchmark, or lists all without `target`. With `only_promises`, missed floors do not change the exit code.
 ///
 /// # Errors
 /// When the benchmark does not exist or fails.
@@ -230,17 +233,36 @@ pub fn run(
         bail!("unknown benchmark {target}; known ones: {}", known.join(", "));
     };
     let mut figures = Vec::new();
+    let selection = context.selection;
+    let conditions = floors::Conditions {
+        is_release: selection.is_release(),
+        is_trial: context.factor < 1.0 || selection.rounds.is_some_and(|rounds| rounds < floors::ROUNDS),
+        only_promises,
+        cpus: std::thread::available_parallelism()?.get(),
+    };
     let outcome = (bench.run)(context, &mut figures);
+    floors::apply(bench.name, conditions, &mut figures);
+    match (figures.is_empty(), json) {
+        (true, _) => {}
+        (false, true) => eprintln!("{}", selection.heading()),
+        (false, false) => println!("{}\n", selection.heading()),
+    }
     conclude(outcome, &figures, json, &mut io::stdout())?;
-    Ok(if passes(&figures, only_promises) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if passes(&figures) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Whether all goals that count are met.
-fn passes(figures: &[Figure], only_promises: bool) -> bool {
-    figures
-        .iter()
-        .filter(|figure| figure.is_promise || !only_promises)
-        .all(|figure| figure.met != Some(false))
+fn passes(figures: &[Figure]) -> bool {
+    figures.iter().all(|figure| figure.met != Some(false) || figure.waiver.is_some())
+}
+
+/// The program of `xtask/bench` with this name, as a load generator.
+fn generator(layout: &Layout, name: &str) -> PathBuf {
+    program(layout, Profile::Tuning, name)
+}
+
+fn program(layout: &Layout, profile: Profile, name: &str) -> PathBuf {
+    layout.target.join(profile.dir()).join(format!("skep-bench-{name}"))
 }
 
 /// Prints the results, also if an error ended the benchmark, because they may have taken an hour.
@@ -255,13 +277,13 @@ fn conclude(outcome: Result<()>, figures: &[Figure], json: bool, to: &mut impl W
     outcome
 }
 
-/// The cluster that `up` has started, with programs of the release profile: those of `up` are slower and need more memory. Starts its
+/// The cluster that `up` has started, with optimized programs: those of `up` are slower and need more memory. Starts its
 /// processes that do not run.
-fn released_cluster(context: &BenchContext<'_>) -> Result<Config> {
+fn optimized_cluster(context: &BenchContext<'_>) -> Result<Config> {
     let config = Config::existing(context.dir)?;
     prereq::kernel_ready()?;
     record::ensure_no_conflict(&config)?;
-    builder::build(context.layout, builder::Profile::Release)?;
+    context.selection.build(context.layout)?;
     let _lock = lock::cluster(context.dir)?;
     up::up(&config, context.layout)?;
     Ok(config)
@@ -270,7 +292,7 @@ fn released_cluster(context: &BenchContext<'_>) -> Result<Config> {
 /// Adds goals to results, by prefix of their names.
 fn with_goals(figures: Vec<Figure>, goals: &[(&str, Goal)]) -> Vec<Figure> {
     let with_goal = |figure: Figure| match goals.iter().find(|(name, _)| figure.name.starts_with(name)) {
-        Some((_, goal)) => Figure::new(&figure.name, figure.value, &figure.unit, *goal),
+        Some((_, goal)) => figure.with_goal(*goal),
         None => figure,
     };
     figures.into_iter().map(with_goal).collect()
@@ -303,8 +325,6 @@ mod tests {
     fn limit_itself_meets_only_inclusive_goals() {
         assert_eq!(Figure::new("a", 1.0, "s", Goal::Below(1.0)).met, Some(false));
         assert_eq!(Figure::new("a", 0.9, "s", Goal::Below(1.0)).met, Some(true));
-        assert_eq!(Figure::new("a", 0.9, "", Goal::Above(1.0)).met, Some(false));
-        assert_eq!(Figure::new("a", 1.1, "", Goal::Above(1.0)).goal.as_deref(), Some("> 1"));
         assert_eq!(Figure::new("a", 1.0, "", Goal::AtLeast(1.0)).met, Some(true));
         assert_eq!(Figure::new("a", 0.99, "", Goal::AtLeast(1.0)).met, Some(false));
         assert_eq!(Figure::new("a", 1.0, "", Goal::AtMost(1.0)).met, Some(true));
@@ -327,16 +347,17 @@ mod tests {
 
     #[test]
     fn broken_promises_and_faults_always_fail() {
-        let outcomes = |figure: Figure| [false, true].map(|only| passes(std::slice::from_ref(&figure), only));
-        let time = |seconds| Figure::new("time", seconds, "s", Goal::Below(2.0));
-        let faults = |count| Figure::new("failed requests", count, "", Goal::Zero);
-        assert_eq!(outcomes(time(1.0)), [true, true]);
-        assert_eq!(outcomes(time(2.0)), [false, true]);
-        assert_eq!(outcomes(time(1.0).promised()), [true, true]);
-        assert_eq!(outcomes(time(2.0).promised()), [false, false]);
-        assert_eq!(outcomes(faults(0.0)), [true, true]);
-        assert_eq!(outcomes(faults(1.0)), [false, false]);
-        assert_eq!(outcomes(faults(f64::NAN)), [false, false]);
+        let time = |seconds| passes(&[Figure::new("time", seconds, "s", Goal::Below(2.0))]);
+        let faults = |count| passes(&[Figure::new("failed requests", count, "", Goal::Zero)]);
+        assert_eq!([1.0, 2.0, f64::NAN].map(time), [true, false, false]);
+        assert_eq!([0.0, 1.0, f64::NAN].map(faults), [true, false, false]);
+    }
+
+    #[test]
+    fn only_a_whole_interval_misses_a_limit() {
+        let met = |goal| Figure::ratio("a", vec![0.9, 1.0, 1.1]).with_goal(goal).met;
+        assert_eq!([Goal::AtLeast(1.05), Goal::AtMost(0.95)].map(met), [Some(true); 2]);
+        assert_eq!([Goal::AtLeast(1.15), Goal::AtMost(0.85)].map(met), [Some(false); 2]);
     }
 
     #[test]

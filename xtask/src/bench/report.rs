@@ -1,10 +1,10 @@
 //! Results as tables that fit a terminal with 80 columns.
 
+use std::collections::BTreeSet;
+
 use super::Figure;
 use crate::ui::Table;
 
-/// The mark of a missed goal.
-pub(crate) const MISSED: &str = "MISSED";
 /// Columns of the terminal.
 const WIDTH: usize = 80;
 /// Minimum width of names.
@@ -62,7 +62,9 @@ pub(super) fn render(figures: &[Figure]) -> String {
         }
         rest = &rest[count..];
     }
-    tables.iter().map(|rows| render_table(rows)).collect::<Vec<_>>().join("\n")
+    let waivers: BTreeSet<&str> = figures.iter().filter_map(|figure| figure.waiver.as_deref()).collect();
+    let waivers = waivers.into_iter().map(|waiver| paragraph(waiver) + "\n");
+    tables.iter().map(|rows| render_table(rows)).chain(waivers).collect::<Vec<_>>().join("\n")
 }
 
 fn single(figure: &Figure) -> Vec<String> {
@@ -99,7 +101,8 @@ fn number(value: f64) -> String {
 fn goal(figure: &Figure) -> String {
     match (&figure.goal, figure.met) {
         (Some(goal), Some(true)) => format!("{goal}, met"),
-        (Some(goal), _) => format!("{goal}, {MISSED}"),
+        (Some(goal), _) if figure.waiver.is_some() => format!("{goal}, waived"),
+        (Some(goal), _) => format!("{goal}, MISSED"),
         (None, _) => String::new(),
     }
 }
@@ -158,6 +161,14 @@ mod tests {
                 "puts 2000 5000 1/s 2.50 >= 2, met",
             ]
         );
+    }
+
+    #[test]
+    fn waived_goals_are_explained_once() {
+        let figure =
+            Figure { waiver: Some("A reason.".into()), ..Figure::new("a", 2.0, "", Goal::Below(1.0)) };
+        let text = render(&[figure.clone(), figure]);
+        assert!(text.ends_with("< 1, waived\n\nA reason.\n"), "{text}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Rollouts in a cluster of simulated nodes, alone or compared with Kubernetes in the same run; and a cluster of the largest size that
-//! Kubernetes supports. `skep-bench-api scale` simulates and measures; this module runs the servers and has the goals.
+//! Kubernetes supports. `skep-bench-api scale` simulates and measures; this module runs the servers.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::kubernetes::{self, control_plane};
 use crate::proc::{self, Process, until};
 use crate::run::{captured, command, which};
 use crate::ui::Step;
-use crate::{builder, kernel, prereq};
+use crate::{kernel, prereq};
 
 /// Range of pods, for 8,192 nodes.
 const PODS: &str = "10.128.0.0/11";
@@ -34,25 +34,14 @@ const REAL_PODS: f64 = 30.0;
 /// Time limit for their start.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Prefix of the results that are compared with Kubernetes', and the goal for their ratios.
-const RATES: (&str, Goal) = ("rate: ", Goal::AtLeast(20.0));
-/// Goals for Skep's results, by prefix of their names.
+/// Prefix of the results that are compared with Kubernetes'.
+const RATES: &str = "rate: ";
+/// Skep's results that show defects, by prefix of their names.
 const GOALS: &[(&str, Goal)] = &[
-    ("server CPU per pod: ", Goal::AtMost(1.8)),
-    ("agents: server CPU at rest", Goal::Below(0.2)),
-    ("agents: rate with / without", Goal::AtLeast(0.5)),
     ("requests that failed", Goal::Zero),
     ("agents: requests that failed", Goal::Zero),
-    ("tenths that were filled in time", Goal::AtLeast(10.0)),
-    ("CPU per pod, last tenth / first", Goal::AtMost(1.5)),
-    ("peak memory of the server", Goal::AtMost(2560.0)),
-    ("p99 of ", Goal::Below(1.0)),
-    ("restart: server is ready", Goal::AtMost(30.0)),
-    ("restart: a new pod runs", Goal::AtMost(30.0)),
+    // A timer sets this rate, so it does not depend on the machine.
     ("loss: deviation from the documented rate", Goal::AtMost(15.0)),
-    ("loss: end of toleration to replacement", Goal::AtMost(5.0)),
-    ("real agent: resident memory", Goal::Below(200.0)),
-    ("real agent: CPU in the full cluster", Goal::Below(5.0)),
 ];
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
@@ -60,8 +49,8 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     let programs = programs.transpose()?;
     prereq::kernel_ready()?;
     prereq::ensure(&[prereq::BUILD, prereq::RUN, prereq::CERTIFICATES])?;
-    builder::build(context.layout, builder::Profile::Release)?;
-    builder::build_benchmarks(context.layout)?;
+    context.selection.build(context.layout)?;
+    context.selection.build_generators(context.layout)?;
     let scratch = Scratch::new(context.layout, "scale")?;
     let (dir, mut ours, mut theirs, mut full) = (&scratch.dir, Vec::new(), Vec::new(), Vec::new());
     // No namespace is mounted there, so this is a new one: the addresses of simulated nodes and pods lead nowhere.
@@ -84,9 +73,9 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
 /// The rates side by side, then Skep's other results, then those of Kubernetes. Results of one kind follow each other.
 fn compare(mut ours: Vec<Figure>, mut theirs: Vec<Figure>) -> Vec<Figure> {
     let mut figures = Vec::new();
-    for other in theirs.extract_if(.., |figure| figure.name.starts_with(RATES.0)) {
+    for other in theirs.extract_if(.., |figure| figure.name.starts_with(RATES)) {
         for own in ours.extract_if(.., |figure| figure.name == other.name) {
-            let ratio = Figure::new(&format!("{}: ratio", own.name), own.value / other.value, "", RATES.1);
+            let ratio = Figure::new(&format!("{}: ratio", own.name), own.value / other.value, "", Goal::None);
             figures.push(Figure { name: format!("{}: Kubernetes", own.name), ..other.clone() });
             figures.extend([Figure { name: format!("{}: ours", own.name), ..own }, ratio]);
         }
@@ -185,7 +174,7 @@ fn simulation(
     processes: &[Process],
 ) -> Command {
     let nodes = (nodes * context.factor).round().max(FEWEST_NODES);
-    let mut program = command(context.layout.target.join("release/skep-bench-api"));
+    let mut program = command(super::generator(context.layout, "api"));
     program.arg("scale").arg("--kubeconfig").arg(kubeconfig).arg("--client-ca").arg(client_ca);
     program.args([format!("--nodes={nodes}"), format!("--factor={}", context.factor)]);
     program.args(processes.iter().map(|process| format!("--server={}", process.pid)));
@@ -219,35 +208,38 @@ fn simulate(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::floors;
 
     #[test]
-    fn rates_are_compared_and_only_skep_has_goals() {
+    fn rates_are_compared_and_only_their_ratios_have_floors() {
         let results = |rates: &[(&str, f64)], cpu| -> Vec<Figure> {
             let of = |(shape, rate): &(&str, f64)| {
-                [("rate", *rate), ("server CPU per pod", cpu)]
-                    .map(|(kind, value)| Figure::new(&format!("{kind}: {shape}"), value, "", Goal::None))
+                [("rate", *rate, "pods/s"), ("server CPU per pod", cpu, "ms")].map(|(kind, value, unit)| {
+                    Figure::new(&format!("{kind}: {shape}"), value, unit, Goal::None)
+                })
             };
             rates.iter().flat_map(of).collect()
         };
-        let ours = with_goals(results(&[("a", 1000.0), ("b", 990.0), ("c", 1.0)], 1.9), GOALS);
+        let ours = with_goals(results(&[("plain", 1000.0), ("spread", 99.0), ("c", 1.0)], 1.9), GOALS);
         // Kubernetes has failed before the last shape.
-        let figures = compare(ours, results(&[("a", 50.0), ("b", 50.0)], 30.0));
+        let figures = compare(ours, results(&[("plain", 50.0), ("spread", 50.0)], 30.0));
+        let figures = floors::applied("scale", figures);
         let outcomes: Vec<_> = figures.iter().map(|figure| (figure.name.as_str(), figure.met)).collect();
         assert_eq!(
             outcomes,
             [
-                ("rate: a: Kubernetes", None),
-                ("rate: a: ours", None),
-                ("rate: a: ratio", Some(true)),
-                ("rate: b: Kubernetes", None),
-                ("rate: b: ours", None),
-                ("rate: b: ratio", Some(false)),
-                ("server CPU per pod: a", Some(false)),
-                ("server CPU per pod: b", Some(false)),
-                ("server CPU per pod: c", Some(false)),
+                ("rate: plain: Kubernetes", None),
+                ("rate: plain: ours", None),
+                ("rate: plain: ratio", Some(true)),
+                ("rate: spread: Kubernetes", None),
+                ("rate: spread: ours", None),
+                ("rate: spread: ratio", Some(false)),
+                ("server CPU per pod: plain", None),
+                ("server CPU per pod: spread", None),
+                ("server CPU per pod: c", None),
                 ("rate: c", None),
-                ("Kubernetes: server CPU per pod: a", None),
-                ("Kubernetes: server CPU per pod: b", None),
+                ("Kubernetes: server CPU per pod: plain", None),
+                ("Kubernetes: server CPU per pod: spread", None),
             ]
         );
     }
@@ -259,9 +251,8 @@ mod tests {
             include_str!("../../bench/src/api/scale/agents.rs"),
             include_str!("../../bench/src/api/scale/long.rs"),
         ];
-        let source =
-            sources.concat().replace("real {name}", "real agent").replace("{when}", "in the full cluster");
-        for (name, _) in GOALS.iter().chain([&RATES]) {
+        let source = sources.concat();
+        for (name, _) in GOALS.iter().chain([&(RATES, Goal::None)]) {
             assert!(source.contains(&format!("\"{name}")), "{name}");
         }
     }

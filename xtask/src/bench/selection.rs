@@ -1,4 +1,6 @@
-//! The options of benchmarks that measure several parts in rounds.
+//! The options that select the parts, rounds and programs of a benchmark.
+
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
@@ -8,7 +10,7 @@ use crate::layout::Layout;
 
 /// What a benchmark measures, how often, and with which binaries.
 #[derive(Debug, Default, Args)]
-#[command(next_help_heading = "Options of benchmarks with parts")]
+#[command(next_help_heading = "Parts, rounds and programs")]
 pub struct Selection {
     /// Measure only these parts; an unknown name lists them [default: all; in `dataplane` with --against the paths, without it
     /// the others].
@@ -20,6 +22,9 @@ pub struct Selection {
     /// Use the binaries of the last build.
     #[arg(long)]
     pub(super) no_build: bool,
+    /// Build with the release profile, as for published figures [default: the profile `tuning`, which compiles an edit sooner].
+    #[arg(long)]
+    pub(super) release: bool,
 }
 
 impl Selection {
@@ -38,11 +43,47 @@ impl Selection {
             .collect())
     }
 
-    /// Builds the binaries with the release profile, except with `--no-build`.
-    pub(super) fn build(&self, layout: &Layout) -> Result<()> {
-        if !self.no_build {
-            builder::build(layout, Profile::Release)?;
+    /// The profile of the measured programs.
+    pub(super) fn profile(&self) -> Profile {
+        if self.release { Profile::Release } else { Profile::Tuning }
+    }
+
+    /// Whether the measured programs are known to have the release profile.
+    pub(super) fn is_release(&self) -> bool {
+        self.release && !self.no_build
+    }
+
+    /// The line above the results.
+    pub(super) fn heading(&self) -> &'static str {
+        match (self.no_build, self.release) {
+            (true, _) => "Profile: unknown, because --no-build uses the programs of the last build.",
+            (false, true) => "Profile: release.",
+            (false, false) => "Profile: tuning. Published figures need --release.",
         }
-        Ok(())
+    }
+
+    /// Builds all that a cluster runs.
+    pub(super) fn build(&self, layout: &Layout) -> Result<()> {
+        self.if_building(|| builder::build(layout, self.profile()))
+    }
+
+    /// Builds the programs for a benchmark without nodes.
+    pub(super) fn build_binaries(&self, layout: &Layout) -> Result<()> {
+        self.if_building(|| builder::build_binaries(layout, self.profile()))
+    }
+
+    /// Builds the load generators.
+    pub(super) fn build_generators(&self, layout: &Layout) -> Result<()> {
+        self.if_building(|| builder::build_benchmarks(layout))
+    }
+
+    /// Builds a program of `xtask/bench` that contains the measured code, and returns its path.
+    pub(super) fn build_measured(&self, layout: &Layout, name: &str) -> Result<PathBuf> {
+        self.if_building(|| builder::build_benchmarks_as(layout, self.profile()))?;
+        Ok(super::program(layout, self.profile(), name))
+    }
+
+    fn if_building(&self, build: impl FnOnce() -> Result<()>) -> Result<()> {
+        if self.no_build { Ok(()) } else { build() }
     }
 }

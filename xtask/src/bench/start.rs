@@ -36,23 +36,27 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     // A node needs root.
     let parts = selection
         .parts(|part| matches!(part, Part::Server | Part::TestServer) || nix::unistd::geteuid().is_root())?;
-    selection.build(layout)?;
-    prereq::ensure(&[prereq::CERTIFICATES])?;
+    prereq::ensure(&[prereq::BUILD, prereq::CERTIFICATES])?;
+    if parts.iter().any(|part| matches!(part, Part::Docker | Part::Kind)) {
+        selection.build(layout)?;
+    } else {
+        selection.build_binaries(layout)?;
+    }
     for part in parts {
         let scratch = Scratch::new(layout, "start")?;
         figures.extend(match part {
             Part::Server => measure(layout, &scratch.dir)?,
             Part::TestServer => super::start_for_tests::figures(layout, &scratch.dir, against, ROUNDS)?,
-            Part::Docker => in_container(layout, "docker", 5.0)?,
-            Part::Kind => in_container(layout, "kind", 8.0)?,
+            Part::Docker => in_container(layout, "docker", selection.profile())?,
+            Part::Kind => in_container(layout, "kind", selection.profile())?,
         });
     }
     Ok(())
 }
 
 /// Seconds from the command of a program until a Deployment's pod answers by its Service's name.
-fn in_container(layout: &Layout, program: &str, goal: f64) -> Result<Vec<Figure>> {
-    let engines = Engines::ensure(layout, Profile::Release)?;
+fn in_container(layout: &Layout, program: &str, profile: Profile) -> Result<Vec<Figure>> {
+    let engines = Engines::ensure(layout, profile)?;
     let step = Step::begin(format!("starting a cluster with {program} {ROUNDS} times"));
     let times = engines.run(&format!("time_{program}"))?.lines().map(str::parse).collect::<Result<_, _>>()?;
     step.done("");
@@ -60,7 +64,7 @@ fn in_container(layout: &Layout, program: &str, goal: f64) -> Result<Vec<Figure>
         &format!("{program}: until a Service answers, median"),
         median(times),
         "s",
-        Goal::AtMost(goal),
+        Goal::None,
     )])
 }
 
@@ -118,7 +122,7 @@ fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
     step.done("");
     let slowest = times.iter().copied().fold(0.0, f64::max);
     Ok(vec![
-        Figure::new("start to first answer, median", median(times), "ms", Goal::Below(1000.0)).promised(),
+        Figure::new("start to first answer, median", median(times), "ms", Goal::Below(1000.0)),
         Figure::new("start to first answer, slowest", slowest, "ms", Goal::None),
     ])
 }

@@ -45,14 +45,14 @@ pub(super) fn figures(
     let medians: Vec<_> = results.into_iter().map(|(times, sizes)| (median(times), median(sizes))).collect();
     let (time, size) = medians[0];
     let mut figures = vec![
-        Figure::new("test server: until ready, median", time, "ms", Goal::AtMost(200.0)),
-        Figure::new("test server: memory", size, "MiB", Goal::AtMost(40.0)),
+        Figure::new("test server: until ready, median", time, "ms", Goal::None),
+        Figure::new("test server: memory", size, "MiB", Goal::None),
     ];
     figures.extend(medians.get(1).into_iter().flat_map(|(their_time, their_size)| {
         [
             Figure::new("etcd and kube-apiserver: until ready, median", *their_time, "ms", Goal::None),
             Figure::new("etcd and kube-apiserver: memory", *their_size, "MiB", Goal::None),
-            Figure::new("test server: sooner by a factor of", their_time / time, "", Goal::AtLeast(10.0)),
+            Figure::new("test server: sooner by a factor of", their_time / time, "", Goal::None),
         ]
     }));
     Ok(figures)

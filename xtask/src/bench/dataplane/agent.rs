@@ -79,7 +79,7 @@ pub(super) fn measure(layout: &Layout, dir: &Path) -> Result<Vec<Figure>> {
     let name = format!(
         "agent's start without pinned maps, until {MOST} Services are in its maps, median of {STARTS}"
     );
-    figures.push(Figure::new(&name, median(cold), "s", Goal::Below(2.0)));
+    figures.push(Figure::new(&name, median(cold), "s", Goal::None));
     Ok(figures)
 }
 
@@ -235,7 +235,7 @@ impl Cluster<'_> {
         Ok(vec![
             Figure::new(&format!("{name}: resident"), resident, "MiB", Goal::None),
             Figure::new(&format!("{name}: eBPF maps"), maps, "MiB", Goal::None),
-            Figure::new(&format!("{name}: together"), resident + maps, "MiB", Goal::Below(100.0)),
+            Figure::new(&format!("{name}: together"), resident + maps, "MiB", Goal::None),
         ])
     }
 
@@ -311,14 +311,13 @@ fn figures(
             "ms",
             Goal::None,
         ),
-        Figure::new(&of("the same, p99"), p99(delays), "ms", Goal::Below(100.0)).promised(),
+        Figure::new(&of("the same, p99"), p99(delays), "ms", Goal::Below(100.0)),
         Figure::new(
             &of("last connection to a removed endpoint, after the response to its removal"),
             measured.latest_stale,
             "ms",
             stale,
-        )
-        .promised(),
+        ),
         Figure::new(&of("failed connections, and changes that no connection followed"), lost, "", Goal::Zero),
     ]
 }

@@ -72,9 +72,9 @@ fn parts(selection: &Selection, has_against: bool) -> Result<(Vec<Part>, Vec<Par
     Ok(parts.into_iter().partition(|part| part.is_path()))
 }
 
-/// The program that measures in network namespaces.
+/// The load generator.
 fn program(layout: &Layout) -> PathBuf {
-    layout.target.join("release/skep-bench-dataplane")
+    super::generator(layout, "dataplane")
 }
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
@@ -89,9 +89,14 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     if against.is_some() {
         prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, kubernetes::PROXY_TOOLS])?;
     }
-    selection.build(layout)?;
-    if !selection.no_build && !others.is_empty() {
-        builder::build_benchmarks(layout)?;
+    // The program of the part `services` contains the dataplane, and needs a server only for kube-proxy.
+    if against.is_some() || others != [Part::Services] {
+        selection.build(layout)?;
+    } else if !selection.no_build {
+        builder::provide_ebpf(layout)?;
+    }
+    if others.contains(&Part::Agent) {
+        selection.build_generators(layout)?;
     }
     if let Some(upstream) = upstream {
         let rounds = selection.rounds.unwrap_or(ROUNDS);
@@ -99,7 +104,8 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     }
     let scratch = Scratch::new(layout, "dataplane")?;
     if others.contains(&Part::Services) {
-        services::measure(layout, against.as_deref(), &scratch.dir.join("server"), figures)?;
+        let program = selection.build_measured(layout, "dataplane")?;
+        services::measure(layout, &program, against.as_deref(), &scratch.dir.join("server"), figures)?;
     }
     if others.contains(&Part::Agent) {
         figures.extend(agent::measure(layout, &scratch.dir.join("cluster"))?);

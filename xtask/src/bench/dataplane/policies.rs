@@ -188,7 +188,7 @@ fn figures(policies: &[Range<f64>], servers: &BTreeMap<String, Vec<(f64, bool)>>
             "ms",
             Goal::None,
         ),
-        Figure::new(&of("the same, p99"), p99(delays), "ms", Goal::Below(100.0)),
+        Figure::new(&of("the same, p99"), p99(delays), "ms", Goal::None),
         Figure::new(&of(&format!("not enforced within {millis} ms")), f64::from(missed), "", Goal::Zero),
     ]
 }

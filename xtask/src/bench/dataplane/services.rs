@@ -22,11 +22,12 @@ use crate::{kernel, kubernetes};
 /// With `against`, kube-proxy itself is measured too; it reads the Services from a server in `dir`.
 pub(super) fn measure(
     layout: &Layout,
+    program: &Path,
     against: Option<&Path>,
     dir: &Path,
     figures: &mut Vec<Figure>,
 ) -> Result<()> {
-    let mut bench = command(super::program(layout));
+    let mut bench = command(program);
     bench.env("PATH", kubernetes::search_path());
     bench.arg("--object").arg(layout.bin().join("skep-ebpf.o"));
     // `SKEP_BENCH_DATAPLANE="--pairs 4 --sizes 1,100"` gives quick results with less precision.
@@ -84,8 +85,7 @@ fn remove_rest(pid: i32) {
     let _ = fs::remove_dir(std::env::temp_dir().join(name));
 }
 
-/// The medians of the rounds, which the program prints one after the other with the same name. Their goals: a Service is almost as fast as
-/// the pod's own address, and never slower than with another proxy. Counting costs little.
+/// The medians of the rounds, which the program prints one after the other with the same name.
 fn summarize(samples: &[Figure]) -> Vec<Figure> {
     let mut figures = Vec::new();
     for rounds in samples.chunk_by(|one, next| one.name == next.name) {
@@ -93,18 +93,15 @@ fn summarize(samples: &[Figure]) -> Vec<Figure> {
             (&rounds[0], rounds.iter().map(|round| round.value).collect());
         match name.split_once(", Skep / ") {
             Some((what, "the pod IP")) => {
-                let ratio = Figure::ratio(name, values, Goal::AtLeast(0.98));
-                let lower = ratio.interval.filter(|_| !what.starts_with("bulk")).map(|[lower, _]| {
-                    Figure::new(&format!("{name}: lower bound"), lower, "", Goal::AtLeast(0.95))
-                });
+                let ratio = Figure::ratio(name, values);
+                let lower = ratio
+                    .interval
+                    .filter(|_| !what.starts_with("bulk"))
+                    .map(|[lower, _]| Figure::new(&format!("{name}: lower bound"), lower, "", Goal::None));
                 figures.extend([ratio].into_iter().chain(lower));
             }
-            Some(_) => figures.push(Figure::ratio(name, values, Goal::AtLeast(1.0))),
-            None => {
-                let is_counting = name == "counting 10,000 connections a second";
-                let goal = if is_counting { Goal::AtMost(2.0) } else { Goal::None };
-                figures.push(Figure::new(name, median(values), unit, goal));
-            }
+            Some(_) => figures.push(Figure::ratio(name, values)),
+            None => figures.push(Figure::new(name, median(values), unit, Goal::None)),
         }
     }
     figures
@@ -113,20 +110,21 @@ fn summarize(samples: &[Figure]) -> Vec<Figure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::floors;
 
     #[test]
-    fn ratios_have_goals() {
+    fn recorded_ratios_have_floors() {
         let goals = |name: &str| {
             let rounds = [0.9, 1.1, 1.0].map(|value| Figure::new(name, value, "", Goal::None));
-            let all = summarize(&rounds).into_iter();
+            let all = floors::applied("dataplane", summarize(&rounds)).into_iter();
             all.map(|figure| format!("{} {}", figure.value, figure.goal.unwrap_or_default()))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(goals("connections, 100 Services, Skep / the pod IP"), ["1 >= 0.98", "0.9 >= 0.95"]);
-        assert_eq!(goals("connections, 100 Services, Skep / kube-proxy (iptables)"), ["1 >= 1"]);
-        assert_eq!(goals("bulk, 1 Services, Skep / the pod IP"), ["1 >= 0.98"]);
+        assert_eq!(goals("connections, 5000 Services, Skep / the pod IP"), ["1 >= 0.93", "0.9 "]);
+        assert_eq!(goals("connections, 100 Services, Skep / kube-proxy (iptables)"), ["1 "]);
+        assert_eq!(goals("bulk, 1 Services, Skep / the pod IP"), ["1 "]);
         assert_eq!(goals("connections, 1 Services, Skep"), ["1 "]);
-        assert_eq!(goals("counting 10,000 connections a second"), ["1 <= 2"]);
+        assert_eq!(goals("counting 10,000 connections a second"), ["1 "]);
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub(super) fn measure(layout: &Layout, rounds: usize, figures: &mut Vec<Figure>)
     let rounds = rounds.div_ceil(4).max(3);
     let mut add = |what: &str, times: Vec<f64>, goal| {
         let longest = times.iter().copied().fold(0.0, f64::max);
-        figures.push(Figure::new(&format!("api: {what}, longest"), longest, "s", goal).promised());
+        figures.push(Figure::new(&format!("api: {what}, longest"), longest, "s", goal));
         figures.push(Figure::new(&format!("api: {what}, median"), median(times), "s", Goal::None));
     };
     let undisturbed = (0..rounds).map(|_| Ok(cluster.await_kubectl(Instant::now())?.as_secs_f64()));

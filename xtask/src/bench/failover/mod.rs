@@ -118,23 +118,19 @@ fn summary(event: Event, results: &[Vec<Round>]) -> Vec<Figure> {
     let mut add = |what: &str, unit: &str, goal: Goal, value: &dyn Fn(&[Round]) -> f64| {
         let who = [("", goal), (", keepalived", Goal::None), (", keepalived at 100 ms", Goal::None)];
         for (rounds, (who, goal)) in results.iter().zip(who) {
-            figures.push(
-                Figure::new(&format!("{}: {what}{who}", name(event)), value(rounds), unit, goal).promised(),
-            );
+            figures.push(Figure::new(&format!("{}: {what}{who}", name(event)), value(rounds), unit, goal));
         }
     };
     let each = |rounds: &[Round], value: fn(&Round) -> f64| rounds.iter().map(value).collect::<Vec<_>>();
     let gaps = |rounds: &[Round]| each(rounds, |round| round.log.longest_gap().as_secs_f64());
     let most = |values: Vec<f64>| values.into_iter().fold(f64::NAN, f64::max);
     let limit = match event {
-        Event::Power | Event::Link | Event::Partition | Event::NoServers => Some(1.0),
-        Event::Cordon | Event::Endpoint | Event::Agent | Event::Servers | Event::Gap => Some(0.1),
-        // The client waits for a CPU as well.
-        Event::Load => None,
+        Event::Power | Event::Link | Event::Partition | Event::NoServers => Goal::AtMost(1.0),
+        Event::Cordon | Event::Endpoint | Event::Agent | Event::Servers | Event::Gap => Goal::AtMost(0.1),
+        // No address moves. The gap is the time for which the client and the web server wait for a CPU.
+        Event::Load => Goal::None,
     };
-    if let Some(limit) = limit {
-        add("longest gap", "s", Goal::AtMost(limit), &|rounds| most(gaps(rounds)));
-    }
+    add("longest gap", "s", limit, &|rounds| most(gaps(rounds)));
     if event.moves() {
         add("median gap", "s", Goal::None, &|rounds| median(gaps(rounds)));
     } else {

@@ -14,7 +14,8 @@ use crate::cluster::{Config, lan};
 
 /// Time limit for each step of an attempt. The kernel would repeat a lost SYN after a second, and so hide the loss.
 const ATTEMPT: Duration = Duration::from_millis(500);
-/// Time limit for each step of an attempt while all CPUs are busy.
+/// Time limit for each step of an attempt while all CPUs are busy, when the web server can get as little as 1 % of a CPU. This is
+/// no time for a failover: under load, the address must not move at all.
 const ATTEMPT_UNDER_LOAD: Duration = Duration::from_secs(10);
 /// Duration of an event that should move nothing. A silent holder is replaced sooner.
 const UNEVENTFUL: Duration = Duration::from_millis(800);

@@ -23,7 +23,7 @@ use crate::layout::Layout;
 use crate::proc::{self, Process, until};
 use crate::run::{captured, command};
 use crate::ui::Step;
-use crate::{builder, kernel, prereq};
+use crate::{kernel, prereq};
 use proxies::{BACKEND, BACKEND_PORT, HOST, Tools, cpu_time};
 
 /// The gateway's ports for Ingresses.
@@ -37,7 +37,7 @@ const INGRESSES: &str = "/apis/networking.k8s.io/v1/namespaces/default/ingresses
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     prereq::ensure(&[prereq::BUILD, prereq::CERTIFICATES])?;
-    builder::build_binaries(context.layout, builder::Profile::Release)?;
+    context.selection.build_binaries(context.layout)?;
     let tools = Tools::ensure(context.layout)?;
     let scratch = Scratch::new(context.layout, "gateway")?;
     // No namespace is mounted there, so the thread gets an empty one.
@@ -84,7 +84,7 @@ fn measure(layout: &Layout, tools: &Tools, dir: &Path, figures: &mut Vec<Figure>
         "new route among 3,000 works, median",
         median(delays.clone()),
         "ms",
-        Goal::AtMost(30.0),
+        Goal::None,
     ));
     figures.push(Figure::new("new route among 3,000 works, p99", p99(delays), "ms", Goal::None));
     fill(&api, 3000 + SAMPLES..5000)?;
@@ -155,13 +155,9 @@ fn compare(tools: &Tools, proxies: &[Proxy], is_http2: bool) -> Result<Vec<Figur
     }
     let speed = |at: &usize| median(rates[*at].clone());
     let fastest = (1..proxies.len()).max_by(|one, other| speed(one).total_cmp(&speed(other))).unwrap_or(0);
-    for (other, goal) in [(fastest, 0.9), (proxies.len() - 1, 1.5)] {
+    for other in [fastest, proxies.len() - 1] {
         let ratios = rates[0].iter().zip(&rates[other]).map(|(own, other)| own / other).collect();
-        figures.push(Figure::ratio(
-            &format!("{protocol}: Skep / {}", proxies[other].name),
-            ratios,
-            Goal::AtLeast(goal),
-        ));
+        figures.push(Figure::ratio(&format!("{protocol}: Skep / {}", proxies[other].name), ratios));
     }
     Ok(figures)
 }
@@ -243,5 +239,5 @@ fn memory(name: &str, gateway: Process) -> Result<Figure> {
         ensure!(works(number)?, "route {number} does not work");
     }
     let resident = status::resident(gateway.pid).context("the gateway has exited")?;
-    Ok(Figure::new(name, resident as f64 / f64::from(1 << 20), "MiB", Goal::AtMost(40.0)))
+    Ok(Figure::new(name, resident as f64 / f64::from(1 << 20), "MiB", Goal::None))
 }

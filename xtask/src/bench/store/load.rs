@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use super::MAX_PAUSE;
 use super::members::Members;
 use crate::bench::idle::mib;
 use crate::bench::{Figure, Goal, median, results};
 use crate::run::command;
 use crate::ui::Step;
 
+/// A longer time without a finished put is reported at once, in milliseconds.
+const MAX_PAUSE: f64 = 200.0;
 /// Minimum number of passes over all kinds of requests. The first one warms up: both stores create their files in it.
 const PASSES: usize = 4;
 /// Number of passes in a row that may fail. Members that get too little processor time elect another leader, and requests fail meanwhile.
@@ -68,7 +69,7 @@ pub(super) fn measure(
     Ok(Load { figures, pause, disk, failures })
 }
 
-/// The longest time without a finished put in a pass, if it exceeds the goal, with the time of day at which it ended.
+/// The longest time without a finished put in a pass, if it exceeds [`MAX_PAUSE`], with the time of day at which it ended.
 fn long_pause(pass: &[Figure], ends: &[Figure]) -> Option<String> {
     let pauses = pass.iter().filter(|figure| figure.name.starts_with(PAUSE)).zip(ends);
     let (pause, end) = pauses.max_by(|(one, _), (other, _)| one.value.total_cmp(&other.value))?;
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_pause_of_a_pass_is_described_if_it_exceeds_the_goal() {
+    fn longest_pause_of_a_pass_is_described_if_it_is_long() {
         let pass = |pauses: [f64; 3]| {
             let rounds = ["1 clients", "64 clients", "compaction after 64 clients"];
             let pauses =

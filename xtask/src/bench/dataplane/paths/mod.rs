@@ -117,12 +117,12 @@ impl Series<'_> {
     fn figures(&self, other: usize) -> Vec<Figure> {
         let pairs: Vec<_> = self.rounds.iter().map(|rates| [rates[0], rates[1 + other]]).collect();
         let other = &self.comparison.others[other];
-        compare(&self.name(), other.name, self.load.unit(), other.least, &pairs)
+        compare(&self.name(), other.name, self.load.unit(), &pairs)
     }
 }
 
 /// The median rates of the other and of Skep, and the median of their ratios. `rounds` has Skep's rate first.
-fn compare(name: &str, other: &str, unit: &str, least: f64, rounds: &[[f64; 2]]) -> Vec<Figure> {
+fn compare(name: &str, other: &str, unit: &str, rounds: &[[f64; 2]]) -> Vec<Figure> {
     if rounds.is_empty() {
         return Vec::new();
     }
@@ -131,30 +131,35 @@ fn compare(name: &str, other: &str, unit: &str, least: f64, rounds: &[[f64; 2]])
         Figure::new(&format!("{name}: {of}"), median(rates), unit, Goal::None)
     };
     let ratios = rounds.iter().map(|[ours, theirs]| ours / theirs).collect();
-    vec![
-        rate(other, 1),
-        rate("ours", 0),
-        Figure::ratio(&format!("{name}: ratio"), ratios, Goal::AtLeast(least)),
-    ]
+    vec![rate(other, 1), rate("ours", 0), Figure::ratio(&format!("{name}: ratio"), ratios)]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bench::report;
+    use crate::bench::{floors, report};
+
+    #[test]
+    fn each_peer_has_its_own_floor() {
+        let figures =
+            ["kube-proxy", "loopback"].map(|peer| compare("same node: bulk", peer, "MB/s", &[[9.0, 10.0]]));
+        let met: Vec<_> =
+            floors::applied("dataplane", figures.concat()).iter().map(|figure| figure.met).collect();
+        assert_eq!(met, [None, None, Some(false), None, None, Some(true)]);
+    }
 
     #[test]
     fn ratios_are_those_of_the_same_round_and_fit_the_terminal() {
         let rounds = [[200e3, 100e3], [330e3, 300e3], [480e3, 400e3]];
-        let figures = compare("NodePort, hop: requests x32", "kube-proxy", "MB/s", 1.25, &rounds);
-        let text = report::render(&figures);
+        let figures = compare("NodePort, hop: requests x32", "kube-proxy", "MB/s", &rounds);
+        let text = report::render(&floors::applied("dataplane", figures));
         assert_eq!(
             text.lines().collect::<Vec<_>>(),
             [
                 "NodePort, hop   KUBE-PROXY   OURS     UNIT   RATIO              GOAL",
-                "requests x32        300000   330000   MB/s   1.20 (1.10-2.00)   >= 1.25, MISSED",
+                "requests x32        300000   330000   MB/s   1.20 (1.10-2.00)   >= 0.99, met",
             ]
         );
-        assert_eq!(compare("a: b", "c", "", 1.0, &[]), []);
+        assert_eq!(compare("a: b", "c", "", &[]), []);
     }
 }

@@ -52,8 +52,6 @@ pub(super) struct Comparison {
 pub(super) struct Other {
     pub(super) name: &'static str,
     pub(super) route: Route,
-    /// The goal for Skep's rate divided by this one's.
-    pub(super) least: f64,
 }
 
 impl Comparison {
@@ -83,11 +81,11 @@ pub(super) fn deploy(skep: &Cluster, kubernetes: &Cluster, image: &Path) -> Resu
     step.done("");
 
     let paths = [
-        (Part::SameNode, "same node", 1.25, Some(Other { name: "loopback", route: loopback, least: 0.95 })),
-        (Part::Routed, "routed", 1.2, Some(Other { name: "two hosts", route: hosts, least: 0.97 })),
-        (Part::Tunnel, "tunnel", 1.15, None),
-        (Part::NodePort, "NodePort", 1.15, None),
-        (Part::NodePort, "NodePort, hop", 1.15, None),
+        (Part::SameNode, "same node", Some(Other { name: "loopback", route: loopback })),
+        (Part::Routed, "routed", Some(Other { name: "two hosts", route: hosts })),
+        (Part::Tunnel, "tunnel", None),
+        (Part::NodePort, "NodePort", None),
+        (Part::NodePort, "NodePort, hop", None),
     ];
     let within_node = |from: &Pod, to: &Pod| route(skep, &from.container, &to.cluster_ip, &[]);
     let [client, local, ..] = &our_pods;
@@ -95,16 +93,16 @@ pub(super) fn deploy(skep: &Cluster, kubernetes: &Cluster, image: &Path) -> Resu
         part: Part::Isolated,
         name: "isolated pods",
         ours: within_node(&isolated_client, &isolated_server),
-        others: vec![Other { name: "no policy", route: within_node(client, local), least: 0.97 }],
+        others: vec![Other { name: "no policy", route: within_node(client, local) }],
         closed: vec![within_node(client, &isolated_server), within_node(&isolated_client, local)],
     };
-    let with_rules = [(Part::OtherRules, "rules for others", 1.2), (Part::PodRules, "rules for pods", 1.0)];
-    let with_rules = with_rules.map(|(part, name, least)| {
-        let others = vec![Other { name: "kube-proxy", route: theirs[1].clone(), least }];
+    let with_rules = [(Part::OtherRules, "rules for others"), (Part::PodRules, "rules for pods")];
+    let with_rules = with_rules.map(|(part, name)| {
+        let others = vec![Other { name: "kube-proxy", route: theirs[1].clone() }];
         Comparison { part, name, ours: ours[1].clone(), others, closed: Vec::new() }
     });
-    let all = paths.into_iter().zip(ours).zip(theirs).map(|(((part, name, least, limit), ours), route)| {
-        let others = [Other { name: "kube-proxy", route, least }].into_iter().chain(limit).collect();
+    let all = paths.into_iter().zip(ours).zip(theirs).map(|(((part, name, limit), ours), route)| {
+        let others = [Other { name: "kube-proxy", route }].into_iter().chain(limit).collect();
         Comparison { part, name, ours, others, closed: Vec::new() }
     });
     Ok(all.chain([isolated]).chain(with_rules).collect())
