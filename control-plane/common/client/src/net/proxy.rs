@@ -36,6 +36,10 @@ impl Proxy {
             _ => return Err(invalid()),
         };
         let authority = uri.authority().ok_or_else(invalid)?;
+        let has_port = !authority.as_str().trim_end_matches(':').ends_with(authority.host());
+        if has_port && authority.port_u16().is_none() {
+            return Err("the port of proxy-url must be a number up to 65535".to_owned());
+        }
         let address = format!("http://{}:{}", authority.host(), authority.port_u16().unwrap_or(port));
         let login = authority.as_str().rsplit_once('@').map(|(login, _)| {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -151,12 +155,18 @@ impl Service<Uri> for Dialer {
 
 /// An error that would otherwise seem to be the server's.
 fn of_proxy<E: Error>(error: E) -> BoxError {
-    BoxError::from(format!("the proxy: {}", root_cause(&error)))
+    BoxError::from(format!("the proxy (see proxy-url and HTTPS_PROXY): {}", root_cause(&error)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_port_is_not_replaced_by_the_default() {
+        let urls = ["http://a", "http://u:p@[::1]", "http://a:8", "http://a:99999", "http://a:x"];
+        assert_eq!(urls.map(|url| Proxy::parse(url).is_ok()), [true, true, true, false, false]);
+    }
 
     #[test]
     fn exceptions_from_the_proxy_are_names_domains_and_ranges() {
