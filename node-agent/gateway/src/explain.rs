@@ -193,7 +193,8 @@ fn add_rule(shared: &Shared, rule: &Rule, report: &mut TraceReport) -> Result<()
         report.steps.push(match endpoints.len() {
             0 => {
                 let Name { namespace, name } = service;
-                let remedy = format!("see `kubectl describe service -n {namespace} {name}` and its pods");
+                let remedy =
+                    format!("find the cause with `kubectl skep trace node/NODE {namespace}/{name}:PORT`");
                 TraceStep::fail(
                     "backend",
                     format!("Service {service} gets {share}, but has no ready endpoint"),

@@ -42,6 +42,7 @@ pub(crate) fn fault(kind: &str, data: &BTreeMap<String, String>) -> Option<&'sta
     let is_known = |hash: &str| HASHES.iter().any(|start| hash.starts_with(start));
     match &of_secret(kind, data)[..] {
         [] if kind == BASIC_AUTH => Some("needs text in the keys username and password"),
+        [] if data.contains_key("password") => Some("needs the type kubernetes.io/basic-auth"),
         [] => Some("needs a file of htpasswd in the key auth or users"),
         all => all
             .iter()

@@ -103,10 +103,14 @@ async fn snippets_set_headers_deny_paths_and_redirect() {
 #[tokio::test]
 async fn a_request_keeps_its_id_or_gets_one() {
     let mut site = Site::new(&[]).await;
-    site.plain(&[("configuration-snippet", r#"more_set_headers "Request-Id: $req_id";"#)]);
+    site.plain(&[(
+        "configuration-snippet",
+        r#"more_set_headers "Request-Id: $req_id"; more_set_headers "Id: $request_id";"#,
+    )]);
     for (sent, length) in [("", 32), ("X-Request-ID:\r\n", 32), ("X-Request-ID: own\r\n", 3)] {
         let answer = site.gateway.ask("GET /", sent).await;
         assert_eq!(answer.seen()["headers"]["x-request-id"], answer.header("request-id"), "{sent}");
+        assert_eq!(answer.header("id"), answer.header("request-id"), "{sent}");
         assert_eq!(answer.header("request-id").len(), length, "{sent}");
     }
 }

@@ -27,7 +27,7 @@ fn built_in(name: &str) -> Option<Part> {
         "remote_addr" | "binary_remote_addr" | "the_real_ip" | "proxy_add_x_forwarded_for" => Part::Client,
         "request_uri" => Part::Target,
         "escaped_request_uri" => Part::EscapedTarget,
-        "req_id" => Part::Header(crate::pod::REQUEST_ID),
+        "req_id" | "request_id" => Part::Header(crate::pod::REQUEST_ID),
         "uri" => Part::Path,
         "args" | "query_string" => Part::Query,
         "is_args" => Part::BeforeQuery("?"),
