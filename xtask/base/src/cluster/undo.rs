@@ -30,6 +30,9 @@ pub struct Undo {
     /// The same for sysctls that only kubelets change.
     #[serde(default)]
     kubelet_sysctls: BTreeMap<String, String>,
+    /// The network namespace to which `sysctls` belong.
+    #[serde(default)]
+    namespace: Option<PathBuf>,
 }
 
 /// Directories below `/run` of the other clusters on this machine.
@@ -71,8 +74,10 @@ impl Undo {
     /// When a file system cannot be mounted or a sysctl cannot be set.
     pub fn prepare(config: &Config) -> Result<()> {
         let run = config.run_dir();
-        let others: Vec<Self> = others(&run).iter().map(|other| Self::read(other)).collect();
-        let mut undo = Self::read(&run);
+        let mut undo = Self { namespace: fs::read_link("/proc/thread-self/ns/net").ok(), ..Self::read(&run) };
+        undo.write(&run)?;
+        let mut others: Vec<Self> = others(&run).iter().map(|other| Self::read(other)).collect();
+        others.retain(|other| other.namespace == undo.namespace);
         for &(kind, at) in FILE_SYSTEMS {
             let at = Path::new(at);
             if kernel::ensure_mounted(kind, at)? {
@@ -126,6 +131,16 @@ impl Undo {
         own
     }
 
+    /// Moves the changes that another cluster needs to its record; returns whether there were any.
+    fn hand_over(&mut self, other: &mut Self) -> bool {
+        let before = (self.mounted.len(), self.sysctls.len());
+        other.mounted.append(&mut self.mounted);
+        if other.namespace == self.namespace {
+            other.sysctls.append(&mut self.sysctls);
+        }
+        before != (self.mounted.len(), self.sysctls.len())
+    }
+
     /// Reverts all changes. If there is another cluster, the record is moved to that one instead, because it needs them, too.
     /// Returns what could not be reverted. The caller has the lock of the machine.
     #[must_use]
@@ -135,12 +150,10 @@ impl Undo {
         let others = others(&run);
         let records: Vec<Self> = others.iter().map(|other| Self::read(other)).collect();
         let mut left = restore(&undo.only_own(&records));
-        if let Some(other) = others.first() {
-            let mut merged = Self::read(other);
-            merged.mounted.append(&mut undo.mounted);
-            merged.sysctls.append(&mut undo.sysctls);
-            left.extend(merged.write(other).err().map(|error| format!("{error:#}")));
-            return left;
+        for (dir, mut other) in others.iter().zip(records) {
+            if undo.hand_over(&mut other) {
+                left.extend(other.write(dir).err().map(|error| format!("{error:#}")));
+            }
         }
         left.extend(restore(&undo.sysctls));
         for at in undo.mounted.iter().rev() {
@@ -197,6 +210,16 @@ fn holds_pins(at: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sysctls_are_handed_over_only_within_a_network_namespace() {
+        let at = |name: &str| Undo { namespace: Some(name.into()), ..Undo::default() };
+        let mut own = Undo { sysctls: BTreeMap::from([("a".to_owned(), "0".to_owned())]), ..at("host") };
+        assert!(!own.hand_over(&mut at("other")));
+        let mut other = at("host");
+        assert!(own.hand_over(&mut other));
+        assert_eq!((own.sysctls.len(), other.sysctls.len()), (0, 1));
+    }
 
     #[test]
     fn value_before_the_first_cluster_is_recorded() {
