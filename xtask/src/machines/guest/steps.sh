@@ -88,7 +88,9 @@ step_install() {
     /usr/lib/systemd/systemd-networkd-wait-online --timeout=60 || fail "the network is not configured: $(networkctl)"
     list_state >/test/now
     sort -u /test/now >/test/before
-    apt-get -qq install --yes "/test/${1:-${PACKAGE##*/}}"
+    local file=/test/${1:-${PACKAGE##*/}}
+    # apt computes four checksums of the file, which is slow under emulation for the large package of unoptimized programs.
+    if [ "$(stat -c %s "$file")" -gt $((200 << 20)) ]; then dpkg --install "$file"; else apt-get -qq install --yes "$file"; fi
     [ "$(systemctl is-active "${UNITS[@]}" | sort -u)" = inactive ] || fail "something runs before skep init: $(systemctl status "${UNITS[@]}")"
     [ "$(systemctl is-enabled "${UNITS[@]}" | sort -u)" = disabled ] || fail "a unit is enabled before skep init"
     ! pgrep --list-full skep || fail "something of Skep runs before skep init"
