@@ -227,7 +227,8 @@ fn compare_with_verifier(gate: &Gate) -> Result<()> {
 pub(super) fn slow(gate: &Gate) -> Result<()> {
     prepare_clusters(gate)?;
     install_servers(&gate.layout).map_err(CannotRun::because)?;
-    with_bpf_pool(gate, || gate.nextest(&long::filter(), &slots(1)))
+    // With the emulated machine beside them, these tests keep the CPUs busy.
+    with_bpf_pool(gate, || gate.nextest(&long::filter(), &slots(0)))
 }
 
 pub(super) fn docker(gate: &Gate) -> Result<()> {
