@@ -51,7 +51,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Header of a watch that ends with an error when its server has lost the others. Without it, a watch stays open, but shows no changes.
+/// Header of a watch that ends with an error when its server has lost the others. Without it, a watch ends later, and without an error.
 pub const NEEDS_QUORUM: &str = "skep-needs-quorum";
 
 /// Page size of lists without a limit, which bounds the memory for response bodies.

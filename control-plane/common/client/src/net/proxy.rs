@@ -1,5 +1,6 @@
 //! TCP connections, which may go through a proxy.
 
+use super::ProxyVariables;
 use super::exchange::root_cause;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::TryFutureExt;
@@ -53,18 +54,17 @@ impl Proxy {
     /// # Errors
     /// If its URL is invalid.
     pub fn of_environment(host: &str) -> Result<Option<Self>, &'static str> {
-        let variable = |name: &str| {
-            std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())).unwrap_or_default()
-        };
-        let url = variable("HTTPS_PROXY");
-        if url.is_empty() || is_exempt(host, &variable("NO_PROXY")) {
+        let ProxyVariables { https: url, exceptions, .. } =
+            ProxyVariables::read(|name| std::env::var(name).ok());
+        if url.is_empty() || is_exempt(host, &exceptions) {
             return Ok(None);
         }
         Proxy::parse(&url).map(Some).map_err(|_| "https-proxy must begin with http:// or socks5://")
     }
 }
 
-/// Whether a list in the form of `NO_PROXY` has a host.
+/// Whether a list in the form of `NO_PROXY` has a host. The setting `no-proxy` differs from kubectl: `.example.org` also covers that name
+/// itself, and loopback is not exempt.
 fn is_exempt(host: &str, list: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
     list.split(',').map(|item| item.trim().trim_start_matches("*.").trim_start_matches('.')).any(|item| {
