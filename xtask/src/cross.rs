@@ -116,7 +116,7 @@ impl Compiler {
             }
             let mut build = cargo();
             build.current_dir(&layout.root).env("RUSTC", &self.rustc);
-            builder::set_flags(&mut build, &flags);
+            crate::run::set_flags(&mut build, &flags);
             // Full link-time optimization uses only one CPU, and no published figure is of these programs.
             build.env("CARGO_PROFILE_RELEASE_LTO", "thin");
             build.args(["build", "--profile", profile.name(), "--locked", "--target", &triple]);

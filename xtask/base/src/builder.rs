@@ -13,7 +13,7 @@ use crate::file;
 use crate::layout::Layout;
 use crate::prefixes::Prefixes;
 use crate::prereq;
-use crate::run::{cargo, passthrough, rustc};
+use crate::run::{cargo, passthrough, rustc, set_flags};
 
 /// Packages and their binaries.
 pub const BINARIES: &[(&str, &str)] = &[
@@ -168,11 +168,6 @@ pub fn dev_selection() -> Vec<&'static str> {
 /// Flags that keep this machine's paths out of programs.
 pub fn release_flags(layout: &Layout) -> Result<Vec<String>> {
     Ok(Prefixes::of_checkout(&layout.root, &layout.target)?.flags().collect())
-}
-
-/// Sets the compiler's flags, and turns `xtask/lints.sh` off, because cargo makes the names of symbols depend on that script's path.
-pub fn set_flags<'a>(cargo: &'a mut Command, flags: &[String]) -> &'a mut Command {
-    cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).env("RUSTC_WORKSPACE_WRAPPER", "")
 }
 
 /// Builds the programs of the pause and demo images and the CNI plugin, which are linked statically.

@@ -34,6 +34,11 @@ pub fn cargo() -> Command {
     command(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
+/// Sets the compiler's flags, and turns `xtask/lints.sh` off, because cargo makes the names of symbols depend on that script's path.
+pub fn set_flags<'a>(cargo: &'a mut Command, flags: &[String]) -> &'a mut Command {
+    cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f")).env("RUSTC_WORKSPACE_WRAPPER", "")
+}
+
 /// The compiler that cargo uses.
 #[must_use]
 pub fn rustc() -> OsString {

@@ -103,13 +103,11 @@ fn build_command(root: &Path, toolchain: &Toolchain, linker: &Path, options: &Eb
     if let Some(home) = std::env::var_os("RUSTUP_HOME") {
         build.env("RUSTUP_HOME", home);
     }
-    build
-        .env("RUSTC_WORKSPACE_WRAPPER", "")
+    crate::run::set_flags(&mut build, &flags)
         .current_dir(root.join("ebpf/programs"))
         .env("RUSTC", toolchain.sysroot.join("bin/rustc"))
         // Allows `-Z build-std` with stable compilers.
         .env("RUSTC_BOOTSTRAP", "1")
-        .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
         .args(["build", "--release", "--locked", "--target", TARGET, "-Z", "build-std=core", "--target-dir"])
         .arg(target_dir(options));
     if options.log {
