@@ -2,14 +2,15 @@
 
 use crate::documents::Document;
 use crate::folder::{Content, Listing};
-use crate::record::{Address, RECORD, Record};
+use crate::prune::{MANIFEST, Pruned, Pruner};
+use crate::record::{Address, RECORD, Record, address, target};
 use serde_json::{Value, json};
-use skep_api::{FieldValidation, Resource, ResourceTable};
+use skep_api::{FieldValidation, ResourceTable};
 use skep_base::Backoff;
-use skep_client::{Client, Collection, DeleteOptions, Patch, Propagation, Target, WriteOptions};
+use skep_client::{Client, ClientExt as _, Collection, Patch, WriteOptions};
 use skep_object::budget::cut_owned;
-use skep_object::json::{list, text};
-use skep_object::{GroupVersion, Object, Reason, Status};
+use skep_object::json::{annotation, list, text};
+use skep_object::{Object, Reason, Status};
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
@@ -82,18 +83,15 @@ pub async fn run(client: Arc<dyn Client>, table: impl Fn() -> ResourceTable + Se
     }
 }
 
-fn target([group, version, resource, namespace, name]: &Address) -> Target {
-    let group_version = GroupVersion::new(group.clone(), version.clone());
-    Collection { group_version, resource: resource.clone().into(), namespace: None }.item(namespace, name)
-}
-
-fn address(row: &Resource, document: &Document) -> Address {
-    let namespace = match &*document.namespace {
-        _ if !row.namespaced() => "",
-        "" => "default",
-        namespace => namespace,
+/// Sets or removes the annotation [`MANIFEST`]. A manifest that was saved from a cluster may have it already.
+fn mark(tree: &mut Value, file: Option<&str>) {
+    let Some(metadata) = tree["metadata"].as_object_mut() else { return };
+    match (metadata.get_mut("annotations").and_then(Value::as_object_mut), file) {
+        (Some(all), Some(file)) => all.insert(MANIFEST.into(), file.into()),
+        (Some(all), None) => all.remove(MANIFEST),
+        (None, Some(file)) => metadata.insert("annotations".into(), json!({MANIFEST: file})),
+        (None, None) => None,
     };
-    [&*row.gvk.group, &row.gvk.version, &row.plural, namespace, &document.name].map(str::to_owned)
 }
 
 /// Why an object was refused. Messages may quote values, which those who read the record must not learn of a Secret.
@@ -128,13 +126,25 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
         if !self.config.prunes {
             objects.clear();
         } else if before.server == self.config.server {
-            // A file with an error may still have the object.
-            let is_certain = problems.is_empty() && !content.may_be_incomplete;
+            // A file with an error may still have the object, and a folder without files may not be mounted.
+            let is_certain = problems.is_empty() && !content.digest.is_empty();
+            let mut pruner = Pruner::new(&*self.client, (self.table)(), content);
             for (uid, address) in &before.objects {
-                let is_removed = is_certain && !objects.contains_key(uid);
-                if !(is_removed && self.delete(uid, address, &mut problems).await) {
-                    objects.entry(uid.clone()).or_insert_with(|| address.clone());
+                if is_certain && !objects.contains_key(uid) {
+                    match pruner
+                        .prune(uid, address)
+                        .await
+                        .unwrap_or_else(|status| Pruned::Refused(status.message))
+                    {
+                        Pruned::Done => continue,
+                        Pruned::Skipped => {}
+                        Pruned::Refused(why) => problems.push(format!(
+                            "cannot delete {}, which no manifest has any more: {why}",
+                            target(address).path()
+                        )),
+                    }
                 }
+                objects.entry(uid.clone()).or_insert_with(|| address.clone());
             }
         }
         let problems: Vec<String> =
@@ -162,23 +172,36 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
                 "{version} has no such kind: correct apiVersion and kind, or add the CustomResourceDefinition"
             )
         })?;
-        let address = address(row, document);
+        let address = address(row, &document.namespace, &document.name);
         let mut identity = address.clone();
         identity[1].clear();
         let first = *places.entry(identity).or_insert(document);
         if first.json != document.json {
             return Err(format!("{} has another form of this object: remove one of them", first.place));
         }
-        let hash = self.hasher.hash_one(&document.json);
+        let hash = self.hasher.hash_one((&document.json, &first.file));
         if let Some(uid) = self.applied.get(&hash) {
             return Ok((hash, uid.clone(), address));
         }
         let tree: Value = serde_json::from_str(&document.json).map_err(|error| error.to_string())?;
         // A misspelt field would be dropped otherwise.
-        row.check(&mut tree.clone(), &[], FieldValidation::Strict)
-            .map_err(|status| refusal(document, status))?;
+        let mut checked = tree.clone();
+        row.check(&mut checked, &[], FieldValidation::Strict).map_err(|status| refusal(document, status))?;
         let target = target(&address);
-        let written = self.client.patch(&target, &Patch::Apply(tree), &options()).await;
+        let existing = self.client.find(&target).await.map_err(|status| refusal(document, status))?;
+        let is_own = !document.is_never_deleted()
+            && existing.is_none_or(|object| annotation(&object.value(), MANIFEST).is_some());
+        let marked = |mut tree| {
+            mark(&mut tree, is_own.then_some(&*first.file));
+            Patch::Apply(tree)
+        };
+        let mut written = self.client.patch(&target, &marked(tree), &options()).await;
+        // The check has dropped the keys without a value, as `kubectl apply` does. The apply of a custom resource refuses them.
+        if row.custom_schema().is_some()
+            && written.as_ref().is_err_and(|status| status.reason == Reason::Invalid)
+        {
+            written = self.client.patch(&target, &marked(checked), &options()).await;
+        }
         let written = written.map_err(|status| refusal(document, status))?;
         if let Some(patch) = without_former_managers(&written) {
             self.client
@@ -187,31 +210,6 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
                 .map_err(|status| refusal(document, status))?;
         }
         Ok((hash, written.meta().uid.to_string(), address))
-    }
-
-    /// Deletes an object, but no later one with its name. Returns whether it is gone.
-    async fn delete(&self, uid: &str, address: &Address, problems: &mut Vec<String>) -> bool {
-        let (uid, propagation) = (Some(uid.to_owned()), Some(Propagation::Background));
-        let target = target(address);
-        match self
-            .client
-            .delete(&target, &DeleteOptions { uid, propagation, ..DeleteOptions::default() })
-            .await
-        {
-            Ok(_) => tracing::info!(
-                object = target.path(),
-                "deleted an object that was removed from the manifests"
-            ),
-            Err(status) if status.is_not_found() || status.is_conflict() => {}
-            Err(status) => {
-                problems.push(format!(
-                    "cannot delete {}, which no manifest has any more: {status}",
-                    target.path()
-                ));
-                return false;
-            }
-        }
-        true
     }
 }
 

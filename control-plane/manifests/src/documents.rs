@@ -1,5 +1,6 @@
 //! The objects in the text of a file; pure.
 
+use crate::lenient;
 use serde_json::Value;
 use skep_object::decode::{Decoded, Format, decode};
 use skep_object::json::text;
@@ -10,6 +11,8 @@ use skep_object::{GroupVersion, GroupVersionKind};
 pub(crate) struct Document {
     /// File and line.
     pub(crate) place: String,
+    /// Path of the file within the folder.
+    pub(crate) file: String,
     pub(crate) gvk: GroupVersionKind,
     pub(crate) namespace: String,
     pub(crate) name: String,
@@ -45,7 +48,7 @@ fn split_json(file: &str) -> Option<Vec<(usize, String)>> {
 
 /// Whether a line begins or ends a document.
 fn is_marker(line: &str, marker: &str) -> bool {
-    line.strip_prefix(marker).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
+    line.strip_prefix(marker).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '#']))
 }
 
 /// The documents of a file that are not empty, each with the number of its first line of content.
@@ -77,12 +80,9 @@ fn tree(line: usize, document: &str) -> Result<Value, String> {
         Err(error) => Err(error.to_string()),
     };
     // Again after as many empty lines, so that the message counts the lines of the file.
-    strict(document).or_else(|_| strict(&("\n".repeat(line - 1) + document))).map_err(|error| {
-        let error = error.trim_start_matches("error converting YAML to JSON: ");
-        let offset =
-            error.split_once(" at byte ").and_then(|(what, rest)| Some((what, rest.split_once(' ')?.1)));
-        offset.map_or(error.to_owned(), |(what, place)| format!("{what} in {place}"))
-    })
+    strict(document)
+        .or_else(|_| strict(&("\n".repeat(line - 1) + &lenient::standard(document))))
+        .map_err(|error| error.trim_start_matches("error converting YAML to JSON: ").to_owned())
 }
 
 /// The objects in a file with this name, and what is wrong in it. Reading ends after `most` of both.
@@ -132,6 +132,7 @@ fn object(place: String, mut tree: Value) -> Result<Document, String> {
     let GroupVersion { group, version } = GroupVersion::parse(&version);
     Ok(Document {
         place,
+        file: String::new(),
         gvk: GroupVersionKind::new(group, version, kind),
         namespace,
         name,
@@ -169,6 +170,33 @@ mod tests {
         assert!(places("").is_empty());
         let of_api = r#"{"apiVersion": "v1", "kind": "SecretList", "items": [{"metadata": {"name": "\ud83d\ude00"}}]}"#;
         assert_eq!(places(&format!("\n{json}{of_api}")), ["f line 2 c", "f line 4, item 1 \u{1f600}"]);
+    }
+
+    /// The values are those that kubectl reads.
+    #[test]
+    fn syntax_that_kubectl_accepts_has_the_same_meaning() {
+        for (written, expected) in [
+            (" [\n  x,\n]", r#"["x"]"#),
+            (" {\nb: c\n}", r#"{"b":"c"}"#),
+            (" {\n\t\"b\": 1\n}", r#"{"b":1}"#),
+            (" \"ä\ny\n\"", r#""ä y ""#),
+            (" 'x\n\n y''\nz'", r#""x\ny' z""#),
+            (" \"x\n\ty\"", r#""x y""#),
+            ("\tb", r#""b""#),
+            (" \"b\"# c", r#""b""#),
+            (" |# c\n  x", r#""x\n""#),
+            (" [cat, -]", r#"["cat","-"]"#),
+            (r#" "\\'\"\'""#, r#""\\'\"'""#),
+            (" !!binary aGk=", r#""hi""#),
+            (" !!timestamp 2001-01-01", r#""2001-01-01""#),
+        ] {
+            let found = read("f", &format!("{}a:{written}\n---# next\n{}", map("a"), map("b")), 9);
+            let [Ok(first), Ok(_)] = &found[..] else { panic!("{written:?}: {found:?}") };
+            assert_eq!(serde_json::from_str::<Value>(&first.json).unwrap()["a"].to_string(), expected);
+        }
+        for wrong in ["a:\n\tb: c\n", "a: \"x\nb: c\n", "a: [b\nc: d\n", "a: \"\\q\"\n"] {
+            assert!(tree(1, wrong).is_err(), "{wrong:?}");
+        }
     }
 
     #[test]

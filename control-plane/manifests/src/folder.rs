@@ -2,6 +2,7 @@
 
 use crate::documents::{self, Document};
 use ring::digest::{Context, SHA256};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -25,6 +26,7 @@ struct File {
 pub(crate) struct Listing {
     dir: PathBuf,
     files: Vec<File>,
+    skipped: BTreeSet<String>,
     problems: Vec<String>,
 }
 
@@ -35,15 +37,20 @@ pub(crate) struct Content {
     pub(crate) documents: Vec<Document>,
     pub(crate) problems: Vec<String>,
     pub(crate) digest: String,
-    /// Whether the files may lack objects that are still wanted: there is none, as if their disk is not mounted, or one is empty, as
-    /// after a command that has failed.
-    pub(crate) may_be_incomplete: bool,
+    /// The paths within the folder for which there is a `.skip` file.
+    pub(crate) skipped: BTreeSet<String>,
+    /// A file without any object, as a command leaves it that has failed.
+    pub(crate) blank: Option<String>,
 }
 
 /// Editors and package managers give their copies other extensions, or hide them.
 fn is_manifest(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
     ["yaml", "yml", "json"].iter().any(|known| extension.eq_ignore_ascii_case(known))
+}
+
+fn within(dir: &Path, path: &Path) -> String {
+    path.strip_prefix(dir).unwrap_or(path).display().to_string()
 }
 
 impl Listing {
@@ -73,6 +80,9 @@ impl Listing {
                         folders.push(path);
                     }
                     // As for k3s.
+                    Ok(_) if path.extension().is_some_and(|extension| extension == "skip") => {
+                        listing.skipped.insert(within(dir, &path.with_extension("")));
+                    }
                     Ok(_) if path.with_added_extension("skip").exists() => {}
                     Ok(found) if found.is_file() && is_manifest(&path) => {
                         let version = (found.ino(), found.ctime(), found.ctime_nsec());
@@ -121,12 +131,19 @@ impl Listing {
     }
 
     pub(crate) fn read(&self) -> Content {
-        let (mut all, mut problems) = (Vec::new(), self.problems.clone());
+        let (mut all, mut problems, mut blank) = (Vec::new(), self.problems.clone(), None);
         let digest = self.digest(|path, bytes| {
             let name = path.display().to_string();
             match bytes.map_err(|error| error.to_string()).and_then(|bytes| skep_client::text::decode(&bytes))
             {
-                Ok(text) => all.extend(documents::read(&name, &text, MAX_OBJECTS.saturating_sub(all.len()))),
+                Ok(text) => {
+                    let mut found = documents::read(&name, &text, MAX_OBJECTS.saturating_sub(all.len()));
+                    found.iter_mut().flatten().for_each(|one| one.file = within(&self.dir, path));
+                    if found.is_empty() {
+                        blank = Some(name);
+                    }
+                    all.extend(found);
+                }
                 Err(error) => problems.push(format!("cannot read {name}: {error}")),
             }
         });
@@ -137,8 +154,7 @@ impl Listing {
         let mut documents: Vec<Document> =
             all.into_iter().filter_map(|read| read.map_err(|error| problems.push(error)).ok()).collect();
         documents.sort_by_key(|document| !document.contains_others());
-        let may_be_incomplete = self.files.iter().map(|file| file.size).min().unwrap_or(0) == 0;
-        Content { documents, problems, digest, may_be_incomplete }
+        Content { documents, problems, digest, skipped: self.skipped.clone(), blank }
     }
 }
 
@@ -182,6 +198,14 @@ mod tests {
         let content = Listing::of(dir.path()).read();
         assert_eq!(content.documents.iter().map(|one| &one.name).collect::<Vec<_>>(), ["z", "a", "b"]);
         assert!(content.problems.is_empty(), "{:?}", content.problems);
+
+        assert!(content.skipped.contains("off.yaml") && content.documents[0].file == "sub/z.yaml");
+        assert_eq!(content.blank, None);
+        for blank in ["", "\n", "\u{feff}", " \r\n", "---\n# generated\n", "null", "{kind: List, items: []}"]
+        {
+            write("blank.yaml", blank.as_bytes());
+            assert!(Listing::of(dir.path()).read().blank.is_some(), "{blank:?}");
+        }
 
         write("latin.yaml", b"# gr\xfcn");
         std::os::unix::fs::symlink("unmounted", dir.path().join("linked")).unwrap();

@@ -5,6 +5,8 @@
 mod apply;
 mod documents;
 mod folder;
+mod lenient;
+mod prune;
 mod record;
 
 pub use apply::{Config, run};

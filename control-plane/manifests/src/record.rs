@@ -3,8 +3,9 @@
 use crate::folder::Listing;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use skep_object::Object;
+use skep_client::{Collection, Target};
 use skep_object::json::text;
+use skep_object::{GroupVersion, Object};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -13,6 +14,20 @@ pub const RECORD: (&str, &str) = ("kube-system", "skep-manifests");
 
 /// Group, version, resource, namespace and name of an object.
 pub(crate) type Address = [String; 5];
+
+pub(crate) fn target([group, version, resource, namespace, name]: &Address) -> Target {
+    let group_version = GroupVersion::new(group.clone(), version.clone());
+    Collection { group_version, resource: resource.clone().into(), namespace: None }.item(namespace, name)
+}
+
+pub(crate) fn address(row: &skep_api::Resource, namespace: &str, name: &str) -> Address {
+    let namespace = match namespace {
+        _ if !row.namespaced() => "",
+        "" => "default",
+        namespace => namespace,
+    };
+    [&*row.gvk.group, &row.gvk.version, &row.plural, namespace, name].map(str::to_owned)
+}
 
 /// The outcome of the last attempt to apply the folder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

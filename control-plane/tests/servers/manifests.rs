@@ -4,7 +4,7 @@ use super::*;
 
 const DEFINITION: &str = "apiVersion: apiextensions.k8s.io/v1\nkind: CustomResourceDefinition\nmetadata: {name: things.example.com}\n\
     spec: {group: example.com, scope: Namespaced, names: {plural: things, kind: Thing}, versions: [{name: v1, served: true, storage: true,\n  \
-    schema: {openAPIV3Schema: {type: object}}}]}\n---\n{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n";
+    schema: {openAPIV3Schema: {type: object, properties: {size: {type: integer}}}}}]}\n---\n{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n";
 
 fn map(name: &str) -> String {
     format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}}}}}\n")
@@ -28,7 +28,10 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
     let has =
         async |server: &Server, name: &str| server.admin().get(&maps("default").object(name)).await.is_ok();
-    write("a.yaml", "{apiVersion: example.com/v1, kind: Thing, metadata: {name: a, namespace: shop}}");
+    write(
+        "a.yaml",
+        "{apiVersion: example.com/v1, kind: Thing, metadata: {name: a, namespace: shop}, size: null}",
+    );
     write("b.yaml", &[map("unasked"), map("kept"), map("removed")].join("---\n"));
     write("z.yaml", DEFINITION);
     server.flags = vec![format!("--manifests-dir={}", folder.display())];
@@ -88,4 +91,56 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     let anonymous =
         Config::new(config.server, config.certificate_authority, skep_client::Credentials::Anonymous);
     assert!(client(&anonymous).json(http::Method::GET, "/skep/v1/status", "", None).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pruning_deletes_only_what_the_folder_has_created_and_can_bring_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, mut server) = (dir.path().join("manifests"), Server::new(dir.path().join("data")));
+    fs::create_dir(&folder).unwrap();
+    let write = |name: &str, text: &str| fs::write(folder.join(name), text).unwrap();
+    server.flags = vec![format!("--manifests-dir={}", folder.display()), "--manifests-prune=true".to_owned()];
+    server.start().await;
+    let (admin, maps, options) = (server.admin(), maps("default"), WriteOptions::default());
+    create(&admin, &maps, json!({"metadata": {"name": "older"}})).await;
+    let set = "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db}, spec: {selector: {matchLabels: {a: b}},\n\
+        persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete},\n\
+        template: {metadata: {labels: {a: b}}, spec: {containers: [{name: c, image: db}]}}}}";
+    let older = map("older, annotations: {skep.dev/manifest: a.yaml}");
+    write("a.yaml", &[older, map("removed"), map("operated"), set.to_owned()].join("---\n"));
+    write("b.yaml", &map("skipped"));
+    says(&server, &["5 applied", "\"problems\":[]"]).await;
+
+    let set = Collection::of("apps", "v1", "statefulsets").item("default", "db");
+    let claims = Collection::core("persistentvolumeclaims").within("default");
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    for (collection, name, owner) in [
+        (&maps, "between", maps.object("operated")),
+        (&claims, "indirect", maps.object("between")),
+        (&claims, "of-set", set.clone()),
+    ] {
+        let tree = admin.get(&owner).await.unwrap().value();
+        let owner = json!({"apiVersion": tree["apiVersion"], "kind": tree["kind"], "name": owner.name, "uid": tree["metadata"]["uid"]});
+        create(
+            &admin,
+            collection,
+            json!({"metadata": {"name": name, "ownerReferences": [owner]}, "spec": spec}),
+        )
+        .await;
+    }
+    // In place of its controller, which would see the change of the policy.
+    let observed = skep_client::Patch::Merge(json!({"status": {"observedGeneration": 2}}));
+    admin.patch(&set.sub("status"), &observed, &options).await.unwrap();
+
+    write("a.yaml", "\n");
+    write("b.yaml.skip", "");
+    says(&server, &["configmaps/removed, which no manifest has", "a.yaml has no object"]).await;
+    admin.get(&maps.object("removed")).await.unwrap();
+    write("a.yaml", &map("new"));
+    says(&server, &["configmaps/operated, which", "claims/indirect would be deleted"]).await;
+    for (name, stays) in [("older", true), ("skipped", true), ("operated", true), ("removed", false)] {
+        assert_eq!(admin.get(&maps.object(name)).await.is_ok(), stays, "{name}");
+    }
+    assert!(admin.get(&set).await.unwrap_err().is_not_found());
+    assert!(admin.get(&claims.object("of-set")).await.unwrap().meta().owner_references.is_empty());
 }

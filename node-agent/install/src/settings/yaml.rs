@@ -1,6 +1,6 @@
 //! Reads a YAML file as a mapping from keys to strings, lists and mappings of strings, with the line of each key.
 
-use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
+use granit_parser::{Event, Options, Parser, ScalarStyle, StrInput};
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,13 +28,16 @@ const MAX_DEPTH: usize = 4;
 
 /// Reads the text of a file. Errors have a line and a message.
 pub(super) fn read(text: &str) -> Result<Vec<Entry>, (usize, String)> {
-    let mut reader = Reader { parser: Parser::new_from_str(text.trim_start_matches('\u{feff}')), line: 1 };
+    let mut options = Options::default();
+    options.set_emit_comments(false);
+    let parser = Parser::new_from_str_with_options(text.trim_start_matches('\u{feff}'), options);
+    let mut reader = Reader { parser, line: 1 };
     let mut entries = Vec::new();
     let mut has_document = false;
     loop {
         match reader.next()? {
             Event::StreamEnd => return Ok(entries),
-            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
+            Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd => {}
             // Templates write `---` also where nothing precedes or follows it.
             Event::Scalar(text, ScalarStyle::Plain, ..) if is_null(&text) => {}
             _ if has_document => {

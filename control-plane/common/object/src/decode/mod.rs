@@ -96,7 +96,9 @@ pub fn decode(body: &[u8], format: Format) -> Result<Decoded, DecodeError> {
         Format::Yaml => {
             let text = std::str::from_utf8(body).map_err(|error| DecodeError::Yaml(error.to_string()))?;
             match (text.len() >= JSON_FIRST).then(|| json(text)) {
-                None | Some(Err(DecodeError::Json(_))) => yaml::load(text),
+                // The YAML parser refuses some JSON: very long keys, and the character DEL.
+                None => yaml::load(text).or_else(|error| json(text).map_err(|_| error)),
+                Some(Err(DecodeError::Json(_))) => yaml::load(text),
                 Some(decoded) => decoded,
             }
         }
@@ -236,6 +238,8 @@ mod tests {
         assert_eq!(decode(json, Format::Json).unwrap().value, tree);
         assert_eq!(decode(json, Format::Yaml).unwrap().value, tree);
         assert_eq!(decode(yaml, Format::Yaml).unwrap().value, tree);
+        let only_json = json!({"k".repeat(2000): "\u{7f}"});
+        assert_eq!(decode(only_json.to_string().as_bytes(), Format::Yaml).unwrap().value, only_json);
         let keys = decode(b"{1: a, true: b}", Format::Yaml).unwrap().value;
         assert_eq!(keys, json!({"1": "a", "true": "b"}));
         assert_eq!(decode(b"[\"a\xc3\"]", Format::Json).unwrap().value, json!(["a\u{fffd}"]));

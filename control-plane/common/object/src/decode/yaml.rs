@@ -5,7 +5,8 @@
 
 use super::{DecodeError, Decoded, MAX_LEVELS, levels};
 use crate::budget::{OBJECT_VALUES, Room, TooManyValues, note, text_values, values};
-use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use granit_parser::{Event, Options, Parser, ScalarStyle, StrInput, Tag};
 use serde_json::{Map, Number, Value};
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -31,8 +32,10 @@ pub(crate) fn load(text: &str) -> Result<Decoded, DecodeError> {
             "the document exceeds the limit of {MAX_INDICATORS} commas, colons, brackets and other indicators; send it as JSON"
         )));
     }
+    let mut options = Options::default();
+    options.set_emit_comments(false);
     let mut loader = Loader {
-        parser: Parser::new_from_str(text),
+        parser: Parser::new_from_str_with_options(text, options),
         anchors: HashMap::new(),
         copied: 0,
         room: Room::new(),
@@ -47,7 +50,7 @@ pub(crate) fn load(text: &str) -> Result<Decoded, DecodeError> {
 }
 
 struct Loader<'a> {
-    parser: Parser<'a, saphyr_parser::StrInput<'a>>,
+    parser: Parser<'a, StrInput<'a>>,
     anchors: HashMap<usize, Value>,
     copied: usize,
     room: Room,
@@ -62,7 +65,7 @@ impl<'a> Loader<'a> {
         loop {
             match self.next()? {
                 Event::StreamEnd => return Ok(value.unwrap_or(Value::Null)),
-                Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
+                Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd => {}
                 _ if value.is_some() => return Err("there is more than one document".into()),
                 event => value = Some(self.node(event, 0)?),
             }
@@ -79,7 +82,10 @@ impl<'a> Loader<'a> {
                 self.line = span.start.line();
                 Ok(event)
             }
-            Some(Err(error)) => Err(error.to_string()),
+            Some(Err(error)) => {
+                let at = error.marker();
+                Err(format!("{} in line {} column {}", error.info(), at.line(), at.col() + 1))
+            }
             None => Ok(Event::StreamEnd),
         }
     }
@@ -91,12 +97,12 @@ impl<'a> Loader<'a> {
         }
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => (scalar(&text, style, tag.as_deref())?, anchor),
-            Event::SequenceStart(anchor, tag) => {
-                check_tag(tag.as_ref())?;
+            Event::SequenceStart(_, anchor, tag) => {
+                type_of(tag.as_deref())?;
                 (self.sequence(depth)?, anchor)
             }
-            Event::MappingStart(anchor, tag) => {
-                check_tag(tag.as_ref())?;
+            Event::MappingStart(_, anchor, tag) => {
+                type_of(tag.as_deref())?;
                 (self.mapping(depth)?, anchor)
             }
             Event::Alias(anchor) => return self.alias(anchor, depth),
@@ -192,18 +198,21 @@ fn merge_in(merged: &mut Map<String, Value>, value: Value) -> Result<(), String>
     }
 }
 
-/// Rejects tags other than YAML's own, since they denote types that JSON does not have.
-fn check_tag(tag: Option<&Cow<'_, Tag>>) -> Result<(), String> {
-    match tag {
-        Some(tag) if !tag.is_yaml_core_schema() => Err(format!("unknown tag {}{}", tag.handle, tag.suffix)),
-        _ => Ok(()),
-    }
+/// The type that a tag names. Rejects tags other than YAML's own, since they denote types that JSON does not have.
+fn type_of(tag: Option<&Tag>) -> Result<Option<Cow<'_, str>>, String> {
+    let Some(tag) = tag else { return Ok(None) };
+    tag.suffix_in_namespace("tag:yaml.org,2002:")
+        .map(Some)
+        .ok_or_else(|| format!("unknown tag {}", tag.original()))
 }
 
 fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
-    match tag {
-        Some(tag) if !tag.is_yaml_core_schema() => Err(format!("unknown tag {}{}", tag.handle, tag.suffix)),
-        Some(tag) if tag.suffix == "str" => Ok(text.into()),
+    match type_of(tag)?.as_deref() {
+        Some("str") => Ok(text.into()),
+        Some("binary") => match STANDARD.decode(text.replace('\n', "")) {
+            Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).into()),
+            Err(_) => Err("a value with the tag !!binary must be in base64".into()),
+        },
         None if style != ScalarStyle::Plain => Ok(text.into()),
         _ => plain(text),
     }
