@@ -1,7 +1,7 @@
 //! Defaulting and removal of invalid nulls.
 
 use super::structural::{Additional, Structural};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use skep_object::budget::{OBJECT_VALUES, Room, values};
 
 /// Sets the schema's defaults for absent fields and for nulls that are not allowed. Idempotent. It stops when the defaults alone exceed
@@ -71,25 +71,22 @@ pub fn drop_nulls(schema: Option<&Structural>, value: &mut Value) {
     }
 }
 
-/// See [`Normalizer::required_nulls`](crate::schema::Normalizer::required_nulls).
-pub(super) fn required_nulls(schema: &Structural, value: &Value) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    let within = |step: &str, (parent, name): (String, String)| {
-        (format!("/{}{parent}", step.replace('~', "~0").replace('/', "~1")), name)
-    };
+/// See [`Normalizer::applied_nulls`](crate::schema::Normalizer::applied_nulls).
+pub(super) fn applied_nulls(schema: &Structural, value: &Value) -> Option<Value> {
+    let mut found = Map::new();
     for (name, value) in value.as_object().into_iter().flatten() {
         let Some(field) = schema.field(name) else { continue };
-        let is_untyped = field.kind == super::structural::Kind::Any && !field.int_or_string;
-        if value.is_null() && is_untyped && schema.limits.required.contains(name) {
-            found.push((String::new(), name.clone()));
+        let is_dropped = value.is_null() && !field.nullable && field.default.is_none();
+        let has_type = field.kind != super::structural::Kind::Any || field.int_or_string;
+        if is_dropped && (has_type || schema.limits.required.contains(name)) {
+            found.insert(name.clone(), Value::Null);
         }
-        found.extend(required_nulls(field, value).into_iter().map(|null| within(name, null)));
+        found.extend(applied_nulls(field, value).map(|below| (name.clone(), below)));
     }
     if let (Some(items), Some(list)) = (&schema.items, value.as_array()) {
         for (index, item) in list.iter().enumerate() {
-            found
-                .extend(required_nulls(items, item).into_iter().map(|null| within(&index.to_string(), null)));
+            found.extend(applied_nulls(items, item).map(|below| (index.to_string(), below)));
         }
     }
-    found
+    (!found.is_empty()).then_some(Value::Object(found))
 }

@@ -46,8 +46,10 @@ impl Normalizer for ByStructure {
         self.cleaned(value, Malformed::Refuse)
     }
 
-    fn required_nulls(&self, value: &Value) -> Vec<(String, String)> {
-        self.schema.as_ref().map_or_else(Vec::new, |schema| super::defaults::required_nulls(schema, value))
+    fn applied_nulls(&self, value: &Value) -> Option<Value> {
+        let mut nulls = super::defaults::applied_nulls(self.schema.as_ref()?, value)?;
+        nulls.as_object_mut()?.remove("metadata");
+        Some(nulls)
     }
 
     fn apply_defaults(&self, value: &mut Value) {

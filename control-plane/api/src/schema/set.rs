@@ -301,9 +301,9 @@ pub trait Normalizer: fmt::Debug + Send + Sync {
     /// fields. Fails for metadata of a wrong type, with Go's message.
     fn clean(&self, value: &mut Value) -> Result<Vec<String>, String>;
 
-    /// The required fields without a type that are null, each as the JSON pointer of its parent and its name. [`Self::clean`] drops them,
-    /// but upstream accepts them in an apply.
-    fn required_nulls(&self, value: &Value) -> Vec<(String, String)>;
+    /// The nulls that [`Self::clean`] drops, but that upstream validates in an apply: it refuses them in fields with a type, and accepts
+    /// them in required fields without one. The result has only the paths to those nulls, with lists as objects by index.
+    fn applied_nulls(&self, value: &Value) -> Option<Value>;
 
     /// Sets the schema's defaults.
     fn apply_defaults(&self, value: &mut Value);

@@ -85,17 +85,27 @@ fn merge(
         call.as_writer(now, |writer| apply::apply(schema, live, config.tree, writer, config.force, versions))
     };
     let mut new = applied().map_err(|why| why.to_status())?;
-    let nulls = schema.set().normalizer().map(|normalizer| normalizer.required_nulls(&new));
+    let nulls = schema.set().normalizer().and_then(|normalizer| normalizer.applied_nulls(&new));
     let new_warnings = call.row.check_patched(
         &mut new,
         skep_api::schema::Quoted::Result(&|| applied().unwrap_or_default()),
         config.duplicates,
         config.validation,
     )?;
-    for (parent, name) in nulls.into_iter().flatten() {
-        new.pointer_mut(&parent)
-            .and_then(Value::as_object_mut)
-            .map(|parent| parent.insert(name, Value::Null));
-    }
+    restore_nulls(&mut new, &nulls.unwrap_or_default());
     Ok((new, new_warnings))
+}
+
+/// Puts the result of [`skep_api::schema::Normalizer::applied_nulls`] back.
+fn restore_nulls(value: &mut Value, nulls: &Value) {
+    for (key, below) in nulls.as_object().into_iter().flatten() {
+        let part = match value {
+            Value::Object(fields) if below.is_null() => Some(fields.entry(key).or_insert(Value::Null)),
+            Value::Array(items) => key.parse().ok().and_then(|index: usize| items.get_mut(index)),
+            _ => value.get_mut(key),
+        };
+        if let Some(part) = part {
+            restore_nulls(part, below);
+        }
+    }
 }

@@ -225,3 +225,30 @@ async fn only_an_apply_may_have_null_in_a_required_field_without_a_type() {
         assert_eq!(applied.code, code, "{}", applied.body);
     }
 }
+
+#[tokio::test]
+async fn only_an_apply_is_refused_for_a_null_that_the_schema_forbids() {
+    let server = served().await;
+    let text = json!({"type": "string"});
+    let spec = json!({
+        "text": text, "map": {"type": "object", "additionalProperties": text},
+        "list": {"type": "array", "items": {"type": "object", "properties": {"text": text}}},
+        "nullable": {"type": "string", "nullable": true}, "defaulted": {"type": "string", "default": "d"},
+        "any": {"x-kubernetes-preserve-unknown-fields": true},
+    });
+    define(&server, crontabs(GROUP, json!([version("v1", true, spec)]))).await;
+    for (spec, refused) in [
+        (json!({"text": null}), Some("spec.text")),
+        (json!({"map": null}), Some("spec.map")),
+        (json!({"map": {"a": null}}), Some("spec.map.a")),
+        (json!({"list": [{}, {"text": null}]}), Some("spec.list[1].text")),
+        (json!({"nullable": null, "defaulted": null, "any": null}), None),
+    ] {
+        let object = crontab(GROUP, "v1", "a", spec);
+        assert_eq!(server.json("POST", &path(GROUP, "v1", "?dryRun=All"), object.clone()).await.code, 201);
+        let applied =
+            server.send("PATCH", &path(GROUP, "v1", "/a?fieldManager=one"), APPLY, object.to_string()).await;
+        assert_eq!(applied.code, if refused.is_some() { 422 } else { 201 }, "{}", applied.body);
+        assert_eq!(applied.body["details"]["causes"][0]["field"].as_str(), refused);
+    }
+}
