@@ -3,6 +3,7 @@
 use skep_registry::hooks::CertificateIdentity;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+use tokio::sync::Notify;
 
 /// The client of a connection; an extension of its requests.
 #[derive(Default)]
@@ -17,4 +18,6 @@ pub(crate) struct Peer {
     pub(crate) is_known: AtomicBool,
     /// Whether the client was allowed a request that may take any time.
     pub(crate) has_streamed: AtomicBool,
+    /// Closes the connection once its running requests have ended.
+    pub(crate) close: Notify,
 }

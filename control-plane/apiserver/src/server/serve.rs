@@ -147,6 +147,10 @@ impl ApiServer {
                     shutting_down = true;
                     connection.as_mut().graceful_shutdown();
                 }
+                () = watching.close.notified(), if !shutting_down => {
+                    shutting_down = true;
+                    connection.as_mut().graceful_shutdown();
+                }
                 () = &mut close, if !is_trusted && !shutting_down => match is_unknown() {
                     true => {
                         shutting_down = true;
@@ -253,6 +257,17 @@ mod tests {
             served.await.unwrap();
         }
         assert_eq!(known.send_request(request("admin")).await.unwrap().status(), 200);
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_is_told_to_close_takes_no_further_request() {
+        let site = test_server_with(Limits::default(), Handlers::default()).await;
+        let ((near, far), peer) = (tokio::io::duplex(1 << 16), Peer::default());
+        peer.close.notify_one();
+        let served = site.server.clone().serve_http(far, peer);
+        tokio::time::pause();
+        tokio::time::timeout(UNKNOWN_CLIENT / 2, served).await.unwrap();
+        drop(near);
     }
 
     /// A connection to a server that responds with the number of groups in the request.

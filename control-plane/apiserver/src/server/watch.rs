@@ -35,6 +35,8 @@ const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 /// How long watches outlast the quorum that they need. In a short outage of all servers, their clients would only move from one to the
 /// next.
 const OUTAGE: Duration = Duration::from_secs(2);
+/// The same for other watches, whose clients may have no other server.
+const LONG_OUTAGE: Duration = Duration::from_secs(10);
 
 struct Events {
     watch: Watch,
@@ -42,13 +44,12 @@ struct Events {
     row: Arc<Resource>,
     include: IncludeObject,
     stop: watch::Receiver<bool>,
-    /// Whether there is no quorum, if that ends the watch.
-    outage: Option<watch::Receiver<bool>>,
+    outage: Outage,
     /// Whether the next table contains the column definitions.
     headers: bool,
     /// Whether an error or the server's shutdown has ended the watch.
     over: bool,
-    _guard: WatchGuard,
+    guard: WatchGuard,
 }
 
 /// Counts a running watch, per connection and in the metrics, until it is dropped.
@@ -79,58 +80,65 @@ fn no_quorum() -> Status {
     )
 }
 
-/// What tells a watch with these headers that there is no quorum; none if it does not need one.
+/// Tells a watch that there is no quorum.
+pub(crate) struct Outage {
+    is_out: watch::Receiver<bool>,
+    /// Whether the client has asked for an error in that case.
+    is_error: bool,
+}
+
+/// The [`Outage`] of a watch with these headers.
 ///
 /// # Errors
-/// If it needs one, and there is none.
-pub(crate) fn outage(headers: &HeaderMap, store: &Store) -> Result<Option<watch::Receiver<bool>>, Status> {
-    if !headers.contains_key(NEEDS_QUORUM) {
-        return Ok(None);
-    }
-    let outage = store.outage();
-    let is_out = *outage.borrow();
-    if is_out { Err(no_quorum()) } else { Ok(Some(outage)) }
+/// If the watch needs a quorum, and there is none.
+pub(crate) fn outage(headers: &HeaderMap, store: &Store) -> Result<Outage, Status> {
+    let (is_out, is_error) = (store.outage(), headers.contains_key(NEEDS_QUORUM));
+    if is_error && *is_out.borrow() { Err(no_quorum()) } else { Ok(Outage { is_out, is_error }) }
 }
 
-/// Waits until there has been no quorum for a while; for ever if none is needed.
-async fn lose_quorum(outage: &mut Option<watch::Receiver<bool>>) -> Status {
-    if let Some(outage) = outage {
-        while outage.wait_for(|is_out| *is_out).await.is_ok() {
-            let is_short = timeout(OUTAGE, outage.wait_for(|is_out| !*is_out)).await.is_ok();
-            if !is_short {
-                return no_quorum();
+impl Outage {
+    /// Waits until there has been no quorum for a while, and returns the error of the watch. Other projects' clients get none, since
+    /// they would list again. Their connection is closed instead, because their next watch would reach this server through it.
+    async fn lasts(&mut self, peer: &Peer) -> Option<Status> {
+        let patience = if self.is_error { OUTAGE } else { LONG_OUTAGE };
+        while self.is_out.wait_for(|is_out| *is_out).await.is_ok() {
+            if matches!(timeout(patience, self.is_out.wait_for(|is_out| !*is_out)).await, Ok(Ok(_))) {
+                continue;
             }
+            if !self.is_error {
+                peer.close.notify_one();
+            }
+            return self.is_error.then(no_quorum);
         }
+        std::future::pending().await
     }
-    std::future::pending().await
 }
 
-/// Completes when a watch has to end: after its duration, when the server stops, or with the error of an outage.
+/// Completes when a watch has to end: after its duration, when the server stops, or in an outage.
 pub(crate) async fn end(
     duration: Duration,
     mut stop: watch::Receiver<bool>,
-    mut outage: Option<watch::Receiver<bool>>,
-    _guard: WatchGuard,
+    mut outage: Outage,
+    guard: WatchGuard,
 ) -> Option<Status> {
     tokio::select! {
         () = tokio::time::sleep(duration) => None,
         _ = stop.wait_for(|stop| *stop) => None,
-        status = lose_quorum(&mut outage) => Some(status),
+        status = outage.lasts(&guard.peer) => status,
     }
 }
 
-/// The body of a running watch; ends when the watch does, the server stops, or there is an outage that it was told of.
+/// The body of a running watch; ends when the watch does, the server stops, or an outage lasts.
 pub(crate) fn body(
     watch: Watch,
     (accept, include): (Accept, IncludeObject),
     row: Arc<Resource>,
     stop: watch::Receiver<bool>,
-    outage: Option<watch::Receiver<bool>>,
+    outage: Outage,
     guard: WatchGuard,
 ) -> Body {
     let accept = Accept { pretty: false, ..accept };
-    let events =
-        Events { watch, accept, row, include, stop, outage, headers: true, over: false, _guard: guard };
+    let events = Events { watch, accept, row, include, stop, outage, headers: true, over: false, guard };
     let stream = futures::stream::unfold(events, |mut events| async move {
         events.next().await.map(|piece| (Ok::<_, BodyError>(Frame::data(piece)), events))
     });
@@ -187,7 +195,7 @@ impl Events {
                 self.over = true;
                 Ok(vec![self.watch.last_bookmark()?])
             }
-            status = lose_quorum(&mut self.outage) => Err(status),
+            status = self.outage.lasts(&self.guard.peer) => Err(status?),
         };
         let written = match batch {
             Ok(batch) => self.write(&batch),
@@ -299,5 +307,26 @@ impl Events {
         out.put_slice(format!("{{\"type\":\"{word}\",\"object\":").as_bytes());
         out.put_slice(object.trim_ascii_end());
         out.put_slice(b"}\n");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[tokio::test(start_paused = true)]
+    async fn every_watch_ends_in_a_lasting_outage_and_none_in_a_short_one() {
+        for is_error in [false, true] {
+            let ((store, is_out), peer) = (watch::channel(true), Peer::default());
+            let mut outage = Outage { is_out, is_error };
+            let mut end = Box::pin(outage.lasts(&peer));
+            assert!(timeout(OUTAGE / 2, &mut end).await.is_err());
+            store.send_replace(false);
+            assert!(timeout(LONG_OUTAGE * 2, &mut end).await.is_err());
+            store.send_replace(true);
+            assert_eq!(timeout(LONG_OUTAGE * 2, end).await.unwrap().is_some(), is_error);
+            assert_eq!(peer.close.notified().now_or_never().is_some(), !is_error);
+        }
     }
 }
