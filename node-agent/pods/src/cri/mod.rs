@@ -1,6 +1,7 @@
 //! Client of the container runtime interface (CRI), and conversion of its results.
 
 pub mod containerd_task;
+mod create;
 mod operations;
 mod stats;
 mod stop_signal;
@@ -65,7 +66,7 @@ pub type Result<T> = std::result::Result<T, CriError>;
 pub struct Runtime {
     rt: RuntimeServiceClient<Channel>,
     im: ImageServiceClient<Channel>,
-    /// containerd's own services, which are on the same socket.
+    /// For messages that are written by hand, such as those of containerd's own services on the same socket.
     containerd: Client,
     /// Which runtime it is, once it has answered.
     kind: Arc<OnceLock<RuntimeKind>>,
@@ -341,21 +342,6 @@ impl Runtime {
             }
             Ok(())
         })
-    }
-
-    /// Creates a container in a sandbox; returns its id.
-    pub async fn create_container(
-        &self,
-        sandbox: &str,
-        config: cri::ContainerConfig,
-        sandbox_config: cri::PodSandboxConfig,
-    ) -> Result<String> {
-        let r = cri::CreateContainerRequest {
-            pod_sandbox_id: sandbox.into(),
-            config: Some(config),
-            sandbox_config: Some(sandbox_config),
-        };
-        Ok(call!(self.rt, create_container, "CreateContainer", SANDBOX, r)?.container_id)
     }
 
     /// Starts a container.

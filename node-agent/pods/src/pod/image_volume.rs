@@ -3,6 +3,7 @@
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, PodSpec, VolumeMount};
 use std::collections::BTreeMap;
+use std::path::{Component, Path};
 
 /// Images by volume name, as the container runtime identifies them.
 pub type Images = BTreeMap<String, cri::ImageSpec>;
@@ -30,29 +31,43 @@ pub fn image_pulls(spec: &PodSpec, c: &Container) -> Vec<(String, Container)> {
         .collect()
 }
 
-/// Whether a container runtime supports image volumes; containerd does since 2.1.
-pub fn supported(runtime: &str, version: &str) -> bool {
+/// Whether a container mounts only a part of an image volume.
+pub fn has_sub_path(spec: &PodSpec, c: &Container) -> bool {
+    let mut mounts =
+        c.volume_mounts.iter().flatten().filter(|m| of_pod(spec).any(|(name, _)| name == m.name));
+    mounts.any(|m| m.sub_path.iter().chain(&m.sub_path_expr).any(|path| !path.is_empty()))
+}
+
+/// The version that a container runtime needs for image volumes, if it is older. A runtime that does not know `subPath` would mount the
+/// whole image.
+pub fn needed_version(runtime: &str, version: &str, has_sub_path: bool) -> Option<(u32, u32)> {
     let mut parts =
         version.trim_start_matches('v').split(['.', '~', '-', '+']).map(|p| p.parse::<u32>().unwrap_or(0));
     let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
-    runtime != "containerd" || version >= (2, 1)
+    let needed = match (runtime, has_sub_path) {
+        ("containerd", false) => (2, 1),
+        ("containerd", true) => (2, 2),
+        ("cri-o", true) => (1, 33),
+        _ => return None,
+    };
+    (version < needed).then_some(needed)
 }
 
-/// Mount of an image volume; `sub` is the requested `subPath`.
+/// Mount of an image volume; `sub` is the requested `subPath`. The structure has no field for it, so it is in `host_path` until the
+/// request is encoded.
 pub fn mount(
     m: &VolumeMount,
     sub: Option<&str>,
     image: Option<&cri::ImageSpec>,
 ) -> Result<cri::Mount, String> {
-    if sub.is_some() {
-        return Err(format!(
-            "subPath of volumeMount {:?} is not supported for image volumes on this node",
-            m.name
-        ));
+    let sub = sub.unwrap_or_default();
+    if !Path::new(sub).components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
+        return Err(format!("subPath {sub:?} of volumeMount {:?} leads outside of the volume", m.name));
     }
     let image = image.ok_or_else(|| format!("image of volume {:?} is not present on this node", m.name))?;
     Ok(cri::Mount {
         container_path: m.mount_path.clone(),
+        host_path: sub.to_owned(),
         readonly: true,
         image: Some(image.clone()),
         ..cri::Mount::default()
@@ -76,7 +91,10 @@ mod tests {
             ("containerd", "", false),
             ("cri-o", "1.35.0", true),
         ] {
-            assert_eq!(supported(name, version), has, "{name} {version}");
+            assert_eq!(needed_version(name, version, false).is_none(), has, "{name} {version}");
+        }
+        for (name, old, new) in [("containerd", "2.1.9", "v2.2.0"), ("cri-o", "1.32.4", "1.33.0")] {
+            assert!(needed_version(name, old, true).is_some() && needed_version(name, new, true).is_none());
         }
     }
 
@@ -86,7 +104,7 @@ mod tests {
             "volumes": [{"name": "a", "image": {"reference": "r/a:1", "pullPolicy": "Always"}},
                 {"name": "b", "image": {"reference": "r/b:1"}}, {"name": "c", "emptyDir": {}}],
             "containers": [{"name": "x", "image": "i", "volumeMounts": [
-                {"name": "a", "mountPath": "/a"}, {"name": "c", "mountPath": "/c"}]}],
+                {"name": "a", "mountPath": "/a"}, {"name": "c", "mountPath": "/c", "subPath": "s"}]}],
         }))
         .unwrap();
         assert_eq!(of_pod(&spec).map(|v| v.0).collect::<Vec<_>>(), ["a", "b"]);
@@ -102,6 +120,12 @@ mod tests {
         assert_eq!((got.container_path.as_str(), got.host_path.as_str(), got.readonly), ("/a", "", true));
         assert_eq!(got.image, Some(image.clone()));
         assert!(mount(m, None, None).unwrap_err().contains("\"a\" is not present on this node"));
-        assert!(mount(m, Some("etc"), Some(&image)).unwrap_err().starts_with("subPath of volumeMount \"a\""));
+        assert_eq!(mount(m, Some("etc"), Some(&image)).unwrap().host_path, "etc");
+        for outside in ["/etc", "a/../.."] {
+            assert!(mount(m, Some(outside), Some(&image)).unwrap_err().contains("leads outside"));
+        }
+        let part = VolumeMount { sub_path_expr: Some("$(A)".into()), ..m.clone() };
+        assert!(!has_sub_path(&spec, x));
+        assert!(has_sub_path(&spec, &Container { volume_mounts: Some(vec![part]), ..x.clone() }));
     }
 }

@@ -318,11 +318,12 @@ async fn image_volumes(
         return Ok(out);
     }
     let runtime = cx.rt.version().await.map_err(|e| start_failed("CreateContainerConfigError", e.message))?;
-    if !image_volume::supported(&runtime.runtime_name, &runtime.runtime_version) {
-        let m = format!(
-            "{} {} does not support image volumes; upgrade containerd to 2.1 or later",
-            runtime.runtime_name, runtime.runtime_version
-        );
+    let (name, version) = (&runtime.runtime_name, &runtime.runtime_version);
+    let has_sub_path = image_volume::has_sub_path(spec, c);
+    if let Some((major, minor)) = image_volume::needed_version(name, version, has_sub_path) {
+        let what = if has_sub_path { "image volumes with subPath" } else { "image volumes" };
+        let m =
+            format!("{name} {version} does not support {what}; upgrade {name} to {major}.{minor} or later");
         cx.api.warning(&s.pod, Some(&c.name), "Failed", format!("Error: {m}"));
         return Err(start_failed("CreateContainerConfigError", m));
     }
