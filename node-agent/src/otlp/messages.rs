@@ -184,9 +184,24 @@ struct Exported {
 struct PartialSuccess {
     #[prost(int64, tag = "1")]
     rejected: i64,
+    #[prost(string, tag = "2")]
+    message: String,
 }
 
-/// The number of items that the body of a successful response rejects.
-pub(super) fn rejected(body: &[u8]) -> u64 {
-    Exported::decode(body).unwrap_or_default().partial_success.rejected.try_into().unwrap_or_default()
+/// `google.rpc.Status`.
+#[derive(Clone, PartialEq, Message)]
+struct Refusal {
+    #[prost(string, tag = "2")]
+    message: String,
+}
+
+/// The number of items that the body of a successful response rejects, and the reason.
+pub(super) fn rejected(body: &[u8]) -> (u64, String) {
+    let PartialSuccess { rejected, message } = Exported::decode(body).unwrap_or_default().partial_success;
+    (rejected.try_into().unwrap_or_default(), message)
+}
+
+/// The reason in the body of any other response.
+pub(super) fn reason(body: &[u8]) -> String {
+    Refusal::decode(body).unwrap_or_default().message
 }

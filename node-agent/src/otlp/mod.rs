@@ -23,13 +23,13 @@ use skep_observe::FlowEvent;
 use skep_pods::server::AgentEndpoints as _;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{MissedTickBehavior, sleep};
+use tokio::time::{MissedTickBehavior, sleep, sleep_until};
 
 /// Interval between two exports of the metrics.
 const INTERVAL: Duration = Duration::from_secs(15);
 /// A batch of flows is sent after this time, or when it has this number.
 const BATCH: (Duration, usize) = (Duration::from_secs(2), 1024);
-/// Pause after a failure to send flows.
+/// Pause after a failure to listen for flows.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Spawns the exports that the flags ask for.
@@ -57,6 +57,7 @@ async fn export_metrics(mut collector: Collector, reporter: NodeReporter) {
         (now(), tokio::time::interval_at(tokio::time::Instant::now() + INTERVAL, INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        sleep_until(collector.next()).await;
         ticks.tick().await;
         let source = reporter.clone();
         let encode = move || {
@@ -91,7 +92,7 @@ async fn export_flows(mut collector: Collector, reporter: NodeReporter) {
                 let sent = send_flows(&mut collector, &reporter.node, &batch, &mut refused).await;
                 let Err(failure) = sent else { break set_problem(None) };
                 set_problem(Some(failure.message));
-                sleep(RETRY).await;
+                sleep_until(collector.next()).await;
                 if failure.is_final {
                     break;
                 }
@@ -116,13 +117,16 @@ async fn send_flows(
     let sent = collector.send(compressed(&messages::export(node, records))).await;
     match &sent {
         Err(failure) if !failure.is_final => {}
-        Ok(rejected) if *rejected < lines.len() as u64 => *refused = *rejected,
+        Ok(()) => *refused = 0,
+        Err(Failure { rejected: Some(rejected), .. }) if *rejected < lines.len() as u64 => {
+            *refused = *rejected
+        }
         _ => {
             let events = lines.iter().filter_map(|line| serde_json::from_slice::<FlowEvent>(line).ok());
             *refused = events.map(|event| event.omitted.max(1)).fold(0, u64::saturating_add);
         }
     }
-    sent.map(drop)
+    sent
 }
 
 #[cfg(test)]
@@ -153,7 +157,7 @@ mod tests {
             }));
             let mut collector = Collector::new(url.parse().unwrap(), None, Arc::new(|_, _| None));
             let sent = send_flows(&mut collector, "a", &batch, &mut refused).await;
-            assert_eq!((sent.is_ok(), refused), (status == 200, expected), "{status} {body:?}");
+            assert_eq!((sent.is_ok(), refused), (expected == 0, expected), "{status} {body:?}");
         }
     }
 }

@@ -3,13 +3,13 @@
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http::header::RETRY_AFTER;
-use http::{HeaderMap, Request, Response, StatusCode, Uri};
+use http::{Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
+use skep_client::headers::retry_after;
 use skep_client::net::{Dialer, Proxy};
 use std::time::Duration;
 
@@ -36,16 +36,6 @@ impl std::error::Error for Busy {}
 
 #[derive(Clone)]
 pub(crate) struct Client(legacy::Client<HttpsConnector<Dialer>, Full<Bytes>>);
-
-/// The pause that a response asks for, in seconds or until a date.
-pub(crate) fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
-    let until = || {
-        let date = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
-        Some(date.duration_since(jiff::Timestamp::now()).try_into().unwrap_or_default())
-    };
-    text.parse().map(Duration::from_secs).ok().or_else(until)
-}
 
 impl Client {
     /// A client for the server of a directory, by the proxy in `HTTPS_PROXY`.
@@ -128,7 +118,9 @@ mod tests {
 
     #[test]
     fn a_pause_is_in_seconds_or_until_a_date() {
-        let pause = |text: &str| retry_after(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect());
+        let pause = |text: &str| {
+            retry_after(&[(http::header::RETRY_AFTER, text.parse().unwrap())].into_iter().collect())
+        };
         assert_eq!(
             [pause("7"), pause("Sun, 06 Nov 1994 08:49:37 GMT"), pause("soon")],
             [Some(Duration::from_secs(7)), Some(Duration::ZERO), None]

@@ -127,7 +127,10 @@ pub async fn advice(directory: &str, certificate: &Certificate) -> Option<(i64, 
             .send(Request::get(url).header("user-agent", "skep").body(Bytes::new()).ok()?)
             .await
             .ok()?;
-        Some((serde_json::from_slice::<Value>(response.body()).ok()?, https::retry_after(response.headers())))
+        Some((
+            serde_json::from_slice::<Value>(response.body()).ok()?,
+            skep_client::headers::retry_after(response.headers()),
+        ))
     };
     let (answer, pause) = get(&format!("{}/{id}", get(directory).await?.0["renewalInfo"].as_str()?)).await?;
     let time = |field: &str| {
