@@ -1,4 +1,4 @@
-//! The HTTP proxy through which containerd pulls images, and the server orders certificates.
+//! The HTTP proxy through which containerd pulls images, the server orders certificates, and the agent exports by OTLP.
 
 use crate::cluster::{Cluster, Node};
 use crate::settings::Settings;
@@ -6,7 +6,7 @@ use crate::settings::Settings;
 /// Hosts that never need a proxy.
 const LOCAL: &[&str] = &["localhost", "127.0.0.0/8", "::1"];
 
-/// Environment variables for both. Settings take precedence over inherited variables, such as those of its unit. Addresses of the
+/// Environment variables for them. Settings take precedence over inherited variables, such as those of its unit. Addresses of the
 /// cluster and of the machine are added to `NO_PROXY`.
 #[must_use]
 pub fn environment(

@@ -39,7 +39,7 @@ pub struct Tls {
 pub struct Registries {
     /// By registry, or for [`OTHERS`].
     pub mirrors: BTreeMap<String, Vec<Mirror>>,
-    /// By host with its port, or for [`OTHERS`].
+    /// By host with its port, or for [`OTHERS`]. A host with an entry gets neither the TLS settings nor the mirrors of the others.
     pub tls: BTreeMap<String, Tls>,
 }
 
@@ -79,7 +79,7 @@ impl Registries {
             format!("server = {}\n", quoted(Path::new(&format!("https://{host}"))))
         };
         let (mut text, mut known) = (format!("{MARKER}\n{server}{}", self.tls_of(host, "")), BTreeSet::new());
-        let mirrors = self.mirrors.get(registry).or(self.mirrors.get(OTHERS)).into_iter().flatten();
+        let mirrors = self.mirrors.get(registry).into_iter().flatten();
         // containerd refuses a file with two tables of the same name.
         for Mirror { url, is_root } in mirrors.filter(|mirror| known.insert(&mirror.url)) {
             // With TLS settings, containerd would try HTTPS first.
@@ -105,7 +105,10 @@ impl Registries {
     /// The content of each registry's file.
     #[must_use]
     pub fn files(&self) -> BTreeMap<String, String> {
-        let hosts = self.tls.keys().map(|host| if host == DOCKER_HUB { "docker.io" } else { host });
+        // A needless file would hide the certificates that the user has put into its directory.
+        let has_others = self.mirrors.contains_key(OTHERS) || self.tls.contains_key(OTHERS);
+        let hosts = self.tls.iter().filter(|(_, tls)| has_others || **tls != Tls::default());
+        let hosts = hosts.map(|(host, _)| if host == DOCKER_HUB { "docker.io" } else { host });
         let registries = self.mirrors.keys().map(String::as_str).chain(hosts);
         registries.map(|registry| (registry.to_owned(), self.file(registry))).collect()
     }

@@ -3,7 +3,7 @@
 use super::{Problems, trials};
 use crate::cli::machine_runtime::{self, MachineRuntime};
 use crate::cli::programs::{self, output};
-use crate::cli::run::containerd::configuration;
+use crate::cli::run::containerd::{configuration, findings};
 use crate::containerd::Version;
 use crate::{Paths, Settings};
 use std::path::Path;
@@ -176,7 +176,7 @@ fn own_containerd(paths: &Paths, problems: &mut Problems) -> Option<String> {
         problems.error("runc is missing: install the package runc, or crun");
     }
     let merged = merged?;
-    merged.warnings.into_iter().for_each(|warning| problems.warning(warning));
+    merged.warnings.into_iter().chain(findings(paths)).for_each(|warning| problems.warning(warning));
     Some(merged.text)
 }
 

@@ -1,7 +1,7 @@
 //! Prepares and starts containerd.
 
 use super::additions::{self, Merged};
-use super::{exec, registries_yaml};
+use super::{damage, exec, registries_yaml};
 use crate::cli::bundle::secrets;
 use crate::cli::record::Record;
 use crate::cli::{entries, programs};
@@ -25,7 +25,11 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
         bail!("containerd is missing: install the package containerd")
     };
     let Merged { text, warnings, .. } = configuration(paths, &program)?;
-    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    // The state is missing only at the first start after a boot, when no container runs. `root_path` puts layers elsewhere.
+    if !node_files.containerd_state.exists() && !text.contains("root_path") {
+        damage::repair(&node_files.containerd_root)?;
+    }
+    warnings.into_iter().chain(findings(paths)).for_each(|warning| eprintln!("{warning}"));
     for dir in
         [&node_files.cni_bin, &node_files.cni_conf, &node_files.containerd_root, &node_files.containerd_state]
     {
@@ -47,6 +51,22 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
     variables.push(("PATH", search_path(&program)?));
     let arguments = [OsString::from("--config"), file.into()];
     Err(exec(&program, &arguments, &variables))
+}
+
+/// What a person should correct, although containerd runs.
+pub(in crate::cli) fn findings(paths: &Paths) -> Vec<String> {
+    if paths.machine_runtime().exists() {
+        return Vec::new();
+    }
+    let installed = || version(&programs::find(paths, "containerd")?).ok();
+    let file = paths.registries_yaml();
+    // `configuration` reports a file that cannot be read.
+    let ignored = registries_yaml::read(paths).unwrap_or_default().warnings(installed);
+    let mut found: Vec<String> = ignored.iter().map(|text| format!("{}: {text}", file.display())).collect();
+    found.extend(damage::set_aside(&paths.node().containerd_root).map(|dir| {
+        format!("damaged data of containerd was set aside: import again the images that you imported by hand, and delete {}", dir.display())
+    }));
+    found
 }
 
 /// The configuration for a containerd. One with additions has been read by it.

@@ -1,7 +1,9 @@
 //! `skep run`: prepares a program's files and command line, and replaces itself by the program (exec).
 
 mod additions;
+mod bolt;
 pub(super) mod containerd;
+mod damage;
 mod dns_user;
 pub(super) mod loopback;
 mod registries_yaml;
@@ -129,6 +131,12 @@ pub(super) fn run(paths: &Paths, program: Program) -> Result<()> {
                 if let Err(error) = issue_credentials(paths, &record) {
                     eprintln!("{error:#}");
                 }
+            }
+            if ["otlp-metrics-url", "otlp-flows-url"].iter().any(|url| settings.text(url).is_some()) {
+                let proxy = crate::proxy::environment(&settings, &record.cluster, node, |name| {
+                    std::env::var(name).ok()
+                });
+                variables.extend(proxy.into_iter().map(|(name, value)| (name, value.into())));
             }
             exec_daemon(
                 paths,

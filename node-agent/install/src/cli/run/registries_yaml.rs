@@ -1,6 +1,6 @@
-//! Reads k3s' `registries.yaml`: mirrors, logins and CAs. What containerd cannot honour is refused by name.
+//! Reads k3s' `registries.yaml`: mirrors, logins and CAs. What containerd cannot honour is named.
 
-use crate::containerd::quoted;
+use crate::containerd::{Version, quoted};
 use crate::registries::{DOCKER_HUB, Mirror, OTHERS, Registries, Tls};
 use crate::{Paths, text};
 use anyhow::{Context, Result, bail, ensure};
@@ -60,6 +60,8 @@ pub(super) struct Configuration {
     pub(super) hosts: Registries,
     /// By host: containerd's name of a credential, and its value.
     logins: BTreeMap<String, (&'static str, String)>,
+    /// Why mirrors are not used.
+    skipped: Vec<String>,
 }
 
 /// Reads the machine's file, which need not exist.
@@ -172,14 +174,24 @@ fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
     let mut all = Configuration::default();
     for (registry, Endpoints { endpoint, rewrite }) in entries(file.mirrors) {
         let (name, rewrite) = (host(&registry).context("mirrors")?, rewrite.unwrap_or_default());
-        let prefix = prefix(&rewrite).with_context(|| format!("mirrors.{registry}.rewrite"))?;
+        let prefix = match prefix(&rewrite) {
+            Ok(prefix) if prefix.is_empty() || endpoint.iter().flatten().next().is_some() => prefix,
+            other => {
+                let why = other.map_or_else(
+                    |error| error.to_string(),
+                    |_| "it applies only to mirrors: add an endpoint".to_owned(),
+                );
+                all.skipped.push(format!(
+                    "mirrors.{registry}.rewrite: {why}. Until then, images come from the registry itself"
+                ));
+                // Without the rewrite, a mirror may have other images under the same names.
+                all.hosts.mirrors.insert(name, Vec::new());
+                continue;
+            }
+        };
         let mirrors: Result<Vec<Mirror>> =
             endpoint.iter().flatten().map(|endpoint| mirror(endpoint, prefix)).collect();
         let mirrors = mirrors.with_context(|| format!("mirrors.{registry}.endpoint"))?;
-        ensure!(
-            prefix.is_empty() || !mirrors.is_empty(),
-            "mirrors.{registry}.rewrite applies only to mirrors: add an endpoint"
-        );
         all.hosts.mirrors.extend((!mirrors.is_empty()).then_some((name, mirrors)));
     }
     let former = entries(file.auths).map(|(name, login)| (name, Host { auth: Some(login), tls: None }));
@@ -196,13 +208,27 @@ fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
             );
             all.logins.insert(name.clone(), credential);
         }
+        let is_configured = tls.is_some() || all.logins.contains_key(&name);
         let tls = tls.unwrap_or_default().tls(&exists).with_context(|| format!("configs.{key}.tls"))?;
-        all.hosts.tls.extend((tls != Tls::default()).then_some((name, tls)));
+        all.hosts.tls.extend(is_configured.then_some((name, tls)));
     }
     Ok(all)
 }
 
 impl Configuration {
+    /// The parts of the file that have no effect, or may have none with the installed containerd.
+    pub(super) fn warnings(mut self, installed: impl Fn() -> Option<Version>) -> Vec<String> {
+        if !self.logins.is_empty()
+            && let Some(Version(major, minor)) =
+                installed().filter(|found| *found > Version::LAST_WITH_LOGINS)
+        {
+            self.skipped.push(format!(
+                "containerd {major}.{minor} may ignore the logins: move them to /var/lib/kubelet/config.json, or install an earlier containerd"
+            ));
+        }
+        self.skipped
+    }
+
     /// The tables with the logins, for containerd's configuration in this format.
     pub(super) fn logins(&self, format: u32) -> String {
         let plugin = if format > 2 { "io.containerd.cri.v1.images" } else { "io.containerd.grpc.v1.cri" };
@@ -243,7 +269,7 @@ mod tests {
         assert!(files["docker.io"]["host"]["http://localhost:5000/v2/hub"].get("ca").is_none());
         assert!(
             files["harbor.example"]["ca"].is_str()
-                && files["harbor.example"]["host"].get("https://all.example").is_some()
+                && files["harbor.example"]["host"].get("https://all.example").is_none()
         );
 
         let (logins, login) = (all.logins(2), STANDARD.encode("robot$a:012345"));
@@ -264,11 +290,6 @@ mod tests {
     #[test]
     fn what_cannot_be_honoured_is_refused_by_name_and_without_passwords() {
         for (text, expected) in [
-            (
-                "mirrors: {docker.io: {endpoint: [m], rewrite: {'^rancher/(.*)': 'mine/$1'}}}",
-                "mirrors.docker.io.rewrite: containerd can only",
-            ),
-            ("mirrors: {docker.io: {rewrite: {'(.*)': 'mine/$1'}}}", "add an endpoint"),
             ("mirrors: {docker.io: {endpoints: [m]}}", "endpoints"),
             (
                 "mirrors: {docker.io: {endpoint: ['https://me:hunter2@m']}}",
@@ -287,5 +308,42 @@ mod tests {
             let error = parsed(text).err().unwrap_or_default();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn a_host_with_an_entry_gets_nothing_from_the_wildcard() {
+        let wildcard = "mirrors: {'*': {endpoint: [all]}, b: {endpoint: [a]}}\nconfigs:\n  '*': {tls: {insecure_skip_verify: true}}";
+        for entry in ["auth: {username: u, password: p}", "tls: {insecure_skip_verify: false}"] {
+            let files = parsed(&format!("{wildcard}\n  a: {{{entry}}}")).unwrap().hosts.files();
+            assert!(files["a"].ends_with("server = \"https://a\"\n\n[host]\n"), "{files:?}");
+            assert!(
+                files["b"].ends_with("\"resolve\"]\n") && files[OTHERS].ends_with("skip_verify = true\n"),
+                "{files:?}"
+            );
+            assert!(parsed(&format!("configs: {{a: {{{entry}}}}}")).unwrap().hosts.files().is_empty());
+        }
+    }
+
+    #[test]
+    fn a_mirror_whose_rewrite_is_impossible_is_reported_and_not_used() {
+        for (entry, expected) in [
+            (
+                "endpoint: [m], rewrite: {'^rancher/(.*)': 'mine/$1'}",
+                "mirrors.a.rewrite: containerd can only",
+            ),
+            ("rewrite: {'(.*)': 'mine/$1'}", "add an endpoint"),
+        ] {
+            let all = parsed(&format!("mirrors: {{a: {{{entry}}}, '*': {{endpoint: [m]}}}}")).unwrap();
+            let files = all.hosts.files();
+            assert!(!files["a"].contains("https://m") && files[OTHERS].contains("https://m"), "{files:?}");
+            assert!(all.warnings(|| None).concat().contains(expected), "{entry}");
+        }
+    }
+
+    #[test]
+    fn logins_are_reported_where_containerd_may_ignore_them() {
+        let count = |text: &str, minor: u32| parsed(text).unwrap().warnings(|| Some(Version(2, minor))).len();
+        let login = "configs: {a: {auth: {identity_token: t}}}";
+        assert_eq!([count(login, 3), count(login, 4), count("", 4)], [0, 1, 0]);
     }
 }
