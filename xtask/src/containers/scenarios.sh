@@ -200,9 +200,14 @@ scenario_servers() {
 
     docker exec server3 skep-server snapshot save /var/skep.snapshot
     docker cp server3:/var/skep.snapshot .
+    docker exec server3 sh -c 'mkdir -p /var/lib/skep/volumes/pvc-1 && echo rows >/var/lib/skep/volumes/pvc-1/table'
+    docker cp server3:/var/lib/skep/volumes - >volumes.tar
     docker rm --force --volumes server1 server2 server3
-    docker run --detach --privileged --name restored --volume "$PWD/skep.snapshot:/skep.snapshot:ro" \
+    docker create --privileged --name restored --volume "$PWD/skep.snapshot:/skep.snapshot:ro" \
         --publish 127.0.0.1:6443:6443 $IMAGE init --from /skep.snapshot
+    docker cp - restored:/var/lib/skep <volumes.tar
+    docker start restored
+    expect rows docker exec restored cat /var/lib/skep/volumes/pvc-1/table
     docker exec restored skep kubeconfig >"$KUBECONFIG" || fail "the restore"
     expect saved kubectl get configmap saved --output name
     expect 'new container' docker exec restored skep init --from /skep.snapshot

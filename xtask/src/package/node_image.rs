@@ -4,8 +4,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use skep::containerd::Version;
 
 use super::contents::{place, write};
 use super::{Package, VERSION, folder};
@@ -14,7 +15,7 @@ use crate::architecture::Architecture;
 use crate::file::set_modes;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
-use crate::run::{captured, command};
+use crate::run::{captured, command, text};
 use crate::ui::Step;
 
 /// The reference of the image, without a tag.
@@ -90,7 +91,8 @@ pub(super) fn archive(layout: &Layout, package: &Package) -> Result<PathBuf> {
     for (path, content) in FILES {
         write(&tree, path, content.as_bytes())?;
     }
-    for dir in ["root", "run", "tmp", "var/lib", "var/log"] {
+    // A restore copies the volumes into `/var/lib/skep` before the first start.
+    for dir in ["root", "run", "tmp", "var/lib/skep", "var/log"] {
         fs::create_dir_all(tree.join(dir))?;
     }
     set_modes(&tree)?;
@@ -146,12 +148,27 @@ fn debian(layout: &Layout, architecture: Architecture) -> Result<PathBuf> {
             captured(command("cp").args(["--archive", "--no-target-directory"]).arg(all.join(path)).arg(to))?;
         }
     }
+    check_containerd(&work.join("containerd"))?;
     write(&tree, "etc/ssl/certs/ca-certificates.crt", &bundle(&work.join("ca-certificates"))?)?;
     // Last, so that an interrupted download is repeated.
     fs::rename(tree, &root)?;
     fs::remove_dir_all(work)?;
     step.done("");
     Ok(root)
+}
+
+/// Refuses an unpacked containerd that may ignore the logins of `registries.yaml`. The suite has only its latest version.
+fn check_containerd(package: &Path) -> Result<()> {
+    let changes =
+        text(command("gzip").arg("-dc").arg(package.join("usr/share/doc/containerd/changelog.Debian.gz")))?;
+    let (_, version) = changes.split_once('(').unwrap_or_default();
+    ensure!(
+        Version::parse(&format!("containerd Debian {version}"))
+            .is_some_and(|found| found <= Version::LAST_WITH_LOGINS),
+        "{SUITE} has {}: take containerd from another suite, or try logins with it and raise LAST_WITH_LOGINS",
+        changes.lines().next().unwrap_or_default()
+    );
+    Ok(())
 }
 
 /// All certificates of the unpacked package `ca-certificates`, as its installation would join them.
