@@ -31,6 +31,8 @@ fail() {
 
 has() { command -v "$1" >/dev/null; }
 
+verify() { if has gpgv; then gpgv --homedir "$work" "$@"; else sqv "$@"; fi; }
+
 # Downloads a file of the release into the work directory.
 download() {
     if has curl; then
@@ -75,6 +77,10 @@ if [ -n "$root" ]; then
     [ -d "$root" ] || fail "$root is not a directory: create it first."
 elif [ "$(id -u)" != 0 ]; then
     fail "the installation needs root: run the script with sudo."
+elif ! getconf GNU_LIBC_VERSION >/dev/null 2>&1 || ! has systemctl; then
+    fail "Skep needs glibc and systemd: use a distribution that has both, or the node image in Docker."
+elif [ "$(getconf LONG_BIT)" != 64 ]; then
+    fail "this system has 32-bit programs on a 64-bit kernel: install its 64-bit edition."
 fi
 if [ -z "$format" ]; then
     if has apt-get; then format=deb; elif has dnf; then format=rpm; else format=archive; fi
@@ -87,7 +93,10 @@ archive) file=skep-$version-linux-$architecture.tar.gz installer=tar ;;
 esac
 
 has "$installer" || fail "the format $format needs $installer: install it, or choose another --format."
-has gpgv || fail "gpgv is needed to verify the signature: install the package gpgv or gnupg2."
+if [ "$format" = archive ]; then
+    case $(tar --version 2>&1) in *GNU*) ;; *) fail "the format archive needs GNU tar: install the package tar." ;; esac
+fi
+has gpgv || has sqv || fail "sqv or gpgv is needed to verify the signature: install the package sqv, gpgv or gnupg2."
 has curl || has wget || fail "curl or wget is needed for the download: install one of them."
 
 work=$(mktemp -d)
@@ -97,7 +106,7 @@ trap 'exit 1' HUP INT TERM
 download SHA256SUMS
 download SHA256SUMS.asc
 echo "$key" | base64 -d >"$work/key.gpg"
-if ! verdict=$(gpgv --homedir "$work" --keyring "$work/key.gpg" "$work/SHA256SUMS.asc" "$work/SHA256SUMS" 2>&1); then
+if ! verdict=$(verify --keyring "$work/key.gpg" "$work/SHA256SUMS.asc" "$work/SHA256SUMS" 2>&1); then
     echo "$verdict" >&2
     fail "$url/SHA256SUMS has no valid signature of the publisher. Nothing was installed: download from another source with --url."
 fi

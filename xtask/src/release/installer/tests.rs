@@ -12,7 +12,7 @@ use crate::package::signature::tests::Keyring;
 use crate::run::{captured, which};
 
 /// The real programs on that PATH.
-const PROGRAMS: &str = "base64 cat chmod curl gpgv gzip mktemp rm sha256sum";
+const PROGRAMS: &str = "base64 cat chmod curl getconf gpgv gzip mktemp rm sha256sum";
 
 /// A signed release on a server, and a Debian machine on x86-64.
 struct Trial {
@@ -40,6 +40,7 @@ impl Trial {
         sign(&Layout::find().root, &trial.path("files"), &url, &trial.keyring.key).unwrap();
         PROGRAMS.split(' ').for_each(|program| trial.add(program));
         trial.fake("id", "echo 0");
+        trial.fake("systemctl", "");
         trial.fake("uname", "echo Linux x86_64");
         trial.fake_installer("apt-get");
         trial
@@ -188,6 +189,20 @@ fn wrong_options_and_unsuitable_machines_are_refused() {
     trial.refuses(&[], "curl or wget is needed");
     trial.remove("gpgv");
     trial.refuses(&[], "gpgv is needed");
+    trial.add("curl");
+    trial.fake("sqv", "exit 1");
+    trial.refuses(&[], "no valid signature");
+    // Both programs take the same arguments.
+    trial.fake("sqv", &format!("exec {} --homedir . \"$@\"", which("gpgv").unwrap().display()));
+    trial.succeeds(&[], "is installed");
+    trial.fake("tar", "echo 'tar (busybox)'");
+    trial.refuses(&["--root", "root"], "needs GNU tar");
+    trial.remove("getconf");
+    trial.refuses(&[], "needs glibc and systemd");
+    trial.fake("getconf", "echo 32");
+    trial.refuses(&[], "32-bit programs");
+    trial.remove("systemctl");
+    trial.refuses(&[], "needs glibc and systemd");
     trial.fake("id", "echo 1000");
     trial.refuses(&[], "needs root");
     trial.fake("uname", "echo Linux armv7l");
