@@ -10,6 +10,9 @@ use http::header::{CONNECTION, CONTENT_LENGTH};
 use http::{HeaderMap, StatusCode};
 use std::mem::MaybeUninit;
 
+/// The most headers of a response, such as one with a `Link` for each file of a page.
+const MANY_HEADERS: usize = 1000;
+
 /// The head of a response.
 #[derive(Debug)]
 pub struct Head {
@@ -45,11 +48,15 @@ impl Head {
     /// # Errors
     /// If the head is malformed or too large.
     pub fn read(input: &mut Bytes, is_for_head: bool) -> Result<Option<Head>, Refusal> {
-        let (mut fields, mut again) = ([const { MaybeUninit::uninit() }; MAX_HEADERS], Vec::new());
-        let strict = parse(input, &mut fields, false);
+        let mut fields = [const { MaybeUninit::uninit() }; MAX_HEADERS];
+        let (mut more, mut again) = (Vec::new(), Vec::new());
+        let strict = parse(input, &mut fields, false).or_else(|| {
+            more.resize(MANY_HEADERS, MaybeUninit::uninit());
+            parse(input, &mut more, false)
+        });
         let mut is_persistent = strict.is_some();
         let parsed = strict.or_else(|| {
-            again.resize(MAX_HEADERS, MaybeUninit::uninit());
+            again.resize(MANY_HEADERS, MaybeUninit::uninit());
             parse(input, &mut again, true)
         });
         let (httparse::Status::Complete(size), parsed) = parsed.ok_or(MALFORMED)? else {
@@ -95,6 +102,8 @@ impl Head {
         // A client of HTTP/2 would wait for so many bytes.
         if status.is_informational() || status == StatusCode::NO_CONTENT {
             headers.remove(CONTENT_LENGTH);
+            // The body that it announces may still come, and would be read as the next response.
+            is_persistent &= !is_chunked && length.unwrap_or(0) == 0;
         }
         let framing = match length {
             _ if is_for_head || !allows_body(status) => Framing::END,
@@ -164,6 +173,8 @@ mod tests {
             "Content-Length: 99999999999999999999\r\n\r\n".to_owned(),
             "Transfer-Encoding: gzip, chunked\r\n\r\n".to_owned(),
             format!("X: {}", "x".repeat(MAX_HEAD)),
+            format!("Content-Length: 1\r\n{}Content-Length: 2\r\n\r\n", "A: b\r\n".repeat(MAX_HEADERS)),
+            format!("{}Content-Length: 1\r\n\r\n", "A: b\r\n".repeat(MANY_HEADERS)),
             chunked("1\rx\r\n"),
             chunked("\r\n"),
             chunked("0x1\r\n"),
@@ -172,6 +183,32 @@ mod tests {
             chunked(&"0".repeat(MAX_HEAD + 1)),
         ] {
             assert_eq!(read(&format!("HTTP/1.1 200 OK\r\n{rest}"), 1 << 20), Err(MALFORMED), "{rest:.60}");
+        }
+    }
+
+    #[test]
+    fn the_last_of_many_headers_counts() {
+        for (count, last, is_persistent) in
+            [(MAX_HEADERS + 1, ":", true), (MANY_HEADERS, ":", true), (MANY_HEADERS, " :", false)]
+        {
+            let text =
+                format!("HTTP/1.1 200 OK\r\n{}Content-Length{last} 2\r\n\r\n", "A: b\r\n".repeat(count - 1));
+            let head = Head::read(&mut text.into(), false).unwrap().unwrap();
+            assert_eq!(
+                (head.headers.len(), head.framing, head.is_persistent),
+                (count, Framing::Length(2), is_persistent)
+            );
+        }
+    }
+
+    #[test]
+    fn a_204_that_announces_a_body_is_the_last_response_of_its_connection() {
+        for (line, is_persistent) in
+            [("Content-Length: 0", true), ("Content-Length: 2", false), ("Transfer-Encoding: chunked", false)]
+        {
+            let head =
+                Head::read(&mut format!("HTTP/1.1 204 \r\n{line}\r\n\r\n").into(), false).unwrap().unwrap();
+            assert_eq!((head.framing, head.is_persistent), (Framing::END, is_persistent), "{line}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! Pure: the names of headers as their sender wrote them. Case has no meaning in HTTP, but devices and old programs compare it.
 
+use super::framing::MAX_HEADERS;
 use bytes::Bytes;
 use http::HeaderMap;
 use std::ops::Range;
@@ -23,7 +24,8 @@ impl Spelling {
             Some(start..start + text.len()).filter(|place| place.end <= head.len())
         };
         let mut names = Vec::with_capacity(fields.len());
-        names.extend(fields.iter().filter_map(|field| place(field.name)));
+        // Each header that is written is compared with all of them.
+        names.extend(fields.iter().take(MAX_HEADERS).filter_map(|field| place(field.name)));
         Spelling { head: head.clone(), names, reason: reason.map(|text| place(text).unwrap_or_default()) }
     }
 
