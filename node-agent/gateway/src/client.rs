@@ -55,7 +55,8 @@ pub(crate) struct Client {
 
 fn without_listeners(port: &Port) -> Port {
     let (gateway, clients, proxies) = (port.gateway.clone(), port.clients.clone(), port.proxies.clone());
-    Port { gateway, number: port.number, is_tls: port.is_tls, clients, proxies, ..Port::default() }
+    let (class, number, is_tls) = (port.class.clone(), port.number, port.is_tls);
+    Port { gateway, class, number, is_tls, clients, proxies, ..Port::default() }
 }
 
 impl Client {
@@ -91,7 +92,7 @@ impl Client {
         Some(port).filter(|port| port.is_tls)
     }
 
-    /// The port in a table, unless it has become another Gateway's, or may not admit this client any more.
+    /// The port in a table, unless it has become that of another Gateway or class, or may not admit this client any more.
     pub(crate) fn port_in<'a>(&self, table: &'a Table) -> Option<&'a Arc<Port>> {
         let own = &self.port;
         let admits = |now: &ClientValidation| {
@@ -100,7 +101,8 @@ impl Client {
             now.is_optional || own.clients.as_ref().is_some_and(|then| !then.is_optional && is_kept(then))
         };
         let is_same = |port: &&Arc<Port>| {
-            (&port.gateway, port.number, port.is_tls) == (&own.gateway, own.number, own.is_tls)
+            (&port.gateway, &port.class, port.number, port.is_tls)
+                == (&own.gateway, &own.class, own.number, own.is_tls)
                 && port.clients.as_ref().is_none_or(admits)
         };
         match self.server_name.get() {

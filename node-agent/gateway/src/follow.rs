@@ -244,6 +244,8 @@ async fn pass_on(start: impl Fn() -> Follower, source: Source, sender: mpsc::Sen
             {
                 Some(CollectionUpdate::Page { items: Vec::new(), is_first: true, is_last: true })
             }
+            // Nor Traefik's other kinds. Their known objects stay, since an Ingress would be open without them.
+            (Err(status), Source::All(kind)) if kind.is_of_traefik() && status.code == 403 => None,
             // The role follows the routes by some milliseconds.
             (Err(status), Source::One(_)) if status.code == 403 && began.elapsed() < PATIENCE => {
                 tokio::time::sleep(delays.failed()).await;

@@ -82,7 +82,35 @@ fn ingresses_are_served_as_specified_and_namespaces_are_kept_apart() -> Result<(
 
     requests_are_traced_and_counted(&cluster, &client)?;
     others_get_no_host_and_no_secret(&cluster, &client, &authority)?;
+    a_class_has_its_own_address(&cluster, &client, &authority)?;
     default_backend_gets_the_rest(&cluster, &client)
+}
+
+fn a_class_has_its_own_address(cluster: &TestCluster, shared: &Client, authority: &Authority) -> Result<()> {
+    let own = cluster.config.lan.context("no network")?.pool().1;
+    let class = json!({
+        "metadata": {"name": "lan", "annotations": {"gateway.skep.dev/address": own}},
+        "spec": {"controller": "skep.dev/separate-gateway"},
+    });
+    cluster.create("/apis/networking.k8s.io/v1/ingressclasses", &class)?;
+    cluster.create(SECRETS, &authority.secret("wiki", "wiki")?.0)?;
+    let mut wiki = ingress("wiki", &[("wiki/", "Prefix", "b")]);
+    wiki["spec"]["ingressClassName"] = json!("lan");
+    wiki["spec"]["tls"] = json!([{"secretName": "wiki"}]);
+    cluster.create(INGRESSES, &wiki)?;
+    let client = Client::of(cluster, "wiki", authority)?;
+    assert_eq!(client.gateway, own);
+    cluster.wait("the internal site", || client.connect(Some("wiki")).is_ok())?;
+    assert_eq!([client.get("wiki/")?, client.get("last/")?, shared.get("wiki/")?], ["b", "404", "404"]);
+    assert!(shared.connect(Some("wiki")).is_err());
+    let service = cluster.api.get("/api/v1/namespaces/kube-system/services/skep-ingress-lan")?.success()?;
+    assert!(!service["spec"]["ports"].to_string().contains("nodePort"), "{service}");
+
+    cluster
+        .api
+        .merge(&format!("{INGRESSES}/wiki"), &json!({"spec": {"ingressClassName": "other"}}))?
+        .success()?;
+    cluster.wait("the status to be cleared", || address(cluster, "wiki").is_none())
 }
 
 fn requests_are_traced_and_counted(cluster: &TestCluster, client: &Client) -> Result<()> {

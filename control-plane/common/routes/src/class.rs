@@ -3,7 +3,7 @@
 use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX};
 use crate::json::{Fields, list};
 use crate::table::{Proxies, networks};
-use crate::{Name, Problem, rate_limit};
+use crate::{Name, Problem, pod, rate_limit};
 use http::HeaderName;
 use serde_json::Value;
 use skep_object::names::dns1123_subdomain;
@@ -14,6 +14,8 @@ pub(crate) const DEFAULT_CERTIFICATE: &str = "gateway.skep.dev/default-certifica
 pub(crate) const HSTS: &str = "gateway.skep.dev/hsts";
 /// The hosts that `auth-url` may name whatever their addresses are, or `*`.
 pub(crate) const AUTH_SERVERS: &str = "gateway.skep.dev/auth-servers";
+/// The Secret with the CAs of the server of `auth-url`, or `System`; also an annotation of Ingresses.
+pub(crate) const AUTH_CA: &str = "gateway.skep.dev/auth-ca";
 /// The Secrets with passwords or CAs that Ingresses of all namespaces may name.
 pub(crate) const SHARED_SECRETS: &str = "gateway.skep.dev/shared-secrets";
 /// Whether Services of type ExternalName are backends.
@@ -34,10 +36,16 @@ fn secret(text: &str) -> Option<Name> {
         .then(|| Name::new(namespace, name))
 }
 
+/// Whether an IngressClass asks for its own address, correctly or not. It then never has the shared one.
+pub(crate) fn is_separate(class: &Value) -> bool {
+    class["spec"]["controller"] == pod::SEPARATE_CONTROLLER
+        || class["annotations"].get(pod::ADDRESS).is_some()
+}
+
 /// Whether an annotation of a class is a default for its Ingresses.
 fn is_default(key: &str) -> bool {
     key.starts_with(NGINX_PREFIX)
-        || [HSTS, ACME].contains(&key)
+        || [HSTS, ACME, AUTH_CA].contains(&key)
         || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key)
 }
 
@@ -97,7 +105,7 @@ impl<'a> Class<'a> {
                 SHARED_SECRETS => {
                     unless(list(value).all(|one| secret(one).is_some()), "must be a list of NAMESPACE/NAME")
                 }
-                _ => unless(key == AUTH_SERVERS || is_default(key), "is unknown"),
+                _ => unless([AUTH_SERVERS, pod::ADDRESS].contains(&key) || is_default(key), "is unknown"),
             }?;
             Some(Problem::new(
                 "AnnotationIgnored",

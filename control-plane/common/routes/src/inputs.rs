@@ -1,5 +1,6 @@
 //! The parts of objects that the plan depends on, kept as JSON text, which is a fraction of the size of a decoded tree.
 
+use crate::controllers::is_of_controller;
 use crate::json::Fields;
 use crate::problem::Problem;
 use crate::services::{Service, ServicePort, no_port};
@@ -21,21 +22,6 @@ pub(crate) const OWNERS: &str = "gateway.skep.dev/host-owners";
 pub(crate) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The annotation of the IngressClass for Ingresses that name none.
 pub(crate) const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
-
-/// The domains of the annotations of other ingress controllers: AWS, Azure, Contour, F5, Google, HAProxy, Kong, OpenShift, Skipper, Traefik
-/// and others.
-const CONTROLLERS: &str = "apisix.apache.org appprotect.f5.com appprotectdos.f5.com contour.heptio.com getambassador.io \
-    haproxy-ingress.github.io haproxy.com haproxy.org higress.io ingress.appscode.com ingress.bluemix.net ingress.cilium.io \
-    ingress.citrix.com ingress.kubernetes.io ingress.pomerium.io konghq.com k8s.ngrok.com networking.gke.io nginx.com nginx.org \
-    oci-native-ingress.oraclecloud.com projectcontour.io router.openshift.io virtual-server.f5.com zalando.org";
-
-/// Whether an annotation is for an ingress controller. That includes ingress-nginx.
-pub(crate) fn is_of_controller(key: &str) -> bool {
-    let domain = key.split_once('/').unwrap_or_default().0;
-    let is_within =
-        |known| domain.strip_suffix(known).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-    CONTROLLERS.split(' ').any(is_within) || key == "kubernetes.io/ingress.allow-http"
-}
 
 fn reduce(kind: Kind, object: &Object) -> Box<str> {
     let tree = if kind == Kind::Namespace { Value::Null } else { object.value() };
@@ -169,8 +155,11 @@ impl Dependency {
         // These are read by namespace.
         let is_listed =
             matches!(key.kind, Kind::ReferenceGrant | Kind::BackendTlsPolicy | Kind::IngressClass);
-        let name = if is_listed { "" } else { &key.name.name };
-        Dependency(BuildHasherDefault::<DefaultHasher>::new().hash_one((key.kind, &key.name.namespace, name)))
+        let (namespace, name) = match key.kind {
+            Kind::TlsOption | Kind::IngressRoute => ("", ""),
+            _ => (&*key.name.namespace, if is_listed { "" } else { &*key.name.name }),
+        };
+        Dependency(BuildHasherDefault::<DefaultHasher>::new().hash_one((key.kind, namespace, name)))
     }
 }
 
@@ -211,6 +200,13 @@ impl<'a> Reader<'a> {
     pub(crate) fn naming(&mut self, kind: Kind, namespace: &str, name: &str) -> Vec<(Name, Value)> {
         self.note(&kind.key(namespace, ""));
         self.inputs.mentioning(kind, Some(namespace), &format!("{name}\""))
+    }
+
+    /// The TLSOptions or IngressRoutes of all namespaces whose name and text fit.
+    pub(crate) fn anywhere(&mut self, kind: Kind, fits: impl Fn(&Name, &str) -> bool) -> Vec<(Value, Name)> {
+        self.note(&kind.key("", ""));
+        let found = self.inputs.texts(kind, None).filter(|(key, text)| fits(&key.name, text));
+        found.filter_map(|(key, text)| Some((serde_json::from_str(text).ok()?, key.name.clone()))).collect()
     }
 
     pub(crate) fn labels(&mut self, namespace: &str) -> BTreeMap<Box<str>, Box<str>> {

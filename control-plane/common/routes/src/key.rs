@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 /// The API group of Gateway API.
 pub const GATEWAY_API: &str = "gateway.networking.k8s.io";
+const TRAEFIK: &str = "traefik.io";
 
 /// Namespace (empty for cluster-scoped objects) and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -78,7 +79,10 @@ kinds! {
     Service = "Service", "", "services";
     IngressClass = "IngressClass", "networking.k8s.io", "ingressclasses";
     Ingress = "Ingress", "networking.k8s.io", "ingresses";
-    Middleware = "Middleware", "traefik.io", "middlewares";
+    Middleware = "Middleware", TRAEFIK, "middlewares";
+    TlsOption = "TLSOption", TRAEFIK, "tlsoptions";
+    ServersTransport = "ServersTransport", TRAEFIK, "serverstransports";
+    IngressRoute = "IngressRoute", TRAEFIK, "ingressroutes";
     GatewayClass = "GatewayClass", GATEWAY_API, "gatewayclasses";
     Gateway = "Gateway", GATEWAY_API, "gateways";
     ListenerSet = "ListenerSet", GATEWAY_API, "listenersets";
@@ -123,12 +127,17 @@ impl Kind {
 
     /// Whether the kind exists only once somebody has applied its definition.
     pub fn is_custom(self) -> bool {
-        self.group() == GATEWAY_API || self == Kind::Middleware
+        self.group() == GATEWAY_API || self.is_of_traefik()
+    }
+
+    /// Whether the kind is Traefik's. Its objects only affect Ingresses, and get no status.
+    pub fn is_of_traefik(self) -> bool {
+        self.group() == TRAEFIK
     }
 
     /// The collection in all namespaces.
     pub fn collection(self) -> Collection {
-        Collection::of(self.group(), if self == Kind::Middleware { "v1alpha1" } else { "v1" }, self.row().2)
+        Collection::of(self.group(), if self.is_of_traefik() { "v1alpha1" } else { "v1" }, self.row().2)
     }
 
     /// An object of this kind.

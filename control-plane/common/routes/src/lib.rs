@@ -5,6 +5,7 @@
 
 mod class;
 pub mod control;
+mod controllers;
 mod gateways;
 mod ingresses;
 mod inputs;
@@ -22,6 +23,8 @@ pub mod table;
 mod tests;
 pub mod users;
 
+pub use controllers::is_of_controller;
+pub use ingresses::Exposure;
 pub use key::{GATEWAY_API, Key, Kind, Name};
 pub use plan::Plan;
 pub use problem::Problem;

@@ -1,7 +1,7 @@
 //! The plan: objects in, a table and the keys of what changed out.
 
 use crate::gateways::Gateways;
-use crate::ingresses::Ingresses;
+use crate::ingresses::{Exposure, Ingresses};
 use crate::inputs::{Dependency, Inputs};
 use crate::outputs::Outputs;
 use crate::table::Table;
@@ -79,11 +79,13 @@ impl Plan {
         let pending = std::mem::take(&mut self.pending);
         let is_read = |key: &&Key| !key.kind.is_route() && key.kind != Kind::Ingress;
         let changed: HashSet<Dependency> = pending.iter().filter(is_read).map(Dependency::on).collect();
+        self.ingresses.entrances.withdraw(&mut self.outputs.table);
         self.ingresses.update(&self.inputs, &pending, &changed, &mut self.outputs);
         self.gateways.update(&self.inputs, &pending, changed, &mut self.outputs);
         if !self.outputs.table.shared.is_empty() {
-            self.ingresses.open_ports(&mut self.outputs);
+            self.ingresses.entrances.open_shared();
         }
+        self.outputs.table.ports.extend(self.ingresses.entrances.served());
         std::mem::take(&mut self.outputs.changed)
     }
 
@@ -95,6 +97,11 @@ impl Plan {
     /// The Ingresses of Skep's classes, sorted.
     pub fn ingresses(&self) -> impl Iterator<Item = &Key> {
         self.ingresses.own()
+    }
+
+    /// Those of them that are open in some way.
+    pub fn exposure(&self) -> Exposure<'_> {
+        self.ingresses.exposure()
     }
 
     /// The Secrets and ConfigMaps that gateway pods need, sorted.

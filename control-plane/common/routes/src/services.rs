@@ -1,8 +1,10 @@
 //! Services as backends.
 
+use crate::controllers::is_of_controller;
 use crate::json::{Fields, list};
 use crate::{Name, Problem};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// The annotation of a Service with the namespaces whose Ingresses may send requests to it, or `*`.
 pub(crate) const SHARE_SERVICE: &str = "gateway.skep.dev/share-with";
@@ -16,10 +18,8 @@ pub(crate) struct Service {
     /// The name for which it stands. That could lead to any address that the gateway reaches, also in other namespaces (CVE-2021-25740).
     pub(crate) external_name: Option<String>,
     shares: String,
-    /// Whether Traefik's annotation asks for TLS to the endpoints, or against it.
-    pub(crate) is_tls: Option<bool>,
-    /// The name of the cookie by which that annotation keeps a client at one endpoint.
-    pub(crate) cookie: Option<String>,
+    /// The annotations for ingress controllers.
+    pub(crate) annotations: BTreeMap<String, String>,
 }
 
 #[derive(Clone)]
@@ -53,26 +53,20 @@ impl Service {
         };
         let (spec, shares) = (&tree["spec"], tree["metadata"]["annotations"].text(SHARE_SERVICE));
         let external_name = (spec["type"] == "ExternalName").then(|| spec.text("externalName"));
-        let traefik =
-            |name: &str| tree["metadata"]["annotations"][format!("{TRAEFIK_PREFIX}service.{name}")].as_str();
-        let is_tls = traefik("serversscheme").map(|scheme| scheme == "https");
-        let name = traefik("sticky.cookie.name")
-            .filter(|name| name.len() <= 256 && name.parse::<http::HeaderName>().is_ok());
-        let cookie =
-            traefik("sticky.cookie").filter(|value| *value != "false").map(|_| name.unwrap_or("_endpoint"));
-        json!([
-            spec.items("ports").iter().map(port).collect::<Value>(),
-            external_name,
-            shares,
-            is_tls,
-            cookie
-        ])
+        // Some of Google's annotations are for the Service's own load balancer.
+        let is_read = |key: &str| {
+            is_of_controller(key) && !key.starts_with("networking.gke.io/")
+                || key.ends_with("cloud.google.com/backend-config")
+        };
+        let all = tree["metadata"]["annotations"].as_object().into_iter().flatten();
+        let annotations: BTreeMap<_, _> = all.filter(|(key, _)| is_read(key)).collect();
+        json!([spec.items("ports").iter().map(port).collect::<Value>(), external_name, shares, annotations])
     }
 
     /// From the text of that form.
     pub(crate) fn new(name: &Name, reduced: Option<&str>) -> Result<Self, Problem> {
-        let parsed: Option<(Vec<_>, _, _, _, _)> = reduced.and_then(|text| serde_json::from_str(text).ok());
-        let (ports, external_name, shares, is_tls, cookie) = parsed.ok_or_else(|| {
+        let parsed: Option<(Vec<_>, _, _, _)> = reduced.and_then(|text| serde_json::from_str(text).ok());
+        let (ports, external_name, shares, annotations) = parsed.ok_or_else(|| {
             Problem::new(
                 "BackendNotFound",
                 format!("The Service {name} does not exist; create it or correct the name"),
@@ -85,7 +79,7 @@ impl Service {
             protocol,
             application,
         };
-        Ok(Service { ports: ports.into_iter().map(port).collect(), external_name, shares, is_tls, cookie })
+        Ok(Service { ports: ports.into_iter().map(port).collect(), external_name, shares, annotations })
     }
 
     /// The first port with a name or a number.

@@ -18,9 +18,9 @@ use skep_client::{
 };
 use skep_object::well_known::GATEWAY_MANAGED;
 use skep_object::{Object, Status};
-use skep_routes::control::{Cluster, Task, is_managed, made};
+use skep_routes::control::{Cluster, STATUS_MANAGER, Task, is_managed, made, released, reported};
 use skep_routes::{Kind, Name, Plan, Problem, pod};
-use skep_views::collections::ENDPOINT_SLICES;
+use skep_views::collections::{ENDPOINT_SLICES, SERVICE_ACCOUNTS};
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -79,16 +79,50 @@ pub(crate) fn start(context: &Context) {
 async fn uninstall(client: Arc<dyn Client>, reader: Arc<dyn Client>) -> Outcome {
     let managed = ListOptions::labels(format!("{}={}", GATEWAY_MANAGED.0, GATEWAY_MANAGED.1));
     for collection in made() {
-        match reader.list(&collection, &managed).await {
-            Err(status) if status.is_not_found() => {}
-            list => {
-                for object in list?.items {
-                    delete(&*client, &collection, &object).await?;
-                }
-            }
+        // While the service account exists, the next leader continues the removal.
+        if collection == SERVICE_ACCOUNTS {
+            release_all(&*client, &*reader).await?;
+        }
+        for object in existing(&*reader, &collection, &managed).await? {
+            delete(&*client, &collection, &object).await?;
         }
     }
     Ok(None)
+}
+
+/// Removes Skep's part of all statuses. One object that fails does not hold up the others.
+async fn release_all(client: &dyn Client, reader: &dyn Client) -> Result<(), Status> {
+    let mut outcome = Ok(());
+    for collection in reported().map(Kind::collection) {
+        for object in existing(reader, &collection, &ListOptions::default()).await? {
+            if let Some(tree) = released(&object) {
+                outcome = outcome.and(write_status(client, &collection, &Name::of(&object), tree).await);
+            }
+        }
+    }
+    outcome
+}
+
+/// The objects of a kind whose definition may be missing.
+async fn existing(
+    reader: &dyn Client,
+    collection: &Collection,
+    options: &ListOptions,
+) -> Result<Vec<Arc<Object>>, Status> {
+    match reader.list(collection, options).await {
+        Err(status) if status.is_not_found() => Ok(Vec::new()),
+        list => Ok(list?.items),
+    }
+}
+
+async fn write_status(
+    client: &dyn Client,
+    collection: &Collection,
+    name: &Name,
+    tree: Value,
+) -> Result<(), Status> {
+    let options = WriteOptions { field_manager: Some(STATUS_MANAGER.to_owned()), ..WriteOptions::default() };
+    client.update(&collection.item(&name.namespace, &name.name).sub("status"), tree, &options).await.map(drop)
 }
 
 async fn delete(client: &dyn Client, collection: &Collection, object: &Object) -> Result<(), Status> {
@@ -307,8 +341,7 @@ impl Controller {
             self.warned.lock().insert(key.clone(), warnings);
         }
         if let (Some((subject, _)), Some(tree)) = (subject, updated) {
-            let target = subject.kind.collection().item(&subject.name.namespace, &subject.name.name);
-            self.client.update(&target.sub("status"), tree, &WriteOptions::default()).await?;
+            write_status(&*self.client, &subject.kind.collection(), &subject.name, tree).await?;
         }
         Ok(())
     }

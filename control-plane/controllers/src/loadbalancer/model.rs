@@ -8,6 +8,7 @@ use skep_object::json::{list, text, texts};
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
 use skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
 use skep_pools::Pool;
+use skep_routes::control::POOLS_ONLY;
 use skep_views::{ConditionStatus, EndpointSlice, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,9 +39,11 @@ pub(super) struct Service {
     pub(super) created: String,
     /// Whether it may get addresses from this controller.
     pub(super) is_balanced: bool,
+    /// Whether its class forbids the addresses of nodes.
+    pub(super) needs_pool: bool,
     /// Whether only nodes with an endpoint answer.
     pub(super) is_local: bool,
-    /// Its IP families: `IPv4`, `IPv6`.
+    /// The IP families in which it gets addresses: `IPv4`, `IPv6`.
     pub(super) families: Vec<String>,
     /// Its ports, such as `80/TCP`.
     pub(super) ports: Vec<String>,
@@ -63,17 +66,27 @@ impl Service {
         let health = object.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64);
         let health = health.filter(|number| *number != 0).map(|number| port_name(number, "TCP"));
         let families = list(object, "/spec/ipFamilies").iter().filter_map(Value::as_str).map(str::to_owned);
+        let (request, needs_pool) =
+            (Request::read(object), text(object, "/spec/loadBalancerClass") == POOLS_ONLY);
+        // Beside a private address that it requests, such a Service must not get a public one of the other family.
+        let is_wanted = |own: &String| {
+            !needs_pool
+                || request.addresses.is_empty()
+                || request.addresses.iter().any(|ip| family(*ip) == own)
+        };
         let ingress = ingress(object);
         let external = texts(object, "/spec/externalIPs").into_iter().filter_map(|ip| ip.parse().ok());
         let foreign = written_addresses(object).filter(|_| ingress == Ingress::Foreign);
         Service {
             created: text(object, "/metadata/creationTimestamp").to_owned(),
-            is_balanced: uses_default(object) && object.pointer("/metadata/deletionTimestamp").is_none(),
+            needs_pool,
+            is_balanced: (needs_pool || uses_default(object))
+                && object.pointer("/metadata/deletionTimestamp").is_none(),
             is_local: text(object, "/spec/externalTrafficPolicy") == "Local",
-            families: families.collect(),
+            families: families.filter(is_wanted).collect(),
             ports: ports_of(object),
             node_ports: list(object, "/spec/ports").iter().filter_map(node_port).chain(health).collect(),
-            request: Request::read(object),
+            request,
             other_addresses: external.chain(foreign).collect(),
             promised: Vec::new(),
             ingress,

@@ -12,7 +12,7 @@ use http::header::{AUTHORIZATION, LOCATION, SET_COOKIE, UPGRADE, WWW_AUTHENTICAT
 use http::response::Parts;
 use http::uri::PathAndQuery;
 use skep_routes::Name;
-use skep_routes::table::{BackendTls, BasicAuth, ExternalAuth, Part, Trust, Upstream};
+use skep_routes::table::{BackendTls, BasicAuth, ExternalAuth, Part, Upstream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ pub(super) async fn external(call: &mut Call<'_>, policy: &ExternalAuth) -> Resu
     Ok(())
 }
 
-/// The head of the server's response. As in ingress-nginx, its certificate is not checked.
+/// The head of the server's response.
 async fn ask(call: &mut Call<'_>, policy: &ExternalAuth) -> Result<Parts, Refusal> {
     let (worker, server) = (&call.client.worker, &policy.server);
     let mut headers = call.headers.clone();
@@ -118,11 +118,7 @@ async fn ask(call: &mut Call<'_>, policy: &ExternalAuth) -> Result<Parts, Refusa
     };
 
     let is_tls = server.scheme_str() == Some("https");
-    let tls = is_tls.then(|| BackendTls {
-        server_name: host.to_owned(),
-        alternative_names: Vec::new(),
-        trust: Trust::Anybody,
-    });
+    let tls = is_tls.then(|| BackendTls { server_name: host.to_owned(), ..policy.tls.clone() });
     let tls = tls
         .map(|tls| worker.shared.secrets.connector(&Arc::new(tls), false, None).ok_or(FAILED))
         .transpose()?;

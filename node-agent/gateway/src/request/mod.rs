@@ -163,9 +163,9 @@ fn challenge(client: &Client, host: &str, path: &str) -> Option<String> {
     let token = path.strip_prefix(pod::ACME_PATH)?;
     let routing = client.worker.routing();
     let mut ports = routing.table.ports.values();
-    let secure = match client.pod_port {
-        pod::HTTP_PORT | pod::HTTPS_PORT => routing.table.serving(pod::HTTPS_PORT, host)?,
-        _ => ports.find(|port| port.number == 443 && port.gateway == client.port.gateway)?,
+    let secure = match routing.table.ports.get(&client.pod_port)?.gateway {
+        None => routing.table.serving(pod::ingress_ports(client.pod_port)[1], host)?,
+        Some(_) => ports.find(|port| port.number == 443 && port.gateway == client.port.gateway)?,
     };
     client.worker.shared.secrets.challenge(secure.listener(host)?, token)
 }
@@ -186,7 +186,8 @@ fn route<'a>(
     }
     // Ingresses serve a request by the scheme with which it has reached the first proxy.
     if port.gateway.is_none() && origin.is_https != port.is_tls {
-        let other = routing.table.ports.get(&if origin.is_https { pod::HTTPS_PORT } else { pod::HTTP_PORT });
+        let other =
+            routing.table.ports.get(&pod::ingress_ports(client.pod_port)[usize::from(origin.is_https)]);
         port = other
             .filter(|other| other.listener(host).is_some_and(|one| one.mode == Mode::Http))
             .unwrap_or(port);

@@ -13,6 +13,8 @@ use x509_parser::x509::X509Name;
 
 /// The content of a Secret with `ca.crt`.
 pub(crate) struct ClientAuthority {
+    /// The CAs, which may also judge servers.
+    pub(super) pem: String,
     verifier: Arc<dyn ClientCertVerifier>,
     revocations: Revocations,
 }
@@ -20,7 +22,11 @@ pub(crate) struct ClientAuthority {
 impl ClientAuthority {
     pub(super) fn new(certificates: &str, revocations: &str) -> Option<Self> {
         let verifier = Authorities::from_pem(certificates.as_bytes()).ok()?.of_clients().ok()?;
-        Some(ClientAuthority { verifier, revocations: Revocations::from_pem(revocations.as_bytes())? })
+        Some(ClientAuthority {
+            pem: certificates.to_owned(),
+            verifier,
+            revocations: Revocations::from_pem(revocations.as_bytes())?,
+        })
     }
 
     /// The names by which a browser chooses a certificate.

@@ -19,7 +19,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use serde::Deserialize;
 use skep_object::Object;
-use skep_routes::table::{BackendTls, BasicAuth, Listener, Mode, Port, Trust};
+use skep_routes::table::{AUTHORITY_KEYS, BackendTls, BasicAuth, Listener, Mode, Port, Trust};
 use skep_routes::users::{Password, of_secret};
 use skep_routes::{Key, Kind, Name, pod};
 use skep_tls::{Authorities, Pair};
@@ -132,7 +132,8 @@ impl Secrets {
         };
         if key.kind == Kind::Secret {
             let read = |data: &BTreeMap<String, String>| {
-                ClientAuthority::new(data.get("ca.crt")?, data.get("ca.crl").map_or("", |text| text))
+                let pem = AUTHORITY_KEYS.into_iter().find_map(|key| data.get(key))?;
+                ClientAuthority::new(pem, data.get("ca.crl").map_or("", |text| text))
             };
             match data.as_ref().and_then(read) {
                 Some(authority) => {
@@ -147,14 +148,16 @@ impl Secrets {
             data.map(|data| Content::of(key.kind, &secret_type.unwrap_or_default(), data)).transpose();
         match content.inspect_err(|error| tracing::warn!("cannot use {key}: {error}")) {
             Ok(Some(content)) => self.contents.write().insert(key.clone(), content),
-            Err(_) if key.kind == Kind::Secret && self.certificate(&key.name).is_some() => return,
+            Err(_) if key.kind == Kind::Secret && self.certificate(&key.name).is_some() => None,
             _ => self.contents.write().remove(key),
         };
-        let is_bundle = key.kind == Kind::ConfigMap;
         self.closed.lock().retain(|(bundles, _), _| !bundles.contains(&key.name));
-        self.connectors.lock().retain(|(tls, _, own), _| match &tls.trust {
-            Trust::ConfigMaps(bundles) if is_bundle => !bundles.contains(&key.name),
-            _ => own.as_ref() != Some(&key.name),
+        self.connectors.lock().retain(|(tls, _, own), _| {
+            let bundles = match &tls.trust {
+                Trust::ConfigMaps(names) | Trust::Secrets(names) => &names[..],
+                Trust::Anybody => &[],
+            };
+            !bundles.iter().chain(own).chain(&tls.certificate).any(|name| *name == key.name)
         });
     }
 
@@ -251,11 +254,21 @@ impl Secrets {
                 Trust::ConfigMaps(bundles) => {
                     skep_tls::client(verifiers::Backend(self.authorities(bundles)?, names))
                 }
+                Trust::Secrets(secrets) => {
+                    let texts =
+                        secrets.iter().filter_map(|name| Some(self.client_authority(name)?.pem.clone()));
+                    let all = Authorities::from_pem(texts.collect::<Vec<_>>().join("\n").as_bytes()).ok()?;
+                    skep_tls::client(verifiers::Backend(all, names))
+                }
             };
-            let mut config = match own {
-                Some(name) => builder
-                    .ok()?
-                    .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(self.certificate(name)?.0))),
+            let pair = match own {
+                Some(name) => Some(self.certificate(name)?),
+                None => tls.certificate.as_ref().and_then(|name| self.certificate(name)),
+            };
+            let mut config = match pair {
+                Some(pair) => {
+                    builder.ok()?.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.0)))
+                }
                 None => builder.ok()?.with_no_client_auth(),
             };
             config.enable_sni = !tls.server_name.is_empty();

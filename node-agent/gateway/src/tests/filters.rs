@@ -159,6 +159,7 @@ async fn an_authentication_server_decides_unless_it_is_on_the_gateways_loopback(
         server: format!("http://{}", judge.address).parse().unwrap(),
         target: [Part::Text("/check".to_owned())].into(),
         service: None,
+        tls: BackendTls::unchecked(),
         may_be_private: true,
         headers: Vec::new(),
         is_at_own_host: false,

@@ -7,8 +7,8 @@ use skep_routes::{Plan, pod};
 const NGINX: &str = "nginx.ingress.kubernetes.io/";
 
 /// A gateway whose ports of Ingresses are at an address of this process's own.
-struct Site {
-    gateway: Gateway,
+pub(super) struct Site {
+    pub(super) gateway: Gateway,
     plan: Plan,
     _web: Echo,
 }
@@ -20,7 +20,7 @@ fn annotations(pairs: &[(&str, &str)]) -> Value {
 
 impl Site {
     /// The class has these annotations.
-    async fn new(class: &[(&str, &str)]) -> Self {
+    pub(super) async fn new(class: &[(&str, &str)]) -> Self {
         let [_, high, middle, low] = std::process::id().to_be_bytes();
         let address = Ipv4Addr::new(127, high | 128, middle, low);
         let mut gateway = Gateway::with(|options| options.address = address.into(), None);
@@ -31,7 +31,7 @@ impl Site {
         site
     }
 
-    fn put(&mut self, kind: Kind, name: &str, annotations: Value, spec: Value) {
+    pub(super) fn put(&mut self, kind: Kind, name: &str, annotations: Value, spec: Value) {
         let (namespace, name) = name.split_once('/').unwrap();
         let tree = json!({"metadata": {"namespace": namespace, "name": name, "uid": name, "annotations": annotations}, "spec": spec});
         self.plan.set(kind, &Object::from_value(tree, 1, &[]).unwrap());
@@ -393,4 +393,152 @@ async fn a_gateway_shares_the_ports_of_the_ingresses() {
     }
     let mut kept = ca.connect(gateway, "old.a.test", None, "http/1.1").await.unwrap();
     assert_eq!(exchange(&mut kept, &GET.replace("site", "new.a.test")).await.status, 421);
+}
+
+#[tokio::test]
+async fn the_first_allow_or_deny_that_has_the_client_decides() {
+    let mut site = Site::new(&[]).await;
+    let directives = [
+        ("allow 127.0.0.0/8;", Some(200)),
+        ("deny 126.0.0.0/7;", Some(403)),
+        ("allow 10.0.0.1;", None),
+        ("deny 10.0.0.0/8;", None),
+    ];
+    for last in [("", None), ("allow all; deny all;", Some(200)), ("deny all;", Some(403))] {
+        for number in 0..64 {
+            let all = [directives[number % 4], directives[number / 4 % 4], directives[number / 16], last];
+            let snippet = all.map(|(text, _)| text).join(" ");
+            site.plain(&[("configuration-snippet", &snippet)]);
+            let expected = all.iter().find_map(|(_, status)| *status).unwrap_or(200);
+            assert_eq!(site.gateway.ask("GET /", "").await.status, expected, "{snippet}");
+        }
+    }
+    site.plain(&[(
+        "configuration-snippet",
+        &format!("{}deny all;", "allow 10.0.0.1; deny 10.0.0.2; ".repeat(49)),
+    )]);
+    assert_eq!(site.gateway.ask("GET /", "").await.status, 403);
+}
+
+/// Starts the backend `web` with TLS, and stores its CA as `ours` and another one as `theirs`. The backend demands the certificate
+/// that both Secrets have.
+async fn mutual_server(site: &Site) -> Echo {
+    let ca = Authority::new("ours");
+    let echo = Echo::start("web", Some(ca.issue("web.n.svc").acceptor_for(Some(&ca)))).await;
+    site.gateway.endpoints("web", &[echo.address]);
+    let own = ca.issue("gateway");
+    for (name, pem) in [("ours", ca.0.pem()), ("theirs", Authority::new("theirs").0.pem())] {
+        site.gateway.store(Kind::Secret, name, &[("ca.crt", &pem), ("tls.crt", &own.0), ("tls.key", &own.1)]);
+    }
+    echo
+}
+
+#[tokio::test]
+async fn a_backend_is_verified_on_request_and_gets_a_certificate() {
+    let mut site = Site::new(&[]).await;
+    let _echo = mutual_server(&site).await;
+    for (secret, verify, name, status) in [
+        ("n/ours", "on", "", 200),
+        ("ours", "on", "web.n.svc", 200),
+        ("ours", "on", "other", 502),
+        ("theirs", "on", "", 502),
+        ("theirs", "off", "", 200),
+        ("missing", "on", "", 502),
+        ("", "", "", 502),
+        ("ours", "yes", "", 503),
+        ("other/ours", "on", "", 503),
+    ] {
+        site.plain(&[
+            ("backend-protocol", "HTTPS"),
+            ("proxy-ssl-secret", secret),
+            ("proxy-ssl-verify", verify),
+            ("proxy-ssl-name", name),
+        ]);
+        assert_eq!(site.gateway.ask("GET /", "").await.status, status, "{secret} {verify} {name}");
+    }
+    site.plain(&[]);
+    let service = annotations(&[
+        ("traefik.ingress.kubernetes.io/service.serversscheme", "https"),
+        ("traefik.ingress.kubernetes.io/service.serverstransport", "n-one@kubernetescrd"),
+    ]);
+    site.put(Kind::Service, "n/web", service, json!({"ports": [{"port": 80}]}));
+    for (mut spec, status) in [
+        (json!({}), 502),
+        (json!({"insecureSkipVerify": true}), 200),
+        (json!({"rootCAsSecrets": ["theirs"]}), 502),
+        (json!({"rootCAsSecrets": ["ours"], "serverName": "other"}), 502),
+        (json!({"rootCAsSecrets": ["ours"], "peerCertURI": "spiffe://other"}), 503),
+        (json!({"rootCAs": [{"secret": "theirs"}, {"secret": "ours"}]}), 200),
+    ] {
+        spec["certificatesSecrets"] = json!(["theirs"]);
+        site.put(Kind::ServersTransport, "n/one", json!({}), spec.clone());
+        assert_eq!(site.gateway.ask("GET /", "").await.status, status, "{spec}");
+    }
+    // A new CA applies at once, even beside a damaged certificate.
+    let next = Authority::new("next").0.pem();
+    site.gateway.store(Kind::Secret, "ours", &[("ca.crt", &next), ("tls.crt", "a"), ("tls.key", "b")]);
+    assert_eq!(site.gateway.ask("GET /", "").await.status, 502);
+}
+
+#[tokio::test]
+async fn a_login_server_is_verified_on_request() {
+    const URL: &str = "https://judge.n.svc/check";
+    let (mut site, ca) = (Site::new(&[]).await, Authority::new("ours"));
+    let judge = Echo::start("ann", Some(ca.issue("judge.n.svc").acceptor_for(None))).await;
+    site.gateway.endpoints("judge", &[judge.address]);
+    site.put(Kind::Service, "n/judge", json!({}), json!({"ports": [{"port": 443}]}));
+    site.gateway.store(Kind::Secret, "ours", &[("tls.ca", &ca.0.pem())]);
+    site.gateway.store(Kind::Secret, "theirs", &[("ca.crt", &Authority::new("theirs").0.pem())]);
+    for (url, secret, status) in [
+        (URL, "", 200),
+        (URL, "ours", 200),
+        (URL, "theirs", 500),
+        (URL, "System", 500),
+        (URL, "other/ours", 503),
+        ("https://judge.n/check", "ours", 500),
+        ("http://web.n.svc/check", "ours", 503),
+    ] {
+        site.plain(&[("auth-url", url), ("gateway.skep.dev/auth-ca", secret)]);
+        assert_eq!(site.gateway.ask("GET /", "").await.status, status, "{url} {secret}");
+    }
+    site.plain(&[("traefik.ingress.kubernetes.io/router.middlewares", "n-one@kubernetescrd")]);
+    for (tls, status) in [
+        (json!({"insecureSkipVerify": true}), 200),
+        (json!({"caSecret": "ours"}), 200),
+        (json!({"caSecret": "theirs"}), 500),
+        (Value::Null, 500),
+    ] {
+        site.put(Kind::Middleware, "n/one", json!({}), json!({"forwardAuth": {"address": URL, "tls": tls}}));
+        assert_eq!(site.gateway.ask("GET /", "").await.status, status, "{tls}");
+    }
+    let system = site.plan.references().find(|key| &*key.name.name == pod::SYSTEM_AUTHORITIES).unwrap();
+    let bundle = Object::from_value(json!({"data": {"ca.crt": ca.0.pem()}}), 1, &[]).unwrap();
+    site.gateway.server.shared.secrets.set(system, Some(&bundle));
+    assert_eq!(site.gateway.ask("GET /", "").await.status, 200);
+}
+
+#[tokio::test]
+async fn the_default_tls_option_and_middlewares_of_a_service_keep_clients_out() {
+    let (mut site, ca) =
+        (Site::new(&[("gateway.skep.dev/default-certificate", "n/site")]).await, Authority::new("ours"));
+    ca.issue("site").store(&site.gateway, "site");
+    site.gateway.store(Kind::Secret, "ca", &[("tls.ca", &ca.0.pem())]);
+    site.plain(&[("traefik.ingress.kubernetes.io/router.entrypoints", "web,websecure")]);
+    let service =
+        annotations(&[("traefik.ingress.kubernetes.io/service.middlewares", "n-one@kubernetescrd")]);
+    site.put(Kind::Service, "n/web", service, json!({"ports": [{"port": 80}]}));
+    for (spec, status) in [
+        (json!({"ipAllowList": {"sourceRange": ["10.0.0.0/8"]}}), 403),
+        (json!({"ipAllowList": {"sourceRange": ["127.0.0.0/8"]}}), 200),
+        (json!({"redirectScheme": {"scheme": "https"}}), 308),
+    ] {
+        site.put(Kind::Middleware, "n/one", json!({}), spec);
+        assert_eq!(site.gateway.ask("GET /", "").await.status, status);
+    }
+    site.put(Kind::TlsOption, "n/default", json!({}), json!({"clientAuth": {"secretNames": ["ca"]}}));
+    for (own, status) in
+        [(Some(ca.issue("ann")), 200), (Some(Authority::new("theirs").issue("ann")), 400), (None, 400)]
+    {
+        assert_eq!(ca.get(site.use_https(), "site", own.as_ref()).await.status, status);
+    }
 }

@@ -2,6 +2,7 @@
 
 mod api;
 mod bodies;
+mod classes;
 mod filters;
 mod hostile;
 mod ingresses;

@@ -9,7 +9,7 @@ use tokio_rustls::client::TlsStream;
 pub(super) struct Authority(pub(super) CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, in PEM.
-pub(super) struct Pair(String, String);
+pub(super) struct Pair(pub(super) String, pub(super) String);
 
 impl Authority {
     pub(super) fn new(name: &str) -> Self {
@@ -93,9 +93,21 @@ impl Pair {
     }
 
     fn acceptor(&self) -> tokio_rustls::TlsAcceptor {
+        self.acceptor_for(None)
+    }
+
+    /// With a CA, clients need a certificate of it.
+    pub(super) fn acceptor_for(&self, clients: Option<&Authority>) -> tokio_rustls::TlsAcceptor {
+        use rustls::server::WebPkiClientVerifier;
+        let verifier = clients.map_or_else(WebPkiClientVerifier::no_client_auth, |ca| {
+            let mut roots = rustls::RootCertStore::empty();
+            roots.add(ca.0.der().clone()).unwrap();
+            WebPkiClientVerifier::builder_with_provider(roots.into(), skep_tls::provider()).build().unwrap()
+        });
         let ((chain, key), builder) =
             (self.der(), rustls::ServerConfig::builder_with_provider(skep_tls::provider()));
-        let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+        let builder =
+            builder.with_safe_default_protocol_versions().unwrap().with_client_cert_verifier(verifier);
         Arc::new(builder.with_single_cert(chain, key).unwrap()).into()
     }
 }
@@ -191,6 +203,7 @@ async fn a_backend_needs_the_issuer_and_a_name_of_its_policy() {
             server_name: name.to_owned(),
             alternative_names,
             trust: Trust::ConfigMaps(vec![Name::new("n", "ca")]),
+            certificate: None,
         };
         gateway.route([("", to(Upstream { tls: Some(Arc::new(tls.clone())), ..upstream("web") }, []))]);
         assert_eq!(gateway.ask("GET /", "").await.status, status, "{tls:?}");

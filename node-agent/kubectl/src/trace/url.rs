@@ -72,7 +72,7 @@ impl Entrance {
     fn step(&self, host: &str, resolved: &[IpAddr]) -> TraceStep {
         let service = &self.service;
         let Some(own) = self.addresses.first() else {
-            let remedy = "create an AddressPool, or set `load-balancer: nodes` on the servers";
+            let remedy = "create an AddressPool, or see the events of that Service";
             return TraceStep::fail(STAGE, format!("Service {service} has no address"), remedy);
         };
         match (self.has_one_of(resolved), resolved.first()) {

@@ -1,6 +1,6 @@
 //! The classes, the gateway pods and their rights.
 
-use super::{Cluster, Objects, RBAC, pods, roles};
+use super::{Cluster, Objects, RBAC, entrances, pods, roles};
 use crate::gateways::gateway::port_name;
 use crate::inputs::{DEFAULT_CLASS, OWNERS};
 use crate::json::Fields;
@@ -18,28 +18,12 @@ pub(super) const MAX_PORTS: usize = 500;
 /// The size of the record of hosts; all annotations of an object have 256 KiB.
 const MAX_OWNERS: usize = 128 << 10;
 
-/// The Service that all Ingresses share.
-pub(super) fn ingress_service() -> Name {
-    Name::new(pod::NAMESPACE, "skep-ingress")
-}
-
 pub(super) fn objects(plan: &Plan, cluster: &dyn Cluster) -> Objects {
     let mut objects = Objects::default();
     objects.want(SERVICE_ACCOUNTS, "ServiceAccount", &pods(), json!({}));
     objects.want(DAEMON_SETS, "DaemonSet", &pods(), daemon_set());
     objects.want(SERVICES, "Service", &pods(), pod_service(plan, cluster));
-    // It takes no address before the first Ingress, and keeps its address after the last one.
-    if plan.ingresses.own().next().is_some() || plan.gateways.shared().next().is_some() {
-        let spec = json!({
-            "type": "LoadBalancer", "externalTrafficPolicy": "Local", "ipFamilyPolicy": "PreferDualStack",
-            "selector": {pod::LABEL: pod::NAME},
-            "ports": [
-                {"name": "http", "protocol": "TCP", "port": 80, "targetPort": pod::HTTP_PORT},
-                {"name": "https", "protocol": "TCP", "port": 443, "targetPort": pod::HTTPS_PORT},
-            ],
-        });
-        objects.want(SERVICES, "Service", &ingress_service(), json!({"spec": spec}));
-    }
+    entrances::add(plan, cluster, &mut objects);
     // Once a class exists, it is the user's to change.
     let mut ingress_class = json!({"spec": {"controller": pod::CONTROLLER}});
     if plan.inputs.keys(Kind::IngressClass, None).next().is_none() {

@@ -1,13 +1,18 @@
 //! What the controller writes: statuses, warnings, and the objects that the gateway needs.
 
+mod entrances;
 mod installation;
 mod orders;
+mod release;
 mod secrets;
 mod services;
 mod status;
 
+pub use entrances::POOLS_ONLY;
 pub use orders::Order;
+pub use release::{STATUS_MANAGER, released, reported};
 
+use crate::ingresses::entrances::{class_of, service};
 use crate::json::Fields;
 use crate::{Key, Kind, Name, Plan, pod};
 use serde_json::{Value, json};
@@ -33,7 +38,7 @@ pub trait Cluster {
 /// A unit of the controller's work.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
-    /// The classes, the gateway pods with their ports, and the Service of Ingresses.
+    /// The classes, the gateway pods with their ports, and the Services of Ingresses.
     Installation,
     /// What the gateway pods may read in a namespace.
     Rights(Arc<str>),
@@ -151,16 +156,21 @@ impl Plan {
             (_, Some(gateway)) => family(&gateway),
             (Some(Kind::ConfigMap), _) if is_managed(object) => return vec![Task::Rights(name.namespace)],
             (Some(kind @ (Kind::Secret | Kind::ConfigMap)), _) => self.readers(&Key { kind, name }),
-            (Some(Kind::Service), _) if name == installation::ingress_service() => {
+            (Some(Kind::Service), _) if name == service(None) => {
                 tasks.push(Task::Installation);
                 let shared: BTreeSet<&Name> = self.gateways.shared().map(|(gateway, _)| gateway).collect();
-                self.ingresses.own().cloned().chain(shared.into_iter().flat_map(family)).collect()
+                self.ingresses.at(None).cloned().chain(shared.into_iter().flat_map(family)).collect()
+            }
+            (Some(Kind::Service), _) if class_of(&name).is_some() => {
+                tasks.push(Task::Installation);
+                let class = class_of(&name).map(|class| Kind::IngressClass.key("", class));
+                self.ingresses.at(class_of(&name)).cloned().chain(class).collect()
             }
             (Some(kind @ (Kind::GatewayClass | Kind::IngressClass)), _) => {
                 tasks.push(Task::Installation);
                 vec![Key { kind, name }]
             }
-            (Some(Kind::Middleware), _) => Vec::new(),
+            (Some(kind), _) if kind.is_of_traefik() => Vec::new(),
             (Some(kind), _) if kind.is_custom() || kind == Kind::Ingress => vec![Key { kind, name }],
             _ if *collection == ENDPOINT_SLICES => {
                 let service = Name::new(&name.namespace, label(object, SERVICE_NAME).unwrap_or_default());

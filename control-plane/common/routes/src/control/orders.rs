@@ -1,6 +1,6 @@
 //! The certificates that objects ask for by ACME.
 
-use super::{Cluster, addresses, has_ready_pod, installation, services};
+use super::{Cluster, addresses, has_ready_pod, services};
 use crate::gateways::gateway::{Gateway, Listener, Protocol};
 use crate::inputs::is_exact;
 use crate::table::Mode;
@@ -53,7 +53,7 @@ impl Plan {
             for (host, _) in self.ingresses.ordered(reader).filter(|(_, own)| *own == secret) {
                 hosts.insert(host);
                 requesters.insert(reader.clone());
-                entrances.insert(Some(installation::ingress_service()));
+                entrances.insert(Some(self.ingresses.service(reader)));
             }
             let Some((name, gateway)) = self.gateways.of(reader) else { continue };
             for (_, listener) in gateway.accepted().filter(|(_, one)| secret_of(one) == Some(secret)) {

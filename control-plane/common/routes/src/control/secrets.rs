@@ -3,7 +3,8 @@
 use super::Cluster;
 use crate::ingresses::Purpose;
 use crate::json::Fields;
-use crate::{Key, Kind, Name, Plan, Problem, class, pod, users};
+use crate::table::AUTHORITY_KEYS;
+use crate::{Key, Kind, Name, Plan, Problem, class, users};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
@@ -55,11 +56,18 @@ pub(super) fn problem(cluster: &dyn Cluster, name: &Name, purpose: Purpose) -> O
     };
     let data = secret["data"].take();
     let fault = match purpose {
-        Purpose::Certificate => pair(&data).err(),
+        Purpose::Identity if data.get("tls.crt").is_none() => None,
+        Purpose::Certificate | Purpose::Identity => pair(&data).err(),
         Purpose::Authorities if Revocations::from_pem(&decoded(&data, "ca.crl")).is_none() => {
             Some("needs revocation lists in PEM in ca.crl")
         }
-        Purpose::Authorities => authorities(&decoded(&data, "ca.crt")).err(),
+        Purpose::Issuers if data.get("ca.crl").is_some() => {
+            Some("has ca.crl, which is not applied to servers")
+        }
+        Purpose::Authorities | Purpose::Issuers => {
+            let key = AUTHORITY_KEYS.into_iter().find(|key| data.get(key).is_some());
+            authorities(&decoded(&data, key.unwrap_or_default())).err()
+        }
         Purpose::Users => {
             let keys = data.as_object().into_iter().flat_map(|all| all.keys());
             let texts =
@@ -78,7 +86,8 @@ impl Plan {
         let secrets = self.ingresses.secrets(key).into_iter().filter(|(name, _)| !ordered.contains(name));
         let mut problems: Vec<Problem> =
             secrets.filter_map(|(name, purpose)| problem(cluster, name, purpose)).collect();
-        let Some(port) = self.table().ports.get(&pod::HTTPS_PORT) else { return problems };
+        problems.dedup();
+        let Some(port) = self.ingresses.secure_port(key) else { return problems };
         let mut pairs: BTreeMap<&Name, Option<Pair>> = BTreeMap::new();
         let is_uncovered = |host: &&str| {
             let own = port.listener(host).into_iter().flat_map(|listener| &listener.certificates);

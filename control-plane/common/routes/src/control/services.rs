@@ -1,8 +1,9 @@
 //! The Services of a Gateway. They are in its namespace, where quotas and the rules of address pools apply, and so cannot select the
 //! gateway pods: their EndpointSlices are copies of those of other Services.
 
-use super::{Cluster, MANAGED, Objects, SERVICE_NAME, installation, is_managed, pods, slices};
+use super::{Cluster, MANAGED, Objects, SERVICE_NAME, is_managed, pods, slices};
 use crate::gateways::gateway::{Gateway, Listener, Protocol};
+use crate::ingresses::entrances;
 use crate::json::Fields;
 use crate::table::Upstream;
 use crate::{GATEWAY_API, Kind, Name, Plan};
@@ -45,11 +46,8 @@ pub(super) fn of<'a>(name: &Name, gateway: &'a Gateway) -> Vec<Service<'a>> {
     };
     let services = [("skep", true), ("skep-direct", false)].into_iter().map(service);
     let shared = gateway.accepted().any(|(_, listener)| listener.is_shared);
-    let shared = shared.then(|| Service {
-        name: installation::ingress_service(),
-        is_proxied: true,
-        ports: BTreeMap::new(),
-    });
+    let shared =
+        shared.then(|| Service { name: entrances::service(None), is_proxied: true, ports: BTreeMap::new() });
     shared.into_iter().chain(services.filter(|service| !service.ports.is_empty())).collect()
 }
 

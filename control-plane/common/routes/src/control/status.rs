@@ -1,7 +1,7 @@
 //! Statuses and warnings.
 
 use super::installation::MAX_PORTS;
-use super::{Cluster, addresses, has_ready_pod, installation, orders, pods, secrets, services};
+use super::{Cluster, addresses, entrances, has_ready_pod, orders, pods, released, secrets, services};
 use crate::class::Class;
 use crate::gateways::gateway::{Gateway, Listener, Protocol, class_refusal};
 use crate::gateways::policy;
@@ -65,6 +65,8 @@ impl Plan {
         let writer = Writer { plan: self, cluster, key, generation: object.meta().generation, now };
         let mut status = old.clone();
         match key.kind {
+            Kind::Ingress if self.ingresses.verdict(key).is_none() => return released(object),
+            Kind::Gateway | Kind::ListenerSet if self.gateways.of(key).is_none() => return released(object),
             Kind::Ingress => writer.ingress(&mut status),
             Kind::GatewayClass => writer.class(&tree, &mut status),
             Kind::Gateway => writer.gateway(&mut status),
@@ -92,13 +94,17 @@ impl Plan {
                 warnings.push(Problem::new("CertificateImpossible", message));
             }
         }
+        let class = (key.kind == Kind::IngressClass)
+            .then_some(&*key.name.name)
+            .or(self.ingresses.separate_class(key));
+        warnings.extend(class.and_then(|class| entrances::problem(self, class, cluster)));
         match key.kind {
             Kind::Ingress => warnings.extend(self.secret_problems(key, cluster)),
             Kind::IngressClass | Kind::GatewayClass => {
                 let input = self.inputs.get(key).unwrap_or_default();
-                if ["controller", "controllerName"]
-                    .iter()
-                    .any(|field| input["spec"][field] == pod::CONTROLLER)
+                let spec = &input["spec"];
+                if pod::is_ingress_controller(spec.text("controller"))
+                    || spec["controllerName"] == pod::CONTROLLER
                 {
                     let class = Class(&input["annotations"]);
                     warnings.extend(class.problems(key.kind == Kind::IngressClass));
@@ -199,7 +205,7 @@ impl Writer<'_> {
 
     fn ingress(&self, status: &mut Value) -> Option<()> {
         let (holds_all_hosts, _) = self.plan.ingresses.verdict(self.key)?;
-        let addresses = addresses(self.cluster, &installation::ingress_service());
+        let addresses = addresses(self.cluster, &self.plan.ingresses.service(self.key));
         let entries: Vec<Value> = addresses.into_iter().map(|(field, value)| json!({field: value})).collect();
         let entries = if holds_all_hosts { entries } else { Vec::new() };
         (entries != status["loadBalancer"].items("ingress")).then(|| {

@@ -3,7 +3,7 @@
 use crate::json::Fields;
 use crate::problem::Problem;
 use crate::table::{AlternativeName, BackendTls, Trust};
-use crate::{Kind, Name, pod};
+use crate::{Kind, Name};
 use serde_json::Value;
 
 /// The Services that a policy targets, each with the name of a port or with none for all ports.
@@ -29,7 +29,7 @@ pub(crate) fn authorities(name: &Name, policy: &Value) -> Vec<Result<Name, Probl
 pub(crate) fn well_known(policy: &Value) -> Result<Option<Trust>, Problem> {
     match policy["spec"]["validation"].text("wellKnownCACertificates") {
         "" => Ok(None),
-        "System" => Ok(Some(Trust::ConfigMaps(vec![Name::new(pod::NAMESPACE, pod::SYSTEM_AUTHORITIES)]))),
+        "System" => Ok(Some(Trust::system())),
         other => {
             Err(Problem::new("Invalid", format!("The CAs {other:?} are unknown; use caCertificateRefs")))
         }
@@ -48,5 +48,6 @@ pub(crate) fn tls(name: &Name, policy: &Value) -> BackendTls {
         server_name: validation.text("hostname").to_owned(),
         alternative_names: validation.items("subjectAltNames").iter().map(alternative).collect(),
         trust: well_known(policy).ok().flatten().unwrap_or_else(listed),
+        certificate: None,
     }
 }

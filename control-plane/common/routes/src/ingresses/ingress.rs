@@ -1,14 +1,14 @@
 //! One Ingress: its hosts and their paths, regardless of other Ingresses.
 
-use super::annotations::{self, Canary, Context, SHARE, Settings, Switches};
-use crate::class::{Class, EXTERNAL_NAMES};
+use super::annotations::{self, Canary, Context, SHARE, ServiceSettings, Settings, Switches};
+use crate::class::{Class, EXTERNAL_NAMES, is_separate};
 use crate::inputs::{DEFAULT_CLASS, Dependencies, Inputs, Reader, created, is_exact};
 use crate::json::{Fields, list};
 use crate::problem::Problem;
 use crate::services::{SHARE_SERVICE, Service, no_port, service_named};
 use crate::table::{
-    Affinity, Backend, Block, Filter, Location, MAX_PATTERNS, PathEdit, PathMatch, Pattern, Redirect, Rule,
-    Upstream,
+    Affinity, Backend, BackendTls, Block, Filter, Location, MAX_PATTERNS, PathEdit, PathMatch, Pattern,
+    Redirect, Rule, Trust, Upstream,
 };
 use crate::{Key, Kind, Name, pod};
 use http::StatusCode;
@@ -36,6 +36,8 @@ pub(super) const OPERATORS: [char; 10] = ['\\', '^', '$', '*', '+', '?', '(', '[
 pub(crate) struct Ingress {
     pub(super) dependencies: Dependencies,
     pub(crate) is_own: bool,
+    /// Its class, unless that has the shared address.
+    pub(super) class: Option<Arc<str>>,
     pub(super) created: i64,
     /// Whether its status has an address, which it gets only while it holds all its hosts.
     pub(super) has_address: bool,
@@ -53,8 +55,10 @@ pub(crate) struct Ingress {
     pub(super) of_host: Option<Filter>,
     /// The locations of its snippets, each with whether it wins against regular expressions.
     pub(super) locations: Vec<(PathMatch, bool, Arc<Rule>)>,
-    /// The Secrets that its filters read.
+    /// The Secrets that its filters and backends read.
     pub(super) secrets: Vec<(Name, Purpose)>,
+    /// The ConfigMaps with the CAs of its servers.
+    pub(super) bundles: BTreeSet<Key>,
     /// Sorted by host.
     pub(super) sites: Box<[Site]>,
     pub(super) warnings: Vec<Problem>,
@@ -68,7 +72,12 @@ pub(crate) enum Purpose {
     Users,
     /// Hashes by user.
     UserMap,
+    /// The CAs of clients.
     Authorities,
+    /// The CAs of a backend or a login server.
+    Issuers,
+    /// Perhaps the certificate that the gateway presents to such a server.
+    Identity,
 }
 
 /// What an Ingress has for one host.
@@ -148,7 +157,7 @@ fn is_outpost(path: &str) -> bool {
 }
 
 /// The class of an Ingress, if that is one of Skep's.
-fn own_class(input: &Value, reader: &mut Reader) -> Option<Value> {
+fn own_class(input: &Value, reader: &mut Reader) -> Option<(Name, Value)> {
     let named = input["spec"]["ingressClassName"].as_str().or(input["annotations"][INGRESS_CLASS].as_str());
     let classes = reader.naming(Kind::IngressClass, "", "");
     let is_meant = |(name, class): &(Name, Value)| match named {
@@ -159,17 +168,17 @@ fn own_class(input: &Value, reader: &mut Reader) -> Option<Value> {
     classes
         .into_iter()
         .rfind(is_meant)
-        .map(|(_, class)| class)
-        .filter(|class| class["spec"]["controller"] == pod::CONTROLLER)
+        .filter(|(_, class)| pod::is_ingress_controller(class["spec"].text("controller")))
 }
 
 impl Ingress {
     /// None if the Ingress does not exist.
     pub(super) fn new(key: &Key, inputs: &Inputs) -> Option<Self> {
         let (mut input, mut reader) = (inputs.get(key)?, Reader::new(inputs));
-        let Some(class) = own_class(&input, &mut reader) else {
+        let Some((class_name, class)) = own_class(&input, &mut reader) else {
             return Some(Ingress { dependencies: reader.finish(), ..Ingress::default() });
         };
+        let separate = is_separate(&class).then_some(class_name.name);
         let (class, is_for_nginx) = (Class(&class["annotations"]), annotations::is_for_nginx(&input));
         input["annotations"] = annotations::with_defaults(&input["annotations"], class);
         let (spec, mut warnings) = (&input["spec"], Vec::new());
@@ -192,10 +201,19 @@ impl Ingress {
             warnings.push(Problem::new("Refused", format!("Requests for this Ingress get 503: {error}")));
         }
         let is_for_traefik = annotations::is_for_traefik(&input);
-        let mut builder =
-            Builder { key, class, switches, is_for_traefik, settings: settings.ok(), reader, warnings };
+        let mut builder = Builder {
+            key,
+            input: &input,
+            class,
+            switches,
+            is_for_traefik,
+            settings: settings.ok(),
+            services: BTreeMap::new(),
+            reader,
+            warnings,
+        };
         let sites = builder.sites(spec, is_too_large);
-        let Builder { settings, reader, mut warnings, .. } = builder;
+        let Builder { settings, services, reader, mut warnings, .. } = builder;
         for path in sites.iter().flat_map(|site| &site.paths).filter(|path| path.text.contains(OPERATORS)) {
             if let Some(Err(error)) = switches.uses_regex.then(|| path.pattern()) {
                 let message = format!("Requests for the path {:?} get 503; change it: {error}", path.text);
@@ -216,6 +234,7 @@ impl Ingress {
         let mut ingress = Ingress {
             dependencies: reader.finish(),
             is_own: true,
+            class: separate,
             created: created(&input),
             has_address: input["hasAddress"] == true,
             shares,
@@ -225,13 +244,21 @@ impl Ingress {
             warnings,
             ..Ingress::default()
         };
+        for service in services.values().flatten().filter(|_| settings.is_some()) {
+            ingress.keep_references(&service.filter, service.tls.as_ref());
+        }
         settings.into_iter().for_each(|settings| ingress.keep(key, settings));
         Some(ingress)
     }
 
-    /// Keeps the settings that its rules do not have.
-    fn keep(&mut self, key: &Key, settings: Settings) {
-        for filter in settings.guards.iter().chain(&settings.of_host) {
+    /// Notes the Secrets, ConfigMaps and login servers that filters and the TLS to a backend need.
+    fn keep_references<'a>(
+        &mut self,
+        filters: impl IntoIterator<Item = &'a Filter>,
+        tls: Option<&'a BackendTls>,
+    ) {
+        let mut servers = Vec::from_iter(tls);
+        for filter in filters {
             filter.visit(&mut |filter| match filter {
                 Filter::BasicAuth(auth) => self
                     .secrets
@@ -240,11 +267,29 @@ impl Ingress {
                     self.secrets.push((check.secret.clone(), Purpose::Authorities))
                 }
                 Filter::ExternalAuth(auth) => {
+                    servers.extend((auth.server.scheme_str() == Some("https")).then_some(&auth.tls));
                     self.judge = auth.service.as_ref().map(|one| one.service.namespace.clone())
                 }
                 _ => {}
             });
         }
+        for tls in servers {
+            self.secrets.extend(tls.certificate.clone().map(|name| (name, Purpose::Identity)));
+            match tls.trust.clone() {
+                Trust::Anybody => {}
+                Trust::ConfigMaps(names) => {
+                    self.bundles.extend(names.into_iter().map(|name| Key { kind: Kind::ConfigMap, name }))
+                }
+                Trust::Secrets(names) => {
+                    self.secrets.extend(names.into_iter().map(|name| (name, Purpose::Issuers)))
+                }
+            }
+        }
+    }
+
+    /// Keeps the settings that its rules do not have.
+    fn keep(&mut self, key: &Key, settings: Settings) {
+        self.keep_references(settings.guards.iter().chain(&settings.of_host), settings.tls.as_ref());
         let mut paths = self.sites.iter().flat_map(|site| &site.paths).peekable();
         let is_plain =
             settings.of_host.is_empty() && settings.locations.is_empty() && !self.switches.uses_regex;
@@ -270,11 +315,14 @@ pub(super) fn wildcard(host: &str) -> Option<String> {
 
 struct Builder<'a> {
     key: &'a Key,
+    input: &'a Value,
     class: Class<'a>,
     switches: Switches,
     is_for_traefik: bool,
     /// None if the Ingress is refused.
     settings: Option<Settings>,
+    /// What the annotations of its Services ask for.
+    services: BTreeMap<Name, Result<Rc<ServiceSettings>, Problem>>,
     reader: Reader<'a>,
     warnings: Vec<Problem>,
 }
@@ -360,14 +408,77 @@ impl Builder<'_> {
         Path::new(text, kind, self.rule(&spec["backend"], text, true))
     }
 
-    /// Where the requests for a path go. An ExternalName for a Service of the cluster stands for that Service.
-    fn upstream(&mut self, backend: &Value, path: &str) -> Result<Upstream, Problem> {
+    /// Reads the annotations of a Service, once for all paths.
+    fn service_settings(&mut self, name: &Name, service: &Service) -> Result<Rc<ServiceSettings>, Problem> {
+        let mut context =
+            Context { name: &self.key.name, input: self.input, class: self.class, reader: &mut self.reader };
+        let refused = |fault: &str| {
+            Problem::new("Refused", format!("Requests for the Service {name} get 503: {fault}"))
+        };
+        let read = || {
+            let settings = ServiceSettings::read(service, &mut context).map_err(|fault| refused(&fault))?;
+            let skips_checks = self.switches.is_canary || self.switches.is_passthrough;
+            if skips_checks && (settings.filter.is_some() || settings.tls.is_some()) {
+                let message = format!(
+                    "The Service {name} gets no requests: its Middlewares and ServersTransport cannot apply to a canary or with \
+                     ssl-passthrough; remove one of the two"
+                );
+                return Err(Problem::new("Refused", message));
+            }
+            if !settings.ignored.is_empty() {
+                let all = settings.ignored.join(", ");
+                let message = format!(
+                    "These settings of the Service {name} have no effect; change or remove them: {all}"
+                );
+                self.warnings.push(Problem::new("AnnotationIgnored", message));
+            }
+            Ok(Rc::new(settings))
+        };
+        self.services.entry(name.clone()).or_insert_with(read).clone()
+    }
+
+    /// Adds the protocol that the Ingress and its Services ask for; `is_usual` says whether the port suggests TLS.
+    fn with_protocol(
+        &self,
+        mut upstream: Upstream,
+        services: &[Rc<ServiceSettings>],
+        is_usual: bool,
+    ) -> Upstream {
+        let Some(settings) = &self.settings else { return upstream };
+        upstream.is_http2 |= settings.is_http2 || services.iter().any(|one| one.is_http2);
+        if settings.is_tls || services.iter().find_map(|one| one.is_tls).unwrap_or(is_usual) {
+            // One that verifies comes first.
+            let asked = settings.tls.iter().chain(services.iter().filter_map(|one| one.tls.as_ref()));
+            let mut tls = asked
+                .min_by_key(|tls| tls.trust == Trust::Anybody)
+                .cloned()
+                .unwrap_or_else(BackendTls::unchecked);
+            if tls.trust != Trust::Anybody && tls.server_name.is_empty() {
+                tls.server_name = match &upstream.external {
+                    Some((host, _)) => host.trim_end_matches('.').to_owned(),
+                    None => format!("{}.{}.svc", upstream.service.name, upstream.service.namespace),
+                };
+            }
+            upstream.tls = Some(Arc::new(tls));
+        }
+        upstream
+    }
+
+    /// Where the requests for a path go. An ExternalName for a Service of the cluster stands for that Service. Adds the settings of both
+    /// to `services`.
+    fn upstream(
+        &mut self,
+        backend: &Value,
+        path: &str,
+        services: &mut Vec<Rc<ServiceSettings>>,
+    ) -> Result<Upstream, Problem> {
         let (own, port) = (&*self.key.name.namespace, &backend["service"]["port"]);
         let wanted = port.get("name").filter(|name| *name != "").or(port.get("number"));
         let wanted =
             wanted.ok_or_else(|| Problem::new("InvalidKind", "A backend is a resource; use a Service"))?;
         let mut name = Name::new(own, backend["service"].text("name"));
         let (mut service, mut wanted) = (self.reader.service(&name)?, wanted.clone());
+        services.push(self.service_settings(&name, &service)?);
         if let Some(host) = service.external_name.clone() {
             let listed = service.port(&wanted, "TCP").map(|port| port.target.unwrap_or(port.number));
             let number = listed.or(wanted.as_u64().and_then(|number| number.try_into().ok()));
@@ -380,6 +491,7 @@ impl Builder<'_> {
                     && !settings.guards.iter().any(rewrites)
             };
             let is_login = is_outpost(path)
+                && services.iter().all(|one| one.filter.is_none())
                 && !self.switches.uses_regex
                 && self.settings.as_ref().is_some_and(is_unchanged);
             let is_allowed = |(service, name): &(Rc<Service>, Name)| {
@@ -389,9 +501,14 @@ impl Builder<'_> {
                         || is_login && ["outpost", "authentik"].iter().any(|word| name.name.contains(word)))
             };
             match inner.filter(is_allowed) {
-                Some(inner) => ((service, name), wanted) = (inner, number.into()),
+                Some(inner) => {
+                    ((service, name), wanted) = (inner, number.into());
+                    services.push(self.service_settings(&name, &service)?);
+                }
                 None if self.class.allows_external_names() => {
-                    return Ok(Upstream { external: Some((host.into(), number)), ..Upstream::of(name, "") });
+                    let upstream =
+                        Upstream { external: Some((host.into(), number)), ..Upstream::of(name, "") };
+                    return Ok(self.with_protocol(upstream, services, self.is_for_traefik && number == 443));
                 }
                 None => {
                     let message = format!(
@@ -403,17 +520,19 @@ impl Builder<'_> {
             }
         }
         let port = service.port_or_target(&wanted).ok_or_else(|| no_port(&name, &wanted, "TCP"))?;
-        let is_usual = self.is_for_traefik && (port.number == 443 || port.name.starts_with("https"));
-        let tls = service.is_tls.unwrap_or(is_usual).then(annotations::unchecked_tls);
-        Ok(Upstream { is_http2: port.is_http2(), tls, ..Upstream::of(name, &port.name) })
+        let is_for_traefik = self.is_for_traefik || services.iter().any(|one| one.tls.is_some());
+        let is_usual = is_for_traefik && (port.number == 443 || port.name.starts_with("https"));
+        let upstream = Upstream { is_http2: port.is_http2(), ..Upstream::of(name, &port.name) };
+        Ok(self.with_protocol(upstream, services, is_usual))
     }
 
     fn rule(&mut self, backend: &Value, path: &str, may_rewrite: bool) -> Rule {
-        let upstream = self.upstream(backend, path);
-        let service = upstream.as_ref().ok().and_then(|upstream| self.reader.service(&upstream.service).ok());
-        let sticky = service.and_then(|service| service.cookie.clone());
+        let mut services = Vec::new();
+        let upstream = self.upstream(backend, path, &mut services);
+        let sticky = services.iter().find_map(|service| service.cookie.clone());
         let Some(settings) = &self.settings else { return refusal(self.key) };
         let mut filters = if is_challenge(path) { Vec::new() } else { settings.guards.clone() };
+        filters.extend(services.iter().filter_map(|service| service.filter.clone()));
         filters.extend(settings.filters.iter().cloned());
         let is_change = |rewrite: &Filter| *rewrite != Filter::RewritePath(PathEdit::Captures(path.into()));
         filters.extend(settings.rewrite.clone().filter(|rewrite| may_rewrite && is_change(rewrite)));
@@ -425,14 +544,8 @@ impl Builder<'_> {
         }
         let sticky =
             sticky.map(|cookie| Affinity { cookie, path: None, attributes: String::new(), is_secure: None });
-        let backend = upstream.map(|upstream| {
-            let upstream = Upstream {
-                is_http2: settings.is_http2 || upstream.is_http2,
-                tls: settings.tls.clone().or(upstream.tls),
-                ..upstream
-            };
-            Backend { weight: 1, upstream: Some(upstream), filters: Box::default() }
-        });
+        let backend =
+            upstream.map(|upstream| Backend { weight: 1, upstream: Some(upstream), filters: Box::default() });
         if let Err(problem) = &backend {
             self.warnings.push(problem.clone());
             filters.push(Filter::Respond(StatusCode::SERVICE_UNAVAILABLE));

@@ -3,20 +3,23 @@
 //! A host belongs to the namespace that claimed it first, by name or by a wildcard. The age of an Ingress does not tell that, since an
 //! old one can be edited. So a running plan remembers the order of claims, and the controller records the owner of each host that
 //! several namespaces claim. For a claim that no controller has seen, the status decides: only an Ingress that holds all its hosts has an
-//! address.
+//! address. A host has the same owner at all [`entrances`].
 
 mod annotations;
+pub(crate) mod entrances;
+mod exposure;
 mod host;
 mod ingress;
 
+pub use exposure::Exposure;
 pub(crate) use ingress::Purpose;
 
-use crate::class::Class;
 use crate::inputs::{Dependency, Inputs, is_exact};
 use crate::outputs::Outputs;
 use crate::problem::Problem;
 use crate::table::Port;
 use crate::{Key, Kind, Name, pod};
+use entrances::Entrances;
 use host::Claim;
 use ingress::{Ingress, wildcard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -32,8 +35,7 @@ pub(crate) struct Ingresses {
     /// The same as the controller has recorded it.
     recorded: BTreeMap<Arc<str>, Arc<str>>,
     updates: u64,
-    /// What the classes say about both ports.
-    port: Port,
+    pub(crate) entrances: Entrances,
 }
 
 impl Ingresses {
@@ -51,10 +53,7 @@ impl Ingresses {
             let dependent = self.all.iter().filter(|(_, ingress)| ingress.dependencies.include_any(changed));
             keys.extend(dependent.map(|(key, _)| key.clone()));
         }
-        let classes: Vec<&Key> = pending.iter().filter(|key| key.kind == Kind::IngressClass).collect();
-        if !classes.is_empty() {
-            self.update_classes(&classes, inputs, outputs);
-        }
+        self.entrances.update(inputs, pending, outputs);
         let mut hosts = BTreeSet::new();
         keys.iter().for_each(|key| self.update_ingress(key, inputs, &mut hosts));
         if pending.contains(&pod::service()) {
@@ -71,41 +70,15 @@ impl Ingresses {
                 self.claims.iter().map(|(host, _)| host).filter(is_covered).cloned().collect();
             hosts.extend(covered);
         }
-        hosts.iter().for_each(|host| self.update_host(host, &mut keys, outputs));
+        hosts.iter().for_each(|host| self.update_host(host, &mut keys));
         for key in keys {
             let secrets = self
                 .secrets(&key)
                 .into_iter()
                 .map(|(name, _)| Key { kind: Kind::Secret, name: name.clone() });
-            outputs.refer(&key, secrets.collect());
+            let bundles = self.all.get(&key).into_iter().flat_map(|ingress| &ingress.bundles).cloned();
+            outputs.refer(&key, secrets.chain(bundles).collect());
             outputs.changed.insert(key);
-        }
-    }
-
-    fn update_classes(&mut self, changed: &[&Key], inputs: &Inputs, outputs: &mut Outputs) {
-        let mut own = inputs.all(Kind::IngressClass, None);
-        own.retain(|(_, class)| class["spec"]["controller"] == pod::CONTROLLER);
-        for key in changed {
-            let class = own.iter().find(|(name, _)| *name == key.name);
-            let secret = class.and_then(|(_, class)| Class(&class["annotations"]).certificate());
-            outputs.refer(key, secret.map(|name| Key { kind: Kind::Secret, name }).into_iter().collect());
-            outputs.changed.insert((*key).clone());
-        }
-        let classes: Vec<Class> = own.iter().map(|(_, class)| Class(&class["annotations"])).collect();
-        self.port.certificates = classes.iter().filter_map(|class| class.certificate()).collect();
-        self.port.certificates.dedup();
-        self.port.proxies = Class::proxies(&classes).map(Arc::new);
-        for port in outputs.table.ports.values_mut().filter(|port| port.gateway.is_none()).map(Arc::make_mut)
-        {
-            (port.certificates, port.proxies) = (self.port.certificates.clone(), self.port.proxies.clone());
-        }
-    }
-
-    /// Adds the ports for HTTP and HTTPS to the table, unless it has them.
-    pub(crate) fn open_ports(&self, outputs: &mut Outputs) {
-        for (pod_port, number) in [(pod::HTTP_PORT, 80), (pod::HTTPS_PORT, 443)] {
-            let new = || Arc::new(Port { number, is_tls: number == 443, ..self.port.clone() });
-            outputs.table.ports.entry(pod_port).or_insert_with(new);
         }
     }
 
@@ -125,33 +98,31 @@ impl Ingresses {
     }
 
     /// Grants a host, and gives it its listeners. Adds the Ingresses that gain or lose it to `keys`.
-    fn update_host(&mut self, host: &Arc<str>, keys: &mut BTreeSet<Key>, outputs: &mut Outputs) {
+    fn update_host(&mut self, host: &Arc<str>, keys: &mut BTreeSet<Key>) {
         let claims = self.claims(host);
         let (holder, owner) = self.grants(host, &claims);
         let is_granted =
             |claim: &Claim| host.is_empty() || holder.as_ref().is_some_and(|holder| holder.admits(claim));
         let mut granted: Vec<Claim> = claims.iter().copied().filter(is_granted).collect();
-        granted.sort_by_key(|claim| (claim.ingress.created, claim.key));
-        let first = host::certificates(&granted).into_iter().next();
-        let shadowed = host::shadowed(&granted);
+        granted.sort_by_key(|claim| (&claim.ingress.class, claim.ingress.created, claim.key));
+        let (mut listeners, mut firsts, mut shadowed) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        for group in granted.chunk_by(|one, other| one.ingress.class == other.ingress.class) {
+            let class = &group[0].ingress.class;
+            listeners.insert(class.clone(), host::listeners(host, group));
+            firsts.insert(class, host::certificates(group).into_iter().next());
+            shadowed.extend(host::shadowed(group));
+        }
         let verdict = |claim: &Claim| {
             let (is_held, site) = (is_granted(claim), claim.site);
-            let verdict = (is_held, is_held && site.certificate == first, shadowed.contains(claim.key));
+            let is_first = firsts.get(&claim.ingress.class) == Some(&site.certificate);
+            let verdict = (is_held, is_held && is_first, shadowed.contains(claim.key));
             (verdict != (site.is_held, site.is_certifying, site.is_shadowed))
                 .then(|| (claim.key.clone(), verdict))
         };
         let different: Vec<_> = claims.iter().filter_map(verdict).collect();
 
-        self.open_ports(outputs);
-        let listeners =
-            host::listeners(host, &granted).map(|listener| (!granted.is_empty()).then(|| Arc::new(listener)));
-        for (pod_port, listener) in [pod::HTTP_PORT, pod::HTTPS_PORT].iter().zip(listeners) {
-            if let Some(port) = outputs.table.ports.get_mut(pod_port)
-                && port.listeners.get(host) != listener.as_ref()
-            {
-                Arc::make_mut(port).listeners.set(host, listener);
-            }
-        }
+        self.entrances.open_shared();
+        self.entrances.0.iter_mut().for_each(|(class, entrance)| entrance.set(host, listeners.remove(class)));
         match owner {
             Some(owner) => self.owners.insert(host.clone(), owner),
             None => self.owners.remove(host),
@@ -236,6 +207,29 @@ impl Ingresses {
     /// The Ingresses of Skep's classes.
     pub(crate) fn own(&self) -> impl Iterator<Item = &Key> {
         self.all.iter().filter(|(_, ingress)| ingress.is_own).map(|(key, _)| key)
+    }
+
+    /// Those at the address of a separate class, or else at the shared one.
+    pub(crate) fn at<'a>(&'a self, class: Option<&'a str>) -> impl Iterator<Item = &'a Key> {
+        self.all
+            .iter()
+            .filter(move |(_, one)| one.is_own && one.class.as_deref() == class)
+            .map(|(key, _)| key)
+    }
+
+    /// The class of an Ingress, if that is separate.
+    pub(crate) fn separate_class(&self, key: &Key) -> Option<&str> {
+        self.all.get(key)?.class.as_deref()
+    }
+
+    /// The Service with the address of an Ingress.
+    pub(crate) fn service(&self, key: &Key) -> Name {
+        entrances::service(self.separate_class(key))
+    }
+
+    /// The port for HTTPS at that address.
+    pub(crate) fn secure_port(&self, key: &Key) -> Option<&Port> {
+        Some(&self.entrances.0.get(&self.all.get(key)?.class)?.ports[1])
     }
 
     /// For an Ingress of Skep's classes: whether it holds all its hosts, and its warnings.

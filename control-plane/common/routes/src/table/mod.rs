@@ -25,11 +25,12 @@ pub struct Table {
 }
 
 impl Table {
-    /// The port that serves a host for clients of a port in the pod. At the ports of the Ingresses, those that name the host come first,
+    /// The port that serves a host for clients of a port in the pod. At the shared address, Ingresses that name the host come first,
     /// then the Gateways that name it or have a route for it, and then the Ingresses without a host.
     pub fn serving(&self, entrance: u16, host: &str) -> Option<&Arc<Port>> {
         let own = self.ports.get(&entrance)?;
         if own.gateway.is_some()
+            || own.class.is_some()
             || self.shared.is_empty()
             || own.listener(host).is_some_and(|one| !one.name.is_empty())
         {
@@ -46,11 +47,13 @@ impl Table {
     }
 }
 
-/// One port of one Gateway, or of all Ingresses.
+/// One port of one Gateway, or of the Ingresses at one address.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Port {
     /// The Gateway; none for Ingresses.
     pub gateway: Option<Name>,
+    /// The IngressClass, if that has its own address.
+    pub class: Option<Arc<str>>,
     /// The port to which clients connect, for redirects and `X-Forwarded-Port`.
     pub number: u16,
     /// Whether connections begin with a TLS handshake.

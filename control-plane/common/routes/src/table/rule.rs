@@ -1,8 +1,8 @@
 //! Which requests an entry matches, and what its rule does with them.
 
-use super::{Answer, Block, Header, Template};
+use super::{Answer, Block, Header, Template, Test};
 use crate::json::list;
-use crate::{Key, Name};
+use crate::{Key, Name, pod};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri};
 use regex::bytes::{Regex, RegexBuilder};
 use skep_base::cidr::{self, IpNet};
@@ -202,6 +202,20 @@ pub struct BackendTls {
     pub alternative_names: Vec<AlternativeName>,
     /// Who may have issued the certificate.
     pub trust: Trust,
+    /// The Secret whose certificate, if it has one, the gateway presents.
+    pub certificate: Option<Name>,
+}
+
+impl BackendTls {
+    /// TLS to a server whose certificate is not checked.
+    pub fn unchecked() -> Self {
+        BackendTls {
+            server_name: String::new(),
+            alternative_names: Vec::new(),
+            trust: Trust::Anybody,
+            certificate: None,
+        }
+    }
 }
 
 /// A subject alternative name.
@@ -220,6 +234,18 @@ pub enum Trust {
     Anybody,
     /// `ca.crt` of these ConfigMaps. Missing ones are skipped; without any, connections fail.
     ConfigMaps(Vec<Name>),
+    /// The same with the first of the [`AUTHORITY_KEYS`] in these Secrets.
+    Secrets(Vec<Name>),
+}
+
+/// The keys of a Secret with CAs; Traefik prefers the first one.
+pub const AUTHORITY_KEYS: [&str; 2] = ["tls.ca", "ca.crt"];
+
+impl Trust {
+    /// The CAs that the control plane's machine trusts.
+    pub(crate) fn system() -> Self {
+        Trust::ConfigMaps(vec![Name::new(pod::NAMESPACE, pod::SYSTEM_AUTHORITIES)])
+    }
 }
 
 /// A step in the handling of a request.
@@ -288,6 +314,20 @@ impl Filter {
     /// Whether the filter is a guard that needs more than the client's address.
     pub(crate) fn needs_request(&self) -> bool {
         self.is_guard() && !matches!(self, Filter::Sources(_))
+    }
+
+    /// Whether each request needs a login, a client certificate or a listed address to pass the filter.
+    pub fn admits_only_known_clients(&self) -> bool {
+        match self {
+            Filter::BasicAuth(_) | Filter::ExternalAuth(_) => true,
+            Filter::ClientCertificate(check) => check.demand == Demand::Valid,
+            Filter::Sources(sources) => !sources.allowed.is_empty(),
+            Filter::Block(block) => {
+                matches!((&block.test, block.is_negated), (None, false) | (Some(Test::From(_)), true))
+                    && block.filters.iter().any(Filter::admits_only_known_clients)
+            }
+            _ => false,
+        }
     }
 
     /// Whether the filter keeps some clients or requests from the backend.
@@ -459,6 +499,8 @@ pub enum Demand {
 pub struct ExternalAuth {
     /// The scheme, `http` or `https`, and the authority.
     pub server: Uri,
+    /// For `https`; the host replaces its server name.
+    pub tls: BackendTls,
     /// Whether the host of the request replaces that of the URL. All hosts of the rule are exact names then.
     pub is_at_own_host: bool,
     /// The Service for which the host stands. Without one, the host is resolved.

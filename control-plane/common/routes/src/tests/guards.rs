@@ -67,6 +67,55 @@ fn an_annotation_of_another_controller_is_fulfilled_or_reported_and_closes_if_it
 }
 
 #[test]
+fn an_annotation_of_a_service_is_fulfilled_or_reported_and_closes_if_it_may_protect() {
+    let (closed, reported, harmless) =
+        (("503", Some("Refused")), ("a/web", Some("AnnotationIgnored")), ("a/web", None));
+    for (key, value, (answer, reason)) in [
+        (
+            "traefik.ingress.kubernetes.io/service.middlewares",
+            "a-login@kubernetescrd",
+            ("a/web", Some("SecretNotFound")),
+        ),
+        ("traefik.ingress.kubernetes.io/service.middlewares", "login@file", closed),
+        ("traefik.ingress.kubernetes.io/service.serverstransport", "pinned@file", closed),
+        ("traefik.ingress.kubernetes.io/service.serverstransport", "b-key@kubernetescrd", closed),
+        ("konghq.com/plugins", "key-auth", closed),
+        ("haproxy.org/allow-list", "10.0.0.0/8", closed),
+        ("alb.ingress.kubernetes.io/auth-type", "oidc", closed),
+        ("cloud.google.com/backend-config", "{}", closed),
+        ("traefik.ingress.kubernetes.io/service.passhostheader", "false", reported),
+        ("traefik.ingress.kubernetes.io/service.new", "true", reported),
+        ("nginx.ingress.kubernetes.io/auth-type", "basic", reported),
+        ("traefik.ingress.kubernetes.io/service.nativelb", "true", harmless),
+        ("networking.gke.io/internal-load-balancer-subnet", "a", harmless),
+        ("prometheus.io/scrape", "true", harmless),
+    ] {
+        // An ExternalName hides neither its own annotations nor those of its target.
+        for (backend, annotated) in [("web", "a/web"), ("alias", "a/web"), ("alias", "a/alias")] {
+            let mut world = World::new();
+            world.put(Kind::Middleware, "a/login", json!({"spec": {"basicAuth": {"secret": "users"}}}));
+            world.put(Kind::ServersTransport, "b/key", json!({"spec": {"certificatesSecrets": ["key"]}}));
+            world.put(
+                Kind::Service,
+                "a/alias",
+                json!({"spec": {"type": "ExternalName", "externalName": "web.a.svc"}}),
+            );
+            let site =
+                world.put(Kind::Ingress, "a/site", ingress("one", &[("/", backend), ("/api", "api")], &[]));
+            let mut service = world.objects[&Kind::Service.key("a", &annotated[2..])].value();
+            service["metadata"]["annotations"] = json!({key: value});
+            world.put(Kind::Service, annotated, service);
+            assert_eq!(
+                ["/", "/api"].map(|path| world.answer(HTTP_PORT, "one", path)),
+                [answer, "a/api"],
+                "{key}"
+            );
+            assert_eq!(world.reasons(&site), Vec::from_iter(reason), "{key}");
+        }
+    }
+}
+
+#[test]
 fn a_middleware_is_fulfilled_in_full_or_closes_the_route() {
     let mut world = World::new();
     site(
@@ -86,7 +135,8 @@ fn a_middleware_is_fulfilled_in_full_or_closes_the_route() {
         (json!({"plugin": {"login": {}}}), "503"),
         (json!({"forwardAuth": {"address": "http://api.b.svc/admin"}}), "a/web"),
         (json!({"forwardAuth": {"address": "http://web.a.svc/admin"}}), "503"),
-        (json!({"forwardAuth": {"address": "https://login.example.com/api/verify"}}), "503"),
+        (json!({"forwardAuth": {"address": "https://login.example.com/api/verify"}}), "a/web"),
+        (json!({"forwardAuth": {"address": "https://api.b.svc/", "tls": {"pin": "a"}}}), "503"),
         (json!({"forwardAuth": {"address": "http://api.b.svc/", "authRequestHeaders": ["a"]}}), "503"),
         (json!({"headers": {"allowedHosts": ["example.com"]}}), "503"),
         (json!({"headers": {"customRequestHeaders": {"Content-Length": "1"}}}), "503"),

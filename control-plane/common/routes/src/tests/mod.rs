@@ -1,5 +1,6 @@
 //! Objects in; the table, statuses and wanted objects out.
 
+mod classes;
 mod gateways;
 mod growth;
 mod guards;

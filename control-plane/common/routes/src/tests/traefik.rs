@@ -108,3 +108,77 @@ fn a_login_that_cannot_work_has_an_event() {
     world.put(Kind::Secret, "a/users", json!({"type": "kubernetes.io/basic-auth", "data": data}));
     assert_eq!(world.reasons(&key), ["AnnotationIgnored"]);
 }
+
+#[test]
+fn a_canary_does_not_bypass_the_middlewares_of_its_service() {
+    let mut world = world();
+    let annotations = json!({format!("{TRAEFIK_PREFIX}service.middlewares"): GUARD.1});
+    world.put(
+        Kind::Service,
+        "a/api",
+        json!({"metadata": {"annotations": annotations}, "spec": {"ports": [{"port": 80}]}}),
+    );
+    put(&mut world, "web", ("/", "Prefix"), &[]);
+    let canary = ingress("one", &[("/", "api")], &[("canary", "true"), ("canary-weight", "100")]);
+    let key = world.put(Kind::Ingress, "a/new", canary);
+    assert_eq!((&*world.answer(HTTP_PORT, "one", "/"), world.reasons(&key)), ("a/web", vec!["Refused"]));
+}
+
+#[test]
+fn a_tls_option_is_fulfilled_or_reported_and_closes_the_host_if_it_may_protect() {
+    for (spec, answer, reason) in [
+        (json!({"minVersion": "VersionTLS12", "sniStrict": false}), "a/api", None),
+        (json!({"minVersion": "VersionTLS13"}), "a/api", Some("AnnotationIgnored")),
+        (json!({"clientAuth": {"secretNames": ["ca"]}}), "a/api", Some("SecretNotFound")),
+        (json!({"clientAuth": {"secretNames": ["ca", "next"]}}), "503", Some("Refused")),
+        (json!({"clientAuth": {"clientAuthType": "RequireAnyClientCert"}}), "503", Some("Refused")),
+        (json!({"clientAuth": {"caFiles": ["ca"]}}), "503", Some("Refused")),
+        (json!({"new": 1}), "503", Some("Refused")),
+    ] {
+        for (name, router) in [("b/default", GUARD), ("b/own", ("tls.options", "b-own@kubernetescrd"))] {
+            let mut world = world();
+            let key = put(&mut world, "web", ("/", "Prefix"), &[router]);
+            let of_skep = put(&mut world, "api", ("/api", "Prefix"), &[]);
+            world.put(Kind::TlsOption, name, json!({"spec": spec}));
+            assert_eq!(world.answer(HTTPS_PORT, "one", "/api"), answer, "{name} {spec}");
+            assert_eq!(
+                (world.reasons(&key), world.reasons(&of_skep)),
+                (Vec::from_iter(reason), vec![]),
+                "{spec}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_ingress_gets_no_request_that_an_ingress_route_has_guarded() {
+    let (closed, reported, apart) =
+        (("503", Some("Refused")), ("a/web", Some("RouteIgnored")), ("a/web", None));
+    for (name, rule, service, middleware, (answer, reason)) in [
+        ("a/r", "Host(`one`) && PathPrefix(`/admin`)", "web", "other", closed),
+        ("b/r", "Host(`two`) || Host(\"ONE\")", "api", "login", closed),
+        ("b/r", "HostRegexp(`^one$`)", "api", "login@file", closed),
+        ("a/r", "PathPrefix(`/admin`)", "web", "other", closed),
+        ("a/r", "Host(`one`) && Path(`/metrics`)", "noop@internal", "", closed),
+        ("a/r", "Host(`one`)", "api", "", reported),
+        ("a/r", "Host(`one`)", "noop@internal", "https", reported),
+        ("a/r", "Host(`one`)", "web", "login", reported),
+        ("a/r", "Host(`none`)", "web", "other", apart),
+        ("b/r", "PathPrefix(`/admin`)", "web", "other", apart),
+    ] {
+        let mut world = world();
+        world.put(Kind::Middleware, "a/other", json!({"spec": {"basicAuth": {"secret": "users"}}}));
+        let key = put(&mut world, "web", ("/", "Prefix"), &[GUARD]);
+        let links: Value = crate::json::list(middleware).map(|name| json!({"name": name})).collect();
+        let route = json!({"match": rule, "services": [{"name": service}], "middlewares": links});
+        let route = world.put(Kind::IngressRoute, name, json!({"spec": {"routes": [route]}}));
+        assert_eq!(
+            (&*world.answer(HTTP_PORT, "one", "/admin"), world.reasons(&key)),
+            (answer, Vec::from_iter(reason)),
+            "{rule} {middleware}"
+        );
+        world.plan.remove(&route);
+        world.plan.update();
+        assert_eq!(world.answer(HTTP_PORT, "one", "/admin"), "a/web");
+    }
+}

@@ -119,5 +119,5 @@ fn is_for_pools(mode: LoadBalancer, key: &Key, service: &Service, cluster: &Clus
         LoadBalancer::Off => !cluster.pools.is_empty(),
         LoadBalancer::Nodes => pools::is_requested(service, cluster),
     };
-    service.is_managed() && (has_some || wants_some())
+    service.is_managed() && (service.needs_pool || has_some || wants_some())
 }

@@ -1,7 +1,7 @@
 //! The annotations by which clients are authenticated: by passwords, by another server, or by certificates.
 
 use super::snippet::Snippets;
-use super::{Annotations, Context, invalid, plain, url};
+use super::{Annotations, Context, invalid, plain, tls, url};
 use crate::Name;
 use crate::class::{AUTH_SERVERS, SHARED_SECRETS};
 use crate::inputs::{NGINX_PREFIX, is_exact};
@@ -12,7 +12,7 @@ use crate::table::{
     Template, Upstream,
 };
 use http::{HeaderName, Method, Uri};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::sync::Arc;
 
 /// The paths at which Authelia, authentik, oauth2-proxy, Tinyauth and Vouch give their verdicts. A GET request there changes nothing, so
@@ -27,16 +27,13 @@ const MAX_COPIED_HEADERS: usize = 500;
 impl Annotations<'_> {
     /// The Secret that an annotation names.
     fn secret(&mut self, key: &str, context: &Context<'_, '_>) -> Result<Name, String> {
-        let (text, own) = (self.take(key).unwrap_or_default(), &*context.name.namespace);
-        let (namespace, name) = text.split_once('/').unwrap_or((own, text));
-        let secret = Name::new(namespace, name);
-        if name.is_empty() || namespace != own && !context.class.shares(&secret) {
+        let text = self.take(key).unwrap_or_default();
+        context.secret(text).ok_or_else(|| {
             let wanted = format!(
                 "a Secret in the namespace of the Ingress, or one that {SHARED_SECRETS} of the IngressClass lists"
             );
-            return Err(invalid(key, text, &wanted));
-        }
-        Ok(secret)
+            invalid(key, text, &wanted)
+        })
     }
 
     pub(super) fn basic_auth(&mut self, context: &Context<'_, '_>) -> Result<Option<Filter>, String> {
@@ -119,6 +116,7 @@ impl Annotations<'_> {
             .map_err(|fault| format!("{NGINX_PREFIX}auth-url {fault}"))?
             .filter(|_| !is_at_own_host);
         Ok(Some(Filter::ExternalAuth(Arc::new(ExternalAuth {
+            tls: tls::of_auth_url(server.scheme_str() == Some("https"), context)?,
             server,
             is_at_own_host,
             service,
@@ -160,15 +158,13 @@ pub(super) fn forward_auth(
     else {
         return Ok(None);
     };
-    // The gateway does not check the server's certificate.
-    if server.scheme_str() == Some("https") && spec["tls"] != json!({"insecureSkipVerify": true}) {
-        return Ok(None);
-    }
+    let Some(tls) = tls::of_forward_auth(&spec["tls"], namespace) else { return Ok(None) };
     let is_open = is_open(&server, &Method::GET, &target, context);
     let (name, place) = (HeaderName::from_static("x-forwarded-uri"), HeaderTarget::Request);
     Ok(Some(Filter::ExternalAuth(Arc::new(ExternalAuth {
         service: service(&server, is_open, namespace, context)?,
         server,
+        tls,
         is_at_own_host: false,
         may_be_private: is_open,
         method: Method::GET,

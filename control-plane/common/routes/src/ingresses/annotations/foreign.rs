@@ -4,9 +4,10 @@ use super::{Context, auth, middlewares};
 use crate::json::{Fields, list};
 use crate::table::Filter;
 use crate::{Kind, Name};
+use serde_json::Value;
 use std::collections::BTreeMap;
 
-const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
+pub(super) const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// The Middlewares of one Ingress, with those of chains.
 const MAX_MIDDLEWARES: usize = 16;
 
@@ -68,19 +69,17 @@ impl Foreign {
         foreign
     }
 
-    /// Takes the annotation with Traefik's Middlewares.
-    pub(super) fn add_middlewares(
+    /// Adds the Middlewares that an annotation lists.
+    pub(super) fn add_all(
         &mut self,
-        annotations: &mut BTreeMap<&str, &str>,
+        key: &str,
+        references: &str,
         context: &mut Context<'_, '_>,
     ) -> Result<(), String> {
         let mut room = MAX_MIDDLEWARES;
-        let mut references = list(annotations.remove(MIDDLEWARES).unwrap_or_default());
-        let outcome = references.try_for_each(|one| self.add(one, None, context, &mut room));
+        let outcome = list(references).try_for_each(|one| self.add(one, None, context, &mut room));
         outcome.map_err(|fault| {
-            format!(
-                "{MIDDLEWARES} may restrict access, and {fault}; use the annotations of ingress-nginx instead"
-            )
+            format!("{key} may restrict access, and {fault}; use the annotations of ingress-nginx instead")
         })
     }
 
@@ -93,22 +92,7 @@ impl Foreign {
         room: &mut usize,
     ) -> Result<(), String> {
         *room = room.checked_sub(1).ok_or(format!("it has more than {MAX_MIDDLEWARES} Middlewares"))?;
-        // Traefik joins namespace and name with a dash. Of several that fit, the oldest counts.
-        let names: Vec<Name> = match (reference.strip_suffix("@kubernetescrd"), namespace) {
-            (Some(joined), _) => joined
-                .match_indices('-')
-                .take(32)
-                .map(|(at, _)| Name::new(&joined[..at], &joined[at + 1..]))
-                .collect(),
-            (None, namespace) => {
-                namespace.map(|namespace| Name::new(namespace, reference)).into_iter().collect()
-            }
-        };
-        let found =
-            names.into_iter().filter_map(|name| Some((context.reader.get(Kind::Middleware, &name)?, name)));
-        let found = found.min_by_key(|(input, _)| crate::inputs::created(input));
-        let (input, name) =
-            found.ok_or(format!("{reference} is no Middleware of traefik.io in this cluster"))?;
+        let (input, name) = referenced(Kind::Middleware, reference, namespace, context)?;
         for (kind, spec) in input["spec"].as_object().into_iter().flatten() {
             if kind == "chain" {
                 for link in spec.items("middlewares") {
@@ -137,4 +121,25 @@ impl Foreign {
         }
         Ok(())
     }
+}
+
+/// The object of Traefik that a reference names. With a namespace, the reference may be a name in it.
+pub(super) fn referenced(
+    kind: Kind,
+    reference: &str,
+    namespace: Option<&str>,
+    context: &mut Context<'_, '_>,
+) -> Result<(Value, Name), String> {
+    // Traefik joins namespace and name with a dash. Of several that fit, the oldest counts.
+    let names: Vec<Name> = match reference.strip_suffix("@kubernetescrd") {
+        Some(joined) => joined
+            .match_indices('-')
+            .take(32)
+            .map(|(at, _)| Name::new(&joined[..at], &joined[at + 1..]))
+            .collect(),
+        None => namespace.map(|namespace| Name::new(namespace, reference)).into_iter().collect(),
+    };
+    let found = names.into_iter().filter_map(|name| Some((context.reader.get(kind, &name)?, name)));
+    let found = found.min_by_key(|(input, _)| crate::inputs::created(input));
+    found.ok_or(format!("{reference} is no {} of traefik.io in this cluster", kind.name()))
 }

@@ -3,24 +3,29 @@
 mod auth;
 mod foreign;
 mod middlewares;
+mod service;
 mod snippet;
 mod template;
+mod tls;
+mod traefik;
 mod unknown;
 
+pub(super) use service::ServiceSettings;
 pub(super) use snippet::Location as SnippetLocation;
 
-use crate::class::{Class, HSTS};
-use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader, is_acme, is_of_controller};
+use crate::class::{AUTH_CA, Class, HSTS};
+use crate::controllers::is_of_controller;
+use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader, is_acme};
 use crate::json::{Fields, list};
 use crate::problem::Problem;
 use crate::services::TRAEFIK_PREFIX;
 use crate::table::{
     Affinity, BackendTls, Block, Collection, Condition, Cors, Filter, Header, HeaderEdit, HeaderTarget,
-    Location, Part, PathEdit, Pattern, RateLimit, Redirect, Sources, Test, Timeouts, Trust, ValueMatch,
-    is_reserved, networks,
+    Location, Part, PathEdit, Pattern, RateLimit, Redirect, Sources, Test, Timeouts, ValueMatch, is_reserved,
+    networks,
 };
 use crate::{Name, rate_limit};
-use foreign::{Foreign, Router};
+use foreign::{Foreign, MIDDLEWARES, Router};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
 use serde_json::Value;
 use skep_object::names::dns1123_subdomain;
@@ -54,6 +59,16 @@ pub(super) struct Context<'a, 'r> {
     pub(super) reader: &'a mut Reader<'r>,
 }
 
+impl Context<'_, '_> {
+    /// The Secret that a text names, if the Ingress may use it.
+    fn secret(&self, text: &str) -> Option<Name> {
+        let own = &*self.name.namespace;
+        let (namespace, name) = text.split_once('/').unwrap_or((own, text));
+        Some(Name::new(namespace, name))
+            .filter(|secret| !name.is_empty() && (namespace == own || self.class.shares(secret)))
+    }
+}
+
 /// What the annotations of an Ingress ask for.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Settings {
@@ -68,7 +83,9 @@ pub(super) struct Settings {
     pub(super) timeouts: Timeouts,
     pub(super) affinity: Option<Box<Affinity>>,
     pub(super) is_http2: bool,
-    pub(super) tls: Option<Arc<BackendTls>>,
+    pub(super) is_tls: bool,
+    /// How backends with TLS are verified.
+    pub(super) tls: Option<BackendTls>,
     pub(super) rewrite: Option<Filter>,
     /// Whether one of the filters redirects all requests.
     pub(super) is_redirect: bool,
@@ -113,7 +130,7 @@ pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
     let has_list = has("allowlist-source-range").or(has("whitelist-source-range")).is_some();
     let is_replaced = |key: &str| match key.trim_start_matches(NGINX_PREFIX) {
         "allowlist-source-range" | "whitelist-source-range" => has_list,
-        "auth-url" | "auth-method" | "auth-response-headers" | "auth-snippet" => has_login,
+        "auth-url" | "auth-method" | "auth-response-headers" | "auth-snippet" | AUTH_CA => has_login,
         name => has_login && name.starts_with("auth-signin"),
     };
     let mut all: Value = class.defaults().filter(|(key, _)| !is_replaced(key)).collect();
@@ -121,11 +138,15 @@ pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
     all
 }
 
+/// The class that an Ingress names; empty for none.
+fn class_name(input: &Value) -> &str {
+    input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS))
+}
+
 /// Whether an Ingress was written for a controller, by the name of its class or by one of its own annotations.
 fn is_for(input: &Value, controller: &str, is_own: impl Fn(&str, &Value) -> bool) -> bool {
-    let class = input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS));
     let mut annotations = input["annotations"].as_object().into_iter().flatten();
-    class.contains(controller) || annotations.any(|(key, value)| is_own(key, value))
+    class_name(input).contains(controller) || annotations.any(|(key, value)| is_own(key, value))
 }
 
 pub(super) fn is_for_nginx(input: &Value) -> bool {
@@ -135,11 +156,6 @@ pub(super) fn is_for_nginx(input: &Value) -> bool {
 /// An empty annotation counts, too.
 pub(super) fn is_for_traefik(input: &Value) -> bool {
     is_for(input, "traefik", |key, _| key.starts_with(TRAEFIK_PREFIX))
-}
-
-/// TLS to a backend whose certificate is not checked.
-pub(super) fn unchecked_tls() -> Arc<BackendTls> {
-    Arc::new(BackendTls { server_name: String::new(), alternative_names: Vec::new(), trust: Trust::Anybody })
 }
 
 /// Reads the annotations of an Ingress, and adds warnings about the ignored ones. Without settings, the Ingress is refused.
@@ -156,7 +172,7 @@ pub(super) fn read(
     let (mut nginx, mut others, mut ignored) = (Annotations(BTreeMap::new()), BTreeMap::new(), Vec::new());
     for (key, value) in all {
         let is_own = key == ACME && matches!(value, "true" | "false")
-            || [SHARE, HSTS].contains(&key)
+            || [SHARE, HSTS, AUTH_CA].contains(&key)
             || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key);
         match key.strip_prefix(NGINX_PREFIX) {
             Some(name) => _ = nginx.0.insert(name, value),
@@ -166,16 +182,23 @@ pub(super) fn read(
         }
     }
     let (mut foreign, mut snippets) = (Foreign::new(&mut others), Snippets::default());
-    let middlewares = foreign.add_middlewares(&mut others, context);
-    let switches = nginx.switches(is_for_nginx, &foreign, input);
-    let settings = middlewares.and_then(|()| {
-        let settings = nginx.settings(context, switches, is_for_nginx, foreign, &mut snippets)?;
+    let middlewares = foreign.add_all(MIDDLEWARES, others.remove(MIDDLEWARES).unwrap_or_default(), context);
+    let mut switches = nginx.switches(is_for_nginx, &foreign, input);
+    let certificates = match others.remove(traefik::TLS_OPTIONS) {
+        None if switches.router.is_plain_only => Ok(Vec::new()),
+        reference => traefik::tls_options(reference, context, warnings),
+    };
+    switches.guards_hosts |= !certificates.as_ref().is_ok_and(Vec::is_empty);
+    let settings = middlewares.and(certificates).and_then(|certificates| {
+        traefik::check_ingress_routes(context, warnings)?;
+        let mut settings = nginx.settings(context, switches, is_for_nginx, foreign, &mut snippets)?;
+        settings.of_host = [certificates, settings.of_host].concat();
         let rest = nginx.0.iter().map(|(name, value)| (format!("{NGINX_PREFIX}{name}"), value));
         for (key, value) in rest.chain(others.iter().map(|(key, value)| ((*key).to_owned(), value))) {
-            match unknown::loss(&key, value, |name| nginx.0.get(name).copied()) {
+            match unknown::loss(&key, value) {
                 Loss::Nothing => {}
                 Loss::Feature => ignored.push(key),
-                Loss::Protection => return Err(format!("{key} is not supported and may restrict access; replace or remove it")),
+                Loss::Protection => return Err(unknown::refusal(&key)),
             }
         }
         let mut warn = |message: String| warnings.push(Problem::new("AnnotationIgnored", message));
@@ -469,7 +492,8 @@ impl<'a> Annotations<'a> {
             },
             affinity: self.affinity(),
             is_http2,
-            tls: (is_tls || foreign.has_tls_backend || switches.is_passthrough).then(unchecked_tls),
+            is_tls: is_tls || foreign.has_tls_backend || switches.is_passthrough,
+            tls: self.backend_tls(context)?,
             rewrite: self.parsed(
                 "rewrite-target",
                 "a path or URL of at most 1 KiB, with up to nine of $1 to $9",

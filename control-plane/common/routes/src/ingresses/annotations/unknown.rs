@@ -14,7 +14,7 @@ pub(super) enum Loss {
 }
 
 /// A name with one of these words may be a protection.
-const PROTECTING: &str = "access acl allow armor auth block ca-cert cidr client-ca client-cert conditions config-backend \
+const PROTECTING: &str = "access acl allow armor auth backend-config block ca-cert cidr client-ca client-cert conditions config-backend \
     config-frontend deny filter firewall frontend-config geo internal ip-restriction jwt list middleware modsecurity mtls oidc owasp \
     pathmatcher plugin polic priority private protect proxy-ssl restrict satisfy secur server-ca shield snippet source-range src-ip tls.options verify waf";
 /// The beginnings of names that have such a word, but are no protection.
@@ -24,11 +24,16 @@ const UNPROTECTING: &str = "auth-realm auth-request-redirect auth-response-heade
 /// The beginnings of names that lose nothing.
 const HARMLESS: &str = "affinity-mode auth-always-set-cookie auth-cache- auth-keepalive client-body-buffer-size enable-global-auth \
     enable-rewrite-log enable-websocket http2-push-preload preserve-trailing-slash proxy-buffer proxy-busy-buffers-size \
-    proxy-http-version proxy-max-temp-file-size proxy-next-upstream service-upstream service.nativelb service.passhostheader \
+    proxy-http-version proxy-max-temp-file-size proxy-next-upstream service-upstream service.nativelb service.nodeportlb \
     session-cookie-change-on-failure session-cookie-hash set-real-ip-from ssl-prefer-server-ciphers websocket-services";
 
-/// The loss of an annotation. `value_of` looks another one of ingress-nginx up.
-pub(super) fn loss<'a>(key: &str, value: &str, value_of: impl Fn(&str) -> Option<&'a str>) -> Loss {
+/// Why an annotation whose loss is [`Loss::Protection`] is refused.
+pub(super) fn refusal(key: &str) -> String {
+    format!("{key} is not supported and may restrict access; replace or remove it")
+}
+
+/// The loss of an annotation.
+pub(super) fn loss(key: &str, value: &str) -> Loss {
     let (prefix, name) = key.split_once('/').unwrap_or_default();
     let name = name.to_ascii_lowercase().replace('_', "-");
     let begins = |all: &str| all.split(' ').any(|start| name.starts_with(start));
@@ -38,15 +43,14 @@ pub(super) fn loss<'a>(key: &str, value: &str, value_of: impl Fn(&str) -> Option
         | ("enable-modsecurity" | "enable-owasp-core-rules", "false")
         | ("proxy-ssl-verify", "off" | "false")
         | ("load-balance", "round_robin")
-        | ("enable-access-log", "true")
+        | ("enable-access-log" | "service.passhostheader", "true")
         | ("ingress.allow-http", "true")
         | ("scheme", "internet-facing") => Loss::Nothing,
         ("scheme", _) if prefix.starts_with("alb.") => Loss::Protection,
         // Entry points are how Traefik keeps a site within a network.
         ("router.entrypoints", _) => Loss::Protection,
-        // Without their Secret or server, ingress-nginx ignores them.
-        _ if is_nginx && begins("proxy-ssl-") && value_of("proxy-ssl-secret").is_none() => Loss::Feature,
-        _ if is_nginx && begins("auth-tls- auth-method auth-snippet") => Loss::Feature,
+        // Without their Secret or server, ingress-nginx ignores them. With those, the ones that protect have been read.
+        _ if is_nginx && begins("auth-tls- auth-method auth-snippet proxy-ssl-") => Loss::Feature,
         _ if begins(HARMLESS) => Loss::Nothing,
         _ if begins(UNPROTECTING) => Loss::Feature,
         _ if PROTECTING.split(' ').any(|word| name.contains(word)) => Loss::Protection,

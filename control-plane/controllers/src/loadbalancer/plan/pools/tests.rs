@@ -198,6 +198,30 @@ fn with_the_nodes_addresses_pools_serve_only_services_that_ask_or_find_their_por
 }
 
 #[test]
+fn a_service_of_the_class_for_pools_gets_what_it_requests_or_nothing() {
+    let ports = [("80/TCP".to_owned(), true)].into();
+    let node =
+        Node { name: "n".to_owned(), is_ready: true, external: Vec::new(), internal: vec![ip(200)], ports };
+    let cluster = Cluster { nodes: vec![node], ..with_pool(&["10.0.0.0/29", "2001:db8::/120"]) };
+    let spec = json!({
+        "type": "LoadBalancer", "loadBalancerClass": skep_routes::control::POOLS_ONLY, "ports": [{"port": 80}],
+        "ipFamilies": ["IPv4", "IPv6"], "ipFamilyPolicy": "PreferDualStack",
+    });
+    for (key, value, outcome) in [
+        ("metallb.io/address-pool", "p", "10.0.0.1 2001:db8::1".to_owned()),
+        ("metallb.io/address-pool", "q", Refusal::NoSuchPool("q".to_owned()).to_string()),
+        ("metallb.io/loadBalancerIPs", "10.0.0.5", "10.0.0.5".to_owned()),
+        ("metallb.io/loadBalancerIPs", "10.0.0.200", Refusal::Outside(ip(200), None).to_string()),
+    ] {
+        let services =
+            [("a", Service::read(&json!({"metadata": {"annotations": {key: value}}, "spec": spec})))];
+        for mode in [LoadBalancer::Nodes, LoadBalancer::Off] {
+            assert_eq!(outcomes_in(mode, &services, &cluster), [&*outcome]);
+        }
+    }
+}
+
+#[test]
 fn ten_thousand_services_fit_into_a_huge_pool_also_with_one_sharing_key() {
     let cluster = with_pool(&["fd00::/64"]);
     let one = Service { families: vec!["IPv6".to_owned()], ..sharing(80, None) };

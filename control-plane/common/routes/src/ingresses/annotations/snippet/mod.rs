@@ -9,6 +9,7 @@ use crate::table::{
     is_reserved, networks,
 };
 use http::{HeaderName, StatusCode};
+use skep_base::cidr::IpNet;
 use std::sync::Arc;
 use syntax::Directive;
 
@@ -52,27 +53,44 @@ pub(crate) struct Location {
 
 #[derive(Debug, Default)]
 struct Access {
-    sources: Sources,
+    /// The networks in their order, each with whether it is allowed.
+    networks: Vec<(IpNet, bool)>,
     /// What `allow all` or `deny all` says; later directives have no effect.
     admits_others: Option<bool>,
+}
+
+impl Access {
+    /// The first network that has the client decides, so `allow` exempts its clients from all that follows.
+    fn filters(self) -> Vec<Filter> {
+        let networks = |run: &[(IpNet, bool)]| run.iter().map(|(network, _)| *network).collect::<Vec<_>>();
+        let only = |allowed| Arc::new(Sources { allowed, denied: Vec::new() });
+        let mut runs = self.networks.chunk_by(|one, next| one.1 == next.1).rev().peekable();
+        let mut filters = Vec::new();
+        if self.admits_others == Some(false) {
+            runs.next_if(|run| !run[0].1);
+            filters.push(match runs.next() {
+                Some(run) => Filter::Sources(only(networks(run))),
+                None => answer(StatusCode::FORBIDDEN, Template::default()),
+            });
+        }
+        for run in runs {
+            if !run[0].1 {
+                filters.insert(
+                    0,
+                    Filter::Sources(Arc::new(Sources { allowed: Vec::new(), denied: networks(run) })),
+                );
+            } else if !filters.is_empty() {
+                filters = vec![Block::filter(Some(Test::From(only(networks(run)))), true, filters)];
+            }
+        }
+        filters
+    }
 }
 
 impl Snippet {
     /// The filters that come before authentication.
     pub(super) fn take_guards(&mut self) -> Vec<Filter> {
-        let Access { mut sources, admits_others } = std::mem::take(&mut self.access);
-        let access = match admits_others {
-            Some(false) if sources.allowed.is_empty() => {
-                Some(answer(StatusCode::FORBIDDEN, Template::default()))
-            }
-            Some(false) => Some(Filter::Sources(Arc::new(sources))),
-            _ => {
-                let excepted = Sources { allowed: std::mem::take(&mut sources.allowed), denied: Vec::new() };
-                let test = (!excepted.allowed.is_empty()).then(|| Test::From(Arc::new(excepted)));
-                let (is_negated, denies) = (test.is_some(), !sources.denied.is_empty());
-                denies.then(|| Block::filter(test, is_negated, vec![Filter::Sources(Arc::new(sources))]))
-            }
-        };
+        let access = std::mem::take(&mut self.access).filters();
         self.responses.drain(..).chain(self.early.drain(..)).chain(access).collect()
     }
 
@@ -183,8 +201,9 @@ impl Snippets {
             [name @ ("allow" | "deny"), source] if snippet.access.admits_others.is_none() => {
                 match networks(source) {
                     _ if source == "all" => snippet.access.admits_others = Some(name == "allow"),
-                    Some(networks) if name == "allow" => snippet.access.sources.allowed.extend(networks),
-                    Some(networks) => snippet.access.sources.denied.extend(networks),
+                    Some(all) => {
+                        snippet.access.networks.extend(all.into_iter().map(|one| (one, name == "allow")))
+                    }
                     None => return Ok(false),
                 }
             }
