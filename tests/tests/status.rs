@@ -58,6 +58,7 @@ fn status_is_reported_to_users_and_load_balancers() -> Result<()> {
     let cluster = TestCluster::start()?;
     cluster.serve("web", 2)?;
     kubectl_skep_status_reports_problems_to_authorized_users(&cluster)?;
+    a_list_or_file_that_a_check_cannot_read_changes_its_verdict(&cluster)?;
     plugin_uses_the_proxy_of_the_environment(&cluster)?;
     refused_ingress_and_missing_file_have_different_exit_codes(&cluster)?;
     health_check_says_whether_a_node_is_eligible(&cluster)
@@ -99,6 +100,45 @@ fn refused_ingress_and_missing_file_have_different_exit_codes(cluster: &TestClus
             .args(flag)
             .output()?;
         assert_eq!(output.status.code(), Some(code), "{output:?}");
+    }
+    Ok(())
+}
+
+fn a_list_or_file_that_a_check_cannot_read_changes_its_verdict(cluster: &TestCluster) -> Result<()> {
+    let schema = json!({"openAPIV3Schema": {"type": "object"}});
+    let definition = json!({"metadata": {"name": "tlsstores.traefik.io"}, "spec": {
+        "group": "traefik.io", "scope": "Namespaced", "names": {"kind": "TLSStore", "plural": "tlsstores"},
+        "versions": [{"name": "v1alpha1", "served": true, "storage": true, "schema": schema}],
+    }});
+    cluster.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &definition)?;
+    for command in [
+        "create ingress site --class=traefik --rule=site/*=kubernetes:443",
+        "create clusterrole lists --verb=list --resource=ingresses,ingressclasses,services",
+        "create clusterrolebinding lists --clusterrole=lists --user=ann",
+    ] {
+        cluster.kubectl(&Vec::from_iter(command.split(' ')))?;
+    }
+    let ends = |arguments: &[&str], code, parts: &[&str]| {
+        let arguments = [arguments, &["--detailed-exit-code"]].concat();
+        cluster.wait(&format!("{arguments:?} to end with {code} and {parts:?}"), || {
+            skep(cluster, &cluster.config.kubeconfig(), &arguments)
+                .is_ok_and(|o| o.code == Some(code) && parts.iter().all(|part| o.stdout.contains(part)))
+        })
+    };
+    ends(&["check", "ingresses", "--as=ann"], 1, &["unknown  default/site", "tlsstores", "configmaps"])?;
+    ends(&["check", "ingresses"], 0, &["served   default/site"])?;
+    let store = json!({"apiVersion": "traefik.io/v1alpha1", "kind": "TLSStore", "metadata": {"name": "all"}});
+    cluster.create("/apis/traefik.io/v1alpha1/namespaces/default/tlsstores", &store)?;
+    ends(&["check", "ingresses"], 3, &["TLSStore", "default/all"])?;
+
+    let folder = cluster.config.dir.join("policies");
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, spec: {podSelector: {matchLabels: {a: b}}}}";
+    fs::create_dir(&folder)?;
+    for (name, text, code, part) in
+        [("a.yaml", policy, 0, "refuse 0"), ("b.yaml", &policy[..60], 1, "b.yaml")]
+    {
+        fs::write(folder.join(name), text)?;
+        ends(&["policy", "check", "-f", &folder.to_string_lossy()], code, &[part])?;
     }
     Ok(())
 }
@@ -153,8 +193,9 @@ fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluste
     ];
     cluster.kubectl(&binding)?;
     cluster.wait("the new role to be effective", || {
-        skep(cluster, &account, &["status", "--details", "--detailed-exit-code"])
-            .is_ok_and(|o| o.code == Some(0) && o.stdout.contains("skep_connect4"))
+        skep(cluster, &account, &["status", "--details", "--detailed-exit-code"]).is_ok_and(|o| {
+            o.code == Some(0) && o.stdout.contains("skep_connect4") && o.stderr.contains("not checked")
+        })
     })?;
 
     let metrics = cluster.api.get("/api/v1/nodes/node-1/proxy/metrics")?;

@@ -5,6 +5,9 @@ use std::fmt;
 /// The exit code for a problem that a command has found, as for `skep import --check`. 2 means wrong usage.
 pub(crate) const PROBLEM: u8 = 3;
 
+/// The error of a command that could not read or understand something. It takes precedence over problems.
+pub(crate) const INCOMPLETE: &str = "the check is incomplete; the output says what is unknown";
+
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct ExitCodes {
     /// Exit with code 3 if the command finds a problem, and with code 1 only if it cannot complete the check.

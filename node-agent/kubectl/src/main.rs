@@ -160,10 +160,9 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
         Command::Status { nodes, output, details, codes } => {
             let responses = fetch_reports(client, nodes).await?;
             show_status(&responses, output, details)?;
-            let mut warnings = Vec::from_iter(pod_cidr_shortage(client).await);
-            warnings.extend(certificate_failures(client).await);
-            warnings.iter().for_each(|text| eprintln!("{}", output::warning(text)));
-            status_result(&responses, warnings.len(), codes)
+            let (warnings, is_complete) = show_warnings(client).await;
+            anyhow::ensure!(is_complete || !codes.are_detailed, exit::INCOMPLETE);
+            status_result(&responses, warnings, codes)
         }
         Command::Check(check::Subject::Ingresses(options)) => {
             check::of_cluster(client, &options, namespace).await
@@ -213,23 +212,47 @@ fn status_result(responses: &[NodeResponse], warnings: usize, codes: ExitCodes) 
     Ok(())
 }
 
-/// The cluster's warning that its pod CIDRs are nearly exhausted, if the user may read it.
-async fn pod_cidr_shortage(client: &HttpClient) -> Option<String> {
-    let target = Collection::core("configmaps").item(pod_cidrs::NAMESPACE, pod_cidrs::CONFIG_MAP);
-    let map = client.get(&target).await.ok()?.value();
-    pod_cidrs::shortage(&map).map(str::to_owned)
+/// Prints the warnings about the whole cluster, and what could not be read. Returns their number, and whether all was read that the user
+/// may read: the role for this command covers only the nodes.
+async fn show_warnings(client: &HttpClient) -> (usize, bool) {
+    let (mut count, mut is_complete) = (0, true);
+    for (subject, found) in [
+        ("Pod CIDRs", pod_cidr_shortage(client).await),
+        ("Orders of certificates", certificate_failures(client).await),
+    ] {
+        match found {
+            Ok(warnings) => {
+                count += warnings.len();
+                warnings.iter().for_each(|text| eprintln!("{}", output::warning(text)));
+            }
+            Err(status) if status.is_not_found() => {}
+            Err(status) => {
+                is_complete &= status.code == 403;
+                let text = format!("{subject} were not checked: {}.", status.message);
+                eprintln!("{}", output::fill("Unknown: ", &output::printable_line(&text)));
+            }
+        }
+    }
+    (count, is_complete)
 }
 
-/// Why orders of certificates fail, if the user may list Secrets.
-async fn certificate_failures(client: &HttpClient) -> Vec<String> {
+/// The cluster's warning that its pod CIDRs are nearly exhausted.
+async fn pod_cidr_shortage(client: &HttpClient) -> Result<Vec<String>, skep_object::Status> {
+    let target = Collection::core("configmaps").item(pod_cidrs::NAMESPACE, pod_cidrs::CONFIG_MAP);
+    let map = client.get(&target).await?.value();
+    Ok(Vec::from_iter(pod_cidrs::shortage(&map).map(str::to_owned)))
+}
+
+/// Why orders of certificates fail.
+async fn certificate_failures(client: &HttpClient) -> Result<Vec<String>, skep_object::Status> {
     let managed = ListOptions::labels(format!("{}={}", GATEWAY_MANAGED.0, GATEWAY_MANAGED.1));
-    let list = client.list(&Collection::core("secrets"), &managed).await;
-    let failures = list.into_iter().flat_map(|list| list.items).filter_map(|secret| {
+    let list = client.list(&Collection::core("secrets"), &managed).await?;
+    let failures = list.items.into_iter().filter_map(|secret| {
         let tree = secret.value();
         let cause = tree["metadata"]["annotations"][pod::ACME_FAILURE].as_str()?;
         Some(format!("Secret {}: {cause}.", Name::of(&secret)))
     });
-    failures.collect()
+    Ok(failures.collect())
 }
 
 /// The directory that caches the addresses of a cluster's servers. It is below kubectl's cache, and named after the server in the

@@ -12,7 +12,7 @@ pub(crate) struct Manifests {
     /// The objects, also those in lists.
     pub(crate) objects: Vec<Value>,
     /// Why files of a directory were left out.
-    pub(crate) notes: Vec<String>,
+    pub(crate) unread: Vec<String>,
 }
 
 /// Reads a file, the standard input, or the manifests below a directory.
@@ -33,7 +33,7 @@ pub(crate) fn read(path: &Path, found: &mut Manifests) -> Result<()> {
                 && !entry.file_name().as_encoded_bytes().starts_with(b".")
                 && let Err(error) = read(&path, found)
             {
-                found.notes.push(format!("{error:#}."));
+                found.unread.push(format!("{error:#}."));
             }
         }
         return Ok(());
@@ -48,10 +48,16 @@ pub(crate) fn add_text(text: &str, found: &mut Manifests) -> Result<()> {
     for (at, line) in text.lines().enumerate() {
         match documents.last_mut() {
             Some((_, document)) if !line.starts_with("---") => document.extend([line, "\n"]),
-            _ => documents.push((at + 2, String::new())),
+            // A document may begin in the line of its marker.
+            _ => documents.push(
+                line.strip_prefix("--- ")
+                    .map_or((at + 2, String::new()), |rest| (at + 1, format!("{rest}\n"))),
+            ),
         }
     }
-    for (line, document) in documents.iter().filter(|(_, document)| document.contains("kind")) {
+    let has_kind =
+        |line: &str| line.contains("kind") && !line.trim_start_matches([' ', '\u{feff}']).starts_with('#');
+    for (line, document) in documents.iter().filter(|(_, document)| document.lines().any(has_kind)) {
         let decoded = decode(document.as_bytes(), Format::Yaml)
             .with_context(|| format!("in the document at line {line}"))?;
         add(decoded.value, found);

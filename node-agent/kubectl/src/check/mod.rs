@@ -1,29 +1,35 @@
 //! `kubectl skep check ingresses`: what the gateway would make of the Ingresses of a cluster or of files.
 
+mod classes;
+mod cluster;
 mod files;
+mod former;
+#[cfg(test)]
+mod tests;
 mod verdict;
 
 use crate::Output;
-use crate::exit::ExitCodes;
+use crate::exit::{ExitCodes, INCOMPLETE};
 use crate::manifests::{self, Manifests};
 use crate::output::{self, fill, printable_line};
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail};
 use serde_json::{Value, json};
-use skep_client::{Client as _, HttpClient, ListOptions};
-use skep_routes::{Key, Kind};
+use skep_client::HttpClient;
 use std::path::PathBuf;
-use verdict::{Objects, Outcome, Report};
+use verdict::{Outcome, Report};
 
-/// Objects on one page of a list.
-const PAGE: usize = 500;
+/// The prefix of the annotations of ingress-nginx, and the two that list the admitted clients.
+const NGINX: &str = "nginx.ingress.kubernetes.io/";
+const ALLOWLISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Subject {
     /// Say for each Ingress what Skep's gateway would serve, ignore or refuse.
     ///
     /// Reads any cluster, or files, and changes nothing. All classes count as Skep's. Exits with code 1 unless all Ingresses are served as
-    /// written. Requires permission to list ingresses, ingressclasses and services in all namespaces; with permission to get the Secrets
-    /// that they name, those are checked, too.
+    /// written, no object of another controller is lost, and everything could be read. Requires permission to list ingresses,
+    /// ingressclasses, services, configmaps, deployments, daemonsets and the other controller's kinds in all namespaces, and to get the
+    /// Secrets that Ingresses name.
     #[command(alias = "ingress")]
     Ingresses(Options),
 }
@@ -53,12 +59,15 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
         .ok_or("write it as KEY=VALUE with the whole key, such as gateway.skep.dev/external-names=true")
 }
 
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
 /// Checks files. Objects without a namespace are in `namespace`.
 pub(crate) fn of_files(options: &Options, namespace: Option<&str>) -> Result<()> {
     let mut found = Manifests::default();
     options.files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
     let mut objects = files::objects(found, namespace.unwrap_or("default"));
-    objects.assume_backends();
     let plan = objects.plan(&options.classes, &options.annotations);
     show(&objects.report(&plan, None), options)
 }
@@ -69,36 +78,9 @@ pub(crate) async fn of_cluster(
     options: &Options,
     namespace: Option<&str>,
 ) -> Result<()> {
-    let mut objects = Objects::default();
-    for kind in [Kind::Ingress, Kind::IngressClass, Kind::Service, Kind::Middleware] {
-        let (collection, mut page) =
-            (kind.collection(), ListOptions { limit: PAGE, ..ListOptions::default() });
-        loop {
-            let list = match client.list(&collection, &page).await {
-                Err(status) if kind.is_custom() && matches!(status.code, 403 | 404) => break,
-                list => list.with_context(|| {
-                    format!(
-                        "cannot list {} in all namespaces; files can be checked with -f",
-                        collection.resource
-                    )
-                })?,
-            };
-            list.items.iter().for_each(|object| objects.add(kind, object.value()));
-            page.continue_token = list.continue_token;
-            if page.continue_token.is_none() {
-                break;
-            }
-        }
-    }
+    let mut objects = cluster::objects(client).await?;
     let plan = objects.plan(&options.classes, &options.annotations);
-    let mut knows_secrets = true;
-    for Key { kind, name } in plan.references() {
-        match client.get(&kind.collection().item(&name.namespace, &name.name)).await {
-            Ok(object) => objects.add(*kind, object.value()),
-            Err(status) => knows_secrets &= status.is_not_found(),
-        }
-    }
-    objects.has_all_secrets = knows_secrets;
+    cluster::add_secrets(client, &plan, &mut objects).await;
     show(&objects.report(&plan, namespace), options)
 }
 
@@ -114,19 +96,29 @@ fn show(report: &Report, options: &Options) -> Result<()> {
                     .collect();
                 json!({"namespace": *one.name.namespace, "name": *one.name.name, "outcome": one.outcome.word(), "problems": problems})
             };
-            format!(
-                "{:#}\n",
-                json!({"items": report.verdicts.iter().map(item).collect::<Value>(), "notes": report.notes})
-            )
+            let Report { verdicts, problems, unchecked, notes } = report;
+            let items: Value = verdicts.iter().map(item).collect();
+            let notes = Vec::from_iter(unchecked.iter().chain(problems).chain(notes));
+            let all = json!({"items": items, "problems": problems, "unchecked": unchecked, "notes": notes});
+            format!("{all:#}\n")
         }
     };
     output::write(&mut std::io::stdout(), &text)?;
+    result(report, options.codes)
+}
+
+/// How the command ends.
+fn result(report: &Report, codes: ExitCodes) -> Result<()> {
     match report.verdicts.iter().filter(|one| one.outcome != Outcome::Served).count() {
         _ if report.verdicts.is_empty() => bail!("there is no Ingress of networking.k8s.io/v1 to check"),
-        0 => Ok(()),
+        _ if !report.is_complete() => bail!(INCOMPLETE),
+        0 if report.problems.is_empty() => Ok(()),
+        0 => {
+            Err(codes.problem("other objects than Ingresses have problems; the output lists them".to_owned()))
+        }
         count => {
             let all = report.verdicts.len();
-            Err(options.codes.problem(format!("{count} of {all} Ingresses would not be served as written")))
+            Err(codes.problem(format!("{count} of {all} Ingresses would not be served as written")))
         }
     }
 }
@@ -139,17 +131,19 @@ fn table(report: &Report) -> String {
             one.problems.iter().map(|problem| fill("  - ", &printable_line(&problem.message)) + "\n"),
         );
     }
-    text.extend(report.notes.iter().map(|note| format!("\n{}\n", fill("Note: ", &printable_line(note)))));
+    for (title, all) in
+        [("Problem: ", &report.problems), ("Unknown: ", &report.unchecked), ("Note: ", &report.notes)]
+    {
+        text.extend(all.iter().map(|one| format!("\n{}\n", fill(title, &printable_line(one)))));
+    }
     let count = |outcome| report.verdicts.iter().filter(|one| one.outcome == outcome).count();
-    let [served, partly, refused] = [Outcome::Served, Outcome::Partly, Outcome::Refused].map(count);
-    text + &format!("\n{served} served as written, {partly} in part, {refused} refused.\n")
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn an_annotation_of_the_class_needs_its_prefix() {
-        let accepted = ["gateway.skep.dev/hsts=max-age=1", "hsts=a/b", "gateway.skep.dev/hsts"];
-        assert_eq!(accepted.map(|text| super::pair(text).is_ok()), [true, false, false]);
+    let [served, partly, refused, unknown] =
+        [Outcome::Served, Outcome::Partly, Outcome::Refused, Outcome::Unknown].map(count);
+    text += &format!("\n{served} served as written, {partly} in part, {refused} refused");
+    text.extend((unknown > 0).then(|| format!(", {unknown} unknown")));
+    text + match (report.is_complete(), report.problems.is_empty()) {
+        (false, _) => ".\nThe check is incomplete.\n",
+        (true, false) => ".\nThe problems of other objects may affect any Ingress.\n",
+        (true, true) => ".\n",
     }
 }

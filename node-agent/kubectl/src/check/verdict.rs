@@ -1,24 +1,26 @@
 //! Pure: runs the gateway's plan as if all classes were Skep's.
 
+use super::classes::{Classes, OWN_CLASS, named_class};
+use super::former::Former;
+use super::items;
 use serde_json::{Value, json};
 use skep_client::Collection;
 use skep_object::Object;
-use skep_object::well_known::INGRESS_CLASS;
 use skep_routes::control::Cluster;
-use skep_routes::{Key, Kind, Name, Plan, Problem, pod};
+use skep_routes::{Exposure, Key, Kind, Name, Plan, Problem};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
-const REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
-/// The class of Ingresses that name none, unless one is the default.
-const FALLBACK: &str = "skep";
+/// The reason of a problem that says what the check could not read.
+const UNCHECKED: &str = "NotChecked";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Served,
     Partly,
     Refused,
+    /// No problem was found, but something that the check could not read may have one.
+    Unknown,
 }
 
 impl Outcome {
@@ -27,6 +29,7 @@ impl Outcome {
             Outcome::Served => "served",
             Outcome::Partly => "partly",
             Outcome::Refused => "refused",
+            Outcome::Unknown => "unknown",
         }
     }
 }
@@ -39,7 +42,11 @@ pub(super) struct Verdict {
 
 pub(super) struct Report {
     pub(super) verdicts: Vec<Verdict>,
-    /// What concerns no single Ingress.
+    /// The problems that concern no single Ingress.
+    pub(super) problems: Vec<String>,
+    /// What could not be read.
+    pub(super) unchecked: Vec<String>,
+    /// What the check never covers.
     pub(super) notes: Vec<String>,
 }
 
@@ -47,11 +54,15 @@ pub(super) struct Report {
 #[derive(Default)]
 pub(super) struct Objects {
     all: BTreeMap<Key, Arc<Object>>,
-    /// The classes that are checked, each with its controller and its annotations.
-    classes: BTreeMap<String, (String, Value)>,
-    /// Whether a Secret that is not among them does not exist.
-    pub(super) has_all_secrets: bool,
-    pub(super) notes: Vec<String>,
+    classes: Classes,
+    former: Former,
+    /// The Services that the files lack.
+    assumed: BTreeSet<Key>,
+    /// Whether all Secrets could be read; none for files, where their values are usually encrypted.
+    pub(super) secrets: Option<bool>,
+    /// Whether a list of another controller's objects could not be read.
+    pub(super) lacks_lists: bool,
+    pub(super) unchecked: Vec<String>,
 }
 
 impl Cluster for Objects {
@@ -68,30 +79,60 @@ impl Cluster for Objects {
     }
 }
 
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-fn named_class(ingress: &Value) -> Option<&str> {
-    ingress["spec"]["ingressClassName"]
-        .as_str()
-        .or(ingress["metadata"]["annotations"][INGRESS_CLASS].as_str())
+/// The Services that an Ingress names, each with its port.
+fn backends<'a>(key: &'a Key, ingress: &'a Value) -> impl Iterator<Item = (Key, &'a Value)> {
+    let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
+    let services =
+        paths.map(|path| &path["backend"]["service"]).chain([&ingress["spec"]["defaultBackend"]["service"]]);
+    services.filter_map(move |one| {
+        Some((Kind::Service.key(&key.name.namespace, one["name"].as_str()?), &one["port"]))
+    })
 }
 
 impl Objects {
+    /// Takes an object of any kind.
+    pub(super) fn take(&mut self, tree: Value) {
+        let is_read = |kind: &Kind| {
+            (kind.is_of_traefik() || matches!(kind, Kind::Ingress | Kind::IngressClass | Kind::Service))
+                && tree["apiVersion"] == kind.collection().group_version.to_string()
+        };
+        match tree["kind"].as_str().and_then(Kind::named).filter(is_read) {
+            Some(Kind::IngressRoute) => {
+                self.former.add(&tree);
+                self.add(Kind::IngressRoute, tree);
+            }
+            Some(kind) => self.add(kind, tree),
+            None if tree["kind"] == "Ingress" => self.unchecked.push(format!(
+                "The Ingress {} has the version {}; convert it to networking.k8s.io/v1.",
+                tree["metadata"]["name"], tree["apiVersion"]
+            )),
+            None => self.former.add(&tree),
+        }
+    }
+
     pub(super) fn add(&mut self, kind: Kind, tree: Value) {
         let what = format!("{} {}", kind.name(), tree["metadata"]["name"]);
         let has_texts =
             tree["metadata"]["annotations"].as_object().is_none_or(|all| all.values().all(Value::is_string));
-        match Object::from_value(tree, 1, &[]) {
+        let fault = match Object::from_value(tree, 1, &[]).map(Arc::new) {
             Ok(object) if has_texts => {
-                _ = self.all.insert(Key { kind, name: Name::of(&object) }, Arc::new(object))
+                match self.all.insert(Key { kind, name: Name::of(&object) }, object.clone()) {
+                    Some(old) if old.value() != object.value() => {
+                        "is defined twice, and only the last one counts; check the files separately"
+                            .to_owned()
+                    }
+                    _ => return,
+                }
             }
-            Ok(_) => self
-                .notes
-                .push(format!("The {what} is not checked: the values of annotations must be in quotes.")),
-            Err(error) => self.notes.push(format!("The {what} is not checked: {error}.")),
-        }
+            Ok(_) => "is not checked: the values of annotations must be in quotes".to_owned(),
+            Err(error) => format!("is not checked: {error}"),
+        };
+        self.unchecked.push(format!("The {what} {fault}."));
+    }
+
+    /// Whether an Ingress may have had another controller.
+    pub(super) fn has_other_classes(&self) -> bool {
+        self.of(Kind::Ingress).any(|(_, tree)| named_class(&tree) != Some(OWN_CLASS))
     }
 
     fn of(&self, kind: Kind) -> impl Iterator<Item = (&Key, Value)> {
@@ -102,17 +143,13 @@ impl Objects {
     pub(super) fn assume_backends(&mut self) {
         let mut missing: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
         for (key, ingress) in self.of(Kind::Ingress) {
-            let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
-            for backend in paths.map(|path| &path["backend"]).chain([&ingress["spec"]["defaultBackend"]]) {
-                let (Some(name), port) = (backend["service"]["name"].as_str(), &backend["service"]["port"])
-                else {
-                    continue;
-                };
+            for (service, port) in backends(key, &ingress) {
                 let port = json!({"name": port["name"], "port": port["number"].as_u64().unwrap_or(1)});
-                missing.entry(Kind::Service.key(&key.name.namespace, name)).or_default().push(port);
+                missing.entry(service).or_default().push(port);
             }
         }
         missing.retain(|key, _| !self.all.contains_key(key));
+        self.assumed = missing.keys().cloned().collect();
         for (Key { name: Name { namespace, name }, .. }, ports) in missing {
             self.add(
                 Kind::Service,
@@ -123,124 +160,95 @@ impl Objects {
 
     /// The plan for some classes, or for all, each with further annotations.
     pub(super) fn plan(&mut self, only: &[String], annotations: &[(String, String)]) -> Plan {
-        let existing = self.of(Kind::IngressClass).map(|(key, mut class)| {
-            let controller = class["spec"]["controller"].as_str().unwrap_or_default().to_owned();
-            (key.name.name.to_string(), (controller, class["metadata"]["annotations"].take()))
-        });
-        let mut classes: BTreeMap<String, (String, Value)> = existing.collect();
-        let used: BTreeSet<Option<String>> =
-            self.of(Kind::Ingress).map(|(_, tree)| named_class(&tree).map(str::to_owned)).collect();
-        if used.contains(&None) && !classes.values().any(|(_, all)| all[DEFAULT_CLASS] == "true") {
-            classes.entry(FALLBACK.to_owned()).or_default().1[DEFAULT_CLASS] = "true".into();
-        }
-        used.iter().flatten().for_each(|name| _ = classes.entry(name.clone()).or_default());
-        classes.retain(|name, (_, all)| {
-            let is_used =
-                used.contains(&Some(name.clone())) || used.contains(&None) && all[DEFAULT_CLASS] == "true";
-            is_used && (only.is_empty() || only.contains(name))
-        });
+        let existing = self.of(Kind::IngressClass).map(|(_, tree)| tree).collect();
+        let used = self.of(Kind::Ingress).map(|(_, tree)| named_class(&tree).map(str::to_owned)).collect();
+        self.classes = Classes::new(existing, used, only, annotations);
+        let unused = only.iter().filter(|name| self.classes.checked().all(|class| class.name != **name));
+        self.unchecked
+            .extend(unused.map(|name| format!("No Ingress has the class {name}; correct --class.")));
         let mut plan = Plan::default();
-        for (name, (_, all)) in &mut classes {
-            annotations.iter().for_each(|(key, value)| all[key] = value.as_str().into());
-            let class = json!({"metadata": {"name": name, "annotations": all}, "spec": {"controller": pod::CONTROLLER}});
-            Object::from_value(class, 1, &[])
-                .into_iter()
-                .for_each(|class| plan.set(Kind::IngressClass, &class));
+        for class in self.classes.checked() {
+            match Object::from_value(class.tree(), 1, &[]) {
+                Ok(class) => plan.set(Kind::IngressClass, &class),
+                Err(error) => {
+                    self.unchecked.push(format!("The class {} is not checked: {error}.", class.name))
+                }
+            }
         }
         self.all
             .iter()
             .filter(|(key, _)| key.kind != Kind::IngressClass)
             .for_each(|(key, object)| plan.set(key.kind, object));
         plan.update();
-        self.classes = classes;
         plan
     }
 
+    /// The plan's warnings about an object. A Secret that could not be read may exist.
+    fn warnings(&self, plan: &Plan, key: &Key) -> Vec<Problem> {
+        let mut problems = plan.warnings(key, self);
+        let is_unread =
+            |problem: &mut Problem| self.secrets != Some(true) && problem.reason == "SecretNotFound";
+        if problems.extract_if(.., is_unread).count() > 0 && self.secrets.is_some() {
+            problems.push(Problem {
+                reason: UNCHECKED,
+                message: "A Secret that it names is missing or could not be read".to_owned(),
+            });
+        }
+        problems
+    }
+
+    fn verdict(&self, plan: &Plan, exposure: &Exposure<'_>, key: &Key) -> Verdict {
+        let ingress = self.all.get(key).map(|object| object.value()).unwrap_or_default();
+        let (mut problems, former) = (self.warnings(plan, key), self.classes.former_of(&ingress));
+        problems.extend(self.classes.losses(key, &ingress, exposure, &self.former));
+        // ingress-nginx reads no annotations of Services.
+        if former.is_some_and(|class| !class.is_of("nginx")) {
+            let services: BTreeSet<Key> = backends(key, &ingress).map(|(service, _)| service).collect();
+            problems.extend(services.intersection(&self.assumed).map(|service| Problem {
+                reason: UNCHECKED,
+                message: format!(
+                    "The files lack the {service}, whose annotations may restrict access; add it with -f"
+                ),
+            }));
+        }
+        let is_refusal =
+            |one: &Problem| matches!(one.reason, "Refused" | "HostTaken" | "InvalidKind" | "NoAddress");
+        let outcome = match problems.iter().any(is_refusal) {
+            true => Outcome::Refused,
+            false if problems.iter().any(|one| one.reason != UNCHECKED) => Outcome::Partly,
+            false if !problems.is_empty() || self.lacks_lists => Outcome::Unknown,
+            false => Outcome::Served,
+        };
+        Verdict { name: key.name.clone(), outcome, problems }
+    }
+
     pub(super) fn report(&self, plan: &Plan, namespace: Option<&str>) -> Report {
-        let problems = |key: &Key| {
-            let mut problems = plan.warnings(key, self);
-            problems.retain(|problem| self.has_all_secrets || problem.reason != "SecretNotFound");
-            problems
-        };
-        let verdict = |key: &Key| {
-            let problems = problems(key);
-            let is_refusal =
-                |problem: &Problem| matches!(problem.reason, "Refused" | "HostTaken" | "InvalidKind");
-            let outcome = match problems.iter().any(is_refusal) {
-                true => Outcome::Refused,
-                false if problems.is_empty() => Outcome::Served,
-                false => Outcome::Partly,
-            };
-            Verdict { name: key.name.clone(), outcome, problems }
-        };
-        let shown = plan.ingresses().filter(|key| namespace.is_none_or(|own| own == &*key.name.namespace));
-        let mut notes = self.notes.clone();
-        for (name, (controller, all)) in &self.classes {
-            let own = problems(&Kind::IngressClass.key("", name));
-            notes.extend(own.into_iter().map(|problem| format!("The class {name}: {}.", problem.message)));
-            if controller != pod::CONTROLLER && !name.contains("nginx") && all.get(REDIRECT).is_none() {
-                notes.push(format!(
-                    "The class {name} serves hosts with TLS by HTTP as well, unless an Ingress asks for a redirect. To redirect as \
-                     ingress-nginx does, annotate the class with {REDIRECT}=true."
-                ));
-            }
+        let (exposure, mut problems, mut notes) =
+            (plan.exposure(), Vec::from_iter(self.former.unserved()), Vec::new());
+        for class in self.classes.checked() {
+            let own = self.warnings(plan, &Kind::IngressClass.key("", &class.name));
+            let messages = own.into_iter().map(|problem| problem.message).chain(class.unread());
+            problems.extend(messages.map(|message| format!("The class {}: {message}.", class.name)));
         }
-        if self.classes.len() > 1 {
-            notes.push(format!(
-                "All classes ({}) have the same address. Give one that is meant for an inner network the annotation \
-                 nginx.ingress.kubernetes.io/allowlist-source-range.",
-                self.classes.keys().cloned().collect::<Vec<_>>().join(", ")
-            ));
-        }
-        if self.classes.values().any(|(controller, _)| controller != pod::CONTROLLER) {
+        if self.classes.checked().any(|class| !class.is_skeps()) {
             notes.push(
-                "The settings of the present controller are not read. A default certificate, a login for all sites, HSTS and trusted \
-                 proxies become annotations of the class: see /usr/share/skep/manual/ingresses.md in Skep's package."
+                "Of the present controller's settings, only the protections in the ConfigMap of ingress-nginx and in the flags of \
+                 Traefik are checked, if their objects have the labels of the charts. A default certificate, HSTS and trusted proxies \
+                 become annotations of the class: see /usr/share/skep/manual/ingresses.md in Skep's package."
                     .to_owned(),
             );
         }
-        notes.extend((!self.has_all_secrets).then(|| "Secrets were not checked.".to_owned()));
-        Report { verdicts: shown.map(verdict).collect(), notes }
+        notes.extend(self.secrets.is_none().then(|| "Secrets were not checked.".to_owned()));
+        let shown = plan.ingresses().filter(|key| namespace.is_none_or(|own| own == &*key.name.namespace));
+        let verdicts = shown.map(|key| self.verdict(plan, &exposure, key)).collect();
+        Report { verdicts, problems, unchecked: self.unchecked.clone(), notes }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn files_are_checked_as_people_save_them() {
-        let ingress = |name: &str, annotation: &str| {
-            format!(
-                "--- # {name}\r\napiVersion: networking.k8s.io/v1\r\nkind: Ingress\r\nmetadata: {{name: {name}, annotations: {{{annotation}}}}}\r\n\
-                 spec: {{ingressClassName: lan, tls: [{{}}], rules: [{{host: {name}, http: {{paths: [{{path: /, pathType: Prefix, \
-                 backend: {{service: {{name: web, port: {{name: http}}}}}}}}]}}}}]}}\r\n---\r\n"
-            )
-        };
-        let text = [
-            "\u{feff}# no kind\n".to_owned(),
-            ingress("a", ""),
-            ingress("b", "haproxy.org/timeout-server: 1m"),
-            ingress("c", "haproxy.org/allow-list: 10.0.0.1"),
-            ingress("d", "haproxy.org/ssl-redirect: true"),
-        ];
-        let outcomes = |annotations: &[(String, String)]| {
-            let mut found = crate::manifests::Manifests::default();
-            crate::manifests::add_text(&text.concat(), &mut found).unwrap();
-            let mut objects = super::super::files::objects(found, "n");
-            objects.assume_backends();
-            let plan = objects.plan(&[], annotations);
-            let report = objects.report(&plan, None);
-            assert!(
-                report.notes[0].contains("Ingress \"d\" is not checked")
-                    && report.notes[1].contains(REDIRECT),
-                "{:?}",
-                report.notes
-            );
-            report.verdicts.iter().map(|one| one.outcome.word()).collect::<Vec<_>>()
-        };
-        assert_eq!(outcomes(&[]), ["partly", "partly", "refused"]);
-        let default = ("gateway.skep.dev/default-certificate".to_owned(), "n/all".to_owned());
-        assert_eq!(outcomes(&[default]), ["served", "partly", "refused"]);
+impl Report {
+    /// Whether the check could read all that it needs.
+    pub(super) fn is_complete(&self) -> bool {
+        self.unchecked.is_empty()
+            && self.verdicts.iter().flat_map(|one| &one.problems).all(|one| one.reason != UNCHECKED)
     }
 }

@@ -76,6 +76,8 @@ pub(super) struct Report {
     /// Number of different connections that were checked.
     checked: usize,
     pub(super) refused: Vec<Refused>,
+    /// What could not be read or evaluated; the notes have it, too.
+    pub(super) unchecked: Vec<String>,
     pub(super) notes: Vec<String>,
 }
 
@@ -157,7 +159,7 @@ impl Report {
         };
         let (before, after) = (Verdicts::new(present), Verdicts::new(&after));
         let is_new = |problem: &&str| before.problems().all(|old| old != *problem);
-        let mut notes: BTreeSet<String> =
+        let mut unknown: BTreeSet<String> =
             after.problems().filter(is_new).map(|problem| format!("{problem}.")).collect();
         let (mut checked, mut refused) = (BTreeSet::new(), BTreeMap::new());
         let mut links = records.links();
@@ -168,7 +170,7 @@ impl Report {
                 [client, server].map(|end| end.pod().map(pod).or_else(|| (*end == End::Dns).then(dns_pod)));
             let Some(number) = skep_abi::proto::from_api(Some(protocol)) else { continue };
             if pods.iter().flatten().any(|pod| after.applies_to(pod)) {
-                notes.extend(link.gap());
+                unknown.extend(link.gap());
             }
             let servers = parties(server, pods[1].as_ref());
             for (from, client) in parties(client, pods[0].as_ref()) {
@@ -198,13 +200,20 @@ impl Report {
                 }
             }
         }
-        let notes = records.notes().into_iter().chain(idle).chain(notes).collect();
+        let notes = records.notes().into_iter().chain(idle).chain(unknown.clone()).collect();
         Self {
             period: records.period(),
             checked: checked.len(),
             refused: refused.into_values().collect(),
+            unchecked: records.omissions().chain(unknown).collect(),
             notes,
         }
+    }
+
+    /// Adds what the caller could not read.
+    pub(super) fn add_unchecked(&mut self, sentences: Vec<String>) {
+        self.notes.extend_from_slice(&sentences);
+        self.unchecked.extend(sentences);
     }
 
     pub(super) fn text(&self) -> String {
@@ -226,12 +235,17 @@ impl Report {
             );
         }
         let summary = format!(
-            "The policies would refuse {} of the {} connections that were seen {}.",
+            "The policies would refuse {} of the {} connections that were seen {}.{}",
             self.refused.len(),
             self.checked,
-            self.period
+            self.period,
+            if self.unchecked.is_empty() { "" } else { " The check is incomplete, so they may refuse more." }
         );
         text += &format!("{}\n{}\n", fill("", &summary), fill("", NEVER_SEEN));
-        text + &self.notes.iter().map(|note| warning(note) + "\n").collect::<String>()
+        let line = |note: &String| match self.unchecked.contains(note) {
+            true => fill("Unknown: ", &printable_line(note)) + "\n",
+            false => warning(note) + "\n",
+        };
+        text + &self.notes.iter().map(line).collect::<String>()
     }
 }

@@ -9,11 +9,11 @@ mod suggest;
 #[cfg(test)]
 mod tests;
 
-use crate::exit::ExitCodes;
+use crate::exit::{ExitCodes, INCOMPLETE};
 use crate::manifests::{self, Manifests};
 use crate::output::{self, printable_line, warning};
 use crate::{AT_ONCE, Output, agents, flows};
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
 use records::Records;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions, Patch, WriteOptions};
@@ -33,8 +33,8 @@ pub(crate) enum Action {
     /// List the seen connections that policies would refuse.
     ///
     /// Evaluates the policies in the files together with those of the cluster, as after `kubectl apply`, and changes nothing. Exits with
-    /// code 1 if a connection would be refused, or a node does not answer. Requires permission to list nodes, namespaces and
-    /// networkpolicies, and to get nodes/traffic. With permission to patch networkpolicies, a dry run finds invalid and misspelt fields.
+    /// code 1 if a connection would be refused, or if a file, a policy or a recorded connection cannot be evaluated. Requires permission to
+    /// list nodes, namespaces and policies, to get nodes/traffic, and to patch the policies, for a dry run that finds misspelt fields.
     Check {
         /// File or directory with NetworkPolicies or ClusterNetworkPolicies, or - for standard input; can be repeated.
         #[arg(short, long = "filename", value_name = "PATH", required = true)]
@@ -77,10 +77,11 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
             let mut found = Manifests::default();
             files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
             let new = check::policies(found.objects, namespace)?;
-            let (records, present) = (read_records(client, period).await?, read_policies(client).await?);
-            found.notes.extend(validate(client, &new).await?);
+            let (records, present) =
+                (read_records(client, period).await?, read_policies(client, &mut found.unread).await?);
+            found.unread.extend(validate(client, &new).await?);
             let mut report = check::Report::of(&records, &present, new);
-            report.notes.extend(found.notes);
+            report.add_unchecked(found.unread);
             let text = if *output == Output::Json {
                 serde_json::to_string_pretty(&report)? + "\n"
             } else {
@@ -88,6 +89,7 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
             };
             output::write(&mut stdout(), &text)?;
             records.ensure_all_nodes()?;
+            ensure!(report.unchecked.is_empty(), INCOMPLETE);
             if report.refused.is_empty() {
                 return Ok(());
             }
@@ -152,8 +154,8 @@ async fn read_records(client: &HttpClient, period: &Period) -> Result<Records> {
     Ok(Records::new(answers, period.since))
 }
 
-/// The policies and namespaces of the cluster.
-async fn read_policies(client: &HttpClient) -> Result<Cluster> {
+/// The policies and namespaces of the cluster. Adds what the user may not read to `unread`.
+async fn read_policies(client: &HttpClient, unread: &mut Vec<String>) -> Result<Cluster> {
     let list = async |collection: Collection| match client.list(&collection, &ListOptions::default()).await {
         Ok(list) => Ok(list.items),
         // ClusterNetworkPolicy need not be installed.
@@ -169,8 +171,14 @@ async fn read_policies(client: &HttpClient) -> Result<Cluster> {
         // RBAC refuses the list whether or not the kind is installed, and few may read it.
         cluster_policies: match list(Collection::cluster_network_policies()).await {
             Err(status) if status.code == 403 => {
-                warn(&["You may not list ClusterNetworkPolicies, so those of the cluster are left out."
-                    .to_owned()]);
+                let path = format!("/apis/{}", Collection::cluster_network_policies().group_version);
+                let kinds = client.json(http::Method::GET, &path, "", None).await;
+                if !kinds.is_err_and(|status| status.is_not_found()) {
+                    unread.push(
+                        "You may not list ClusterNetworkPolicies, so those of the cluster are left out."
+                            .to_owned(),
+                    );
+                }
                 Vec::new()
             }
             listed => listed.map_err(needed)?,

@@ -159,22 +159,27 @@ impl Records {
         format!("from {} to {} UTC", time(self.since), time(self.until))
     }
 
-    /// Where the records are incomplete, in a sentence each.
-    pub(super) fn notes(&self) -> Vec<String> {
-        let mut notes: Vec<String> = self
+    /// The nodes that have seen connections which these records lack, in a sentence each.
+    pub(super) fn omissions(&self) -> impl Iterator<Item = String> {
+        let silent = self
             .silent
             .iter()
-            .map(|(node, why)| format!("The records of node {node} are missing: {}.", why.trim()))
-            .collect();
+            .map(|(node, why)| format!("The records of node {node} are missing: {}.", why.trim()));
+        silent.chain(self.nodes.iter().filter_map(|(node, seen)| {
+            let at = seen.omitted_at.filter(|at| *at >= self.since)?;
+            Some(format!("Node {node} had no room for some connections, last at {}.", time(at)))
+        }))
+    }
+
+    /// Where the records are incomplete, in a sentence each.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes: Vec<String> = self.omissions().collect();
         for (node, seen) in &self.nodes {
             if seen.since > self.since + 5 * TOLERANCE {
                 notes.push(format!("The records of node {node} begin only at {}.", time(seen.since)));
             }
             if seen.until < self.until - 5 * TOLERANCE {
                 notes.push(format!("The records of node {node} end at {}.", time(seen.until)));
-            }
-            if let Some(at) = seen.omitted_at.filter(|at| *at >= self.since) {
-                notes.push(format!("Node {node} had no room for some connections, last at {}.", time(at)));
             }
         }
         if self.until - self.since < SHORT && !self.nodes.is_empty() {

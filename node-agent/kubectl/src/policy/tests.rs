@@ -226,6 +226,11 @@ fn gaps_in_the_records_are_named() {
         records.ensure_all_nodes().is_err() && !text.contains('\x1b') && read(&text).policies.len() == 3,
         "{text}"
     );
+    let report = Report::of(&records, &Cluster::default(), read(&text));
+    for part in ["n3 are missing", "had no room", "shop/web to 10.244.9.9"] {
+        assert!(report.unchecked.iter().any(|one| one.contains(part)), "{part} in {report:#?}");
+    }
+    assert!(report.text().contains("incomplete") && report.unchecked.len() == 3, "{report:#?}");
     assert_eq!(suggest::policies(&records, "other"), None);
 }
 

@@ -1,0 +1,183 @@
+//! Pure: the IngressClasses as if they were Skep's, and what their Ingresses lose with the former controller's address and defaults.
+
+use super::former::Former;
+use super::{ALLOWLISTS, NGINX};
+use serde_json::{Value, json};
+use skep_object::well_known::INGRESS_CLASS;
+use skep_routes::{Exposure, Key, Problem, is_of_controller, pod};
+use std::collections::{BTreeMap, BTreeSet};
+
+const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+/// Skep's own class. Ingresses that name none have it, unless another one is the default.
+pub(super) const OWN_CLASS: &str = "skep";
+/// The words in the names of classes for an inner network, and for the internet.
+const INNER: &str = "admin corp int intern internal intranet lan local priv private tailscale vpn";
+const OUTER: &str = "ext extern external internet pub public skep wan";
+
+pub(super) fn named_class(ingress: &Value) -> Option<&str> {
+    ingress["spec"]["ingressClassName"]
+        .as_str()
+        .or(ingress["metadata"]["annotations"][INGRESS_CLASS].as_str())
+}
+
+pub(super) struct Class {
+    pub(super) name: String,
+    controller: String,
+    annotations: Value,
+    has_parameters: bool,
+    is_checked: bool,
+}
+
+impl Class {
+    pub(super) fn is_skeps(&self) -> bool {
+        pod::is_ingress_controller(&self.controller)
+    }
+
+    fn new_controller(&self) -> &str {
+        match self.annotations.get(pod::ADDRESS) {
+            _ if self.is_skeps() => &self.controller,
+            Some(_) => pod::SEPARATE_CONTROLLER,
+            None => pod::CONTROLLER,
+        }
+    }
+
+    /// The IngressClass for the plan.
+    pub(super) fn tree(&self) -> Value {
+        json!({"metadata": {"name": self.name, "annotations": self.annotations}, "spec": {"controller": self.new_controller()}})
+    }
+
+    /// Whether its name or its controller has the name of a program.
+    pub(super) fn is_of(&self, program: &str) -> bool {
+        self.name.contains(program) || self.controller.contains(program)
+    }
+
+    fn has_word(&self, words: &str) -> bool {
+        self.name
+            .split(|c: char| !c.is_ascii_alphabetic())
+            .any(|word| words.split(' ').any(|one| one == word))
+    }
+
+    /// Whether it has an annotation of ingress-nginx.
+    fn has(&self, name: &str) -> bool {
+        self.annotations.get(format!("{NGINX}{name}")).is_some()
+    }
+
+    /// A message for each part of the class that the gateway does not read.
+    pub(super) fn unread(&self) -> impl Iterator<Item = String> {
+        let keys = self.annotations.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+        let parts = keys
+            .filter(|key| is_of_controller(key) && !key.starts_with(NGINX))
+            .chain(self.has_parameters.then_some("spec.parameters"));
+        parts.map(|part| format!("{part} has no effect; use the annotations of ingress-nginx instead"))
+    }
+}
+
+/// The classes that Ingresses use.
+#[derive(Default)]
+pub(super) struct Classes {
+    all: BTreeMap<String, Class>,
+    default: String,
+}
+
+impl Classes {
+    /// Those in `only`, or else all, are checked and get further annotations.
+    pub(super) fn new(
+        mut existing: Vec<Value>,
+        used: BTreeSet<Option<String>>,
+        only: &[String],
+        annotations: &[(String, String)],
+    ) -> Self {
+        // Of several default classes, the newest counts.
+        existing.sort_by_cached_key(|tree| tree["metadata"]["creationTimestamp"].to_string());
+        let default = existing.iter().rfind(|tree| tree["metadata"]["annotations"][DEFAULT_CLASS] == "true");
+        let default =
+            default.and_then(|tree| tree["metadata"]["name"].as_str()).unwrap_or(OWN_CLASS).to_owned();
+        let class = |name: String| {
+            let mut tree =
+                existing.iter().find(|tree| tree["metadata"]["name"] == name).cloned().unwrap_or_default();
+            let (mut all, is_checked) =
+                (tree["metadata"]["annotations"].take(), only.is_empty() || only.contains(&name));
+            all[DEFAULT_CLASS] = (name == default).to_string().into();
+            annotations
+                .iter()
+                .filter(|_| is_checked)
+                .for_each(|(key, value)| all[key] = value.as_str().into());
+            let controller = tree["spec"]["controller"].as_str().unwrap_or_default().to_owned();
+            (
+                name.clone(),
+                Class {
+                    name,
+                    controller,
+                    annotations: all,
+                    has_parameters: tree["spec"]["parameters"].is_object(),
+                    is_checked,
+                },
+            )
+        };
+        Classes {
+            all: used.into_iter().map(|name| name.unwrap_or_else(|| default.clone())).map(class).collect(),
+            default,
+        }
+    }
+
+    pub(super) fn checked(&self) -> impl Iterator<Item = &Class> {
+        self.all.values().filter(|class| class.is_checked)
+    }
+
+    /// The class of an Ingress that may have had another controller.
+    pub(super) fn former_of(&self, ingress: &Value) -> Option<&Class> {
+        match named_class(ingress) {
+            Some(OWN_CLASS) => None,
+            named => self.all.get(named.unwrap_or(&self.default)),
+        }
+    }
+
+    /// Whether a class may have had an address that fewer clients reach. Of two classes whose names do not tell, either may.
+    fn may_be_inner(&self, class: &Class) -> bool {
+        let is_open = |other: &Class| {
+            ![class.name.as_str(), OWN_CLASS].contains(&other.name.as_str())
+                && other.new_controller() == pod::CONTROLLER
+                && !other.has_word(INNER)
+                && !ALLOWLISTS.iter().any(|name| other.has(name))
+        };
+        class.has_word(INNER) || !class.has_word(OUTER) && self.all.values().any(is_open)
+    }
+
+    /// How an Ingress would be more open than with the former controller.
+    pub(super) fn losses(
+        &self,
+        key: &Key,
+        ingress: &Value,
+        exposure: &Exposure<'_>,
+        former: &Former,
+    ) -> Vec<Problem> {
+        let Some(class) = self.former_of(ingress) else { return Vec::new() };
+        let (name, own) = (&class.name, &ingress["metadata"]["annotations"]);
+        let has =
+            |annotation: &str| class.has(annotation) || own.get(format!("{NGINX}{annotation}")).is_some();
+        let may_have_served =
+            |program: &str| class.is_of(program) || !class.is_of("nginx") && !class.is_of("traefik");
+        let lost = former.lost(may_have_served, has).into_iter();
+        let mut problems: Vec<Problem> =
+            lost.map(|message| Problem { reason: "SettingLost", message }).collect();
+        let mut keys = own.as_object().into_iter().flatten().map(|(key, _)| key);
+        let is_intended = has("ssl-redirect") || keys.any(|key| key.ends_with("/router.entrypoints"));
+        if exposure.unencrypted.contains(key) && may_have_served("nginx") && !is_intended {
+            let message = format!(
+                "A host with TLS also answers by plain HTTP, where ingress-nginx redirects; annotate the class {name} with \
+                 {NGINX}ssl-redirect=true, or false if that is intended"
+            );
+            problems.push(Problem { reason: "NoRedirect", message });
+        }
+        if exposure.unguarded.contains(key) && self.may_be_inner(class) {
+            let message = format!(
+                "The class {name} may be meant for an inner network, but any client of the shared address reaches this site; give the \
+                 class its own address ({}), or {NGINX}{}, which is 0.0.0.0/0,::/0 for a public class",
+                pod::ADDRESS,
+                ALLOWLISTS[0]
+            );
+            problems.push(Problem { reason: "SharedAddress", message });
+        }
+        problems
+    }
+}
