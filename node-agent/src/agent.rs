@@ -239,6 +239,7 @@ impl Agent {
             setting: flags.host_routing,
             traffic,
             cidrs: self.pod_cidrs.clone(),
+            services: self.informers.services.clone(),
             slices: self.informers.slices.clone(),
             uplinks: self.uplinks.clone(),
             dataplane: self.dataplane.clone(),

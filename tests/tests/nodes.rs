@@ -188,6 +188,12 @@ fn new_rules_of_a_host_apply_to_pods(cluster: &TestCluster, client: &Server, ser
     let new = client.connect(cluster, target);
     assert!(new.as_ref().is_err_and(|error| error.to_string().contains("refused")), "{new:?}");
     assert_eq!(ask()?, client.ips[0].to_string());
+    nft("add chain inet own pods { policy drop; }")?;
+    cluster.wait("a problem that names the rules which the bypass skips", || {
+        let problems = cluster.read(&status)["problems"].to_string();
+        problems.contains("(rule with handle 2 `drop`, rule with handle 3 `reject`, in chain pods of")
+    })?;
+    client.connect(cluster, target)?;
     nft("delete table inet own").map(drop)
 }
 

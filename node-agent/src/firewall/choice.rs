@@ -21,7 +21,7 @@ pub(super) enum Kind {
     RulesForOthers,
     /// Rules may apply to any of them.
     Rules,
-    /// The firewall drops them, so pods have a network only if it is bypassed.
+    /// The firewall refuses to forward by default, so pods have a network only if it is bypassed.
     Drop,
     /// IPsec protects them: pods rather have no network than send plain text.
     Encryption,

@@ -1,5 +1,6 @@
 //! Checks the host's firewall and its other rules, which Skep never changes. They decide whether the eBPF programs or the kernel forward
-//! the packets of pods ([`choice`]). Traffic that the firewall drops nevertheless is reported with the rule that causes it.
+//! the packets of pods ([`choice`]). Traffic that the firewall drops nevertheless is reported with the rule that causes it, and so
+//! are rules that drop packets but do not apply.
 
 mod changes;
 mod choice;
@@ -17,11 +18,12 @@ use choice::{Debounced, Finding, Kind};
 use skep_base::cidr::IpNet;
 use skep_client::Informer;
 use skep_client::PodCidrs;
-use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
+use skep_dataplane::firewall::{Machine, Port, Rules, ServicePorts, interface_of};
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
 use skep_dataplane::{Forwarding, Ipv4Cidr};
-use skep_object::Object;
+use skep_object::{Object, json};
 use skep_observe::RoutingReport;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,9 +58,11 @@ pub(crate) struct RequiredTraffic {
 /// Result of a check.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct FirewallCheck {
-    /// The rule that drops forwarded pod traffic.
+    /// The blanket refusal to forward pod traffic.
     drops_pods: Option<String>,
-    /// That as a problem with its remedy, for the case that the firewall is not bypassed.
+    /// The problems for the other rules that drop, for the case that the firewall is bypassed.
+    skipped: Vec<String>,
+    /// The problem for any rule that drops forwarded pod traffic, for the case that the firewall is not bypassed.
     blocks_pods: Option<String>,
     problems: Vec<String>,
     /// What it may block, depending on rules that cannot be evaluated. Only logged, since nothing may be wrong.
@@ -87,7 +91,8 @@ impl FirewallCheck {
     /// The problems while packets of pods take this path.
     fn problems_on(&self, path: Forwarding) -> Vec<String> {
         let of_pods = self.blocks_pods.iter().filter(|_| path != Forwarding::Bypass);
-        of_pods.chain(&self.problems).cloned().collect()
+        let skipped = self.skipped.iter().filter(|_| path == Forwarding::Bypass);
+        of_pods.chain(skipped).chain(&self.problems).cloned().collect()
     }
 }
 
@@ -126,12 +131,20 @@ impl RequiredTraffic {
         };
         let forwarded: Vec<_> =
             uplinks.iter().flat_map(|uplink| Machine { uplink, ..machine }.forwarded()).collect();
-        let received = machine.received();
-        let drops_pods = forwarded.iter().find_map(|flow| rules.dropping_rule(flow));
+        let to_machines = has_tunnel.then_some(Port { name: "the tunnel to other nodes", ..tunnel });
+        let local = [machine.received(), machine.sent(to_machines.as_slice())].concat();
+        let pods = subnet(self.pods.addr.into(), self.pods.prefix);
+        let drops_pods = rules.reason_to_bypass(pods.as_slice(), uplinks).map(|rule| rule.to_string());
         let blocks_pods = forwarded.iter().find_map(|flow| rules.explain_drop(flow));
-        let problems = received.iter().filter_map(|flow| rules.explain_drop(flow)).collect();
-        let undecided = if drops_pods.is_some() { received } else { [received, forwarded].concat() };
-        FirewallCheck { drops_pods, blocks_pods, problems, doubt: rules.explain_doubt(&undecided) }
+        let problems = local.iter().filter_map(|flow| rules.explain_drop(flow)).collect();
+        let undecided = if drops_pods.is_some() { local } else { [local, forwarded].concat() };
+        FirewallCheck {
+            drops_pods,
+            skipped: Vec::new(),
+            blocks_pods,
+            problems,
+            doubt: rules.explain_doubt(&undecided),
+        }
     }
 }
 
@@ -153,11 +166,31 @@ fn dns_port(slices: &[Arc<Object>], pods: Ipv4Cidr) -> Option<u16> {
     port["port"].as_u64()?.try_into().ok()
 }
 
+/// The node ports of a Service, and its ports at external addresses.
+fn external_ports(service: &serde_json::Value, node: IpAddr) -> Vec<ServicePorts> {
+    let balancers =
+        json::list(service, "/status/loadBalancer/ingress").iter().filter_map(|one| one["ip"].as_str());
+    let external = balancers
+        .chain(json::texts(service, "/spec/externalIPs"))
+        .filter_map(|ip| Some((ip.parse().ok()?, "port")));
+    let ports_at = |(address, field): (IpAddr, &'static str)| {
+        json::list(service, "/spec/ports").iter().filter_map(move |port| {
+            let number = u16::try_from(port[field].as_u64()?).ok()?;
+            let protocol = ["tcp", "udp", "sctp"]
+                .into_iter()
+                .find(|name| json::text(port, "/protocol").eq_ignore_ascii_case(name));
+            Some(ServicePorts { address, protocol, ports: (number, number) })
+        })
+    };
+    external.chain([(node, "nodePort")]).flat_map(ports_at).collect()
+}
+
 /// The task that checks the host's rules, and sets the path of packets.
 pub(crate) struct Firewall {
     pub(crate) setting: HostRouting,
     pub(crate) traffic: RequiredTraffic,
     pub(crate) cidrs: PodCidrs,
+    pub(crate) services: Informer,
     /// The cluster's EndpointSlices.
     pub(crate) slices: Informer,
     pub(crate) uplinks: watch::Receiver<Uplinks>,
@@ -229,15 +262,31 @@ impl Firewall {
         // None if the servers are pods in any of the CIDRs.
         let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
         let (uplinks, dataplane) = (self.uplinks.borrow().clone(), self.dataplane.0.clone());
+        let (setting, pods, services) = (self.setting, self.cidrs.all(), self.services.clone());
         let check = move || {
-            let rules = Rules::try_read();
+            let (rules, chains) = (Rules::try_read(), surveyed.chains());
             let own = interface_of(traffic.node).or_else(|| uplinks.main_name()).unwrap_or_default();
-            let found = surveyed.find(rules.as_ref().unwrap_or(&Rules::default()), &own, traffic.tunnel_port);
-            let Some(rules) = rules else { return Ok((FirewallCheck::without_rules(), found)) };
-            let has_tunnel = dataplane.has_tunnel()?;
-            let checks =
-                each.iter().map(|traffic| traffic.check(&rules, &own, &uplinks.names, has_tunnel, dns));
-            Ok((checks.fold(FirewallCheck::default(), FirewallCheck::merge), found))
+            let mut check = if let Some(rules) = &rules {
+                let has_tunnel = dataplane.has_tunnel()?;
+                let checks =
+                    each.iter().map(|traffic| traffic.check(rules, &own, &uplinks.names, has_tunnel, dns));
+                checks.fold(FirewallCheck::default(), FirewallCheck::merge)
+            } else {
+                FirewallCheck::without_rules()
+            };
+            let rules = rules.unwrap_or_default();
+            if setting == HostRouting::Auto {
+                check.skipped = rules.explain_skipped(&pods, &uplinks.names, &chains);
+            }
+            if setting != HostRouting::Ebpf && !chains.is_empty() {
+                let ports: BTreeSet<_> = services
+                    .list()
+                    .iter()
+                    .flat_map(|one| external_ports(&one.value(), traffic.node.into()))
+                    .collect();
+                check.problems.extend(rules.explain_ineffective(&Vec::from_iter(ports)));
+            }
+            Ok((check, surveyed.find(&rules, &own, traffic.tunnel_port)))
         };
         tokio::task::spawn_blocking(check).await?
     }
@@ -266,7 +315,12 @@ mod tests {
         assert!(forward.problems_on(Forwarding::Bypass).is_empty(), "{forward:?}");
         assert!(forward.problems_on(Forwarding::Kernel)[0].starts_with("traffic of pods is blocked"));
         let on_one = judge(&filters("ACCEPT", "ACCEPT\n-A FORWARD -i wg0 -j DROP"), false);
-        assert!(on_one.drops_pods.is_some(), "any uplink counts");
+        assert!(
+            on_one.drops_pods.is_none() && on_one.blocks_pods.is_some(),
+            "a rule with a condition applies"
+        );
+        let but_one = filters("ACCEPT", "DROP\n-A FORWARD -i eth0 -j ACCEPT\n-A FORWARD -o eth0 -j ACCEPT");
+        assert!(judge(&but_one, false).drops_pods.is_some(), "any uplink counts");
         let none = FirewallCheck::default();
         let open = filters("DROP\n-A INPUT -i wg0 -j ACCEPT\n-A INPUT -i skep+ -j ACCEPT", "ACCEPT");
         assert_eq!(judge(&open, true), none, "other nodes arrive on the interface with the node's address");
@@ -276,6 +330,19 @@ mod tests {
         assert!(input.drops_pods.is_none() && input.problems.len() == 3, "{input:?}");
         assert!(input.problems[0].starts_with("DNS of pods (UDP port 53) is blocked"), "{input:?}");
         assert_eq!(judge(&filters("DROP", "ACCEPT"), true).problems.len(), 4, "and the tunnel");
+    }
+
+    #[test]
+    fn external_ports_are_node_ports_and_those_of_external_addresses() {
+        let service = serde_json::json!({
+            "spec": {"externalIPs": ["192.0.2.2"], "ports": [{"port": 53, "nodePort": 30053, "protocol": "UDP"}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"hostname": "a"}]}}});
+        let at = |host: u8, port| ServicePorts {
+            address: [192, 0, 2, host].into(),
+            protocol: Some("udp"),
+            ports: (port, port),
+        };
+        assert_eq!(external_ports(&service, [192, 0, 2, 3].into()), [at(1, 53), at(2, 53), at(3, 30_053)]);
     }
 
     #[test]

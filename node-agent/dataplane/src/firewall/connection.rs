@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use super::flow::Peer;
 use super::{Flow, Hook};
 use crate::model::Protocol;
 
@@ -40,6 +41,8 @@ impl From<Connection<'_>> for Flow {
             },
             port: connection.port,
             network: connection.network.to_owned(),
+            state: "new",
+            peer: Peer::Known,
         }
     }
 }
@@ -86,7 +89,7 @@ mod tests {
                 port: 80,
                 network: "10.244.0.0/16",
             };
-            let rule = rules.dropping_rule(&connection.into());
+            let rule = rules.explain_drop(&connection.into());
             assert_eq!(rule.is_some_and(|rule| rule.contains("PREROUTING")), third == 0, "{connection:?}");
         }
     }

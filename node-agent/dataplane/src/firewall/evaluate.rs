@@ -8,10 +8,12 @@ use super::rule::{Field, Verdict};
 use super::{Hook, IpFamily, Rules, Table};
 
 /// Maximum depth of jumps that is evaluated.
-const MAX_DEPTH: usize = 16;
+pub(super) const MAX_DEPTH: usize = 16;
+/// How a policy that drops packets is shown in place of a rule.
+pub(super) const POLICY: &str = "policy drop";
 
 /// A rule, or the policy of a chain, and where it is.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleLocation<'a> {
     pub(super) table: &'a str,
     pub(super) chain: &'a str,
@@ -47,11 +49,10 @@ impl Rules {
         let mut all = Vec::new();
         for (table, chains) in &self.tables {
             let mut walk = Walk { table, chains, packets, hook, known: HashMap::new() };
-            let is_passed = |own: Option<IpFamily>| own.is_none_or(|own| own == family);
-            for (name, chain) in chains.iter().filter(|(_, c)| c.hook == Some(hook) && is_passed(c.family)) {
+            for (name, chain) in chains.iter().filter(|(_, chain)| chain.is_passed(hook, family)) {
                 let Some(mut outcomes) = walk.chain(name, 0) else { continue };
                 if outcomes.returned && chain.drops {
-                    outcomes.dropped = Some(RuleLocation { table, chain: name, rule: "policy drop" });
+                    outcomes.dropped = Some(RuleLocation { table, chain: name, rule: POLICY });
                 }
                 outcomes.accepted |= outcomes.returned && !chain.drops;
                 all.push(outcomes);
@@ -98,7 +99,9 @@ impl<'a> Walk<'a, '_> {
                 Verdict::Drop => Outcomes { dropped: here, ..none },
                 Verdict::Return => Outcomes { returned: true, ..none },
                 Verdict::Act => Outcomes { returned: true, acted: here, ..none },
-                Verdict::Translate(_) => Outcomes { accepted: true, acted: here, ..none },
+                Verdict::Translate(_) | Verdict::Masquerade => {
+                    Outcomes { accepted: true, acted: here, ..none }
+                }
                 Verdict::Unknown => anything,
                 Verdict::Jump(to) | Verdict::Goto(to) => self.chain(to, depth + 1).unwrap_or(anything),
             };

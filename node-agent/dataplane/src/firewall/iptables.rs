@@ -139,6 +139,8 @@ fn target(option: &str, name: &str, value: Option<&str>) -> Verdict {
         "DROP" | "REJECT" => Verdict::Drop,
         "RETURN" => Verdict::Return,
         "LOG" | "NFLOG" | "MARK" | "CONNMARK" | "TCPMSS" | "TRACE" => Verdict::Act,
+        "CHECKSUM" | "CLASSIFY" | "CT" | "DSCP" | "NOTRACK" | "SET" | "TOS" => Verdict::Act,
+        "MASQUERADE" | "REDIRECT" => Verdict::Masquerade,
         "DNAT" | "SNAT" | "NETMAP" => Verdict::Translate(value.and_then(address)),
         _ if option == "-g" => Verdict::Goto(name.to_owned()),
         _ => Verdict::Jump(name.to_owned()),

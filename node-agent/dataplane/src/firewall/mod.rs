@@ -4,6 +4,7 @@
 //! [`Rules`] are parsed from the output of `nft` and `iptables-save`.
 
 mod connection;
+mod drops;
 mod evaluate;
 mod flow;
 mod iptables;
@@ -12,20 +13,27 @@ mod nftables;
 mod pod_traffic;
 mod programs;
 mod rule;
+mod skipped;
+mod stock;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::process::Command;
 
 use evaluate::{Outcomes, RuleLocation};
-use rule::Chain;
+use flow::{OUTSIDE, Peer};
+use rule::{Chain, Field, Value, Verdict};
 
 pub use connection::Connection;
-pub use flow::{Flow, Hook, Machine, Port, interface_of};
+pub use flow::{Flow, Hook, Machine, Port, addressed_interfaces, interface_of};
 pub use legacy::legacy_chains;
 pub use pod_traffic::{Effect, PodTraffic};
 pub use programs::ingress_programs;
+pub use skipped::{DropRule, ServicePorts};
+
+/// How many of the addresses that rules name are tried as those of other machines.
+const MAX_PEERS: usize = 256;
 
 /// The programs that list the rules of iptables. They get no arguments: with a table's name, the legacy programs would create that table.
 const IPTABLES: [&str; 4] =
@@ -78,6 +86,8 @@ type Table = BTreeMap<String, Chain>;
 pub struct Rules {
     /// By [`ChainName::table`].
     tables: BTreeMap<String, Table>,
+    /// The chains at the hooks `ingress` and `egress` that are in use. They are not evaluated.
+    of_interfaces: Vec<ChainName>,
     /// Rules of bridges are not evaluated, but they may mark packets.
     has_bridge_rules: bool,
     /// A program has reported a problem, so rules or parts of them may be missing.
@@ -143,16 +153,46 @@ impl Rules {
         Some(format!("{} is blocked by the host's firewall ({rule}): {}", flow.name, self.remedy(rule, flow)))
     }
 
-    /// The rule that drops a connection, with its chain and table; `None` if no rule certainly does.
-    #[must_use]
-    pub fn dropping_rule(&self, flow: &Flow) -> Option<String> {
-        self.certain_drop(flow).map(|rule| rule.to_string())
+    fn certain_drop(&self, flow: &Flow) -> Option<RuleLocation<'_>> {
+        self.drop_of_example(flow).filter(|_| self.with_admitted_peer(flow).is_none())
     }
 
-    fn certain_drop(&self, flow: &Flow) -> Option<RuleLocation<'_>> {
-        // Doubts about the prerouting hook are not reported: firewalls check the reverse path there, which cannot be evaluated.
-        let before_routing = self.outcomes(flow.packets(), Hook::Prerouting).into_iter();
-        before_routing
+    /// The flow with an address of its peer that no rule certainly drops. A port may be open only to the other machines.
+    fn with_admitted_peer(&self, flow: &Flow) -> Option<Flow> {
+        let others: BTreeSet<IpAddr> = match flow.peer {
+            Peer::Known => BTreeSet::new(),
+            Peer::Outside => OUTSIDE.map(IpAddr::V4).into(),
+            Peer::Machine(pods) => {
+                let field = if flow.hook == Hook::Output { Field::Destination } else { Field::Source };
+                let is_host = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if matches!(ip.octets()[0], 1..=126 | 128..=223) && !ip.is_link_local());
+                self.admitted(field).filter(|ip| is_host(ip) && !pods.contains(ip)).collect()
+            }
+        };
+        let others = others.into_iter().take(MAX_PEERS).map(|address| flow.with_peer(address));
+        std::iter::once(flow.clone()).chain(others).find(|flow| self.drop_of_example(flow).is_none())
+    }
+
+    /// An address of each network that a rule may accept, or excepts from a drop.
+    fn admitted(&self, field: Field) -> impl Iterator<Item = IpAddr> {
+        let rules =
+            self.tables.values().flat_map(Table::values).flat_map(|chain| chain.rules.iter().flatten());
+        let conditions = rules.flat_map(|rule| {
+            rule.conditions.iter().filter(|one| one.negated || rule.verdict != Verdict::Drop)
+        });
+        let values = conditions.filter(move |one| one.field == field).flat_map(|one| &one.values);
+        values.filter_map(|value| if let Value::Net(net) = value { Some(net.addr()) } else { None })
+    }
+
+    fn drop_of_example(&self, flow: &Flow) -> Option<RuleLocation<'_>> {
+        // Doubts about these hooks are not reported: firewalls check the reverse path there, which cannot be evaluated.
+        let hooks: &[Hook] = match flow.hook {
+            Hook::Input => &[Hook::Prerouting],
+            Hook::Output => &[Hook::Postrouting],
+            _ => &[Hook::Prerouting, Hook::Postrouting],
+        };
+        hooks
+            .iter()
+            .flat_map(|hook| self.outcomes(flow.packets(), *hook))
             .chain(self.first_packet(flow))
             .find_map(|outcomes| outcomes.dropped.filter(|_| !outcomes.accepted))
     }
@@ -160,11 +200,12 @@ impl Rules {
     /// One sentence about the connections that a rule with an unknown condition may drop; `None` if there are none.
     #[must_use]
     pub fn explain_doubt(&self, flows: &[Flow]) -> Option<String> {
-        let doubt =
-            |flow| self.first_packet(flow).find_map(|outcomes| outcomes.dropped.and(outcomes.unknown));
-        let undecided = flows.iter().filter(|flow| self.explain_drop(flow).is_none());
+        let doubt = |flow: &Flow| {
+            let flow = self.with_admitted_peer(flow)?;
+            self.first_packet(&flow).find_map(|outcomes| outcomes.dropped.and(outcomes.unknown))
+        };
         let doubts: Vec<(&Flow, RuleLocation<'_>)> =
-            undecided.filter_map(|flow| Some((flow, doubt(flow)?))).collect();
+            flows.iter().filter_map(|flow| Some((flow, doubt(flow)?))).collect();
         let &(first, rule) = doubts.first()?;
         let mut names: Vec<&str> = doubts.iter().map(|(flow, _)| flow.name.as_str()).collect();
         names.sort_unstable();
@@ -178,15 +219,24 @@ impl Rules {
 
     fn remedy(&self, rule: RuleLocation<'_>, flow: &Flow) -> String {
         let network = &flow.network;
-        if rule.table.ends_with(" firewalld") {
+        let side = if flow.output == flow::POD { "to" } else { "from" };
+        let has_ufw = self
+            .tables
+            .get(rule.table)
+            .is_some_and(|table| table.keys().any(|name| name.starts_with("ufw-")));
+        if flow.hook == Hook::Output && has_ufw {
+            format!("run `ufw allow out to {network}`")
+        } else if flow.hook == Hook::Output {
+            format!("accept packets to {network} there")
+        } else if stock::is_firewalld(rule) {
             format!(
                 "run `firewall-cmd --permanent --zone=trusted --add-source={network}` and `firewall-cmd --reload`"
             )
-        } else if self.tables.values().flat_map(Table::keys).any(|name| name.starts_with("ufw-")) {
+        } else if has_ufw {
             let route = if flow.hook == Hook::Forward { "route " } else { "" };
-            format!("run `ufw {route}allow from {network}`")
+            format!("run `ufw {route}allow {side} {network}`")
         } else {
-            format!("accept packets from {network} there")
+            format!("accept packets {side} {network} there")
         }
     }
 }

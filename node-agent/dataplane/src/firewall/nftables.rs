@@ -4,16 +4,27 @@ use ipnet::IpNet;
 use serde_json::Value as Json;
 
 use super::rule::{Chain, Condition, Field, Rule, Value, Verdict, condition, hook, network, word};
-use super::{IpFamily, Rules};
+use super::{ChainName, IpFamily, Rules};
 
 impl Rules {
     /// Adds the output of `nft -j list ruleset`.
     pub(super) fn add_nftables(&mut self, text: &str) {
-        let Ok(all) = serde_json::from_str::<Json>(text) else { return };
+        let Ok(all) = serde_json::from_str::<Json>(text) else {
+            self.is_incomplete |= !text.is_empty();
+            return;
+        };
         let table = |of: &Json| Some(format!("{} {}", of["family"].as_str()?, of["table"].as_str()?));
-        for item in all["nftables"].as_array().into_iter().flatten() {
+        let items = || all["nftables"].as_array().into_iter().flatten();
+        for item in items() {
             let (chain, rule) = (&item["chain"], &item["rule"]);
             self.has_bridge_rules |= rule["family"] == "bridge";
+            let is_own = |rule: &Json| rule["chain"] == chain["name"] && table(rule) == table(chain);
+            if let Some((table, name)) = table(chain).zip(chain["name"].as_str())
+                && matches!(chain["hook"].as_str(), Some("ingress" | "egress"))
+                && (chain["policy"] == "drop" || items().any(|item| is_own(&item["rule"])))
+            {
+                self.of_interfaces.push(ChainName { table, chain: name.to_owned() });
+            }
             let family = [IpFamily::V4, IpFamily::V6].into_iter().find(|one| chain["family"] == one.name());
             if let Some((table, name)) = table(chain).zip(chain["name"].as_str())
                 && (family.is_some() || chain["family"] == "inet")
@@ -77,7 +88,7 @@ fn nftables_rules(rule: &Json) -> Vec<Rule> {
                 conditions.push(Condition::UNKNOWN);
                 // It may be a verdict, as the target of an iptables module is.
                 last = match name.as_str() {
-                    "limit" | "quota" => last,
+                    "limit" | "quota" | "flow" | "set" => last,
                     "xt" if rule["table"] == "nat" => (Verdict::Translate(None), name),
                     _ => (Verdict::Unknown, name),
                 };
@@ -96,6 +107,7 @@ fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
         "return" => Some(Verdict::Return),
         "jump" => target().map(Verdict::Jump),
         "goto" => target().map(Verdict::Goto),
+        "masquerade" | "redirect" => Some(Verdict::Masquerade),
         "dnat" | "snat" => Some(Verdict::Translate(nftables_network(&value["addr"]))),
         _ => None,
     }

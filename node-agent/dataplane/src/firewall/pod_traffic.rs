@@ -13,7 +13,7 @@ const PODS: &str = "skep*";
 /// Each pair of interfaces is evaluated. More than this many are not told apart.
 const MAX_INTERFACES: usize = 32;
 /// The hooks that forwarded packets pass.
-const FORWARDING: [Hook; 3] = [Hook::Prerouting, Hook::Forward, Hook::Postrouting];
+pub(super) const FORWARDING: [Hook; 3] = [Hook::Prerouting, Hook::Forward, Hook::Postrouting];
 
 /// Where the packets of pods can be.
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +42,7 @@ impl Rules {
     /// pass according to the kernel. One that the programs have not listed may do anything.
     #[must_use]
     pub fn effect(&self, traffic: &PodTraffic<'_>, used: &[ChainName]) -> Option<Effect> {
-        let hook = |name: &ChainName| self.tables.get(&name.table)?.get(&name.chain)?.hook;
-        if let Some(unread) = used.iter().find(|name| self.is_incomplete || hook(name).is_none()) {
+        if let Some(unread) = self.unread(used).next() {
             return Some(Effect { is_between_pods: true, rule: unread.to_string() });
         }
         used.first()?;
@@ -51,6 +50,13 @@ impl Rules {
         let between = self.between_pods(traffic, mark);
         let rule = between.or_else(|| self.with_others(traffic, mark))?;
         Some(Effect { is_between_pods: between.is_some(), rule: rule.to_string() })
+    }
+
+    /// The base chains for forwarded packets whose rules are not evaluated.
+    pub(super) fn unread<'a>(&'a self, used: &'a [ChainName]) -> impl Iterator<Item = &'a ChainName> {
+        let hook = move |name: &ChainName| self.tables.get(&name.table)?.get(&name.chain)?.hook;
+        let unlisted = used.iter().filter(move |name| self.is_incomplete || hook(name).is_none());
+        unlisted.chain(self.of_interfaces.iter().filter(move |name| !used.contains(name)))
     }
 
     fn between_pods(&self, traffic: &PodTraffic<'_>, mark: Option<u32>) -> Option<RuleLocation<'_>> {
@@ -101,18 +107,9 @@ impl Rules {
     /// Whether packets have no mark when they arrive. Those from the tunnel keep the mark of the tunnel's own packets.
     fn are_unmarked(&self, traffic: &PodTraffic<'_>) -> bool {
         let is_unmarked = |source: IpNet| {
-            let port = Some(traffic.tunnel_port);
-            let (protocol, state, mark) = (Some("udp"), None, Some(0));
-            let tunnel = Packets {
-                input: "*",
-                output: None,
-                source,
-                destination: source,
-                protocol,
-                port,
-                state,
-                mark,
-            };
+            let ports = Some((traffic.tunnel_port, traffic.tunnel_port));
+            let all = Packets::between(source, source);
+            let tunnel = Packets { output: None, protocol: Some("udp"), ports, mark: Some(0), ..all };
             let outcomes = [Hook::Prerouting, Hook::Input].map(|hook| self.outcomes(tunnel, hook));
             outcomes.iter().flatten().all(|outcomes| outcomes.acted.is_none())
         };
@@ -121,7 +118,7 @@ impl Rules {
 }
 
 /// All addresses of the same family.
-fn anywhere(like: &IpNet) -> IpNet {
+pub(super) fn anywhere(like: &IpNet) -> IpNet {
     if like.addr().is_ipv4() { Ipv4Net::default().into() } else { Ipv6Net::default().into() }
 }
 
@@ -145,12 +142,8 @@ fn forwarded(
     pairs.into_iter().filter(|pair| *pair != (PODS, PODS)).map(move |(input, output)| Packets {
         input,
         output: Some(output),
-        source,
-        destination,
-        protocol: None,
-        port: None,
-        state: None,
         mark,
+        ..Packets::between(source, destination)
     })
 }
 

@@ -37,6 +37,8 @@ pub(super) enum Value {
     Net(IpNet),
     /// An inclusive range of numbers.
     Range(u32, u32),
+    /// Anything else, such as a named set.
+    Unknown,
 }
 
 /// A condition: true if one of the values matches, or, if negated, none.
@@ -58,6 +60,8 @@ pub(super) enum Verdict {
     Act,
     /// DNAT or SNAT to an address of this network; `None` if that is unknown.
     Translate(Option<IpNet>),
+    /// NAT to an address of the host.
+    Masquerade,
     /// May do anything.
     Unknown,
 }
@@ -83,6 +87,13 @@ pub(super) struct Chain {
     pub(super) with_modules: Vec<usize>,
 }
 
+impl Chain {
+    /// Whether it is a base chain that packets of a family pass at a hook.
+    pub(super) fn is_passed(&self, hook: Hook, family: IpFamily) -> bool {
+        self.hook == Some(hook) && self.family.is_none_or(|own| own == family)
+    }
+}
+
 impl Condition {
     /// A condition that may or may not hold.
     pub(super) const UNKNOWN: Self = Self { field: Field::Unknown, negated: false, values: Vec::new() };
@@ -90,8 +101,7 @@ impl Condition {
     /// Whether packets match at a hook; `None` if that is unknown, or true only for some of them.
     pub(super) fn matches(&self, packets: &Packets<'_>, hook: Hook) -> Option<bool> {
         let word = |is: &str| self.any(|value| value.has_word(is));
-        let number =
-            |is| self.any(|value| Some(matches!(value, Value::Range(a, b) if (*a..=*b).contains(&is))));
+        let numbers = |first, last| self.any(|value| value.has_numbers(first, last));
         let net = |is| self.any(|value| value.has_network(is));
         let found = match self.field {
             Field::Input => word(packets.input),
@@ -100,11 +110,11 @@ impl Condition {
             Field::Destination => net(packets.destination),
             Field::Family => word(if packets.source.addr().is_ipv4() { "ipv4" } else { "ipv6" }),
             Field::Protocol => word(packets.protocol?),
-            Field::Port => number(packets.port?.into()),
+            Field::Port => numbers(packets.ports?.0.into(), packets.ports?.1.into()),
             Field::State => word(packets.state?),
             Field::Translated => Some(false),
             Field::DestinationType => word(if packets.output.is_none() { "local" } else { "unicast" }),
-            Field::Mark => number(packets.mark?),
+            Field::Mark => numbers(packets.mark?, packets.mark?),
             Field::Unknown => None,
         };
         Some(found? != self.negated)
@@ -127,6 +137,12 @@ impl Value {
         inclusion(includes(word, is), includes(is, word))
     }
 
+    /// Whether it includes all numbers of a range; `None` if it includes some of them.
+    fn has_numbers(&self, first: u32, last: u32) -> Option<bool> {
+        let Self::Range(from, to) = *self else { return None };
+        inclusion(from <= first && last <= to, from <= last && first <= to)
+    }
+
     /// Whether it includes all addresses of a network; `None` if it includes some of them.
     fn has_network(&self, is: IpNet) -> Option<bool> {
         let Self::Net(net) = self else { return None };
@@ -143,6 +159,7 @@ pub(super) fn hook(name: &str) -> Option<Hook> {
         "prerouting" => Some(Hook::Prerouting),
         "input" => Some(Hook::Input),
         "forward" => Some(Hook::Forward),
+        "output" => Some(Hook::Output),
         "postrouting" => Some(Hook::Postrouting),
         _ => None,
     }
@@ -159,5 +176,5 @@ pub(super) fn network(text: &str) -> Option<IpNet> {
 
 /// A condition; unknown if one of its values cannot be parsed.
 pub(super) fn condition(field: Field, negated: bool, values: Option<Vec<Value>>) -> Condition {
-    values.map_or(Condition::UNKNOWN, |values| Condition { field, negated, values })
+    Condition { field, negated, values: values.unwrap_or_else(|| vec![Value::Unknown]) }
 }

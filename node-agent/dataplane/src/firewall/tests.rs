@@ -125,7 +125,7 @@ fn nft_output_is_parsed() {
 
 #[test]
 fn recorded_firewalls_leave_no_doubt() {
-    let flows = [&machine().forwarded()[..], &machine().received()].concat();
+    let flows = [&machine().forwarded()[..], &machine().received(), &machine().sent(&[SSH])].concat();
     for (nftables, iptables) in [("", DOCKER), ("", UFW), (FIREWALLD, ""), (FIREWALLD_OPENED, "")] {
         assert_eq!(Rules::parse(nftables, iptables).explain_doubt(&flows), None);
     }
@@ -183,5 +183,141 @@ fn nft_verdict_maps_are_evaluated_and_unknown_matches_leave_doubt() {
     ] {
         assert_eq!(with(unknown.clone()).explain_drop(&outward()), None, "{unknown}");
         assert!(with(unknown.clone()).explain_doubt(&[outward()]).is_some(), "{unknown}");
+    }
+}
+
+/// Whether rules are bypassed, and the problems if they are.
+fn bypass(rules: &Rules) -> (bool, String) {
+    let pods = ["10.244.0.0/16", "fd00:10:244::/56"].map(|cidr| cidr.parse().unwrap());
+    let uplinks = ["eth0", "docker0"].map(str::to_owned);
+    (
+        rules.reason_to_bypass(&pods, &uplinks).is_some(),
+        rules.explain_skipped(&pods, &uplinks, &[]).join("\n"),
+    )
+}
+
+/// A table with all base chains, and the chain `DENY`, which drops everything.
+fn table(name: &str, rules: &str) -> String {
+    let chains = ":PREROUTING ACCEPT\n:INPUT ACCEPT\n:FORWARD ACCEPT\n:OUTPUT ACCEPT\n:POSTROUTING ACCEPT";
+    format!("*{name}\n{chains}\n:DENY -\n-A DENY -j DROP\n{rules}\nCOMMIT\n")
+}
+
+#[test]
+fn firewalls_as_installed_are_bypassed_without_a_problem() {
+    // A model of the rules that Docker 28 adds.
+    let newer = DOCKER.replacen("COMMIT", "-A DOCKER ! -i docker0 -o docker0 -j DROP\nCOMMIT", 1)
+        + &table("raw", "-A PREROUTING -d 172.17.0.2/32 ! -i docker0 -j DROP");
+    for (nftables, iptables) in [
+        ("", DOCKER),
+        ("", &newer),
+        ("", UFW),
+        (FIREWALLD, ""),
+        (FIREWALLD_OPENED, DOCKER),
+        (FIREWALLD_OPENED, ""),
+    ] {
+        assert_eq!(bypass(&Rules::parse(nftables, iptables)), (true, String::new()));
+    }
+}
+
+#[test]
+fn other_rules_cause_no_bypass_and_are_named_beside_one() {
+    let accepting = "-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A FORWARD -d 10.244.0.0/16 -j ACCEPT";
+    for (chain, rule) in [
+        ("PREROUTING", "-s 198.51.100.0/24 -j DROP"),
+        ("PREROUTING", "-m set --match-set bans src -j DROP"),
+        ("PREROUTING", "-j DROP"),
+        ("FORWARD", "-s 10.0.0.0/8 -j REJECT"),
+        ("FORWARD", "-i eth0 -j DROP"),
+        ("FORWARD", "-p tcp -j DENY"),
+        ("FORWARD", "-p tcp -g DENY"),
+        ("FORWARD", "-j NFQUEUE --queue-num 1"),
+        ("POSTROUTING", "-d 192.0.2.9/32 -j DROP"),
+    ] {
+        let own =
+            table("mangle", &format!(":FORWARD DROP\n-A {chain} {rule}\n{accepting}\n-A FORWARD -j DENY"));
+        assert!(!bypass(&iptables(&own)).0, "{rule}");
+        let (is_bypassed, problems) = bypass(&iptables(&(own + DOCKER)));
+        assert!(is_bypassed && problems.contains(rule), "{rule}: {problems}");
+    }
+    let only_https = table("mangle", ":FORWARD DROP\n-A FORWARD -p tcp --dport 443 -j ACCEPT") + DOCKER;
+    assert!(bypass(&iptables(&only_https)).1.contains("(policy drop, in chain FORWARD of table ip mangle)"));
+    let twice = table("filter", "-A FORWARD -j DROP\n-A FORWARD -p tcp -j ACCEPT\n-A FORWARD -j DROP");
+    assert!(bypass(&iptables(&twice)).1.contains("(rule `-j DROP`, in chain FORWARD"));
+    let bans: Vec<_> = (0..40).map(|host| format!("-A FORWARD -s 192.0.2.{host} -j DROP")).collect();
+    assert!(bypass(&iptables(&table("filter", &bans.join("\n")))).1.contains(", and 8 more, in chain"));
+}
+
+#[test]
+fn rules_that_are_not_read_are_named_beside_a_bypass() {
+    let early = nftables(serde_json::json!([
+        {"chain": {"family": "netdev", "table": "t", "name": "c", "hook": "ingress", "policy": "accept"}},
+        {"rule": {"family": "netdev", "table": "t", "chain": "c", "handle": 2, "expr": [{"drop": null}]}},
+    ]));
+    assert!(bypass(&early).1.contains("cannot evaluate, in chain c of table netdev t"));
+    assert!(bypass(&Rules::parse("{\"nftables\": [", DOCKER)).1.contains("fail to list"));
+    let used = [ChainName { table: "ip raw".to_owned(), chain: "PREROUTING".to_owned() }];
+    assert!(Rules::default().explain_skipped(&[], &[], &used)[0].contains("PREROUTING of table ip raw"));
+}
+
+#[test]
+fn rules_for_node_ports_are_named_as_ineffective() {
+    let ports = [ServicePorts { address: machine().address.into(), protocol: None, ports: (30_000, 32_767) }];
+    for (rule, is_named) in [
+        ("-p tcp -m tcp --dport 30080 -j DROP", true),
+        ("-p udp -m multiport --dports 53,20000:40000 -j DENY", true),
+        ("-s 203.0.113.9/32 -d 192.0.2.10/32 -j DROP", true),
+        ("-s 203.0.113.9/32 -j DROP", false),
+        ("-p tcp -m tcp --dport 22 -j DROP", false),
+        ("-p tcp -m tcp --dport 30080 -j ACCEPT", false),
+    ] {
+        let problems = iptables(&table("raw", &format!("-A PREROUTING {rule}"))).explain_ineffective(&ports);
+        assert_eq!(problems.concat().contains(rule), is_named, "{rule}");
+    }
+}
+
+#[test]
+fn drops_of_the_hosts_own_packets_are_found() {
+    let blocked = |rules: &str| -> Vec<String> {
+        let rules = iptables(rules);
+        machine().sent(&[SSH]).iter().filter_map(|flow| rules.explain_drop(flow)).collect()
+    };
+    for (rules, count) in [
+        (":OUTPUT DROP", 4),
+        (":OUTPUT DROP\n-A OUTPUT -d 224.0.0.0/4 -j ACCEPT", 4),
+        (":OUTPUT DROP\n-A OUTPUT -d 192.0.2.11 -j ACCEPT\n-A OUTPUT -o skep+ -j ACCEPT", 0),
+        ("-A POSTROUTING -d 10.0.0.0/8 -j DROP", 2),
+        ("-A OUTPUT -p tcp --dport 22 -j DROP", 1),
+        ("-A OUTPUT -p tcp --dport 25 -j DROP", 0),
+    ] {
+        assert_eq!(blocked(&table("mangle", rules)).len(), count, "{rules}");
+    }
+    assert!(blocked(UFW).is_empty() && blocked(DOCKER).is_empty());
+    let denying = UFW.replace(":OUTPUT ACCEPT", ":OUTPUT DROP").replace("-A OUTPUT -j ufw-track-output", "");
+    assert!(blocked(&denying)[0].ends_with("run `ufw allow out to 10.244.0.0/16`"));
+}
+
+#[test]
+fn traffic_that_is_open_to_some_addresses_is_not_blocked() {
+    let ssh = &machine().received()[1..];
+    for (rule, is_open) in [
+        ("-s 192.0.2.11/32 -p tcp --dport 22 -j ACCEPT", true),
+        ("! -s 203.0.113.0/24 -j DROP\n-A INPUT -j ACCEPT", true),
+        ("-s 192.0.2.11/32 -p tcp --dport 23 -j ACCEPT", false),
+        ("-s 10.244.0.0/16 -j ACCEPT", false),
+        ("-s 127.0.0.0/8 -j ACCEPT", false),
+    ] {
+        let rules = iptables(&table("filter", &format!(":INPUT DROP\n-A INPUT {rule}")));
+        assert_eq!(
+            (rules.explain_drop(&ssh[0]).is_none(), rules.explain_doubt(ssh)),
+            (is_open, None),
+            "{rule}"
+        );
+    }
+    for address in OUTSIDE {
+        let rules = iptables(&table(
+            "raw",
+            &format!("-A PREROUTING -s {address} -j DROP\n-A PREROUTING -d {address} -j DROP"),
+        ));
+        assert_eq!(machine().forwarded().map(|flow| rules.explain_drop(&flow)), [None, None]);
     }
 }

@@ -51,11 +51,16 @@ impl Surveyed {
         Self { found: Some(unreadable(kind, error)), ..Self::default() }
     }
 
+    /// The base chains that forwarded packets pass.
+    pub(super) fn chains(&self) -> Vec<ChainName> {
+        [&self.nftables[..], &self.legacy].concat()
+    }
+
     /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address. Whether rules
     /// certainly drop packets is not evaluated.
     pub(super) fn find(self, rules: &Rules, own: &str, tunnel_port: u16) -> Option<Finding> {
+        let chains = self.chains();
         let Survey { pods, interfaces } = self.survey;
-        let chains = [self.nftables, self.legacy].concat();
         if self.found.is_some() || chains.is_empty() {
             return self.found;
         }

@@ -1,0 +1,133 @@
+//! Pure: all rules that may drop packets. A rule that drops does not end the search, so one more such rule never hides another.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::evaluate::{MAX_DEPTH, POLICY, RuleLocation};
+use super::flow::Packets;
+use super::rule::{Condition, Field, Rule, Verdict};
+use super::{Hook, IpFamily, Rules, Table, stock};
+
+/// A rule that may drop packets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Dropping<'a> {
+    pub(super) rule: RuleLocation<'a>,
+    /// Tells rules of a chain apart that have the same text.
+    pub(super) position: usize,
+    /// The last rule on the way that has a condition, which may be the rule itself; `None` for the default verdict of a base chain.
+    pub(super) selector: Option<RuleLocation<'a>>,
+    /// A condition on the way names the address or the port of the packets' destination.
+    pub(super) names_destination: bool,
+}
+
+/// What packets may meet in a chain.
+#[derive(Clone, Debug, Default)]
+struct Found<'a> {
+    /// With each rule, whether all packets reach it that no other rule drops.
+    drops: BTreeMap<Dropping<'a>, bool>,
+    accepted: bool,
+    returned: bool,
+}
+
+impl Rules {
+    /// The rules that may drop packets at a hook, and whether each would drop all of them if no other rule did.
+    pub(super) fn drops<'a>(&'a self, packets: Packets<'_>, hook: Hook) -> Vec<(Dropping<'a>, bool)> {
+        let family = IpFamily::of(packets.source.addr());
+        let mut all = Vec::new();
+        for (table, chains) in &self.tables {
+            let mut search = Search { table, chains, packets, hook, known: HashMap::new() };
+            for (name, chain) in chains.iter().filter(|(_, chain)| chain.is_passed(hook, family)) {
+                let Some(found) = search.chain(name, 0) else { continue };
+                all.extend(found.drops);
+                if found.returned && chain.drops {
+                    let rule = RuleLocation { table, chain: name, rule: POLICY };
+                    all.push((
+                        Dropping { rule, position: 0, selector: None, names_destination: false },
+                        !found.accepted,
+                    ));
+                }
+            }
+        }
+        all
+    }
+}
+
+/// The search in one table.
+struct Search<'a, 'p> {
+    table: &'a str,
+    chains: &'a Table,
+    packets: Packets<'p>,
+    hook: Hook,
+    known: HashMap<&'a str, Found<'a>>,
+}
+
+impl<'a> Search<'a, '_> {
+    /// `None` for a target that is no chain.
+    fn chain(&mut self, name: &'a str, depth: usize) -> Option<Found<'a>> {
+        if let Some(known) = self.known.get(name) {
+            return Some(known.clone());
+        }
+        let chain = self.chains.get(name).filter(|_| depth < MAX_DEPTH)?;
+        let mut all = Found::default();
+        let reaches_end =
+            chain.rules.iter().flatten().enumerate().all(|rule| self.add(name, rule, depth, &mut all));
+        all.returned |= reaches_end;
+        self.known.insert(name, all.clone());
+        Some(all)
+    }
+
+    /// Adds what packets meet at a rule. Returns whether the search continues with the next rule.
+    fn add(
+        &mut self,
+        chain: &'a str,
+        (position, rule): (usize, &'a Rule),
+        depth: usize,
+        all: &mut Found<'a>,
+    ) -> bool {
+        let here = RuleLocation { table: self.table, chain, rule: &rule.text };
+        let (packets, hook) = (self.packets, self.hook);
+        let matches = |one: &Condition| one.matches(&packets, hook);
+        if rule.conditions.iter().any(|one| matches(one) == Some(false)) || stock::is_stock_drop(here, rule) {
+            return true;
+        }
+        let dropping = |is_known: bool| {
+            let drop = Dropping {
+                rule: here,
+                position,
+                selector: (!is_known).then_some(here),
+                names_destination: false,
+            };
+            Found { drops: [(drop, is_known)].into(), accepted: !is_known, returned: true }
+        };
+        let one = match &rule.verdict {
+            Verdict::Act => return true,
+            Verdict::Accept | Verdict::Translate(_) | Verdict::Masquerade => {
+                Found { accepted: true, ..Found::default() }
+            }
+            Verdict::Return => Found { returned: true, ..Found::default() },
+            Verdict::Drop => dropping(true),
+            Verdict::Unknown => dropping(false),
+            Verdict::Jump(to) | Verdict::Goto(to) => {
+                self.chain(to, depth + 1).unwrap_or_else(|| dropping(false))
+            }
+        };
+        let applies = rule.conditions.iter().all(|one| matches(one).is_some());
+        let selects = !rule.conditions.is_empty() && !stock::selects_zone(here, rule);
+        let names_destination =
+            rule.conditions.iter().filter(|one| !one.negated).any(|one| match one.field {
+                Field::Port => true,
+                Field::Destination | Field::DestinationType => matches(one).is_some(),
+                _ => false,
+            });
+        // A `goto` to a chain that drops everything is one more way to write a rule that drops.
+        let drops_all = one.drops.keys().any(|drop| drop.selector.is_none());
+        for (mut drop, is_certain) in one.drops {
+            drop.selector = drop.selector.or(selects.then_some(here));
+            drop.names_destination |= names_destination;
+            *all.drops.entry(drop).or_default() |= is_certain && applies && !all.accepted && !all.returned;
+        }
+        let leaves = matches!(rule.verdict, Verdict::Return | Verdict::Goto(_));
+        all.accepted |= one.accepted;
+        all.returned |= one.returned && leaves;
+        !applies || one.returned && (!leaves || drops_all)
+    }
+}

@@ -1,0 +1,53 @@
+//! Pure: the rules with conditions that Docker, ufw and firewalld install by themselves, as parts of their refusal to forward.
+
+use super::evaluate::RuleLocation;
+use super::rule::{Field, Rule, Value, Verdict, word};
+
+pub(super) fn is_firewalld(at: RuleLocation<'_>) -> bool {
+    at.table.ends_with(" firewalld")
+}
+
+fn has_only_interfaces(rule: &Rule) -> bool {
+    !rule.conditions.is_empty()
+        && rule.conditions.iter().all(|one| matches!(one.field, Field::Input | Field::Output))
+}
+
+/// Whether a rule leads to the zone of an interface. In firewalld, each zone has its own default verdict.
+pub(super) fn selects_zone(at: RuleLocation<'_>, rule: &Rule) -> bool {
+    is_firewalld(at)
+        && matches!(at.chain, "filter_FORWARD_ZONES" | "filter_FORWARD_POLICIES")
+        && has_only_interfaces(rule)
+}
+
+/// Whether a rule is one of those that drop malformed packets, or packets to ports that Docker has not published.
+pub(super) fn is_stock_drop(at: RuleLocation<'_>, rule: &Rule) -> bool {
+    if rule.verdict != Verdict::Drop {
+        return false;
+    }
+    match (at.chain, &rule.conditions[..]) {
+        ("DOCKER" | "DOCKER-ISOLATION-STAGE-2", _) => has_only_interfaces(rule),
+        // Since Docker 28: for the address of each container, and for ports that are published on the loopback interface.
+        ("PREROUTING", [a, b, rest @ ..]) if at.table.split(' ').any(|part| part == "raw") => {
+            let (input, to) = if a.field == Field::Input { (a, b) } else { (b, a) };
+            let ([Value::Word(name)], [Value::Net(net)]) = (&input.values[..], &to.values[..]) else {
+                return false;
+            };
+            let is_bridge =
+                name.starts_with("docker") || name.strip_prefix("br-").is_some_and(|id| id.len() == 12);
+            let is_container = is_bridge && rest.is_empty() && net.prefix_len() == net.max_prefix_len();
+            (input.field, input.negated, to.field, to.negated)
+                == (Field::Input, true, Field::Destination, false)
+                && (is_container || net.addr().is_loopback())
+        }
+        ("ufw6-before-forward", _) => rule.text == "rule `-m rt --rt-type 0 -j DROP`",
+        ("filter_FORWARD", [state]) => is_firewalld(at) && state.values == [word("invalid")],
+        // The reverse path, and IPv4 addresses within IPv6 addresses.
+        ("filter_PREROUTING" | "filter_FORWARD", [family, other]) => {
+            let is_6to4 = |value: &Value| matches!(value, Value::Net(net) if net.to_string() == "2002::/24");
+            is_firewalld(at)
+                && family.values == [word("ipv6")]
+                && (other.field == Field::Unknown || other.values.iter().any(is_6to4))
+        }
+        _ => false,
+    }
+}
