@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
+mod drops;
+
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::IpAddr;
@@ -128,6 +130,19 @@ fn target(random: &mut Random, of: &Addresses, (table, chain): (&str, &str)) -> 
     random.pick(&all).map(str::to_owned)
 }
 
+/// Runs a command with this input, and returns whether it succeeds.
+fn feed(command: &str, input: &str) -> bool {
+    let mut shell = Command::new("sh");
+    let mut child = shell.args(["-c", command]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    child.wait().unwrap().success()
+}
+
+fn lacks_programs() -> bool {
+    let exist = ["nft", "iptables-legacy"].iter().all(|name| Command::new(name).arg("-V").output().is_ok());
+    skep_testing::skip::unless_root() || skep_testing::skip::unless(exist, "nft and iptables")
+}
+
 /// Loads random rules. Returns their text and their base chain, or `None` if the program refuses them.
 fn load(random: &mut Random, of: &Addresses) -> Option<(String, ChainName)> {
     let ((table, chain), family) = (random.pick(&CHAINS), of.family);
@@ -155,18 +170,12 @@ fn load(random: &mut Random, of: &Addresses) -> Option<(String, ChainName)> {
     let text = lines.join("\n") + if is_native { "\n" } else { "\nCOMMIT\n" };
     let program =
         if is_native { "nft -f -".to_owned() } else { format!("{family}tables-{backend}-restore -w") };
-    let mut shell = Command::new("sh");
-    let mut child = shell.args(["-c", &program]).stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(text.as_bytes()).unwrap();
     let table = if backend == "legacy" {
         format!("{table} ({family}tables-legacy)")
     } else {
         format!("{family} {table}")
     };
-    child
-        .wait()
-        .unwrap()
-        .success()
+    feed(&program, &text)
         .then(|| (format!("{program}\n{text}"), ChainName { table, chain: chain.to_owned() }))
 }
 
@@ -262,9 +271,7 @@ impl Router {
 
 #[test]
 fn no_verdict_changes_for_packets_that_the_programs_forward() {
-    let has_programs =
-        ["nft", "iptables-legacy"].iter().all(|name| Command::new(name).arg("-V").output().is_ok());
-    if skep_testing::skip::unless_root() || skep_testing::skip::unless(has_programs, "nft and iptables") {
+    if lacks_programs() {
         return;
     }
     let (first, count) =
