@@ -4,6 +4,7 @@ use super::progress::Progress;
 use crate::signals::StopSignals;
 use anyhow::{Result, bail};
 use clap::Args;
+use skep_client::net::ProxyVariables;
 use skep_client::{Config, HttpClient, Overrides};
 use skep_migration::Report;
 use skep_settings::import::{ImportFlags, PROBLEMS_FOUND};
@@ -37,11 +38,13 @@ impl ImportCommand {
 
     async fn import(&self) -> Result<Report> {
         let ImportFlags { kubeconfig, context, output, .. } = &self.flags;
-        let overrides = Overrides { context: context.clone(), ..Overrides::default() };
-        let client = HttpClient::new(
-            &Config::with_overrides(std::slice::from_ref(kubeconfig), overrides)?,
-            "skep-import",
-        )?;
+        let proxy_variables = ProxyVariables::read(|name| std::env::var(name).ok());
+        let overrides = Overrides { context: context.clone(), proxy_variables, ..Overrides::default() };
+        let config = Config::with_overrides(std::slice::from_ref(kubeconfig), overrides)?;
+        if let Some(name) = config.ignored_proxy_variable() {
+            eprintln!("warning: {name} is ignored: set it to a URL with http:// or socks5://");
+        }
+        let client = HttpClient::new(&config, "skep-import")?;
         let (mut signals, progress) = (StopSignals::new()?, Progress::new());
         let progress =
             |resource: &str, objects| progress.show(&format!("{objects} objects read: {resource}"));

@@ -74,3 +74,22 @@ async fn objects_arrive_as_they_were_and_keep_their_addresses() {
     fs::remove_file(&file).unwrap();
     assert!(import(&old, &["--output", &file]).await.status.code() == Some(1) && !Path::new(&file).exists());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_cluster_is_reached_through_the_proxy_of_the_environment() {
+    use tokio::io::{AsyncBufReadExt, BufReader};
+    let (dir, proxy) =
+        (tempfile::tempdir().unwrap(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let pki = skep_pki::Pki::open_or_create(&dir.path().join("pki"), jiff::Timestamp::now()).unwrap();
+    let text = skep_pki::kubeconfig(&pki, "admin", &[], "https://old.localhost:1", jiff::Timestamp::now());
+    fs::write(dir.path().join("kubeconfig"), text.unwrap()).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+    command.args(["import", "--check", "--kubeconfig"]).arg(dir.path().join("kubeconfig"));
+    command.env_clear().env("HTTPS_PROXY", format!("http://{}", proxy.local_addr().unwrap()));
+    let mut process = command.spawn().unwrap();
+    let request = async { BufReader::new(proxy.accept().await?.0).lines().next_line().await };
+    let request = tokio::time::timeout(std::time::Duration::from_secs(60), request).await;
+    process.kill().unwrap();
+    process.wait().unwrap();
+    assert_eq!(request.unwrap().unwrap().unwrap(), "CONNECT old.localhost:1 HTTP/1.1");
+}
