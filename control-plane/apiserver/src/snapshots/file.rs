@@ -127,6 +127,13 @@ impl StateReader {
     }
 }
 
+/// Whether a new snapshot may take this name: nothing is there, an empty file, or a snapshot.
+pub(super) fn is_replaceable(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = |file: File| file.take(MAGIC.len() as u64).read_to_end(&mut start);
+    !path.exists() || path.is_file() && File::open(path).and_then(read).is_ok() && MAGIC.starts_with(&start)
+}
+
 /// Opens a file.
 pub(super) fn open(path: &Path) -> Result<(Header, StateReader), SnapshotError> {
     let error = failed("read", path);

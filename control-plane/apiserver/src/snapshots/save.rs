@@ -1,6 +1,6 @@
 //! Writes snapshot files, from a running server or from a stopped one.
 
-use super::file::{Header, check, content};
+use super::file::{Header, check, content, is_replaceable};
 use super::{PATH, SnapshotError, SnapshotInfo, blocking, failed};
 use crate::administrators::LocalServer;
 use crate::encryption::{Settings, backup};
@@ -84,8 +84,12 @@ impl Drop for PartialFile {
 /// Writes a file that only its owner can read, and checks it. It gets its name when it is complete and on disk.
 ///
 /// # Errors
-/// If the content ends early, or the file cannot be written. Then nothing is left.
+/// If the content ends early, the file cannot be written, or another kind of file has its name. Then nothing is left.
 pub async fn write(path: &Path, mut content: ChunkStream) -> Result<SnapshotInfo, SnapshotError> {
+    if !is_replaceable(path) {
+        let why = format!("{} exists and is no snapshot: choose another name", path.display());
+        return Err(SnapshotError::Impossible(why));
+    }
     let mut name: OsString = path.as_os_str().to_owned();
     // Several processes may write the same file.
     name.push(format!(".{}{PARTIAL}", std::process::id()));

@@ -68,7 +68,7 @@ impl Cluster {
     }
 }
 
-async fn open(settings: &Settings) -> Store {
+pub(super) async fn open(settings: &Settings) -> Store {
     encryption::open(settings, Config::new(settings.data_dir.join("store"))).await.unwrap().0
 }
 
@@ -79,7 +79,10 @@ async fn a_snapshot_alone_restores_data_and_keys() {
     for configuration in [None, Some(aesgcm)] {
         let (cluster, target) = (Cluster::start(configuration).await, tempfile::tempdir().unwrap());
         let file = target.path().join("file");
-        fs::write(&file, "an older snapshot").unwrap();
+        fs::write(&file, "a key").unwrap();
+        let refused = write(&file, of_server(&cluster.store, &cluster.settings).await.unwrap()).await;
+        assert!(refused.is_err() && fs::read(&file).unwrap() == b"a key");
+        fs::write(&file, "SKEPBKUP, an older snapshot").unwrap();
         let info = cluster.save(&file).await;
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!((info.objects, info.revision), (80, cluster.store.revision()));
