@@ -4,6 +4,7 @@ use crate::added_cidrs::AddedCidrs;
 use crate::address_pools::Overlaps;
 use crate::health::{Components, Health};
 use crate::scheduling::Placements;
+use crate::settings::Settings;
 use crate::setup::Setup;
 use crate::snapshot::Snapshots;
 use crate::status::{self, StatusHandler};
@@ -30,6 +31,7 @@ use std::sync::atomic::AtomicBool;
 /// The API server with all its handlers, not yet listening, and what works beside it.
 pub(crate) async fn api_server(
     setup: &Setup,
+    settings: Arc<Settings>,
     certificates: &Arc<ServerCertificates>,
     health: &Health,
     scheduled: Option<Snapshots>,
@@ -66,6 +68,7 @@ pub(crate) async fn api_server(
     handlers.action("", "serviceaccounts", "token", Arc::new(tokens));
     handlers.source("", "componentstatuses", Arc::new(Components(health.clone(), quota.clone())));
     handlers.prefix(servers::PATH, servers.clone());
+    handlers.prefix(skep_settings::PATH, settings);
     handlers.path(rotation::PATH, Arc::new(rotation.clone()));
     let data = flags.encryption.settings(&flags.data_dir);
     let snapshots = SnapshotHandler { store: store.clone(), settings: data };

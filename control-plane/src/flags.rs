@@ -10,14 +10,16 @@ use crate::manifests::ManifestFlags;
 use crate::own_keys::{OwnKeys, https_url};
 use crate::shutdown::Shutdown;
 use crate::snapshot::SnapshotFlags;
+use crate::stored_settings::Values;
+use anyhow::anyhow;
 use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser};
 use skep_controllers::{LoadBalancer, Selection};
 use skep_object::duration::parse as parse_duration;
-use skep_settings::{Daemon, HARDENING_LEVELS, PEER_PORT, describe};
-use std::collections::BTreeSet;
-use std::ffi::OsString;
+use skep_settings::{Daemon, HARDENING_LEVELS, KEYS, Key, Kind, PEER_PORT, Scope, describe, value};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -34,16 +36,25 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Parses a command line, and notes which of the shared settings it has.
+    /// Parses a command line, and notes which flags it has.
     pub(crate) fn read<T: Into<OsString> + Clone>(
         line: impl IntoIterator<Item = T>,
     ) -> Result<Cli, clap::Error> {
-        let matches = Cli::command().try_get_matches_from(line)?;
+        let mut command = Cli::command();
+        let matches = command.try_get_matches_from_mut(line)?;
         let mut cli = Cli::from_arg_matches(&matches)?;
-        let is_given =
-            |name: &&str| matches.value_source(&name.replace('-', "_")) == Some(ValueSource::CommandLine);
-        let names = cli.serve.shared_by_flag().map(|(name, _)| name);
-        cli.serve.given = names.into_iter().filter(is_given).collect();
+        for flag in command.get_arguments() {
+            let id = flag.get_id().as_str();
+            let (Some(name), Ok(Some(all))) = (flag.get_long(), matches.try_get_raw_occurrences(id)) else {
+                continue;
+            };
+            if matches.value_source(id) == Some(ValueSource::CommandLine) {
+                let all = all.filter(|_| flag.get_action().takes_values());
+                let values = all.map(|items| items.collect::<Vec<_>>().join(OsStr::new(",")));
+                cli.serve.given.insert(name.to_owned(), values.collect());
+            }
+        }
+        cli.serve.values = cli.serve.lines();
         Ok(cli)
     }
 }
@@ -123,9 +134,12 @@ pub(crate) struct Serve {
     pub(crate) shutdown: Shutdown,
     #[arg(short, long, action = clap::ArgAction::Count)]
     pub(crate) verbose: u8,
-    /// The flags of settings that all servers share which the command line has.
+    /// The flags on the command line, each with its values; a switch has none.
     #[arg(skip)]
-    pub(crate) given: BTreeSet<&'static str>,
+    given: BTreeMap<String, Vec<OsString>>,
+    /// The settings from which the fields were read, as texts.
+    #[arg(skip)]
+    values: Values,
     /// Whether it runs [for envtest](crate::envtest): it has no nodes, and its data lasts for one suite.
     #[arg(skip)]
     pub(crate) is_for_tests: bool,
@@ -137,18 +151,63 @@ impl Serve {
         self.manifests.config(store.member_id()).filter(|_| !self.is_for_tests)
     }
 
-    /// The settings that all servers share, by flag name.
-    pub(crate) fn shared_by_flag(&self) -> [(&'static str, String); 7] {
-        [
-            ("cluster-cidr", self.cluster_cidr.clone()),
-            ("cluster-dns", self.cluster_dns.clone().unwrap_or_default()),
-            ("cluster-dns-port", self.cluster_dns_port.to_string()),
-            ("cluster-domain", self.cluster_domain.clone()),
-            ("node-cidr-mask-size-ipv4", self.node_cidr_mask_size_ipv4.to_string()),
-            ("node-cidr-mask-size-ipv6", self.node_cidr_mask_size_ipv6.to_string()),
-            ("service-cluster-ip-range", self.service_cluster_ip_range.clone()),
-        ]
+    /// The settings on the command line that concern other servers, too. Of a file, they only say that it is set.
+    pub(crate) fn lines(&self) -> Values {
+        let line = |key: &Key| {
+            let text = self.given.get(&flag_of(key))?.join(OsStr::new(",")).to_string_lossy().into_owned();
+            let text = match key.kind {
+                Kind::File => "set".to_owned(),
+                // A flag accepts more forms than a file of settings.
+                kind => value::normal(kind, &text).unwrap_or(text),
+            };
+            Some((key.name.to_owned(), text))
+        };
+        KEYS.iter()
+            .filter(|key| key.scope.is_stored() || key.scope == Scope::Alike)
+            .filter_map(line)
+            .collect()
     }
+
+    /// These flags with `values` for all settings that the store keeps. [`Serve::lines`] stays the same.
+    pub(crate) fn with(&self, values: &Values) -> anyhow::Result<Serve> {
+        let (lines, mut flags) = (self.lines(), self.given.clone());
+        for key in
+            KEYS.iter().filter(|key| key.scope.is_stored() && lines.get(key.name) != values.get(key.name))
+        {
+            match (values.get(key.name).map(String::as_str), key.kind) {
+                (None, _) | (Some(""), Kind::List) => flags.remove(&flag_of(key)),
+                (Some(list), Kind::List) => {
+                    flags.insert(flag_of(key), list.split(',').map(Into::into).collect())
+                }
+                (Some(value), _) => flags.insert(flag_of(key), vec![value.into()]),
+            };
+        }
+        let mut line = vec![OsString::from("skep-server")];
+        for (name, values) in flags {
+            let flag = OsString::from(format!("--{name}"));
+            line.extend(values.iter().map(|value| [&*flag, value.as_os_str()].join(OsStr::new("="))));
+            line.extend(values.is_empty().then_some(flag));
+        }
+        let cli = Cli::read(line).map_err(|error| {
+            anyhow!("{}", error.to_string().trim_start_matches("error: ").lines().next().unwrap_or_default())
+        })?;
+        Ok(Serve {
+            given: self.given.clone(),
+            is_for_tests: self.is_for_tests,
+            verbose: self.verbose,
+            ..cli.serve
+        })
+    }
+
+    /// The value of a setting that the store keeps, or else its default.
+    pub(crate) fn text(&self, key: &Key) -> Option<String> {
+        self.values.get(key.name).cloned().or(key.default.map(str::to_owned))
+    }
+}
+
+/// The flag that gives the cluster's value of a setting.
+fn flag_of(key: &Key) -> String {
+    if key.scope == Scope::Inherited { format!("joining-{}", key.name) } else { key.name.to_owned() }
 }
 
 /// Extracts the host name or IP address from a name, an address or a URL.
@@ -257,9 +316,26 @@ mod tests {
 
     #[test]
     fn given_settings_are_noted() {
-        let given = |line: &str| Cli::read(line.split(' ')).unwrap().serve.given;
-        assert_eq!(given("skep-server --secure-port 1"), BTreeSet::new());
-        let line = "skep-server --cluster-domain cluster.local --cluster-dns=";
-        assert_eq!(given(line), BTreeSet::from(["cluster-dns", "cluster-domain"]));
+        let given = |line: &str| serde_json::json!(Cli::read(line.split(' ')).unwrap().serve.lines());
+        assert_eq!(given("skep-server --secure-port 1 --snapshot-retention 1"), serde_json::json!({}));
+        let line = "skep-server --cluster-domain cluster.local --cluster-dns= --gateway=1 --client-ca-file=/a --joining-hardening=cis";
+        let expected = serde_json::json!({
+            "cluster-domain": "cluster.local", "cluster-dns": "", "gateway": "true", "client-ca-file": "set", "hardening": "cis",
+        });
+        assert_eq!(given(line), expected);
+    }
+
+    #[test]
+    fn the_clusters_values_replace_only_their_own_flags() {
+        let flags = |more: &str| {
+            let line = format!("skep-server -vv --tls-san a,b --tls-san c --manifests-dir= {more}");
+            Cli::read(line.split(' ')).unwrap().serve
+        };
+        let first = flags(
+            "--service-account-issuer=a --service-account-issuer=b --controllers -job-controller --external-ip-ranges=",
+        );
+        let second = flags("--gateway true --service-account-issuer c").with(&first.lines()).unwrap();
+        assert_eq!(second.lines()["gateway"], "true");
+        assert_eq!(format!("{:?}", Serve { given: first.given.clone(), ..second }), format!("{first:?}"));
     }
 }

@@ -2,11 +2,13 @@
 //!
 //! In each term in which this server leads, they run in a runtime of their own, which ends with the term. A single server leads from its
 //! start to its end. They publish the CAs that they find at their start, so they start again when a rotation changes these.
+//! They also start again when the settings of the cluster change.
 
 use crate::authority::Signer;
 use crate::flags::Serve;
 use crate::health::Health;
 use crate::network::Network;
+use crate::settings::Settings;
 use crate::warm;
 use skep_apiserver::aggregation::{AggregatedResource, Aggregator};
 use skep_apiserver::background::{Background, administrator};
@@ -55,7 +57,7 @@ impl Drop for TermRuntime {
 /// What the leader's work needs.
 pub(crate) struct Leader {
     pub(crate) background: Background,
-    pub(crate) flags: Serve,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) network: Network,
     pub(crate) rotation: Arc<Rotation>,
     pub(crate) scheduler: Arc<skep_scheduler::Config>,
@@ -83,10 +85,14 @@ impl Leader {
                 tracing::info!("this server is now the leader");
             }
             authorities.mark_unchanged();
-            let runtime = match TermRuntime::start(this.clone().act(term)) {
-                Ok(runtime) => runtime,
+            let started =
+                this.settings.of_term().await.and_then(|(values, flags)| {
+                    Ok((values, TermRuntime::start(this.clone().act(flags, term))?))
+                });
+            let (values, runtime) = match started {
+                Ok(started) => started,
                 Err(error) => {
-                    tracing::error!(%error, "cannot start the threads of scheduler and controllers; retrying");
+                    tracing::error!(%error, "cannot start scheduler and controllers; retrying");
                     tokio::time::sleep(RETRY).await;
                     continue;
                 }
@@ -94,6 +100,7 @@ impl Leader {
             let is_over = tokio::select! {
                 is_over = term_ends(&mut leadership, store.member_id(), term) => is_over,
                 Ok(()) = authorities.changed() => false,
+                () = this.settings.changed(&values) => false,
             };
             drop(runtime);
             if is_over {
@@ -103,15 +110,15 @@ impl Leader {
     }
 
     /// Creates the cluster's initial objects, then starts the scheduler and the controllers.
-    async fn act(self: Arc<Self>, term: Term) {
-        let Leader { background, flags, network, rotation, scheduler: profiles, port, health } = &*self;
+    async fn act(self: Arc<Self>, flags: Serve, term: Term) {
+        let Leader { background, network, rotation, scheduler: profiles, port, health, .. } = &*self;
         let initial = bootstrap::Config {
             advertise: network.advertise,
             port: *port,
             service_ip: network.service_ip(),
             service_ranges: network.service_ranges.iter().map(|range| range.to_string()).collect(),
             ca_pem: rotation.certificates.pki().ca_pem().to_owned(),
-            settings: network.shared_settings(flags),
+            settings: network.shared_settings(&flags),
         };
         let root_ca = initial.ca_pem.clone();
         let begun = background.clone().act(initial, term);
@@ -139,6 +146,7 @@ impl Leader {
             tokio::spawn(skep_manifests::run(client.clone(), move || caches.table(), config));
         }
         let types = caches.clone();
+        let (resources, undiscovered) = managed_resources(caches.clone(), aggregator.clone());
         let config = skep_controllers::Config {
             cluster_cidr: flags.cluster_cidr.clone(),
             node_cidr_masks: (flags.node_cidr_mask_size_ipv4, flags.node_cidr_mask_size_ipv6),
@@ -152,7 +160,8 @@ impl Leader {
             root_ca,
             authority: Arc::new(Signer(rotation.clone())),
             served_definitions: caches.defined().subscribe(),
-            resources: managed_resources(caches, aggregator.clone()),
+            resources,
+            undiscovered,
             selection: flags.controllers.clone(),
             policy_checker: PolicyChecker::new(move |policy| {
                 skep_cel::expression_warnings(policy, &types.table())
@@ -216,11 +225,12 @@ fn controller_user(name: &str) -> UserInfo {
     UserInfo::new(user, &["system:serviceaccounts", "system:serviceaccounts:kube-system"])
 }
 
-/// The resources that can be listed, watched and deleted, also those of aggregated servers; updated with both.
+/// The resources that can be listed, watched and deleted, also those of aggregated servers; updated with both. Also the API versions whose
+/// resources are not known yet.
 fn managed_resources(
     caches: Arc<Caches>,
     aggregator: Arc<Aggregator>,
-) -> watch::Receiver<Vec<ManagedResource>> {
+) -> (watch::Receiver<Vec<ManagedResource>>, watch::Receiver<Vec<String>>) {
     const VERBS: [&str; 3] = ["list", "watch", "delete"];
     let mut aggregated = aggregator.resources();
     let current = move |caches: &Caches, aggregated: &[AggregatedResource]| -> Vec<ManagedResource> {
@@ -248,7 +258,9 @@ fn managed_resources(
             .collect()
     };
     let mut changes = caches.table_changes();
-    let (sender, receiver) = watch::channel(current(&caches, &aggregated.borrow_and_update()));
+    let first = aggregated.borrow_and_update().clone();
+    let (sender, receiver) = watch::channel(current(&caches, &first.resources));
+    let (versions, undiscovered) = watch::channel(first.undiscovered);
     tokio::spawn(async move {
         loop {
             let changed = tokio::select! {
@@ -258,10 +270,12 @@ fn managed_resources(
             if changed.is_err() {
                 return;
             }
-            sender.send_replace(current(&caches, &aggregated.borrow_and_update()));
+            let now = aggregated.borrow_and_update().clone();
+            sender.send_replace(current(&caches, &now.resources));
+            versions.send_replace(now.undiscovered);
         }
     });
-    receiver
+    (receiver, undiscovered)
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ mod peers;
 mod private;
 mod scheduling;
 mod serve;
+mod settings;
 mod setup;
 mod shared;
 mod shutdown;
@@ -33,6 +34,7 @@ mod signals;
 mod snapshot;
 mod status;
 mod storage;
+mod stored_settings;
 mod warm;
 
 use capacity::CapacityFlags;

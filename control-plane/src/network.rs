@@ -5,9 +5,8 @@ use anyhow::Context;
 use skep_apiserver::administrators::KUBECONFIG;
 use skep_apiserver::alloc::Ranges;
 use skep_controllers::ClusterDns;
-use skep_controllers::LoadBalancer;
 use skep_pki::{AdminKubeconfig, ServingNames};
-use skep_settings::api_address;
+use skep_settings::{KEYS, api_address};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
@@ -97,18 +96,14 @@ impl Network {
     /// The settings that must be the same on all machines of the cluster, or on all of its servers, by flag name. Joining nodes read
     /// them from a ConfigMap.
     pub(crate) fn shared_settings(&self, flags: &Serve) -> BTreeMap<String, String> {
-        let mut settings =
-            BTreeMap::from(flags.shared_by_flag().map(|(name, value)| (name.to_owned(), value)));
+        let published = KEYS.iter().filter(|key| crate::stored_settings::is_published(key));
+        let mut settings: BTreeMap<_, _> =
+            published.filter_map(|key| Some((key.name.to_owned(), flags.text(key)?))).collect();
         let dns = self.cluster_dns.as_ref().map(|dns| dns.address.to_string());
         settings.insert("cluster-dns".to_owned(), dns.unwrap_or_default());
         // Also if there is none, because the keys of the ConfigMap are only overwritten.
         let addresses: Vec<String> = flags.api_address.iter().map(IpAddr::to_string).collect();
         settings.insert(api_address::KEY.to_owned(), addresses.join(","));
-        let load_balancer = if flags.load_balancer == LoadBalancer::Nodes { "nodes" } else { "off" };
-        settings.insert("load-balancer".to_owned(), load_balancer.to_owned());
-        settings.insert("gateway".to_owned(), flags.gateway.to_string());
-        settings.insert("acme-directory".to_owned(), flags.acme_directory.clone());
-        settings.extend(flags.joining_hardening.clone().map(|level| ("hardening".to_owned(), level)));
         settings.insert("version".to_owned(), env!("CARGO_PKG_VERSION").to_owned());
         settings
     }
@@ -161,13 +156,12 @@ fn default_advertise_address(bind: IpAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::Parser;
 
     #[test]
     fn joining_nodes_get_the_settings_of_the_server() {
         let settings = |arguments: &[&str]| {
             let arguments = [&["skep-server", "--advertise-address", "192.0.2.1"], arguments].concat();
-            let flags = crate::flags::Cli::parse_from(arguments).serve;
+            let flags = crate::flags::Cli::read(arguments).unwrap().serve;
             Network::new(&flags).unwrap().shared_settings(&flags)
         };
         let defaults = settings(&[]);
@@ -188,7 +182,7 @@ mod tests {
     fn the_api_address_is_neither_the_servers_own_nor_that_of_a_service() {
         let settings = |address: &str| {
             let line = ["skep-server", "--advertise-address", "192.0.2.1", "--api-address", address];
-            let flags = crate::flags::Cli::parse_from(line).serve;
+            let flags = crate::flags::Cli::read(line).unwrap().serve;
             Network::new(&flags)
                 .map(|network| network.shared_settings(&flags))
                 .map_err(|error| error.to_string())
@@ -202,7 +196,7 @@ mod tests {
     fn an_unspecified_address_stands_for_the_default() {
         for address in ["0.0.0.0", "::"] {
             let line = ["skep-server", "--bind-address", "192.0.2.1", "--advertise-address", address];
-            let network = Network::new(&crate::flags::Cli::parse_from(line).serve).unwrap();
+            let network = Network::new(&crate::flags::Cli::read(line).unwrap().serve).unwrap();
             assert_eq!(network.advertise.to_string(), "192.0.2.1", "{address}");
         }
     }
@@ -211,7 +205,7 @@ mod tests {
     fn ranges_without_room_for_nodes_are_refused() {
         let network = |range: &str| {
             let line = ["skep-server", "--advertise-address", "192.0.2.1", "--cluster-cidr", range];
-            Network::new(&crate::flags::Cli::parse_from(line).serve).map(drop)
+            Network::new(&crate::flags::Cli::read(line).unwrap().serve).map(drop)
         };
         for good in ["10.244.0.0/16", "10.0.0.0/8, fd00::/56", "fd00::/48,10.244.0.0/24"] {
             network(good).unwrap();

@@ -14,7 +14,7 @@ use std::time::Duration;
 const RELOAD: Duration = Duration::from_secs(5);
 
 /// Their flags, with the names of kube-apiserver's.
-#[derive(Args, Debug, Clone)]
+#[derive(Args, Debug, Clone, PartialEq)]
 pub(crate) struct OwnKeys {
     #[arg(long, requires = "tls_private_key_file")]
     tls_cert_file: Option<PathBuf>,

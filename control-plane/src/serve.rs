@@ -6,6 +6,7 @@ use crate::flags::Serve;
 use crate::health::Health;
 use crate::leader::Leader;
 use crate::peers::follow_renewals;
+use crate::settings::Settings;
 use crate::setup::Setup;
 use crate::signals::StopSignals;
 use anyhow::{Context, anyhow};
@@ -85,7 +86,8 @@ struct Server {
 }
 
 impl Server {
-    async fn start(setup: Setup) -> anyhow::Result<Server> {
+    async fn start(mut setup: Setup) -> anyhow::Result<Server> {
+        let settings = Settings::open(&mut setup).await?;
         let now = jiff::Timestamp::now();
         let (address, pki) = (setup.address, setup.keyring.pki.clone());
         let Serve { identity, own_keys, .. } = &setup.flags;
@@ -105,7 +107,8 @@ impl Server {
             .flags
             .snapshots
             .snapshots(&setup.store, setup.flags.encryption.settings(&setup.flags.data_dir));
-        let (background, rotation) = api_server(&setup, &certificates, &health, snapshots.clone()).await?;
+        let (background, rotation) =
+            api_server(&setup, settings.clone(), &certificates, &health, snapshots.clone()).await?;
         let api_address = ApiAddress::start(&setup, &health)?;
 
         let Setup { flags, network, listener, audit, scheduler, store, peer, .. } = setup;
@@ -127,11 +130,14 @@ impl Server {
         }
         tasks.push(tokio::spawn(certificates.run()));
         tasks.push(tokio::spawn(rotation.clone().run()));
-        tasks.extend(snapshots.into_iter().flat_map(|snapshots| snapshots.start(&background.server)));
+        tasks.extend(
+            snapshots.into_iter().flat_map(|snapshots| snapshots.start(&background.server, health.clone())),
+        );
         let (caches, servers) = (background.server.registry().caches().clone(), background.servers.clone());
         tasks.push(tokio::spawn(crate::capacity::check_open_files(caches.clone())));
         let port = address.port();
-        let leader = Leader { background, flags, network, rotation, scheduler, port, health: health.clone() };
+        let leader =
+            Leader { background, settings, network, rotation, scheduler, port, health: health.clone() };
         let leader = tokio::spawn(leader.run());
         Ok(Server { store, caches, servers, health, api_address, audit, serving, stop, leader, tasks })
     }

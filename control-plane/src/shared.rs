@@ -1,13 +1,10 @@
-//! The settings that all servers of a cluster share.
-//!
-//! A single server has those of its flags. In a cluster of several, those of the cluster apply: a server that joins gets them with the
-//! keys, and later starts read them from the server's own data.
+//! What a server must have in common with the others before it opens its store or joins them: the fixed settings, and encryption.
 
 use crate::encryption::SHARED_KEY;
 use crate::flags::Serve;
 use anyhow::{Context, bail};
+use skep_settings::{KEYS, Scope};
 use std::collections::BTreeMap;
-use std::num::ParseIntError;
 
 fn without_spaces(text: &str) -> String {
     text.replace(' ', "")
@@ -24,33 +21,18 @@ pub(crate) fn adopt(flags: &mut Serve, cluster: &BTreeMap<String, String>) -> an
              --encryption-provider-config"
         );
     }
-    for (name, ours) in flags.shared_by_flag() {
+    let mut values = flags.lines();
+    for name in KEYS.iter().filter(|key| key.scope == Scope::Fixed).map(|key| key.name) {
         let Some(theirs) = cluster.get(name) else { continue };
-        if !flags.given.contains(name) {
-            set(flags, name, theirs)
-                .with_context(|| format!("the cluster has an invalid setting: {name} {theirs:?}"))?;
-            continue;
-        }
-        if without_spaces(theirs) != without_spaces(&ours) {
+        let ours = values.entry(name.to_owned()).or_insert_with(|| theirs.clone());
+        if without_spaces(theirs) != without_spaces(ours) {
             bail!(
                 "--{name} {ours:?} contradicts the cluster, whose servers have {theirs:?}: omit the flag. While there are several servers, \
                  this setting cannot be changed"
             );
         }
     }
-    Ok(())
-}
-
-fn set(flags: &mut Serve, name: &str, value: &str) -> Result<(), ParseIntError> {
-    match name {
-        "cluster-cidr" => flags.cluster_cidr = value.to_owned(),
-        "cluster-dns" => flags.cluster_dns = Some(value.to_owned()),
-        "cluster-dns-port" => flags.cluster_dns_port = value.parse()?,
-        "cluster-domain" => flags.cluster_domain = value.to_owned(),
-        "node-cidr-mask-size-ipv4" => flags.node_cidr_mask_size_ipv4 = value.parse()?,
-        "node-cidr-mask-size-ipv6" => flags.node_cidr_mask_size_ipv6 = value.parse()?,
-        _ => flags.service_cluster_ip_range = value.to_owned(),
-    }
+    *flags = flags.with(&values).context("the cluster has an invalid setting")?;
     Ok(())
 }
 

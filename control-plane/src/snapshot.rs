@@ -1,6 +1,7 @@
 //! Regular snapshots, and their flags.
 
 use crate::data_dir::has_had_others;
+use crate::health::Health;
 use anyhow::anyhow;
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
@@ -17,6 +18,8 @@ use tokio::task::JoinHandle;
 
 /// Number of snapshots that stay in the data directory if they are meant for S3 alone.
 const KEPT_FOR_UPLOADS: usize = 2;
+/// Interval at which the first snapshot looks whether the server is ready.
+const READY_CHECK: Duration = Duration::from_millis(100);
 
 /// Flags for regular snapshots.
 #[derive(Args, Debug, Clone)]
@@ -45,17 +48,21 @@ pub(crate) struct AccessFlags {
     snapshot_s3_endpoint: Option<String>,
     #[arg(long)]
     snapshot_s3_region: String,
+    #[arg(long, value_parser = ["auto", "dns", "path"])]
+    snapshot_s3_bucket_lookup: String,
     #[arg(long)]
     snapshot_s3_ca_file: Option<PathBuf>,
 }
 
 impl From<AccessFlags> for Access {
     fn from(flags: AccessFlags) -> Access {
+        let lookup = flags.snapshot_s3_bucket_lookup;
         Access {
             key_file: flags.snapshot_key_file,
             credentials_file: flags.snapshot_s3_credentials_file,
             endpoint: flags.snapshot_s3_endpoint,
             region: flags.snapshot_s3_region,
+            is_bucket_in_host: (lookup != "auto").then_some(lookup == "dns"),
             ca_file: flags.snapshot_s3_ca_file,
         }
     }
@@ -69,15 +76,20 @@ pub(crate) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Starts to make them, and includes their metrics in those of `server`.
-    pub(crate) fn start(self, server: &ApiServer) -> Vec<JoinHandle<()>> {
+    /// Starts to make them once the cluster has its initial objects, and includes their metrics in those of `server`.
+    pub(crate) fn start(self, server: &ApiServer, health: Health) -> Vec<JoinHandle<()>> {
         self.schedule.attach(server);
         let mut tasks = Vec::new();
         if let Some(uploads) = self.uploads {
             tasks.push(tokio::spawn(uploads.clone().run(self.schedule.latest())));
             server.metrics().include(move |out| uploads.expose(out));
         }
-        tasks.push(tokio::spawn(self.schedule.run()));
+        tasks.push(tokio::spawn(async move {
+            while !health.is_bootstrapped() {
+                tokio::time::sleep(READY_CHECK).await;
+            }
+            self.schedule.run().await;
+        }));
         tasks
     }
 
@@ -129,12 +141,13 @@ impl SnapshotFlags {
         } else {
             ""
         };
-        let restore = match snapshots::newest(&self.dir(data_dir)) {
-            Some(newest) => format!(
+        let (folder, writer) = (self.dir(data_dir), snapshots::writer(data_dir).ok());
+        let restore = match snapshots::newest(&folder, writer.as_deref()) {
+            Ok(newest) => format!(
                 "move {dir}/store and {dir}/pki away, and run `skep-server snapshot restore {} --data-dir {dir}`",
-                newest.display()
+                folder.join(newest.name).display()
             ),
-            None => "restore the data directory from a backup".to_owned(),
+            Err(_) => "restore the data directory from a backup".to_owned(),
         };
         anyhow!("{} is corrupt at byte {offset}: {what}; {rejoin}{restore}", path.display())
     }

@@ -120,6 +120,7 @@ async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
         acme_directory: String::new(),
         authority: Arc::new(Signer(pki)),
         resources: watch::channel(Vec::new()).1,
+        undiscovered: watch::channel(Vec::new()).1,
         served_definitions: watch::channel(0).1,
         selection: Selection::default(),
         policy_checker: PolicyChecker::new(|_| Vec::new()),

@@ -22,6 +22,21 @@ async fn run(arguments: Vec<String>) -> Output {
     tokio::task::spawn_blocking(move || program().args(arguments).output().unwrap()).await.unwrap()
 }
 
+fn rehearsal(source: &Path, scratch: &Path) -> Command {
+    let mut command = program();
+    command
+        .args(["snapshot", "rehearse", "-o", "json"])
+        .arg(source)
+        .arg("--data-dir")
+        .arg(scratch.join("none"));
+    command.env("TMPDIR", scratch);
+    command
+}
+
+fn is_empty(dir: &Path) -> bool {
+    dir.read_dir().unwrap().next().is_none()
+}
+
 /// A running server, which is killed on drop.
 struct Server {
     process: Child,
@@ -41,6 +56,7 @@ impl Server {
     async fn start(data_dir: &Path, port: &str) -> Server {
         let mut command = program();
         command.arg("--data-dir").arg(data_dir).args(["--bind-address", "127.0.0.1", "--secure-port", port]);
+        command.args(["--snapshot-interval=1h", "--snapshot-dir"]).arg(data_dir.with_file_name("regular"));
         let process = command.spawn().unwrap();
         let kubeconfig = data_dir.join("admin.kubeconfig");
         let default = Collection::core("namespaces").object("default");
@@ -103,6 +119,13 @@ async fn clients_of_a_restored_server_see_its_objects_and_no_later_ones() {
     let status: Value = serde_json::from_slice(&run(command("status", &first)).await.stdout).unwrap();
     assert_eq!(status, saved);
 
+    let (regular, scratch) = (dir.path().join("regular"), tempfile::tempdir().unwrap());
+    wait::until("there is a regular snapshot", async || snapshots::newest(&regular, None).is_ok()).await;
+    let rehearsed = rehearsal(&regular, scratch.path()).output().unwrap();
+    assert!(rehearsed.status.success() && is_empty(scratch.path()), "{rehearsed:?}");
+    let report: Value = serde_json::from_slice(&rehearsed.stdout).unwrap();
+    assert!(report["objects"].as_u64() > Some(50) && report["objectsRead"] == report["objects"], "{report}");
+
     let later = create(&client, "later").await;
     let revision: u64 = later["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
     let view = Informer::all(client.clone(), maps());
@@ -156,4 +179,42 @@ async fn data_of_the_first_release_is_saved_and_restored() {
     assert!(new.revision() > old.revision());
     new.shutdown().await;
     old.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rehearsal_that_fails_or_is_interrupted_says_so_and_leaves_nothing() {
+    let (dir, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let [file, configuration, socket] = ["file", "kms.yaml", "kms.sock"].map(|name| dir.path().join(name));
+    Pki::open_or_create(&dir.path().join("pki"), Timestamp::now()).unwrap();
+    let settings = Settings { data_dir: dir.path().to_owned(), configuration: None, reload: false };
+    let store = Store::open(skep_store::Config::new(dir.path().join("store"))).await.unwrap();
+    let put = skep_store::Op::Put { key: "/registry/core/pods/default/cut".into(), value: "{".into() };
+    store.txn(skep_store::Txn { compare: Vec::new(), ops: vec![put] }).await.unwrap();
+    store.shutdown().await;
+    snapshots::save(&file, &settings).await.unwrap();
+    // The rehearsal waits for this service.
+    let kms =
+        json!({"apiVersion": "v2", "name": "absent", "endpoint": format!("unix://{}", socket.display())});
+    let resources = json!([{"resources": ["secrets"], "providers": [{"kms": kms}]}]);
+    let text = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration", "resources": resources});
+    std::fs::write(&configuration, text.to_string()).unwrap();
+    for signal in ["INT", "TERM", "HUP", "KILL"] {
+        let mut command = rehearsal(&file, scratch.path());
+        command.arg("--encryption-provider-config").arg(&configuration).stderr(std::process::Stdio::piped());
+        let process = command.spawn().unwrap();
+        let has_keys = |item: std::fs::DirEntry| item.path().join("temporary-server/pki").exists();
+        wait::until("the keys are restored", async || {
+            scratch.path().read_dir().unwrap().flatten().any(has_keys)
+        })
+        .await;
+        Command::new("sh").args(["-c", &format!("kill -{signal} {}", process.id())]).status().unwrap();
+        let ended = process.wait_with_output().unwrap();
+        let is_clean = is_empty(scratch.path()) && ended.stderr.ends_with(b"interrupted\n");
+        assert!(!ended.status.success() && is_clean == (signal != "KILL"), "{signal}: {ended:?}");
+    }
+    for (source, code, text) in [(&file, 3, "pods/default/cut"), (&configuration, 1, "not a snapshot")] {
+        let ended = rehearsal(source, scratch.path()).output().unwrap();
+        assert!(ended.status.code() == Some(code) && format!("{ended:?}").contains(text), "{ended:?}");
+        assert!(is_empty(scratch.path()));
+    }
 }

@@ -59,6 +59,8 @@ pub struct Access {
     pub endpoint: Option<String>,
     /// Region of the bucket.
     pub region: String,
+    /// Whether the bucket is named in the host name instead of the path; by default only for AWS.
+    pub is_bucket_in_host: Option<bool>,
     /// The file with the CAs of the S3 server; by default those of the machine.
     pub ca_file: Option<PathBuf>,
 }

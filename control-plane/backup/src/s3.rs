@@ -11,7 +11,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use md5::{Digest, Md5};
-use rusty_s3::actions::list_objects_v2::{ListObjectsContent, ListObjectsV2};
+use rusty_s3::actions::list_objects_v2::{ListObjectsContent, ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use skep_base::Backoff;
 use skep_client::net::{Dialer, Proxy};
@@ -44,6 +44,13 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
+/// Reads a page of a list in any XML namespace. The parser demands that of AWS, but Google Cloud Storage has another one.
+fn parse_list(xml: &str) -> Option<ListObjectsV2Response> {
+    let content = xml.split_once("<ListBucketResult")?.1.split_once('>')?.1;
+    let xml = format!(r#"<ListBucketResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">{content}"#);
+    ListObjectsV2::parse_response(&xml).ok()
+}
+
 fn text(response: &Response<Bytes>) -> &str {
     std::str::from_utf8(response.body()).unwrap_or_default()
 }
@@ -62,6 +69,7 @@ fn remedy(code: &str) -> &'static str {
             "; check the credentials, their rights to list, get, put and delete, and this machine's clock"
         }
         "RequestTimeTooSkewed" => "; correct this machine's clock",
+        "SecondLevelDomainForbidden" | "PathStyleDomainForbidden" => "; set snapshot-s3-bucket-lookup: dns",
         "NoSuchBucket" => "; create the bucket, or correct its name",
         "PermanentRedirect" | "AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" => {
             "; check snapshot-s3-region and snapshot-s3-endpoint"
@@ -83,7 +91,12 @@ impl Bucket {
         let endpoint =
             Url::parse(&endpoint).ok().filter(|url| !url.authority().contains('@')).context(INVALID)?;
         // The certificates of AWS do not cover the names of buckets with dots.
-        let is_in_host = access.endpoint.is_none() && !location.bucket.contains('.');
+        let is_in_host =
+            access.is_bucket_in_host.unwrap_or(access.endpoint.is_none() && !location.bucket.contains('.'));
+        ensure!(
+            !is_in_host || endpoint.domain().is_some(),
+            "snapshot-s3-bucket-lookup is dns, so snapshot-s3-endpoint needs a host name instead of an address"
+        );
         let style = if is_in_host { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let bucket = rusty_s3::Bucket::new(endpoint, style, location.bucket.clone(), access.region.clone());
         let bucket = bucket.ok().context(INVALID)?;
@@ -189,8 +202,8 @@ impl Bucket {
         action.with_delimiter("/");
         for _ in 0..PAGES {
             let response = self.send(Self::request(Method::GET, &action, Bytes::new())?).await?;
-            let page = ListObjectsV2::parse_response(text(&response));
-            let page = page.ok().context("the answer is no list of S3; check snapshot-s3-endpoint")?;
+            let page = parse_list(text(&response))
+                .context("the answer is no list of S3; check snapshot-s3-endpoint")?;
             all.extend(page.contents.into_iter().filter_map(|file| {
                 Some(ListObjectsContent { key: file.key.strip_prefix(&within)?.to_owned(), ..file })
             }));
@@ -279,5 +292,34 @@ impl Bucket {
     pub(crate) async fn delete(&self, file: &Location) -> Result<()> {
         let action = self.bucket.delete_object(Some(&self.credentials), &file.path);
         self.send(Self::request(Method::DELETE, &action, Bytes::new())?).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_is_read_in_any_namespace() {
+        for namespace in ["", " xmlns='http://doc.s3.amazonaws.com/2006-03-01'"] {
+            let file = "<Contents><Key>a</Key><Generation>1</Generation><Size>7</Size></Contents>";
+            let xml = format!("<?xml version='1.0'?><ListBucketResult{namespace}>{file}</ListBucketResult>");
+            assert_eq!(parse_list(&xml).unwrap().contents[0].size, Some(7));
+        }
+        assert!(parse_list("<html></html>").is_none());
+    }
+
+    #[test]
+    fn the_bucket_is_in_the_host_name_or_in_the_path() {
+        let login = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&login, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b").unwrap();
+        let url = |endpoint: &str, is_bucket_in_host| {
+            let (endpoint, credentials_file) = (Some(endpoint.to_owned()), Some(login.path().to_owned()));
+            let access = Access { endpoint, credentials_file, is_bucket_in_host, ..Access::default() };
+            Bucket::open(&"s3://b".parse().unwrap(), &access).map(|open| open.bucket.base_url().to_string())
+        };
+        assert_eq!(url("http://s3.test", None).unwrap(), "http://s3.test/b/");
+        assert_eq!(url("http://s3.test", Some(true)).unwrap(), "http://b.s3.test/");
+        assert!(url("http://127.0.0.1", Some(true)).unwrap_err().to_string().contains("needs a host name"));
     }
 }

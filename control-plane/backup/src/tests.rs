@@ -90,7 +90,7 @@ impl Server {
             ),
             endpoint: Some(format!("http://{}", listener.local_addr().unwrap())),
             region: "us-east-1".to_owned(),
-            ca_file: None,
+            ..Access::default()
         };
         let server = Server { process, dir, access, faults: Arc::default() };
         wait::until("rclone listens", async || TcpStream::connect(("127.0.0.1", port)).await.is_ok()).await;
@@ -123,13 +123,13 @@ impl Server {
     }
 
     async fn fetch(&self, source: impl AsRef<Path>) -> Result<Vec<u8>, String> {
-        let fetched = fetch(source.as_ref(), &self.access, self.dir.path(), |_, _| ()).await;
+        let fetched = fetch(source.as_ref(), None, &self.access, self.dir.path(), |_, _| ()).await;
         fetched.map(|fetched| fs::read(&fetched.path).unwrap()).map_err(|error| format!("{error:#}"))
     }
 }
 
 fn name(cluster: &str, day: u8) -> String {
-    format!("skep-{cluster}-0000000000000001-2026-01-{day:02}T00-00-00Z.snapshot")
+    format!("skep-{cluster}-0000000000000001-00000000-0000abcd-{day}-2026-01-{day:02}T00-00-00Z.snapshot")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -149,6 +149,19 @@ async fn the_newest_snapshots_are_kept_encrypted_and_found_among_other_files() {
     assert!(!String::from_utf8_lossy(&fs::read(&newest).unwrap()).contains("the keys"));
     assert_eq!(server.fetch("s3://bucket/a b").await.unwrap(), b"the keys of day 3");
     assert_eq!(server.fetch(&newest).await.unwrap(), b"the keys of day 3");
+
+    // A snapshot of 0.3.0 is found. Neither the upgraded server nor a restored one removes it, or a snapshot of the other.
+    let released = server.folder().join("skep-0a1b2c3d-0000000000000001-2026-01-03T00-00-00Z.snapshot");
+    fs::rename(&newest, &released).unwrap();
+    assert_eq!(server.fetch("s3://bucket/a b").await.unwrap(), b"the keys of day 3");
+    let restored = name("0a1b2c3d", 4).replace("-00000000-", "-12345678-");
+    fs::write(server.dir.path().join(&restored), "of a trial").unwrap();
+    for file in [name("0a1b2c3d", 3), restored.clone()] {
+        assert!(server.uploads(1).attempt(&server.dir.path().join(file)).await);
+    }
+    assert!(server.has([1, 2, 3]) == [false, false, true] && released.exists());
+    assert!(server.fetch("s3://bucket/a b").await.unwrap_err().contains(&restored));
+    fs::remove_file(server.folder().join(restored)).unwrap();
 
     let planted = name("ffffffff", 9);
     fs::write(server.folder().join(&planted), "SKEPBKUP".repeat(20)).unwrap();

@@ -10,7 +10,7 @@ use crate::sealed::{self, Sealer};
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_apiserver::snapshots::{parts_of, surplus};
+use skep_apiserver::snapshots::Name;
 use skep_base::Backoff;
 use skep_metrics::{Exposition, Kind};
 use std::fs::File;
@@ -97,7 +97,7 @@ impl Uploads {
 
     async fn upload(&self, path: &Path) -> Result<()> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let (server, time) = parts_of(&name).with_context(|| format!("{name} is no regular snapshot"))?;
+        let new = Name::parse(&name).with_context(|| format!("{name} is no regular snapshot"))?;
         let failure = || format!("cannot upload the snapshot to {}", self.folder);
         let (opened, folder, access) = (path.to_owned(), self.folder.clone(), self.access.clone());
         let open = move || {
@@ -113,19 +113,20 @@ impl Uploads {
         let is_there = |listed: &[rusty_s3::actions::list_objects_v2::ListObjectsContent]| {
             listed.iter().any(|file| file.key == name && file.size == Some(size))
         };
-        let mut listed = bucket.list(&self.folder, server).await.with_context(failure)?;
+        let mut listed = bucket.list(&self.folder, new.series).await.with_context(failure)?;
         if !is_there(&listed) {
             let next = || {
                 let sealer = sealer.clone();
                 blocking(move || sealer.lock().take(PART))
             };
             bucket.put(&self.folder.join(&name), next).await.with_context(failure)?;
-            listed = bucket.list(&self.folder, server).await.with_context(failure)?;
+            listed = bucket.list(&self.folder, new.series).await.with_context(failure)?;
             ensure!(is_there(&listed), "{}: the bucket does not list it with its {size} bytes", failure());
             tracing::info!(url = %self.folder.join(&name), "uploaded a snapshot");
         }
-        self.state.lock().newest = Some(time);
-        for old in surplus(server, listed.into_iter().map(|file| file.key).collect(), self.retention, time) {
+        self.state.lock().newest = Some(new.time);
+        let listed: Vec<String> = listed.into_iter().map(|file| file.key).collect();
+        for old in new.replaces(&listed, self.retention) {
             let old = self.folder.join(&old);
             bucket.delete(&old).await.with_context(|| format!("cannot remove the old snapshot {old}"))?;
         }

@@ -17,6 +17,7 @@ mod disruption;
 mod dns;
 mod endpoints;
 mod endpointslice;
+mod expiry;
 mod garbage;
 mod gateway;
 mod history;
@@ -124,6 +125,8 @@ pub struct Config {
     pub policy_checker: PolicyChecker,
     /// All resources that the controllers manage; updated as CustomResourceDefinitions are added and removed.
     pub resources: tokio::sync::watch::Receiver<Vec<ManagedResource>>,
+    /// The API versions of aggregated servers whose resources are not known yet. It is updated after `resources`.
+    pub undiscovered: tokio::sync::watch::Receiver<Vec<String>>,
     /// The revision up to which the API server acts on the changes of CustomResourceDefinitions.
     pub served_definitions: tokio::sync::watch::Receiver<u64>,
 }

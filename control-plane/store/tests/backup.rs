@@ -1,6 +1,7 @@
 //! Snapshots for backups, stores that are made from them, and members that go on alone.
 
 use std::{
+    fs,
     path::Path,
     sync::{
         Arc,
@@ -12,7 +13,7 @@ use futures::StreamExt;
 use skep_store::{
     ChunkStream, Cipher, Config, DataDir, KeyValue, RestoreDir, Store, StoreError, inspect_snapshot,
 };
-use skep_testing::wait;
+use skep_testing::{damage, wait};
 
 use crate::common::{
     TempDir,
@@ -75,7 +76,7 @@ async fn a_snapshot_has_every_write_before_it_and_a_restored_store_refuses_old_r
     assert!(summary.keys == keys && keys > 200 && !summary.is_encrypted, "{summary:?}");
     let expected = store.range(b"", b"", 0, Some(summary.revision)).unwrap().kvs;
     let last = store.revision();
-    let left = || std::fs::read_dir(dir.0.join("snapshot")).map_or(0, Iterator::count);
+    let left = || fs::read_dir(dir.0.join("snapshot")).map_or(0, Iterator::count);
     wait::until("the temporary file is removed", async || left() == 0).await;
     store.shutdown().await;
 
@@ -101,6 +102,45 @@ async fn a_snapshot_has_every_write_before_it_and_a_restored_store_refuses_old_r
     assert_eq!(store.state_hash(), hash);
     store.shutdown().await;
     assert!(matches!(RestoreDir::lock(&copy.0), Err(StoreError::Invalid(_))), "it holds data");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_store_repairs_its_checkpoint_and_misses_its_log() {
+    let dir = TempDir::new("backup-guarded");
+    let open = || Store::open(config(&dir.0, None));
+    let store = open().await.unwrap();
+    write(&store, "old", "value").await;
+    let snapshot = collect(store.snapshot().await.unwrap()).await;
+    store.shutdown().await;
+    for (has_run, has_earlier) in [(false, true), (true, true), (true, false)] {
+        fs::remove_dir_all(&dir.0).unwrap();
+        restore(&dir.0, &snapshot, None).await.unwrap();
+        if has_run {
+            let store = open().await.unwrap();
+            write(&store, "new", "value").await;
+            store.shutdown().await;
+        }
+        if !has_earlier {
+            fs::remove_file(dir.0.join("checkpoint/earlier")).unwrap();
+        }
+        let (log, away, database) = (dir.0.join("log"), dir.0.join("away"), dir.0.join("checkpoint/db-2"));
+        fs::rename(&log, &away).unwrap();
+        assert!(matches!(open().await, Err(StoreError::Corrupt { path, .. }) if path == log));
+        fs::rename(&away, &log).unwrap();
+        for file in damage::files(&database).unwrap().iter().filter(|file| !file.ends_with("conf")) {
+            fs::write(database.join(file), [7; 100]).unwrap();
+        }
+        match open().await {
+            Ok(store) => {
+                assert_eq!(
+                    (has_earlier, all(&store).len(), store.restores()),
+                    (true, 1 + usize::from(has_run), 1)
+                );
+                store.shutdown().await;
+            }
+            Err(error) => assert!(!has_earlier && matches!(error, StoreError::Corrupt { .. }), "{error}"),
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,7 +208,7 @@ async fn an_interrupted_restore_leaves_nothing_that_a_store_opens() {
     }
     // Everything but the last step was done.
     restore(&copy.0, &snapshot, None).await.unwrap();
-    std::fs::rename(copy.0.join("format"), copy.0.join("restore")).unwrap();
+    fs::rename(copy.0.join("format"), copy.0.join("restore")).unwrap();
     let refused = Store::open(config(&copy.0, None)).await.unwrap_err();
     assert!(matches!(refused, StoreError::Incomplete { .. }), "{refused}");
 

@@ -4,6 +4,7 @@ mod import;
 mod manifests;
 mod rejoin;
 mod rotation;
+mod settings;
 mod upgrade;
 
 use serde_json::{Value, json};

@@ -111,9 +111,13 @@ async fn upgrade(variable: &str, status_meanwhile: u16) {
     let mut servers = ["one", "two", "three"]
         .map(|name| Server { program: PathBuf::from(&released), ..Server::new(dir.path().join(name)) });
     let [one, two, three] = &mut servers;
+    one.flags.push("--load-balancer=nodes".to_owned());
+    two.flags = one.flags.clone();
+    three.flags = one.flags.clone();
     one.start().await;
     two.join(one).await;
     three.join(one).await;
+    let lacks_settings = one.status(skep_settings::PATH).await == 404;
     let admin = one.admin();
     create(&admin, &Collection::core("namespaces"), json!({"metadata": {"name": "load"}})).await;
     // A controller publishes the CA there.
@@ -139,10 +143,15 @@ async fn upgrade(variable: &str, status_meanwhile: u16) {
         servers[at].program = PROGRAM.into();
         servers[at].start().await;
         until("the server is ready", async || servers[at].status("/readyz").await == 200).await;
+        assert_eq!(
+            servers[at].change(json!({})).await.err().map(|status| status.code),
+            (lacks_settings && at < 2).then_some(409)
+        );
         *client = servers[at].admin();
     }
     for server in &servers {
         until("the new kind is served", async || server.status(NEW_KIND).await == 200).await;
+        assert_eq!(server.setting("load-balancer").await, "nodes");
     }
     load.goes_on(&mut writers).await;
     load.is_over.store(true, Relaxed);

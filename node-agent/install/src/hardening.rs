@@ -58,13 +58,8 @@ pub fn expand(settings: &Settings, data: Option<&Path>) -> Settings {
         }
         _ => Vec::new(),
     };
-    // A daemon refuses a flag that it gets twice.
-    let is_argument = |name: &str| {
-        let flags = settings.values("server-args").iter().filter_map(|argument| argument.strip_prefix("--"));
-        flags.map(|flag| flag.split('=').next()).any(|flag| flag == Some(name))
-    };
     let mut expanded = Settings::default();
-    for (name, value) in implied.into_iter().filter(|(name, _)| !is_argument(name)) {
+    for (name, value) in implied.into_iter().filter(|(name, _)| !settings.has_server_argument(name)) {
         // A test keeps the tables valid.
         let _ = expanded.set(name, Some(value).filter(|value| !value.is_empty()));
     }

@@ -20,9 +20,12 @@ fn row(key: &Key) -> [String; 5] {
         _ => format!("`{}`", key.value_name),
     };
     let scope = match key.scope {
-        Scope::Cluster => "the cluster, at `skep init`",
+        Scope::Fixed => "the cluster, at `skep init`",
+        Scope::Cluster if key.is_live => "the cluster, at once",
+        Scope::Cluster => "the cluster",
+        Scope::Alike => "all servers alike",
         Scope::Server => "the server",
-        Scope::Machine => "each machine",
+        Scope::Inherited | Scope::Machine => "each machine",
     };
     let daemons = key.to.iter().chain(key.also).map(|daemon| format!("`{}`", daemon.program()));
     let default = key.default.map(|default| format!("`{default}`")).unwrap_or_default();

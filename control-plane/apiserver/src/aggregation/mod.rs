@@ -21,8 +21,8 @@ mod swagger;
 pub(crate) mod tests;
 
 pub(crate) use forward::Route;
-pub use peers::AggregatedResource;
 pub(crate) use peers::Peers;
+pub use peers::{AggregatedResource, Discovered};
 pub(crate) use registration::Backend;
 
 use crate::gate::Handler;
@@ -55,7 +55,7 @@ pub struct Aggregator {
     registrations: CachedIndex<Registrations>,
     connections: Connections,
     peers: watch::Sender<Arc<Peers>>,
-    resources: watch::Sender<Vec<AggregatedResource>>,
+    resources: watch::Sender<Discovered>,
     /// The CAs in the ConfigMap for aggregated servers.
     authorities: watch::Receiver<Authorities>,
 }
@@ -68,7 +68,7 @@ impl Aggregator {
             registrations: CachedIndex::new(caches),
             connections: Connections::new(services, dialer, certificates.front_proxy_client()),
             peers: watch::channel(Arc::default()).0,
-            resources: watch::channel(Vec::new()).0,
+            resources: watch::channel(Discovered::default()).0,
             authorities: certificates.authorities(),
         };
         this.update(None);
@@ -106,7 +106,7 @@ impl Aggregator {
     }
 
     /// The resources of aggregated servers, as far as they are known.
-    pub fn resources(&self) -> watch::Receiver<Vec<AggregatedResource>> {
+    pub fn resources(&self) -> watch::Receiver<Discovered> {
         self.resources.subscribe()
     }
 
@@ -193,7 +193,7 @@ impl Aggregator {
             }
             let is_modified = **peers != next;
             if is_modified {
-                let resources = next.resources();
+                let resources = Discovered { resources: next.resources(), undiscovered: next.undiscovered() };
                 self.resources.send_if_modified(|known| {
                     let is_modified = *known != resources;
                     *known = resources;

@@ -55,6 +55,15 @@ pub struct AggregatedResource {
     pub verbs: Vec<String>,
 }
 
+/// What is known of the resources of all aggregated servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Discovered {
+    /// Those of the servers that have answered.
+    pub resources: Vec<AggregatedResource>,
+    /// The API versions that may have further ones with stored objects.
+    pub undiscovered: Vec<String>,
+}
+
 /// The documents of all group versions that aggregated servers serve.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Peers {
@@ -98,6 +107,15 @@ impl Peers {
     /// Whether an aggregated server serves a version.
     pub(crate) fn contains(&self, version: &GroupVersion) -> bool {
         self.versions.contains_key(version)
+    }
+
+    /// See [`Discovered::undiscovered`]. The APIs of metrics store nothing.
+    pub(super) fn undiscovered(&self) -> Vec<String> {
+        const METRICS: [&str; 3] = ["metrics.k8s.io", "custom.metrics.k8s.io", "external.metrics.k8s.io"];
+        let unknown = self.versions.iter().filter(|(version, known)| {
+            !known.is_current && known.resources.is_empty() && !METRICS.contains(&&*version.group)
+        });
+        unknown.map(|(version, _)| version.to_string()).collect()
     }
 
     /// The group versions.
@@ -331,5 +349,13 @@ mod tests {
                 "/apis/wardle.example.com/v1alpha1/fischers",
             ]
         );
+    }
+
+    #[test]
+    fn a_version_that_may_store_objects_is_undiscovered_until_its_server_answers() {
+        let mut peers = peers();
+        peers.versions.insert(GroupVersion::new("custom.metrics.k8s.io", "v1beta2"), Arc::default());
+        peers.versions.insert(GroupVersion::new("empty.example.com", "v1"), documents(&[]));
+        assert_eq!(peers.undiscovered(), ["apps/v2"]);
     }
 }

@@ -19,6 +19,8 @@
 
 mod file;
 mod handler;
+mod name;
+mod origin;
 mod restore;
 mod save;
 mod schedule;
@@ -27,9 +29,11 @@ mod tests;
 
 pub use file::{SnapshotInfo, check};
 pub use handler::{PATH, SnapshotHandler};
+pub use name::{Choice, Name, choose};
+pub use origin::writer;
 pub use restore::{RestoredServer, recover, restore};
 pub use save::{of_server, save, write};
-pub use schedule::{SnapshotSchedule, newest, parts_of, surplus};
+pub use schedule::{SnapshotSchedule, newest};
 
 use crate::encryption::EncryptionError;
 use skep_object::Status;

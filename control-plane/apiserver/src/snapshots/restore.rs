@@ -1,6 +1,7 @@
 //! New servers from snapshots, and a single server from the last of several.
 
 use super::file::{SnapshotInfo, check, open};
+use super::origin::record_base;
 use super::save::lock;
 use super::{SnapshotError, failed};
 use crate::encryption::{Settings, backup};
@@ -62,6 +63,7 @@ pub async fn restore(
     // Secrets are encrypted from now on, even if they were not.
     let cipher = backup::cipher(&settings, DataFormat::New).await?;
     Store::restore(dir, Config { cipher, ..Config::new(&store) }, Box::new(state)).await?;
+    record_base(data_dir, snapshot.revision);
     Ok(RestoredServer { snapshot, configuration })
 }
 
@@ -71,5 +73,6 @@ pub async fn restore(
 /// If the server runs, or never had others.
 pub async fn recover(settings: &Settings) -> Result<(), SnapshotError> {
     let (dir, config) = lock(settings).await?;
-    Ok(Store::recover(dir, config).await?)
+    record_base(&settings.data_dir, Store::recover(dir, config).await?);
+    Ok(())
 }

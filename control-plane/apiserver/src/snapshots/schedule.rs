@@ -1,15 +1,14 @@
 //! Regular snapshots in a directory, of which the newest are kept.
 //!
-//! The names of the files have the hash of the cluster's CA, the number of the server and the time, so that several clusters and servers
-//! can share a directory: each removes only its own files.
+//! Several clusters and servers can share a directory: each removes only the files whose [`Name`] proves them to be its own.
 
-use super::file::ca_cert_hash;
+use super::file::{ca_cert_hash, check};
+use super::name::{Choice, Name, choose, name, sorted};
+use super::origin::{line, writer};
 use super::save::PARTIAL;
 use super::{SnapshotError, blocking, failed, of_server, write};
 use crate::encryption::Settings;
 use crate::server::ApiServer;
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
@@ -20,11 +19,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-const TIME: &str = "%Y-%m-%dT%H-%M-%SZ";
-const SUFFIX: &str = ".snapshot";
 /// Maximum delay before a failed snapshot is tried again.
 const RETRY: Duration = Duration::from_secs(300);
 
@@ -44,35 +41,6 @@ pub struct SnapshotSchedule {
     latest: watch::Sender<Option<PathBuf>>,
     /// Why the last attempt has failed.
     error: Mutex<Option<String>>,
-}
-
-/// The name of a file. `prefix` is that of all files of a server.
-fn name(prefix: &str, time: Timestamp) -> String {
-    format!("{prefix}{}{SUFFIX}", time.strftime(TIME))
-}
-
-/// The time in the name of a file with this prefix; none for other files.
-fn time_of(prefix: &str, name: &str) -> Option<Timestamp> {
-    let time = DateTime::strptime(TIME, name.strip_prefix(prefix)?.strip_suffix(SUFFIX)?).ok()?;
-    Some(time.to_zoned(TimeZone::UTC).ok()?.timestamp())
-}
-
-/// The prefix and the time in the name of a file of whichever server; none for other files.
-pub fn parts_of(name: &str) -> Option<(&str, Timestamp)> {
-    let start = name.len().checked_sub("2000-01-01T00-00-00Z".len() + SUFFIX.len())?;
-    let (prefix, rest) = name.split_at_checked(start)?;
-    Some((prefix, time_of("", rest)?))
-}
-
-/// The files to remove, so that the newest `retention` stay. Files from after `now` are counted separately: the clock is wrong now or was
-/// wrong then, so either group may have the newest data.
-pub fn surplus(prefix: &str, mut names: Vec<String>, retention: usize, now: Timestamp) -> Vec<String> {
-    names.retain(|name| time_of(prefix, name).is_some());
-    // Times in this format sort as texts.
-    names.sort_unstable_by(|one, other| other.cmp(one));
-    let (later, earlier) = names.split_at(names.partition_point(|name| time_of(prefix, name) > Some(now)));
-    let kept = if retention == 0 { usize::MAX } else { retention };
-    later.iter().skip(kept).chain(earlier.iter().skip(kept)).cloned().collect()
 }
 
 /// The time until the next snapshot is due.
@@ -95,9 +63,11 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 /// The newest snapshot in a directory, of whichever server.
-pub fn newest(dir: &Path) -> Option<PathBuf> {
-    let found = names(dir).into_iter().filter_map(|name| Some((parts_of(&name)?.1, name))).max()?;
-    Some(dir.join(found.1))
+///
+/// # Errors
+/// As [`choose`].
+pub fn newest(dir: &Path, writer: Option<&str>) -> Result<Choice, String> {
+    choose(&dir.display().to_string(), &sorted(&names(dir)), writer)
 }
 
 impl SnapshotSchedule {
@@ -151,15 +121,20 @@ impl SnapshotSchedule {
 
     /// Makes snapshots until the future is dropped. A failure changes no earlier snapshot.
     pub async fn run(self: Arc<Self>) {
+        if let Ok(series) = self.series().await {
+            let this = self.clone();
+            // Without an intact file, a snapshot is due at once.
+            let _ = blocking(move || this.resume(&series)).await;
+        }
+        let mut pause = pause(self.newest(), Timestamp::now(), self.interval);
         loop {
-            let due = self.clone();
-            let pause = blocking(move || due.pause()).await.unwrap_or_default();
             // The timer stands still while the machine sleeps, and does not follow a clock that is set forward.
             let (due, mut left) = (Timestamp::now().checked_add(pause).unwrap_or(Timestamp::MAX), pause);
             while !left.is_zero() && Timestamp::now() < due {
                 tokio::time::sleep(left.min(RETRY)).await;
                 left = left.saturating_sub(RETRY);
             }
+            let start = Instant::now();
             let made = self.make(Timestamp::now()).await;
             *self.error.lock() = made.as_ref().err().map(ToString::to_string);
             match made {
@@ -167,54 +142,66 @@ impl SnapshotSchedule {
                     self.completed.fetch_add(1, Ordering::Relaxed);
                     tracing::info!(path = %path.display(), "made a snapshot");
                     self.latest.send_replace(Some(path));
+                    pause = self.interval.saturating_sub(start.elapsed());
                 }
                 Err(error) => {
                     self.failed.fetch_add(1, Ordering::Relaxed);
                     tracing::error!(%error, "cannot make a snapshot; trying again in a few minutes: check the directory in --snapshot-dir");
-                    tokio::time::sleep(self.interval.min(RETRY)).await;
+                    pause = self.interval.min(RETRY);
                 }
             }
         }
     }
 
     /// The beginning of the names of this server's files.
-    fn prefix(&self) -> Result<String, SnapshotError> {
-        let hash = ca_cert_hash(&Pki::open(&self.settings.data_dir.join("pki"))?)?;
-        let hash: String = hash.trim_start_matches("sha256:").chars().take(8).collect();
-        Ok(format!("skep-{hash}-{:016x}-", self.store.member_id()))
+    async fn series(&self) -> Result<String, SnapshotError> {
+        let dir = self.settings.data_dir.clone();
+        let (hash, writer) =
+            blocking(move || Ok((ca_cert_hash(&Pki::open(&dir.join("pki"))?)?, writer(&dir)?))).await?;
+        // A server that has just started may not have applied its log yet.
+        self.store.barrier().await?;
+        let (hash, line) =
+            (hash.trim_start_matches("sha256:"), line(&self.store, &self.settings.data_dir).await?);
+        Ok(format!("skep-{hash:.8}-{:016x}-{line}-{writer}-", self.store.member_id()))
     }
 
-    /// The time until the next snapshot, from the files that are there.
-    fn pause(&self) -> Result<Duration, SnapshotError> {
-        let prefix = self.prefix()?;
-        let newest = names(&self.dir).iter().filter_map(|name| time_of(&prefix, name)).max();
-        self.newest.store(newest.map_or(0, Timestamp::as_second), Ordering::Relaxed);
-        if newest.is_some() && self.latest.borrow().is_none() {
-            self.latest.send_replace(newest.map(|time| self.dir.join(name(&prefix, time))));
-        }
-        Ok(pause(newest, Timestamp::now(), self.interval))
+    /// Continues from the newest file of an earlier run. A damaged file must not be uploaded, since it would replace intact ones.
+    fn resume(&self, series: &str) -> Result<(), SnapshotError> {
+        let (files, reached) = (names(&self.dir), Some(self.store.revision()));
+        // A disk that was rolled back has not reached the revisions of some files.
+        let newest =
+            sorted(&files).into_iter().rfind(|file| file.series == series && file.revision <= reached);
+        let Some(newest) = newest else { return Ok(()) };
+        let path = self.dir.join(newest.text);
+        check(&path)?;
+        self.newest.store(newest.time.as_second(), Ordering::Relaxed);
+        self.latest.send_replace(Some(path));
+        Ok(())
     }
 
     /// Makes a snapshot, and removes the oldest ones when it is complete.
     async fn make(self: &Arc<Self>, now: Timestamp) -> Result<PathBuf, SnapshotError> {
-        let this = self.clone();
-        let prefix = blocking(move || this.prepare()).await?;
-        let path = self.dir.join(name(&prefix, now));
+        let (this, series) = (self.clone(), self.series().await?);
+        let name = name(&series, self.store.revision(), now);
+        blocking(move || this.prepare(&series)).await?;
+        let path = self.dir.join(&name);
         write(&path, of_server(&self.store, &self.settings).await?).await?;
         self.newest.store(now.as_second(), Ordering::Relaxed);
         let this = self.clone();
-        blocking(move || this.remove(surplus(&prefix, names(&this.dir), this.retention, now))).await?;
+        blocking(move || {
+            let replaced = Name::parse(&name).map(|new| new.replaces(&names(&this.dir), this.retention));
+            this.remove(replaced.unwrap_or_default())
+        })
+        .await?;
         Ok(path)
     }
 
-    /// Creates the directory, and removes what a killed process left there. Returns the beginning of the names of this server's files.
-    fn prepare(&self) -> Result<String, SnapshotError> {
-        let prefix = self.prefix()?;
+    /// Creates the directory, and removes what a killed process of this server left there.
+    fn prepare(&self, series: &str) -> Result<(), SnapshotError> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.map_err(failed("write", &self.dir))?;
-        let is_left = |name: &String| name.starts_with(&prefix) && name.ends_with(PARTIAL);
-        self.remove(names(&self.dir).into_iter().filter(is_left).collect())?;
-        Ok(prefix)
+        let is_left = |name: &String| name.starts_with(series) && name.ends_with(PARTIAL);
+        self.remove(names(&self.dir).into_iter().filter(is_left).collect())
     }
 
     fn remove(&self, names: Vec<String>) -> Result<(), SnapshotError> {
@@ -243,31 +230,48 @@ impl SnapshotSchedule {
 
 #[cfg(test)]
 mod tests {
-    use super::super::check;
-    use super::super::tests::Cluster;
+    use super::super::restore;
+    use super::super::tests::{Cluster, open};
     use super::*;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
     }
 
-    #[test]
-    fn only_the_oldest_files_of_the_same_server_are_removed() {
-        let (own, other) = ("skep-0a1b2c3d-0000000000000001-", "skep-0a1b2c3d-0000000000000002-");
-        let mut names: Vec<String> = (0..5).map(|day| name(own, at(day * 86_400))).collect();
-        assert_eq!(names[0], "skep-0a1b2c3d-0000000000000001-2023-11-14T22-13-20Z.snapshot");
-        assert_eq!(time_of(own, &names[3]), Some(at(3 * 86_400)));
-        names.extend([name(other, at(0)), format!("{own}mine.snapshot"), format!("{}.7.partial", names[0])]);
-        names.reverse();
-        let removed = |retention| surplus(own, names.clone(), retention, at(4 * 86_400));
-        assert_eq!(removed(3), [name(own, at(86_400)), name(own, at(0))]);
-        assert_eq!((removed(5).len(), removed(9).len(), removed(0).len()), (0, 0, 0));
-    }
-
-    #[test]
-    fn a_wrong_clock_removes_neither_the_new_snapshot_nor_later_ones() {
-        let names = [0, 1, 2, 500, 501].map(|day| name("a-", at(day * 86_400)));
-        assert_eq!(surplus("a-", names.to_vec(), 2, at(2 * 86_400)), names[..1]);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn restored_and_copied_servers_remove_only_their_own_snapshots() {
+        let (cluster, target) = (Cluster::start(None).await, tempfile::tempdir().unwrap());
+        cluster.store.clone().shutdown().await;
+        let dir = target.path().join("snapshots");
+        let snapshot = async |data_dir: &Path, second| {
+            let settings = Settings { data_dir: data_dir.to_owned(), ..cluster.settings.clone() };
+            let schedule = SnapshotSchedule::new(open(&settings).await, settings, dir.clone(), RETRY, 1);
+            let path = schedule.make(at(second)).await.unwrap();
+            let line = line(&schedule.store, data_dir).await.unwrap();
+            schedule.store.clone().shutdown().await;
+            (path, line)
+        };
+        let original = &cluster.settings.data_dir;
+        let mut made = vec![snapshot(original, 0).await];
+        for (copy, source) in [("trial", 0), ("rebuilt", 0), ("rebuilt again", 2)] {
+            let data_dir = target.path().join(copy);
+            restore(&made[source].0, &data_dir, None).await.unwrap();
+            let new = snapshot(&data_dir, 1).await;
+            assert!(made.iter().all(|(_, line)| *line != new.1), "{copy}");
+            assert_eq!(newest(&dir, None).is_ok(), copy == "trial", "only a single successor is taken");
+            made.push(new);
+        }
+        let chain = [0, 2, 3].map(|at| made[at].0.file_name().unwrap().to_str().unwrap().to_owned());
+        assert_eq!(choose("", &sorted(&chain), None).unwrap().name, chain[2]);
+        // At the same path, as on another machine.
+        let away = original.with_extension("away");
+        fs::rename(original, &away).unwrap();
+        assert!(
+            std::process::Command::new("cp").arg("-a").args([&away, original]).status().unwrap().success()
+        );
+        snapshot(original, 2).await;
+        snapshot(&target.path().join("trial"), 3).await;
+        assert_eq!(made.iter().map(|(path, _)| path.exists()).collect::<Vec<_>>(), [true, false, true, true]);
     }
 
     #[test]
@@ -292,8 +296,8 @@ mod tests {
             let path = working.make(at(day * 86_400)).await.unwrap();
             assert_eq!(check(&path).unwrap().objects, cluster.objects());
         }
-        let prefix = working.prefix().unwrap();
-        let newest = [name(&prefix, at(2 * 86_400)), name(&prefix, at(3 * 86_400))];
+        let series = working.series().await.unwrap();
+        let newest = [2, 3].map(|day| name(&series, cluster.store.revision(), at(day * 86_400)));
         let found = || {
             let mut found = names(&dir);
             found.sort_unstable();
@@ -327,17 +331,27 @@ mod tests {
         assert!(working.make(at(4 * 86_400)).await.is_err());
         assert_eq!(found(), newest);
         fs::rename(keys.with_extension("away"), &keys).unwrap();
+
+        let resumed = || {
+            let restarted = schedule(&dir);
+            let _ = restarted.resume(&series);
+            restarted.latest.borrow().clone()
+        };
+        assert_eq!(resumed(), Some(dir.join(&newest[1])));
+        fs::write(dir.join(&newest[1]), "damaged").unwrap();
+        assert_eq!(resumed(), None);
         cluster.stop().await;
     }
 
     #[test]
     fn the_newest_file_is_found_for_whichever_server() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(newest(&dir.path().join("missing")), None);
-        for (prefix, second) in [("a-", 5), ("b-", 9), ("c-", 7)] {
-            fs::write(dir.path().join(name(prefix, at(second))), "").unwrap();
+        assert!(newest(&dir.path().join("missing"), None).is_err());
+        let file = |member, second| name(&format!("skep-ca-{member}-line-{member}-"), 1, at(second));
+        for (member, second) in [("a", 5), ("b", 9), ("c", 7)] {
+            fs::write(dir.path().join(file(member, second)), "").unwrap();
         }
         fs::write(dir.path().join("z"), "").unwrap();
-        assert_eq!(newest(dir.path()), Some(dir.path().join(name("b-", at(9)))));
+        assert_eq!(newest(dir.path(), None).unwrap().name, file("b", 9));
     }
 }

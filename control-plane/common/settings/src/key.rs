@@ -28,15 +28,35 @@ impl Daemon {
     }
 }
 
-/// What a setting applies to.
+/// What a setting applies to. That decides what a join, an election and a restore do with it, and what `skep status` compares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// The cluster: set at `skep init`, and read from the cluster by machines that join.
+    /// The cluster, from `skep init` on: a machine with another value cannot join.
+    Fixed,
+    /// The cluster: `skep settings` changes the value for all servers. Such a value must not be a secret.
     Cluster,
-    /// The server.
+    /// Each server, because the value depends on its files or its network. A difference between servers is a problem.
+    Alike,
+    /// A single server.
     Server,
+    /// A single machine, whose default is the value that the cluster had when the machine joined.
+    Inherited,
     /// A single machine.
     Machine,
+}
+
+impl Scope {
+    /// Whether the store, and so each snapshot, has a value for the whole cluster.
+    #[must_use]
+    pub const fn is_stored(self) -> bool {
+        matches!(self, Scope::Fixed | Scope::Cluster | Scope::Inherited)
+    }
+
+    /// Whether only the machine of a server can have a value of its own.
+    #[must_use]
+    pub const fn needs_server(self) -> bool {
+        !matches!(self, Scope::Inherited | Scope::Machine)
+    }
 }
 
 /// One setting.
@@ -50,6 +70,8 @@ pub struct Key {
     pub kind: Kind,
     /// What the setting applies to.
     pub scope: Scope,
+    /// Whether a change in the store needs no restart, because only the leader's controllers read the setting.
+    pub is_live: bool,
     /// The daemons to which the installer passes the value as a flag.
     pub to: &'static [Daemon],
     /// Other daemons with this flag, which get the value that was recorded when the machine joined its cluster.
@@ -65,11 +87,26 @@ pub struct Key {
 impl Key {
     pub(crate) const fn new(name: &'static str, kind: Kind, scope: Scope) -> Key {
         let value_name = kind.placeholder();
-        Key { name, aliases: &[], kind, scope, to: &[], also: &[], value_name, default: None, help: "" }
+        Key {
+            name,
+            aliases: &[],
+            kind,
+            scope,
+            is_live: false,
+            to: &[],
+            also: &[],
+            value_name,
+            default: None,
+            help: "",
+        }
     }
 
     pub(crate) const fn aliases(self, aliases: &'static [&'static str]) -> Key {
         Key { aliases, ..self }
+    }
+
+    pub(crate) const fn live(self) -> Key {
+        Key { is_live: true, ..self }
     }
 
     pub(crate) const fn passed_to(self, to: &'static [Daemon]) -> Key {

@@ -36,9 +36,8 @@ pub const HARDENING_LEVELS: [&str; 3] = ["off", "basic", "cis"];
 pub const PEER_PORT: u16 = 6444;
 /// The variable by which `skep run` tells the agent that it gets valid credentials at each start, from the server of its machine.
 pub const ISSUED_AT_START: &str = "SKEP_CREDENTIALS_AT_START";
-
-/// Settings of controllers, which run on the server that leads. That server publishes its values, so that servers that join adopt them.
-pub const OF_LEADER: [&str; 3] = ["acme-directory", "gateway", "load-balancer"];
+/// The path at which servers show and change the settings of the cluster.
+pub const PATH: &str = "/skep/v1/settings";
 
 /// The setting with this name or alias.
 #[must_use]
@@ -92,6 +91,14 @@ mod tests {
             for name in key.aliases.iter().chain([&key.name]) {
                 assert!(names.insert(name), "{name} is declared twice");
             }
+        }
+    }
+
+    #[test]
+    fn the_store_has_no_paths_or_arguments_and_nothing_about_backups() {
+        for key in KEYS.iter().filter(|key| key.scope.is_stored()) {
+            let is_local = matches!(key.kind, Kind::File | Kind::Path | Kind::PathOrNone | Kind::Arguments);
+            assert!(!is_local && !key.name.starts_with("snapshot-"), "{}", key.name);
         }
     }
 

@@ -7,9 +7,19 @@ const PORT: Kind = Kind::Number(1, 65535);
 const PERCENT: Kind = Kind::Number(0, 100);
 const SWITCH: Kind = Kind::Choice(&["true", "false"]);
 
-/// A setting of the cluster, which its servers get as a flag.
+/// A setting that the cluster keeps from its creation.
+const fn fixed(name: &'static str, kind: Kind) -> Key {
+    Key::new(name, kind, Scope::Fixed).passed_to(&[Server])
+}
+
+/// A setting of the cluster that can change.
 const fn cluster(name: &'static str, kind: Kind) -> Key {
     Key::new(name, kind, Scope::Cluster).passed_to(&[Server])
+}
+
+/// A flag that all servers need alike.
+const fn alike(name: &'static str, kind: Kind) -> Key {
+    Key::new(name, kind, Scope::Alike).passed_to(&[Server])
 }
 
 /// A flag of the server.
@@ -45,7 +55,7 @@ pub const KEYS: &[Key] = &[
         "Address at which pods and nodes reach the server; default: the bind address, or the source \
          address of the default route",
     ),
-    server("api-address", Kind::Addresses).help(
+    alike("api-address", Kind::Addresses).help(
         "One address for all servers, for kubectl and other clients outside the cluster: a free address \
          on the servers' network, which the node of a ready server holds. Must be the same on all servers",
     ),
@@ -59,7 +69,7 @@ pub const KEYS: &[Key] = &[
         "Address at which other servers reach this server; default port: 6444. Without it, the server \
          runs alone. `skep run` uses the node's address unless the setting is empty",
     ),
-    server("election-timeout", Kind::Duration).default("650ms").help(
+    alike("election-timeout", Kind::Duration).default("650ms").help(
         "Time without a message from the leader until the servers elect a new one. Slow machines and \
          networks need more, such as 5s. Must be the same on all servers",
     ),
@@ -72,14 +82,14 @@ pub const KEYS: &[Key] = &[
          others get the cluster's certificate. Changes apply within seconds",
     ),
     server("tls-private-key-file", Kind::File).help("Key of tls-cert-file, in PEM"),
-    server("client-ca-file", Kind::File)
+    alike("client-ca-file", Kind::File)
         .help("Further CAs, in PEM, whose client certificates name any user and group; read at the start"),
-    cluster("cluster-cidr", Kind::Ranges)
+    fixed("cluster-cidr", Kind::Ranges)
         .also_flag_of(&[Agent])
         .aliases(&["pod-network-cidr"])
         .default("10.244.0.0/16")
         .help("CIDR of pod addresses, or one for IPv4 and one for IPv6; each node gets a subnet of it"),
-    cluster("service-cluster-ip-range", Kind::Ranges)
+    fixed("service-cluster-ip-range", Kind::Ranges)
         .also_flag_of(&[Agent])
         .aliases(&["service-cidr"])
         .default("10.96.0.0/16")
@@ -87,59 +97,57 @@ pub const KEYS: &[Key] = &[
             "CIDR of ClusterIPs, or one for IPv4 and one for IPv6 with the default family first, such as \
              10.96.0.0/16,fd00:10:96::/112",
         ),
-    server("service-node-port-range", Kind::Text).value("FIRST-LAST").default("30000-32767").help(
-        "Ports that Services get as node ports, except those of SSH and of the cluster itself. Must be the \
-         same on all servers",
+    cluster("service-node-port-range", Kind::Text).value("FIRST-LAST").default("30000-32767").help(
+        "Ports that Services get as node ports, except those of SSH and of the cluster itself",
     ),
-    server("node-cidr-mask-size-ipv4", Kind::Number(0, 32))
+    fixed("node-cidr-mask-size-ipv4", Kind::Number(0, 32))
         .value("BITS")
         .default("24")
         .help("Prefix length of a node's IPv4 pod CIDR"),
-    server("node-cidr-mask-size-ipv6", Kind::Number(0, 128))
+    fixed("node-cidr-mask-size-ipv6", Kind::Number(0, 128))
         .value("BITS")
         .default("64")
         .help("Prefix length of a node's IPv6 pod CIDR"),
-    cluster("cluster-dns", Kind::AddressOrNone).help(
+    fixed("cluster-dns", Kind::AddressOrNone).help(
         "ClusterIP of the DNS Service, which skep-dns serves on every node; default: the tenth address \
          of the Service CIDR. Empty: do not create the Service, for clusters with another DNS server",
     ),
-    cluster("cluster-dns-port", PORT)
+    fixed("cluster-dns-port", PORT)
         .value("PORT")
         .default("10053")
         .help("Port on which skep-dns listens on every node"),
-    cluster("cluster-domain", Kind::Domain)
+    fixed("cluster-domain", Kind::Domain)
         .also_flag_of(&[Agent, Dns])
         .aliases(&["service-dns-domain"])
         .value("DOMAIN")
         .default("cluster.local")
         .help("DNS domain of the cluster; must be the same for all programs"),
-    server("controllers", Kind::JoinedOrNone).value("LIST").default("*").help(
+    cluster("controllers", Kind::JoinedOrNone).value("LIST").default("*").help(
         "Controllers to run, by their names in kube-controller-manager: \"*\" for all, \
          \"*,-job-controller\" for all but one, empty for none",
     ),
-    server("horizontal-pod-autoscaler-sync-period", Kind::Duration)
+    cluster("horizontal-pod-autoscaler-sync-period", Kind::Duration).live()
         .default("15s")
         .help("Interval at which each HorizontalPodAutoscaler reads its metrics and scales"),
-    server("scheduler", SWITCH)
+    cluster("scheduler", SWITCH)
         .default("true")
         .help("Run the scheduler; turn it off to run kube-scheduler instead"),
-    server("scheduler-config", Kind::File).help(
+    alike("scheduler-config", Kind::File).help(
         "KubeSchedulerConfiguration: profiles, plugins, weights and scoring strategies; read at the start, \
          and must be the same on all servers",
     ),
-    server("load-balancer", Kind::Choice(&["off", "nodes"])).value("ADDRESSES").default("off").help(
+    cluster("load-balancer", Kind::Choice(&["off", "nodes"])).live().value("ADDRESSES").default("off").help(
         "Addresses of Services of type LoadBalancer: \"nodes\" assigns the addresses of the nodes; \
          with \"off\", addresses come only from AddressPools or from another controller",
     ),
-    server("gateway", SWITCH).default("false").help(
-        "Serve Ingresses and Gateways of the class skep by a pod on each node. Must be the same on all \
-         servers: a leader without it removes the pods and their Services",
+    cluster("gateway", SWITCH).live().default("false").help(
+        "Serve Ingresses and Gateways of the class skep by a pod on each node",
     ),
-    server("acme-directory", Kind::Text)
+    cluster("acme-directory", Kind::Text).live()
         .value("URL")
         .default("https://acme-v02.api.letsencrypt.org/directory")
-        .help("ACME server for Ingresses and Gateways that ask for certificates. Must be the same on all servers"),
-    server("local-volumes", SWITCH).default("true").help(
+        .help("ACME server for Ingresses and Gateways that ask for certificates"),
+    cluster("local-volumes", SWITCH).live().default("true").help(
         "Create the default StorageClass skep-local, whose volumes are directories on the nodes. \
          Once the StorageClass exists, delete it to turn such volumes off",
     ),
@@ -163,60 +171,59 @@ pub const KEYS: &[Key] = &[
     server("server-args", Kind::Arguments)
         .passed_to(&[])
         .help("Additional flags of skep-server, such as --oidc-issuer-url=https://login.example.com"),
-    machine("hardening", Kind::Choice(&HARDENING_LEVELS)).value("LEVEL").help(
+    Key::new("hardening", Kind::Choice(&HARDENING_LEVELS), Scope::Inherited).value("LEVEL").help(
         "Level of stricter defaults for other settings; \"cis\" meets the CIS Kubernetes Benchmark. \
          Default: \"basic\" in a new cluster; a machine that joins gets the level of the cluster",
     ),
-    server("enable-admission-plugins", Kind::JoinedOrNone).value("LIST").help(
+    cluster("enable-admission-plugins", Kind::JoinedOrNone).value("LIST").help(
         "Admission plugins to enable besides the default ones: AlwaysPullImages, \
          DenyServiceExternalIPs, EventRateLimit, OwnerReferencesPermissionEnforcement",
     ),
-    server("disable-admission-plugins", Kind::JoinedOrNone)
+    cluster("disable-admission-plugins", Kind::JoinedOrNone)
         .value("LIST")
         .help("Admission plugins to disable, by their names in kube-apiserver, such as ServiceAccount"),
-    server("external-ip-ranges", Kind::JoinedOrNone).value("LIST").help(
+    cluster("external-ip-ranges", Kind::JoinedOrNone).value("LIST").help(
         "CIDRs from which Services may take new externalIPs; empty for none. Default: any address; the \
          hardening levels basic and cis set it to none",
     ),
-    server("pod-security-default", Kind::Choice(&["privileged", "baseline", "restricted"]))
+    cluster("pod-security-default", Kind::Choice(&["privileged", "baseline", "restricted"]))
         .value("LEVEL")
         .default("privileged")
         .help(
             "Pod Security level of namespaces without the label pod-security.kubernetes.io/enforce: \
              privileged, baseline or restricted",
         ),
-    server("pod-security-exempt-namespaces", Kind::JoinedOrNone)
+    cluster("pod-security-exempt-namespaces", Kind::JoinedOrNone)
         .value("LIST")
         .default("kube-system")
         .help("Namespaces to which --pod-security-default does not apply"),
-    server("anonymous-paths", Kind::JoinedOrNone).value("LIST").help(
+    alike("anonymous-paths", Kind::JoinedOrNone).value("LIST").help(
         "The only paths that anonymous requests may use, unless --authentication-config configures \
          anonymous requests; empty for none. Default: all paths that RBAC allows",
     ),
-    server("service-account-issuer", Kind::List).value("URL").help(
-        "Issuer of service account tokens; tokens of further ones are accepted (repeatable). Must be the same \
-         on all servers, like the next four settings",
+    cluster("service-account-issuer", Kind::List).value("URL").help(
+        "Issuer of service account tokens; tokens of further ones are accepted (repeatable)",
     ),
-    server("api-audiences", Kind::List)
+    cluster("api-audiences", Kind::List)
         .value("NAME")
         .help("Audience of tokens for the API server (repeatable); default: the issuer"),
-    server("service-account-jwks-uri", Kind::Text)
+    cluster("service-account-jwks-uri", Kind::Text)
         .value("URL")
         .help("Public address of the tokens' keys, for the discovery document; default: the server's own"),
-    server("service-account-signing-key-file", Kind::File).help(
+    alike("service-account-signing-key-file", Kind::File).help(
         "Private key in PEM that signs tokens instead of the cluster's own: RSA for RS256, or P-256 for ES256",
     ),
-    server("service-account-key-file", Kind::File)
+    alike("service-account-key-file", Kind::File)
         .help("Further public keys or certificates in PEM whose tokens are accepted, such as a former signing key"),
-    server("service-account-extend-token-expiration", SWITCH).default("true").help(
+    cluster("service-account-extend-token-expiration", SWITCH).default("true").help(
         "Make the tokens of pods valid for a year instead of an hour, for programs that never reload \
          their token",
     ),
-    server("authentication-config", Kind::File).help(
+    alike("authentication-config", Kind::File).help(
         "File with an AuthenticationConfiguration: issuers of ID tokens, and paths for anonymous \
          requests. Changes apply within seconds",
     ),
-    server("authorization-config", Kind::File).help(
+    alike("authorization-config", Kind::File).help(
         "File with an AuthorizationConfiguration: the order of the authorizers Node, RBAC and Webhook. \
          Changes apply within seconds",
     ),
@@ -249,15 +256,18 @@ pub const KEYS: &[Key] = &[
     ),
     server("snapshot-s3-endpoint", Kind::Text).value("URL").help("Address of the S3 server. Default: that of AWS"),
     server("snapshot-s3-region", Kind::Text).value("REGION").default("us-east-1").help("Region of the S3 bucket"),
+    server("snapshot-s3-bucket-lookup", Kind::Choice(&["auto", "dns", "path"]))
+        .default("auto")
+        .help("Whether the bucket is named in the host name (dns) or in the path; auto is dns only for AWS"),
     server("snapshot-s3-ca-file", Kind::File)
         .help("CA of the S3 server's certificate. Default: the CAs that the machine trusts"),
     server("manifests-dir", Kind::PathOrNone).value("DIR").default("/etc/skep/manifests").help(
         "Directory with manifests that the leading server applies; need not exist. Give all servers the \
          same files. Empty: none",
     ),
-    server("manifests-prune", SWITCH)
+    alike("manifests-prune", SWITCH)
         .default("false")
-        .help("Delete objects that are removed from manifests-dir, except namespaces, CustomResourceDefinitions, claims and volumes"),
+        .help("Delete objects that manifests-dir has created when they are removed from it, except namespaces, CustomResourceDefinitions, claims and volumes"),
     server("audit-policy-file", Kind::File).help(
         "Audit policy: which requests are recorded, and in how much detail; reloaded when it changes. \
          Without it, no request is recorded",
@@ -403,7 +413,7 @@ pub const KEYS: &[Key] = &[
     agent("host-routing", Kind::Choice(&["auto", "ebpf", "kernel"])).value("MODE").default("auto").help(
         "Who forwards packets between pods and the node's other interfaces: \"ebpf\", past netfilter \
          and IPsec policies; \"kernel\", through them; \"auto\" uses the kernel where the host has rules \
-         that may apply to these packets, except a firewall that drops them",
+         that may apply to these packets, except a firewall that refuses to forward",
     ),
     agent("xdp", Kind::Choice(&["off", "auto", "always"])).value("MODE").default("off").help(
         "Forward Service traffic for other nodes in the uplink's driver (XDP): \"off\"; \"auto\", if \
@@ -600,7 +610,7 @@ pub const KEYS: &[Key] = &[
     ),
     machine("registry-mirrors", Kind::Mirrors).help("Mirrors to try before the registry itself"),
     machine("http-proxy", Kind::Text).value("URL").help("Proxy for registries without TLS"),
-    machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS, for the ACME server and for S3"),
+    machine("https-proxy", Kind::Text).value("URL").help("Proxy for registries with TLS, the ACME server, S3 and OTLP"),
     machine("no-proxy", Kind::Joined).help(
         "Hosts, domains and CIDRs to reach without the proxy; those of the cluster are added \
          automatically",

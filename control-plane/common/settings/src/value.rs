@@ -36,6 +36,14 @@ pub fn read(kind: Kind, values: &[String]) -> Result<Vec<String>, String> {
     }
 }
 
+/// As [`read`], for one text with commas between its items. An empty text is an empty list.
+pub fn normal(kind: Kind, text: &str) -> Result<String, String> {
+    if text.is_empty() && kind.takes_several() {
+        return Ok(String::new());
+    }
+    read(kind, &[text.to_owned()]).map(|items| items.join(","))
+}
+
 /// Refuses a text with a character that only looks like a quotation mark or a space.
 pub fn check(text: &str) -> Result<(), String> {
     match text.chars().find(|c| LOOKALIKES.contains(c)) {
@@ -119,8 +127,8 @@ pub fn form(kind: Kind) -> String {
 fn choice(words: &[&'static str], value: &str) -> Option<&'static str> {
     let value = value.to_ascii_lowercase();
     let is_meant = |word: &str| match value.as_str() {
-        "yes" | "y" | "on" | "1" => word == "true",
-        "no" | "n" | "off" | "0" | "false" => matches!(word, "false" | "off"),
+        "yes" | "y" | "t" | "on" | "1" => word == "true",
+        "no" | "n" | "f" | "off" | "0" | "false" => matches!(word, "false" | "off"),
         other => word.eq_ignore_ascii_case(other),
     };
     words.iter().copied().find(|word| is_meant(word))

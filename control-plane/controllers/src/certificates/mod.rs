@@ -8,6 +8,7 @@ pub(crate) mod pods;
 
 use crate::Context;
 use crate::authority::Authority;
+use crate::expiry::Expiry;
 use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
 use addresses::NodeAddresses;
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ use nodes::ForeignAddresses;
 use parking_lot::Mutex;
 use plan::Review;
 use serde_json::{Value, json};
-use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
+use skep_client::{Client, Informer, WriteOptions};
 use skep_object::Status;
 use skep_object::certificates::{Request, signers};
 use skep_object::json::texts;
@@ -24,10 +25,7 @@ use skep_views::{NodeObject, ServiceObject};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// Interval between deletions of old requests.
-const CLEANUP_INTERVAL: Duration = Duration::from_secs(3600);
 const GROUP: &str = "certificates.k8s.io";
 
 /// Starts the approver.
@@ -59,13 +57,14 @@ pub(crate) fn start_signer(context: &Context) {
 
 /// Starts the cleaner.
 pub(crate) fn start_cleaner(context: &Context) {
-    let worker = Worker::new(context);
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(CLEANUP_INTERVAL).await;
-            worker.clean().await;
-        }
-    });
+    let expiry = Expiry {
+        client: context.client("certificate-controller"),
+        collection: CERTIFICATE_SIGNING_REQUESTS,
+        objects: context.informers.of(&CERTIFICATE_SIGNING_REQUESTS),
+        lifetime: |request| plan::lifetime(&request.value()),
+        propagation: None,
+    };
+    expiry.start("csrcleaner");
 }
 
 struct Worker {
@@ -215,24 +214,6 @@ impl Worker {
             // After a conflict the informer's next event causes another attempt.
             Err(status) if !status.is_conflict() && !status.is_not_found() => Err(status),
             _ => Ok(None),
-        }
-    }
-
-    async fn clean(&self) {
-        for object in self.informer.list() {
-            if !plan::is_expired(&object.value(), Timestamp::now()) {
-                continue;
-            }
-            let name = object.meta().name.to_string();
-            let options =
-                DeleteOptions { uid: Some(object.meta().uid.to_string()), ..DeleteOptions::default() };
-            if let Err(status) =
-                self.client.delete(&CERTIFICATE_SIGNING_REQUESTS.object(name.clone()), &options).await
-                && !status.is_not_found()
-                && !status.is_conflict()
-            {
-                tracing::debug!(name, %status, "cannot delete an old CertificateSigningRequest");
-            }
         }
     }
 }

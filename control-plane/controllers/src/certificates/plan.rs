@@ -1,6 +1,7 @@
 //! Approval, signing and expiry of requests; pure functions.
 
 use super::parse_request;
+use crate::expiry::Lifetime;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -77,21 +78,20 @@ pub(super) fn put_certificate(tree: &mut Value, pem: &str) {
     tree["status"]["certificate"] = STANDARD.encode(pem).into();
 }
 
-/// Whether a request is due for deletion.
-pub(super) fn is_expired(tree: &Value, now: Timestamp) -> bool {
-    let older = |at: &Value, than: SignedDuration| age(at, now).is_some_and(|age| age > than);
-    let since = |kind: &str, than: SignedDuration| {
-        conditions(tree).iter().any(|c| c["type"] == kind && older(&c["lastUpdateTime"], than))
-    };
+/// For how long a request is kept: at most until its certificate expires.
+pub(super) fn lifetime(tree: &Value) -> Lifetime {
+    let since = |kind: &str| Some(&conditions(tree).iter().find(|c| c["type"] == kind)?["lastUpdateTime"]);
     let certificate = issued(tree).and_then(|text| STANDARD.decode(text).ok());
-    let expired = certificate.as_deref().and_then(expiry_of_chain).is_some_and(|end| end < now.as_second());
-    let pending = conditions(tree).is_empty() && older(&tree["metadata"]["creationTimestamp"], PENDING_TTL);
-    let approved = conditions(tree).iter().any(|c| c["type"] == "Approved");
-    pending
-        || since("Denied", FINISHED_TTL)
-        || since("Failed", FINISHED_TTL)
-        || since("Approved", if certificate.is_some() { FINISHED_TTL } else { PENDING_TTL })
-        || (approved && expired)
+    let (begin, length) = match since("Denied").or_else(|| since("Failed")) {
+        Some(refused) => (refused, FINISHED_TTL),
+        None if conditions(tree).is_empty() => (&tree["metadata"]["creationTimestamp"], PENDING_TTL),
+        None => (since("Approved")?, if certificate.is_some() { FINISHED_TTL } else { PENDING_TTL }),
+    };
+    let begin: Timestamp = begin.as_str()?.parse().ok()?;
+    let valid = certificate.as_deref().and_then(expiry_of_chain).map(|end| end - begin.as_second());
+    // A certificate that has ended before its approval shows that a clock was wrong.
+    let valid = valid.filter(|seconds| *seconds > 0).map_or(length, SignedDuration::from_secs);
+    Some((begin, length.min(valid).unsigned_abs()))
 }
 
 /// When a request that was not approved is checked again: after a quarter of its age, so that old requests cost little.
@@ -111,6 +111,10 @@ mod tests {
 
     fn now() -> Timestamp {
         "2026-05-02T12:00:00Z".parse().unwrap()
+    }
+
+    fn is_expired(tree: &Value, now: Timestamp) -> bool {
+        lifetime(tree).is_some_and(|(begin, length)| begin + length < now)
     }
 
     fn csr(common_name: &str) -> Request {

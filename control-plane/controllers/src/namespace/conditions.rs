@@ -18,6 +18,8 @@ pub(super) struct DeletionProgress {
     pub(super) finalizers: BTreeMap<String, usize>,
     /// Errors of deletions, and resources whose objects should be gone.
     pub(super) errors: Vec<String>,
+    /// API versions whose resources are not known.
+    pub(super) undiscovered: Vec<String>,
 }
 
 /// The termination grace period of a pod; zero for other objects.
@@ -77,6 +79,13 @@ impl DeletionProgress {
             parts.join(", ")
         };
         match kind {
+            "NamespaceDeletionDiscoveryFailure" if !self.undiscovered.is_empty() => Some((
+                "DiscoveryFailed",
+                format!(
+                    "The server of {} does not answer, and may have objects in this namespace: start it, or delete its APIService",
+                    self.undiscovered.join(", ")
+                ),
+            )),
             "NamespaceDeletionContentFailure" if !self.errors.is_empty() => {
                 let mut errors = self.errors.clone();
                 errors.sort();
@@ -172,6 +181,7 @@ mod tests {
             left: BTreeMap::from([("pods.".into(), pods), ("jobs.batch".into(), 1)]),
             finalizers: BTreeMap::from([("example.com/f".into(), 2)]),
             errors: vec!["b".into(), "a".into()],
+            undiscovered: Vec::new(),
         };
         let first = progress(2).conditions(&[], "2026-01-01T00:00:01Z").unwrap();
         assert_eq!(

@@ -24,6 +24,7 @@ struct Controller {
     client: Arc<dyn Client>,
     namespaces: Informer,
     resources: tokio::sync::watch::Receiver<Vec<ManagedResource>>,
+    undiscovered: tokio::sync::watch::Receiver<Vec<String>>,
 }
 
 /// Starts the controller.
@@ -32,6 +33,7 @@ pub(crate) fn start(context: &Context) {
         client: context.client("namespace-controller"),
         namespaces: context.informers.namespaces.clone(),
         resources: context.config.resources.clone(),
+        undiscovered: context.config.undiscovered.clone(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.namespaces, &queue);
@@ -51,6 +53,8 @@ impl Controller {
         if !texts(&tree, "/spec/finalizers").contains(&FINALIZER) {
             return Ok(None);
         }
+        // Read first: the resources of a version are published before it leaves this list.
+        let undiscovered = self.undiscovered.borrow().clone();
         let resources = self.resources.borrow().clone();
         let (pods, others): (Vec<_>, Vec<_>) = resources
             .iter()
@@ -64,8 +68,9 @@ impl Controller {
             // Like upstream, the conditions report nothing else while pods remain.
             progress = DeletionProgress { errors: progress.errors, ..DeletionProgress::default() };
         }
+        progress.undiscovered = undiscovered;
         let updated = self.update_conditions(&key.name, &tree, &progress).await?;
-        if left > 0 || !progress.errors.is_empty() {
+        if left > 0 || !progress.errors.is_empty() || !progress.undiscovered.is_empty() {
             let now = Timestamp::now();
             let waited = now.duration_since(deleted_at(&namespace).unwrap_or(now)).unsigned_abs();
             return Ok(Some(retry_after(waited)));
@@ -215,8 +220,30 @@ mod tests {
             client: api.clone(),
             namespaces: api.informer("namespaces").await,
             resources: tokio::sync::watch::channel(Vec::new()).1,
+            undiscovered: tokio::sync::watch::channel(Vec::new()).1,
         };
         assert_eq!(controller.delete_all(&widgets, "d").await.unwrap().len(), 0);
         assert_eq!(api.names("widgets"), [""; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_namespace_stays_until_the_resources_of_all_servers_are_known() {
+        let api = Api::start();
+        let metadata = json!({"name": "d", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+        api.put("namespaces", json!({"metadata": metadata, "spec": {"finalizers": [FINALIZER]}}));
+        let (versions, undiscovered) = tokio::sync::watch::channel(vec!["example.com/v1".to_owned()]);
+        let (namespaces, resources) =
+            (api.informer("namespaces").await, tokio::sync::watch::channel(Vec::new()).1);
+        let controller = Controller { client: api.clone(), namespaces, resources, undiscovered };
+        for waits in [true, false] {
+            for _ in 0..2 {
+                assert_eq!(controller.reconcile(&Key::new("", "d")).await.unwrap().is_some(), waits);
+                tokio::time::sleep(RETRY.0).await;
+            }
+            let tree = api.named("namespaces", "d").value();
+            assert_eq!(texts(&tree, "/spec/finalizers").contains(&FINALIZER), waits);
+            assert_eq!(tree["status"].to_string().contains("example.com/v1"), waits);
+            versions.send_replace(Vec::new());
+        }
     }
 }

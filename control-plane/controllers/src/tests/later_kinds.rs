@@ -147,8 +147,11 @@ async fn no_controller_waits_for_a_kind_and_each_starts_when_its_kind_is_served(
     resources.send_replace(served(&all));
     settle().await;
     assert!(api.names("pods").is_empty());
-    assert_eq!((api.names(BUNDLES).len(), api.names(names[2])), (1, vec!["new".to_owned()]));
+    assert_eq!(api.names(BUNDLES).len(), 1);
     assert!(api.all(names[3]).iter().all(|migration| is_true(&migration.value(), "Succeeded")));
+    assert_eq!(api.names(names[2]), ["new", "old"], "the clock may be ahead");
+    tokio::time::sleep(Duration::from_secs(16 * 60)).await;
+    assert!(api.names(names[2]).is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -60,6 +60,7 @@ fn config(selection: &str) -> Config {
         authority: Arc::new(NoKeys),
         policy_checker: PolicyChecker::new(|_| Vec::new()),
         resources: tokio::sync::watch::channel(resources.into()).1,
+        undiscovered: tokio::sync::watch::channel(Vec::new()).1,
         served_definitions: tokio::sync::watch::channel(0).1,
     }
 }

@@ -101,6 +101,15 @@ impl Checkpoints {
         remove(&self.dir).map(|()| true)
     }
 
+    /// As [`Checkpoints::replace`], and keeps the same state as the earlier one if there is space for it.
+    pub(crate) fn replace_with_earlier(&mut self, shared: &Arc<Shared>) -> Result<(), StoreError> {
+        self.replace(shared)?;
+        if let Err(error) = self.keep_earlier(shared) {
+            tracing::warn!(%error, "a damaged checkpoint cannot be repaired until the next one is written: check free disk space");
+        }
+        Ok(())
+    }
+
     /// Replaces the earlier state by the current one. If that fails, the old one stays, unless it was removed to make room.
     pub(crate) fn keep_earlier(&self, shared: &Arc<Shared>) -> Result<(), StoreError> {
         if self.closed {

@@ -10,6 +10,7 @@ pub(crate) mod earlier;
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    io::ErrorKind,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -186,7 +187,16 @@ impl Checkpoints {
     }
 
     fn db_error(&self, action: &'static str, generation: u64, error: &sled::Error) -> StoreError {
-        StoreError::Io { action, path: self.db_path(generation), reason: error.to_string() }
+        let path = self.db_path(generation);
+        match error {
+            sled::Error::Io(e) if !matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidData) => {
+                io_error(action, &path, e)
+            }
+            _ => {
+                tracing::debug!(%error, action, "the database reports damage");
+                StoreError::Corrupt { path, offset: 0, what: "the database cannot be read".into() }
+            }
+        }
     }
 
     /// Removes the databases that `current` does not name: they were left by an interrupted rewrite.
@@ -491,7 +501,7 @@ fn sync_tree(path: &Path) -> std::io::Result<()> {
             match File::open(item.path()) {
                 Ok(file) => file.sync_data()?,
                 // sled's threads may remove files meanwhile.
-                Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
+                Err(e) if e.kind() == ErrorKind::NotFound => {}
                 Err(e) => return Err(e),
             }
         }

@@ -24,6 +24,7 @@ use crate::{
 /// Tells the files of an interrupted restore from data that lost its file `format`.
 const MARK: &str = "restore";
 const CHECKPOINT: &str = "checkpoint";
+const LOG: &str = "log";
 
 /// A locked directory for a store that is being restored.
 #[derive(Debug)]
@@ -63,6 +64,7 @@ impl RestoreDir {
         let mark = path.join(MARK);
         File::create(&mark).and_then(|_| sync_directory(path)).map_err(|e| io_error("create", &mark, &e))?;
         private_dir(&path.join(CHECKPOINT))?;
+        private_dir(&path.join(LOG))?;
         sync_directory(path).map_err(|e| io_error("sync", path, &e))?;
         Ok(RestoreDir { path: path.to_path_buf(), _lock: lock })
     }
@@ -70,6 +72,11 @@ impl RestoreDir {
     /// The directory for the checkpoint.
     pub(crate) fn checkpoint(&self) -> PathBuf {
         self.path.join(CHECKPOINT)
+    }
+
+    /// The directory for the log.
+    pub(crate) fn log(&self) -> PathBuf {
+        self.path.join(LOG)
     }
 
     /// Makes the directory ready for encrypted values if there is a cipher. Returns the encoding of values to write.

@@ -9,7 +9,7 @@ use openraft::{BasicNode, Membership};
 
 use super::{
     BoxFuture, Store,
-    recovery::{Recovery, recover},
+    recovery::{RESTORED_GENERATION, Recovery, recover},
 };
 use crate::{
     blocking,
@@ -25,6 +25,7 @@ use crate::{
     shared::{Shared, State},
     transport::ChunkStream,
     types::{LogId, MemberId, Revision, StoredMembership},
+    wal::{self, Log},
 };
 
 /// Revisions that are skipped when an earlier state continues. Clients may have seen later revisions than it has, and must not mistake
@@ -33,6 +34,11 @@ use crate::{
 const SKIPPED_REVISIONS: Revision = 1_000_000_000_000;
 
 impl Store {
+    /// How often the data has passed through [`Store::restore`] or [`Store::recover`].
+    pub fn restores(&self) -> u64 {
+        self.revision() / SKIPPED_REVISIONS
+    }
+
     /// The state, with every write that was acknowledged before the call, in the form that [`Store::restore`] reads. Values are encrypted
     /// as on disk. Writes go on meanwhile.
     pub fn snapshot(&self) -> BoxFuture<Result<ChunkStream, StoreError>> {
@@ -67,10 +73,10 @@ impl Store {
     }
 
     /// Makes a member of several, whose others are lost, the only member of a new cluster with its data. For earlier revisions,
-    /// [`Store::restore`] applies. If the others come back, they do not take it for one of theirs.
+    /// [`Store::restore`] applies. If the others come back, they do not take it for one of theirs. Returns the last revision before.
     ///
     /// If this is interrupted, it must be repeated.
-    pub fn recover(dir: DataDir, config: Config) -> BoxFuture<Result<(), StoreError>> {
+    pub fn recover(dir: DataDir, config: Config) -> BoxFuture<Result<Revision, StoreError>> {
         Box::pin(run_blocking(move || go_on_alone(dir, &config)))
     }
 }
@@ -135,15 +141,20 @@ fn restore(dir: RestoreDir, config: &Config, mut snapshot: Box<dyn Read + Send>)
     // As if the first entry of a new cluster had all the data. The log does not have it, so members that are added get the state.
     let state = state_alone(&received.machine, LogId::default(), (FOUNDER, ""), history)?;
     drop(received);
-    let (mut checkpoints, _) = Checkpoints::open(&dir.checkpoint(), cache, history, &values)?;
-    let written = checkpoints.replace(&Shared::new(state));
-    checkpoints.close();
-    written?;
+    // With a first segment, the loss of the log can be told from a store that has not run yet.
+    Log::open_with(&dir.log(), config.segment_bytes, Some(0), 0, wal::NOTHING, &values)?.close();
+    write_state(Checkpoints::new(&dir.checkpoint(), cache, &values, RESTORED_GENERATION), state)?;
     dir.complete(&values)
 }
 
-fn go_on_alone(dir: DataDir, config: &Config) -> Result<(), StoreError> {
-    let Recovery { dir, identity, shared, mut checkpoints, .. } = read(dir, config)?;
+fn write_state(mut checkpoints: Checkpoints, state: State) -> Result<(), StoreError> {
+    let written = checkpoints.replace_with_earlier(&Shared::new(state));
+    checkpoints.close();
+    written
+}
+
+fn go_on_alone(dir: DataDir, config: &Config) -> Result<Revision, StoreError> {
+    let Recovery { dir, identity, shared, checkpoints, .. } = read(dir, config)?;
     let path = dir.path.display();
     let (identity, state) = {
         let state = shared.state.read();
@@ -165,7 +176,6 @@ fn go_on_alone(dir: DataDir, config: &Config) -> Result<(), StoreError> {
     };
     // This comes first, so that the former members can never reach this member once it continues alone.
     identity.write(&dir.path)?;
-    let written = checkpoints.replace(&Shared::new(state));
-    checkpoints.close();
-    written
+    write_state(checkpoints, state)?;
+    Ok(shared.state.read().machine.revision())
 }

@@ -20,6 +20,9 @@ use crate::{
     wal::{self, Log},
 };
 
+/// Generation of the database that a restore writes. Releases up to 0.3.0 wrote the generation before it, and no log.
+pub(super) const RESTORED_GENERATION: u64 = 2;
+
 /// An open data directory.
 pub(super) struct Recovery {
     pub(super) dir: DataDir,
@@ -50,7 +53,7 @@ pub(super) fn recover(dir: Option<DataDir>, config: &Config) -> Result<Recovery,
         opened => opened,
     };
     let Basis { log, checkpoints, state } = match opened {
-        // The database reports damage in both ways.
+        // A damaged disk also causes I/O errors.
         Err(error @ (StoreError::Corrupt { .. } | StoreError::Io { .. })) => {
             // A loss of power damages nothing, so the simulation must not need the earlier state.
             #[cfg(test)]
@@ -121,7 +124,7 @@ impl Files<'_> {
         // What the checkpoint had must be in the log.
         let reached = Current::read(dir).ok().flatten().and_then(|current| current.applied);
         let log = self.open_log(applied.map(|id| id.index), 0)?;
-        if log.last() < reached {
+        if log.last().max(applied) < reached {
             log.close();
             return Err(self.log_error("it ends before the checkpoint".to_owned()));
         }
@@ -129,11 +132,9 @@ impl Files<'_> {
     }
 
     fn open_log(&self, checkpointed: Option<u64>, keep: u64) -> Result<Log, StoreError> {
-        // There is none yet in a new store, or in one that was restored as if from its first entry.
-        let may_be_empty = match checkpointed {
-            Some(last) => last == 0,
-            None => Checkpoints::free_generation(&self.checkpoints)? == 1,
-        };
+        // There is none yet in a new store, or in one that a release up to 0.3.0 has restored.
+        let generation = Checkpoints::free_generation(&self.checkpoints)?;
+        let may_be_empty = matches!((checkpointed, generation), (None, 1) | (Some(0), RESTORED_GENERATION));
         if !may_be_empty && wal::count_segments(&self.log)? == 0 {
             return Err(self.log_error("it is empty, but there are checkpoints".to_owned()));
         }

@@ -57,7 +57,7 @@ async fn write_again(inner: &Inner) -> Result<(), StoreError> {
     let (shared, checkpoints) = (inner.shared.clone(), inner.checkpoints.clone());
     let write = move || -> Result<Option<LogId>, StoreError> {
         let mut checkpoints = checkpoints.lock();
-        checkpoints.replace(&shared)?;
+        checkpoints.replace_with_earlier(&shared)?;
         Ok(checkpoints.current().and_then(|current| current.applied))
     };
     let applied = tokio::task::spawn_blocking(write)
@@ -65,7 +65,7 @@ async fn write_again(inner: &Inner) -> Result<(), StoreError> {
         .unwrap_or_else(|panic| Err(StoreError::Failed(format!("checkpoint: {panic}"))))?;
     if let Some(id) = applied {
         inner.log.checkpointed(id.index);
-        inner.log.keep_from(wal::NOTHING);
+        inner.log.keep_from(id.index + 1);
         inner.log.remove_segments(id.index);
     }
     Ok(())

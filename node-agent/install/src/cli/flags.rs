@@ -53,15 +53,12 @@ fn unchanged(_: &Key, arg: Arg) -> Arg {
 }
 
 fn joining(key: &Key) -> bool {
-    key.scope != Scope::Cluster
+    // Commands for earlier versions may have the sizes of masks.
+    key.scope != Scope::Fixed || key.name.starts_with("node-cidr-mask-size-")
 }
 
 fn only_for_servers(key: &Key, arg: Arg) -> Arg {
-    if key.scope == Scope::Server {
-        arg.requires("server").help_heading("Options with --server")
-    } else {
-        arg
-    }
+    if key.scope.needs_server() { arg.requires("server").help_heading("Options with --server") } else { arg }
 }
 
 macro_rules! flags {

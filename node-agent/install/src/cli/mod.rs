@@ -5,6 +5,7 @@ mod api;
 mod api_address;
 mod bundle;
 mod check;
+mod cluster_settings;
 mod container;
 mod entries;
 mod first_pool;
@@ -13,7 +14,6 @@ mod forwarding;
 mod init;
 mod join;
 mod kubeconfigs;
-mod leader_settings;
 mod machine_runtime;
 mod programs;
 mod record;
@@ -21,6 +21,7 @@ mod reset;
 mod restore;
 mod run;
 mod servers;
+mod snapshot;
 mod status;
 mod system_files;
 mod terminal;
@@ -71,6 +72,9 @@ enum Command {
     },
     /// Read a cluster of another distribution, and write a snapshot for `skep init --from`
     Import(skep_settings::import::ImportFlags),
+    /// Try out the cluster's backup
+    #[command(subcommand)]
+    Snapshot(snapshot::Action),
     /// Create, list and delete the tokens with which machines join
     #[command(subcommand)]
     Token(token::Action),
@@ -101,6 +105,11 @@ enum Command {
         /// Report the controls of the CIS Kubernetes Benchmark instead; with the setting `hardening: cis` they are always reported
         #[arg(long, conflicts_with = "join")]
         cis: bool,
+    },
+    /// Show or change the settings of the cluster
+    Settings {
+        #[command(subcommand)]
+        action: Option<cluster_settings::Action>,
     },
     /// List the settings of /etc/skep/config.yaml
     Config,
@@ -147,10 +156,12 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         }
         Command::Import(flags) => run::import(&paths, flags),
         Command::Join { target, settings } => join::join(&paths, &target, settings.0),
+        Command::Snapshot(action) => snapshot::run(&paths, action),
         Command::Token(action) => token::run(&paths, &action),
         Command::Run { program } => run::run(&paths, program),
         Command::Kubeconfig { server } => kubeconfigs::print(&paths, server.as_deref()),
         Command::Container { start } => container::run(&paths, start),
+        Command::Settings { action } => cluster_settings::run(&paths, action),
         Command::Status => status::status(&paths),
         Command::Reset(options) => reset::reset(&paths, options),
         Command::SupportBundle { output } => bundle::bundle(&paths, output.as_deref()),

@@ -94,6 +94,11 @@ impl Settings {
         Ok(())
     }
 
+    /// Gives a key its default again.
+    pub fn remove(&mut self, name: &str) {
+        self.0.remove(name);
+    }
+
     /// Adds other settings, which take precedence.
     pub fn extend(&mut self, others: Settings) {
         self.0.extend(others.0);
@@ -127,6 +132,13 @@ impl Settings {
     #[must_use]
     pub fn encrypts_pods(&self) -> bool {
         self.text_or_default("pod-encryption") == "wireguard"
+    }
+
+    /// Whether `server-args` has the flag of a key. The server refuses a flag that it gets twice.
+    #[must_use]
+    pub fn has_server_argument(&self, name: &str) -> bool {
+        let flags = self.values("server-args").iter().filter_map(|argument| argument.strip_prefix("--"));
+        flags.map(|flag| flag.split('=').next()).any(|flag| flag == Some(name))
     }
 
     /// Where a key was set.

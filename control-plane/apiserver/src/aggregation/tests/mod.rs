@@ -293,8 +293,9 @@ async fn documents_of_this_server_include_the_aggregated_version() {
 async fn controllers_see_aggregated_resources() {
     let cluster = Cluster::with_flunders().await;
     let mut resources = cluster.aggregator.resources();
-    let all = tokio::time::timeout(Duration::from_secs(60), resources.wait_for(|all| !all.is_empty()));
-    let found = all.await.unwrap().unwrap()[0].clone();
+    let all =
+        tokio::time::timeout(Duration::from_secs(60), resources.wait_for(|all| !all.resources.is_empty()));
+    let found = all.await.unwrap().unwrap().resources[0].clone();
     assert_eq!(
         (found.collection.path(), found.namespaced),
         ("/apis/wardle.example.com/v1alpha1/flunders".into(), true)

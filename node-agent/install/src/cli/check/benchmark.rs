@@ -1,5 +1,6 @@
 //! The CIS Kubernetes Benchmark on this machine, by its files and by the command lines that its settings give the daemons.
 
+use crate::cli::cluster_settings::Report;
 use crate::cli::record::{Record, Role};
 use crate::cli::terminal;
 use crate::{Paths, Settings, commands, hardening};
@@ -132,8 +133,10 @@ fn outcomes(paths: &Paths, settings: &Settings, record: &Record) -> Result<Vec<(
 /// Prints each control; fails if one does.
 pub(super) fn report(paths: &Paths, settings: &Settings, record: &Record) -> Result<()> {
     println!("CIS Kubernetes Benchmark 1.12, by the files and settings of this machine:\n");
+    let cluster = if record.role == Role::Server { Report::read(paths) } else { Report::default() };
+    cluster.warn();
     let mut counts = [0; 4];
-    for (control, outcome) in outcomes(paths, settings, record)? {
+    for (control, outcome) in outcomes(paths, &cluster.in_effect(settings), record)? {
         let (at, word) = match outcome {
             Outcome::Pass => (0, "pass"),
             Outcome::Fail(_) => (1, "FAIL"),

@@ -2,7 +2,7 @@
 
 use super::{Part, Problems};
 use crate::cli::units;
-use crate::settings::{Daemon, KEYS, Key, Kind, Scope};
+use crate::settings::{Daemon, KEYS, Key, Kind};
 use crate::{Paths, Settings};
 use std::io::{Error, ErrorKind};
 use std::path::Path;
@@ -18,7 +18,7 @@ const HOMES: [&str; 3] = ["/home", "/root", "/run/user"];
 
 pub(super) fn check(paths: &Paths, settings: &Settings, part: Part, problems: &mut Problems) {
     let applies = |key: &&Key| {
-        matches!(key.kind, Kind::File | Kind::Path) && (key.scope != Scope::Server || part.has_server())
+        matches!(key.kind, Kind::File | Kind::Path) && (!key.scope.needs_server() || part.has_server())
     };
     for key in KEYS.iter().filter(applies) {
         let (Some(file), Some(origin)) = (settings.text(key.name), settings.origin(key.name)) else {

@@ -14,7 +14,7 @@ use super::check::Part;
 use super::init::{mark_control_plane, node_name, save_flags, server_url, wait_for_node};
 use super::record::{Record, Role};
 use super::{
-    address, api_address, check, kubeconfigs, leader_settings, machine_runtime, run, servers, status,
+    address, api_address, check, cluster_settings, kubeconfigs, machine_runtime, run, servers, status,
     system_files, terminal, units,
 };
 use crate::{Cluster, Node, Paths, Settings, files};
@@ -65,7 +65,6 @@ pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Resul
     let mut record = new_record(&settings, role, &name, &contact, cluster)?;
     if becomes_server {
         flags.extend(api_address::of_joining_server(&settings, api_address::published(&published))?);
-        flags.extend(leader_settings::adopted(&settings, &published)?);
         settings.extend(flags.clone());
         check::report(&check::adopted_api_address(paths, &settings, &record.cluster))?;
         server::check(paths, &settings, &record.node, &contact, &api)?;
@@ -124,6 +123,7 @@ pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Resul
     if role == Role::Server {
         let problems = servers::problems(&servers::read(&api).unwrap_or_default());
         problems.iter().for_each(|problem| terminal::report("warning", problem));
+        cluster_settings::Report::read(paths).warn();
     } else if let Some(problem) = unreachable(&api) {
         terminal::report("warning", &problem);
     }

@@ -8,7 +8,7 @@ use super::check::Part;
 use super::machine_runtime::MachineRuntime;
 use super::record::{Record, Role};
 use super::servers::{self, Server, member};
-use super::{address, api_address, check, leader_settings, terminal, units, volumes};
+use super::{address, api_address, check, cluster_settings, terminal, units, volumes};
 use crate::{Node, Paths, Settings};
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
@@ -116,24 +116,25 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
             let map = answering.as_ref().and_then(|api| api.get(super::api::CLUSTER_SETTINGS).ok());
             let published = map.and_then(|mut map| serde_json::from_value(map["data"].take()).ok());
             report.problems.extend(api_address::problems(paths, &settings, published.as_ref()));
-            report
-                .problems
-                .extend(published.iter().flat_map(|all| leader_settings::problems(&settings, all)));
         }
         Err(error) => report.problems.push(format!("{error:#}")),
     }
+    report.warnings.extend(super::run::containerd::findings(paths));
     certificates(paths, record, &mut report);
     let known = servers::known(paths).into_iter().map(|at| format!("https://{at}"));
     report.warnings.extend(clock::warnings(&known.chain([record.server.clone()]).collect()));
     report
 }
 
-/// Adds what this machine's server says about its snapshots and manifests. A server that does not answer is reported elsewhere.
+/// Adds what this machine's server says about settings, snapshots and manifests. A server that does not answer is reported elsewhere.
 fn own_work(paths: &Paths, report: &mut Report) {
     let Some(status) = super::api::administrator(paths).ok().and_then(|api| api.get("/skep/v1/status").ok())
     else {
         return;
     };
+    let settings = cluster_settings::Report::read(paths);
+    report.problems.extend(settings.problems);
+    report.warnings.extend(settings.warnings);
     for (name, key) in [("Snapshot", "snapshots"), ("Objects", "manifests")] {
         report.facts.extend(status[key].as_str().map(|summary| (name, summary.to_owned())));
     }

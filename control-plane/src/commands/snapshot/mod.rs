@@ -1,16 +1,22 @@
-//! The command that makes, checks and restores snapshots.
+//! The command that makes, checks, rehearses and restores snapshots.
+
+mod findings;
+mod rehearsal;
+mod scratch;
 
 use super::progress::Progress;
 use crate::snapshot::AccessFlags;
 use anyhow::{Context, anyhow};
 use clap::{Args, ValueEnum};
+use findings::Findings;
 use serde_json::{Value, json};
-use skep_apiserver::bootstrap;
 use skep_apiserver::encryption::{self, Settings};
-use skep_apiserver::snapshots::{self, SnapshotError, SnapshotInfo};
+use skep_apiserver::snapshots::{self, SnapshotInfo};
+use skep_backup::Fetched;
 use skep_object::GroupResource;
 use skep_object::well_known::CONTROL_PLANE;
 use skep_registry::cache::prefix_of;
+use skep_settings::import::PROBLEMS_FOUND;
 use std::path::{Path, PathBuf};
 
 /// What the command does.
@@ -22,6 +28,8 @@ enum Action {
     Status,
     /// Create a new server from a snapshot
     Restore,
+    /// Restore a snapshot into a temporary server, and read every object
+    Rehearse,
 }
 
 /// How a result is printed.
@@ -35,11 +43,12 @@ enum Output {
 #[command(mut_args = describe_access)]
 pub(crate) struct SnapshotCommand {
     /// save: write a snapshot of the server on this machine, whether it runs or not. status: check a whole snapshot, and print a
-    /// summary. restore: create a new cluster with one server from a snapshot; the data directory must not have the data of a server
+    /// summary. restore: create a new cluster with one server from a snapshot; the data directory must not have the data of a server.
+    /// rehearse: restore into a temporary server and read every object; exits with 3 if something could not be read
     #[arg(value_enum, value_name = "ACTION")]
     action: Action,
-    /// Snapshot file. It contains the cluster's keys: protect it like a password. With status and restore also s3://BUCKET/PATH, of a
-    /// file or of a folder, whose newest snapshot is taken
+    /// Snapshot file. It contains the cluster's keys: protect it like a password. Except with save, also s3://BUCKET/PATH, or a
+    /// folder, whose newest snapshot is taken
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Data directory of the server
@@ -85,30 +94,50 @@ impl SnapshotCommand {
             return print(&saved.context("no snapshot was written")?, output);
         }
         let fetched = {
-            let (progress, temporary) = (Progress::new(), std::env::temp_dir());
+            let (progress, temporary) = (Progress::new(), scratch::parent());
             let progress =
                 |arrived, size| progress.show(&format!("{} of {} MiB fetched", arrived >> 20, size >> 20));
             // A restore has room where its data will be.
             let beside = data_dir.ancestors().find(|dir| action == Action::Restore && dir.is_dir());
+            let writer = snapshots::writer(&data_dir).ok().filter(|_| action == Action::Rehearse);
             runtime.block_on(skep_backup::fetch(
                 &file,
+                writer.as_deref(),
                 &access.into(),
                 beside.unwrap_or(&temporary),
                 progress,
             ))?
         };
-        let by_origin = |error: SnapshotError| {
+        if !fetched.others.is_empty() {
+            eprintln!(
+                "note: taking {}\nThe folder also has snapshots from before a restore, or of copies or other\nclusters. Name a file to take one of these:\n  {}",
+                fetched.origin,
+                fetched.others.join("\n  ")
+            );
+        }
+        let by_origin = |error: &dyn std::fmt::Display| {
             anyhow!(error.to_string().replace(&fetched.path.display().to_string(), &fetched.origin))
         };
         if action == Action::Status {
-            return print(&snapshots::check(&fetched.path).map_err(by_origin)?, output);
+            return print(&snapshots::check(&fetched.path).map_err(|error| by_origin(&error))?, output);
+        }
+        if action == Action::Rehearse {
+            let rehearsed = rehearsal::rehearse(&fetched.path, configuration);
+            let (snapshot, findings) =
+                rehearsed.map_err(|error| by_origin(&error)).context("the rehearsal has failed")?;
+            print_rehearsal(&fetched, &snapshot, &findings, output);
+            if !findings.problems.is_empty() {
+                std::process::exit(PROBLEMS_FOUND);
+            }
+            return Ok(());
         }
         crate::private::restrict_data_dir(&data_dir);
         if output.is_none() {
             crate::init_logging(0);
         }
         let restored = runtime.block_on(snapshots::restore(&fetched.path, &data_dir, configuration));
-        let restored = restored.map_err(by_origin).context("the snapshot was not restored")?;
+        let restored =
+            restored.map_err(|error| by_origin(&error)).context("the snapshot was not restored")?;
         if output.is_some() {
             let mut all = json!(restored.snapshot);
             all["cluster"] = runtime.block_on(cluster(&data_dir, restored.configuration.clone()))?;
@@ -133,7 +162,7 @@ impl SnapshotCommand {
 async fn cluster(data_dir: &Path, configuration: Option<PathBuf>) -> anyhow::Result<Value> {
     let files = Settings { data_dir: data_dir.to_owned(), configuration, reload: false };
     let (store, _) = encryption::open(&files, skep_store::Config::new(data_dir.join("store"))).await?;
-    let mut settings = bootstrap::settings(&store);
+    let mut settings = crate::stored_settings::of_snapshot(&store)?;
     settings.extend(
         files
             .configuration
@@ -155,6 +184,21 @@ fn print(snapshot: &SnapshotInfo, output: Option<Output>) -> anyhow::Result<()> 
         None => print!("{}", describe(snapshot)),
     }
     Ok(())
+}
+
+fn print_rehearsal(fetched: &Fetched, snapshot: &SnapshotInfo, findings: &Findings, output: Option<Output>) {
+    if output.is_some() {
+        let mut all = json!(snapshot);
+        all["origin"] = json!(fetched.origin);
+        all["otherLines"] = json!(fetched.others);
+        all["objectsRead"] = json!(findings.read);
+        all["problems"] = json!(findings.problems);
+        all["volumes"] = json!(findings.volumes);
+        println!("{all:#}");
+        return;
+    }
+    print!("{}\n{}", fetched.origin, describe(snapshot));
+    print!("{findings}");
 }
 
 fn describe(snapshot: &SnapshotInfo) -> String {

@@ -1,0 +1,82 @@
+//! `/skep/v1/settings`: GET shows the cluster's settings, and PATCH changes them by an object of strings, with null for the default.
+
+use super::Settings;
+use crate::stored_settings::{Record, keys, value};
+use http::header::CONTENT_TYPE;
+use http::{Method, Response};
+use http_body_util::{BodyExt, Limited};
+use serde_json::{Value, json};
+use skep_apiserver::{AuthorizedRequest, Handler};
+use skep_macros::dyn_async;
+use skep_object::{Reason, Status};
+use skep_registry::cache::store_status;
+use skep_registry::hooks::{Body, full};
+use skep_settings::{Key, Scope};
+use std::collections::BTreeMap;
+
+/// Maximum size of a request body, in bytes.
+const MAX_BODY: usize = 64 << 10;
+
+/// Checks one change, and returns the name and the value in their stored form.
+fn checked(name: &str, text: Option<&str>) -> Result<(&'static str, Option<String>), String> {
+    let key = skep_settings::find(name)
+        .ok_or_else(|| format!("there is no setting {name:?}: `skep settings` lists those of the cluster"))?;
+    let normal = match key.scope {
+        Scope::Cluster => text.map(|text| skep_settings::value::normal(key.kind, text)).transpose(),
+        Scope::Fixed => Err("is chosen at `skep init`, and this command cannot change it".to_owned()),
+        _ => Err("is a setting of each machine: change it in /etc/skep/config.yaml there".to_owned()),
+    };
+    Ok((key.name, normal.map_err(|why| format!("{name} {why}"))?))
+}
+
+impl Settings {
+    /// Makes all changes or none.
+    async fn patch(&self, body: Body, user: &str) -> Result<Record, Status> {
+        let invalid =
+            || Status::bad_request(r#"expected at most 64 KiB of JSON such as {"gateway": "true"}"#);
+        let body = Limited::new(body, MAX_BODY).collect().await.map_err(|_| invalid())?.to_bytes();
+        let sent: BTreeMap<String, Option<String>> = serde_json::from_slice(&body).map_err(|_| invalid())?;
+        let changes: Result<Vec<_>, _> =
+            sent.iter().map(|(name, text)| checked(name, text.as_deref())).collect();
+        let changes = changes.map_err(Status::bad_request)?;
+        let edit = |record: &mut Record| {
+            if let Some(why) = record.older_servers() {
+                return Err(Status::new(Reason::Conflict, why));
+            }
+            changes.iter().for_each(|(name, value)| record.set(name, value.clone()));
+            // Every server must be able to start with the result.
+            self.flags.with(&record.values).map(drop).map_err(|why| Status::bad_request(why.to_string()))
+        };
+        let record = self.change(edit).await?;
+        tracing::info!(user, names = ?sent.keys(), "settings of the cluster were changed");
+        Ok(record)
+    }
+
+    fn report(&self, record: &Record) -> Value {
+        let row = |key: &'static Key| {
+            let (running, line) = (value(&self.start.running, key), self.start.lines.get(key.name));
+            (key.name, json!({"value": value(&record.values, key), "running": running, "line": line}))
+        };
+        let settings: Value = keys(Scope::Fixed).chain(keys(Scope::Cluster)).map(row).collect();
+        json!({"settings": settings, "problems": record.problems(), "warnings": record.warnings(&self.start.lines)})
+    }
+}
+
+#[dyn_async]
+impl Handler for Settings {
+    async fn handle(&self, authorized: AuthorizedRequest) -> Result<Response<Body>, Status> {
+        let AuthorizedRequest { info, user, request, .. } = authorized;
+        let (parts, body) = request.into_parts();
+        let record = match parts.method {
+            _ if info.path != skep_settings::PATH => return Err(Status::unknown_path()),
+            Method::GET => {
+                self.store.barrier().await.map_err(store_status)?;
+                self.current().map_err(Status::internal)?
+            }
+            Method::PATCH => self.patch(body, &user.name).await?,
+            _ => return Err(Status::method_not_allowed()),
+        };
+        let body = full(self.report(&record).to_string());
+        Response::builder().header(CONTENT_TYPE, "application/json").body(body).map_err(Status::internal)
+    }
+}
