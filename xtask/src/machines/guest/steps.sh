@@ -402,6 +402,7 @@ step_backup() {
     manual 'Snapshots in S3' "$1"
     has_uploaded() { [[ $(skep status) == *'UTC, in s3://backups/skep'* ]] || { sleep 3 && false; }; }
     await 300 "the upload" has_uploaded
+    manual 'Rehearse a restore' "$1"
     manual 'The data of volumes' "$1"
     skep support-bundle --output /run/bundle.tar.gz
     ! tar -xOf /run/bundle.tar.gz | grep -F -e YOUR-SECRET -e YOUR-KEY-ID -f /etc/skep/backup.key || fail "the support bundle has credentials"
@@ -415,6 +416,7 @@ step_restore() {
     manual 'Rebuild a lost machine' "$1"
     (await 600 "the site" site_answers_by_http) || pods_failed
     same "the data" "$3" pod_shell deployment/site 'cat /data/note'
+    systemctl is-active volumes-backup.timer
     await 120 "skep status" skep status
 }
 
@@ -430,6 +432,9 @@ step_reset() {
 
 step_purge() {
     apt-get -qq purge --yes skep
+    # What people have written stays.
+    rm /etc/skep/config.yaml.d/mirror.yaml /var/lib/skep/images/image.tar || fail "the purge has deleted the user's files"
+    rmdir /etc/skep/config.yaml.d /etc/skep /var/lib/skep/images /var/lib/skep || true
     ! getent passwd skep-dns || fail "is left behind by the package"
     leftovers >/test/leftovers
     [ ! -s /test/leftovers ] || fail "The package leaves behind:"$'\n'"$(cat /test/leftovers)"
