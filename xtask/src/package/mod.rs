@@ -84,7 +84,8 @@ pub(crate) fn time(layout: &Layout) -> u64 {
 pub(crate) fn script(root: &Path, name: &str) -> Result<String> {
     let file = root.join("node-agent/install/packaging").join(name);
     let text = fs::read_to_string(&file).with_context(|| format!("{}", file.display()))?;
-    Ok(text.replace("@STORE_FORMAT@", STORE_FORMAT))
+    let own_files = include_str!("../../../node-agent/install/packaging/own-files");
+    Ok(text.replace("@STORE_FORMAT@", STORE_FORMAT).replace("@OWN_FILES@", own_files.trim_end()))
 }
 
 /// The directory for packages.

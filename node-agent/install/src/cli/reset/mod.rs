@@ -2,6 +2,7 @@
 //! any part may be broken. First it ends processes, then it unmounts volumes, and last it deletes files, so that it never deletes
 //! the content of a volume.
 
+mod kept;
 mod kernel;
 mod leaving;
 mod mounts;
@@ -13,9 +14,10 @@ use super::machine_runtime::{self, MachineRuntime};
 use super::record::{Record, Role};
 use super::run::loopback;
 use super::servers::member;
-use super::{entries, forwarding, system_files, units};
+use super::{entries, forwarding, system_files, terminal, units};
 use crate::{Paths, registries};
 use anyhow::{Result, bail};
+use kept::Entries;
 use leaving::Rest;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -38,7 +40,10 @@ const DIRECTORIES: &[&str] = &[
     "/run/containerd",
     "/var/lib/cni/results",
     "/var/lib/cni",
+    "/var/lib/kubelet",
+    "/var/lib/skep/containerd",
     "/var/lib/skep/images",
+    "/var/lib/skep/snapshots",
     "/var/lib/skep/volumes",
     "/var/lib/skep",
     "/var/log/containers",
@@ -102,6 +107,7 @@ pub(super) fn reset(paths: &Paths, options: Options) -> Result<()> {
         let _ = std::fs::write(&unfinished, "left the cluster\n");
     }
     let local_volumes = volumes::directories(paths);
+    let (backups, flags) = (kept::backups(paths), kept::flags_for_restore(paths));
     // A container runtime watches this directory, and would not notice a new one in its place.
     let watched = machine_runtime::runs_any(paths).then_some("/etc/cni/net.d");
     let leftovers = remove(paths, options, was_node, &local_volumes);
@@ -118,7 +124,11 @@ pub(super) fn reset(paths: &Paths, options: Options) -> Result<()> {
         );
     }
     println!("This machine is no longer a node.");
-    print_kept(paths, options, &local_volumes);
+    if !options.keep_data {
+        print_kept([backups, Entries::read(paths, was_node).others].concat(), &local_volumes, &flags);
+    } else if member::is_replicated(paths) {
+        println!("Its server still belongs to the cluster: the other servers see it as unreachable.");
+    }
     if let (Some(Record { node, .. }), Rest::Servers(api)) = (record, rest) {
         let name = node.name;
         if api.is_none_or(|api| api.delete(&format!("/api/v1/nodes/{name}")).is_err()) {
@@ -150,7 +160,10 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
     if was_node {
         mounted.push(paths.node().agent_data);
     }
-    mounts::unmount_below(paths, &mounted, local_volumes, &mut leftovers);
+    let mut kept = Entries::read(paths, was_node).others;
+    kept.retain(|path| !path.is_symlink());
+    kept.extend_from_slice(local_volumes);
+    mounts::unmount_below(paths, &mounted, &kept, &mut leftovers);
     for namespace in namespaces(paths) {
         mounts::unmount(&namespace, &mut leftovers);
         trees::remove(paths, &namespace, &mut leftovers);
@@ -170,18 +183,25 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
 }
 
 /// Prints what stays on the machine although it belonged to the node.
-fn print_kept(paths: &Paths, options: Options, local_volumes: &[PathBuf]) {
-    let images = paths.at("/var/lib/skep/images");
-    if images.exists() && !options.keep_data {
-        println!("Your image archives in {} were kept.", images.display());
+fn print_kept(mut files: Vec<PathBuf>, local_volumes: &[PathBuf], flags: &[String]) {
+    for dir in local_volumes.iter().filter(|dir| volumes::has_any(dir)) {
+        let text =
+            format!("The data of local volumes was kept: delete {} if nobody needs it.", dir.display());
+        print!("{}", terminal::wrap(&text, "", ""));
+        files.retain(|path| path != dir);
     }
-    if !options.keep_data {
-        for dir in local_volumes.iter().filter(|dir| volumes::has_any(dir)) {
-            println!("The data of local volumes was kept: delete {} if nobody needs it.", dir.display());
-        }
+    files.retain(|path| path.exists());
+    files.sort();
+    files.dedup();
+    if !files.is_empty() {
+        println!("Snapshots, which contain the cluster's keys, and your own files were kept:");
+        files.iter().for_each(|path| println!("  {}", path.display()));
     }
-    if options.keep_data && member::is_replicated(paths) {
-        println!("Its server still belongs to the cluster: the other servers see it as unreachable.");
+    if !flags.is_empty() {
+        println!(
+            "To restore a snapshot, give `skep init --from` these flags again:\n  {}",
+            flags.join("\n  ")
+        );
     }
 }
 
@@ -193,8 +213,7 @@ fn confirmed() -> Result<bool> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
-/// The files that Skep created. Image archives in `/var/lib/skep/images` and the data of local volumes are the user's. Directories that
-/// all kubelets share are Skep's only if this machine was its node.
+/// The files that Skep created, without local volumes and backups.
 fn files(paths: &Paths, keep_data: bool, was_node: bool) -> Vec<PathBuf> {
     let node_files = machine_runtime::node_files(paths);
     let mut files = vec![
@@ -205,32 +224,32 @@ fn files(paths: &Paths, keep_data: bool, was_node: bool) -> Vec<PathBuf> {
         paths.at("/etc/systemd/logind.conf.d/99-skep.conf"),
     ];
     if was_node {
-        files.push(paths.admin());
+        // Earlier versions wrote a copy instead of a link. Any other file is the user's.
+        let (admin, own) = (paths.admin(), paths.server_admin());
+        let is_copy =
+            std::fs::read(&own).is_ok_and(|own| std::fs::read(&admin).is_ok_and(|text| text == own));
+        if is_copy || std::fs::read_link(&admin).is_ok_and(|to| to == own) {
+            files.push(admin);
+        }
         files.extend(loopback::files(paths, &node_files.cni_bin));
     }
     files.extend(cached_results(paths));
     files.extend(system_files::written(paths));
     if !keep_data {
-        let mut large = vec![node_files.containerd_root.clone()];
         if was_node {
-            large.extend([node_files.agent_data, paths.at("/var/log/pods")]);
             files.extend(links_to_logs(&paths.at("/var/log/containers")));
         }
+        let own = Entries::read(paths, was_node).own;
+        files.extend(own.into_iter().filter(|path| *path != paths.reset_unfinished()));
+        // Last, because a reset that is repeated after an interruption reads from it what to keep.
         files.push(paths.flags_config());
-        let others = [paths.at("/var/lib/skep/images"), paths.reset_unfinished(), node_files.containerd_root];
-        files.extend(entries::paths(&paths.data()).filter(|path| !others.contains(path)));
-        files.extend(large.into_iter().flat_map(unless_linked));
     }
     let files: Vec<PathBuf> = files.iter().map(|file| mounts::in_real_directory(file)).collect();
-    volumes::directories(paths)
+    [volumes::directories(paths), kept::backups(paths)]
+        .concat()
         .iter()
         .flat_map(|dir| [mounts::in_real_directory(dir), mounts::real(dir)])
         .fold(files, |files, kept| files.into_iter().flat_map(|path| volumes::beside(path, &kept)).collect())
-}
-
-/// What to remove of a large directory. Where the user has put a link to a directory on another disk, that is emptied, and the link stays.
-fn unless_linked(dir: PathBuf) -> Vec<PathBuf> {
-    if dir.is_symlink() && dir.is_dir() { entries::paths(&mounts::real(&dir)).collect() } else { vec![dir] }
 }
 
 /// Results of CNI calls that containerd has cached for pods that ended without a CNI DEL.

@@ -64,7 +64,8 @@ fn volumes_are_found_below_a_link_to_another_disk() {
 fn directories_that_were_moved_to_another_disk_are_emptied() {
     let machine = Machine::new("moved");
     let paths = machine.paths();
-    let moved = ["/disk/kubelet/pods/a/b", "/disk/containerd/blob"].map(|path| machine.write(path));
+    let moved = ["/disk/kubelet/pods/a/b", "/disk/containerd/io.containerd.content.v1.content/blob"]
+        .map(|path| machine.write(path));
     let volume = machine.write("/disk/kubelet/volumes/pvc-1/file");
     machine.write("/var/lib/skep/node.json");
     let links = ["/var/lib/kubelet", "/var/lib/skep/containerd"].map(|path| paths.at(path));
@@ -104,7 +105,7 @@ fn files_of_the_user_are_kept() {
         "/var/lib/skep/store/log",
         "/var/lib/skep/node.json",
         "/var/lib/kubelet/pods/a/b",
-        "/var/log/pods/a/0.log",
+        "/var/log/pods/a_b_c/0.log",
         "/etc/skep/config.yaml.d/50-flags.yaml",
         "/etc/systemd/logind.conf.d/99-skep.conf",
     ]
@@ -162,7 +163,7 @@ fn a_server_without_data_is_not_left_in_the_quorum_of_the_others() {
 fn files_of_another_kubelet_are_kept() {
     let machine = Machine::new("another");
     let paths = machine.paths();
-    let others = ["/etc/kubernetes/admin.conf", "/var/lib/kubelet/config.yaml", "/var/log/pods/a/0.log"]
+    let others = ["/etc/kubernetes/admin.conf", "/var/lib/kubelet/config.yaml", "/var/log/pods/a_b_c/0.log"]
         .map(|path| machine.write(path));
     let credentials = machine.write("/var/lib/skep/node/kubeconfig");
     let mut leftovers = Leftovers::default();
@@ -189,7 +190,7 @@ fn data_of_local_volumes_is_removed_only_on_request() {
     let paths = machine.paths();
     machine.write("/var/lib/kubelet/pods/a/b");
     let volume = machine.write("/var/lib/kubelet/disk/volumes/pvc-1/file");
-    let other = machine.write("/var/lib/kubelet/disk/volumes/mine");
+    let other = machine.write("/var/lib/kubelet/disk/volumes/pvc-1.copy");
     fs::create_dir_all(paths.config().parent().unwrap()).unwrap();
     fs::write(paths.config(), "local-volumes-dir: /var/lib/kubelet/disk/volumes\n").unwrap();
     let mut leftovers = Leftovers::default();
@@ -220,4 +221,73 @@ fn only_the_network_namespaces_of_own_pods_are_removed() {
     }
     assert_eq!(namespaces(&paths), [paths.at("/run/netns/cni-11")]);
     assert_eq!(cached_results(&paths), [paths.at("/var/lib/cni/results/multus-0a1b-eth0")]);
+}
+
+/// Checks that `remove` deletes the data of a node, and none of the user's files beside it.
+fn deletes_only_own_files(machine: &Machine, remove: impl Fn()) {
+    let write = |all: &str| all.split_whitespace().map(|path| machine.write(path)).collect::<Vec<_>>();
+    let own = write(
+        "/var/lib/skep/node.json /var/lib/skep/node.json.new /var/lib/skep/store/log/1 /var/lib/skep/pki/ca.key
+         /var/lib/kubelet/pods/a/b /var/lib/kubelet/skep-reserve-0 /var/log/pods/a_b_c/0.log /var/log/pods/.a_b_d/0.log
+         /disk/io.containerd.metadata.v1.bolt/meta.db /etc/skep/config.yaml.d/50-flags.yaml",
+    );
+    let others = write(
+        "/var/lib/skep/snapshots/a.snapshot /var/lib/skep/saved.snapshot /var/lib/skep/store.old/log/1 /var/lib/skep/images/a.tar
+         /var/lib/skep/volumes/pvc-1/a /var/lib/skep/former/pvc-2/a /var/lib/kubelet/former/pvc-3/a /var/lib/kubelet/config.json
+         /var/lib/kubelet/seccomp/a.json /var/lib/kubelet/checkpoints/a.tar /var/log/pods/my_notes /disk/photos/a
+         /etc/skep/backup.key /etc/skep/manifests/a.yaml /etc/skep/config.yaml.d/backup.yaml /etc/kubernetes/admin.conf",
+    );
+    std::os::unix::fs::symlink(machine.0.join("disk"), machine.paths().node().containerd_root).unwrap();
+    assert!(Settings::of_machine(&machine.paths()).is_err(), "nothing depends on intact settings");
+    for _ in 0..2 {
+        remove();
+        assert_eq!(own.iter().find(|path| path.exists()), None);
+        assert_eq!(others.iter().find(|path| !path.exists()), None);
+    }
+}
+
+fn remove_files(paths: &Paths) {
+    let mut leftovers = Leftovers::default();
+    files(paths, false, true).iter().for_each(|path| trees::remove(paths, path, &mut leftovers));
+    assert_eq!(leftovers.0, Vec::<String>::new());
+}
+
+#[test]
+fn reset_deletes_only_own_files() {
+    let machine = Machine::new("own");
+    deletes_only_own_files(&machine, || remove_files(&machine.paths()));
+}
+
+#[test]
+fn purge_of_the_package_deletes_only_own_files() {
+    let machine = Machine::new("purge");
+    let mounted = machine.write("/var/lib/kubelet/plugins/disk/precious");
+    let mount = format!("36 35 98:0 / {} rw\n", mounts::real(mounted.parent().unwrap()).display());
+    fs::write(machine.0.join("proc/self/mountinfo"), mount).unwrap();
+    let script = include_str!("../../../packaging/deb/postrm")
+        .replace("@OWN_FILES@", include_str!("../../../packaging/own-files"));
+    // The script sees only the files of this test, and no user.
+    let script = ["/etc/", "/proc/", "/run/", "/var/"]
+        .iter()
+        .fold(script.replace("getent ", "false "), |script, dir| script.replace(dir, &format!("@ROOT@{dir}")))
+        .replace("@ROOT@", machine.0.to_str().unwrap());
+    deletes_only_own_files(&machine, || {
+        let output =
+            std::process::Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && text.contains("skep/snapshots") && mounted.exists(), "{text}");
+    });
+}
+
+#[test]
+fn snapshots_and_their_key_stay_wherever_the_settings_put_them() {
+    let machine = Machine::new("backups");
+    let paths = machine.paths();
+    let [snapshot, key, ca] = ["store/mine/a.snapshot", "pki/backup.key", "pki/ca.key"]
+        .map(|name| machine.write(&format!("/var/lib/skep/{name}")));
+    let flags = b"snapshot-dir: /var/lib/skep/store/mine\nsnapshot-key-file: /var/lib/skep/pki/backup.key\n";
+    crate::files::replace(&paths.flags_config(), flags, 0o600).unwrap();
+    assert_eq!(kept::flags_for_restore(&paths), ["--snapshot-key-file=/var/lib/skep/pki/backup.key"]);
+    remove_files(&paths);
+    assert!(snapshot.exists() && key.exists() && !ca.exists());
 }

@@ -3,6 +3,7 @@
 use super::{Leftovers, trees};
 use crate::cli::entries;
 use crate::{Paths, Settings};
+use skep_object::local_volumes::is_volume_name;
 use std::path::{Path, PathBuf};
 
 /// The directories that may contain local volumes: the one in the settings and the default one.
@@ -27,7 +28,7 @@ pub(super) fn beside(path: PathBuf, kept: &Path) -> Vec<PathBuf> {
 
 /// The volumes in a directory, also unfinished ones. Other files there are the user's.
 fn volumes(dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let is_volume = |name: &String| name.trim_start_matches('.').starts_with("pvc-");
+    let is_volume = |name: &String| is_volume_name(name.trim_start_matches('.'));
     entries::names(dir).filter(is_volume).map(move |name| dir.join(name))
 }
 
