@@ -308,7 +308,7 @@ mirrors:
 configs:
   registry.example:5443: {auth: {username: robot, password: "it's secret"}, tls: {ca_file: /run/registry.crt}}
 END
-    refused mirrors.docker.io.rewrite skep init --node-name node
+    skep check 2>&1 | grep 'warning: .*mirrors.docker.io.rewrite'
     sed -i 's|team/||' /etc/skep/registries.yaml
     cat >/etc/skep/manifests/pod.yaml <<END
 apiVersion: v1
@@ -335,6 +335,8 @@ END
     systemctl disable skep-server
     systemctl enable skep-server
     eventually status_says 'UTC, in s3://bucket/skep'
+    skep snapshot rehearse >/run/rehearsal.log || { cat /run/rehearsal.log && exit 1; }
+    grep -A1 shop/data /run/rehearsal.log | grep :/var/lib/skep/volumes/pvc-
     mkdir /run/kept
     cp -a /etc/skep/{config.yaml,s3.env,backup.key,registries.yaml} /var/lib/skep/volumes /run/kept/
     rm -r /etc/skep/manifests
@@ -344,15 +346,27 @@ END
     cp -a /run/kept/*.* /etc/skep/
     head -c 32 /dev/urandom | base64 >/etc/skep/backup.key
     refused 'another key' "${restore[@]}"
-    ! find /var/lib/skep -mindepth 1 | grep . || exit 1
+    [ "$(ls -A /var/lib/skep)" = snapshots ]
     cp -a /run/kept/backup.key /etc/skep/
+    # This attempt ends after it has written the store.
+    mkdir /var/lib/skep/restored.json.new
+    refused 'cannot write' "${restore[@]}"
+    rmdir /var/lib/skep/restored.json.new
     "${restore[@]}" >/run/restore.log 2>&1 || { tail -n 30 /run/*.log && exit 1; }
     grep 'the data of the claim shop/data is not in' /run/restore.log
-    status_says 'Machine node *the data of the claim shop/data'
+    ! grep 'status of pods is not ready' /run/restore.log || exit 1
+    status_says 'Machine node *0 of 1 running*the data of the claim shop/data'
     ! find /var/lib/skep -name 'pvc-*' | grep . || exit 1
     cp -a /run/kept/volumes /var/lib/skep/
     eventually running 3
     eventually skep status >/dev/null 2>&1
+
+    # As after a power failure, nothing runs, and containerd has lost a database.
+    skep reset --keep-data
+    truncate --size 0 /var/lib/skep/containerd/*.overlayfs/metadata.db
+    skep init
+    eventually running 3
+    status_says 'delete /var/lib/skep/containerd/damaged-1'
     skep reset --force --purge-volumes
 }
 
