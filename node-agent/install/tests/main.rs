@@ -2,4 +2,5 @@
 
 mod machines;
 mod reference;
+mod sequences;
 mod without_package;
