@@ -118,6 +118,7 @@ pub(super) const STEPS: &[Step] = &[
     step(Periodic, "e2e", "clusters, large samples", CLUSTERS, long!("e2e")),
     step(Periodic, "ecosystem", "third-party programs", CLUSTERS, long!(r#"ecosystem --against "$against""#)).with(&["against"]),
     step(Periodic, "soak", "faults under load for 30 minutes", CLUSTERS, Shell("xtask soak")),
+    step(Periodic, "sequences", "200 sequences of operating steps", &[GATE, SERVER, Tests("skep"), Xtask(&["conda.rs"])], long!("sequences")),
     step(Periodic, "cargo-install", "`cargo install` of all crates", INSTALL, Call(artifacts::install_all_crates)),
 
     step(Periodic, "power", "ten losses of power", MACHINES, long!("power")),
