@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::OnceLock;
 use std::thread;
 
 use anyhow::{Result, bail, ensure};
@@ -28,6 +29,8 @@ pub(super) struct Gate {
     pub(super) against: Option<PathBuf>,
     /// The file in which tests record their skips.
     pub(super) skips: PathBuf,
+    /// Set once `api` has prepared what `e2e` needs, too.
+    pub(super) has_programs: OnceLock<()>,
 }
 
 impl Gate {
@@ -183,6 +186,12 @@ pub(super) fn store(gate: &Gate) -> Result<()> {
     gate.nextest_of(&["--package=skep-store", OPTIMIZED], "all()", &slots(1), &[])
 }
 
+pub(super) fn sequences(gate: &Gate) -> Result<()> {
+    conda::backup_programs(&gate.layout).map_err(CannotRun::because)?;
+    let count = [("SKEP_SEQUENCES", "200".to_owned())];
+    gate.nextest_with("package(=skep) and test(/^sequences::/)", "--no-capture", &count)
+}
+
 pub(super) fn unit(gate: &Gate) -> Result<String> {
     // Some tests run programs such as `nft` in network namespaces of their own.
     prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
@@ -308,11 +317,14 @@ pub(super) fn arm(gate: &Gate) -> Result<()> {
 
 pub(super) fn api(gate: &Gate) -> Result<String> {
     prepare_clusters(gate)?;
+    let _ = gate.has_programs.set(());
     Ok(format!("(package(skep-tests) or package(skep-operator)) and not ({WITH_NODES})"))
 }
 
 pub(super) fn e2e(gate: &Gate) -> Result<String> {
-    prepare_clusters(gate)?;
+    if gate.has_programs.get().is_none() {
+        prepare_clusters(gate)?;
+    }
     Ok(WITH_NODES.to_owned())
 }
 

@@ -36,6 +36,7 @@ const TESTS: &[(&str, &str)] = &[
     ),
     ("control-plane/tests/servers/rotation.rs", "three_servers_replace_all_keys_and_refuse_the_old_ones"),
     ("node-agent/install/tests/machines.rs", "servers_join_a_cluster_and_one_leaves_it"),
+    ("node-agent/install/tests/sequences/mod.rs", "no_sequence_of_an_operators_steps_loses_data"),
     ("tests/tests/rotation.rs", "no_request_fails_while_all_keys_are_rotated"),
     ("tests/tests/servers.rs", "writes_watches_and_rollouts_survive_the_loss_of_servers"),
     ("tests/tests/servers/api_address.rs", "kubectl_works_through_the_api_address_while_servers_are_lost"),

@@ -193,6 +193,12 @@ pub const GROUPS: &[Group] = &[
     group("docker", "a cluster of the node image in Docker", Schedule::Second, groups::docker),
     group("store", "the tests of the store, optimized for its large samples", Schedule::Long, groups::store),
     group(
+        "sequences",
+        "200 sequences of an operator's steps lose no data",
+        Schedule::Long,
+        groups::sequences,
+    ),
+    group(
         "server-upgrade",
         "three servers of the last release are upgraded under load",
         Schedule::Long,
@@ -253,7 +259,8 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
     prereq::ensure(&[prereq::BUILD])?;
     let skips = layout.target.join(format!("skipped-tests-{}", std::process::id()));
     fs::write(&skips, "").with_context(|| format!("{}", skips.display()))?;
-    let gate = Gate { layout: layout.clone(), long, record, against, skips };
+    let gate =
+        Gate { layout: layout.clone(), long, record, against, skips, has_programs: Default::default() };
     let mut report = Report::new(skep_testing::run::is_ci());
     let groups = args.selected();
     let is_compiled_first = groups.iter().any(|group| group.name == "clippy");
@@ -402,6 +409,7 @@ mod tests {
             ["debian", "three-servers", "crowded", "runtimes", "power", "small", "restore", "upgrade", "arm"];
         let others = [
             "store",
+            "sequences",
             "server-upgrade",
             "containers",
             "docker-host",

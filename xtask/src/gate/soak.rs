@@ -44,7 +44,14 @@ pub fn run(layout: &Layout, args: &SoakArgs) -> Result<()> {
         .unwrap_or_else(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
     prereq::ensure(&[prereq::BUILD])?;
     let skips = PathBuf::from("/dev/null");
-    let gate = Gate { layout: layout.clone(), long: true, record: false, against: None, skips };
+    let gate = Gate {
+        has_programs: Default::default(),
+        layout: layout.clone(),
+        long: true,
+        record: false,
+        against: None,
+        skips,
+    };
     prepare_clusters(&gate)?;
     eprintln!("soak with seed {seed} for {} minutes", args.minutes);
     let variables = [("SKEP_SEED", seed.to_string()), (MINUTES, args.minutes.to_string())];
