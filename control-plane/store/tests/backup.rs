@@ -243,13 +243,20 @@ async fn damaged_snapshots_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_goes_on_alone_with_everything_that_it_has() {
+    // After few writes, the log still has its first entry.
+    for writes in [3, 300] {
+        go_on_alone_after(writes).await;
+    }
+}
+
+async fn go_on_alone_after(writes: usize) {
     let dirs: Vec<TempDir> = (0..3).map(|n| TempDir::new(&format!("backup-survivor-{n}"))).collect();
     let network = Network::new();
     let one = network.open(&dirs[0].0, "one:1", false).await;
     let two = network.open(&dirs[1].0, "two:2", true).await;
     one.add_member(two.member_id(), "two:2").await.unwrap();
     two.joined().await.unwrap();
-    for n in 0..300 {
+    for n in 0..writes {
         write(&one, &format!("key/{n}"), &"x".repeat(2000)).await;
     }
     let expected = {
@@ -282,7 +289,7 @@ async fn a_survivor_goes_on_alone_with_everything_that_it_has() {
     let three = network.open(&dirs[2].0, "three:3", true).await;
     alone.add_member(three.member_id(), "three:3").await.unwrap();
     three.joined().await.unwrap();
-    assert_eq!(all(&three).len(), expected.len() + 1);
+    assert_eq!((all(&three).len(), three.revision()), (expected.len() + 1, alone.revision()));
     network.stop(three, "three:3").await;
     network.stop(alone, "two:2").await;
 

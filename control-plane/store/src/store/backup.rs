@@ -31,7 +31,7 @@ use crate::{
 /// Revisions that are skipped when an earlier state continues. Clients may have seen later revisions than it has, and must not mistake
 /// new ones for them: as all of these count as compacted, clients read the state again. A thousand writes a second take 30 years to
 /// reach this number.
-const SKIPPED_REVISIONS: Revision = 1_000_000_000_000;
+pub(super) const SKIPPED_REVISIONS: Revision = 1_000_000_000_000;
 
 impl Store {
     /// How often the data has passed through [`Store::restore`] or [`Store::recover`].

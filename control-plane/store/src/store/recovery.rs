@@ -69,6 +69,10 @@ pub(super) fn recover(dir: Option<DataDir>, config: &Config) -> Result<Recovery,
         }
         opened => opened?,
     };
+    // No entry of the log skips revisions, so a new member must get the state instead of replaying the log from its start.
+    if state.machine.revision() >= super::backup::SKIPPED_REVISIONS {
+        log.hide_start();
+    }
     Ok(Recovery { dir, identity, shared: Shared::new(state), checkpoints, snapshots, log })
 }
 

@@ -232,6 +232,14 @@ impl Log {
         self.shared.index.lock().first()
     }
 
+    /// Treats entry 0 as purged until the log is opened again. A checkpoint must have that entry.
+    pub(crate) fn hide_start(&self) {
+        let mut index = self.shared.index.lock();
+        if let Some(start) = index.slots.front().map(|slot| slot.id).filter(|id| id.index == 0) {
+            index.purge(start);
+        }
+    }
+
     /// Id of the last entry.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.shared.index.lock().last()
