@@ -51,6 +51,11 @@ impl Class {
         self.name.contains(program) || self.controller.contains(program)
     }
 
+    /// Whether a program may have been its controller.
+    pub(super) fn may_be_of(&self, program: &str) -> bool {
+        self.is_of(program) || !self.is_of("nginx") && !self.is_of("traefik")
+    }
+
     fn has_word(&self, words: &str) -> bool {
         self.name
             .split(|c: char| !c.is_ascii_alphabetic())
@@ -155,14 +160,10 @@ impl Classes {
         let (name, own) = (&class.name, &ingress["metadata"]["annotations"]);
         let has =
             |annotation: &str| class.has(annotation) || own.get(format!("{NGINX}{annotation}")).is_some();
-        let may_have_served =
-            |program: &str| class.is_of(program) || !class.is_of("nginx") && !class.is_of("traefik");
-        let lost = former.lost(may_have_served, has).into_iter();
-        let mut problems: Vec<Problem> =
-            lost.map(|message| Problem { reason: "SettingLost", message }).collect();
+        let mut problems = former.lost(|program| class.may_be_of(program), own, &class.annotations);
         let mut keys = own.as_object().into_iter().flatten().map(|(key, _)| key);
         let is_intended = has("ssl-redirect") || keys.any(|key| key.ends_with("/router.entrypoints"));
-        if exposure.unencrypted.contains(key) && may_have_served("nginx") && !is_intended {
+        if exposure.unencrypted.contains(key) && class.may_be_of("nginx") && !is_intended {
             let message = format!(
                 "A host with TLS also answers by plain HTTP, where ingress-nginx redirects; annotate the class {name} with \
                  {NGINX}ssl-redirect=true, or false if that is intended"

@@ -1,10 +1,9 @@
 //! Reads what the check needs from a cluster, and records what it cannot read.
 
-use super::former;
 use super::verdict::Objects;
+use super::{former, sources};
 use anyhow::{Context as _, Result};
 use http::Method;
-use serde_json::Value;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
 use skep_object::{GroupVersion, Status};
 use skep_routes::{Key, Kind, Plan};
@@ -13,20 +12,42 @@ use std::collections::BTreeSet;
 /// Objects on one page of a list.
 const PAGE: usize = 500;
 
-async fn list(
+/// Adds the objects of a collection.
+async fn take(
     client: &HttpClient,
+    kind: &str,
     collection: &Collection,
     labels: &str,
-    mut take: impl FnMut(Value),
+    objects: &mut Objects,
 ) -> Result<(), Status> {
     let mut page = ListOptions { limit: PAGE, ..ListOptions::labels(labels) };
     loop {
         let list = client.list(collection, &page).await?;
-        list.items.iter().for_each(|object| take(object.value()));
+        for mut tree in list.items.iter().map(|object| object.value()) {
+            (tree["kind"], tree["apiVersion"]) = (kind.into(), collection.group_version.to_string().into());
+            objects.take(tree);
+        }
         page.continue_token = list.continue_token;
         if page.continue_token.is_none() {
             return Ok(());
         }
+    }
+}
+
+/// Adds the objects of a collection, or records the failure.
+async fn try_take(
+    client: &HttpClient,
+    kind: &str,
+    collection: &Collection,
+    labels: &str,
+    objects: &mut Objects,
+) {
+    if let Err(status) = take(client, kind, collection, labels, objects).await {
+        objects.lacks_lists = true;
+        objects.unchecked.push(format!(
+            "The {} of {} may restrict access; repeat the check as a user who can list them: {}.",
+            collection.resource, collection.group_version, status.message
+        ));
     }
 }
 
@@ -56,38 +77,29 @@ pub(super) async fn objects(client: &HttpClient) -> Result<Objects> {
     let mut objects = Objects::default();
     for kind in [Kind::Ingress, Kind::IngressClass, Kind::Service] {
         let collection = kind.collection();
-        list(client, &collection, "", |tree| objects.add(kind, tree)).await.with_context(|| {
+        take(client, kind.name(), &collection, "", &mut objects).await.with_context(|| {
             format!("cannot list {} in all namespaces; files can be checked with -f", collection.resource)
         })?;
     }
     let kinds =
         discover(client).await.context("cannot find the cluster's kinds; files can be checked with -f")?;
-    let mut lists = Vec::from_iter(kinds.into_iter().map(|(kind, collection)| (kind, collection, "")));
-    let labels = format!("{} in ({})", former::LABEL, former::PROGRAMS);
-    if objects.has_other_classes() {
-        let kinds = [
-            ("ConfigMap", "", "configmaps"),
-            ("Deployment", "apps", "deployments"),
-            ("DaemonSet", "apps", "daemonsets"),
-        ];
-        lists.extend(kinds.map(|(kind, group, name)| {
-            (kind.to_owned(), Collection::of(group, "v1", name), labels.as_str())
-        }));
+    for (kind, collection) in kinds {
+        try_take(client, &kind, &collection, "", &mut objects).await;
     }
-    for (kind, collection, labels) in lists {
-        let version = collection.group_version.to_string();
-        let take = |mut tree: Value| {
-            (tree["kind"], tree["apiVersion"]) = (kind.as_str().into(), version.as_str().into());
-            objects.take(tree);
-        };
-        if let Err(status) = list(client, &collection, labels, take).await {
-            objects.lacks_lists = true;
-            objects.unchecked.push(format!(
-                "The {} of {version} may restrict access; repeat the check as a user who can list them: {}.",
-                collection.resource, status.message
-            ));
+    if objects.has_other_classes() {
+        for (kind, name) in [("Deployment", "deployments"), ("DaemonSet", "daemonsets")] {
+            try_take(client, kind, &Collection::of("apps", "v1", name), "", &mut objects).await;
+        }
+        let mut maps = Collection::of("", "v1", "configmaps");
+        let labels = |operator| format!("{} {operator} ({})", sources::LABEL, sources::PROGRAMS);
+        try_take(client, "ConfigMap", &maps, &labels("in"), &mut objects).await;
+        let named = objects.former.sources.config_maps.iter().filter_map(|name| name.split_once('/'));
+        for namespace in BTreeSet::from_iter(named.map(|(namespace, _)| namespace.to_owned())) {
+            maps.namespace = Some(namespace.as_str().into());
+            try_take(client, "ConfigMap", &maps, &labels("notin"), &mut objects).await;
         }
     }
+    objects.former.settle(true);
     Ok(objects)
 }
 

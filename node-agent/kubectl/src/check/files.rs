@@ -19,6 +19,7 @@ pub(super) fn objects(manifests: Manifests, namespace: &str) -> Objects {
         }
         objects.take(tree);
     }
+    objects.former.settle(false);
     objects.assume_backends();
     objects
 }

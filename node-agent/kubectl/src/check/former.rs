@@ -1,86 +1,66 @@
 //! Pure: what another ingress controller has besides Ingresses, namely its own kinds and its settings for all sites.
 
-use super::{ALLOWLISTS, NGINX, items};
+use super::items;
+use super::sources::{Source, Sources, full_name};
+use super::verdict::UNCHECKED;
 use serde_json::Value;
+use skep_routes::Problem;
 use std::collections::BTreeMap;
-
-/// The label, and its values, by which the charts of ingress-nginx and Traefik mark their objects.
-pub(super) const LABEL: &str = "app.kubernetes.io/name";
-pub(super) const PROGRAMS: &str = "ingress-nginx,rke2-ingress-nginx,rke2-traefik,traefik";
 
 /// So many objects of a kind are named.
 const MAX_NAMES: usize = 20;
-
-/// The keys of ingress-nginx' ConfigMap and the flags of Traefik's entry points that may restrict access, by the ends of their names. Each
-/// has the annotations of a class that replace it.
-const PROTECTIONS: [(&str, &[&str]); 8] = [
-    ("global-auth-url", &["auth-url"]),
-    ("allowlist-source-range whitelist-source-range", &ALLOWLISTS),
-    ("block-cidrs denylist-source-range", &["denylist-source-range"]),
-    ("force-ssl-redirect .http.redirections.entrypoint.to", &["force-ssl-redirect"]),
-    (
-        "block-referers block-user-agents location-snippet server-snippet",
-        &["configuration-snippet", "server-snippet"],
-    ),
-    (".http.middlewares", &["auth-url", "auth-type", ALLOWLISTS[0], ALLOWLISTS[1], "configuration-snippet"]),
-    (".http.tls.options", &["auth-tls-secret"]),
-    ("enable-modsecurity http-snippet", &[]),
-];
 
 /// Whether an API version is that of another ingress controller. Most of Google's group is about other things.
 pub(super) fn has_api(version: &str) -> bool {
     skep_routes::is_of_controller(version) && !version.starts_with("networking.gke.io/")
 }
 
-/// One of the [`PROTECTIONS`] in use.
-struct Setting {
-    /// Its name and its object.
-    what: String,
-    /// A part of the controller's name.
-    program: &'static str,
-    replacements: &'static [&'static str],
-}
-
 #[derive(Default)]
 pub(super) struct Former {
     /// The names of the objects that the gateway does not serve, by kind.
     unserved: BTreeMap<String, Vec<String>>,
-    settings: Vec<Setting>,
+    pub(super) sources: Sources,
+    settled: Vec<Source>,
 }
 
 impl Former {
     /// Takes an object that the gateway does not serve, if it belongs to an ingress controller.
     pub(super) fn add(&mut self, tree: &Value) {
-        let metadata = &tree["metadata"];
-        let [kind, version, program] = [&tree["kind"], &tree["apiVersion"], &metadata["labels"][LABEL]]
-            .map(|one| one.as_str().unwrap_or_default());
-        let name = Vec::from_iter(["namespace", "name"].iter().filter_map(|field| metadata[field].as_str()))
-            .join("/");
+        let [kind, version] = ["kind", "apiVersion"].map(|key| tree[key].as_str().unwrap_or_default());
         if has_api(version) && !is_dashboard(tree) {
-            self.unserved.entry(format!("{kind} of {version}")).or_default().push(name);
-        } else if PROGRAMS.split(',').any(|known| known == program) {
-            let program = if program.contains("nginx") { "nginx" } else { "traefik" };
-            let data = tree["data"]
-                .as_object()
-                .into_iter()
-                .flatten()
-                .filter(|(_, value)| *value != "" && *value != "false");
-            let arguments =
-                items(&tree["spec"]["template"]["spec"]["containers"]).flat_map(|one| items(&one["args"]));
-            for key in data
-                .map(|(key, _)| key.as_str())
-                .chain(arguments.filter_map(|one| one.as_str()?.split('=').next()))
-            {
-                let lower = key.to_ascii_lowercase();
-                let found =
-                    PROTECTIONS.into_iter().find(|(ends, _)| ends.split(' ').any(|end| lower.ends_with(end)));
-                self.settings.extend(found.map(|(_, replacements)| Setting {
-                    what: format!("{key} of the {kind} {name}"),
-                    program,
-                    replacements,
-                }));
-            }
+            self.unserved.entry(format!("{kind} of {version}")).or_default().push(full_name(tree));
+        } else {
+            self.sources.add(tree);
         }
+    }
+
+    /// Finds the settings, once all objects of a cluster or of files are added.
+    pub(super) fn settle(&mut self, is_cluster: bool) {
+        self.settled = std::mem::take(&mut self.sources).finish(is_cluster);
+    }
+
+    /// Leaves out the settings that the user has judged.
+    pub(super) fn ignore(&mut self, names: &[String]) {
+        self.settled.iter_mut().for_each(|source| source.settings.retain(|one| !names.contains(&one.name)));
+    }
+
+    fn of(&self, may_have_served: impl Fn(&str) -> bool) -> impl Iterator<Item = &Source> {
+        self.settled.iter().filter(move |source| may_have_served(source.program))
+    }
+
+    /// Whether an object of a controller was found.
+    pub(super) fn is_found(&self, may_have_served: impl Fn(&str) -> bool) -> bool {
+        self.of(may_have_served).next().is_some()
+    }
+
+    /// A sentence for each object with settings that are not known to be harmless.
+    pub(super) fn unknown(&self, may_have_served: impl Fn(&str) -> bool) -> impl Iterator<Item = String> {
+        self.of(may_have_served).filter_map(|Source { object, settings, .. }| {
+let names = Vec::from_iter(settings.iter().filter(|one| one.is_unknown()).map(|one| &*one.name));
+(!names.is_empty()).then(|| format!(
+                    "The {object} has settings that would be lost and may restrict access: {}. If the sites are safe without a \
+                     setting, name it with --ignore-setting.", names.join(", ")))
+})
     }
 
     /// A sentence for each kind that is not served.
@@ -96,23 +76,26 @@ impl Former {
         })
     }
 
-    /// A message for each setting that an Ingress would lose. `has` says whether the Ingress or its class has an annotation.
+    /// What an Ingress would lose, given its own annotations and those of its class.
     pub(super) fn lost(
         &self,
         may_have_served: impl Fn(&str) -> bool,
-        has: impl Fn(&str) -> bool,
-    ) -> Vec<String> {
-        let is_lost =
-            |one: &&Setting| may_have_served(one.program) && !one.replacements.iter().any(|name| has(name));
-        let message = |Setting { what, replacements, .. }: &Setting| match replacements.first() {
-            Some(name) => format!(
-                "The setting {what} would be lost; replace it by an annotation of the class, such as {NGINX}{name}"
-            ),
-            None => format!(
-                "The setting {what} is not supported and may restrict access; remove it if the site is safe without it"
-            ),
-        };
-        self.settings.iter().filter(is_lost).map(message).collect()
+        own: &Value,
+        class: &Value,
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for Source { object, settings, .. } in self.of(&may_have_served) {
+            problems.extend(settings.iter().filter_map(|one| {
+                let remedy = one.remedy(own, class)?;
+                let message = format!("The setting {} of the {object} would be lost; {remedy}", one.name);
+                Some(Problem { reason: "SettingLost", message })
+            }));
+        }
+        problems.extend(self.unknown(may_have_served).next().map(|_| Problem {
+            reason: UNCHECKED,
+            message: "Its controller has settings that the check cannot judge".to_owned(),
+        }));
+        problems
     }
 }
 

@@ -4,6 +4,8 @@ mod classes;
 mod cluster;
 mod files;
 mod former;
+mod settings;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod verdict;
@@ -27,7 +29,7 @@ pub(crate) enum Subject {
     /// Say for each Ingress what Skep's gateway would serve, ignore or refuse.
     ///
     /// Reads any cluster, or files, and changes nothing. All classes count as Skep's. Exits with code 1 unless all Ingresses are served as
-    /// written, no object of another controller is lost, and everything could be read. Requires permission to list ingresses,
+    /// written, no object or setting of another controller is lost, and everything could be read. Requires permission to list ingresses,
     /// ingressclasses, services, configmaps, deployments, daemonsets and the other controller's kinds in all namespaces, and to get the
     /// Secrets that Ingresses name.
     #[command(alias = "ingress")]
@@ -45,6 +47,9 @@ pub(crate) struct Options {
     /// Assume that each IngressClass has this annotation; can be repeated.
     #[arg(long = "class-annotation", value_name = "KEY=VALUE", value_parser = pair)]
     annotations: Vec<(String, String)>,
+    /// Accept the loss of this setting of the former controller; can be repeated.
+    #[arg(long = "ignore-setting", value_name = "NAME", allow_hyphen_values = true)]
+    ignored: Vec<String>,
     /// Output format.
     #[arg(short, long, default_value = "table")]
     output: Output,
@@ -68,6 +73,7 @@ pub(crate) fn of_files(options: &Options, namespace: Option<&str>) -> Result<()>
     let mut found = Manifests::default();
     options.files.iter().try_for_each(|path| manifests::read(path, &mut found))?;
     let mut objects = files::objects(found, namespace.unwrap_or("default"));
+    objects.former.ignore(&options.ignored);
     let plan = objects.plan(&options.classes, &options.annotations);
     show(&objects.report(&plan, None), options)
 }
@@ -79,6 +85,7 @@ pub(crate) async fn of_cluster(
     namespace: Option<&str>,
 ) -> Result<()> {
     let mut objects = cluster::objects(client).await?;
+    objects.former.ignore(&options.ignored);
     let plan = objects.plan(&options.classes, &options.annotations);
     cluster::add_secrets(client, &plan, &mut objects).await;
     show(&objects.report(&plan, namespace), options)

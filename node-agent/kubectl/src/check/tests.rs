@@ -22,6 +22,7 @@ fn check(documents: &[&str], annotations: &[&str]) -> Report {
     let mut found = Manifests::default();
     add_text(&documents.concat(), &mut found).unwrap();
     let mut objects = files::objects(found, "n");
+    objects.former.ignore(&["--judged".to_owned()]);
     let plan = objects.plan(&[], &Vec::from_iter(annotations.iter().map(|text| pair(text).unwrap())));
     objects.report(&plan, None)
 }
@@ -132,9 +133,82 @@ fn a_protection_in_the_settings_of_the_controller_needs_a_replacement() {
     for (class, count) in [("nginx", 1), ("traefik", 1), ("blue", 2), ("skep", 0)] {
         let text = [nginx, traefik, &ingress("a", class, ""), SERVICE];
         assert_eq!(reasons(&check(&text, &[CERTIFICATE, REDIRECT])), vec!["SettingLost"; count], "{class}");
-        assert_eq!(
-            code(&check(&text, &[CERTIFICATE, REDIRECT, &format!("{NGINX}auth-url=http://web.n/")])),
-            0
+        // A login does not replace a Middleware, which may do anything.
+        let report = check(&text, &[CERTIFICATE, REDIRECT, &format!("{NGINX}auth-url=http://web.n/")]);
+        assert_eq!(code(&report), if matches!(class, "nginx" | "skep") { 0 } else { 3 }, "{class}");
+    }
+}
+
+fn object(kind: &str, name: &str, rest: &str) -> String {
+    format!("--- {{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}, {rest}}}\n")
+}
+
+fn workload(image: &str, rest: &str) -> String {
+    let pod = format!("metadata: {{labels: {{a: b}}}}, spec: {{containers: [{{image: '{image}', {rest}}}]}}");
+    object("Deployment", "d", &format!("spec: {{template: {{{pod}}}}}"))
+}
+
+fn nginx(data: &str) -> String {
+    object("ConfigMap", "c", &format!("data: {{{data}}}"))
+        + &workload("ingress-nginx/controller:v1", "args: ['--configmap=$(POD_NAMESPACE)/c']")
+}
+
+#[test]
+fn a_replacement_must_restrict_as_much_as_the_setting() {
+    let list = nginx("whitelist-source-range: 10.0.0.0/8");
+    let balancer = nginx("")
+        + &object("Service", "s", "spec: {selector: {a: b}, loadBalancerSourceRanges: [10.0.0.0/8]}");
+    let login = workload("traefik:v3", "args: [--entrypoints.web.http.middlewares, login]");
+    let open = format!("{NGINX}whitelist-source-range: 0.0.0.0/0");
+    for (controller, own, of_class, expected) in [
+        (&login, "", "allowlist-source-range=0.0.0.0/0,::/0", 3),
+        (&list, "", "allowlist-source-range=0.0.0.0/0,::/0", 3),
+        (&list, "", "allowlist-source-range=10.0.0.0/7", 3),
+        (&list, "", "whitelist-source-range=10.1.0.0/16, 10.2.0.1", 0),
+        (&list, &open, "allowlist-source-range=10.0.0.0/8", 0),
+        (&balancer, &open, "allowlist-source-range=10.0.0.0/8", 3),
+        (&balancer, "", "allowlist-source-range=10.0.0.0/8", 0),
+        (&nginx("block-cidrs: '10.0.0.1,10.0.0.2'"), "", "denylist-source-range=10.0.0.1", 3),
+        (&nginx("force-ssl-redirect: 'true'"), "", "force-ssl-redirect=false", 3),
+        (&nginx("server-snippet: deny all;"), "", "server-snippet=allow all;", 3),
+    ] {
+        let report = check(
+            &[controller, &ingress("a", "blue", own), SERVICE],
+            &[CERTIFICATE, REDIRECT, &format!("{NGINX}{of_class}")],
         );
+        assert_eq!(
+            (code(&report), reasons(&report).contains(&"SettingLost")),
+            (expected, expected == 3),
+            "{controller}{own} {of_class}"
+        );
+    }
+}
+
+#[test]
+fn only_a_setting_that_is_known_to_be_harmless_is_not_named() {
+    let traefik = |rest| workload("traefik:v3", rest);
+    let chart = |kind, spec| object(kind, "traefik", &format!("spec: {{{spec}}}"));
+    for (controller, expected, named) in [
+        (traefik("args: ['--entryPoints.web.address=:80', --ping, --judged]"), 0, "1 served"),
+        (workload("traefik/whoami", "args: [--port=80]"), 0, "No ingress-nginx"),
+        (nginx("use-gzip: 'true'"), 0, "1 served"),
+        (chart("HelmChart", "valuesContent: 'image: {tag: v3}'"), 0, "1 served"),
+        (traefik("env: [{name: TRAEFIK_ENTRYPOINTS_A_HTTP_MIDDLEWARES, value: a}]"), 3, "TRAEFIK_"),
+        (chart("HelmChartConfig", "valuesContent: 'ports: {a: {middlewares: [a]}}'"), 3, "ports.a"),
+        (traefik("args: [--configFile=/a]"), 1, "--configFile"),
+        (traefik("envFrom: [{secretRef: {name: a}}]"), 1, "envFrom"),
+        (traefik("volumeMounts: [{mountPath: /etc/traefik}]"), 1, "/etc/traefik"),
+        (nginx("plugins: a"), 1, "plugins"),
+        (workload("a", "args: [/nginx-ingress-controller, --configmap=n/absent]"), 1, "n/absent"),
+        (chart("HelmChartConfig", "valuesContent: '{'"), 1, "valuesContent"),
+        (chart("HelmRelease", "valuesFrom: [{name: a}]"), 1, "valuesFrom"),
+        (chart("Application", "source: {helm: {values: 'future: 1'}}"), 1, "future"),
+    ] {
+        let of = |class| check(&[&controller, &ingress("a", class, ""), SERVICE], &[CERTIFICATE, REDIRECT]);
+        let report = of("blue");
+        let text = table(&report);
+        assert!(code(&report) == expected && text.contains(named), "{controller}{text}");
+        assert_eq!(outcomes(&report) == ["unknown"], expected == 1, "{text}");
+        assert_eq!(code(&of("skep")), 0, "{controller}");
     }
 }

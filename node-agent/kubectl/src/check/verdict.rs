@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The reason of a problem that says what the check could not read.
-const UNCHECKED: &str = "NotChecked";
+pub(super) const UNCHECKED: &str = "NotChecked";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -55,7 +55,7 @@ pub(super) struct Report {
 pub(super) struct Objects {
     all: BTreeMap<Key, Arc<Object>>,
     classes: Classes,
-    former: Former,
+    pub(super) former: Former,
     /// The Services that the files lack.
     assumed: BTreeSet<Key>,
     /// Whether all Secrets could be read; none for files, where their values are usually encrypted.
@@ -97,9 +97,9 @@ impl Objects {
                 && tree["apiVersion"] == kind.collection().group_version.to_string()
         };
         match tree["kind"].as_str().and_then(Kind::named).filter(is_read) {
-            Some(Kind::IngressRoute) => {
+            Some(kind @ (Kind::IngressRoute | Kind::Service)) => {
                 self.former.add(&tree);
-                self.add(Kind::IngressRoute, tree);
+                self.add(kind, tree);
             }
             Some(kind) => self.add(kind, tree),
             None if tree["kind"] == "Ingress" => self.unchecked.push(format!(
@@ -230,18 +230,30 @@ impl Objects {
             let messages = own.into_iter().map(|problem| problem.message).chain(class.unread());
             problems.extend(messages.map(|message| format!("The class {}: {message}.", class.name)));
         }
+        let is_shown = |key: &&Key| namespace.is_none_or(|own| own == &*key.name.namespace);
+        let shown = Vec::from_iter(plan.ingresses().filter(is_shown));
+        let former = shown.iter().filter_map(|key| self.classes.former_of(&self.all.get(*key)?.value()));
+        let former = BTreeMap::from_iter(former.map(|class| (&class.name, class)));
+        let mut unchecked = self.unchecked.clone();
+        unchecked
+            .extend(self.former.unknown(|program| former.values().any(|class| class.may_be_of(program))));
+        for (name, class) in &former {
+            if !class.is_skeps() && !self.former.is_found(|program| class.may_be_of(program)) {
+                notes.push(format!(
+                    "No ingress-nginx or Traefik was found for the class {name}, so its controller's settings were not checked."
+));
+            }
+        }
         if self.classes.checked().any(|class| !class.is_skeps()) {
             notes.push(
-                "Of the present controller's settings, only the protections in the ConfigMap of ingress-nginx and in the flags of \
-                 Traefik are checked, if their objects have the labels of the charts. A default certificate, HSTS and trusted proxies \
-                 become annotations of the class: see /usr/share/skep/manual/ingresses.md in Skep's package."
+                "Firewalls and network policies in front of the controller are not checked. A default certificate, HSTS and trusted \
+                 proxies become annotations of the class: see /usr/share/skep/manual/ingresses.md in Skep's package."
                     .to_owned(),
             );
         }
         notes.extend(self.secrets.is_none().then(|| "Secrets were not checked.".to_owned()));
-        let shown = plan.ingresses().filter(|key| namespace.is_none_or(|own| own == &*key.name.namespace));
-        let verdicts = shown.map(|key| self.verdict(plan, &exposure, key)).collect();
-        Report { verdicts, problems, unchecked: self.unchecked.clone(), notes }
+        let verdicts = shown.into_iter().map(|key| self.verdict(plan, &exposure, key)).collect();
+        Report { verdicts, problems, unchecked, notes }
     }
 }
 
