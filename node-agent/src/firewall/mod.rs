@@ -136,7 +136,7 @@ impl RequiredTraffic {
         let pods = subnet(self.pods.addr.into(), self.pods.prefix);
         let drops_pods = rules.reason_to_bypass(pods.as_slice(), uplinks).map(|rule| rule.to_string());
         let blocks_pods = forwarded.iter().find_map(|flow| rules.explain_drop(flow));
-        let problems = local.iter().filter_map(|flow| rules.explain_drop(flow)).collect();
+        let problems = rules.explain_drops(&local);
         let undecided = if drops_pods.is_some() { local } else { [local, forwarded].concat() };
         FirewallCheck {
             drops_pods,
@@ -179,7 +179,9 @@ fn external_ports(service: &serde_json::Value, node: IpAddr) -> Vec<ServicePorts
             let protocol = ["tcp", "udp", "sctp"]
                 .into_iter()
                 .find(|name| json::text(port, "/protocol").eq_ignore_ascii_case(name));
-            Some(ServicePorts { address, protocol, ports: (number, number) })
+            let may_keep_port =
+                port["targetPort"].as_u64().map_or(field == "port", |target| target == u64::from(number));
+            Some(ServicePorts { address, protocol, ports: (number, number), may_keep_port })
         })
     };
     external.chain([(node, "nodePort")]).flat_map(ports_at).collect()
@@ -278,7 +280,7 @@ impl Firewall {
             if setting == HostRouting::Auto {
                 check.skipped = rules.explain_skipped(&pods, &uplinks.names, &chains);
             }
-            if setting != HostRouting::Ebpf && !chains.is_empty() {
+            if setting != HostRouting::Ebpf && rules != Rules::default() {
                 let ports: BTreeSet<_> = services
                     .list()
                     .iter()
@@ -327,9 +329,12 @@ mod tests {
         let unknown = judge(&filters("DROP\n-A INPUT -m set --match-set a src -j ACCEPT", "ACCEPT"), false);
         assert!(unknown.problems.is_empty() && unknown.doubt.is_some(), "{unknown:?}");
         let input = judge(&filters("DROP", "ACCEPT"), false);
-        assert!(input.drops_pods.is_none() && input.problems.len() == 3, "{input:?}");
-        assert!(input.problems[0].starts_with("DNS of pods (UDP port 53) is blocked"), "{input:?}");
-        assert_eq!(judge(&filters("DROP", "ACCEPT"), true).problems.len(), 4, "and the tunnel");
+        assert!(input.drops_pods.is_none() && input.problems.len() == 1, "{input:?}");
+        let names = "DNS of pods (TCP port 53); DNS of pods (UDP port 53); logs, exec and metrics of this node (TCP port 10250)";
+        assert!(input.problems[0].starts_with(&format!("{names} are blocked")), "{input:?}");
+        assert!(
+            judge(&filters("DROP", "ACCEPT"), true).problems[0].starts_with(&format!("{names}; the tunnel"))
+        );
     }
 
     #[test]
@@ -341,6 +346,7 @@ mod tests {
             address: [192, 0, 2, host].into(),
             protocol: Some("udp"),
             ports: (port, port),
+            may_keep_port: port == 53,
         };
         assert_eq!(external_ports(&service, [192, 0, 2, 3].into()), [at(1, 53), at(2, 53), at(3, 30_053)]);
     }

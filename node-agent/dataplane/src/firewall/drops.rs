@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::evaluate::{MAX_DEPTH, POLICY, RuleLocation};
 use super::flow::Packets;
-use super::rule::{Condition, Field, Rule, Verdict};
+use super::pod_traffic::PODS;
+use super::rule::{Condition, Field, Rule, Value, Verdict};
 use super::{Hook, IpFamily, Rules, Table, stock};
 
 /// A rule that may drop packets.
@@ -15,7 +16,7 @@ pub(super) struct Dropping<'a> {
     pub(super) position: usize,
     /// The last rule on the way that has a condition, which may be the rule itself; `None` for the default verdict of a base chain.
     pub(super) selector: Option<RuleLocation<'a>>,
-    /// A condition on the way names the address or the port of the packets' destination.
+    /// A condition on the way names the packets' destination port, or in PREROUTING their destination address.
     pub(super) names_destination: bool,
 }
 
@@ -26,25 +27,44 @@ struct Found<'a> {
     drops: BTreeMap<Dropping<'a>, bool>,
     accepted: bool,
     returned: bool,
+    /// The first rule that names pods and may exempt their packets from a default verdict.
+    admits_pods: Option<RuleLocation<'a>>,
 }
 
 impl Rules {
     /// The rules that may drop packets at a hook, and whether each would drop all of them if no other rule did.
     pub(super) fn drops<'a>(&'a self, packets: Packets<'_>, hook: Hook) -> Vec<(Dropping<'a>, bool)> {
+        self.search(packets, hook).into_iter().flat_map(|found| found.drops).collect()
+    }
+
+    /// The rules that may drop forwarded packets in a base chain that accepts pods by name, each with the rule that names the pods.
+    /// Either the input or the output of the packets is [`PODS`].
+    pub(super) fn drops_beside_allow_list<'a>(
+        &'a self,
+        packets: Packets<'_>,
+    ) -> Vec<(Dropping<'a>, RuleLocation<'a>)> {
+        let pairs = |Found { drops, admits_pods, .. }| {
+            drops.into_keys().filter_map(move |drop| Some((drop, admits_pods?)))
+        };
+        self.search(packets, Hook::Forward).into_iter().flat_map(pairs).collect()
+    }
+
+    /// What packets may meet in each base chain of a hook, including its policy.
+    fn search<'a>(&'a self, packets: Packets<'_>, hook: Hook) -> Vec<Found<'a>> {
         let family = IpFamily::of(packets.source.addr());
         let mut all = Vec::new();
         for (table, chains) in &self.tables {
             let mut search = Search { table, chains, packets, hook, known: HashMap::new() };
             for (name, chain) in chains.iter().filter(|(_, chain)| chain.is_passed(hook, family)) {
-                let Some(found) = search.chain(name, 0) else { continue };
-                all.extend(found.drops);
+                let Some(mut found) = search.chain(name, 0) else { continue };
                 if found.returned && chain.drops {
                     let rule = RuleLocation { table, chain: name, rule: POLICY };
-                    all.push((
+                    found.drops.insert(
                         Dropping { rule, position: 0, selector: None, names_destination: false },
                         !found.accepted,
-                    ));
+                    );
                 }
+                all.push(found);
             }
         }
         all
@@ -75,6 +95,22 @@ impl<'a> Search<'a, '_> {
         Some(all)
     }
 
+    /// Whether a rule that may match names the address or the interface at the pods' end of the packets.
+    fn names_pods(&self, rule: &Rule) -> bool {
+        let end = if self.packets.input == PODS {
+            [Field::Source, Field::Input]
+        } else {
+            [Field::Destination, Field::Output]
+        };
+        let conditions = rule.conditions.iter().filter(|one| !one.negated && end.contains(&one.field));
+        conditions.flat_map(|one| &one.values).any(|value| match value {
+            Value::Net(net) => net.prefix_len() > 0,
+            // The names of tunnels have a hyphen.
+            Value::Word(name) => name.starts_with("skep") && !name.contains('-'),
+            _ => false,
+        })
+    }
+
     /// Adds what packets meet at a rule. Returns whether the search continues with the next rule.
     fn add(
         &mut self,
@@ -96,7 +132,7 @@ impl<'a> Search<'a, '_> {
                 selector: (!is_known).then_some(here),
                 names_destination: false,
             };
-            Found { drops: [(drop, is_known)].into(), accepted: !is_known, returned: true }
+            Found { drops: [(drop, is_known)].into(), accepted: !is_known, returned: true, admits_pods: None }
         };
         let one = match &rule.verdict {
             Verdict::Act => return true,
@@ -114,10 +150,20 @@ impl<'a> Search<'a, '_> {
         let selects = !rule.conditions.is_empty() && !stock::selects_zone(here, rule);
         let names_destination =
             rule.conditions.iter().filter(|one| !one.negated).any(|one| match one.field {
+                // At later hooks, addresses and named sets usually protect the host itself or its networks.
+                _ if hook != Hook::Prerouting => one.field == Field::Port && one.values != [Value::Unknown],
                 Field::Port => true,
                 Field::Destination | Field::DestinationType => matches(one).is_some(),
                 _ => false,
             });
+        let exempts = one.accepted || rule.verdict == Verdict::Return && !applies;
+        let admits_pods = (exempts && self.names_pods(rule) && !stock::joins_zones(here))
+            .then_some(here)
+            .or(one.admits_pods);
+        // No packet reaches a rule after a default verdict.
+        all.admits_pods = all
+            .admits_pods
+            .or_else(|| admits_pods.filter(|_| all.drops.keys().all(|drop| drop.selector.is_some())));
         // A `goto` to a chain that drops everything is one more way to write a rule that drops.
         let drops_all = one.drops.keys().any(|drop| drop.selector.is_none());
         for (mut drop, is_certain) in one.drops {

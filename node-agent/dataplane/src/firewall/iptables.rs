@@ -9,8 +9,8 @@ use super::{IpFamily, Rules};
 const COMPARING: &str = "addrtype comment connmark conntrack icmp icmp6 iprange limit mark multiport physdev pkttype sctp set state tcp udp";
 
 impl Rules {
-    /// Adds the output of any number of these programs. Of a chain that `nft` has listed, only the rules with modules are taken:
-    /// `iptables-save` silently omits chains and statements that were not written by iptables.
+    /// Adds the output of any number of these programs. Of a chain that `nft` has listed, only the texts and the rules with modules
+    /// are taken: `iptables-save` silently omits chains and statements that were not written by iptables.
     pub(super) fn add_iptables(&mut self, text: &str) {
         self.is_incomplete |= self.tables.is_empty() && text.lines().any(|line| line.starts_with("# Table "));
         let mut listed = Self::default();
@@ -21,6 +21,11 @@ impl Rules {
                 match known.get_mut(&name) {
                     None => drop(known.insert(name, chain)),
                     Some(known) if known.rules.len() == chain.rules.len() => {
+                        known
+                            .rules
+                            .iter_mut()
+                            .zip(&chain.rules)
+                            .for_each(|(known, saved)| adopt_text(known, saved));
                         for &index in &known.with_modules {
                             known.rules[index].clone_from(&chain.rules[index]);
                         }
@@ -54,6 +59,15 @@ impl Rules {
                 }
             }
         }
+    }
+}
+
+/// Gives a rule of `nft` the text of `iptables-save`, which shows the conditions, unless that text lacks a part of the rule.
+fn adopt_text(known: &mut [Rule], saved: &[Rule]) {
+    let ([known], [saved]) = (known, saved) else { return };
+    let is_shown = |field| field == Field::Family || saved.conditions.iter().any(|one| one.field == field);
+    if known.verdict == saved.verdict && known.conditions.iter().all(|one| is_shown(one.field)) {
+        known.text.clone_from(&saved.text);
     }
 }
 

@@ -149,8 +149,26 @@ impl Rules {
     /// One sentence with the rule that drops a connection, and the remedy; `None` if no rule certainly does.
     #[must_use]
     pub fn explain_drop(&self, flow: &Flow) -> Option<String> {
-        let rule = self.certain_drop(flow)?;
-        Some(format!("{} is blocked by the host's firewall ({rule}): {}", flow.name, self.remedy(rule, flow)))
+        self.explain_drops(std::slice::from_ref(flow)).pop()
+    }
+
+    /// One sentence for each rule that certainly drops some of these connections, with the remedies.
+    #[must_use]
+    pub fn explain_drops(&self, flows: &[Flow]) -> Vec<String> {
+        let mut by_rule = BTreeMap::<_, (BTreeSet<&str>, BTreeSet<String>)>::new();
+        for flow in flows {
+            let Some(rule) = self.certain_drop(flow) else { continue };
+            let (names, remedies) = by_rule.entry(rule).or_default();
+            names.insert(&flow.name);
+            remedies.insert(self.remedy(rule, flow));
+        }
+        let sentences = by_rule.into_iter().map(|(rule, (names, remedies))| {
+            let verb = if names.len() == 1 { "is" } else { "are" };
+            let (names, remedies) =
+                (Vec::from_iter(names).join("; "), Vec::from_iter(remedies).join(", and "));
+            format!("{names} {verb} blocked by the host's firewall ({rule}): {remedies}")
+        });
+        sentences.collect()
     }
 
     fn certain_drop(&self, flow: &Flow) -> Option<RuleLocation<'_>> {

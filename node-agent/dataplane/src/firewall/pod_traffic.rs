@@ -9,7 +9,7 @@ use super::rule::Verdict;
 use super::{ChainName, Hook, Rules};
 
 /// The interfaces of pods.
-const PODS: &str = "skep*";
+pub(super) const PODS: &str = "skep*";
 /// Each pair of interfaces is evaluated. More than this many are not told apart.
 const MAX_INTERFACES: usize = 32;
 /// The hooks that forwarded packets pass.

@@ -3,7 +3,7 @@
 //! The only reason for a bypass is a *blanket refusal*: a default verdict of the forward hook that drops ordinary connections of pods. A
 //! default verdict is a chain's policy, or a rule that packets reach and match without any condition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::drops::Dropping;
 use super::flow::{Flow, Packets};
-use super::pod_traffic::{FORWARDING, anywhere};
+use super::pod_traffic::{FORWARDING, PODS, anywhere};
 use super::{ChainName, Hook, Rules, stock};
 
 /// How many rules of one chain a problem lists. A chain of bans can have thousands.
@@ -58,6 +58,8 @@ pub struct ServicePorts {
     pub protocol: Option<&'static str>,
     /// The first and the last port.
     pub ports: (u16, u16),
+    /// The pods may listen on the same port, so that a rule for the port in FORWARD may apply.
+    pub may_keep_port: bool,
 }
 
 impl Rules {
@@ -109,7 +111,8 @@ impl Rules {
         rules.chain(self.unread(used).map(unread)).collect()
     }
 
-    /// The problems of a host whose firewall is bypassed: one sentence for each chain with [`Self::skipped`] rules, with the remedy.
+    /// The problems of a host whose firewall is bypassed: one sentence for each chain with [`Self::skipped`] rules and for each
+    /// allow-list, with the remedy.
     #[must_use]
     pub fn explain_skipped(&self, pods: &[IpNet], uplinks: &[String], used: &[ChainName]) -> Vec<String> {
         let mut lists = by_chain(&self.skipped(pods, uplinks, used));
@@ -126,6 +129,28 @@ impl Rules {
                  ignore all rules, set `host-routing: ebpf`"
             )
         };
+        lists.into_iter().map(explain).chain(self.explain_allow_lists(pods, uplinks)).collect()
+    }
+
+    /// One sentence for each blanket refusal that is meant for pods: rules name pods, and accept only a part of one direction.
+    fn explain_allow_lists(&self, pods: &[IpNet], uplinks: &[String]) -> Vec<String> {
+        let blanket = self.blanket(pods, uplinks);
+        let directions = pods.iter().flat_map(|pods| {
+            [
+                Packets { input: PODS, ..Packets::between(*pods, anywhere(pods)) },
+                Packets { output: Some(PODS), ..Packets::between(anywhere(pods), *pods) },
+            ]
+        });
+        let drops = directions.flat_map(|packets| self.drops_beside_allow_list(packets));
+        let lists: BTreeMap<_, _> =
+            drops.filter(|(drop, _)| blanket.contains(drop)).map(|(drop, list)| (drop.rule, list)).collect();
+        let explain = |(refusal, list)| {
+            format!(
+                "the host's firewall accepts only a part of the traffic of pods ({list}), but pods bypass the verdict that drops the \
+                 rest ({refusal}): to apply the verdict, also accept the packets between pods and from the clients of Services, and \
+                 set `host-routing: kernel`; to ignore all rules, set `host-routing: ebpf`"
+            )
+        };
         lists.into_iter().map(explain).collect()
     }
 
@@ -140,13 +165,22 @@ impl Rules {
                 ports: Some(service.ports),
                 ..Packets::between(anywhere(&to), to)
             };
-            self.drops(packets, Hook::Prerouting)
+            let received = [Hook::Prerouting, Hook::Input].map(|hook| (packets, hook));
+            let forwarded = [Hook::Forward, Hook::Postrouting]
+                .map(|hook| (Packets { output: Some(PODS), ..packets }, hook));
+            let all =
+                received.into_iter().chain(forwarded.into_iter().filter(move |_| !service.may_keep_port));
+            all.flat_map(move |(packets, hook)| self.drops(packets, hook))
         });
-        let drops: BTreeSet<_> = drops.map(|(drop, _)| drop).filter(|drop| drop.names_destination).collect();
+        let drops: BTreeSet<_> = drops
+            .map(|(drop, _)| drop)
+            .filter(|drop| drop.names_destination && !drop.selector.is_some_and(stock::silences_port))
+            .collect();
         let explain = |list| {
             format!(
-                "the host's firewall cannot close a node port or another port of a Service, because its rules see the pod's address \
-                 and port instead ({list}): match only the client's address, or replace the rule with a NetworkPolicy"
+                "the host's firewall cannot close a node port or another port of a Service, because the packets skip INPUT and \
+                 have the pod's address and port in other chains ({list}): match only the client's address in FORWARD, \
+                 or replace the rule with a NetworkPolicy"
             )
         };
         by_chain(&drops.into_iter().map(DropRule::new).collect::<Vec<_>>()).into_iter().map(explain).collect()

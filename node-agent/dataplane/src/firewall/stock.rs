@@ -19,6 +19,16 @@ pub(super) fn selects_zone(at: RuleLocation<'_>, rule: &Rule) -> bool {
         && has_only_interfaces(rule)
 }
 
+/// Whether a rule is in a chain in which firewalld repeats the sources of its zones as destinations.
+pub(super) fn joins_zones(at: RuleLocation<'_>) -> bool {
+    is_firewalld(at) && matches!(at.chain, "filter_FORWARD_POLICIES" | "filter_FWD_trusted_allow")
+}
+
+/// Whether a rule is in the chain in which ufw applies its default verdict to some ports without logging.
+pub(super) fn silences_port(at: RuleLocation<'_>) -> bool {
+    matches!(at.chain, "ufw-after-input" | "ufw6-after-input")
+}
+
 /// Whether a rule is one of those that drop malformed packets, or packets to ports that Docker has not published.
 pub(super) fn is_stock_drop(at: RuleLocation<'_>, rule: &Rule) -> bool {
     if rule.verdict != Verdict::Drop {

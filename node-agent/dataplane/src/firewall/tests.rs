@@ -261,7 +261,12 @@ fn rules_that_are_not_read_are_named_beside_a_bypass() {
 
 #[test]
 fn rules_for_node_ports_are_named_as_ineffective() {
-    let ports = [ServicePorts { address: machine().address.into(), protocol: None, ports: (30_000, 32_767) }];
+    let ports = [ServicePorts {
+        address: machine().address.into(),
+        protocol: None,
+        ports: (30_000, 32_767),
+        may_keep_port: false,
+    }];
     for (rule, is_named) in [
         ("-p tcp -m tcp --dport 30080 -j DROP", true),
         ("-p udp -m multiport --dports 53,20000:40000 -j DENY", true),
@@ -272,7 +277,89 @@ fn rules_for_node_ports_are_named_as_ineffective() {
     ] {
         let problems = iptables(&table("raw", &format!("-A PREROUTING {rule}"))).explain_ineffective(&ports);
         assert_eq!(problems.concat().contains(rule), is_named, "{rule}");
+        for chain in ["INPUT", "FORWARD", "POSTROUTING"] {
+            let rules = iptables(&table("mangle", &format!("-A {chain} {rule}")));
+            let names = |may_keep_port| {
+                rules
+                    .explain_ineffective(&[ServicePorts { may_keep_port, ..ports[0] }])
+                    .concat()
+                    .contains(rule)
+            };
+            let is_named = is_named && rule.contains("--dport");
+            assert_eq!([false, true].map(names), [is_named, is_named && chain == "INPUT"], "{chain} {rule}");
+        }
     }
+    for (stock, chain) in [(UFW, "ufw-user-input"), (DOCKER, "DOCKER-USER")] {
+        let rules = with_first(stock, chain, "-p tcp --dport 30080 -j DROP");
+        assert!(rules.explain_ineffective(&ports)[0].contains(chain));
+    }
+    let all = [ServicePorts { ports: (1, u16::MAX), ..ports[0] }];
+    for (nftables, iptables) in [("", DOCKER), ("", UFW), (FIREWALLD, ""), (FIREWALLD_OPENED, "")] {
+        assert_eq!(Rules::parse(nftables, iptables).explain_ineffective(&all).concat(), "");
+    }
+}
+
+/// Recorded rules with one more at the start of a chain of the table `filter`.
+fn with_first(stock: &str, chain: &str, rule: &str) -> Rules {
+    iptables(&stock.replacen("-A FORWARD", &format!("-A {chain} {rule}\n-A FORWARD"), 1))
+}
+
+#[test]
+fn the_default_verdict_of_an_allow_list_for_pods_is_named() {
+    for (rule, is_named) in [
+        ("-s 10.244.0.0/16 -p tcp --dport 443 -j ACCEPT", true),
+        ("-s 10.244.1.0/24 -j ACCEPT", true),
+        ("-d 10.244.0.0/16 -p tcp --dport 80 -j ACCEPT", true),
+        ("-i skep+ -d 192.0.2.0/24 -j ACCEPT", true),
+        ("-s 10.244.0.0/16 -j OWN\n:OWN -\n-A OWN -p udp -j ACCEPT", true),
+        ("-j OWN\n:OWN -\n-A OWN -i skep+ -p udp -j RETURN\n-A OWN -j DROP", true),
+        ("-s 10.244.0.0/16 -j ACCEPT", false),
+        ("-d 10.244.0.0/16 -j ACCEPT", false),
+        ("-i skep+ -j ACCEPT", false),
+        ("-i skep-vxlan -j ACCEPT", false),
+        ("-s 10.8.0.0/24 -p tcp -j ACCEPT", false),
+    ] {
+        for (stock, chain) in [(DOCKER, "FORWARD"), (DOCKER, "DOCKER-USER"), (UFW, "ufw-user-forward")] {
+            let (is_bypassed, problems) = bypass(&with_first(stock, chain, rule));
+            let names = problems.contains("drops the rest (policy drop, chain FORWARD");
+            assert_eq!(
+                (is_bypassed, names, problems.is_empty()),
+                (true, is_named, !is_named),
+                "{chain} {rule}: {problems}"
+            );
+        }
+    }
+    // The zone `trusted` also has the other nodes, as `skep check` advises.
+    let mut advised = Rules::parse(FIREWALLD_OPENED, "");
+    let mut nodes = Rules::parse(&FIREWALLD_OPENED.replace("10.244.0.0", "192.168.0.0"), "");
+    let [zones, more] = [&mut advised, &mut nodes]
+        .map(|rules| rules.chain_mut("inet firewalld", "filter_FORWARD_ZONES").unwrap());
+    zones.rules.insert(0, more.rules.remove(0));
+    assert_eq!(bypass(&advised), (true, String::new()));
+}
+
+#[test]
+fn rules_of_iptables_nft_are_shown_with_their_conditions() {
+    let listed = serde_json::json!({"nftables": [
+        {"chain": {"family": "ip", "table": "filter", "name": "INPUT", "hook": "input", "policy": "accept"}},
+        {"rule": {"family": "ip", "table": "filter", "chain": "INPUT", "handle": 4, "expr": [
+            {"match": {"op": "==", "left": {"meta": {"key": "l4proto"}}, "right": "udp"}}, {"drop": null}]}},
+    ]});
+    for (saved, shown) in [("-p udp -j DROP", "rule `-p udp -j DROP`"), ("-j DROP", "rule with handle 4")] {
+        let rules = Rules::parse(&listed.to_string(), &table("filter", &format!("-A INPUT {saved}")));
+        assert!(rules.explain_drop(&dns()).unwrap().contains(shown), "{saved}");
+    }
+}
+
+#[test]
+fn one_rule_is_one_problem_with_all_remedies() {
+    assert_eq!(
+        iptables(&table("filter", "-A INPUT -j REJECT")).explain_drops(&machine().received()),
+        [
+            "DNS of pods (UDP port 10053); SSH (TCP port 22) are blocked by the host's firewall (rule `-j REJECT`, chain INPUT of table \
+          ip filter): accept packets from 10.244.0.0/16 there, and accept packets from ADDRESS of each other node there"
+        ]
+    );
 }
 
 #[test]

@@ -54,7 +54,7 @@ pub(super) fn check(
     let machine = Machine { uplink, address, pods, from_pods: &from_pods, from_machines: &from_machines };
     let rules = Rules::read();
     let flows = [machine.received(), machine.sent(&to_machines)].concat();
-    let blocked = flows.iter().filter_map(|flow| rules.explain_drop(flow));
+    let blocked = rules.explain_drops(&flows).into_iter();
     let forwarding = Forwarding {
         routing: &settings.text_or_default("host-routing"),
         node_ports: &settings.text_or_default("service-node-port-range"),
@@ -90,8 +90,12 @@ impl Forwarding<'_> {
             .node_ports
             .split_once('-')
             .and_then(|(first, last)| first.parse().ok().zip(last.parse().ok()));
-        let ports =
-            ports.map(|ports| ServicePorts { address: machine.address.into(), protocol: None, ports });
+        let ports = ports.map(|ports| ServicePorts {
+            address: machine.address.into(),
+            protocol: None,
+            ports,
+            may_keep_port: false,
+        });
         all.extend(rules.explain_ineffective(ports.as_slice()));
         all
     }

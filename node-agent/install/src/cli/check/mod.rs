@@ -167,7 +167,13 @@ pub(super) fn command(paths: &Paths, join: bool, server: bool, cis: bool) -> Res
         None => Part::FirstServer,
     };
     if !cis {
-        report(&run(paths, &settings, part))?;
+        let (warnings, errors): (Vec<_>, Vec<_>) =
+            run(paths, &settings, part).into_iter().partition(|one| one.severity == Severity::Warning);
+        // The warnings are this command's report, so they are wrapped in a pipe too, like that of `skep status`.
+        for warning in warnings {
+            eprint!("{}", terminal::wrap(&warning.message, "warning: ", "  "));
+        }
+        report(&errors)?;
         println!("This machine can be a {}.", if server { "server and a node" } else { "node" });
     }
     let Some(record) = record.filter(|_| !join) else { return Ok(()) };
