@@ -127,7 +127,8 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
             objects.clear();
         } else if before.server == self.config.server {
             // A file with an error may still have the object, and a folder without files may not be mounted.
-            let is_certain = problems.is_empty() && !content.digest.is_empty();
+            let is_certain =
+                problems.is_empty() && !(content.digest.is_empty() && content.empty_subfolders.is_empty());
             let mut pruner = Pruner::new(&*self.client, (self.table)(), content);
             for (uid, address) in &before.objects {
                 if is_certain && !objects.contains_key(uid) {

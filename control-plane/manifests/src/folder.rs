@@ -26,6 +26,7 @@ struct File {
 pub(crate) struct Listing {
     dir: PathBuf,
     files: Vec<File>,
+    subfolders: BTreeSet<PathBuf>,
     skipped: BTreeSet<String>,
     problems: Vec<String>,
 }
@@ -41,6 +42,8 @@ pub(crate) struct Content {
     pub(crate) skipped: BTreeSet<String>,
     /// A file without any object, as a command leaves it that has failed.
     pub(crate) blank: Option<String>,
+    /// The paths within the folder of subfolders without any manifest, such as the mount point of an absent disk.
+    pub(crate) empty_subfolders: BTreeSet<PathBuf>,
 }
 
 /// Editors and package managers give their copies other extensions, or hide them.
@@ -77,6 +80,7 @@ impl Listing {
                     // Links may lead in a circle.
                     Ok(found) if found.is_dir() && !known.contains(&(found.dev(), found.ino())) => {
                         known.push((found.dev(), found.ino()));
+                        listing.subfolders.insert(within(dir, &path).into());
                         folders.push(path);
                     }
                     // As for k3s.
@@ -154,7 +158,13 @@ impl Listing {
         let mut documents: Vec<Document> =
             all.into_iter().filter_map(|read| read.map_err(|error| problems.push(error)).ok()).collect();
         documents.sort_by_key(|document| !document.contains_others());
-        Content { documents, problems, digest, skipped: self.skipped.clone(), blank }
+        let mut empty_subfolders = self.subfolders.clone();
+        for file in self.files.iter().map(|file| within(&self.dir, &file.path)).chain(self.skipped.clone()) {
+            for folder in Path::new(&file).ancestors().skip(1) {
+                empty_subfolders.remove(folder);
+            }
+        }
+        Content { documents, problems, digest, skipped: self.skipped.clone(), blank, empty_subfolders }
     }
 }
 
@@ -201,6 +211,7 @@ mod tests {
 
         assert!(content.skipped.contains("off.yaml") && content.documents[0].file == "sub/z.yaml");
         assert_eq!(content.blank, None);
+        assert!(content.empty_subfolders.is_empty());
         for blank in ["", "\n", "\u{feff}", " \r\n", "---\n# generated\n", "null", "{kind: List, items: []}"]
         {
             write("blank.yaml", blank.as_bytes());

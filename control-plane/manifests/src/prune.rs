@@ -10,6 +10,7 @@ use skep_client::{
 use skep_object::json::{annotation, text};
 use skep_object::{GroupVersion, Object, Status};
 use std::collections::HashMap;
+use std::path::Path;
 use std::time::Duration;
 
 /// Annotation of the objects that the folder has created, with the path of their file within it.
@@ -21,7 +22,7 @@ const OBSERVATION: (usize, Duration) = (50, Duration::from_millis(100));
 pub(crate) enum Pruned {
     /// It is gone, or not the folder's.
     Done,
-    /// It stays while its file is skipped.
+    /// It stays while its file is skipped, or the whole folder has no file.
     Skipped,
     /// It stays for a reason that somebody has to remove.
     Refused(String),
@@ -59,6 +60,16 @@ impl<'a> Pruner<'a> {
             return Ok(Pruned::Done);
         };
         if self.content.skipped.contains(file) {
+            return Ok(Pruned::Skipped);
+        }
+        if let Some(empty) = self.content.empty_subfolders.iter().find(|dir| Path::new(file).starts_with(dir))
+        {
+            return Ok(Pruned::Refused(format!(
+                "the subfolder {} has no manifest: fill or remove that subfolder",
+                empty.display()
+            )));
+        }
+        if self.content.digest.is_empty() {
             return Ok(Pruned::Skipped);
         }
         if let Some(blank) = &self.content.blank {

@@ -78,7 +78,18 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     let older =
         |labels: &str| map(&format!("older, labels: {{{labels}}}")).replace("kind", "data: {a: b}, kind");
     write("c.yaml", &[older("a: b"), map("kept")].join("---\n"));
+    let disk = dir.path().join("disk");
+    fs::create_dir_all(disk.join("web")).unwrap();
+    std::os::unix::fs::symlink(&disk, folder.join("apps")).unwrap();
+    write("apps/web/a.yaml", &map("linked"));
+    says(&server, &["3 applied"]).await;
+    fs::rename(&disk, dir.path().join("unmounted")).unwrap();
+    fs::create_dir_all(disk.join(".git")).unwrap();
+    says(&server, &["the subfolder apps has no manifest"]).await;
+    assert!(has(&server, "linked").await);
+    fs::remove_file(folder.join("apps")).unwrap();
     says(&server, &["2 applied", "manifests\",\"problems\":[]"]).await;
+    assert!(!has(&server, "linked").await);
     write("c.yaml", &older(""));
     let labels =
         async || server.admin().get(&maps("default").object("older")).await.unwrap().meta().labels.len();
