@@ -3,12 +3,12 @@
 use crate::access::{Access, Location};
 use crate::s3::Bucket;
 use crate::sealed;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
 use skep_apiserver::snapshots::{self, Name};
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{Read, Seek};
+use std::io::{self, ErrorKind, Read, Seek};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
@@ -21,12 +21,30 @@ pub struct Fetched {
     pub path: PathBuf,
     /// The newest snapshots of other clusters, or of copies, in the same folder.
     pub others: Vec<String>,
+    /// The snapshot that the same server made before, if this one was chosen from a folder.
+    earlier: Option<String>,
     /// A file without a name, so that nothing is left of it however the process ends.
-    _copy: Option<File>,
+    copy: Option<File>,
+}
+
+impl Fetched {
+    /// Whether the original is encrypted as a whole.
+    pub fn was_encrypted(&self) -> bool {
+        self.copy.is_some()
+    }
+
+    /// Adds the earlier snapshot, if there is one, to the reason why this one cannot be used.
+    pub fn unusable(&self, why: anyhow::Error) -> anyhow::Error {
+        match &self.earlier {
+            Some(earlier) => anyhow!("{why:#}\nTo use the snapshot before this one, name it:\n  {earlier}"),
+            None => why,
+        }
+    }
 }
 
 /// Gets the snapshot at a path or at an `s3://` URL; of a folder in a bucket, the one that has arrived last. Copies are kept in the file system
-/// of the directory `scratch`. `progress` gets the number of bytes that have arrived, and that of all. Blocks on the disk.
+/// of the directory `scratch`. `progress` gets the number of bytes that have arrived, and that of all; `on_retry` gets a line about
+/// each request that is repeated. Blocks on the disk.
 ///
 /// In a folder that several clusters use, `writer` decides: see [`snapshots::choose`].
 ///
@@ -38,53 +56,98 @@ pub async fn fetch(
     access: &Access,
     scratch: &Path,
     progress: impl Fn(u64, u64),
+    on_retry: fn(&str),
 ) -> Result<Fetched> {
     let temporary =
         || tempfile::tempfile_in(scratch).with_context(|| format!("cannot write in {}", scratch.display()));
-    let (source, mut others) = if source.is_dir() {
-        let choice = snapshots::newest(source, writer).map_err(anyhow::Error::msg)?;
-        (source.join(choice.name), choice.others)
-    } else {
-        (source.to_owned(), Vec::new())
-    };
-    let mut origin = source.display().to_string();
-    let (mut file, key) = if origin.contains("://") {
-        let mut location: Location = origin.parse().map_err(anyhow::Error::msg)?;
-        let (key, bucket, mut file) = (access.key()?, Bucket::open(&location, access)?, temporary()?);
+    let origin = source.display().to_string();
+    let mut fetched =
+        Fetched { origin, path: source.to_owned(), others: Vec::new(), earlier: None, copy: None };
+    let (mut file, key) = if fetched.origin.contains("://") {
+        let mut location: Location = fetched.origin.parse().map_err(anyhow::Error::msg)?;
+        let (key, mut bucket, mut file) = (access.key()?, Bucket::open(&location, access)?, temporary()?);
+        bucket.on_retry = on_retry;
         if !location.path.ends_with(".snapshot") {
-            let choice = choose(&bucket, &location, writer).await?;
-            (location, others) = (location.join(&choice.name), choice.others);
+            let files =
+                bucket.list(&location, "").await.with_context(|| format!("cannot list {location}"))?;
+            // By the clock of the S3 server, since that of the lost machine may have been wrong.
+            let files = files
+                .into_iter()
+                .map(|file| (file.last_modified.and_then(|time| time.parse().ok()), file.key));
+            location = location.join(&choose(&mut fetched, &files.collect::<Vec<_>>(), writer)?);
         }
-        origin = location.to_string();
-        bucket.get(&location, &mut file, progress).await.with_context(|| format!("cannot fetch {origin}"))?;
+        fetched.origin = location.to_string();
+        let got = bucket.get(&location, &mut file, progress).await;
+        got.map_err(|error| {
+            no_room(&error, scratch).unwrap_or_else(|| error.context(format!("cannot fetch {location}")))
+        })?;
         (file, key)
     } else {
+        if source.is_dir() {
+            let files = source.read_dir().with_context(|| format!("cannot list {}", fetched.origin))?;
+            let files = files.flatten().filter_map(|file| Some((None, file.file_name().into_string().ok()?)));
+            fetched.path = source.join(choose(&mut fetched, &files.collect::<Vec<_>>(), writer)?);
+            fetched.origin = fetched.path.display().to_string();
+        }
         let mut start = [0; sealed::MAGIC.len()];
-        match File::open(&source).and_then(|mut file| file.read_exact(&mut start).map(|()| file)) {
+        match File::open(&fetched.path).and_then(|mut file| file.read_exact(&mut start).map(|()| file)) {
             Ok(file) if start == *sealed::MAGIC => (file, access.key()?),
             // Whoever reads it reports what is wrong.
-            _ => return Ok(Fetched { origin, path: source, others, _copy: None }),
+            _ => return Ok(fetched),
         }
     };
     let copy = temporary()?;
     file.rewind()?;
-    sealed::open(file, &key, &copy).with_context(|| format!("cannot decrypt {origin}"))?;
-    Ok(Fetched {
-        origin,
-        path: format!("/proc/self/fd/{}", copy.as_raw_fd()).into(),
-        others,
-        _copy: Some(copy),
-    })
+    if let Err(error) = sealed::open(file, &key, &copy) {
+        let error = error.context(format!("cannot decrypt {}", fetched.origin));
+        return Err(no_room(&error, scratch).unwrap_or_else(|| fetched.unusable(error)));
+    }
+    Ok(Fetched { path: format!("/proc/self/fd/{}", copy.as_raw_fd()).into(), copy: Some(copy), ..fetched })
 }
 
-/// The snapshot that stands for a folder.
-async fn choose(bucket: &Bucket, folder: &Location, writer: Option<&str>) -> Result<snapshots::Choice> {
-    let files = bucket.list(folder, "").await.with_context(|| format!("cannot list {folder}"))?;
-    // By the clock of the S3 server, since that of the lost machine may have been wrong.
-    let by_arrival = files.iter().filter_map(|file| {
-        let arrived = file.last_modified.as_deref().and_then(|time| time.parse::<Timestamp>().ok());
-        Some((arrived, Name::parse(&file.key)?))
-    });
+/// What to say instead of `error`, if its cause is a full disk.
+fn no_room(error: &anyhow::Error, scratch: &Path) -> Option<anyhow::Error> {
+    let cause = error.downcast_ref::<io::Error>()?;
+    matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        .then(|| anyhow!("cannot copy the snapshot to {}: {cause}; free disk space there", scratch.display()))
+}
+
+/// The name of the snapshot that stands for the folder `fetched.origin`, which has these files with their times of arrival. Notes the
+/// alternatives in `fetched`.
+fn choose(
+    fetched: &mut Fetched,
+    files: &[(Option<Timestamp>, String)],
+    writer: Option<&str>,
+) -> Result<String> {
+    let path = |name: &str| format!("{}/{name}", fetched.origin.trim_end_matches('/'));
+    let by_arrival = files.iter().filter_map(|(arrived, file)| Some((arrived, Name::parse(file)?)));
     let names: Vec<_> = by_arrival.collect::<BTreeSet<_>>().into_iter().map(|(_, name)| name).collect();
-    snapshots::choose(&folder.to_string(), &names, writer).map_err(anyhow::Error::msg)
+    if names.is_empty() {
+        let saved = files.iter().filter(|(_, file)| file.ends_with(".snapshot"));
+        let saved: BTreeSet<_> = saved.map(|(_, file)| format!("\n  {}", path(file))).collect();
+        ensure!(
+            saved.is_empty(),
+            "{} has no regular snapshot: name one of these files:{}",
+            fetched.origin,
+            String::from_iter(saved)
+        );
+    }
+    let choice = snapshots::choose(&fetched.origin, &names, writer).map_err(anyhow::Error::msg)?;
+    let series = Name::parse(&choice.name).map(|name| name.series);
+    let earlier = names.iter().rfind(|name| Some(name.series) == series && name.text != choice.name);
+    (fetched.earlier, fetched.others) = (earlier.map(|name| path(name.text)), choice.others);
+    Ok(choice.name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_reported_with_its_directory() {
+        let said =
+            |kind| no_room(&anyhow!(io::Error::from(kind)).context("cannot decrypt"), "/scratch".as_ref());
+        assert!(said(ErrorKind::StorageFull).unwrap().to_string().contains("to /scratch: "));
+        assert!(said(ErrorKind::UnexpectedEof).is_none());
+    }
 }

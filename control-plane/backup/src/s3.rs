@@ -5,7 +5,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::header::{CONTENT_RANGE, ETAG, RANGE};
-use http::{Method, Request, Response};
+use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
@@ -23,7 +23,7 @@ use url::Url;
 pub(crate) const PART: usize = 8 << 20;
 /// Time limit for a request with a part: enough at 30 KB/s.
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Time limit for other requests, and for a connection.
+/// Time limit for other requests, for a connection, and for the beginning of a download.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a signature is valid.
 const VALID: Duration = Duration::from_secs(3600);
@@ -37,6 +37,8 @@ pub(crate) struct Bucket {
     bucket: rusty_s3::Bucket,
     credentials: Credentials,
     client: Client<HttpsConnector<Dialer>, Full<Bytes>>,
+    /// Gets a line about each failed attempt that another one follows.
+    pub(crate) on_retry: fn(&str),
 }
 
 /// The text of the first element with this name. Servers differ in the other elements and in the namespaces of such documents.
@@ -59,6 +61,11 @@ fn header(response: &Response<Bytes>, name: impl http::header::AsHeaderName) -> 
     response.headers().get(name)?.to_str().ok()
 }
 
+/// Whether a file ends before the requested part. An empty file has not even a first part.
+fn is_past_end(response: &Response<Bytes>) -> bool {
+    response.status() == StatusCode::RANGE_NOT_SATISFIABLE
+}
+
 /// What to do about an error with this code of S3.
 fn remedy(code: &str) -> &'static str {
     match code {
@@ -77,6 +84,10 @@ fn remedy(code: &str) -> &'static str {
         "" => "; check snapshot-s3-endpoint",
         _ => "",
     }
+}
+
+async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+    tokio::time::timeout(limit, work).await.map_err(|_| anyhow!("no answer within {} s", limit.as_secs()))
 }
 
 impl Bucket {
@@ -110,7 +121,7 @@ impl Bucket {
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
         let connector = connector.wrap_connector(Dialer::new(tcp, proxy.as_ref()));
         let client = Client::builder(TokioExecutor::new()).build(connector);
-        Ok(Bucket { bucket, credentials: access.credentials()?, client })
+        Ok(Bucket { bucket, credentials: access.credentials()?, client, on_retry: |_| () })
     }
 
     fn request<'a>(method: Method, action: &impl S3Action<'a>, body: Bytes) -> Result<Request<Bytes>> {
@@ -131,39 +142,37 @@ impl Bucket {
     }
 
     async fn once(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
-        let is_long = !request.body().is_empty() || request.headers().contains_key(RANGE);
-        let whole = async {
-            let (head, body) = self.client.request(request.map(Full::new)).await?.into_parts();
-            let body = Limited::new(body, PART).collect().await.map_err(anyhow::Error::from_boxed)?;
-            Ok(Response::from_parts(head, body.to_bytes()))
-        };
-        let limit = if is_long { TIMEOUT } else { SHORT_TIMEOUT };
-        tokio::time::timeout(limit, whole)
-            .await
-            .map_err(|_| anyhow!("no answer within {} s", limit.as_secs()))?
+        let head_limit = if request.body().is_empty() { SHORT_TIMEOUT } else { TIMEOUT };
+        let body_limit = if request.headers().contains_key(RANGE) { TIMEOUT } else { head_limit };
+        let (head, body) =
+            within(head_limit, self.client.request(request.map(Full::new))).await??.into_parts();
+        let body = within(body_limit, Limited::new(body, PART).collect())
+            .await?
+            .map_err(anyhow::Error::from_boxed)?;
+        Ok(Response::from_parts(head, body.to_bytes()))
     }
 
     /// Sends a request, again after failures of the network or of the server.
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
         let (mut delays, mut attempts) = (RETRY.delays(), 0);
         loop {
-            let (error, is_temporary) = match self.once(request.clone()).await {
+            let (error, cause) = match self.once(request.clone()).await {
                 Ok(response) => match self.refusal(&response, request.method()) {
                     None => return Ok(response),
-                    Some(refusal) => refusal,
+                    Some((error, false)) => return Err(error),
+                    Some((error, true)) => (error, response.status().to_string()),
                 },
                 Err(error) => {
                     let (server, cause) =
                         (self.bucket.base_url().authority(), error.root_cause().to_string());
                     let setting =
                         if cause.contains("certificate") { "ca-file" } else { "endpoint and the network" };
-                    (anyhow!("cannot reach {server}: {cause}; check snapshot-s3-{setting}"), true)
+                    (anyhow!("cannot reach {server}: {cause}; check snapshot-s3-{setting}"), cause)
                 }
             };
             attempts += 1;
-            if !is_temporary || attempts == ATTEMPTS {
-                return Err(error);
-            }
+            ensure!(attempts < ATTEMPTS, "{error} (tried {ATTEMPTS} times)");
+            (self.on_retry)(&format!("attempt {attempts} of {ATTEMPTS} at the S3 server: {cause}"));
             tokio::time::sleep(delays.failed()).await;
         }
     }
@@ -173,10 +182,11 @@ impl Bucket {
         let (status, xml) = (response.status(), text(response));
         // The completion of an upload can fail after its status was sent.
         let has_failed_late = method == Method::POST && xml.contains("<Error>");
-        if status.is_success() && !has_failed_late {
+        if (status.is_success() && !has_failed_late) || (method == Method::GET && is_past_end(response)) {
             return None;
         }
         let [code, message] = ["Code", "Message"].map(|name| element(xml, name).unwrap_or_default());
+        let message = if message == code { "" } else { message };
         let mut said = format!("{} {code} {message}", status.as_u16());
         let secrets =
             [self.credentials.secret(), self.credentials.key()].into_iter().chain(self.credentials.token());
@@ -276,7 +286,11 @@ impl Bucket {
                 .headers_mut()
                 .insert(RANGE, format!("bytes={arrived}-{}", arrived + PART as u64 - 1).try_into()?);
             let response = self.send(request).await?;
-            to.write_all(response.body()).context("cannot keep the download; free disk space")?;
+            if is_past_end(&response) {
+                // The decryption reports an incomplete file.
+                return Ok(());
+            }
+            to.write_all(response.body())?;
             arrived += response.body().len() as u64;
             let size =
                 header(&response, CONTENT_RANGE).and_then(|range| range.rsplit('/').next()?.parse().ok());

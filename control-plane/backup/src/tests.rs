@@ -123,7 +123,7 @@ impl Server {
     }
 
     async fn fetch(&self, source: impl AsRef<Path>) -> Result<Vec<u8>, String> {
-        let fetched = fetch(source.as_ref(), None, &self.access, self.dir.path(), |_, _| ()).await;
+        let fetched = fetch(source.as_ref(), None, &self.access, self.dir.path(), |_, _| (), |_| ()).await;
         fetched.map(|fetched| fs::read(&fetched.path).unwrap()).map_err(|error| format!("{error:#}"))
     }
 }
@@ -188,6 +188,26 @@ async fn the_snapshot_that_arrived_last_is_fetched() {
         file.set_modified(UNIX_EPOCH + Duration::from_millis(1_800_000_000_000 + milliseconds)).unwrap();
     }
     assert_eq!(server.fetch("s3://bucket/a b").await.unwrap(), [2]);
+
+    static RETRIES: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    server.faults.lock().push_back(Fault::Answer(503, "SlowDown"));
+    let on_retry = |line: &str| RETRIES.lock().push(line.to_owned());
+    let fetched =
+        fetch("s3://bucket/a b".as_ref(), None, &server.access, server.dir.path(), |_, _| (), on_retry);
+    assert!(fetched.await.unwrap().was_encrypted());
+    assert_eq!(*RETRIES.lock(), ["attempt 1 of 5 at the S3 server: 503 Service Unavailable"]);
+
+    let empty = fs::File::create(server.folder().join(name("0a1b2c3d", 4))).unwrap();
+    empty.set_modified(UNIX_EPOCH + Duration::from_secs(1_900_000_000)).unwrap();
+    let error = server.fetch("s3://bucket/a b").await.unwrap_err();
+    assert!(error.contains("incomplete") && error.ends_with(&name("0a1b2c3d", 2)), "{error}");
+
+    let bucket = server.dir.path().join("data/bucket");
+    fs::write(bucket.join("mine.snapshot"), "a").unwrap();
+    for folder in ["s3://bucket".into(), bucket] {
+        let error = server.fetch(folder).await.unwrap_err();
+        assert!(error.contains("name one") && error.ends_with("bucket/mine.snapshot"), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

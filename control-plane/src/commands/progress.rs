@@ -17,6 +17,12 @@ impl Progress {
         Progress { is_terminal: std::io::stderr().is_terminal(), shown: Cell::new(Instant::now()) }
     }
 
+    /// Prints a line that stays.
+    pub(super) fn note(text: &str) {
+        let clear = if std::io::stderr().is_terminal() { CLEAR_LINE } else { "" };
+        eprintln!("{clear}note: {:.74}", text.replace(char::is_control, "?"));
+    }
+
     pub(super) fn show(&self, text: &str) {
         let text = text.replace(char::is_control, "?");
         if self.is_terminal {

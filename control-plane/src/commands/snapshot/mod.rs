@@ -106,6 +106,7 @@ impl SnapshotCommand {
                 &access.into(),
                 beside.unwrap_or(&temporary),
                 progress,
+                Progress::note,
             ))?
         };
         if !fetched.others.is_empty() {
@@ -115,8 +116,15 @@ impl SnapshotCommand {
                 fetched.others.join("\n  ")
             );
         }
+        if fetched.was_encrypted() && output.is_none() {
+            eprintln!(
+                "note: the file is encrypted with snapshot-key-file. The row \"encrypted\" tells\nwhether the cluster also encrypts objects in its store."
+            );
+        }
         let by_origin = |error: &dyn std::fmt::Display| {
-            anyhow!(error.to_string().replace(&fetched.path.display().to_string(), &fetched.origin))
+            let error =
+                anyhow!(error.to_string().replace(&fetched.path.display().to_string(), &fetched.origin));
+            if snapshots::check(&fetched.path).is_err() { fetched.unusable(error) } else { error }
         };
         if action == Action::Status {
             return print(&snapshots::check(&fetched.path).map_err(|error| by_origin(&error))?, output);
