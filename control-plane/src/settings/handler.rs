@@ -1,7 +1,7 @@
 //! `/skep/v1/settings`: GET shows the cluster's settings, and PATCH changes them by an object of strings, with null for the default.
 
 use super::Settings;
-use crate::stored_settings::{Record, keys, value};
+use crate::stored_settings::{Record, Values, keys, value};
 use http::header::CONTENT_TYPE;
 use http::{Method, Response};
 use http_body_util::{BodyExt, Limited};
@@ -12,10 +12,12 @@ use skep_object::{Reason, Status};
 use skep_registry::cache::store_status;
 use skep_registry::hooks::{Body, full};
 use skep_settings::{Key, Scope};
+use skep_store::StoreError;
 use std::collections::BTreeMap;
 
 /// Maximum size of a request body, in bytes.
 const MAX_BODY: usize = 64 << 10;
+const PLUGIN_LISTS: [&str; 2] = ["enable-admission-plugins", "disable-admission-plugins"];
 
 /// Checks one change, and returns the name and the value in their stored form.
 fn checked(name: &str, text: Option<&str>) -> Result<(&'static str, Option<String>), String> {
@@ -27,6 +29,25 @@ fn checked(name: &str, text: Option<&str>) -> Result<(&'static str, Option<Strin
         _ => Err("is a setting of each machine: change it in /etc/skep/config.yaml there".to_owned()),
     };
     Ok((key.name, normal.map_err(|why| format!("{name} {why}"))?))
+}
+
+/// Refuses an admission plugin that is both enabled and disabled.
+fn check_plugins(values: &Values) -> Result<(), String> {
+    let [enabled, disabled] = PLUGIN_LISTS.map(|name| values.get(name).map_or("", String::as_str));
+    match enabled.split_terminator(',').find(|plugin| disabled.split(',').any(|other| other == *plugin)) {
+        Some(plugin) => {
+            Err(format!("{plugin} would be in both {}: remove it from one list", PLUGIN_LISTS.join(" and ")))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The answer to a failed read. The store's own message is about writes.
+fn unreadable(error: StoreError) -> Status {
+    match error {
+        StoreError::Failed(why) => Status::unavailable(format!("the settings cannot be read: {why}")),
+        other => store_status(other),
+    }
 }
 
 impl Settings {
@@ -44,6 +65,10 @@ impl Settings {
                 return Err(Status::new(Reason::Conflict, why));
             }
             changes.iter().for_each(|(name, value)| record.set(name, value.clone()));
+            // Flags may name a plugin in both lists, which must not prevent other changes.
+            if changes.iter().any(|(name, _)| PLUGIN_LISTS.contains(name)) {
+                check_plugins(&record.values).map_err(Status::bad_request)?;
+            }
             // Every server must be able to start with the result.
             self.flags.with(&record.values).map(drop).map_err(|why| Status::bad_request(why.to_string()))
         };
@@ -70,7 +95,7 @@ impl Handler for Settings {
         let record = match parts.method {
             _ if info.path != skep_settings::PATH => return Err(Status::unknown_path()),
             Method::GET => {
-                self.store.barrier().await.map_err(store_status)?;
+                self.store.barrier().await.map_err(unreadable)?;
                 self.current().map_err(Status::internal)?
             }
             Method::PATCH => self.patch(body, &user.name).await?,
@@ -78,5 +103,25 @@ impl Handler for Settings {
         };
         let body = full(self.report(&record).to_string());
         Response::builder().header(CONTENT_TYPE, "application/json").body(body).map_err(Status::internal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plugin_cannot_be_in_both_lists() {
+        let check = |lists: [&str; 2]| {
+            check_plugins(&PLUGIN_LISTS.map(String::from).into_iter().zip(lists.map(String::from)).collect())
+        };
+        assert!(check(["A,B", "C,B"]).unwrap_err().starts_with("B would be in both"));
+        assert_eq!([["", ""], ["A", "AB"]].map(check), [Ok(()), Ok(())]);
+    }
+
+    #[test]
+    fn a_failed_read_does_not_mention_writes() {
+        let status = unreadable(StoreError::Failed("no quorum".into()));
+        assert_eq!(status.message, "the settings cannot be read: no quorum");
     }
 }

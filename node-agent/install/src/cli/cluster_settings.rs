@@ -55,6 +55,7 @@ fn call(api: &Api, changes: Option<&Value>) -> Result<Report> {
         Err(refusal) if refusal.code == 404 => {
             bail!("this machine's server is older than skep: run `systemctl restart skep-server`")
         }
+        Err(refusal) if refusal.code == 503 => bail!("{refusal}: see `skep status`"),
         Err(refusal) if refusal.code >= 500 => bail!("{refusal}: see `journalctl -u skep-server`"),
         answer => serde_json::from_value(answer?).context("skep-server is of another version than skep"),
     }
@@ -100,7 +101,10 @@ impl Report {
         let lines = keys.filter_map(|key| {
             let value = self.settings.get(key.name)?.value.as_deref();
             let value = value.map_or("(default)", |value| if value.is_empty() { "(none)" } else { value });
-            Some(terminal::wrap(&value.replace(',', ", "), &format!("{:30}  ", key.name), &" ".repeat(32)))
+            // A long name has a line of its own.
+            let (above, name) =
+                if key.name.len() > 30 { (format!("{}\n", key.name), "") } else { (String::new(), key.name) };
+            Some(above + &terminal::wrap(&value.replace(',', ", "), &format!("{name:32}"), &" ".repeat(32)))
         });
         lines.collect()
     }
@@ -132,6 +136,8 @@ mod tests {
         let stored = KEYS.iter().filter(|key| key.scope.is_stored());
         let all = report(stored.map(|key| (key.name, json!({"value": key.default}))).collect());
         assert!(all.table(None).lines().all(|line| line.len() <= 80));
+        let columns: Vec<_> = all.table(None).lines().filter_map(|line| line.rfind("  ")).collect();
+        assert!(columns.iter().all(|column| *column == columns[0]), "{}", all.table(None));
         let change = json!({"external-ip-ranges": null});
         assert_eq!(all.table(Some(&change)), format!("{:32}(default)\n", "external-ip-ranges"));
         assert!(report(json!({"external-ip-ranges": {"value": ""}})).table(None).ends_with("(none)\n"));
