@@ -1,5 +1,6 @@
 //! Tells Skep's files from the user's. A file is the user's unless `packaging/own-files` lists it.
 
+use super::mounts;
 use crate::cli::{entries, snapshot};
 use crate::{Paths, Settings};
 use std::collections::BTreeMap;
@@ -47,8 +48,44 @@ fn matches(pattern: &str, name: &str) -> bool {
     (0..=name.len()).filter_map(|at| name.get(at..)).any(|end| matches(rest, end))
 }
 
-/// The snapshots that the settings name, and the files that are needed to read them.
+/// Snapshots, and the files that are needed to read them.
 pub(super) fn backups(paths: &Paths) -> Vec<PathBuf> {
+    [named_backups(paths), misplaced_snapshots(paths)].concat()
+}
+
+/// The snapshots that somebody has saved among the server's own files.
+fn misplaced_snapshots(paths: &Paths) -> Vec<PathBuf> {
+    let named: Vec<_> = named_backups(paths).iter().map(|path| mounts::real(path)).collect();
+    let (mut rest, mut found) = (vec![paths.store(), paths.data().join("pki")], Vec::new());
+    while let Some(path) = rest.pop() {
+        if path.is_symlink() || named.contains(&mounts::real(&path)) {
+            continue;
+        }
+        if path.is_dir() {
+            rest.extend(entries::paths(&path));
+        } else if path.extension().is_some_and(|extension| extension == "snapshot") {
+            found.push(path);
+        }
+    }
+    found
+}
+
+/// Moves misplaced snapshots to the data directory, because `skep init` takes a remaining store for the data of a server.
+pub(super) fn move_snapshots_out(paths: &Paths) {
+    for file in misplaced_snapshots(paths) {
+        let first = paths.data().join(file.file_name().unwrap_or_default());
+        let numbered = (1..1000).map(|number| first.with_extension(format!("{number}.snapshot")));
+        if let Some(free) =
+            std::iter::once(first.clone()).chain(numbered).find(|to| to.symlink_metadata().is_err())
+        {
+            // A snapshot that cannot be moved is kept in its place.
+            let _ = std::fs::rename(&file, free);
+        }
+    }
+}
+
+/// The files of the settings in [`KEPT`].
+fn named_backups(paths: &Paths) -> Vec<PathBuf> {
     // Damaged settings must not prevent the reset.
     let settings = Settings::of_machine(paths).unwrap_or_default();
     let named = KEPT.iter().filter_map(|name| settings.text(name));

@@ -34,16 +34,19 @@ pub(super) fn leave(paths: &Paths, record: &Record, force: bool) -> Result<Rest>
         // Its first start has not come that far.
         _ => return Ok(if record.is_founder() { Rest::Nothing } else { Rest::Servers(None) }),
     };
-    let removal = servers::removal(&id);
+    let afterwards = format!(
+        "If more than half of all servers still run, remove this one on another server's machine with {}. Otherwise the others have no \
+         quorum: on one of them, {}",
+        servers::removal(&id),
+        servers::RECOVERY
+    );
     if !force {
         bail!(
-            "this server cannot be removed from its cluster: {failure:#}; nothing was removed. `skep reset --force` resets this machine \
-             nevertheless; then remove the server on another server's machine with {removal}"
+            "this server cannot be removed from its cluster: {failure:#}; nothing was removed. Start the servers that are stopped, and \
+             try again.\n`skep reset --force` resets this machine nevertheless, and leaves a step to do afterwards. {afterwards}"
         );
     }
-    let warning = format!(
-        "this server still belongs to its cluster ({failure:#}): remove it on another server's machine with {removal}"
-    );
+    let warning = format!("this server still belongs to its cluster ({failure:#}). {afterwards}");
     terminal::report("warning", &warning);
     Ok(Rest::Servers(None))
 }

@@ -59,7 +59,8 @@ pub(super) struct Options {
     /// Also remove the data of local volumes, which is kept otherwise
     #[arg(long, conflicts_with = "keep_data")]
     purge_volumes: bool,
-    /// Remove the cluster's data without asking, and remove this machine's server even if the other servers lose their quorum
+    /// Remove this machine's server even if the other servers lose their quorum, and do not ask before removing the cluster's data.
+    /// If standard input is not a terminal, the command never asks
     #[arg(short, long, visible_alias = "yes", short_alias = 'y')]
     force: bool,
 }
@@ -171,6 +172,9 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
     eprintln!("Removing network and files");
     kernel::remove(paths, was_node, &mut leftovers);
     leftovers.ok(forwarding::restore(paths));
+    if !options.keep_data {
+        kept::move_snapshots_out(paths);
+    }
     for path in files(paths, options.keep_data, was_node) {
         trees::remove(paths, &path, &mut leftovers);
     }

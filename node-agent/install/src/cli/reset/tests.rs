@@ -117,6 +117,7 @@ fn files_of_the_user_are_kept() {
         "/opt/cni/bin/loopback",
         "/opt/cni/bin/bridge",
         "/var/lib/skep/images/mine.tar",
+        "/var/lib/skep/store/unmoved.snapshot",
         "/var/lib/skep/volumes/pvc-1/file",
         "/var/log/containers/theirs.log",
     ]
@@ -154,6 +155,7 @@ fn a_server_without_data_is_not_left_in_the_quorum_of_the_others() {
     record.joined = Some("https://192.0.2.2:6443".into());
     let refused = leave(&record, false).err().map(|error| error.to_string()).unwrap_or_default();
     assert!(refused.contains("cannot be removed from its cluster"), "{refused}");
+    assert!(refused.contains("`skep-server recover`"), "{refused}");
     assert!(matches!(leave(&record, true), Ok(Rest::Servers(None))));
     record.complete = false;
     assert!(matches!(leave(&record, false), Ok(Rest::Servers(None))), "it has not joined yet");
@@ -239,14 +241,23 @@ fn deletes_only_own_files(machine: &Machine, remove: impl Fn()) {
     );
     std::os::unix::fs::symlink(machine.0.join("disk"), machine.paths().node().containerd_root).unwrap();
     assert!(Settings::of_machine(&machine.paths()).is_err(), "nothing depends on intact settings");
+    let snapshots = ["store/my", "store/old/saved", "pki/my", "saved"]
+        .map(|name| format!("/var/lib/skep/{name}.snapshot"));
+    write(&snapshots.join(" "));
     for _ in 0..2 {
         remove();
+        let kept: Vec<_> = entries::paths(&machine.paths().data()).flat_map(fs::read_to_string).collect();
+        assert!(
+            snapshots.iter().all(|text| kept.contains(text)) && !machine.paths().store().exists(),
+            "{kept:?}"
+        );
         assert_eq!(own.iter().find(|path| path.exists()), None);
         assert_eq!(others.iter().find(|path| !path.exists()), None);
     }
 }
 
 fn remove_files(paths: &Paths) {
+    kept::move_snapshots_out(paths);
     let mut leftovers = Leftovers::default();
     files(paths, false, true).iter().for_each(|path| trees::remove(paths, path, &mut leftovers));
     assert_eq!(leftovers.0, Vec::<String>::new());

@@ -22,6 +22,10 @@ pub(super) const REMOVED: &str = "\
     this machine's server was removed from its cluster: run `skep reset`, and then, to make it a server again, the command that \
     `skep token create --server --print-join-command` prints on another server";
 
+/// How a server continues after the quorum is lost for good.
+pub(super) const RECOVERY: &str = "\
+    stop skep-server, run `skep-server recover`, and start it again as the only server; writes that it has not received are lost";
+
 /// A server of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
@@ -158,7 +162,8 @@ pub(super) fn problems(servers: &[Server]) -> Vec<String> {
     }
     if answering < quorum {
         problems.push(format!(
-            "only {answering} of {voters} servers answer, but changes need {quorum}: start the others, with the addresses that they had"
+            "only {answering} of {voters} servers answer, but changes need {quorum}: start the others, with the addresses that they had. \
+             If they are gone for good, then on one remaining server, {RECOVERY}"
         ));
     } else if answering == voters && answering == quorum {
         problems.push(format!(

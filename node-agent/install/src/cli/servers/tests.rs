@@ -28,6 +28,7 @@ fn the_cluster_says_when_it_does_not_survive_the_loss_of_one_more_server() {
     assert!(last("+--").contains("only 1 of 3 servers answer, but changes need 2"), "{}", last("+--"));
     assert!(problems(&servers_with("++-"))[0].contains("/skep/v1/servers/0000000000000002"));
     assert!(!problems(&servers_with("+--"))[0].contains("/skep/v1/servers"), "it cannot be removed now");
+    assert_eq!(["+-", "++-"].map(|states| last(states).contains("`skep-server recover`")), [true, false]);
 }
 
 #[test]
