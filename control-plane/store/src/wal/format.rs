@@ -200,7 +200,13 @@ fn was_interrupted(data: &[u8], at: usize) -> bool {
 
 /// Whether a file holds any frame of this segment.
 pub(super) fn has_frames(data: &[u8], sequence: u64) -> bool {
-    (HEADER..data.len()).step_by(8).any(|at| frame_at(data, at, sequence, |_| true).is_some())
+    candidates(data, HEADER).any(|at| frame_at(data, at, sequence, |_| true).is_some())
+}
+
+/// The offsets from `start` on at which a frame may begin. The rest of a segment usually has only zeros, which are quicker to compare.
+fn candidates(data: &[u8], start: usize) -> impl Iterator<Item = usize> {
+    let end = if is_zero(data.get(start..).unwrap_or_default()) { start } else { data.len() };
+    (start..end).step_by(8)
 }
 
 /// Reads the frames of a segment. An invalid frame ends the log if its write was interrupted. Each frame is written only after its
@@ -218,7 +224,7 @@ pub(super) fn scan(data: &[u8], header: &Header) -> Result<Scan, usize> {
         frame += 1;
     }
     let later = |offset: &usize| frame_at(data, *offset, header.sequence, |n| n > frame).is_some();
-    if (at + 8..data.len()).step_by(8).any(|offset| later(&offset)) {
+    if candidates(data, at + 8).any(|offset| later(&offset)) {
         return Err(at);
     }
     let torn = if zeroed {
