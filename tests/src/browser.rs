@@ -25,6 +25,8 @@ pub struct Browser {
     /// Identifies the page in the protocol.
     session: Option<Value>,
     calls: u64,
+    /// The errors of the requests for the page and its scripts.
+    failures: Vec<String>,
     profile: tempfile::TempDir,
 }
 
@@ -47,12 +49,14 @@ impl Browser {
         let log = fs::File::create(profile.path().join("log"))?;
         let mut process = chromium.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log).spawn()?;
         let messages = BufReader::new(process.stdout.take().context("the browser has no output")?);
-        let mut browser = Browser { process, messages, session: None, calls: 0, profile };
+        let mut browser =
+            Browser { process, messages, session: None, calls: 0, failures: Vec::new(), profile };
         let page = browser.call("Target.createTarget", json!({"url": "about:blank"}))?;
         let attach = json!({"targetId": page["targetId"], "flatten": true});
         browser.session = Some(browser.call("Target.attachToTarget", attach)?["sessionId"].take());
         let size = json!({"width": WINDOW.0, "height": WINDOW.1, "deviceScaleFactor": 1, "mobile": false});
         browser.call("Emulation.setDeviceMetricsOverride", size)?;
+        browser.call("Network.enable", json!({}))?;
         Ok(browser)
     }
 
@@ -61,8 +65,19 @@ impl Browser {
     /// # Errors
     /// When the page cannot be loaded.
     pub fn open(&mut self, url: &str) -> Result<()> {
+        let mut loaded = self.load(url);
+        // Chromium aborts all requests when the machine's network or its own settings change, as with `net::ERR_NETWORK_CHANGED`.
+        if self.failures.iter().any(|error| error.ends_with("_CHANGED")) {
+            loaded = self.load(url);
+        }
+        ensure!(self.failures.is_empty(), "cannot load all of {url}: {:?}", self.failures);
+        loaded
+    }
+
+    fn load(&mut self, url: &str) -> Result<()> {
         // An address that differs from the last one only in its fragment would load nothing.
         for url in ["about:blank", url] {
+            self.failures.clear();
             let page = self.call("Page.navigate", json!({"url": url}))?;
             ensure!(page["errorText"].is_null(), "cannot load {url}: {}", page["errorText"]);
             self.evaluate(
@@ -141,6 +156,11 @@ impl Browser {
         let _ = input.write_all(format!("{request}\0").as_bytes());
         for message in (&mut self.messages).split(0) {
             let mut message: Value = serde_json::from_slice(&message?)?;
+            if message["method"] == "Network.loadingFailed"
+                && matches!(message["params"]["type"].as_str(), Some("Document" | "Script"))
+            {
+                self.failures.extend(message["params"]["errorText"].as_str().map(str::to_owned));
+            }
             if message["id"] == self.calls {
                 ensure!(message["error"].is_null(), "{method}: {}", message["error"]);
                 return Ok(message["result"].take());

@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -14,6 +15,7 @@ use skep_tests::browser::Browser;
 use skep_tests::traffic::{MadeUpCluster, plugin};
 use skep_tests::{sample, until};
 use xtask::layout::Layout;
+use xtask::run::{captured, command};
 
 /// Time limit for all waits.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -56,6 +58,16 @@ fn errors(cluster: &MadeUpCluster) -> String {
     fs::read_to_string(cluster.kubeconfig().with_file_name("errors")).unwrap_or_default()
 }
 
+/// Starts a cluster for the browser. Chromium aborts its requests when an address of the machine changes, as in the tests with nodes. Those
+/// run only as root, so this thread then gets a network namespace of its own.
+fn cluster_for_browser(workloads: usize, first: &str) -> Result<MadeUpCluster> {
+    if nix::unistd::geteuid().is_root() {
+        unshare(CloneFlags::CLONE_NEWNET)?;
+        captured(command("ip").args(["link", "set", "lo", "up"]))?;
+    }
+    MadeUpCluster::start(workloads, first)
+}
+
 /// Opens a page and waits until it has all these texts; returns its elements.
 fn page_with(browser: &mut Browser, url: &str, texts: &[&str]) -> Result<String> {
     browser.open(url)?;
@@ -87,7 +99,7 @@ fn page_passes_its_own_tests_and_has_a_readable_geometry() -> Result<()> {
 
 #[test]
 fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
-    let cluster = MadeUpCluster::start(6, "<b>web</b>")?;
+    let cluster = cluster_for_browser(6, "<b>web</b>")?;
     let (_running, url) = Running::map(&cluster)?;
     let browser = &mut Browser::start()?;
     // From the second report on there are rates. Names of servers on other nodes come from the list of pods.
@@ -139,7 +151,7 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
 
 #[test]
 fn map_shows_five_hundred_workloads() -> Result<()> {
-    let cluster = MadeUpCluster::start(500, "web")?;
+    let cluster = cluster_for_browser(500, "web")?;
     let (_running, url) = Running::map(&cluster)?;
     let browser = &mut Browser::start()?;
     let folded = page_with(browser, &url, &["data-id=\"namespace/team-24\"", "20 workloads", "3 nodes"])?;
