@@ -56,11 +56,15 @@ impl Former {
     /// A sentence for each object with settings that are not known to be harmless.
     pub(super) fn unknown(&self, may_have_served: impl Fn(&str) -> bool) -> impl Iterator<Item = String> {
         self.of(may_have_served).filter_map(|Source { object, settings, .. }| {
-let names = Vec::from_iter(settings.iter().filter(|one| one.is_unknown()).map(|one| &*one.name));
-(!names.is_empty()).then(|| format!(
-                    "The {object} has settings that would be lost and may restrict access: {}. If the sites are safe without a \
-                     setting, name it with --ignore-setting.", names.join(", ")))
-})
+            let names = Vec::from_iter(settings.iter().filter(|one| one.is_unknown()).map(|one| &*one.name));
+            (!names.is_empty()).then(|| {
+                format!(
+                    "The {object} has settings that would be lost and may restrict access: {}. \
+                     If the sites are safe without a setting, name it with --ignore-setting.",
+                    names.join(", ")
+                )
+            })
+        })
     }
 
     /// A sentence for each kind that is not served.
