@@ -3,7 +3,7 @@
 use super::table::{Card, Kind, Presence, Table};
 use super::wire::{put_bytes, put_fixed64, put_int};
 use super::{ListMeta, MAGIC, MAX_DEPTH, Message, ProtobufError, decode, encode, is_known};
-use crate::schema::{Availability, FieldValidation, Schemas, check};
+use crate::schema::{FieldValidation, Schemas, check};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
@@ -255,16 +255,7 @@ fn messages_have_all_fields_of_the_schemas() {
     for schema in Schemas::builtin().types() {
         let Some(message) = table.named(&schema.name) else {
             // Special types, the resource metrics, and the types of fields that are off.
-            let special = [
-                "Time",
-                "FieldsV1",
-                "JSON",
-                "Or",
-                "Quantity",
-                "io.k8s.metrics.",
-                "v1alpha3",
-                "DeviceDerivedAttribute",
-            ];
+            let special = ["Time", "FieldsV1", "JSON", "Or", "Quantity", "io.k8s.metrics.", "v1alpha3"];
             let json_only = schema.name.ends_with("RawExtension") || schema.name.starts_with("dev.skep.");
             assert!(json_only || special.iter().any(|part| schema.name.contains(part)), "{}", schema.name);
             continue;
@@ -273,12 +264,7 @@ fn messages_have_all_fields_of_the_schemas() {
             continue; // It is off, and its fields have types of an unstable version.
         }
         let mut written = names(table, message);
-        // A field that is off needs no number: decoding skips unknown ones.
-        let needed = schema
-            .fields
-            .iter()
-            .filter(|field| field.availability != Availability::Off || written.contains(&*field.name));
-        let known: BTreeSet<&str> = needed.map(|field| field.name.as_ref()).collect();
+        let known: BTreeSet<&str> = schema.fields.iter().map(|field| field.name.as_ref()).collect();
         let typed = known.iter().filter(|name| !["apiVersion", "kind"].contains(name)).copied();
         if !known.is_empty() {
             written.retain(|name| !["apiVersion", "kind"].contains(name));
