@@ -6,7 +6,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SignatureAlgorithm, SigningKey,
 };
-use rustls_pki_types::{CertificateDer, pem::PemObject};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use time::OffsetDateTime;
@@ -240,15 +240,18 @@ impl SigningKey for ManyOrganizations<'_> {
 }
 
 pub(crate) fn pem(der: &[u8]) -> String {
+    pem_block("CERTIFICATE", der)
+}
+
+pub(crate) fn pem_block(label: &str, der: &[u8]) -> String {
     use base64::{Engine, engine::general_purpose::STANDARD};
     let text = STANDARD.encode(der);
-    let mut out = String::from("-----BEGIN CERTIFICATE-----\n");
+    let mut out = format!("-----BEGIN {label}-----\n");
     for line in text.as_bytes().chunks(64) {
         out.push_str(&String::from_utf8_lossy(line));
         out.push('\n');
     }
-    out.push_str("-----END CERTIFICATE-----\n");
-    out
+    format!("{out}-----END {label}-----\n")
 }
 
 /// Validity period of a certificate, in Unix time.
@@ -269,7 +272,8 @@ fn matches_request(found: &Identity, request: &Request, ca_pem: &str, now: Times
     let (_, cert) = x509_parser::parse_x509_certificate(&der).ok()?;
     let ca_der = CertificateDer::from_pem_slice(ca_pem.as_bytes()).ok()?;
     let (_, ca) = x509_parser::parse_x509_certificate(&ca_der).ok()?;
-    let key = KeyPair::from_pem(&found.key_pem).ok()?;
+    let key = PrivateKeyDer::from_pem_slice(found.key_pem.as_bytes()).ok()?;
+    let key = rustls::crypto::ring::sign::any_supported_type(&key).ok()?;
     let mut names = ServingNames::default();
     if let Ok(Some(extension)) = cert.subject_alternative_name() {
         for name in &extension.value.general_names {
@@ -292,7 +296,7 @@ fn matches_request(found: &Identity, request: &Request, ca_pem: &str, now: Times
             && now < due(found)
             && !is_early
             && names == request.names
-            && cert.public_key().subject_public_key.data.as_ref() == key.public_key_raw()
+            && key.public_key().is_some_and(|public| public[..] == *cert.public_key().raw)
             && cert.verify_signature(Some(ca.public_key())).is_ok(),
     )
 }

@@ -1,14 +1,15 @@
 //! Writes kubeconfig files and node credentials.
 
 use super::files::{make_dir, read, write_file};
-use super::issue::{Request, is_current};
+use super::issue::{Request, is_current, pem_block};
 use super::{Identity, Pki, PkiError, ServingNames};
 use crate::certificate_user;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
-use rustls_pki_types::{CertificateDer, pem::PemObject};
+use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, pem::PemObject};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use yasna::Tag;
 
 /// User of the administrator's kubeconfig.
 const ADMIN: &str = "kubernetes-admin";
@@ -64,7 +65,8 @@ fn render(ca_pem: &str, servers: &[(&str, String)], user: &str, identity: &Ident
     // JSON strings are valid YAML, so names are quoted safely.
     let quoted = |text: &str| serde_json::Value::from(text).to_string();
     let user = quoted(user);
-    let [ca, cert, key] = [ca_pem, &identity.cert_pem, &identity.key_pem].map(|pem| STANDARD.encode(pem));
+    let key = as_sec1(&identity.key_pem).unwrap_or_else(|| identity.key_pem.clone());
+    let [ca, cert, key] = [ca_pem, &identity.cert_pem, &key].map(|pem| STANDARD.encode(pem));
     let (mut clusters, mut contexts) = (String::new(), String::new());
     for (name, server) in servers {
         let server = quoted(server);
@@ -77,6 +79,25 @@ fn render(ca_pem: &str, servers: &[(&str, String)], user: &str, identity: &Ident
         "apiVersion: v1\nkind: Config\nclusters:\n{clusters}users:\n- name: {user}\n  user:\n    \
          client-certificate-data: {cert}\n    client-key-data: {key}\ncontexts:\n{contexts}current-context: {CONTEXT}\n"
     )
+}
+
+/// Converts an EC key from PKCS #8 to SEC 1, the form that Kubernetes writes. fabric8's Java client takes every other key for RSA.
+fn as_sec1(pem: &str) -> Option<String> {
+    let parts = |der: &[u8]| yasna::parse_der(der, |all| all.collect_sequence_of(|one| one.read_der())).ok();
+    let pkcs8 = parts(PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok()?.secret_pkcs8_der())?;
+    let curve = parts(pkcs8.get(1)?)?.pop()?;
+    // The inner key lacks only the name of its curve.
+    let inner = parts(&yasna::parse_der(pkcs8.get(2)?, |key| key.read_bytes()).ok()?)?;
+    let [version, private, public] = &inner[..] else { return None };
+    let der = yasna::construct_der(|key| {
+        key.write_sequence(|key| {
+            key.next().write_der(version);
+            key.next().write_der(private);
+            key.next().write_tagged(Tag::context(0), |name| name.write_der(&curve));
+            key.next().write_der(public);
+        });
+    });
+    Some(pem_block("EC PRIVATE KEY", &der))
 }
 
 /// The certificate and key in a kubeconfig of [`render`].
@@ -132,4 +153,33 @@ pub fn node_credentials(
     let dns = kubeconfig(pki, &format!("skep:dns:{node}"), &["skep:dns".to_owned()], server, now)?;
     write_file(&out.join("dns.kubeconfig"), dns.as_bytes(), 0o600)?;
     write_file(&out.join("kubeconfig"), config.as_bytes(), 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubeconfigs_have_their_key_as_sec1_and_an_older_file_keeps_its_certificate() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
+        let pki = Pki::open_or_create(&dir.path().join("pki"), now).unwrap();
+        let new = embedded(&kubeconfig(&pki, "a", &[], "https://a", now).unwrap()).unwrap();
+        assert!(new.key_pem.starts_with("-----BEGIN EC PRIVATE KEY-----"));
+
+        let old = pki.client(ADMIN, &["admins".to_owned()], now).unwrap();
+        let [file, key_file] = ["kubeconfig", "key"].map(|name| dir.path().join(name));
+        let [certificate, key] = [&old.cert_pem, &old.key_pem].map(|pem| STANDARD.encode(pem));
+        std::fs::write(&file, format!("client-certificate-data: {certificate}\nclient-key-data: {key}"))
+            .unwrap();
+        std::fs::write(&key_file, &old.key_pem).unwrap();
+        let openssl =
+            std::process::Command::new("openssl").args(["ec", "-in"]).arg(key_file).output().unwrap();
+        let admin = AdminKubeconfig::new(file.clone(), "https://a");
+        for is_written in [true, false] {
+            assert_eq!(admin.write(&pki, "admins".to_owned(), now).unwrap(), is_written);
+            let found = embedded(&read(&file).unwrap().unwrap()).unwrap();
+            assert_eq!(found.cert_pem, old.cert_pem);
+            assert_eq!(found.key_pem, String::from_utf8_lossy(&openssl.stdout));
+        }
+    }
 }
