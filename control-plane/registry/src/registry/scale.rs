@@ -49,7 +49,11 @@ impl Registry {
             check(call, gvk, &mut after)?;
             meta::check_preconditions(call.row, current, meta::text(&after, "uid"), None)?;
             let mut new = write(call.row, old, &after)?;
-            meta::set_text(&mut new, "resourceVersion", meta::text(&after, "resourceVersion"));
+            // A Scale needs no version, even if an update of its object does.
+            let version = meta::text(&after, "resourceVersion");
+            if !version.is_empty() {
+                meta::set_text(&mut new, "resourceVersion", version);
+            }
             Ok((new, new_warnings))
         };
         let written = self.change(call, &change, warnings).await?;

@@ -87,6 +87,12 @@ async fn status_and_scale_change_only_their_own_fields() {
     let scaled = server.send("PATCH", &format!("{one}/scale"), MERGE, r#"{"spec":{"replicas":7}}"#).await;
     assert_eq!((scaled.code, &scaled.body["spec"]["replicas"]), (200, &json!(7)));
     assert_eq!(server.get(&one).await.body["spec"]["replicas"], 7);
+    let name = json!({"name": scale["metadata"]["name"]});
+    for (metadata, code, replicas) in [(&scale["metadata"], 409, 7), (&name, 200, 4)] {
+        let body = json!({"metadata": metadata, "spec": {"replicas": 4}}).to_string();
+        assert_eq!(server.send("PUT", &format!("{one}/scale"), "application/json", body).await.code, code);
+        assert_eq!(server.get(&one).await.body["spec"]["replicas"], replicas);
+    }
     let none = server.get(&format!("{one}/other")).await;
     assert_eq!((none.code, &none.body["reason"]), (404, &json!("NotFound")));
 }
