@@ -17,6 +17,9 @@ use std::time::Duration;
 
 /// The finalizer in `spec.finalizers` that this controller removes.
 const FINALIZER: &str = "kubernetes";
+/// How long the content of a deleted namespace stays, as in Kubernetes. Clients such as `kubectl delete -f` delete a namespace and then
+/// its objects, and fail if an object is missing.
+const DELAY: Duration = Duration::from_secs(5);
 /// Shortest and longest interval between attempts while objects remain.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
@@ -52,6 +55,9 @@ impl Controller {
         let tree = namespace.value();
         if !texts(&tree, "/spec/finalizers").contains(&FINALIZER) {
             return Ok(None);
+        }
+        if let Some(rest) = remaining_delay(&namespace, Timestamp::now()) {
+            return Ok(Some(rest));
         }
         // Read first: the resources of a version are published before it leaves this list.
         let undiscovered = self.undiscovered.borrow().clone();
@@ -184,6 +190,11 @@ fn deleted_at(namespace: &Object) -> Option<Timestamp> {
     namespace.meta().deletion_timestamp.as_ref().and_then(|at| at.parse().ok())
 }
 
+/// What is left of [`DELAY`]. A time of deletion far in the future comes from a wrong clock, and delays nothing.
+fn remaining_delay(namespace: &Object, now: Timestamp) -> Option<Duration> {
+    DELAY.checked_sub(now.duration_since(deleted_at(namespace)?).unsigned_abs())
+}
+
 /// The time until the next attempt, for a namespace that was deleted this long ago. An attempt lists every resource, and objects with
 /// finalizers may remain for days. It grows with that time, so that the end of the pods, and that of all other objects, is noticed at
 /// most a tenth later.
@@ -194,9 +205,19 @@ fn retry_after(waited: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, object_of};
     use serde_json::json;
     use skep_object::GroupVersionKind;
+
+    #[test]
+    fn content_stays_for_five_seconds_unless_the_clock_is_wrong() {
+        let metadata = json!({"name": "d", "deletionTimestamp": "1970-01-01T00:00:00Z"});
+        let namespace = object_of(&json!({"metadata": metadata}));
+        for (now, rest) in [(0, Some(5)), (4, Some(1)), (6, None), (-1, Some(4)), (-3600, None)] {
+            let now = Timestamp::from_second(now).unwrap();
+            assert_eq!(remaining_delay(&namespace, now), rest.map(Duration::from_secs), "{now}");
+        }
+    }
 
     #[test]
     fn attempts_become_rare_while_objects_remain() {
