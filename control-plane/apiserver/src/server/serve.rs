@@ -7,13 +7,14 @@ use crate::flowcontrol::FlowControl;
 use crate::http::Peer;
 use crate::server::ApiServer;
 use futures::future::BoxFuture;
-use http::Request;
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request, Response, Version};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
-use skep_registry::hooks::{BodyError, CertificateIdentity};
+use skep_registry::hooks::{Body, BodyError, CertificateIdentity};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -124,8 +125,12 @@ impl ApiServer {
             let (server, peer) = (self.clone(), peer.clone());
             let mut request = request.map(|body| body.map_err(BodyError::from).boxed_unsync());
             request.extensions_mut().insert(peer.clone());
+            let is_head = request.method() == Method::HEAD && request.version() == Version::HTTP_2;
             let answer: BoxFuture<'static, _> = Box::pin(server.respond(request, peer));
-            async move { Ok::<_, Infallible>(answer.await) }
+            async move {
+                let response = answer.await;
+                Ok::<_, Infallible>(if is_head { without_body(response) } else { response })
+            }
         });
         let (stream, mut flusher) = coalesce(stream);
         let builder = builder(if has_certificate { STREAMS } else { STREAMS_WITHOUT_CERTIFICATE });
@@ -169,6 +174,14 @@ impl ApiServer {
     }
 }
 
+/// The response to a HEAD request. hyper omits the body only in HTTP/1.
+fn without_body(mut response: Response<Body>) -> Response<Body> {
+    if let Some(length @ 1..) = std::mem::take(response.body_mut()).size_hint().exact() {
+        response.headers_mut().insert(CONTENT_LENGTH, length.into());
+    }
+    response
+}
+
 /// Waits until no request is in flight, except long-running ones.
 async fn until_idle(flow_control: &FlowControl) {
     while flow_control.executing(true) + flow_control.executing(false) > 0 {
@@ -184,12 +197,11 @@ mod tests {
     use crate::tests::test_server_with;
     use bytes::Bytes;
     use futures::FutureExt;
-    use http::Response;
     use http_body_util::Full;
     use hyper::client::conn::{http1, http2};
     use skep_macros::dyn_async;
     use skep_object::Status;
-    use skep_registry::hooks::{Body, full};
+    use skep_registry::hooks::full;
     use tokio::io::AsyncWriteExt;
     use tokio::sync::Notify;
 
@@ -268,6 +280,23 @@ mod tests {
         tokio::time::pause();
         tokio::time::timeout(UNKNOWN_CLIENT / 2, served).await.unwrap();
         drop(near);
+    }
+
+    #[tokio::test]
+    async fn responses_to_head_have_no_body_in_http2() {
+        let site = test_server_with(Limits::default(), Handlers::default()).await;
+        let (near, far) = tokio::io::duplex(1 << 16);
+        tokio::spawn(site.server.clone().serve_http(far, Peer::default()));
+        let (mut client, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(near)).await.unwrap();
+        tokio::spawn(connection);
+        for (user, code) in [("admin", 200), ("stranger", 401)] {
+            let request = Request::head("http://localhost/metrics").header("user", user);
+            let response =
+                client.send_request(request.body(Full::<Bytes>::default()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), code);
+            assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "");
+        }
     }
 
     /// A connection to a server that responds with the number of groups in the request.
