@@ -6,7 +6,7 @@ use serde_json::Value;
 use skep_auth::authz::defaults::GROUP;
 use skep_auth::authz::rbac::{Access, Rule};
 use skep_auth::authz::{Rbac, escalate};
-use skep_object::{GroupResource, Object, Status};
+use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
 
 const NOT_CLUSTER_ADMIN: &str = "must have cluster-admin privileges to use the aggregationRule";
@@ -118,8 +118,9 @@ fn binding(request: &WriteRequest<'_>, new: &Value, rbac: &Rbac) -> Result<(), S
     if is_allowed(request, rbac, "bind", resource, name) {
         return Ok(());
     }
+    // Kubernetes names the binding's resource here, not the role's.
     let rules = rbac
         .role(namespace, name)
-        .ok_or_else(|| Status::not_found(&GroupResource::new(GROUP, resource), name))?;
+        .ok_or_else(|| Status::not_found(&request.resource.group_resource(), name))?;
     require_rules(request, rbac, &rules)
 }

@@ -2,6 +2,7 @@
 
 use crate::tests::secure::secure;
 use http::Request;
+use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use skep_auth::authz::defaults::GROUP;
 use skep_registry::hooks::full;
@@ -34,7 +35,7 @@ async fn permissions_to_grant_more_can_be_limited_to_names() {
         let kind = if method == "PATCH" { "application/apply-patch+yaml" } else { "application/json" };
         let request = Request::builder().method(method).uri(path).header("as", "jane");
         let request = request.header("content-type", kind).body(full(body.to_string())).unwrap();
-        test_server.server.clone().answer_to(request).await.status().as_u16()
+        test_server.server.clone().answer_to(request).await
     };
     let secrets = json!([{"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"]}]);
     for (method, name, code) in [
@@ -49,10 +50,13 @@ async fn permissions_to_grant_more_can_be_limited_to_names() {
             "POST" => ROLES.to_owned(),
             _ => format!("{ROLES}/{name}?fieldManager=jane"),
         };
-        assert_eq!(send(method, &path, &role(name, secrets.clone())).await, code, "{method} {name}");
+        assert_eq!(send(method, &path, &role(name, secrets.clone())).await.status(), code, "{method} {name}");
     }
     for (name, role, code) in [("a", "view", 201), ("b", "system:aggregate-to-edit", 403)] {
         let found = send("PUT", &format!("{BINDINGS}/{name}"), &binding(name, "ClusterRole", role)).await;
-        assert_eq!(found, code, "{role}");
+        assert_eq!(found.status(), code, "{role}");
     }
+    let missing = send("POST", BINDINGS, &binding("c", "Role", "gone")).await.into_body().collect().await;
+    let status: Value = serde_json::from_slice(&missing.unwrap().to_bytes()).unwrap();
+    assert_eq!(status["message"], format!("rolebindings.{GROUP} \"gone\" not found"));
 }
