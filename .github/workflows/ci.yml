@@ -24,7 +24,7 @@ jobs:
       matrix:
         # A test in xtask/src/gate/scripts.rs compares these lines with the groups of the two stages.
         include:
-          - groups: fmt tidy deny advisories ruff scripts
+          - groups: fmt tidy deny advisories ruff scripts clients
           - groups: clippy doc unit
           - groups: bpf api
           - groups: e2e

@@ -105,7 +105,7 @@ impl<'a> Load<'a> {
             assert_eq!(counts, (0, self.requests), "{client}: {:?}", outcome.errors);
             let timeline = outcome.timeline.iter();
             let own: u64 =
-                timeline.filter(|(at, _)| spans.iter().any(|span| span.contains(at))).map(|(_, n)| n).sum();
+                timeline.filter(|(at, _)| spans.iter().any(|span| span.contains(*at))).map(|(_, n)| n).sum();
             assert!(own > 0, "{client} sent no requests in these time spans");
             eprintln!(
                 "{client}: {own} of {} requests in these time spans, the slowest took {} ms",

@@ -5,6 +5,7 @@ mod against;
 mod autoscalers;
 mod calls;
 mod charts;
+mod client_go;
 mod cloud_controller;
 mod deployments;
 mod fixtures;

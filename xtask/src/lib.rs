@@ -6,6 +6,7 @@ pub mod bench;
 pub mod calls;
 pub mod cannot_run;
 pub mod cli;
+pub mod clients;
 mod commit;
 mod conda;
 pub mod conformance;

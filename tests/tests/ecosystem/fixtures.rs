@@ -6,15 +6,12 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use skep_api::protobuf;
 use skep_api::schema::{drop_unavailable, inspect};
-use xtask::gate::ecosystem::AGAINST;
-
-use super::given_folder;
+use xtask::layout::Layout;
 
 #[test]
 #[ignore = "run by `cargo xtask test ecosystem`"]
 fn the_fixtures_of_all_served_kinds_survive_a_round_trip() -> Result<()> {
-    let needs = "the module k8s.io/api as api/ in the folder of `cargo xtask test ecosystem --against DIR`";
-    let Some(against) = given_folder(AGAINST, needs) else { return Ok(()) };
+    let module = xtask::clients::go_library(&Layout::find(), "k8s.io/api")?;
     let table = skep_kinds::table();
     let of_module = |name: &str| name.starts_with("io.k8s.api.");
     let (mut kinds, mut identical) = (0, 0);
@@ -22,8 +19,7 @@ fn the_fixtures_of_all_served_kinds_survive_a_round_trip() -> Result<()> {
         let (gvk, schema) = (&row.gvk, row.schema()?);
         let group = if gvk.group.is_empty() { "core" } else { &gvk.group };
         let read = |ending: &str| {
-            let file =
-                against.join(format!("api/testdata/HEAD/{group}.{}.{}.{ending}", gvk.version, gvk.kind));
+            let file = module.join(format!("testdata/HEAD/{group}.{}.{}.{ending}", gvk.version, gvk.kind));
             fs::read(&file).with_context(|| format!("cannot read {}", file.display()))
         };
         let (json, bytes): (Value, _) = (serde_json::from_slice(&read("json")?)?, read("pb")?);

@@ -16,7 +16,7 @@ use crate::cluster::containerd::DEMO_IMAGE;
 use crate::layout::Layout;
 use crate::run::command;
 use crate::ui::Step;
-use crate::{kernel, kubectl, package, prereq, proc, python};
+use crate::{clients, kernel, kubectl, package, prereq, proc, python};
 
 /// Name and description of each scenario. The second stage runs the first one.
 const SCENARIOS: &[(&str, &str)] = &[
@@ -31,7 +31,9 @@ const SCENARIOS: &[(&str, &str)] = &[
     ),
     ("older_kind", "the same with the kind of Debian 13"),
     ("k3s", "the flags and the manifests folder of k3s"),
-    ("testcontainers", "the module k3s of Testcontainers"),
+    ("testcontainers", "the module k3s of Testcontainers for Python"),
+    ("testcontainers_go", "the same for Go, with a manifest and a loaded image"),
+    ("testcontainers_java", "the same for Java"),
 ];
 /// Time limit of a scenario, in seconds.
 const TIMEOUT: &str = "900";
@@ -62,6 +64,8 @@ impl<'a> Engines<'a> {
             "compose" => _ = unpacked(self.layout, "sid", &["docker-compose"])?,
             "older_kind" => _ = unpacked(self.layout, "trixie", &["kind"])?,
             "testcontainers" => _ = python::with_packages(self.layout, "testcontainers", TESTCONTAINERS)?,
+            "testcontainers_go" => _ = clients::go_program(self.layout, "k3s")?,
+            "testcontainers_java" => _ = clients::java_program(self.layout)?,
             _ => {}
         }
         let (dir, cgroup) =

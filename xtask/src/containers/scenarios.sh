@@ -244,6 +244,8 @@ scenario_compose() {
     await "the first cluster again" reaches 3
 }
 
+import_demo() { tar --create --directory "$BIN" skep-demo | docker import --change 'CMD ["/skep-demo", "serve"]' - loaded:1; }
+
 with_kind() {
     config() { printf 'kind: Cluster\napiVersion: kind.x-k8s.io/v1alpha4\n%s\n' "$1"; }
     config 'nodes:
@@ -256,7 +258,7 @@ containerdConfigPatches:
   endpoint = ["http://registry:5000"]' | kind create cluster --image $IMAGE --wait 3m --retain --config - || fail "kind create cluster"
     expect node/kind-worker kubectl get nodes --selector tier=back --output name
     expect registry:5000 docker exec kind-worker cat /etc/containerd/certs.d/localhost:5001/hosts.toml
-    tar --create --directory "$BIN" skep-demo | docker import --change 'CMD ["/skep-demo", "serve"]' - loaded:1
+    import_demo
     kind load docker-image loaded:1 || fail "kind load"
     web 2 loaded:1 | kubectl create --filename -
     serves 2
@@ -298,16 +300,36 @@ scenario_k3s() {
     expect "$DEMO" docker exec k3s ctr images list
 }
 
+# testcontainers DEPLOY PROGRAM…: the program starts a cluster, and runs its further arguments. DEPLOY is the first of these commands.
+testcontainers() {
+    export DOCKER_HOST=unix:///run/docker.sock
+    # The tests may run in a container themselves, but not in one of this engine.
+    export TESTCONTAINERS_CONNECTION_MODE=docker_host TC_HOST=localhost TESTCONTAINERS_HOST_OVERRIDE=localhost
+    # The images that check the engine and remove what is left would have to be pulled.
+    export TESTCONTAINERS_RYUK_DISABLED=true TESTCONTAINERS_CHECKS_DISABLE=true
+    "${@:2}" bash -ec "$1
+        kubectl rollout status --timeout 3m deployment/web
+        for _ in {1..100}; do kubectl exec deployment/web -- /skep-demo get web:80 && exit; sleep 1; done; false" || fail Testcontainers
+    [ -z "$(docker ps --all --quiet)" ] || fail "a container is left"
+}
+
 scenario_testcontainers() {
     use_docker
     web 1 >web.yaml
-    # The tests may run in a container themselves, but not in one of this engine.
-    export TESTCONTAINERS_CONNECTION_MODE=docker_host TC_HOST=localhost
-    # The container that removes what is left would have to be pulled.
-    TESTCONTAINERS_RYUK_DISABLED=true "$TOOLS/testcontainers/bin/python3" "$ROOT/tests/clients/k3s_container.py" $IMAGE \
-        bash -ec 'kubectl create --filename web.yaml
-            kubectl rollout status --timeout 3m deployment/web
-            for _ in {1..100}; do kubectl exec deployment/web -- /skep-demo get web:80 && exit; sleep 1; done; false' || fail Testcontainers
+    testcontainers 'kubectl create --filename web.yaml' "$TOOLS/testcontainers/bin/python3" "$ROOT/tests/clients/k3s_container.py" $IMAGE
+}
+
+scenario_testcontainers_go() {
+    use_docker
+    import_demo
+    web 1 loaded:1 >web.yaml
+    testcontainers true "$TOOLS/clients/k3s" $IMAGE web.yaml loaded:1
+}
+
+scenario_testcontainers_java() {
+    use_docker
+    web 1 >web.yaml
+    testcontainers 'kubectl create --filename web.yaml' java -Duser.home="$HOME" -cp "$TOOLS/clients/java:$TOOLS/clients/java/*" K3s $IMAGE
 }
 
 # timed START… : prints the seconds from a start of a cluster until its Service answers, ten times. `remove` removes the cluster.

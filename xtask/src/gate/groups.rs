@@ -16,7 +16,7 @@ use crate::layout::Layout;
 use crate::repository::Fault;
 use crate::run::{captured, cargo, command, passthrough, text};
 use crate::tools::CARGO_DENY;
-use crate::{builder, conda, containers, helm, kernels, kubectl, machines, prereq, python, tidy};
+use crate::{builder, clients, conda, containers, helm, kernels, kubectl, machines, prereq, python, tidy};
 
 /// What all groups need to know.
 pub(super) struct Gate {
@@ -102,6 +102,10 @@ pub(super) fn ruff(gate: &Gate) -> Result<()> {
 
 pub(super) fn scripts(gate: &Gate) -> Result<()> {
     super::scripts::check(&gate.layout)
+}
+
+pub(super) fn client_lints(gate: &Gate) -> Result<()> {
+    clients::lint(&gate.layout, gate.long)
 }
 
 /// Checks the documentation of all libraries and runs its examples, which nextest does not. Compiles no library
@@ -331,7 +335,9 @@ pub(super) fn e2e(gate: &Gate) -> Result<String> {
 pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
     super::ecosystem::Programs::ensure(&gate.layout).map_err(CannotRun::because)?;
     prepare_clusters(gate)?;
-    gate.nextest("package(skep-tests) and test(/^ecosystem::/)", "--run-ignored=only")
+    // This also compiles client-go, which would take longer than a test may.
+    let lints = clients::lint(&gate.layout, true);
+    gate.nextest("package(skep-tests) and test(/^ecosystem::/)", "--run-ignored=only").and(lints)
 }
 
 /// Builds and installs what tests need that start clusters and use clients of Kubernetes.

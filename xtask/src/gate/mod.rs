@@ -34,7 +34,7 @@ use report::{Clock, Report};
 pub struct TestArgs {
     /// Run only these groups.
     groups: Vec<String>,
-    /// Run the second stage instead of the first: the groups `machines`, `slow` and `docker`.
+    /// Run the second stage instead of the first: the groups `machines`, `clients`, `slow` and `docker`.
     #[arg(long, conflicts_with_all = ["groups", "long"])]
     second_stage: bool,
     /// Run both stages with larger samples, and the groups `store`, `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
@@ -57,7 +57,7 @@ impl TestArgs {
             Schedule::Part if self.long && is_named("machines") => true,
             _ if !self.groups.is_empty() => is_named(group.name),
             Schedule::First | Schedule::Next | Schedule::Idle => !self.second_stage,
-            Schedule::Beside | Schedule::Second => self.second_stage,
+            Schedule::Beside | Schedule::Second | Schedule::SecondIdle => self.second_stage,
             Schedule::Long | Schedule::Part => self.long,
             Schedule::Against => self.long && self.against.is_some(),
         }
@@ -115,6 +115,8 @@ enum Schedule {
     Beside,
     /// In the second stage. With `--long`, the groups of the first stage include its tests.
     Second,
+    /// As `Idle`, but in the second stage.
+    SecondIdle,
     /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
     Long,
     /// As `Long`, and it needs `--against`.
@@ -184,6 +186,12 @@ pub const GROUPS: &[Group] = &[
     part("restore", "a lost machine is rebuilt from S3 by the manual", groups::restore),
     part("upgrade", "two machines are upgraded from the last and the first package", groups::upgrade),
     part("arm", "two ARM64 machines join a server", groups::arm),
+    group(
+        "clients",
+        "lints of the Go and Java programs of the tests",
+        Schedule::SecondIdle,
+        groups::client_lints,
+    ),
     group(
         "slow",
         "kills, lost servers, failover, and clusters for single features",
@@ -273,6 +281,10 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST, prereq::MACHINES]);
         prepare(layout, &["unit", "e2e", "slow"], long);
     }
+    if groups.iter().any(|group| group.name == "clients") {
+        // In the background, apt-get could find its lock taken.
+        let _ = prereq::ensure(&[crate::clients::JDK]);
+    }
     let mut background: Vec<Background> = Vec::new();
     let is_together = |group: &Group| !long && matches!(group.run, Run::Together(_));
     let mut batches = groups.chunk_by(|a, b| is_together(a) && is_together(b)).peekable();
@@ -285,7 +297,7 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         }
         let (is_alone, niceness) = match group.schedule {
             Schedule::First | Schedule::Next | Schedule::Second => (false, None),
-            Schedule::Idle => (false, Some(19)),
+            Schedule::Idle | Schedule::SecondIdle => (false, Some(19)),
             Schedule::Beside if args.second_stage => (false, Some(-10)),
             Schedule::Beside | Schedule::Long | Schedule::Against | Schedule::Part => (true, None),
         };
@@ -401,7 +413,7 @@ mod tests {
         let names = |args: TestArgs| args.selected().iter().map(|group| group.name).collect::<Vec<_>>();
         let first = names(TestArgs::default());
         assert_eq!(first.last(), Some(&"e2e"));
-        assert_eq!(staged(), [&first[..], &["machines", "slow", "docker"]].concat());
+        assert_eq!(staged(), [&first[..], &["machines", "clients", "slow", "docker"]].concat());
         let long = names(TestArgs { long: true, ..TestArgs::default() });
         let named =
             |name: &str, long| names(TestArgs { groups: vec![name.to_owned()], long, ..TestArgs::default() });
