@@ -221,7 +221,10 @@ impl Agent {
             PodInterfaces { dataplane: self.dataplane.0.clone(), policies, translation: translation.clone() };
         let network = Network::open(config, Arc::new(interfaces))
             .context("cannot read the allocated pod IPs")?
-            .with_mtu(flags.mtu);
+            .with_mtu(flags.mtu)
+            .with_cluster_routes(
+                [flags.cluster_cidr, flags.service_cluster_ip_range].into_iter().flat_map(networks),
+            );
         let all_attached = network.adopt().await;
         if self.pod_sockets() == PodSockets::Attached {
             socket_scope::limit_to_attached(&self.dataplane, all_attached, &self.status).await;
@@ -336,7 +339,10 @@ pub(crate) fn network_config(flags: &Flags, node: Sources, uplink: Option<String
 
 /// The pod CIDRs of `--cluster-cidr`.
 pub(crate) fn pod_networks(flags: &Flags) -> Vec<IpNet> {
-    let range = flags.cluster_cidr;
+    networks(flags.cluster_cidr)
+}
+
+fn networks(range: crate::addresses::Ranges) -> Vec<IpNet> {
     let v4 = subnet(range.v4.addr.into(), range.v4.prefix);
     let v6 = range.v6.and_then(|range| subnet(range.addr.into(), range.prefix));
     v4.into_iter().chain(v6).collect()

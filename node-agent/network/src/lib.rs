@@ -13,6 +13,7 @@ use crate::bandwidth::Limits;
 use futures::future::BoxFuture;
 use ipam::{Ipam, MAIN_INTERFACE, Ranges, Record, valid_id, valid_ifname};
 use serde_json::{Value, json};
+use skep_base::cidr::IpNet;
 use skep_base::file::{self, Durability};
 use skep_macros::dyn_async;
 use std::collections::{BTreeMap, HashSet};
@@ -93,6 +94,8 @@ pub struct Network {
     dataplane: Arc<dyn Dataplane>,
     /// MTU of the network between nodes, if it is smaller than the uplink's.
     mtu: Option<u32>,
+    /// Where pods get routes beside their default route.
+    cluster: Vec<IpNet>,
     /// Locked for reading while a pod's network is created or removed, and for writing during repairs.
     changes: Arc<RwLock<()>>,
     /// Locked while the dataplane attaches a pod, which it does for one after the other.
@@ -121,6 +124,7 @@ impl Network {
             ipam: Arc::new(Mutex::new(ipam)),
             dataplane,
             mtu: None,
+            cluster: Vec::new(),
             changes: Arc::default(),
             attaching: Arc::default(),
             disconnected: Arc::default(),
@@ -131,6 +135,13 @@ impl Network {
     /// Limits the MTU of new pods.
     pub fn with_mtu(self, mtu: Option<u32>) -> Self {
         Self { mtu, ..self }
+    }
+
+    /// Gives new pods routes to the node and to these ranges, which apply whatever interfaces other plugins add.
+    pub fn with_cluster_routes(self, ranges: impl IntoIterator<Item = IpNet>) -> Self {
+        let veth::Sources { v4, v6 } = self.config.node;
+        let node = v4.map(IpAddr::V4).into_iter().chain(v6.map(IpAddr::V6));
+        Self { cluster: node.map(IpNet::from).chain(ranges).collect(), ..self }
     }
 
     /// Sets the ranges for pod IPs. IPv6 is ignored if the kernel does not support it.
@@ -382,7 +393,7 @@ impl Network {
 
     /// Creates the veth pair of a pod, which is not connected yet: no packet evades the pod's network policies.
     async fn create_pair(&self, record: &Record) -> io::Result<veth::VethPair> {
-        let pair = veth::create(record, self.config.uplink.as_deref(), self.mtu).await?;
+        let pair = veth::create(record, self.config.uplink.as_deref(), self.mtu, &self.cluster).await?;
         let (dataplane, attachment) = (self.dataplane.clone(), attachment(record, pair.host_index));
         // Pods that wait for their turn occupy no thread.
         let _turn = self.attaching.lock().await;

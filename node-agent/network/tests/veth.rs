@@ -79,7 +79,7 @@ fn pods_are_reachable_with_udevs_address_policy() {
         let pod = PodNamespace::new();
         let sources = Sources { v4: NODE.parse().ok(), v6: NODE6.parse().ok() };
         let pod_record = record(&pod);
-        let pair = veth::create(&pod_record, None, None).await.unwrap();
+        let pair = veth::create(&pod_record, None, None, &[]).await.unwrap();
         veth::connect(&pod_record, &pair, sources).await.unwrap();
         assert_eq!(
             address_assign_type(&pod_record.host_ifname),
@@ -120,6 +120,8 @@ async fn network(dir: &Path, dataplane: impl Dataplane) -> Network {
         uplink: None,
     };
     let network = Network::open(config, Arc::new(dataplane)).unwrap();
+    let network = network
+        .with_cluster_routes(["10.244.0.0/16", "fd00:10:244::/56"].map(|range| range.parse().unwrap()));
     network.set_ranges(Ranges::of(["10.244.0.0/24", "fd00:10:244::/64"]).unwrap()).await;
     network.spawn();
     network
@@ -169,6 +171,32 @@ async fn source(pod: &PodNamespace, ip: Ipv4Addr) -> Option<IpAddr> {
     let connect = move || TcpStream::connect_timeout(&at, Duration::from_secs(5))?.local_addr();
     let connected = tokio::task::spawn_blocking(connect).await.unwrap();
     connected.ok().map(|address| address.ip())
+}
+
+#[test]
+fn pods_reach_the_cluster_beside_an_interface_in_the_nodes_network_with_the_default_route() {
+    isolated(async |handle| {
+        let dir = std::env::temp_dir().join(format!("skep-second-network-{}", std::process::id()));
+        let (pod, _network) = (PodNamespace::new(), network(&dir, NoPrograms).await);
+        let cluster = [NODE, NODE6, "10.244.7.7", "fd00:10:244:7::7"];
+        for ip in cluster {
+            address(&handle, ip).await;
+        }
+        ask(&dir, "ADD", "a", "eth0", &pod).await;
+        for command in [
+            "link add net1 up type veth peer name far",
+            "link set far up",
+            "address add 192.0.2.9/24 dev net1",
+            "address add 2001:db8::9/64 dev net1 nodad",
+            "route replace default via 192.0.2.254",
+            "-6 route replace default via 2001:db8::fe",
+        ] {
+            let status = pod.run(move || std::process::Command::new("ip").args(command.split(' ')).status());
+            assert!(status.unwrap().success(), "{command}");
+        }
+        assert_eq!(cluster.map(|ip| reaches(&pod, ip)), [true; 4]);
+        std::fs::remove_dir_all(dir).unwrap();
+    });
 }
 
 #[test]
@@ -419,7 +447,7 @@ fn host_accepts_no_router_advertisements_from_new_or_adopted_pods() {
                 .map(|name| format!("/proc/sys/net/ipv6/conf/{}/{name}", pod_record.host_ifname));
             let settings = || files.clone().map(|file| std::fs::read_to_string(file).unwrap());
             let expected = ["0\n", if has_ipv6 { "0\n" } else { "1\n" }];
-            veth::create(&pod_record, None, None).await.unwrap();
+            veth::create(&pod_record, None, None, &[]).await.unwrap();
             assert_eq!(settings(), expected);
             // The kernel's defaults, as older agents have left them.
             std::fs::write(&files[0], "1").and_then(|()| std::fs::write(&files[1], "0")).unwrap();
