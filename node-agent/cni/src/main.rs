@@ -88,16 +88,13 @@ fn run(version: &mut String) -> Result<Option<Value>, Failure> {
     if std::env::args_os().next().is_some_and(|name| Path::new(&name).ends_with("loopback")) {
         return loopback::run(&command, &env("CNI_NETNS"), &config);
     }
-    let socket = config["socket"]
-        .as_str()
-        .ok_or_else(|| Failure::new(7, "the network configuration has no \"socket\"", ""))?
-        .to_owned();
+    let socket = socket(&command, &config)?;
     let (id, ifname) = (env("CNI_CONTAINERID"), env("CNI_IFNAME"));
     let request = json!({
         "command": command, "containerId": id, "netns": env("CNI_NETNS"), "ifname": ifname,
         "args": env("CNI_ARGS"), "config": config,
     });
-    match send_request(&socket, &request) {
+    match send_request(socket, &request) {
         Ok(answer) => cni_result(&command, answer),
         Err(e) if command == "DEL" => {
             record_removal(&config, &id, &ifname).map_err(|n| {
@@ -109,6 +106,13 @@ fn run(version: &mut String) -> Result<Option<Value>, Failure> {
         Err(_) if command == "GC" => Ok(None),
         Err(e) => Err(Failure::try_again_later(e)),
     }
+}
+
+/// The agent's socket. After ADD, Multus 4.3 passes on only the keys that all plugins have, so the default of `--cni-socket` applies.
+fn socket<'a>(command: &str, config: &'a Value) -> Result<&'a str, Failure> {
+    let default = matches!(command, "DEL" | "CHECK" | "STATUS").then_some("/run/skep/cni.sock");
+    let socket = config["socket"].as_str().or(default);
+    socket.ok_or_else(|| Failure::new(7, "the network configuration has no \"socket\"", ""))
 }
 
 /// Converts the agent's response to a CNI result.
@@ -168,6 +172,14 @@ mod tests {
         assert_eq!(cni_result("ADD", json!({})).err().map(|f| f.code), Some(11));
         let e = cni_result("ADD", json!({"error": {"code": 4, "msg": "m", "details": "d"}}));
         assert_eq!(e.err().map(|f| (f.code, f.msg)), Some((4, "m".to_owned())));
+    }
+
+    #[test]
+    fn a_removal_needs_no_socket_in_the_configuration() {
+        assert_eq!(socket("DEL", &json!({"socket": "/a"})).ok(), Some("/a"));
+        assert_eq!(socket("DEL", &json!({})).ok(), Some("/run/skep/cni.sock"));
+        // Without its list of attachments, GC would remove the network of all pods.
+        assert!(socket("GC", &json!({})).is_err() && socket("ADD", &json!({})).is_err());
     }
 
     #[test]
