@@ -2,7 +2,7 @@
 
 use crate::cgroup::Cgroups;
 use crate::clock::steady;
-use crate::pod::admit::Rejection;
+use crate::pod::admit::{Rejection, is_static};
 use crate::pod::allocation::Size;
 use crate::pod::observed::{ObservedPod, Outcome, StartError};
 use crate::pod::resize::{self, Step};
@@ -14,6 +14,7 @@ use crate::volumes::TearDownError;
 use crate::workers::context::Context;
 use crate::workers::sandboxes;
 use crate::workers::start_guard::StartGuard;
+use crate::workers::static_pods::await_mirror;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
 use std::collections::BTreeMap;
@@ -110,6 +111,8 @@ pub async fn make_sandbox(cx: Context, pod: Arc<Pod>, attempt: u32, changed: boo
     }
     if rules::host_network(spec) {
         let _ = cx.volumes.write_hosts(&pod, &cx.node.ips);
+    } else if is_static(&pod) {
+        await_mirror(&cx.api, &pod).await;
     }
     for (reason, message) in dns::resolver(&pod, &cx.node).1 {
         cx.api.warning(&pod, None, reason, message);

@@ -1,6 +1,6 @@
 //! Keeps the mirror pods: creates and deletes them, and writes the status of the static pods to them.
 
-use crate::api::difference;
+use crate::api::{Api, difference};
 use crate::pod::admit::is_static;
 use crate::pod::sandbox::id;
 use crate::workers::Pods;
@@ -16,6 +16,24 @@ use std::time::Duration;
 
 /// Interval between comparisons.
 const PERIOD: Duration = Duration::from_secs(1);
+/// How long the sandbox of a static pod waits for the mirror pod, which the API server may refuse.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits for the mirror of a static pod, unless the API server fails. CNI plugins read it, and Multus gives a pod without one no network.
+pub(crate) async fn await_mirror(api: &Api, pod: &Pod) {
+    let own = id(pod);
+    let appeared = async {
+        loop {
+            match api.get_pod(own.namespace, own.name).await {
+                Ok(Some(mirror)) if mirrored(&mirror) == Some(own.uid) => return,
+                // A node may not read a pod that does not exist.
+                Err(status) if status.code != 403 => return,
+                _ => tokio::time::sleep(PERIOD / 4).await,
+            }
+        }
+    };
+    let _ = tokio::time::timeout(MIRROR_TIMEOUT, appeared).await;
+}
 
 /// Mirror pods at the API server, and what was done about them.
 #[derive(Default)]
@@ -113,5 +131,29 @@ impl Pods {
         self.cx.api.patch_status(mirror, status).await?;
         mirrors.sent.insert(uid.to_owned(), change);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sandbox_waits_for_the_mirror_of_the_present_manifest_but_not_forever() {
+        let server = skep_testing::api::Api::start();
+        let api = Api::new(server.clone(), "n");
+        let pod = |uid: &str| -> Pod {
+            serde_json::from_value(json!({"metadata": {"namespace": "d", "name": "a", "uid": uid}})).unwrap()
+        };
+        let waits = async |limit: Duration| {
+            tokio::time::timeout(limit, await_mirror(&api, &pod("new"))).await.is_err()
+        };
+        assert!(waits(PERIOD).await && !waits(MIRROR_TIMEOUT * 2).await);
+        for (uid, expected) in [("former", true), ("new", false)] {
+            let mut mirror = plan::object(&pod(uid), "n", "u");
+            mirror["metadata"]["uid"] = "mirror".into();
+            server.put("pods", mirror);
+            assert_eq!(waits(PERIOD).await, expected, "{uid}");
+        }
     }
 }

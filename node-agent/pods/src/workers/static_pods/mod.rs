@@ -11,6 +11,7 @@ use crate::workers::pod_removals::PodRemovals;
 use crate::workers::{Handle, Origin, Pods};
 use k8s_openapi::api::core::v1::Pod;
 pub use manifests::Manifests;
+pub(super) use mirrors::await_mirror;
 use skep_client::Severity;
 use std::sync::Arc;
 
