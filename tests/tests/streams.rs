@@ -332,6 +332,12 @@ fn nodes(cluster: &TestCluster) -> Result<()> {
     );
     let config: serde_json::Value = serde_json::from_str(&raw("node-1/proxy/configz")?)?;
     assert_eq!(config["kubeletconfig"]["maxPods"], 110, "{config}");
+    let policies =
+        ["cpuManagerPolicy", "memoryManagerPolicy", "topologyManagerPolicy", "topologyManagerScope"];
+    assert_eq!(
+        policies.map(|key| config["kubeletconfig"][key].clone()),
+        ["none", "None", "none", "container"]
+    );
     assert!(raw("node-1/proxy/logs/")?.contains("<pre>"));
     Ok(())
 }

@@ -328,6 +328,7 @@ impl Server {
     fn config(&self) -> serde_json::Value {
         let node = &self.pods.context().node;
         let settings = &node.settings;
+        let inventory = self.pods.context().assignments.read(|inventory, _| inventory.clone());
         serde_json::json!({"kubeletconfig": {
             "kind": "KubeletConfiguration",
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -337,6 +338,11 @@ impl Server {
             "podPidsLimit": settings.max_pids.unwrap_or(-1),
             "seccompDefault": settings.has_default_seccomp,
             "cpuCFSQuota": settings.has_cpu_quota,
+            "cpuManagerPolicy": inventory.cpu_policy.as_str(),
+            "reservedSystemCPUs": inventory.reserved.to_string(),
+            "memoryManagerPolicy": if inventory.memory.is_some() { "Static" } else { "None" },
+            "topologyManagerPolicy": inventory.alignment.as_str(),
+            "topologyManagerScope": inventory.scope.as_str(),
             "singleProcessOOMKill": settings.single_process_oom_kill || !node.cgroup_v2,
             "memorySwap": {"swapBehavior": settings.swap.map_or("", SwapBehavior::as_str)},
             "crashLoopBackOff": {"maxContainerRestartPeriod": duration::format(settings.longest_backoff)},

@@ -40,6 +40,18 @@ pub enum Alignment {
     SingleNumaNode,
 }
 
+impl Alignment {
+    /// Its name in settings.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::BestEffort => "best-effort",
+            Self::Restricted => "restricted",
+            Self::SingleNumaNode => "single-numa-node",
+        }
+    }
+}
+
 impl FromStr for Alignment {
     type Err = String;
 
@@ -64,6 +76,16 @@ pub enum Scope {
     Container,
     /// All containers of a pod.
     Pod,
+}
+
+impl Scope {
+    /// Its name in settings.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Container => "container",
+            Self::Pod => "pod",
+        }
+    }
 }
 
 impl FromStr for Scope {

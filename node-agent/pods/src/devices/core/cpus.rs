@@ -15,6 +15,16 @@ pub enum CpuPolicy {
     Static,
 }
 
+impl CpuPolicy {
+    /// Its name in settings.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::None => "none",
+            Self::Static => "static",
+        }
+    }
+}
+
 impl FromStr for CpuPolicy {
     type Err = String;
 
