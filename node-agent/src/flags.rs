@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 
 /// Node agent of a Skep cluster: runs the pods of its node and the eBPF dataplane.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "skep-agent", version, mut_args = describe(Daemon::Agent))]
+#[command(name = "skep-agent", bin_name = "skep-agent", version, mut_args = describe(Daemon::Agent))]
 pub(crate) struct Flags {
     #[command(flatten)]
     pub(crate) role: RoleFlags,

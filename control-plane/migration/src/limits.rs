@@ -29,6 +29,11 @@ const VOLUME_FIELDS: [&str; 22] = [
     "volumeAttributesClassName",
     "volumeMode",
 ];
+/// The ends of paths that clients of containerd mount, and where Skep has them.
+const CONTAINERD_PATHS: [(&str, &str); 2] = [
+    ("/containerd.sock", "The socket of Skep's containerd is /run/skep"),
+    ("/io.containerd.content.v1.content", "The layers of images are in /var/lib/skep/containerd"),
+];
 /// Where workloads have the spec of their pods.
 const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 /// What the new cluster writes before it can run any pod.
@@ -56,11 +61,11 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
         }
     }
     for pod in POD_SPECS.iter().filter_map(|path| at(object, path)).filter(|_| is_first) {
-        if list(pod, "volumes")
-            .iter()
-            .any(|volume| text(volume, "/hostPath/path").ends_with("/containerd.sock"))
-        {
-            report.problem("The socket of Skep's containerd is /run/skep/containerd.sock. Change these hostPath volumes.", name);
+        for (end, message) in CONTAINERD_PATHS {
+            let mut paths = list(pod, "volumes").iter().map(|volume| text(volume, "/hostPath/path"));
+            if paths.any(|path| path.trim_end_matches('/').ends_with(end)) {
+                report.problem(&format!("{message}{end}. Change these hostPath volumes."), name);
+            }
         }
         if pod["runtimeClassName"].is_string() {
             report.change("These pods need a runtime handler, which Skep's containerd must be given in /etc/skep/containerd.d.", name);

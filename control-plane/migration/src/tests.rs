@@ -191,6 +191,7 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
         "Deployment",
         "a/later",
         &json!([{"name": "disk", "rbd": {"monitors": ["m"], "image": "i"}},
+        {"name": "layers", "hostPath": {"path": "/var/lib/containerd/io.containerd.content.v1.content"}},
         {"name": "cri", "hostPath": {"path": "/run/k3s/containerd/containerd.sock"}}]),
     );
     later["spec"]["template"]["spec"]["containers"][0]["future"] = "hunter2".into();
@@ -235,6 +236,8 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
         "field \"spec.template.spec.containers.future\". It is left out. Deployment a/later",
         "a feature gate that is off by default. It is left out. Deployment a/later",
         "type rbd",
+        "is /run/skep/containerd.sock.",
+        "in /var/lib/skep/containerd/io.containerd.content.v1.content.",
         "hostPath volumes. Deployment a/later",
         "their pods run. ValidatingWebhookConfiguration services -",
         "things in future.k8s.io/v1alpha1",

@@ -154,7 +154,8 @@ fn configured(dir: &Path) -> Result<Vec<String>> {
     }
 }
 
-fn is_own(file: &Path) -> Result<bool> {
+/// Whether Skep has written a file.
+pub(crate) fn is_own(file: &Path) -> Result<bool> {
     match std::fs::read(file) {
         Ok(bytes) => Ok(bytes.starts_with(MARKER.as_bytes())),
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),

@@ -157,6 +157,9 @@ own_containerd() {
     skep init --node-name node || { tail -n 30 /run/*.log && exit 1; }
     mkdir -p /run/systemd/system
     skep status
+    # Longhorn looks for the kubelet by its first argument.
+    head -z -n 1 "/proc/$(cat /run/skep-agent.pid)/cmdline" | grep -zq '/kubelet$'
+    [ "$(pidof skep-agent)" = "$(cat /run/skep-agent.pid)" ]
     dns_is_confined || { tail -n 30 /run/skep-dns.log && exit 1; }
     skep reset --force
     nothing_is_left /opt/cni

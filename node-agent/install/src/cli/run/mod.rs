@@ -6,6 +6,7 @@ pub(super) mod containerd;
 mod damage;
 mod dns_user;
 pub(super) mod loopback;
+pub(super) mod lost_registries;
 mod registries_yaml;
 
 use super::init::{issue_credentials, server_url};
@@ -199,10 +200,21 @@ fn exec_daemon(
 /// Replaces this process by a program; returns why that fails.
 fn exec(program: &Path, arguments: &[OsString], variables: &[(&str, OsString)]) -> anyhow::Error {
     let error = Command::new(program)
+        .arg0(title(program))
         .args(arguments)
         .envs(variables.iter().map(|(name, value)| (name, value)))
         .exec();
     anyhow::Error::new(error).context(format!("cannot run {}", program.display()))
+}
+
+/// The first argument of a program. Longhorn installs its CSI driver only if it finds a process whose first argument ends in `/kubelet`.
+/// With a space in that argument, `pidof` still finds the agent by its own name.
+fn title(program: &Path) -> OsString {
+    let mut title = OsString::from(program);
+    if program.ends_with("skep-agent") {
+        title.push(" as/kubelet");
+    }
+    title
 }
 
 #[cfg(test)]

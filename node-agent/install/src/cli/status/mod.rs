@@ -80,7 +80,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Ok(api) => {
             // That of a worker's kubeconfig may be gone while others serve the cluster.
             let others = if record.role == Role::Worker { servers::known(paths) } else { Vec::new() };
-            cluster(&api.with_servers(&others), record, &node, &mut report);
+            cluster(paths, &api.with_servers(&others), record, &node, &mut report);
         }
         Err(error) => report.problems.push(format!("the node's credentials cannot be read: {error:#}")),
     }
@@ -113,6 +113,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Ok((settings, cluster)) => {
             let found = check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
             report.problems.extend(found.into_iter().map(|problem| problem.message));
+            report.warnings.extend(super::run::lost_registries::warnings(paths, &settings));
             let map = answering.as_ref().and_then(|api| api.get(super::api::CLUSTER_SETTINGS).ok());
             let published = map.and_then(|mut map| serde_json::from_value(map["data"].take()).ok());
             report.problems.extend(api_address::problems(paths, &settings, published.as_ref()));
@@ -172,7 +173,7 @@ fn changed_address(machine: &Node, object: &Value) -> Option<String> {
     })
 }
 
-fn cluster(api: &Api, record: &Record, machine: &Node, report: &mut Report) {
+fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &mut Report) {
     let version = match api.get("/version") {
         Ok(version) => version["gitVersion"].as_str().unwrap_or("unknown version").to_owned(),
         Err(refusal) => {
@@ -229,7 +230,13 @@ fn cluster(api: &Api, record: &Record, machine: &Node, report: &mut Report) {
         report.problems.push(format!("{}: {}", text("type"), text("message")));
     }
     let (count, warnings) = match api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}")) {
-        Ok(list) => pods::summary(&list),
+        Ok(list) => {
+            if !paths.machine_runtime().exists() {
+                let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+                report.warnings.extend(pods::with_other_containerd(&list, &paths.node(), real));
+            }
+            pods::summary(&list)
+        }
         Err(refusal) => ("unknown".to_owned(), vec![format!("the pods cannot be listed: {refusal}")]),
     };
     report.facts.push(("Pods", count));

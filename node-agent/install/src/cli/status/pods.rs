@@ -1,6 +1,8 @@
-//! Pure: how many pods of a node run, and why the others do not.
+//! Pure: how many pods of a node run, and what is wrong with the others.
 
+use crate::paths::NodeFiles;
 use serde_json::Value;
+use std::path::{Path, PathBuf};
 
 /// So many pods are named.
 const MAX_NAMED: usize = 10;
@@ -39,9 +41,35 @@ fn warning(pod: &Value) -> Option<String> {
     let causes = [status].into_iter().chain(states).chain([ready]);
     let reason = causes.filter_map(|one| one["reason"].as_str()).find(|reason| *reason != "Completed");
     let reason = reason.or(status["phase"].as_str()).unwrap_or("no status");
-    let [namespace, name] =
-        ["namespace", "name"].map(|key| pod["metadata"][key].as_str().unwrap_or_default());
-    Some(format!("pod {namespace}/{name} is not ready ({reason}): see `kubectl describe pod`"))
+    Some(format!("pod {} is not ready ({reason}): see `kubectl describe pod`", name(pod)))
+}
+
+fn name(pod: &Value) -> String {
+    ["namespace", "name"].map(|key| pod["metadata"][key].as_str().unwrap_or_default()).join("/")
+}
+
+/// Warns of pods that mount the socket or the images of another containerd, but not Skep's. Where the distribution's containerd runs,
+/// such a pod is ready and finds nothing. `real` resolves links.
+pub(super) fn with_other_containerd(
+    list: &Value,
+    node: &NodeFiles,
+    real: impl Fn(&Path) -> PathBuf,
+) -> Vec<String> {
+    let content = node.containerd_root.join("io.containerd.content.v1.content");
+    let warning = |pod: &Value, own: &Path| {
+        let mounted = items(&pod["spec"]["volumes"]).filter_map(|volume| volume["hostPath"]["path"].as_str());
+        let alike: Vec<&Path> =
+            mounted.map(Path::new).filter(|path| path.file_name() == own.file_name()).collect();
+        let other = alike.first().filter(|_| alike.iter().all(|path| real(path) != real(own)))?.display();
+        Some(format!(
+            "pod {} mounts {other}, which is not of this node's containerd: use {}",
+            name(pod),
+            own.display()
+        ))
+    };
+    let all =
+        items(&list["items"]).flat_map(|pod| [warning(pod, &node.containerd_socket), warning(pod, &content)]);
+    all.flatten().take(MAX_NAMED).collect()
 }
 
 #[cfg(test)]
@@ -74,6 +102,22 @@ mod tests {
             assert_eq!(count, "1 of 3 running, 1 completed");
             assert_eq!(warnings, [format!("pod a/b is not ready ({reason}): see `kubectl describe pod`")]);
         }
+    }
+
+    #[test]
+    fn pods_that_mount_only_another_containerd_are_named() {
+        let node = crate::Paths::below(Path::new("/")).node();
+        let said = |paths: &[&str]| {
+            let volumes: Vec<Value> = paths.iter().map(|path| json!({"hostPath": {"path": path}})).collect();
+            let real = |path: &Path| PathBuf::from(path.to_string_lossy().replace("/var/run", "/run"));
+            with_other_containerd(&json!({"items": [{"spec": {"volumes": volumes}}]}), &node, real).concat()
+        };
+        let usual = "/run/containerd/containerd.sock";
+        assert!(said(&[usual]).ends_with("use /run/skep/containerd.sock"));
+        assert!(
+            said(&["/var/lib/containerd/io.containerd.content.v1.content/"]).contains("use /var/lib/skep/")
+        );
+        assert_eq!(said(&[usual, "/var/run/skep/containerd.sock", "/var/log"]), "");
     }
 
     #[test]
