@@ -44,6 +44,14 @@ pub(super) fn check(paths: &Paths, settings: &Settings, problems: &mut Problems)
         let file = dir.join(name);
         // Multus, for example, calls Skep's plugin and others.
         if std::fs::read_to_string(&file).is_ok_and(|text| text.contains("skep")) {
+            // Its DaemonSet and its credentials have ended with the former cluster.
+            if !paths.record().exists() {
+                problems.warning(format!(
+                    "the container runtime will use {}: if an add-on of a former cluster, such as Multus, has left that file, remove it, \
+                     or no pod starts",
+                    file.display()
+                ));
+            }
             continue;
         }
         problems.error(format!(
@@ -110,6 +118,18 @@ mod tests {
         settings.set("pod-manifest-path", [""]).unwrap();
         assert_eq!(manifests(&paths, &settings), None);
         std::fs::remove_dir_all(root).unwrap();
+    }
+
+    #[test]
+    fn a_config_that_delegates_to_skep_is_reported_only_before_the_setup() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        for (file, expected) in [(paths.node().cni_conf.join("00-multus.conf"), 1), (paths.record(), 0)] {
+            crate::files::replace(&file, br#"{"clusterNetwork": "skep"}"#, 0o644).unwrap();
+            let mut problems = Problems::default();
+            check(&paths, &Settings::default(), &mut problems);
+            assert_eq!(problems.0.len(), expected, "{problems:?}");
+        }
     }
 
     #[test]
