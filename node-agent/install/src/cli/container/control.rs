@@ -25,6 +25,8 @@ pub(super) enum Verb {
     Health,
     /// This number of last lines.
     Log(usize),
+    /// End the container, which its engine may start again.
+    End,
     Nothing,
 }
 
@@ -70,6 +72,7 @@ fn systemctl(arguments: &[String]) -> Result<Request> {
         "kill" if arguments.iter().any(|word| word == "--signal=SIGUSR1") => Verb::Withdraw,
         "show" | "status" => Verb::Show,
         "is-system-running" => Verb::Health,
+        "reboot" => Verb::End,
         "daemon-reload" => Verb::Nothing,
         other => bail!(
             "this image has no systemd, and cannot `systemctl {other}`: use start, stop, restart or status"
@@ -129,6 +132,7 @@ mod tests {
             ("systemctl enable --quiet --now skep-dns skep-agent", Verb::Start, "skep-dns skep-agent"),
             ("systemctl try-restart skep-*.service", Verb::TryRestart, &*units::ALL.join(" ")),
             ("systemctl kill --kill-who=main --signal=SIGUSR1 skep-agent", Verb::Withdraw, "skep-agent"),
+            ("systemctl reboot", Verb::End, ""),
             ("journalctl --no-pager -u kubelet.service", Verb::Log(usize::MAX), "skep-agent"),
             ("journalctl --unit=skep-dns --lines 20 --output cat", Verb::Log(20), "skep-dns"),
         ] {

@@ -18,14 +18,25 @@ pub(super) fn container(paths: &Paths) -> Result<()> {
     for dir in ["/run/skep", "/run/containerd", "/run/netns"] {
         mount_new("tmpfs", dir.as_ref(), "mode=755")?;
     }
+    // A machine loses this file when it restarts; kured would restart the node again and again.
+    let _ = fs::remove_file("/run/reboot-required");
     // A new one, even if the host's is mounted here: the pins of two nodes have the same names.
     mount_new("bpf", &paths.node().bpffs, "mode=700")?;
     own_cgroups()?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SHARED, NONE).context("cannot share the mounts")?;
     files::link("/run/containerd/containerd.sock".as_ref(), &paths.node().containerd_socket)?;
+    // Add-ons such as Spegel read the layers of images there. A directory of the user's stays.
+    let usual = paths.at("/var/lib/containerd");
+    if usual.symlink_metadata().is_err()
+        && let Err(error) = files::link(&usual, &paths.node().containerd_root)
+    {
+        eprintln!("{error:#}");
+    }
     // `config.yaml.d` is a link to it, so that the flags stay with the data.
     files::private_dir(&paths.data())?;
     fs::create_dir_all(paths.data().join("config.yaml.d"))?;
+    // Tests for kind put static pods there with `docker cp`, which creates no directory. A read-only mount is the user's choice.
+    let _ = fs::create_dir_all(paths.at("/etc/kubernetes/manifests"));
     machine_id(paths)
 }
 

@@ -264,6 +264,10 @@ fn answer(Request { verb, units: names, waits }: Request) -> Result<String, Stri
     if verb == Verb::Health {
         return Ok(format!("{}\n", health(&state())));
     }
+    if verb == Verb::End {
+        kill(Pid::this(), Signal::SIGTERM).map_err(|error| error.to_string())?;
+        return Ok("The container stops. It starts again only if it has a restart policy.\n".to_owned());
+    }
     let known = |name: &String| units::ALL.iter().copied().find(|unit| unit == name);
     let names = if names.is_empty() { units::ALL.to_vec() } else { names.iter().filter_map(known).collect() };
     let mut text = String::new();
@@ -282,7 +286,7 @@ fn answer(Request { verb, units: names, waits }: Request) -> Result<String, Stri
                 let last = unit.log.iter().skip(unit.log.len().saturating_sub(lines));
                 text.extend(last.flat_map(|line| [line, "\n"]));
             }),
-            Verb::Health | Verb::Nothing => {}
+            Verb::Health | Verb::End | Verb::Nothing => {}
         }
     }
     if waits && matches!(verb, Verb::Start | Verb::Restart | Verb::TryRestart) {
