@@ -32,7 +32,7 @@ pub(in crate::cli) fn warnings(paths: &Paths, settings: &Settings) -> Vec<String
         let cause = match own.filter(|file| file.exists()).map(|file| (registries::is_own(&file), file)) {
             None | Some((Ok(false), _)) if dir.join(SPEGEL_BACKUP).exists() => format!(
                 "Spegel has replaced the files in {}. Uninstall it, install it with spegel.containerdMirrorAdd=false, and make \
-                 http://127.0.0.1:30020 the first mirror in Skep's settings",
+                 http://NODE-IP:30020 the first mirror in Skep's settings",
                 dir.display()
             ),
             Some((Ok(false), file)) => format!(
