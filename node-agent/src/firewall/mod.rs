@@ -4,6 +4,7 @@
 
 mod changes;
 mod choice;
+mod ports;
 mod survey;
 
 pub(crate) use choice::HostRouting;
@@ -15,15 +16,15 @@ use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
 use choice::{Debounced, Finding, Kind};
+use ports::ExternalPorts;
 use skep_base::cidr::IpNet;
 use skep_client::Informer;
 use skep_client::PodCidrs;
-use skep_dataplane::firewall::{Machine, Port, Rules, ServicePorts, interface_of};
+use skep_dataplane::firewall::{Machine, Port, Rules, interface_of};
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
 use skep_dataplane::{Forwarding, Ipv4Cidr};
-use skep_object::{Object, json};
+use skep_object::Object;
 use skep_observe::RoutingReport;
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -166,27 +167,6 @@ fn dns_port(slices: &[Arc<Object>], pods: Ipv4Cidr) -> Option<u16> {
     port["port"].as_u64()?.try_into().ok()
 }
 
-/// The node ports of a Service, and its ports at external addresses.
-fn external_ports(service: &serde_json::Value, node: IpAddr) -> Vec<ServicePorts> {
-    let balancers =
-        json::list(service, "/status/loadBalancer/ingress").iter().filter_map(|one| one["ip"].as_str());
-    let external = balancers
-        .chain(json::texts(service, "/spec/externalIPs"))
-        .filter_map(|ip| Some((ip.parse().ok()?, "port")));
-    let ports_at = |(address, field): (IpAddr, &'static str)| {
-        json::list(service, "/spec/ports").iter().filter_map(move |port| {
-            let number = u16::try_from(port[field].as_u64()?).ok()?;
-            let protocol = ["tcp", "udp", "sctp"]
-                .into_iter()
-                .find(|name| json::text(port, "/protocol").eq_ignore_ascii_case(name));
-            let may_keep_port =
-                port["targetPort"].as_u64().map_or(field == "port", |target| target == u64::from(number));
-            Some(ServicePorts { address, protocol, ports: (number, number), may_keep_port })
-        })
-    };
-    external.chain([(node, "nodePort")]).flat_map(ports_at).collect()
-}
-
 /// The task that checks the host's rules, and sets the path of packets.
 pub(crate) struct Firewall {
     pub(crate) setting: HostRouting,
@@ -204,11 +184,11 @@ impl Firewall {
     /// Runs until the agent exits. Until the first check, the path stays as the former agent has left it.
     pub(crate) async fn watch(self) {
         let changes = RuleChanges::subscribe();
-        let (mut debounced, mut logged) = (Debounced::default(), Vec::new());
+        let (mut debounced, mut logged, mut ports) = (Debounced::default(), Vec::new(), None);
         let _ = tokio::time::timeout(SYNC_TIMEOUT, self.slices.synced()).await;
         loop {
             let surveyed = self.survey().await;
-            let (problems, doubt) = match self.apply(surveyed.clone(), &mut debounced).await {
+            let (problems, doubt) = match self.apply(surveyed.clone(), &mut debounced, &mut ports).await {
                 Ok(result) => result,
                 Err(error) => (vec![format!("cannot check the host's firewall: {error}")], None),
             };
@@ -242,8 +222,9 @@ impl Firewall {
         &self,
         surveyed: Surveyed,
         debounced: &mut Debounced,
+        ports: &mut Option<ExternalPorts>,
     ) -> anyhow::Result<(Vec<String>, Option<String>)> {
-        let (check, surveyed) = self.check(surveyed).await?;
+        let (check, surveyed) = self.check(surveyed, ports).await?;
         let dropping = check.drops_pods.clone().map(|name| Finding { kind: Kind::Drop, name });
         let found = debounced.update(surveyed.max(dropping), Instant::now());
         let (path, reason) = choice::choose(self.setting, found);
@@ -257,14 +238,19 @@ impl Firewall {
         Ok((check.problems_on(path), check.doubt))
     }
 
-    /// Reads and evaluates the rules. Returns what they block, and what else decides the path.
-    async fn check(&self, surveyed: Surveyed) -> anyhow::Result<(FirewallCheck, Option<Finding>)> {
+    /// Reads and evaluates the rules. Returns what they block, and what else decides the path. Only a host with rules keeps `ports`.
+    async fn check(
+        &self,
+        surveyed: Surveyed,
+        ports: &mut Option<ExternalPorts>,
+    ) -> anyhow::Result<(FirewallCheck, Option<Finding>)> {
         let (traffic, each) = (self.traffic, self.traffic.for_each_cidr(&self.cidrs));
         let servers = self.slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns");
         // None if the servers are pods in any of the CIDRs.
         let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
         let (uplinks, dataplane) = (self.uplinks.borrow().clone(), self.dataplane.0.clone());
         let (setting, pods, services) = (self.setting, self.cidrs.all(), self.services.clone());
+        let followed = ports.take();
         let check = move || {
             let (rules, chains) = (Rules::try_read(), surveyed.chains());
             let own = interface_of(traffic.node).or_else(|| uplinks.main_name()).unwrap_or_default();
@@ -277,20 +263,19 @@ impl Firewall {
                 FirewallCheck::without_rules()
             };
             let rules = rules.unwrap_or_default();
-            if setting == HostRouting::Auto {
+            if setting == HostRouting::Auto && check.drops_pods.is_some() {
                 check.skipped = rules.explain_skipped(&pods, &uplinks.names, &chains);
             }
-            if setting != HostRouting::Ebpf && rules != Rules::default() {
-                let ports: BTreeSet<_> = services
-                    .list()
-                    .iter()
-                    .flat_map(|one| external_ports(&one.value(), traffic.node.into()))
-                    .collect();
-                check.problems.extend(rules.explain_ineffective(&Vec::from_iter(ports)));
+            let mut followed = (setting != HostRouting::Ebpf && rules != Rules::default())
+                .then(|| followed.unwrap_or_else(|| ExternalPorts::follow(&services)));
+            if let Some(ports) = &mut followed {
+                check.problems.extend(rules.explain_ineffective(&ports.all(traffic.node.into())));
             }
-            Ok((check, surveyed.find(&rules, &own, traffic.tunnel_port)))
+            anyhow::Ok(((check, surveyed.find(&rules, &own, traffic.tunnel_port)), followed))
         };
-        tokio::task::spawn_blocking(check).await?
+        let (result, followed) = tokio::task::spawn_blocking(check).await??;
+        *ports = followed;
+        Ok(result)
     }
 }
 
@@ -335,20 +320,6 @@ mod tests {
         assert!(
             judge(&filters("DROP", "ACCEPT"), true).problems[0].starts_with(&format!("{names}; the tunnel"))
         );
-    }
-
-    #[test]
-    fn external_ports_are_node_ports_and_those_of_external_addresses() {
-        let service = serde_json::json!({
-            "spec": {"externalIPs": ["192.0.2.2"], "ports": [{"port": 53, "nodePort": 30053, "protocol": "UDP"}]},
-            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"hostname": "a"}]}}});
-        let at = |host: u8, port| ServicePorts {
-            address: [192, 0, 2, host].into(),
-            protocol: Some("udp"),
-            ports: (port, port),
-            may_keep_port: port == 53,
-        };
-        assert_eq!(external_ports(&service, [192, 0, 2, 3].into()), [at(1, 53), at(2, 53), at(3, 30_053)]);
     }
 
     #[test]
