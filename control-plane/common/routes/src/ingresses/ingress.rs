@@ -28,6 +28,8 @@ const MAX_LOCATIONS: usize = 2000;
 const MAX_WARNINGS: usize = 20;
 /// Where authentik's outposts serve logins, at the hosts of the applications that they guard.
 const OUTPOST: &str = "/outpost.goauthentik.io";
+/// How the names of cert-manager's Services for HTTP-01 begin.
+const SOLVER: &str = "cm-acme-http-solver-";
 /// What makes a path more than a text if it is read as a regular expression, apart from dots.
 pub(super) const OPERATORS: [char; 10] = ['\\', '^', '$', '*', '+', '?', '(', '[', '{', '|'];
 
@@ -528,9 +530,15 @@ impl Builder<'_> {
 
     fn rule(&mut self, backend: &Value, path: &str, may_rewrite: bool) -> Rule {
         let mut services = Vec::new();
-        let upstream = self.upstream(backend, path, &mut services);
+        let mut upstream = self.upstream(backend, path, &mut services);
         let sticky = services.iter().find_map(|service| service.cookie.clone());
-        let Some(settings) = &self.settings else { return refusal(self.key) };
+        let Some(mut settings) = self.settings.as_ref() else { return refusal(self.key) };
+        // cert-manager may add its solver to the Ingress of a site, whose redirect, rewrite or protocol would fail the challenge.
+        let plain = Settings { timeouts: settings.timeouts, ..Settings::default() };
+        if is_challenge(path) && backend["service"].text("name").starts_with(SOLVER) {
+            settings = &plain;
+            upstream = upstream.map(|upstream| Upstream { is_http2: false, tls: None, ..upstream });
+        }
         let mut filters = if is_challenge(path) { Vec::new() } else { settings.guards.clone() };
         filters.extend(services.iter().filter_map(|service| service.filter.clone()));
         filters.extend(settings.filters.iter().cloned());

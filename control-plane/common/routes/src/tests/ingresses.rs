@@ -118,6 +118,30 @@ fn the_solver_of_cert_manager_gets_its_challenge_whatever_the_site_asks_for() {
 }
 
 #[test]
+fn only_a_solver_is_exempt_from_the_annotations_of_its_ingress() {
+    const PATH: &str = "/.well-known/acme-challenge/a";
+    const SOLVER: &str = "cm-acme-http-solver-b2c4d";
+    let rule = |path, annotations: &[_]| {
+        let mut world = World::new();
+        world.put(Kind::Service, &format!("a/{SOLVER}"), json!({"spec": {"ports": [{"port": 80}]}}));
+        world.put(Kind::Ingress, "a/site", ingress("one", &[path], annotations));
+        let table = world.plan.table();
+        let hosts: Vec<_> = table.ports[&HTTP_PORT].listener("one").unwrap().hosts_for("one").collect();
+        hosts[0][0].rule.clone()
+    };
+    for annotation in [
+        ("permanent-redirect", "https://example.org"),
+        ("rewrite-target", "/"),
+        ("upstream-vhost", "two"),
+        ("backend-protocol", "GRPCS"),
+    ] {
+        let is_exempt = |path| rule(path, &[annotation]) == rule(path, &[("ssl-redirect", "false")]);
+        let paths = [(PATH, SOLVER), (PATH, "web"), ("/other", SOLVER)];
+        assert_eq!(paths.map(is_exempt), [true, false, false], "{annotation:?}");
+    }
+}
+
+#[test]
 fn a_secret_of_another_namespace_is_refused() {
     let mut world = World::new();
     let annotations = [("auth-type", "basic"), ("auth-secret", "b/users")];
