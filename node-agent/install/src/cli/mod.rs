@@ -191,6 +191,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_container_takes_the_arguments_of_a_machine() {
+        let machine = Cli::command();
+        let container = machine.find_subcommand("container").unwrap();
+        for name in ["init", "join"] {
+            let [wanted, taken] = [&machine, container].map(|parent| parent.find_subcommand(name).unwrap());
+            for id in wanted.get_arguments().map(clap::Arg::get_id) {
+                assert!(taken.get_arguments().any(|one| one.get_id() == id), "{name} lacks {id}");
+            }
+        }
+    }
+
+    #[test]
     fn released_commands_still_exist() {
         skep_reference::released::check_command("skep", &Cli::command());
     }

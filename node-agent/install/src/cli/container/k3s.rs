@@ -98,7 +98,7 @@ pub(super) fn run(paths: &Paths, flags: &Flags) -> Result<()> {
     let further =
         flags.write_kubeconfig.clone().or_else(|| Some(std::env::var_os("K3S_KUBECONFIG_OUTPUT")?.into()));
     write_defaults(paths)?;
-    setup::init(paths, flags.settings()?, None)?;
+    setup::init(paths, flags.settings()?, &[], None)?;
     let kubeconfig = kubeconfigs::of_administrator(paths, None)?;
     for file in further.into_iter().chain([paths.at(KUBECONFIG)]) {
         files::replace(&file, kubeconfig.as_bytes(), mode)?;

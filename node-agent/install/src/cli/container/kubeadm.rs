@@ -53,7 +53,7 @@ pub(super) fn run(paths: &Paths, arguments: &[String]) -> Result<()> {
         let token = token(get("discovery.bootstrapToken.token")?)?;
         return setup::join(paths, &Target { address, token, pins: Vec::new(), server: false }, flags);
     }
-    setup::init(paths, flags, Some((token(&get("bootstrapTokens")?[0]["token"])?, TOKEN_TTL)))
+    setup::init(paths, flags, &[], Some((token(&get("bootstrapTokens")?[0]["token"])?, TOKEN_TTL)))
 }
 
 /// The keys of the documents that apply to a node.

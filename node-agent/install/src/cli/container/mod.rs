@@ -31,6 +31,9 @@ pub(super) enum Start {
         /// Snapshot that a new container restores: a mounted file, or s3://BUCKET/FOLDER for the newest one there
         #[arg(long, value_name = "FILE|URL")]
         from: Option<String>,
+        /// Unused addresses of the containers' network, as for `skep init`; a new cluster gets them as the AddressPool "default"
+        #[arg(long, value_name = "RANGE", value_delimiter = ',')]
+        load_balancer_addresses: Vec<String>,
         #[command(flatten)]
         settings: AllSettings,
     },
@@ -70,14 +73,19 @@ pub(super) fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
 /// The work of the child that sets the node up.
 fn set_up(paths: &Paths, start: Option<Start>) -> Result<()> {
     match start {
-        Some(Start::Init { token, from, settings }) => {
+        Some(Start::Init { token, from, load_balancer_addresses, settings }) => {
             // A restart repeats the arguments, but must keep the data.
             if let Some(source) = from
                 && Record::read(paths)?.is_none()
             {
                 restore::restore(paths, &source, &settings.0)?;
             }
-            setup::init(paths, settings.0, token.map(|it| (it, SignedDuration::ZERO)))
+            setup::init(
+                paths,
+                settings.0,
+                &load_balancer_addresses,
+                token.map(|it| (it, SignedDuration::ZERO)),
+            )
         }
         Some(Start::Join { target, settings }) => setup::join(paths, &target, settings.0),
         Some(Start::Server(flags)) => k3s::run(paths, &flags),
@@ -86,7 +94,7 @@ fn set_up(paths: &Paths, start: Option<Start>) -> Result<()> {
             println!("Reached target Multi-User System.");
             Record::read(paths)?.map_or(Ok(()), |record| units::start(record.units()))
         }
-        None => setup::init(paths, Settings::default(), None),
+        None => setup::init(paths, Settings::default(), &[], None),
     }
 }
 

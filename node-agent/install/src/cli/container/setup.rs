@@ -20,10 +20,15 @@ fn save_at_restart(paths: &Paths, flags: &mut Settings) -> Result<bool> {
     Ok(true)
 }
 
-/// Creates a cluster, with a token and its lifetime.
-pub(super) fn init(paths: &Paths, mut flags: Settings, token: Option<(Token, SignedDuration)>) -> Result<()> {
-    save_at_restart(paths, &mut flags)?;
-    init::init(paths, flags, &[])?;
+/// Creates a cluster, with a token and its lifetime. A restart leaves the address pool as it is.
+pub(super) fn init(
+    paths: &Paths,
+    mut flags: Settings,
+    pool_addresses: &[String],
+    token: Option<(Token, SignedDuration)>,
+) -> Result<()> {
+    let is_restart = save_at_restart(paths, &mut flags)?;
+    init::init(paths, flags, if is_restart { &[] } else { pool_addresses })?;
     let api = init::await_server(paths)?;
     token.map_or(Ok(()), |(token, ttl)| token::replace(&api, &token, ttl))
 }
