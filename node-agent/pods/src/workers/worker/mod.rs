@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 
 /// Message to a worker.
 #[derive(Debug)]
@@ -116,7 +116,10 @@ pub struct Worker {
     sent: Option<serde_json::Value>,
     refresh_at: Timestamp,
     refreshed_at: Timestamp,
-    refresh: Option<AbortHandle>,
+    /// Locked during a refresh.
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+    /// When this worker last started a container.
+    started_at: Option<Timestamp>,
     finish_again_at: Option<Timestamp>,
     limiter: Limiter,
     snapshot: Arc<parking_lot::RwLock<PodSnapshot>>,
@@ -165,7 +168,8 @@ impl Worker {
             sent: None,
             refresh_at,
             refreshed_at: Timestamp::UNIX_EPOCH,
-            refresh: None,
+            refreshing: Arc::default(),
+            started_at: None,
             finish_again_at: None,
             limiter: Limiter::default(),
             snapshot,
@@ -412,6 +416,7 @@ impl Worker {
             }
             (Op::Start(name), _) => {
                 self.state.start_errors.remove(name);
+                self.started_at = Some(now);
             }
             (Op::Finish, OpResult::Succeeded) => {
                 if self.state.finished {
@@ -518,20 +523,31 @@ impl Worker {
             wake = wake.min(at);
         }
         if !terminates && self.cx.volumes.needs_refresh(&self.pod) {
-            if now >= self.refresh_at && self.refresh.as_ref().is_some_and(|r| !r.is_finished()) {
-                self.refresh_at = now + SignedDuration::from_secs(1);
-            } else if now >= self.refresh_at {
+            if now >= self.next_refresh(&p.status) && self.refreshing.try_lock().is_ok() {
                 self.refresh_at = refresh::next(now, &(self.cx.node_view)(), &id(&self.pod));
                 self.refreshed_at = now;
-                let (cx, pod, ips) = (self.cx.clone(), self.pod.clone(), self.ips());
                 if self.observed.any_sandbox_ready() {
-                    let work = async move { cx.volumes.refresh(&pod, &ips).await };
-                    self.refresh = Some(tokio::spawn(work).abort_handle());
+                    self.refresh();
                 }
             }
-            wake = wake.min(self.refresh_at);
+            let next = self.next_refresh(&p.status);
+            wake = wake.min(if next > now { next } else { now + SignedDuration::from_secs(1) });
         }
         Some(wake.max(now + SignedDuration::from_millis(20)))
+    }
+
+    fn next_refresh(&self, status: &PodStatus) -> Timestamp {
+        let sooner = self.started_at.and_then(|at| refresh::while_starting(status, at, self.refreshed_at));
+        sooner.map_or(self.refresh_at, |at| at.min(self.refresh_at))
+    }
+
+    /// Starts a refresh of the volumes.
+    fn refresh(&self) -> JoinHandle<()> {
+        let (cx, pod, ips, turn) = (self.cx.clone(), self.pod.clone(), self.ips(), self.refreshing.clone());
+        tokio::spawn(async move {
+            let _turn = turn.lock().await;
+            cx.volumes.refresh(&pod, &ips).await;
+        })
     }
 
     fn ips(&self) -> Vec<String> {
@@ -610,7 +626,17 @@ impl Worker {
                     name: name.clone(),
                     guard,
                 };
-                self.spawn(Op::Start(name), ops::start(cx, s));
+                let is_retry = self.state.start_errors.contains_key(&name);
+                let refresh = (!is_retry && refresh::precedes_start(&self.observed, attempt)).then(|| {
+                    cx.api.mark_outdated(&self.pod);
+                    self.refresh()
+                });
+                self.spawn(Op::Start(name), async move {
+                    if let Some(refresh) = refresh {
+                        let _ = tokio::time::timeout(refresh::LONGEST_WAIT, refresh).await;
+                    }
+                    ops::start(cx, s).await
+                });
             }
             Action::AwaitEndpointRemoval { limit } => {
                 if let Err(why) = endpoint_removal::timeout(&pod) {

@@ -1,9 +1,12 @@
 //! When the volumes of a pod are refreshed with contents from the API. Pure: no clock or I/O.
 
 use crate::pod::admit::NodeView;
+use crate::pod::observed::{ObservedPod, State};
 use crate::pod::sandbox::PodId;
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::PodStatus;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
 
 /// Interval between refreshes, in milliseconds.
 const PERIOD: i64 = 45_000;
@@ -13,6 +16,10 @@ const LONGEST_EXTENSION: u32 = 30;
 /// The pods of a namespace on a node refresh within this many milliseconds. The first one reads their ConfigMaps and Secrets, and the
 /// others find them in the cache of [`crate::api::Api`].
 const TOGETHER: i64 = 2_000;
+/// Interval between refreshes while a new container is not ready.
+const STARTING_PERIOD: SignedDuration = SignedDuration::from_secs(3);
+/// How long the start of a container waits for a refresh. Containers must also restart while the API server does not answer.
+pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(2);
 
 /// A number below `limit` that depends only on the value.
 fn spread(value: impl Hash, limit: i64) -> i64 {
@@ -28,9 +35,59 @@ pub(super) fn next(now: Timestamp, node: &NodeView, pod: &PodId<'_>) -> Timestam
     now + SignedDuration::from_millis(period - (now.as_millisecond() - phase).rem_euclid(period))
 }
 
+/// The time of an additional refresh, in the first period after a container has `started`. Operators write their webhook's certificate
+/// into a Secret that they have mounted, and fail their startup probe unless the file appears soon.
+pub(super) fn while_starting(
+    status: &PodStatus,
+    started: Timestamp,
+    refreshed: Timestamp,
+) -> Option<Timestamp> {
+    let mut containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    let waits = containers.any(|c| !c.ready && c.state.as_ref().is_some_and(|state| state.running.is_some()));
+    let at = started.max(refreshed) + STARTING_PERIOD;
+    (waits && at <= started + SignedDuration::from_millis(PERIOD)).then_some(at)
+}
+
+/// Whether a refresh precedes this attempt to start a container: after an exit, a kubelet provides the current files, too. An init
+/// container may have written them, or a program has exited in order to read them.
+pub(super) fn precedes_start(observed: &ObservedPod, attempt: u32) -> bool {
+    let newest = observed.containers.iter().max_by_key(|c| c.created_at);
+    attempt > 0 || newest.is_some_and(|c| c.state == State::Exited)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pod::observed::Container;
+
+    #[test]
+    fn a_new_container_gets_changes_sooner_until_it_is_ready() {
+        let second = |second| Timestamp::from_second(second).unwrap();
+        for list in ["containerStatuses", "initContainerStatuses"] {
+            let next = |state: &str, ready: bool, refreshed: i64| {
+                let status = serde_json::json!({list: [{"ready": ready, "state": {state: {}}}]});
+                while_starting(&serde_json::from_value(status).unwrap(), second(100), second(refreshed))
+            };
+            assert_eq!(next("running", false, 0), Some(second(103)));
+            assert_eq!(next("running", false, 103), Some(second(106)));
+            assert_eq!(next("running", false, 145), None);
+            assert_eq!(next("running", true, 103), None);
+            assert_eq!(next("waiting", false, 103), None);
+        }
+    }
+
+    #[test]
+    fn a_container_that_follows_an_exit_starts_with_current_files() {
+        let precedes = |states: &[State], attempt| {
+            let container = |(created_at, &state)| Container { state, created_at, ..Container::default() };
+            let containers = (0..).zip(states).map(container).collect();
+            precedes_start(&ObservedPod { containers, ..ObservedPod::default() }, attempt)
+        };
+        assert!(!precedes(&[], 0));
+        assert!(precedes(&[State::Exited], 0));
+        assert!(!precedes(&[State::Exited, State::Running], 0));
+        assert!(precedes(&[State::Exited, State::Running], 1));
+    }
 
     #[test]
     fn pods_of_a_namespace_refresh_together_whenever_they_have_started() {
