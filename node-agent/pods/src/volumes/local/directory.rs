@@ -3,12 +3,14 @@
 use super::plan::Work;
 use crate::record::write;
 use crate::volumes::remove_tree;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_object::local_volumes::is_volume_name;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Error, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Name of the file with the [`Record`], in the agent's data directory.
 const FILE: &str = "local-volumes.json";
@@ -28,11 +30,13 @@ struct Record {
 pub(super) struct Directory {
     path: PathBuf,
     record: PathBuf,
+    /// Locked during a creation, because all writers of the record use the same temporary file.
+    creating: Arc<Mutex<()>>,
 }
 
 impl Directory {
     pub(super) fn new(path: PathBuf, data_dir: &Path) -> Self {
-        Self { path, record: data_dir.join(FILE) }
+        Self { path, record: data_dir.join(FILE), creating: Arc::default() }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -92,6 +96,7 @@ impl Directory {
 
     /// Creates a volume that every user can write to. An existing one is not touched.
     fn create(&self, name: &str) -> io::Result<()> {
+        let _turn = self.creating.lock();
         self.prepare()?;
         let inode = fs::metadata(&self.path)?.ino();
         write(&self.record, &Record { format: FORMAT, path: self.path.clone(), inode })?;
@@ -134,6 +139,23 @@ mod tests {
         volumes.carry_out("pvc-1", Work::Remove).unwrap();
         volumes.carry_out("pvc-1", Work::Remove).unwrap();
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn volumes_can_be_requested_at_the_same_time() {
+        let root = tempfile::tempdir().unwrap();
+        let volumes = Directory::new(root.path().join("volumes"), root.path());
+        let together = &std::sync::Barrier::new(16);
+        std::thread::scope(|threads| {
+            for number in 0..16 {
+                let volumes = volumes.clone();
+                threads.spawn(move || {
+                    together.wait();
+                    volumes.carry_out(&format!("pvc-{number}"), Work::Create).unwrap();
+                });
+            }
+        });
+        assert_eq!(fs::read_dir(volumes.path()).unwrap().count(), 16);
     }
 
     #[test]
