@@ -280,7 +280,7 @@ impl Cgroups {
         }
         if let Some((systemd, name)) = self.manager(path)? {
             // Stopping a slice kills its processes.
-            if self.roots().any(|root| populated(&at(root))) {
+            if self.roots().any(|root| !processes(&at(root)).is_empty()) {
                 return Err(io::Error::new(
                     io::ErrorKind::ResourceBusy,
                     format!("{name} still has processes"),
@@ -295,6 +295,15 @@ impl Cgroups {
             }
         }
         worst
+    }
+
+    /// Kills the processes of a cgroup and its children. Returns their number.
+    pub fn kill(&self, path: &str) -> usize {
+        let pids = self.roots().flat_map(|root| processes(&root.join(path.trim_start_matches('/'))));
+        // A process of another PID namespace is listed as 0.
+        let pids: std::collections::BTreeSet<i32> = pids.filter(|pid| *pid > 0).collect();
+        let kill = |pid| nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
+        pids.into_iter().filter(|pid| kill(*pid).is_ok()).count()
     }
 
     /// Uid and path of every pod cgroup on this node.
@@ -331,11 +340,12 @@ fn inherit_cpuset(parent: &Path, dir: &Path) {
     }
 }
 
-/// Whether a cgroup or one of its children has processes.
-fn populated(dir: &Path) -> bool {
-    let own = std::fs::read_to_string(dir.join("cgroup.procs")).is_ok_and(|pids| !pids.trim().is_empty());
-    let below = || std::fs::read_dir(dir).into_iter().flatten().flatten();
-    own || below().any(|e| e.file_type().is_ok_and(|t| t.is_dir()) && populated(&e.path()))
+/// The processes of a cgroup and its children.
+fn processes(dir: &Path) -> Vec<i32> {
+    let own = std::fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let below = entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
+    own.lines().filter_map(|pid| pid.parse().ok()).chain(below.flat_map(|e| processes(&e.path()))).collect()
 }
 
 fn remove_tree(dir: &Path) -> io::Result<()> {
@@ -358,6 +368,18 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn processes_that_the_runtime_has_lost_are_killed() {
+        let root = tempfile::tempdir().unwrap();
+        let container = root.path().join("pod/container");
+        std::fs::create_dir_all(&container).unwrap();
+        let mut lost = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        std::fs::write(container.join("cgroup.procs"), format!("{}\n", lost.id())).unwrap();
+        let cgroups = Cgroups::parse(&format!("cgroup2 {} cgroup2 rw 0 0\n", root.path().display()));
+        assert_eq!([cgroups.kill("/other"), cgroups.kill("/pod")], [0, 1]);
+        assert_eq!(lost.wait().unwrap().code(), None);
+    }
 
     #[test]
     fn limits_need_their_controllers() {

@@ -536,7 +536,11 @@ pub async fn finish(cx: Context, pod: Arc<Pod>) -> OpResult {
         }
         let began = std::time::Instant::now();
         if let Err(error) = cx.cgroups.remove(&cgroup) {
-            tracing::debug!(%uid, %error, "cannot remove cgroup yet");
+            // The runtime loses the process of a container whose start was cancelled.
+            match cx.cgroups.kill(&cgroup) {
+                0 => tracing::debug!(%uid, %error, "cannot remove cgroup yet"),
+                count => tracing::warn!(%uid, count, "killed the remaining processes of a stopped pod"),
+            }
             return OpResult::Retry;
         }
         crate::timings::CGROUPS.observe(["destroy"], began.elapsed());
