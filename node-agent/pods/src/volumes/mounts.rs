@@ -8,6 +8,23 @@ use crate::pod::{env, image_volume};
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice};
 use std::collections::BTreeMap;
+use std::path::{Component, Path};
+
+/// Creates the directories for a container's mounts below `at`, where `volume` is mounted. The runtime cannot, since that is read-only.
+fn create_mount_points(volume: &Path, at: &str, c: &Container) -> std::io::Result<()> {
+    let at = Path::new("/").join(at);
+    for other in c.volume_mounts.iter().flatten() {
+        if let Ok(below) = Path::new("/").join(&other.mount_path).strip_prefix(&at)
+            && below.components().all(
+                |part| matches!(part, Component::Normal(name) if !name.as_encoded_bytes().starts_with(b"..")),
+            )
+            && !volume.join(below).exists()
+        {
+            std::fs::create_dir_all(volume.join(below))?;
+        }
+    }
+    Ok(())
+}
 
 impl Volumes {
     /// Mounts of a container. `vars` is for `subPathExpr`; `recursive` says whether the runtime can make mounts read-only with
@@ -57,6 +74,15 @@ impl Volumes {
                 .map(|claimed| claimed.path)
                 .or_else(|| self.dir(uid, v))
                 .ok_or_else(|| VolumeError::Mount(format!("volume {:?} is not set up", m.name)))?;
+            let is_generated = v.config_map.is_some()
+                || v.secret.is_some()
+                || v.projected.is_some()
+                || v.downward_api.is_some();
+            if is_generated && sub.is_none() {
+                create_mount_points(&path, &m.mount_path, c).map_err(|e| {
+                    VolumeError::Mount(format!("cannot create a mount point in volume {:?}: {e}", m.name))
+                })?;
+            }
             if let Some(sub) = sub {
                 let volume = (v.name.as_str(), path.as_path());
                 let bound = sub_path::prepare(&self.node.pod_dir(uid), volume, &c.name, index, &sub);
@@ -72,12 +98,7 @@ impl Volumes {
                 Some("Bidirectional") => cri::MountPropagation::PropagationBidirectional,
                 _ => cri::MountPropagation::PropagationPrivate,
             };
-            let read_only = m.read_only == Some(true)
-                || by_claim
-                || v.config_map.is_some()
-                || v.secret.is_some()
-                || v.projected.is_some()
-                || v.downward_api.is_some();
+            let read_only = m.read_only == Some(true) || by_claim || is_generated;
             out.push(cri::Mount {
                 container_path: m.mount_path.clone(),
                 host_path: path.to_string_lossy().into_owned(),
@@ -114,5 +135,22 @@ impl Volumes {
             })
         };
         c.volume_devices.iter().flatten().map(device).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn mount_points_are_created_only_within_the_volume() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = dir.path().join("v");
+        let mounts = ["/a", "/a/b/c/", "/ab", "/a/../out", "/a/..data_tmp"]
+            .map(|at| json!({"name": "n", "mountPath": at}));
+        let container = serde_json::from_value(json!({"name": "c", "volumeMounts": mounts})).unwrap();
+        super::create_mount_points(&volume, "/a/", &container).unwrap();
+        assert!(volume.join("b/c").is_dir());
+        assert_eq!([dir.path(), volume.as_path()].map(|dir| dir.read_dir().unwrap().count()), [1, 1]);
     }
 }
