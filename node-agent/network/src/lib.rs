@@ -1,6 +1,7 @@
 //! Pod network: the socket for the CNI plugin, IP allocation, veth pairs, and the runtime's CNI configuration.
 
 pub mod bandwidth;
+pub mod cluster_routes;
 pub mod ipam;
 pub mod monitor;
 pub mod netns;
@@ -10,6 +11,7 @@ mod repair;
 pub mod veth;
 
 use crate::bandwidth::Limits;
+use cluster_routes::ClusterRoutes;
 use futures::future::BoxFuture;
 use ipam::{Ipam, MAIN_INTERFACE, Ranges, Record, valid_id, valid_ifname};
 use serde_json::{Value, json};
@@ -94,8 +96,7 @@ pub struct Network {
     dataplane: Arc<dyn Dataplane>,
     /// MTU of the network between nodes, if it is smaller than the uplink's.
     mtu: Option<u32>,
-    /// Where pods get routes beside their default route.
-    cluster: Vec<IpNet>,
+    cluster: ClusterRoutes,
     /// Locked for reading while a pod's network is created or removed, and for writing during repairs.
     changes: Arc<RwLock<()>>,
     /// Locked while the dataplane attaches a pod, which it does for one after the other.
@@ -124,7 +125,7 @@ impl Network {
             ipam: Arc::new(Mutex::new(ipam)),
             dataplane,
             mtu: None,
-            cluster: Vec::new(),
+            cluster: ClusterRoutes::default(),
             changes: Arc::default(),
             attaching: Arc::default(),
             disconnected: Arc::default(),
@@ -141,7 +142,9 @@ impl Network {
     pub fn with_cluster_routes(self, ranges: impl IntoIterator<Item = IpNet>) -> Self {
         let veth::Sources { v4, v6 } = self.config.node;
         let node = v4.map(IpAddr::V4).into_iter().chain(v6.map(IpAddr::V6));
-        Self { cluster: node.map(IpNet::from).chain(ranges).collect(), ..self }
+        let cluster =
+            ClusterRoutes { node: node.collect(), ranges: Vec::from_iter(ranges), ..Default::default() };
+        Self { cluster, ..self }
     }
 
     /// Sets the ranges for pod IPs. IPv6 is ignored if the kernel does not support it.
@@ -393,7 +396,9 @@ impl Network {
 
     /// Creates the veth pair of a pod, which is not connected yet: no packet evades the pod's network policies.
     async fn create_pair(&self, record: &Record) -> io::Result<veth::VethPair> {
-        let pair = veth::create(record, self.config.uplink.as_deref(), self.mtu, &self.cluster).await?;
+        let has_other_addresses = precedence::is_preceded(&self.config.conf_dir);
+        let cluster = ClusterRoutes { has_other_addresses, ..self.cluster.clone() };
+        let pair = veth::create(record, self.config.uplink.as_deref(), self.mtu, cluster).await?;
         let (dataplane, attachment) = (self.dataplane.clone(), attachment(record, pair.host_index));
         // Pods that wait for their turn occupy no thread.
         let _turn = self.attaching.lock().await;

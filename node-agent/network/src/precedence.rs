@@ -23,8 +23,7 @@ pub struct ConfigFile {
 /// Names the file in `dir` that the runtime uses instead of [`OWN`], with the remedy; `None` without such a
 /// file. [`OWN`] need not exist yet. A file that delegates to Skep's plugin, like that of Multus, is no conflict.
 pub fn conflicting_config(dir: &Path, files: &[ConfigFile]) -> Option<String> {
-    let is_read = |name: &str| [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end));
-    let first = files.iter().filter(|f| f.name.as_str() < OWN && is_read(&f.name)).min_by_key(|f| &f.name)?;
+    let first = files.iter().filter(|f| precedes(&f.name)).min_by_key(|f| &f.name)?;
     let config: Value = serde_json::from_str(&first.text).unwrap_or_default();
     if leads_to_skep(&config) {
         return None;
@@ -36,6 +35,16 @@ pub fn conflicting_config(dir: &Path, files: &[ConfigFile]) -> Option<String> {
          that it sorts after",
         dir.join(&first.name).display()
     ))
+}
+
+fn precedes(name: &str) -> bool {
+    name < OWN && [".conf", ".conflist", ".json"].iter().any(|end| name.ends_with(end))
+}
+
+/// Whether the runtime prefers another file in `dir`, so that Skep's plugin runs only by delegation.
+pub(crate) fn is_preceded(dir: &Path) -> bool {
+    let mut entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| precedes(&entry.file_name().to_string_lossy()))
 }
 
 /// Whether a configuration runs Skep's plugin, or delegates to Skep's configuration.

@@ -3,6 +3,7 @@
 use super::ipam::{MAIN_INTERFACE, Record};
 use super::qdisc;
 use crate::bandwidth::Limits;
+use crate::cluster_routes::ClusterRoutes;
 use crate::with_context;
 use futures::TryStreamExt;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags};
@@ -12,7 +13,6 @@ use netlink_packet_route::route::{RouteMessage, RouteScope};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use rtnetlink::{Handle, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder, new_connection};
-use skep_base::cidr::IpNet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
@@ -28,8 +28,6 @@ pub const GATEWAY6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 const LARGEST_MTU: u32 = 65_535;
 /// Metric of the default route of additional interfaces: higher than 1024, the kernel's default for IPv6.
 const ADDITIONAL_METRIC: u32 = 2048;
-/// Metric of the routes to the cluster. It is not a default, so that a pod can add its own routes to the same ranges.
-const CLUSTER_METRIC: u32 = 1536;
 
 /// Node IPs, as source addresses for traffic to pods.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -147,14 +145,11 @@ pub struct VethPair {
 }
 
 /// Creates the veth pair of a pod, moves one end into its namespace, and configures that end. No packets pass until [`connect`].
-///
-/// The main interface gets routes to the ranges in `cluster`. DNS queries and answers to probes then still use it when another plugin adds
-/// an interface in the node's network, or replaces the default route.
 pub async fn create(
     record: &Record,
     uplink: Option<&str>,
     mtu: Option<u32>,
-    cluster: &[IpNet],
+    cluster: ClusterRoutes,
 ) -> io::Result<VethPair> {
     let handle = open()?;
     if let Some(old) = link(&handle, &record.host_ifname).await? {
@@ -190,8 +185,8 @@ pub async fn create(
     added.map_err(with_context("cannot create the veth pair"))?;
     let host = link(&handle, &record.host_ifname).await?.ok_or_else(|| missing(&record.host_ifname))?;
     let host_index = host.header.index;
-    let (pod_record, gateway, cluster) = (record.clone(), host_mac.clone(), cluster.to_vec());
-    inside(record, async move || pod_end(&pod_record, &gateway, &cluster).await).await?;
+    let (pod_record, gateway) = (record.clone(), host_mac.clone());
+    inside(record, async move || pod_end(&pod_record, &gateway, cluster).await).await?;
     // Before the link is up, so that its link-local address is usable immediately.
     configure_host_ipv6(&record.host_ifname, record.ip6.is_some())?;
     Ok(VethPair { host_index, host_mac, pod_mac })
@@ -270,7 +265,7 @@ pub(crate) async fn host_end(
     Ok(())
 }
 
-async fn add_route(handle: &Handle, route: RouteMessage) -> Result<(), rtnetlink::Error> {
+pub(crate) async fn add_route(handle: &Handle, route: RouteMessage) -> Result<(), rtnetlink::Error> {
     handle.route().add(route).replace().execute().await
 }
 
@@ -285,7 +280,7 @@ pub(crate) async fn neighbour(
     entry.replace().execute().await
 }
 
-async fn pod_end(record: &Record, gateway_mac: &[u8], cluster: &[IpNet]) -> io::Result<()> {
+async fn pod_end(record: &Record, gateway_mac: &[u8], cluster: ClusterRoutes) -> io::Result<()> {
     let handle = open()?;
     let ifname = record.ifname.as_str();
     if let Some(lo) = link(&handle, "lo").await? {
@@ -329,8 +324,8 @@ async fn pod_end(record: &Record, gateway_mac: &[u8], cluster: &[IpNet]) -> io::
     add_route(&handle, all.priority(metric).build())
         .await
         .map_err(with_context("cannot add the pod's default route"))?;
-    let cluster = if ifname == MAIN_INTERFACE { cluster } else { &[] };
-    add_cluster_routes(&handle, index, GATEWAY.into(), cluster).await?;
+    let cluster = if ifname == MAIN_INTERFACE { cluster } else { ClusterRoutes::default() };
+    cluster.add(&handle, index, record.ip.into(), GATEWAY.into()).await?;
     let Some(ip) = record.ip6 else { return Ok(()) };
     let mut address = handle.address().add(index, IpAddr::V6(ip), 128);
     // The address is unique: skip duplicate address detection.
@@ -343,26 +338,7 @@ async fn pod_end(record: &Record, gateway_mac: &[u8], cluster: &[IpNet]) -> io::
     add_route(&handle, all.priority(metric).build())
         .await
         .map_err(with_context("cannot add the pod's IPv6 default route"))?;
-    add_cluster_routes(&handle, index, GATEWAY6.into(), cluster).await
-}
-
-/// Adds routes to the ranges of the gateway's family.
-async fn add_cluster_routes(
-    handle: &Handle,
-    index: u32,
-    gateway: IpAddr,
-    ranges: &[IpNet],
-) -> io::Result<()> {
-    for range in ranges.iter().filter(|range| range.addr().is_ipv4() == gateway.is_ipv4()) {
-        let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(range.network(), range.prefix_len())
-            .and_then(|route| route.gateway(gateway))
-            .map_err(io::Error::other)?;
-        add_route(handle, route.output_interface(index).priority(CLUSTER_METRIC).build())
-            .await
-            .map_err(with_context("cannot add the pod's route to the cluster"))?;
-    }
-    Ok(())
+    cluster.add(&handle, index, ip.into(), GATEWAY6.into()).await
 }
 
 /// Interface index of the host end, if it exists.

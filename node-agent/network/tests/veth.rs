@@ -79,7 +79,7 @@ fn pods_are_reachable_with_udevs_address_policy() {
         let pod = PodNamespace::new();
         let sources = Sources { v4: NODE.parse().ok(), v6: NODE6.parse().ok() };
         let pod_record = record(&pod);
-        let pair = veth::create(&pod_record, None, None, &[]).await.unwrap();
+        let pair = veth::create(&pod_record, None, None, Default::default()).await.unwrap();
         veth::connect(&pod_record, &pair, sources).await.unwrap();
         assert_eq!(
             address_assign_type(&pod_record.host_ifname),
@@ -175,14 +175,33 @@ async fn source(pod: &PodNamespace, ip: Ipv4Addr) -> Option<IpAddr> {
 
 #[test]
 fn pods_reach_the_cluster_beside_an_interface_in_the_nodes_network_with_the_default_route() {
-    isolated(async |handle| {
-        let dir = std::env::temp_dir().join(format!("skep-second-network-{}", std::process::id()));
+    with_second_network(false);
+}
+
+#[test]
+fn with_multus_each_address_of_a_pod_answers_the_node_by_its_own_interface() {
+    with_second_network(true);
+}
+
+fn with_second_network(has_multus: bool) {
+    isolated(async move |handle| {
+        let dir = std::env::temp_dir().join(format!("skep-second-{has_multus}-{}", std::process::id()));
+        if has_multus {
+            std::fs::create_dir_all(dir.join("net.d")).unwrap();
+            std::fs::write(dir.join("net.d/00-multus.conf"), r#"{"clusterNetwork": "skep"}"#).unwrap();
+        }
         let (pod, _network) = (PodNamespace::new(), network(&dir, NoPrograms).await);
         let cluster = [NODE, NODE6, "10.244.7.7", "fd00:10:244:7::7"];
         for ip in cluster {
             address(&handle, ip).await;
         }
         ask(&dir, "ADD", "a", "eth0", &pod).await;
+        let ip = |command: String| {
+            let ran =
+                pod.run(move || std::process::Command::new("ip").args(command.split(' ')).output()).unwrap();
+            assert!(ran.status.success(), "{ran:?}");
+            String::from_utf8(ran.stdout).unwrap()
+        };
         for command in [
             "link add net1 up type veth peer name far",
             "link set far up",
@@ -191,10 +210,13 @@ fn pods_reach_the_cluster_beside_an_interface_in_the_nodes_network_with_the_defa
             "route replace default via 192.0.2.254",
             "-6 route replace default via 2001:db8::fe",
         ] {
-            let status = pod.run(move || std::process::Command::new("ip").args(command.split(' ')).status());
-            assert!(status.unwrap().success(), "{command}");
+            ip(command.to_owned());
         }
         assert_eq!(cluster.map(|ip| reaches(&pod, ip)), [true; 4]);
+        for (node, second) in [(NODE, "192.0.2.9"), (NODE6, "2001:db8::9")] {
+            let route = ip(format!("route get {node} from {second}"));
+            assert_eq!(route.contains("dev net1"), has_multus, "{route}");
+        }
         std::fs::remove_dir_all(dir).unwrap();
     });
 }
@@ -447,7 +469,7 @@ fn host_accepts_no_router_advertisements_from_new_or_adopted_pods() {
                 .map(|name| format!("/proc/sys/net/ipv6/conf/{}/{name}", pod_record.host_ifname));
             let settings = || files.clone().map(|file| std::fs::read_to_string(file).unwrap());
             let expected = ["0\n", if has_ipv6 { "0\n" } else { "1\n" }];
-            veth::create(&pod_record, None, None, &[]).await.unwrap();
+            veth::create(&pod_record, None, None, Default::default()).await.unwrap();
             assert_eq!(settings(), expected);
             // The kernel's defaults, as older agents have left them.
             std::fs::write(&files[0], "1").and_then(|()| std::fs::write(&files[1], "0")).unwrap();
