@@ -81,6 +81,14 @@ impl Timing {
             failure: count(p.failure_threshold, 3),
         }
     }
+
+    /// Whether to ignore the result of a probe that began at this age of the container.
+    ///
+    /// The first probe runs as soon as the initial delay ends, but the kubelet's runs up to a period later. A failure in that period
+    /// must therefore not count towards a restart.
+    pub fn ignores(&self, kind: Kind, result: Outcome, age: SignedDuration) -> bool {
+        kind != Kind::Readiness && result == Outcome::Failure && age < self.initial_delay + self.period
+    }
 }
 
 /// Consecutive equal results of a probe.
@@ -163,6 +171,26 @@ mod tests {
         assert_eq!(command(&words, &container).unwrap(), expanded);
         let large = serde_json::json!({"name": "c", "env": [{"name": "A", "value": "a".repeat(1 << 20)}]});
         assert!(command(&vec!["$(A)".to_owned(); 9], &serde_json::from_value(large).unwrap()).is_err());
+    }
+
+    #[test]
+    fn container_has_a_whole_period_for_each_allowed_failure() {
+        for (delay, threshold) in [(0, 1), (0, 30), (15, 3)] {
+            let probe = serde_json::json!({"initialDelaySeconds": delay, "failureThreshold": threshold});
+            let t = Timing::of(&serde_json::from_value(probe).unwrap());
+            let decided_at = |kind, result| {
+                let mut counter = Counter::default();
+                (delay..1000).step_by(10).find(|age| {
+                    !t.ignores(kind, result, SignedDuration::from_secs(*age))
+                        && counter.count(kind, &t, result).is_some()
+                })
+            };
+            for kind in [Kind::Startup, Kind::Liveness] {
+                assert_eq!(decided_at(kind, Outcome::Failure), Some(delay + threshold * 10));
+                assert_eq!(decided_at(kind, Outcome::Success), Some(delay));
+            }
+            assert!(!t.ignores(Kind::Readiness, Outcome::Failure, t.initial_delay));
+        }
     }
 
     #[test]

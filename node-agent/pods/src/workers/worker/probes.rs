@@ -177,7 +177,11 @@ impl ProbeRunner {
             Handler::Grpc(g.port, g.service.as_deref().unwrap_or(""))
         };
         let timeout = Duration::try_from(t.timeout).unwrap_or(Duration::from_secs(1));
+        let age = steady().duration_since(self.began);
         let a = prober::probe(&self.cx.rt, &self.container, &self.id, &self.ip, h, timeout).await;
+        if t.ignores(self.kind, a.outcome, age) {
+            return None;
+        }
         let event = probe::event(self.kind, a.outcome, a.is_unknown, &a.text);
         if let Some((reason, message)) = event {
             self.cx.api.warning(&self.pod, Some(&self.container.name), reason, message);
