@@ -31,6 +31,7 @@ struct Controller {
     /// The client of the shared informers, which may list and watch everything.
     reader: Arc<dyn Client>,
     recorder: Recorder,
+    namespaces: Informer,
     queue: Queue,
     plan: Mutex<Plan>,
     /// The informers of the kinds that the server has.
@@ -61,6 +62,7 @@ pub(crate) fn start(context: &Context) {
         recorder: Recorder::start(client.clone(), GATEWAY, ""),
         client,
         reader,
+        namespaces: context.informers.namespaces.clone(),
         queue: Queue::default(),
         plan: Mutex::default(),
         informers: Mutex::default(),
@@ -274,8 +276,11 @@ impl Controller {
         if !applied.is_empty() {
             self.applied.lock().insert(key.clone(), applied);
         }
-        let problem = failure.as_ref().filter(|status| !status.is_conflict()).map(ToString::to_string);
-        self.report(&key, &task, problem).await?;
+        // A deleted namespace loses its objects in any order and accepts no new ones, so failures there need no warning.
+        let is_deleted = !key.namespace.is_empty()
+            && self.namespaces.get("", &key.namespace).is_none_or(|namespace| namespace.meta().deleting());
+        let problem = failure.as_ref().filter(|status| !status.is_conflict() && !is_deleted);
+        self.report(&key, &task, problem.map(ToString::to_string)).await?;
         failure.map_or(Ok(()), Err)?;
         for (collection, object) in objects.obsolete {
             delete(&*self.client, &collection, &object).await?;

@@ -1,5 +1,6 @@
 //! Tests of running controllers, with their informers, handlers and queues, against the in-memory API.
 
+mod gateway;
 mod later_kinds;
 mod random;
 mod scale_to_zero;
