@@ -108,7 +108,9 @@ impl Machine {
     }
 
     fn skep(&self, arguments: &[&str]) -> Completed {
-        let mut skep = Command::new(SKEP);
+        // Some remote shells start their commands like this.
+        let mut skep = Command::new("/usr/bin/env");
+        skep.args(["--ignore-signal=CHLD", SKEP]);
         skep.env_clear().env("PATH", self.root.join("bin")).current_dir(&self.root);
         let output = skep.arg("--root").arg(&self.root).args(arguments).output().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();

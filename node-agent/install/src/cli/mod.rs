@@ -136,6 +136,8 @@ enum Command {
 /// Runs the command. Exit codes: 0 for success, 1 for a failure, 2 for wrong usage.
 #[must_use]
 pub fn main() -> ExitCode {
+    // If the parent has left this signal ignored, the kernel discards the exit status of every child. Any handler prevents that.
+    let _ = signal_hook::flag::register(signal_hook::consts::SIGCHLD, std::sync::Arc::default());
     let line: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let other = line.split_first().and_then(|(name, rest)| container::act_as(name.rsplit('/').next()?, rest));
     match other.unwrap_or_else(|| execute(Cli::parse())) {
