@@ -149,7 +149,10 @@ impl Checks {
                      that both agents reach the API server"
                 ),
             };
-            format!("pods on {own} cannot reach pods on {}: {why}", peer.name)
+            format!(
+                "pods on {own} cannot reach pods on {}: {why}. Also check that both nodes have the same settings tunnel and tunnel-port",
+                peer.name
+            )
         };
         others.iter().filter(fails).map(sentence).collect()
     }
@@ -254,7 +257,8 @@ mod tests {
         assert_eq!(
             found[0],
             "pods on a cannot reach pods on n03: the network between them, or the firewall of the destination node, drops packets with pod \
-             IPs; allow them, or start all agents with --tunnel=always"
+             IPs; allow them, or start all agents with --tunnel=always. Also check that both nodes have the same settings tunnel and \
+             tunnel-port"
         );
         assert!(
             found[1].starts_with("pods on a cannot reach pods on n07") && found[1].contains("UDP port 4790")
