@@ -28,6 +28,7 @@ use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use pool::Pool;
+use rustls::CertificateError;
 use rustls_pki_types::ServerName;
 use skep_object::Status;
 use skep_pki::certificate_user;
@@ -71,7 +72,7 @@ pub enum DialError {
     #[error("address not allowed")]
     Address,
     /// The TLS handshake failed.
-    #[error("tls: {why}")]
+    #[error("tls: {}", tls_message(why))]
     Tls {
         /// The error.
         why: io::Error,
@@ -99,6 +100,37 @@ fn go_message(why: &io::Error) -> String {
         io::ErrorKind::NetworkUnreachable => "connect: network is unreachable".into(),
         _ => why.to_string(),
     }
+}
+
+/// Why a handshake has refused the server's certificate.
+fn refusal(why: &io::Error) -> Option<&CertificateError> {
+    match why.get_ref()?.downcast_ref()? {
+        rustls::Error::InvalidCertificate(refusal) => Some(refusal),
+        _ => None,
+    }
+}
+
+/// A CA that was created again has the name of the former one, so its certificates fail by their signature.
+fn has_unknown_authority(why: &io::Error) -> bool {
+    matches!(refusal(why), Some(CertificateError::UnknownIssuer | CertificateError::BadSignature))
+}
+
+/// Manuals and programs, such as cert-manager's, recognize failures by Go's words.
+fn tls_message(why: &io::Error) -> String {
+    let cause = match refusal(why) {
+        None => return why.to_string(),
+        Some(_) if has_unknown_authority(why) => "certificate signed by unknown authority".to_owned(),
+        Some(
+            time @ (CertificateError::Expired
+            | CertificateError::ExpiredContext { .. }
+            | CertificateError::NotValidYet
+            | CertificateError::NotValidYetContext { .. }),
+        ) => {
+            format!("certificate has expired or is not yet valid: {time}")
+        }
+        Some(other) => other.to_string(),
+    };
+    format!("failed to verify certificate: x509: {cause}")
 }
 
 /// A byte stream, plain or TLS.

@@ -1,7 +1,7 @@
 //! Webhook client: posts JSON over HTTPS.
 
 use crate::redirect::{MAX_REDIRECTS, clean, is_same_server, location};
-use crate::{Destination, Dialer, Endpoint, Services};
+use crate::{Destination, DialError, Dialer, Endpoint, Services};
 use base64::Engine;
 use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST, USER_AGENT};
@@ -158,6 +158,19 @@ impl Target {
         Ok(Target { authorities, address: Address::Url(url) })
     }
 
+    /// The message of a failure, with the remedy if the CA bundle is the cause.
+    fn explain(&self, failure: &DialError) -> String {
+        match failure {
+            DialError::Tls { why } if crate::has_unknown_authority(why) => {
+                let state = if self.authorities.is_empty() { "is empty" } else { "has other CAs" };
+                format!(
+                    "{failure}; the webhook's caBundle {state}: add its CA, or check the program that injects it"
+                )
+            }
+            _ => failure.to_string(),
+        }
+    }
+
     /// Host and port, as in the URL.
     fn authority(&self) -> String {
         match &self.address {
@@ -289,7 +302,7 @@ impl Webhooks {
         let name = ServerName::try_from(host).map_err(|e| connect_error(&e))?;
         let to = Destination { endpoint, name, tls };
         let response = self.dialer.send_shared(&self.services, &to, request).await;
-        response.map_err(|e| connect_error(&e))
+        response.map_err(|e| connect_error(&target.explain(&e)))
     }
 }
 
@@ -339,6 +352,22 @@ fn error_message(code: u16, body: &[u8]) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn refused_certificates_have_the_words_of_go_and_a_remedy() {
+        use rustls::CertificateError::{BadSignature, Expired, UnknownIssuer};
+        for (bundle, refusal, expected) in [
+            ("Cg==", UnknownIssuer, "signed by unknown authority; the webhook's caBundle is empty"),
+            ("Q0E=", BadSignature, "signed by unknown authority; the webhook's caBundle has other CAs"),
+            ("Q0E=", Expired, "has expired or is not yet valid"),
+        ] {
+            let target = Target::read(&json!({"url": "https://h", "caBundle": bundle})).unwrap();
+            let why = std::io::Error::other(rustls::Error::from(refusal));
+            let message = target.explain(&DialError::Tls { why });
+            let expected = format!("tls: failed to verify certificate: x509: certificate {expected}");
+            assert!(message.starts_with(&expected), "{message}");
+        }
+    }
 
     #[test]
     fn first_common_review_version_is_used() {
