@@ -9,6 +9,7 @@
 mod dns;
 mod domains;
 mod event_limit;
+mod mesh;
 pub mod metrics_token;
 #[cfg(feature = "kernel")]
 mod node_metrics;
@@ -35,6 +36,7 @@ mod workloads;
 pub use dns::{DnsClient, DnsResponses, dns_metrics};
 pub use domains::{DomainRequest, DomainWatch, ResolvedDomain, ResolvedDomains};
 pub use event_limit::EventLimit;
+pub use mesh::Mesh;
 #[cfg(feature = "kernel")]
 pub use node_metrics::{Histogram, ProxyFigures, node_metrics};
 #[cfg(feature = "kernel")]

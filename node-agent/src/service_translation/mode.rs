@@ -3,23 +3,13 @@
 
 use serde::Deserialize;
 use skep_object::Object;
+use skep_observe::Mesh;
 use std::collections::BTreeMap;
 
 /// The annotation that decides, with one of these values.
 const ANNOTATION: &str = "skep.dev/service-translation";
 const PACKET: &str = "packet";
 const SOCKET: &str = "socket";
-
-/// Annotations of pods whose connections a service mesh redirects to a proxy; with a value where another one means the opposite.
-const MESHES: &[(&str, Option<&str>)] = &[
-    // Istio with sidecars. Its CNI plugin looks at the same annotation.
-    ("sidecar.istio.io/status", None),
-    // Istio without sidecars. Its CNI plugin adds this one while the pod starts.
-    ("ambient.istio.io/redirection", Some("enabled")),
-    ("linkerd.io/proxy-version", None),
-    ("kuma.io/sidecar-injected", Some("true")),
-    ("consul.hashicorp.com/connect-inject-status", Some("injected")),
-];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -58,9 +48,7 @@ impl Mode {
     }
 
     fn decide(annotations: &BTreeMap<Box<str>, Box<str>>) -> Self {
-        let is_in_mesh = MESHES.iter().any(|(name, value)| {
-            annotations.get(*name).is_some_and(|found| value.is_none_or(|value| **found == *value))
-        });
+        let is_in_mesh = Mesh::of(|name| annotations.get(name).map(|value| &**value)).is_some();
         match annotations.get(ANNOTATION).map(|value| &**value) {
             None => Self { by_packet: is_in_mesh, problem: None },
             Some(PACKET) => Self { by_packet: true, problem: None },

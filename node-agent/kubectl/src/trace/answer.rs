@@ -5,6 +5,9 @@ use crate::output::printable;
 use serde_json::{Value, json};
 use skep_observe::{TraceOutcome, TraceReport, TraceStep};
 
+/// The stages whose rules depend on the server's port.
+const RULES: [&str; 3] = ["egress policies", "ingress policies", "firewall"];
+
 /// What the command prints.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Answer {
@@ -34,11 +37,25 @@ impl Answer {
         }
     }
 
+    /// Replaces the steps of rules by those for the tunnel of a mesh, because the rules see only the tunnel.
+    pub(super) fn pass_through(&mut self, tunnel: Answer) {
+        let is_rule = |step: &TraceStep| RULES.contains(&step.stage.as_str());
+        let way = self.steps.iter().position(is_rule).unwrap_or(self.steps.len());
+        let server = self.steps.split_off(way).into_iter().filter(|step| step.stage == "server");
+        self.steps.extend(tunnel.steps.into_iter().skip_while(|step| !is_rule(step)));
+        for step in server {
+            if !self.steps.contains(&step) {
+                self.steps.push(step);
+            }
+        }
+        self.contradictions.extend(tunnel.contradictions);
+    }
+
     /// The stage of another failure that can explain the failure of this step.
     fn origin(&self, step: &TraceStep) -> Option<&'static str> {
         let stage = match step.stage.as_str() {
             // Rules that allow only the server's real port block a wrong one, too.
-            "egress policies" | "ingress policies" | "firewall" => "server",
+            stage if RULES.contains(&stage) => "server",
             "translation" if step.finding.contains("no ready endpoint") => "service",
             _ => return None,
         };
@@ -200,6 +217,29 @@ mod tests {
             {
                 assert!(with(server).conclusion().ends_with("because a denies 81: open a."));
             }
+        }
+    }
+
+    #[test]
+    fn rules_see_only_the_tunnel_of_a_mesh() {
+        let to = |port: &str, outcome| {
+            let rule = |stage| TraceStep { outcome, ..TraceStep::pass(stage, port) };
+            answer(vec![
+                TraceStep::pass("translation", port),
+                rule("egress policies"),
+                TraceStep::unknown("server", "slow", "wait"),
+                rule("ingress policies"),
+                TraceStep::pass("server", port),
+            ])
+        };
+        for (own, tunnel) in
+            [(TraceOutcome::Pass, TraceOutcome::Fail), (TraceOutcome::Fail, TraceOutcome::Pass)]
+        {
+            let mut answer = to("80", own);
+            answer.pass_through(to("15008", tunnel));
+            assert_eq!(answer.is_failure(), tunnel == TraceOutcome::Fail);
+            let findings: Vec<&str> = answer.steps.iter().map(|step| step.finding.as_str()).collect();
+            assert_eq!(findings, ["80", "15008", "slow", "15008", "15008", "80"]);
         }
     }
 

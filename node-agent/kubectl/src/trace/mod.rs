@@ -4,6 +4,7 @@
 mod agent;
 mod answer;
 mod arguments;
+mod mesh;
 mod objects;
 mod pod;
 mod service;
@@ -140,8 +141,26 @@ impl Tracer<'_> {
         let report = self.ask_client(client, &to, answer).await?;
         let (ends, node) = (report.source.zip(report.destination), report.server_node.clone());
         answer.add(report);
-        if let Some((source, server)) = ends {
-            self.add_server(to.pod, node, source, server, answer).await?;
+        let Some((source, server)) = ends else { return Ok(()) };
+        let pod = match to.pod {
+            None if !server.ip().is_loopback() => self.objects.pod_at(server.ip(), node.as_deref()).await?,
+            pod => pod,
+        };
+        let (pod, node) = (pod.as_ref(), node.as_deref());
+        self.add_server(pod, node, source, server, answer).await;
+        if self.protocol != Protocol::Tcp.name() {
+            return Ok(());
+        }
+        if let Some(port) = mesh::tunnel_port(client.pod.as_ref(), pod) {
+            let to = Destination { host: server.ip().to_string(), port, pod: None, service: None };
+            let mut tunnel = Answer::default();
+            let report = self.ask_client(client, &to, &mut tunnel).await?;
+            tunnel.add(report);
+            self.add_server(pod, node, source, (server.ip(), port).into(), &mut tunnel).await;
+            answer.pass_through(tunnel);
+        }
+        if let Some(step) = mesh::step(client.pod.as_ref(), pod) {
+            answer.push(step);
         }
         Ok(())
     }
@@ -301,27 +320,23 @@ impl Tracer<'_> {
     /// Adds the steps of the server's node. `node` has the address of the server, as far as the client's node knows.
     async fn add_server(
         &self,
-        pod: Option<PodView>,
-        node: Option<String>,
+        pod: Option<&PodView>,
+        node: Option<&str>,
         source: IpAddr,
         server: SocketAddr,
         answer: &mut Answer,
-    ) -> Result<()> {
-        let pod = match pod {
-            None if !server.ip().is_loopback() => self.objects.pod_at(server.ip(), node.as_deref()).await?,
-            pod => pod,
-        };
+    ) {
         // Without a node, the server is outside the cluster.
-        let Some(node) = pod.as_ref().and_then(|pod| pod.node.clone()).or(node) else { return Ok(()) };
-        if let Some(pod) = &pod
+        let Some(node) = pod.and_then(|pod| pod.node.as_deref()).or(node) else { return };
+        if let Some(pod) = pod
             && let Some(why) = &pod.trouble
         {
             let finding = format!("pod {} is not Ready ({why})", pod.key());
             answer.push(TraceStep::unknown("server", finding, pod.advice()));
         }
-        let pod = pod.as_ref().and_then(PodView::parameter);
+        let pod = pod.and_then(PodView::parameter);
         let question = Question::about_server(pod, server, source, self.protocol);
-        match agent::ask(self.api, &node, &question).await {
+        match agent::ask(self.api, node, &question).await {
             Ok(report) => answer.add(report),
             Err(why) => answer.push(TraceStep::unknown(
                 "server",
@@ -329,6 +344,5 @@ impl Tracer<'_> {
                 format!("`kubectl describe node {node}` shows the state of the node"),
             )),
         }
-        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! What a Pod object says about a side of the connection. Pure: no clock or I/O.
 
 use serde_json::Value;
+use skep_observe::Mesh;
 use std::net::IpAddr;
 
 /// A pod.
@@ -22,6 +23,7 @@ pub(super) struct PodView {
     pub(super) trouble: Option<String>,
     /// The entries in `ports` of its containers and sidecars.
     pub(super) ports: Vec<Value>,
+    pub(super) mesh: Option<Mesh>,
 }
 
 impl PodView {
@@ -43,6 +45,7 @@ impl PodView {
             has_ended: matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")),
             trouble: trouble(pod),
             ports: ports(pod),
+            mesh: Mesh::of(|name| pod["metadata"]["annotations"][name].as_str()),
         }
     }
 
@@ -60,7 +63,13 @@ impl PodView {
 
     /// What to do if it is not Ready.
     pub(super) fn advice(&self) -> String {
-        format!("`kubectl describe pod -n {} {}` shows the details", self.namespace, self.name)
+        let advice = format!("`kubectl describe pod -n {} {}` shows the details", self.namespace, self.name);
+        let fails_probe = self.trouble.as_ref().is_some_and(|why| why.contains("probe failed"));
+        if fails_probe && self.mesh == Some(Mesh::AMBIENT) {
+            format!("{advice}; {}", Mesh::AMBIENT_PROBES)
+        } else {
+            advice
+        }
     }
 
     /// The parameter that names it for the agent of its node, which only knows pods with a network of their own.
@@ -150,6 +159,8 @@ mod tests {
     fn failed_probes_are_part_of_the_reason() {
         let mut unready = pod(json!({"phase": "Running"}));
         unready.add_probe_failure("Readiness probe failed: status 503\nbody");
+        let ambient = PodView { mesh: Some(Mesh::AMBIENT), ..unready.clone() };
+        assert_eq!([&unready, &ambient].map(|pod| pod.advice().contains("169.254.7.127")), [false, true]);
         assert_eq!(unready.trouble.unwrap(), "its phase is Running; Readiness probe failed: status 503");
         let mut ready = pod(json!({"conditions": [{"type": "Ready", "status": "True"}]}));
         ready.add_probe_failure("an old failure");
