@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use jiff::Timestamp;
 use skep_base::cidr::{self, IpNet};
-use skep_observe::{Peer, SeenConnection, SeenPod, SeenTraffic};
+use skep_observe::{Mesh, Peer, SeenConnection, SeenPod, SeenTraffic};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -184,6 +184,10 @@ impl Records {
         }
         if self.until - self.since < SHORT && !self.nodes.is_empty() {
             notes.push("The period is shorter than a day, so rare connections may be missing.".to_owned());
+        }
+        let mut connections = self.nodes.values().flat_map(|seen| &seen.connections);
+        if connections.any(|seen| seen.last >= self.since && Some(seen.port) == Mesh::AMBIENT.tunnel_port) {
+            notes.push(format!("Probes are not recorded, but {}.", Mesh::AMBIENT_PROBES));
         }
         notes
     }

@@ -276,3 +276,11 @@ fn no_policy_of_a_file_is_passed_over() {
         [Some(604_800), Some(5400), None, None]
     );
 }
+
+#[test]
+fn tunnels_of_istio_bring_a_note_about_probes() {
+    for (port, is_noted) in [(15008, true), (8080, false)] {
+        let notes = records(shop(|web| vec![seen(web, at("10.244.0.2"), port)])).notes();
+        assert_eq!(notes.concat().contains("169.254.7.127/32"), is_noted, "{notes:?}");
+    }
+}
