@@ -4,6 +4,7 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::{Condvar, Mutex, PoisonError};
 
 /// What a replaced file contains after a loss of power. After a kill of the process it is always the old or the new content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,10 +17,33 @@ pub enum Durability {
     New,
 }
 
-/// Replaces a file atomically, or creates it. It gets `mode`, whatever the umask is.
+/// Replaces a file atomically, or creates it. It gets `mode`, whatever the umask is. Threads that replace the same path take turns.
 pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
+    let _turn = Turn::wait(path);
     prepare(path, content, mode, durability)?;
     commit(path, durability)
+}
+
+/// The exclusive use of a path's [`unfinished`] file in this process. Other paths do not wait, since their disks may be faster.
+struct Turn<'a>(&'a Path);
+
+static IN_USE: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+static RELEASED: Condvar = Condvar::new();
+
+impl<'a> Turn<'a> {
+    fn wait(path: &'a Path) -> Self {
+        let in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+        let in_use = RELEASED.wait_while(in_use, |paths| paths.iter().any(|used| used == path));
+        in_use.unwrap_or_else(PoisonError::into_inner).push(path.to_owned());
+        Self(path)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        IN_USE.lock().unwrap_or_else(PoisonError::into_inner).retain(|used| used != self.0);
+        RELEASED.notify_all();
+    }
 }
 
 /// The first half of [`replace`]: writes the [`unfinished`] file.
@@ -69,6 +93,23 @@ mod tests {
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         }
+    }
+
+    #[test]
+    fn concurrent_replacements_all_succeed_and_show_only_whole_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, together) = (&dir.path().join("file"), &std::sync::Barrier::new(16));
+        let content = |byte: u8| vec![byte; 4096 * usize::from(byte)];
+        std::thread::scope(|threads| {
+            for byte in 1..=16 {
+                threads.spawn(move || {
+                    together.wait();
+                    replace(path, &content(byte), 0o600, Durability::OldOrNew).unwrap();
+                    let read = fs::read(path).unwrap();
+                    assert!(read == content(read[0]));
+                });
+            }
+        });
     }
 
     #[test]

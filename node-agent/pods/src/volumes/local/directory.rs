@@ -3,14 +3,12 @@
 use super::plan::Work;
 use crate::record::write;
 use crate::volumes::remove_tree;
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use skep_object::local_volumes::is_volume_name;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Error, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Name of the file with the [`Record`], in the agent's data directory.
 const FILE: &str = "local-volumes.json";
@@ -30,13 +28,11 @@ struct Record {
 pub(super) struct Directory {
     path: PathBuf,
     record: PathBuf,
-    /// Locked during a creation, because all writers of the record use the same temporary file.
-    creating: Arc<Mutex<()>>,
 }
 
 impl Directory {
     pub(super) fn new(path: PathBuf, data_dir: &Path) -> Self {
-        Self { path, record: data_dir.join(FILE), creating: Arc::default() }
+        Self { path, record: data_dir.join(FILE) }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -96,7 +92,6 @@ impl Directory {
 
     /// Creates a volume that every user can write to. An existing one is not touched.
     fn create(&self, name: &str) -> io::Result<()> {
-        let _turn = self.creating.lock();
         self.prepare()?;
         let inode = fs::metadata(&self.path)?.ino();
         write(&self.record, &Record { format: FORMAT, path: self.path.clone(), inode })?;
