@@ -240,18 +240,7 @@ impl SigningKey for ManyOrganizations<'_> {
 }
 
 pub(crate) fn pem(der: &[u8]) -> String {
-    pem_block("CERTIFICATE", der)
-}
-
-pub(crate) fn pem_block(label: &str, der: &[u8]) -> String {
-    use base64::{Engine, engine::general_purpose::STANDARD};
-    let text = STANDARD.encode(der);
-    let mut out = format!("-----BEGIN {label}-----\n");
-    for line in text.as_bytes().chunks(64) {
-        out.push_str(&String::from_utf8_lossy(line));
-        out.push('\n');
-    }
-    format!("{out}-----END {label}-----\n")
+    skep_tls::pem_block("CERTIFICATE", der)
 }
 
 /// Validity period of a certificate, in Unix time.

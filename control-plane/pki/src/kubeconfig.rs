@@ -1,7 +1,7 @@
 //! Writes kubeconfig files and node credentials.
 
 use super::files::{make_dir, read, write_file};
-use super::issue::{Request, is_current, pem_block};
+use super::issue::{Request, is_current};
 use super::{Identity, Pki, PkiError, ServingNames};
 use crate::certificate_user;
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -97,7 +97,7 @@ fn as_sec1(pem: &str) -> Option<String> {
             key.next().write_der(public);
         });
     });
-    Some(pem_block("EC PRIVATE KEY", &der))
+    Some(skep_tls::pem_block("EC PRIVATE KEY", &der))
 }
 
 /// The certificate and key in a kubeconfig of [`render`].

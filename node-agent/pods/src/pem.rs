@@ -1,15 +1,8 @@
 //! Certificates and keys in PEM. Pure: no clock or I/O.
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::{Error, PemObject};
-
-/// One block with a label, such as `PRIVATE KEY`.
-pub(crate) fn block(label: &str, der: &[u8]) -> String {
-    let encoded = STANDARD.encode(der);
-    let lines: Vec<_> = encoded.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
-    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
-}
+pub(crate) use skep_tls::pem_block as block;
 
 /// A block for each certificate.
 pub fn encode(certificates: &[CertificateDer<'_>]) -> String {

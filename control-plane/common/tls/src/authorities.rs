@@ -186,3 +186,29 @@ impl ClientCertVerifier for Clients {
 
     handshake!();
 }
+
+/// Accepts any certificate whose key the client has, so the server must verify it after the handshake. The names of the verifier's CA
+/// tell clients which certificate to send.
+#[derive(Debug)]
+pub struct AnyClientCertificate(pub Arc<dyn ClientCertVerifier>);
+
+impl ClientCertVerifier for AnyClientCertificate {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    handshake!();
+}

@@ -12,11 +12,12 @@ pub mod signature;
 mod tests;
 pub mod unverified;
 
-pub use authorities::Authorities;
+pub use authorities::{AnyClientCertificate, Authorities};
 pub use pair::Pair;
 pub use revocations::Revocations;
 pub use unverified::{AnyServer, unverified};
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::client::WantsClientCert;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
@@ -35,6 +36,13 @@ pub enum Error {
     /// There are none.
     #[error(transparent)]
     Verifier(#[from] rustls::server::VerifierBuilderError),
+}
+
+/// One block of PEM with a label, such as `PRIVATE KEY`.
+pub fn pem_block(label: &str, der: &[u8]) -> String {
+    let encoded = STANDARD.encode(der);
+    let lines: Vec<_> = encoded.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
+    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
 /// The cryptography of ring, with the further algorithms of [`signature`].

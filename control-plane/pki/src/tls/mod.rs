@@ -6,15 +6,14 @@ pub use configurations::Configurations;
 
 use crate::Identity;
 use parking_lot::RwLock;
-use rustls::client::danger::HandshakeSignatureValid;
+use rustls::SignatureScheme;
 use rustls::client::{ResolvesClientCert, Resumption, verify_server_name};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use skep_tls::{Authorities, provider};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use skep_tls::{AnyClientCertificate, Authorities, provider};
 use std::sync::Arc;
 
 /// Why a TLS configuration is invalid.
@@ -110,51 +109,6 @@ impl ResolvesClientCert for CurrentCertificate {
 /// Verifies that a client certificate was issued by this CA for clients, and has not expired.
 pub fn client_verifier(ca_pem: &str) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     Ok(Authorities::from_pem(ca_pem.as_bytes())?.of_clients()?)
-}
-
-/// Accepts any certificate whose key the client has. The names of the verifier's CA tell clients which certificate to send.
-#[derive(Debug)]
-struct AnyClientCertificate(Arc<dyn ClientCertVerifier>);
-
-impl ClientCertVerifier for AnyClientCertificate {
-    fn client_auth_mandatory(&self) -> bool {
-        false
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
-    }
-
-    fn verify_client_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        Ok(ClientCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
-    }
 }
 
 /// Server configuration: HTTP/2 and HTTP/1.1, optional client certificates. The handshake accepts invalid ones too, so that their
