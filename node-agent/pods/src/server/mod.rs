@@ -49,13 +49,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tls::Tls;
+use tls::{ClientCertificate, Tls};
 use tokio::net::TcpListener;
 use traffic::InterfaceTraffic;
 
 /// How long CPU usage is measured for a response if it is not known from earlier requests.
 const MEASUREMENT: Duration = Duration::from_secs(1);
-/// How long a client without a certificate may take to begin its next request and send the headers.
+/// How long a client without a valid certificate may take to begin its next request and send the headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(32);
 
 /// Response body.
@@ -154,13 +154,11 @@ impl Server {
                 keep_alive(&stream);
                 let handshake =
                     tokio::time::timeout(std::time::Duration::from_secs(10), tls.accept(stream)).await;
-                let Ok(Ok(stream)) = handshake else { return };
-                let peer = stream.get_ref().1.peer_certificates().and_then(|c| c.first());
-                let certificate: Option<Arc<[u8]>> = peer.map(|c| c.as_ref().into());
-                let timeout = certificate.is_none().then_some(HEADER_TIMEOUT);
+                let Ok(Ok((stream, certificate))) = handshake else { return };
+                let timeout = certificate.verified().is_none().then_some(HEADER_TIMEOUT);
                 let service = hyper::service::service_fn(move |r| {
                     let (this, certificate) = (this.clone(), certificate.clone());
-                    async move { Ok::<_, Infallible>(this.admit(r, certificate.as_deref(), client.ip()).await) }
+                    async move { Ok::<_, Infallible>(this.admit(r, &certificate, client.ip()).await) }
                 });
                 let _ = hyper::server::conn::http1::Builder::new()
                     .timer(TokioTimer::new())
@@ -176,15 +174,15 @@ impl Server {
     async fn admit(
         &self,
         r: Request<Incoming>,
-        certificate: Option<&[u8]>,
+        certificate: &ClientCertificate,
         client: IpAddr,
     ) -> Response<Body> {
         let header = r.headers().get(header::AUTHORIZATION).and_then(|v| v.to_str().ok()).unwrap_or_default();
         let token = header.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
         let token = token.map(|(_, token)| (token.trim(), client)).filter(|(token, _)| !token.is_empty());
-        match self.access.check(certificate, token, r.method().as_str(), r.uri().path()).await {
+        match self.access.check(certificate.verified(), token, r.method().as_str(), r.uri().path()).await {
             Ok(()) => self.answer(r).await,
-            Err(Refusal::Unauthorized) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
+            Err(Refusal::Unauthorized) => unauthorized(certificate),
             Err(Refusal::Forbidden(why)) => text(StatusCode::FORBIDDEN, &format!("{why}\n")),
             Err(Refusal::TooManyTokens) => text(
                 StatusCode::TOO_MANY_REQUESTS,
@@ -556,6 +554,17 @@ pub fn text(status: StatusCode, body: &str) -> Response<Body> {
     *r.status_mut() = status;
     r.headers_mut().insert(header::CONTENT_TYPE, http::HeaderValue::from_static("text/plain; charset=utf-8"));
     r
+}
+
+/// Also closes the connection of an invalid certificate. The next connection is verified again, perhaps with a newer CA or clock.
+fn unauthorized(certificate: &ClientCertificate) -> Response<Body> {
+    let ClientCertificate::Invalid(why) = certificate else {
+        return text(StatusCode::UNAUTHORIZED, "Unauthorized\n");
+    };
+    let message = format!("Unauthorized: {why}; send a token or a valid client certificate of the cluster\n");
+    let mut response = text(StatusCode::UNAUTHORIZED, &message);
+    response.headers_mut().insert(header::CONNECTION, http::HeaderValue::from_static("close"));
+    response
 }
 
 fn not_found() -> Response<Body> {

@@ -3,13 +3,16 @@
 
 use super::ServerError;
 use parking_lot::RwLock;
+use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 /// Interval between checks of the files.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -36,7 +39,50 @@ struct Contents {
 /// TLS configuration that follows its files.
 pub struct Tls {
     paths: Paths,
-    current: RwLock<(Contents, TlsAcceptor)>,
+    current: RwLock<(Contents, Acceptor)>,
+}
+
+/// What a client has shown in the handshake.
+#[derive(Clone, Debug)]
+pub(super) enum ClientCertificate {
+    Absent,
+    Invalid(rustls::Error),
+    Verified(Arc<[u8]>),
+}
+
+impl ClientCertificate {
+    /// The certificate in DER, if it identifies the client.
+    pub(super) fn verified(&self) -> Option<&[u8]> {
+        match self {
+            Self::Verified(der) => Some(&der[..]),
+            Self::Absent | Self::Invalid(_) => None,
+        }
+    }
+}
+
+/// Accepts connections with one version of the files.
+#[derive(Clone)]
+pub(super) struct Acceptor {
+    handshake: TlsAcceptor,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl Acceptor {
+    /// As with the kubelet, an invalid certificate does not fail the handshake: the client may also have a token.
+    pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> std::io::Result<(TlsStream<S>, ClientCertificate)> {
+        let stream = self.handshake.accept(stream).await?;
+        let certificate = match stream.get_ref().1.peer_certificates().unwrap_or_default() {
+            [] => ClientCertificate::Absent,
+            [own, issuers @ ..] => match self.verifier.verify_client_cert(own, issuers, UnixTime::now()) {
+                Ok(_) => ClientCertificate::Verified(own.to_vec().into()),
+                Err(why) => ClientCertificate::Invalid(why),
+            },
+        };
+        Ok((stream, certificate))
+    }
 }
 
 fn fault(path: &Path, why: impl std::fmt::Display) -> ServerError {
@@ -57,7 +103,7 @@ impl Paths {
     }
 
     /// Client certificates are optional; clients may use a token instead.
-    fn acceptor<'a>(&self, contents: &'a Contents) -> Result<TlsAcceptor, ServerError> {
+    fn acceptor<'a>(&self, contents: &'a Contents) -> Result<Acceptor, ServerError> {
         let chain = |path: &Path, pem: &[u8]| -> Result<Vec<CertificateDer<'static>>, ServerError> {
             CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| fault(path, error))
         };
@@ -74,7 +120,7 @@ impl Paths {
         let mut config = rustls::ServerConfig::builder_with_provider(skep_tls::provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| bad(&error))?
-            .with_client_cert_verifier(verifier)
+            .with_client_cert_verifier(Arc::new(skep_tls::AnyClientCertificate(verifier.clone())))
             .with_single_cert(chain(&self.certificate, certificate)?, key)
             .map_err(|error| match error {
                 rustls::Error::InconsistentKeys(_) => ServerError::Pair {
@@ -84,7 +130,7 @@ impl Paths {
                 other => bad(&other),
             })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(TlsAcceptor::from(Arc::new(config)))
+        Ok(Acceptor { handshake: TlsAcceptor::from(Arc::new(config)), verifier })
     }
 }
 
@@ -110,7 +156,7 @@ impl Tls {
     }
 
     /// Acceptor for the next connection.
-    pub fn acceptor(&self) -> TlsAcceptor {
+    pub(super) fn acceptor(&self) -> Acceptor {
         self.current.read().1.clone()
     }
 
@@ -153,6 +199,7 @@ impl Tls {
 mod tests {
     use super::*;
     use rcgen::{CertificateParams, KeyPair};
+    use rustls::sign::{CertifiedKey, SingleCertAndKey};
     use std::fs;
 
     /// A certificate for a name, and its key.
@@ -207,6 +254,33 @@ mod tests {
         assert!(open().is_err(), "clients cannot be verified");
     }
 
+    #[tokio::test]
+    async fn a_foreign_client_certificate_connects_but_identifies_nobody() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let paths = Paths { certificate: at("tls.crt"), key: at("tls.key"), client_authority: at("ca.crt") };
+        let [own, trusted, foreign] = ["n1", "client", "client"].map(identity);
+        fs::write(at("ca.crt"), &trusted[0]).unwrap();
+        let server = Tls::open(paths, &own[0], &own[1]).unwrap().acceptor();
+        let connect = async |certificate: &str, key: &str| {
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+            let key = skep_tls::provider().key_provider.load_private_key(key).unwrap();
+            let pair = SingleCertAndKey::from(CertifiedKey::new(vec![der(certificate).into()], key));
+            let config =
+                skep_tls::client(skep_tls::AnyServer).unwrap().with_client_cert_resolver(Arc::new(pair));
+            let (near, far) = tokio::io::duplex(16 << 10);
+            let client =
+                tokio_rustls::TlsConnector::from(Arc::new(config)).connect("n1".try_into().unwrap(), near);
+            tokio::join!(server.accept(far), client).0.map(|(_, shown)| shown)
+        };
+        let shown = connect(&trusted[0], &trusted[1]).await.unwrap();
+        assert_eq!(shown.verified(), Some(&der(&trusted[0])[..]));
+        assert!(connect(&trusted[0], &foreign[1]).await.is_err(), "the client lacks the key");
+        let shown = connect(&foreign[0], &foreign[1]).await.unwrap();
+        assert_eq!(shown.verified(), None);
+        assert_eq!(crate::server::unauthorized(&shown).headers()["connection"], "close");
+    }
+
     #[test]
     fn reloads_the_client_ca() {
         let dir = tempfile::tempdir().unwrap();
@@ -217,7 +291,7 @@ mod tests {
         fs::write(at("ca.crt"), &identity("old")[0]).unwrap();
         let paths = Paths { certificate: at("tls.crt"), key: at("tls.key"), client_authority: at("ca.crt") };
         let tls = Tls::open(paths, &certificate, &key).unwrap();
-        let config = |tls: &Tls| tls.acceptor().config().clone();
+        let config = |tls: &Tls| tls.acceptor().handshake.config().clone();
         let before = config(&tls);
         tls.reload();
         assert!(Arc::ptr_eq(&before, &config(&tls)), "no change");
