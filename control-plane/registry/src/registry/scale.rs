@@ -15,6 +15,9 @@ use std::sync::Arc;
 /// Schema of Scale objects.
 const SCHEMA: &str = "io.k8s.api.autoscaling.v1.Scale";
 
+/// Stands for a custom resource's missing number of replicas while a patch is applied, as in Kubernetes.
+const UNSET: i32 = i32::MIN;
+
 /// A change of a Scale object.
 pub enum ScaleChange<'a> {
     /// Replace it.
@@ -46,6 +49,9 @@ impl Registry {
                 }
             };
             meta::require_name(&after, call.name)?;
+            if let Some(paths) = call.row.scale_paths().filter(|_| after["spec"]["replicas"] == UNSET) {
+                return Err(Status::bad_request(ScaleError::Empty(paths.spec_replicas.clone()).to_string()));
+            }
             check(call, gvk, &mut after)?;
             meta::check_preconditions(call.row, current, meta::text(&after, "uid"), None)?;
             let mut new = write(call.row, old, &after)?;
@@ -125,13 +131,13 @@ pub fn read(row: &Resource, object: &Value) -> Result<Value, Status> {
     }
 }
 
-/// The Scale that a patch is applied to; an object without a number of replicas starts from zero.
+/// The Scale that a patch is applied to.
 fn before(row: &Resource, object: &Value) -> Result<Value, Status> {
     let Some(paths) = row.scale_paths() else { return Ok(scale::read(object)) };
     let refused = |e: ScaleError| Status::bad_request(e.to_string());
     match paths.read(object) {
         Err(ScaleError::Missing(_)) => {
-            let none = json!({"spec": {"replicas": 0}});
+            let none = json!({"spec": {"replicas": UNSET}});
             paths.write(object, &none).and_then(|object| paths.read(&object)).map_err(refused)
         }
         read => read.map_err(refused),

@@ -64,6 +64,21 @@ async fn custom_objects_are_validated_pruned_and_defaulted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_patch_of_the_scale_invents_no_number_of_replicas() {
+    let server = served().await;
+    let mut without_default = version("v1", true, json!({"replicas": {"type": "integer"}}));
+    without_default["subresources"] = full_version()["subresources"].take();
+    define(&server, crontabs(GROUP, json!([without_default]))).await;
+    create(&server, GROUP, "v1", crontab(GROUP, "v1", "a", json!({}))).await;
+    let one = path(GROUP, "v1", "/a");
+    for (spec, code) in [(json!({}), 400), (json!({"replicas": 0}), 200)] {
+        let patch = json!({"spec": spec}).to_string();
+        assert_eq!(server.send("PATCH", &format!("{one}/scale"), MERGE, patch).await.code, code);
+        assert_eq!(server.get(&one).await.body["spec"], spec);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_and_scale_change_only_their_own_fields() {
     let server = stable().await;
     create(&server, GROUP, "v1", crontab(GROUP, "v1", "a", json!({"cron": "x"}))).await;
