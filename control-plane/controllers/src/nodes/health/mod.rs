@@ -243,7 +243,8 @@ impl Controller {
             Check::Stop => {
                 tracing::warn!(
                     nodes = nodes.len(),
-                    "no node is ready: evictions are stopped; check the network between the nodes and this server, and the node agents"
+                    "no node is ready: evictions are stopped; check the network between the nodes and this server, the node \
+                     agents, and the admission webhooks"
                 );
                 due.extend(nodes.into_iter().filter(|(_, node)| node.tainted).map(|(name, _)| name));
             }

@@ -2,6 +2,7 @@
 
 mod clock;
 mod pods;
+mod webhooks;
 
 use super::api::{Api, readiness};
 use super::check::Part;
@@ -96,6 +97,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
                 let store = api.get("/api/v1/componentstatuses/etcd-0");
                 report.problems.extend(store.ok().as_ref().and_then(storage_problem));
                 report.problems.extend(volumes::absent(paths, &api, &node.name));
+                report.warnings.extend(webhooks::warnings(&|path| api.get(path)));
                 own_work(paths, &mut report);
                 answering = Some(api);
                 report.problems.extend(servers::problems(&servers));
