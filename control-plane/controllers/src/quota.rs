@@ -59,28 +59,37 @@ impl Controller {
             namespaced.map(|managed| (group_resource(managed), managed.collection.clone())).collect()
         };
         let hard = part(&quota, "/spec/hard").and_then(Value::as_object).cloned().unwrap_or_default();
-        let mut lists = Vec::new();
+        let (mut lists, mut unlisted) = (Vec::new(), Vec::new());
         for (resource, collection) in &known {
             if usage::is_ignored(resource) || !hard.keys().any(|name| usage::tracks(resource, name)) {
                 continue;
             }
             // A consistent list not older than the quota: later writes are charged to the quota.
-            let listed =
-                self.client.list(&collection.within(&*key.namespace), &ListOptions::default()).await?;
-            lists.push((resource, listed.items));
+            match self.client.list(&collection.within(&*key.namespace), &ListOptions::default()).await {
+                Ok(listed) => lists.push((resource, listed.items)),
+                Err(failure) => unlisted.push((resource, failure)),
+            }
         }
         let resources: Vec<GroupResource> = known.iter().map(|(resource, _)| resource.clone()).collect();
         // One decoded object at a time is in memory.
         let all = lists.iter().flat_map(|(resource, objects)| {
             objects.iter().map(move |object| (*resource, counted(resource, object)))
         });
-        let status = recount(&quota, &resources, all, jiff::Timestamp::now());
+        let mut status = recount(&quota, &resources, all, jiff::Timestamp::now());
+        // The usage of a resource that cannot be listed stays as it is, or unknown. The other limits must still take effect.
+        for name in hard.keys().filter(|name| unlisted.iter().any(|(of, _)| usage::tracks(of, name))) {
+            let Some(used) = status["used"].as_object_mut() else { break };
+            match quota["status"]["used"].get(name) {
+                Some(before) => used.insert(name.clone(), before.clone()),
+                None => used.remove(name),
+            };
+        }
         if part(&quota, "/status") != Some(&status) {
             // The resource version makes this fail if the quota was charged since; the calculation is then repeated.
             quota["status"] = status;
             self.client.update(&target.sub("status"), quota, &WriteOptions::default()).await?;
         }
-        Ok(None)
+        unlisted.pop().map_or(Ok(None), |(_, failure)| Err(failure))
     }
 }
 

@@ -17,6 +17,7 @@ use skep_object::{GroupResource, GroupVersion, Meta, Status};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Delay before an owner that waits for its dependents is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -30,12 +31,17 @@ const CONCURRENT_CHANGES: usize = 16;
 /// How long a removed resource is still watched, so that its last deletions are seen.
 const UNWATCH_DELAY: Duration = Duration::from_secs(30);
 
+/// How long the first list of a resource may take. A custom resource cannot be listed while its conversion webhook is down.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+
 struct Collector {
     client: Arc<dyn Client>,
     events: Recorder,
     graph: Mutex<Graph>,
     /// All resources ever watched; graph nodes refer to them by index, so none is removed.
     resources: RwLock<Vec<ManagedResource>>,
+    /// The resources whose objects are not in the graph yet, and since when they are watched.
+    unlisted: Mutex<HashMap<usize, Instant>>,
 }
 
 /// The watched resources.
@@ -46,7 +52,7 @@ struct WatchedResources {
     tasks: HashMap<Collection, (usize, tokio::task::JoinHandle<()>)>,
 }
 
-/// Starts the collector once all resources have been listed.
+/// Starts the collector once all resources have been listed, or after [`LIST_TIMEOUT`].
 pub(crate) async fn start(context: &Context) {
     let client = context.client("generic-garbage-collector");
     let collector = Arc::new(Collector {
@@ -54,6 +60,7 @@ pub(crate) async fn start(context: &Context) {
         client,
         graph: Mutex::default(),
         resources: RwLock::default(),
+        unlisted: Mutex::default(),
     });
     let queue = Queue::default();
     let mut resources = context.config.resources.clone();
@@ -61,11 +68,14 @@ pub(crate) async fn start(context: &Context) {
         WatchedResources { collector: collector.clone(), queue: queue.clone(), tasks: HashMap::new() };
     let first = resources.borrow_and_update().clone();
     let informers: Vec<Informer> = first.iter().map(|r| context.informers.of(&r.collection)).collect();
-    for informer in &informers {
-        informer.synced().await;
+    for (resource, informer) in first.iter().zip(&informers) {
+        watched.watch(resource.clone(), informer.clone());
     }
-    for (resource, informer) in first.into_iter().zip(informers) {
-        watched.watch(resource, informer);
+    let deadline = Instant::now() + LIST_TIMEOUT;
+    for (resource, informer) in first.iter().zip(&informers) {
+        if tokio::time::timeout_at(deadline, informer.synced()).await.is_err() {
+            tracing::warn!("garbage collection is incomplete while {}", cannot_list(resource));
+        }
     }
     let client = context.client("kube-controller-manager");
     tokio::spawn(async move {
@@ -89,14 +99,27 @@ impl WatchedResources {
             all.push(resource);
             all.len() - 1
         };
+        self.collector.unlisted.lock().insert(index, Instant::now());
         let (collector, queue) = (self.collector.clone(), self.queue.clone());
         let task = tokio::spawn(async move {
             // Holding the informer keeps it running.
             let mut changes = informer.subscribe();
-            while let Some(change) = changes.recv().await {
+            let apply = |change: Change| {
                 for uid in collector.update_graph(index, &change) {
                     queue.add(Key::new("", &uid));
                 }
+            };
+            informer.synced().await;
+            let mut listed = changes.len();
+            while listed > 0
+                && let Some(change) = changes.recv().await
+            {
+                apply(change);
+                listed -= 1;
+            }
+            collector.unlisted.lock().remove(&index);
+            while let Some(change) = changes.recv().await {
+                apply(change);
             }
         });
         self.tasks.insert(collection, (index, task));
@@ -116,6 +139,7 @@ impl WatchedResources {
         for collection in gone {
             let Some((index, task)) = self.tasks.remove(&collection) else { continue };
             let collector = self.collector.clone();
+            collector.unlisted.lock().remove(&index);
             tokio::spawn(async move {
                 tokio::time::sleep(UNWATCH_DELAY).await;
                 task.abort();
@@ -153,6 +177,7 @@ impl Collector {
 
     /// Carries out the next action for an object.
     async fn reconcile(&self, uid: &str) -> Outcome {
+        let unlisted = self.unlisted.lock().iter().map(|(resource, since)| (*since, *resource)).min();
         let (node, action, invalid) = {
             let graph = self.graph.lock();
             (graph.get(uid).cloned(), graph.next_action(uid), graph.invalid_owners(uid))
@@ -198,6 +223,19 @@ impl Collector {
                 Ok(None)
             }
             Action::RemoveFinalizer(finalizer) => {
+                if let Some((since, resource)) = unlisted {
+                    if since.elapsed() < LIST_TIMEOUT {
+                        return Ok(Some(Duration::from_secs(1)));
+                    }
+                    // An unknown dependent would keep its reference, and be deleted once it is listed.
+                    if finalizer == graph::ORPHAN {
+                        let why = cannot_list(&self.resources.read()[resource]);
+                        let message =
+                            format!("the deletion waits, so that no dependent is lost, while {why}");
+                        self.events.warning(&self.reference(&node), "DependentsUnknown", message);
+                        return Ok(Some(LIST_TIMEOUT));
+                    }
+                }
                 // Another finalizer may keep the object for long, so the dependents that do not block its deletion are deleted now. It does
                 // not wait for them: after an error, they are deleted when it is gone.
                 let left = self.graph.lock().undeleted(uid);
@@ -210,18 +248,22 @@ impl Collector {
         }
     }
 
-    /// Records that an object names an owner in another namespace, which cannot own it.
-    fn report_invalid_owner(&self, dependent: &Node, owner: &OwnerReference) {
-        let kind = self.resources.read()[dependent.resource].kind.clone();
-        let Meta { namespace, name, uid, .. } = dependent.meta();
-        let about = Reference {
+    fn reference(&self, node: &Node) -> Reference {
+        let kind = self.resources.read()[node.resource].kind.clone();
+        let Meta { namespace, name, uid, .. } = node.meta();
+        Reference {
             api_version: kind.group_version().to_string(),
             kind: kind.kind.to_string(),
             namespace: namespace.to_string(),
             name: name.to_string(),
             uid: uid.to_string(),
             field_path: String::new(),
-        };
+        }
+    }
+
+    /// Records that an object names an owner in another namespace, which cannot own it.
+    fn report_invalid_owner(&self, dependent: &Node, owner: &OwnerReference) {
+        let (about, namespace) = (self.reference(dependent), &dependent.meta().namespace);
         let OwnerReference { api_version, kind, name, .. } = owner;
         let message =
             format!("ownerRef {api_version}/{kind} {name} does not exist in namespace {namespace:?}");
@@ -355,6 +397,11 @@ impl Collector {
         let patch = Patch::Merge(json!({"metadata": metadata}));
         ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await.map(|_| ()))
     }
+}
+
+fn cannot_list(resource: &ManagedResource) -> String {
+    let name = GroupResource::new(resource.kind.group.clone(), resource.collection.resource.clone());
+    format!("{name} cannot be listed: `kubectl get {name} -A` shows the cause")
 }
 
 /// The propagation policy for an object's own dependents, as its finalizers request it.

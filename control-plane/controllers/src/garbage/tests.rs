@@ -16,6 +16,7 @@ fn collector(api: &Arc<Api>) -> Collector {
         client: api.clone(),
         events: Recorder::start(api.clone(), "test", ""),
         graph: Mutex::default(),
+        unlisted: Mutex::default(),
         resources: RwLock::new(vec![resource("services", "Service"), resource("configmaps", "ConfigMap")]),
     }
 }

@@ -4,6 +4,7 @@ mod gateway;
 mod later_kinds;
 mod random;
 mod scale_to_zero;
+mod unlisted;
 mod unused_claims;
 mod work;
 
