@@ -1,6 +1,7 @@
 //! Outgoing connections to node agents, pods and Service endpoints. Node addresses are routable from the server, pod addresses may
 //! not be, and another machine may even have the same address. Connections to pods are therefore relayed by the agent of the
-//! pod's node. Only if that agent is another kubelet, which cannot relay, does the server connect to the pod directly.
+//! pod's node. The server connects to a pod directly if that agent is another kubelet, which cannot relay, and to a webhook also
+//! while the agent is down.
 //!
 //! Webhooks and aggregated API servers get many short requests, which share connections. Every other connection serves one request
 //! and its upgrade.
@@ -48,6 +49,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a connection through an agent. Connecting to the agent, its TLS handshake and its connection to the pod may each
 /// take [`CONNECT_TIMEOUT`].
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a direct connection in place of a failed relay. It is short, since the pod may not be routable.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Finds machines that have vanished without closing their connections, as upstream: an idle `kubectl logs -f` would otherwise last for
 /// ever. The kernel asks after 30 seconds without a packet, then every 15 seconds, and gives up after the ninth time.
 const KEEPALIVE: TcpKeepalive =
@@ -68,6 +71,11 @@ pub enum DialError {
         /// The error.
         why: io::Error,
     },
+    /// Connecting to the agent that relays failed.
+    #[error(
+        "{0} (the agent of the pod's node, which relays this connection: see `skep status` on that node)"
+    )]
+    Relay(Box<DialError>),
     /// The address is one to which a node must not send the server.
     #[error("address not allowed")]
     Address,
@@ -195,6 +203,31 @@ impl Dialer {
         Ok(Box::new(tls_handshake(&to.tls.clone().into(), to.name.clone(), stream).await?))
     }
 
+    /// Opens a connection whose `tls` verifies the server, so that no other machine with its address gets a request. The connection may
+    /// therefore go directly while the relaying agent is down, or has just started and does not know the pod yet.
+    pub async fn open_verified(
+        &self,
+        target: Target,
+        tls: TlsConnector,
+        name: ServerName<'static>,
+    ) -> Result<Box<dyn Stream>, DialError> {
+        let failure = match self.connect(&target).await {
+            Ok(stream) => return Ok(Box::new(tls_handshake(&tls, name, stream).await?)),
+            Err(failure) if target.relay.is_none() => return Err(failure),
+            Err(failure) => failure,
+        };
+        // The agent has reached the pod.
+        if matches!(&failure, DialError::Connect { why, .. } if why.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            return Err(failure);
+        }
+        let direct = async { tls_handshake(&tls, name, permitted_tcp(&target).await?).await };
+        match tokio::time::timeout(DIRECT_TIMEOUT, direct).await {
+            Ok(Ok(stream)) => Ok(Box::new(stream)),
+            _ => Err(failure),
+        }
+    }
+
     /// Opens a connection to a target.
     async fn connect(&self, target: &Target) -> Result<Box<dyn Stream>, DialError> {
         let relayed = match &target.relay {
@@ -225,7 +258,11 @@ impl Dialer {
             .header(UPGRADE, "tcp")
             .body(full(Bytes::new()))
             .map_err(|why| failed(io::Error::other(why)))?;
-        let stream = self.secure(agent, Box::new(permitted_tcp(agent).await?)).await?;
+        let stream = permitted_tcp(agent).await.map_err(|failure| match failure {
+            DialError::Connect { .. } => DialError::Relay(failure.into()),
+            other => other,
+        })?;
+        let stream = self.secure(agent, Box::new(stream)).await?;
         let mut answer = exchange(stream, request).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(Some(Box::new(TokioIo::new(hyper::upgrade::on(&mut answer).await?))));

@@ -301,7 +301,11 @@ impl Webhooks {
         let tls = tls.await.map_err(|e| connect_error(&e))?;
         let name = ServerName::try_from(host).map_err(|e| connect_error(&e))?;
         let to = Destination { endpoint, name, tls };
-        let response = self.dialer.send_shared(&self.services, &to, request).await;
+        let open = async {
+            let pod = self.services.target_of(&to.endpoint);
+            self.dialer.open_verified(pod, to.tls.clone().into(), to.name.clone()).await
+        };
+        let response = self.dialer.pool.send(&to, request, open).await;
         response.map_err(|e| connect_error(&target.explain(&e)))
     }
 }

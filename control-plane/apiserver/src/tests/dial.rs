@@ -177,6 +177,27 @@ async fn pods_of_other_kubelets_are_reached_directly() {
 }
 
 #[tokio::test]
+async fn only_a_verified_pod_is_reached_directly_while_its_agent_is_down_or_starts() {
+    let ((_one, ours), (_two, theirs), dialer) = (pki(), pki(), dialer());
+    let port = start(&ours).await;
+    let down = target(skep_testing::port::reserve(), Security::Plain);
+    let starting =
+        |_| async { Ok(Response::builder().status(404).body(full("no pod of this node")).unwrap()) };
+    for (agent, cause, is_reached) in [
+        (down, "the agent of the pod's node", true),
+        (plain(starting).await, "no route to host", true),
+        (plain(relay).await, "connection refused", false),
+    ] {
+        let pod = Target { relay: Some(Box::new(agent)), ..target(port, Security::Plain) };
+        let open = |ca| dialer.open_verified(pod.clone(), config(ca).into(), "127.0.0.1".try_into().unwrap());
+        assert_eq!(open(&ours).await.is_ok(), is_reached, "{cause}");
+        for failure in [open(&theirs).await.err(), dialer.send(&pod, request()).await.err()] {
+            assert!(failure.unwrap().to_string().contains(cause), "{cause}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn agent_that_never_responds_times_out() {
     // With a paused clock timers fire as soon as nothing else is left to do.
     let agent = plain(|_| async {
