@@ -95,6 +95,8 @@ pub struct Pods {
     events: Arc<AtomicBool>,
     /// Number of mirror pods at the API server.
     pub(crate) mirrors: Arc<AtomicUsize>,
+    /// Asks for the mirror of a new static pod.
+    mirror_now: Arc<Notify>,
     /// Deleted pods whose directories and cgroups are being removed.
     pub(crate) removals: PodRemovals,
 }
@@ -182,6 +184,7 @@ impl Pods {
             changed: Arc::default(),
             events: Arc::new(AtomicBool::new(false)),
             mirrors: Arc::default(),
+            mirror_now: Arc::default(),
             removals: PodRemovals::default(),
         }
     }
@@ -300,6 +303,10 @@ impl Pods {
                     clocks.note_own(Timestamp::now());
                     let wanted = self.read_manifests(&mut manifests);
                     self.follow_manifests(wanted).await;
+                }
+                Some(wanted) = manifests.added() => {
+                    self.follow_manifests(wanted).await;
+                    self.mirror_now.notify_one();
                 }
                 () = self.relist_now.notified(), if !is_requested => is_requested = true,
                 () = tokio::time::sleep_until(listed_at + pause) => {

@@ -1,6 +1,6 @@
 //! The directory with the manifests of static pods.
 
-use super::removals::Removals;
+use super::notifications::Notifications;
 use crate::pod::manifest;
 use crate::pod::manifest::Admit;
 use crate::pod::sandbox::{PodId, id};
@@ -37,15 +37,16 @@ pub struct Manifests {
     node: String,
     /// Manifests by path; `None` before the first reading.
     known: Option<BTreeMap<PathBuf, Manifest>>,
-    removals: Removals,
+    notifications: Notifications,
     error: Option<String>,
 }
 
 impl Manifests {
     /// Of the node with this name; without a path, there are none.
     pub fn new(path: Option<PathBuf>, node: &str, admit: Admit) -> Self {
-        let removals = if path.is_some() { Removals::subscribe() } else { Removals::default() };
-        Self { path, node: node.to_owned(), admit, known: None, removals, error: None }
+        let notifications =
+            if path.is_some() { Notifications::subscribe() } else { Notifications::default() };
+        Self { path, node: node.to_owned(), admit, known: None, notifications, error: None }
     }
 
     /// Reads new and changed files. Returns all pods, and errors that were not returned before.
@@ -57,7 +58,7 @@ impl Manifests {
         let Some(path) = self.path.clone() else { return (Vec::new(), Vec::new()) };
         let mut errors = Vec::new();
         let dir = if path.is_file() { path.parent().unwrap_or(&path) } else { path.as_path() };
-        let removed = self.removals.take(dir);
+        let removed = self.notifications.take_removed(dir);
         if let Some(known) = &mut self.known {
             known.retain(|path, _| !removed.contains(path));
         }
@@ -74,7 +75,33 @@ impl Manifests {
                 }
             }
         }
-        (self.known.iter().flatten().filter_map(|(_, manifest)| manifest.pod.clone()).collect(), errors)
+        (self.pods(), errors)
+    }
+
+    fn pods(&self) -> Vec<Arc<Pod>> {
+        self.known.iter().flatten().filter_map(|(_, manifest)| manifest.pod.clone()).collect()
+    }
+
+    /// Waits until a writer has completed a new, valid file, and returns all pods. Scripts ask for its pod at once, as they can with the
+    /// kubelet. Everything else is left to [`Self::read`]. Cancel safe.
+    pub(crate) async fn added(&mut self) -> Option<Vec<Arc<Pod>>> {
+        loop {
+            let mut is_added = false;
+            for name in self.notifications.completed().await? {
+                let (path, known) = (self.path.as_ref()?.join(&name), self.known.as_ref()?);
+                if manifest::is_manifest(&name.to_string_lossy())
+                    && path.is_file()
+                    && !known.contains_key(&path)
+                    && let Ok(pod) = self.pod(&path, &mut None, known)
+                {
+                    self.known.as_mut()?.insert(path, Manifest { pod: Some(pod), ..Manifest::default() });
+                    is_added = true;
+                }
+            }
+            if is_added {
+                return Some(self.pods());
+            }
+        }
     }
 
     fn compare(&mut self, files: Vec<(PathBuf, Stamp)>, errors: &mut Vec<String>) {
@@ -170,6 +197,27 @@ mod tests {
     fn images(pods: &[Arc<Pod>]) -> Vec<String> {
         let image = |pod: &Arc<Pod>| pod.spec.as_ref().and_then(|spec| spec.containers[0].image.clone());
         pods.iter().filter_map(image).collect()
+    }
+
+    #[tokio::test]
+    async fn a_new_file_is_read_as_soon_as_it_is_closed_or_moved_in() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        let mut manifests = Manifests::new(Some(dir.path().to_owned()), "n", admit_static);
+        manifests.read();
+        let mut added = async || {
+            let pods = tokio::time::timeout(std::time::Duration::from_secs(60), manifests.added()).await;
+            images(&pods.unwrap().unwrap())
+        };
+        let mut open = std::fs::File::create(at("c.yaml")).unwrap();
+        io::Write::write_all(&mut open, text("c", "open").as_bytes()).unwrap();
+        std::fs::write(at(".b.yaml"), text("b", "moved")).unwrap();
+        std::fs::write(at("a.yaml"), text("a", "closed")).unwrap();
+        assert_eq!(added().await, ["closed"]);
+        std::fs::rename(at(".b.yaml"), at("b.yaml")).unwrap();
+        assert_eq!(added().await, ["closed", "moved"]);
+        assert_eq!(images(&manifests.read().0), ["closed", "moved"]);
+        assert_eq!(images(&manifests.read().0), ["closed", "moved", "open"]);
     }
 
     #[test]

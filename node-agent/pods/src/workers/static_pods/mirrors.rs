@@ -71,7 +71,7 @@ impl Pods {
             }
             self.mirrors.store(mirrors.pods.len(), Ordering::Relaxed);
             self.update_mirrors(&mut mirrors).await;
-            tokio::time::sleep(PERIOD).await;
+            let _ = tokio::time::timeout(PERIOD, self.mirror_now.notified()).await;
         }
     }
 

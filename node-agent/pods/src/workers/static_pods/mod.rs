@@ -2,8 +2,8 @@
 
 mod manifests;
 mod mirrors;
+mod notifications;
 pub mod plan;
-mod removals;
 
 use crate::pod::admit::is_static;
 use crate::pod::sandbox::{PodId, id};
