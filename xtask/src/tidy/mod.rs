@@ -1,5 +1,6 @@
 //! `cargo xtask tidy`: checks the repository's rules.
 
+pub mod assertions;
 pub mod cycles;
 pub mod docs;
 pub mod edges;
@@ -25,6 +26,7 @@ pub fn check(layout: &Layout, staged: &[&str]) -> Result<Vec<Fault>> {
     faults.extend(sources::check(&files));
     faults.extend(cycles::check(&files));
     faults.extend(targets::check(&layout.root, &files));
+    faults.extend(assertions::check(&layout.root, &files));
     faults.extend(docs::check(&layout.root, &files));
     faults.extend(docs::length(&files));
     faults.extend(promises::check(&files, staged));
