@@ -47,9 +47,9 @@ impl ClusterRoutes {
                 .and_then(|route| route.gateway(gateway))
                 .map_err(io::Error::other)?;
             let route = if is_by_rule { route.table_id(TABLE) } else { route };
-            crate::veth::add_route(handle, route.output_interface(index).priority(METRIC).build())
-                .await
-                .map_err(with_context("cannot add the pod's route to the cluster"))?;
+            let route = route.output_interface(index).priority(METRIC).build();
+            let added = handle.route().add(route).replace().execute().await;
+            added.map_err(with_context("cannot add the pod's route to the cluster"))?;
         }
         Ok(())
     }

@@ -265,7 +265,7 @@ pub(crate) async fn host_end(
     Ok(())
 }
 
-pub(crate) async fn add_route(handle: &Handle, route: RouteMessage) -> Result<(), rtnetlink::Error> {
+async fn add_route(handle: &Handle, route: RouteMessage) -> Result<(), rtnetlink::Error> {
     handle.route().add(route).replace().execute().await
 }
 
