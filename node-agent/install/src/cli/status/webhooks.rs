@@ -33,7 +33,7 @@ fn find(get: Get<'_>) -> Result<Vec<String>, Refusal> {
         let effect = if configs.values().any(|refuses| *refuses) { "refuse requests" } else { "are skipped" };
         warnings.push(format!(
             "admission webhooks {effect}, because the Service {:?} {trouble}: repair its add-on or, if that was removed, run \
-             `kubectl delete {}`",
+             `kubectl delete` for {}",
             format!("{namespace}/{name}"),
             Vec::from_iter(configs.into_keys()).join(" ")
         ));
@@ -71,7 +71,7 @@ mod tests {
             ("ready", "Fail", ""),
             ("external", "Fail", ""),
             ("gone", "Fail", "refuse requests, because the Service \"a/gone\" does not exist"),
-            ("../ready", "Fail", "delete mutatingwebhookconfiguration/c validatingwebhookconfiguration/c`"),
+            ("../ready", "Fail", "for mutatingwebhookconfiguration/c validatingwebhookconfiguration/c"),
             ("down", "Ignore", "are skipped, because the Service \"a/down\" has no ready endpoint"),
             ("unreadable", "Fail", "cannot be checked"),
         ] {
