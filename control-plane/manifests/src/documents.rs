@@ -46,31 +46,6 @@ fn split_json(file: &str) -> Option<Vec<(usize, String)>> {
     Some(all)
 }
 
-/// Whether a line begins or ends a document.
-fn is_marker(line: &str, marker: &str) -> bool {
-    line.strip_prefix(marker).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t', '#']))
-}
-
-/// The documents of a file that are not empty, each with the number of its first line of content.
-fn split(file: &str) -> Vec<(usize, String)> {
-    let (mut all, mut current) = (Vec::new(), None::<(usize, String)>);
-    for (number, line) in (1..).zip(file.lines()) {
-        // Files that were joined have a byte order mark each.
-        let line = line.trim_start_matches('\u{feff}');
-        let is_boundary = is_marker(line, "---") || is_marker(line, "...");
-        if is_boundary {
-            all.extend(current.take());
-        }
-        let content = if is_boundary { &line[3..] } else { line };
-        let is_content = !content.trim_start().starts_with(['#', '%']) && !content.trim().is_empty();
-        if is_content || current.is_some() {
-            current.get_or_insert((number, String::new())).1.extend([content, "\n"]);
-        }
-    }
-    all.extend(current);
-    all
-}
-
 /// Decodes a document that begins in this line of its file.
 fn tree(line: usize, document: &str) -> Result<Value, String> {
     let strict = |text: &str| match decode(text.as_bytes(), Format::Json)
@@ -88,7 +63,7 @@ fn tree(line: usize, document: &str) -> Result<Value, String> {
 /// The objects in a file with this name, and what is wrong in it. Reading ends after `most` of both.
 pub(crate) fn read(name: &str, file: &str, most: usize) -> Vec<Result<Document, String>> {
     let (mut all, mut errors) = (Vec::new(), 0);
-    for (line, document) in split_json(file).unwrap_or_else(|| split(file)) {
+    for (line, document) in split_json(file).unwrap_or_else(|| skep_base::text::documents(file)) {
         let place = format!("{name} line {line}");
         match tree(line, &document) {
             Ok(Value::Null) => {}

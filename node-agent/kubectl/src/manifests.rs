@@ -44,17 +44,7 @@ pub(crate) fn read(path: &Path, found: &mut Manifests) -> Result<()> {
 }
 
 pub(crate) fn add_text(text: &str, found: &mut Manifests) -> Result<()> {
-    let mut documents = vec![(1, String::new())];
-    for (at, line) in text.lines().enumerate() {
-        match documents.last_mut() {
-            Some((_, document)) if !line.starts_with("---") => document.extend([line, "\n"]),
-            // A document may begin in the line of its marker.
-            _ => documents.push(
-                line.strip_prefix("--- ")
-                    .map_or((at + 2, String::new()), |rest| (at + 1, format!("{rest}\n"))),
-            ),
-        }
-    }
+    let documents = skep_base::text::documents(text);
     let has_kind =
         |line: &str| line.contains("kind") && !line.trim_start_matches([' ', '\u{feff}']).starts_with('#');
     for (line, document) in documents.iter().filter(|(_, document)| document.lines().any(has_kind)) {

@@ -11,6 +11,7 @@ pub mod file;
 #[cfg(feature = "open-files")]
 mod open_files;
 pub mod reserve;
+pub mod text;
 pub mod url_path;
 
 #[cfg(feature = "accept")]

@@ -3,39 +3,8 @@
 use serde::de::DeserializeOwned;
 use serde_saphyr::{Error, MessageFormatter, RenderOptions, SnippetMode, UserMessageFormatter};
 use std::borrow::Cow;
-use std::io::{self, ErrorKind};
-use std::path::Path;
 
-/// Reads a text file in UTF-8, or in UTF-16 with a byte order mark.
-///
-/// # Errors
-/// If it cannot be read, or [`decode`] fails.
-pub fn read(file: &Path) -> io::Result<String> {
-    decode(&std::fs::read(file)?).map_err(|why| io::Error::new(ErrorKind::InvalidData, why))
-}
-
-/// The text of a file without its byte order mark.
-///
-/// # Errors
-/// Names the first line that is no text.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Option<Vec<u16>> = rest.chunks(2).map(|pair| Some(unit(pair.try_into().ok()?))).collect();
-        let text = units.and_then(|units| String::from_utf16(&units).ok());
-        text.ok_or_else(|| "the text is not UTF-16, as its beginning says: save it as UTF-8".to_owned())
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
-        _ => {}
-    }
-    let text = std::str::from_utf8(bytes).map_err(|error| {
-        let good = bytes.get(..error.valid_up_to()).unwrap_or_default();
-        let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line} is not UTF-8 text: save it as UTF-8")
-    })?;
-    Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned())
-}
+pub use skep_base::text::{decode, read};
 
 /// Reads YAML, which includes JSON, of a file that may have keys and passwords.
 ///
