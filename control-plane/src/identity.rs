@@ -48,6 +48,9 @@ pub(crate) struct Identity {
     /// Accepted signature algorithms of ID tokens; default: RS256
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = trimmed)]
     pub(crate) oidc_signing_algs: Vec<String>,
+    /// Static tokens, one TOKEN,USER,UID,"GROUP,GROUP" on each line; read at the start. They never expire
+    #[arg(long, value_name = "FILE")]
+    token_auth_file: Option<PathBuf>,
     /// Kubeconfig of a webhook that authenticates bearer tokens
     #[arg(long, value_name = "FILE")]
     pub(crate) authentication_token_webhook_config_file: Option<PathBuf>,
@@ -144,6 +147,7 @@ impl Identity {
         let settings = authn::Settings {
             configuration: self.authentication_config.clone(),
             oidc: self.oidc()?,
+            token_file: self.token_auth_file.clone(),
             webhook: self.authentication_token_webhook_config_file.as_ref().map(webhook),
             front_proxy: self.front_proxy()?,
             anonymous_paths: self.anonymous_paths.as_deref().map(<[String]>::to_vec),

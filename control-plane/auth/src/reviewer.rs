@@ -34,12 +34,24 @@ impl CallResult {
     }
 }
 
+/// Whether no other machine can read or change what is sent to a URL.
+fn is_private(url: &str) -> bool {
+    let Ok(url) = url.parse::<http::Uri>() else { return false };
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback =
+        host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    url.scheme_str() == Some("https") || (url.scheme_str() == Some("http") && is_loopback)
+}
+
 /// A client of the webhook that is the current cluster of a kubeconfig. Changes of the file take effect by themselves.
 pub fn webhook_client(kubeconfig: &Path, user_agent: &str) -> Result<HttpClient, String> {
     let named = |why: &dyn std::fmt::Display| format!("{}: {why}", kubeconfig.display());
     let config = Config::from_file(kubeconfig).map_err(|why| named(&why))?;
-    if !config.server.starts_with("https://") {
-        return Err(named(&format!("the webhook's URL {:?} must begin with https://", config.server)));
+    if !is_private(&config.server) {
+        let url = &config.server;
+        return Err(named(&format!(
+            "the webhook's URL {url:?} must begin with https://, or name a loopback address"
+        )));
     }
     let client = HttpClient::new(&config, user_agent).map_err(|why| named(&why))?;
     Ok(client.with_max_response(MAX_RESPONSE))
@@ -86,6 +98,22 @@ impl Reviewer {
             }
             tokio::time::sleep(delay).await;
             (delay, attempt) = (delay * 3 / 2, attempt + 1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn plain_http_is_only_for_this_machine() {
+        for url in ["https://192.0.2.1", "http://127.0.0.1:8765/audit", "http://[::1]", "http://localhost:1"]
+        {
+            assert!(super::is_private(url), "{url}");
+        }
+        for url in
+            ["http://192.0.2.1", "http://localhost.example", "http://127.0.0.1@a.example", "127.0.0.1", ""]
+        {
+            assert!(!super::is_private(url), "{url}");
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The configured ways to authenticate beyond the cluster's own certificates and tokens: issuers, the token webhook, front
-//! proxies, and limits for anonymous requests.
+//! The configured ways to authenticate beyond the cluster's own certificates and tokens: issuers, static tokens, the token
+//! webhook, front proxies, and limits for anonymous requests.
 
 use super::frontproxy::{FrontProxy, FrontProxySettings};
 use super::oidc::Issuers;
 use super::oidc::configuration::{Anonymous, Configuration, OidcSettings};
 use super::oidc::signature::ALGORITHMS;
+use super::token_file::TokenFile;
 use super::tokenwebhook::{TokenWebhook, TokenWebhookSettings};
 use super::with_authenticated_group;
 use crate::metrics::Calls;
@@ -23,6 +24,8 @@ pub struct Settings {
     pub configuration: Option<PathBuf>,
     /// One issuer, instead of those of a file.
     pub oidc: Option<OidcSettings>,
+    /// File with static tokens, which is read once.
+    pub token_file: Option<PathBuf>,
     /// The token webhook.
     pub webhook: Option<TokenWebhookSettings>,
     /// Trusted front proxies.
@@ -36,6 +39,7 @@ impl Settings {
     pub fn is_empty(&self) -> bool {
         self.configuration.is_none()
             && self.oidc.is_none()
+            && self.token_file.is_none()
             && self.webhook.is_none()
             && self.front_proxy.is_none()
             && self.anonymous_paths.is_none()
@@ -51,6 +55,7 @@ pub struct ExternalUsers {
     file: Option<ConfigurationFile>,
     anonymous: Option<Anonymous>,
     anonymous_paths: Option<Vec<String>>,
+    token_file: TokenFile,
     webhook: Option<TokenWebhook>,
     /// Trusted front proxies.
     pub(super) front_proxy: Option<FrontProxy>,
@@ -94,6 +99,7 @@ impl ExternalUsers {
             file,
             anonymous: configuration.anonymous,
             anonymous_paths: settings.anonymous_paths.clone(),
+            token_file: settings.token_file.as_deref().map(TokenFile::open).transpose()?.unwrap_or_default(),
             webhook: settings.webhook.as_ref().map(TokenWebhook::open).transpose()?,
             front_proxy: settings.front_proxy.as_ref().map(FrontProxy::new).transpose()?,
             calls: Calls::new(&["jwt_issuer_hash", "result"]),
@@ -137,6 +143,9 @@ impl ExternalUsers {
         audiences: &[String],
         of_api: Result<Vec<String>, String>,
     ) -> Result<Option<(UserInfo, Vec<String>)>, String> {
+        if let Some(user) = self.token_file.user(token) {
+            return Ok(Some((user, of_api?)));
+        }
         let issuers = self.issuers.read().clone();
         let found = issuers.user(token, &self.calls).await;
         let failure = match found {

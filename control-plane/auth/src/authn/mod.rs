@@ -17,6 +17,7 @@ pub mod oidc;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod token;
+mod token_file;
 pub mod token_use;
 mod tokenwebhook;
 

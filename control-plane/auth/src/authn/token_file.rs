@@ -1,0 +1,67 @@
+//! Static tokens, in the file format of kube-apiserver's `--token-auth-file`.
+
+use super::{same_secret, with_authenticated_group};
+use skep_registry::request::UserInfo;
+use std::path::Path;
+
+/// The tokens with their users.
+#[derive(Default)]
+pub(super) struct TokenFile(Vec<(String, UserInfo)>);
+
+impl TokenFile {
+    pub(super) fn open(path: &Path) -> Result<Self, String> {
+        let text = skep_client::text::read(path).map_err(|why| why.to_string());
+        text.and_then(|text| Self::parse(&text))
+            .map_err(|why| format!("token-auth-file {}: {why}", path.display()))
+    }
+
+    fn parse(text: &str) -> Result<Self, String> {
+        let entry = |(index, line): (usize, &str)| {
+            let mut is_quoted = false;
+            let fields = line.split(|c| {
+                is_quoted ^= c == '"';
+                c == ',' && !is_quoted
+            });
+            let fields: Vec<&str> = fields.map(|field| field.trim_matches('"')).collect();
+            let ([token, name, uid, rest @ ..], false) = (&fields[..], is_quoted) else {
+                // The line may have a secret.
+                return Err(format!("write line {} as TOKEN,USER,UID,\"GROUP,GROUP\"", index + 1));
+            };
+            let groups =
+                rest.iter().take(1).flat_map(|list| list.split(',')).filter(|group| !group.is_empty());
+            let (name, uid, groups) = ((*name).into(), (*uid).into(), groups.map(Into::into).collect());
+            Ok((
+                (*token).into(),
+                with_authenticated_group(UserInfo { name, uid, groups, ..UserInfo::default() }),
+            ))
+        };
+        let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
+        lines.map(entry).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// The user of a token. Of several lines with one token, the last one counts.
+    pub(super) fn user(&self, token: &str) -> Option<UserInfo> {
+        let is_it = |known: &str| !known.is_empty() && same_secret(known.as_bytes(), token.as_bytes());
+        self.0.iter().rfind(|(known, _)| is_it(known)).map(|(_, user)| user.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_tokens_name_a_user_and_an_error_shows_no_token() {
+        let file =
+            TokenFile::parse("one,old,1\r\n\n,nobody,2\none,ann,3,\"a,b\",ignored\ntwo,bob,\n").unwrap();
+        let user =
+            |token| file.user(token).map(|user| format!("{} {} {:?}", user.name, user.uid, user.groups));
+        assert_eq!(user("one").unwrap(), r#"ann 3 ["a", "b", "system:authenticated"]"#);
+        assert_eq!(user("two").unwrap(), r#"bob  ["system:authenticated"]"#);
+        assert_eq!(["", "on", "one,", "ann"].map(user), [None, None, None, None]);
+        for wrong in ["a,b,c\nsecret,ann", "a,b,c\nsecret,ann,1,\"a"] {
+            let error = TokenFile::parse(wrong).err().unwrap();
+            assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
+        }
+    }
+}
