@@ -11,7 +11,7 @@ use crate::status::{self, StatusHandler};
 use crate::storage;
 use anyhow::Context;
 use skep_admission::{AdmissionWebhooks, BuiltIn};
-use skep_apiserver::aggregation::Aggregator;
+use skep_apiserver::aggregation::{Aggregator, ProxyClient};
 use skep_apiserver::alloc::Services;
 use skep_apiserver::background::Background;
 use skep_apiserver::endpoints::Endpoints;
@@ -49,7 +49,10 @@ pub(crate) async fn api_server(
     let authn = Arc::new(identity.authenticator(authn.context("--client-ca-file")?)?);
     let dialer = Dialer::new(tls::agent_client(certificates.kubelet_client(), keyring.pki.ca_pem())?)?;
 
-    let aggregator = Aggregator::new(caches.clone(), dialer.clone(), certificates);
+    let (ca_pem, allowed_names) = (identity.front_proxy_ca()?, identity.requestheader_allowed_names.clone());
+    let proxy =
+        flags.own_keys.proxy_client()?.map(|certificate| ProxyClient { certificate, ca_pem, allowed_names });
+    let aggregator = Aggregator::with_client(caches.clone(), dialer.clone(), certificates, proxy);
     let rotation =
         Rotation::new(caches.clone(), certificates.clone(), keys.clone(), authn.clone(), dialer.clone());
 
@@ -122,7 +125,10 @@ pub(crate) async fn api_server(
     servers.attach(&server);
     placements.attach(&server);
     let definitions = custom::start(&server, cel, dialer).await?;
-    Ok((Background { server, aggregator, definitions, token_uses, servers }, rotation))
+    Ok((
+        Background { server, aggregator, definitions, token_uses, servers, event_ttl: flags.event_ttl },
+        rotation,
+    ))
 }
 
 /// The servers of the cluster: this one lists them, and gives further ones the keys and settings that they need.

@@ -7,10 +7,14 @@ use std::path::Path;
 
 /// The file in the data directory with the size of the objects when this server first had a quota, in bytes.
 pub(crate) const INITIAL_SIZE: &str = "initial-size";
+/// The store's first format for several servers. An only server has an earlier one.
+const FIRST_SHARED_FORMAT: u32 = 3;
 
 /// Whether the cluster of a server has, or had, several. Then an older copy of its data would lack what it has confirmed to the others.
 pub(crate) fn has_had_others(data_dir: &Path) -> bool {
-    std::fs::read_to_string(data_dir.join("store/format")).is_ok_and(|text| text.trim_end() == "skep-store 3")
+    let text = std::fs::read_to_string(data_dir.join("store/format")).unwrap_or_default();
+    let format = text.trim_end().strip_prefix("skep-store ").and_then(|number| number.parse::<u32>().ok());
+    format.is_some_and(|format| format >= FIRST_SHARED_FORMAT)
 }
 
 /// Fails if the store is gone, although the server still has the CA of its cluster. Call it before keys are created.
@@ -55,6 +59,17 @@ pub(crate) fn check_keys(data_dir: &Path) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use std::fs;
+
+    #[test]
+    fn a_later_format_does_not_count_as_that_of_an_only_server() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!has_had_others(dir.path()));
+        fs::create_dir(dir.path().join("store")).unwrap();
+        for (format, expected) in [(1, false), (2, false), (3, true), (4, true), (10, true)] {
+            fs::write(dir.path().join("store/format"), format!("skep-store {format}\n")).unwrap();
+            assert_eq!(has_had_others(dir.path()), expected, "{format}");
+        }
+    }
 
     #[test]
     fn a_server_that_had_data_or_keys_is_told_from_a_new_one() {

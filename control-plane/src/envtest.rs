@@ -4,7 +4,9 @@
 //! as envtest expects.
 
 use crate::flags::Cli;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use clap::{ArgAction, CommandFactory};
+use skep_foreign::{Program, Translation};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -18,25 +20,15 @@ const DATA_DIR: &str = "skep-data-dir: ";
 /// Time limit for each step of an exchange with it.
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(5));
 
-/// The beginnings of flags of kube-apiserver that change nothing for its clients.
-const IGNORED: &str = "alsologtostderr enable-aggregator-routing enable-bootstrap-token-auth endpoint-reconciler-type etcd- insecure- \
-    kubelet- logtostderr profiling storage- vmodule watch-cache";
-
 /// The values of each flag.
 type Flags = BTreeMap<String, Vec<String>>;
 
-/// Reads flags in the forms `--name=value`, `--name value` and `--name`. With `--help`, which envtest asks first, the program exits.
+/// Reads the flags. With `--help`, which envtest asks first, the program exits.
 fn flags(line: &[OsString]) -> Flags {
-    let mut words =
-        line.iter().skip(1).map(|word| word.to_string_lossy()).filter(|word| !word.is_empty()).peekable();
+    let words = line.iter().map(|word| word.to_string_lossy().into_owned()).filter(|word| !word.is_empty());
     let mut flags = Flags::new();
-    while let Some(word) = words.next() {
-        let word = word.trim_start_matches('-');
-        let (name, value) = match word.split_once('=') {
-            Some((name, value)) => (name, value.into()),
-            None => (word, words.next_if(|next| !next.starts_with('-')).unwrap_or("true".into())),
-        };
-        flags.entry(name.to_owned()).or_default().push(value.into_owned());
+    for (name, value) in skep_foreign::flags(&words.skip(1).collect::<Vec<_>>()) {
+        flags.entry(name).or_default().push(value);
     }
     if ["help", "h", "version"].iter().any(|name| flags.contains_key(*name)) {
         println!("skep-server {} for envtest", env!("CARGO_PKG_VERSION"));
@@ -113,45 +105,31 @@ fn translated(mut flags: Flags, data_dir: Option<String>, controllers: &str) -> 
     ] {
         flags.entry(name.to_owned()).or_insert(vec![value]);
     }
+    let (command, mut translation) = (Cli::command(), Translation::default());
     let mut line = vec!["skep-server".to_owned()];
-    for (name, values) in flags {
-        let list = values.join(",");
-        match (&*name, &*list) {
-            ("cert-dir" | "v", _)
-            | ("allow-privileged", "true")
-            | ("authorization-mode", "RBAC" | "Node,RBAC" | "RBAC,Node") => {}
-            ("allow-privileged" | "authorization-mode", _) => {
-                bail!("Skep cannot run with --{name}={list}: remove that flag")
-            }
-            ("feature-gates", _) => skep_settings::feature_gates::check(&list).map_err(anyhow::Error::msg)?,
-            ("runtime-config", _) => check_versions(&list)?,
-            ("enable-admission-plugins" | "disable-admission-plugins", _) => {
-                line.push(format!("--{name}={list}"))
-            }
-            _ if IGNORED.split(' ').any(|start| name.starts_with(start)) => {}
-            _ => line.extend(values.iter().map(|value| format!("--{name}={value}"))),
+    for (name, mut values) in flags {
+        // envtest repeats a flag for each value that a suite appends. kube-apiserver joins those of a list, and takes the last of others.
+        let own = command.get_arguments().find(|flag| flag.get_long() == Some(&name));
+        if own.is_none() || name.ends_with("-admission-plugins") {
+            values.retain(|value| !value.is_empty());
+            values.dedup();
+            values = vec![values.join(",")];
+        } else if own.is_some_and(|flag| !matches!(flag.get_action(), ArgAction::Append)) {
+            values.drain(..values.len() - 1);
         }
+        let words = values.iter().map(|value| format!("--{name}={value}"));
+        match own {
+            Some(_) => line.extend(words),
+            None => translation.arguments(Program::ApiServer, &words.collect::<Vec<_>>()),
+        }
+    }
+    for difference in translation.differences().map_err(anyhow::Error::msg)? {
+        eprintln!("skep-server: {difference}");
+    }
+    for (name, values) in translation.settings() {
+        line.push(format!("--{name}={}", values.join(",")));
     }
     Ok(line)
-}
-
-/// Refuses to turn off what is served. A version that is not served only gets a warning: suites ask for it for the sake of older servers,
-/// and a test that needs it fails with its name.
-fn check_versions(list: &str) -> Result<()> {
-    let served: Vec<String> =
-        skep_kinds::builtin().iter().map(|row| row.gvk.group_version().to_string()).collect();
-    for entry in list.split(',').filter(|entry| !entry.is_empty()) {
-        let (name, value) = entry.split_once('=').unwrap_or((entry, "true"));
-        let is_served = served.iter().any(|version| version == name || format!("api/{version}") == name);
-        match (value == "true", is_served) {
-            (true, false) => eprintln!(
-                "skep-server: --runtime-config {entry} has no effect: Skep serves only stable versions"
-            ),
-            (false, true) => bail!("Skep cannot turn {name} off: remove it from --runtime-config"),
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -169,7 +147,8 @@ mod tests {
     #[test]
     fn flags_are_passed_on_ignored_or_refused_by_name() {
         let line = read(
-            "--allow-privileged --etcd-servers=http://a --disable-admission-plugins=ServiceAccount --secure-port=7 \
+            "--allow-privileged --etcd-servers=http://a --disable-admission-plugins=ServiceAccount --secure-port=6 --secure-port=7 \
+             --token-auth-file=/t --event-ttl=1m --feature-gates=APIServerIdentity=false --bind-address=127.0.0.1 --bind-address=0.0.0.0 \
              --feature-gates=DynamicResourceAllocation=true --runtime-config=resource.k8s.io/v1beta2=true,apps/v1",
         );
         for flag in [
@@ -180,12 +159,23 @@ mod tests {
             assert!(line.as_ref().unwrap().iter().any(|word| word == flag), "{flag}: {line:?}");
         }
         for (flag, name) in [
-            ("--authorization-mode=AlwaysAllow", "AlwaysAllow"),
+            ("--authorization-mode=AlwaysAllow", "authorization-mode"),
             ("--feature-gates=AllAlpha=true", "AllAlpha"),
             ("--runtime-config=apps/v1=false", "apps/v1"),
-            ("--token-auth-file=/t", "token-auth-file"),
+            ("--made-up=1", "made-up"),
         ] {
             assert!(read(flag).unwrap_err().contains(name), "{flag}");
         }
+    }
+
+    #[test]
+    fn the_table_passes_on_exactly_the_flags_that_kube_apiserver_has_too() {
+        let own = ["check-upgrade", "data-dir", "kubeconfig-host", "verbose"];
+        let command = Cli::command();
+        let names = command.get_arguments().filter_map(clap::Arg::get_long);
+        let others = names.filter(|name| {
+            skep_settings::find(name).is_none() && !own.contains(name) && !name.starts_with("joining-")
+        });
+        assert_eq!(others.collect::<std::collections::BTreeSet<_>>(), skep_foreign::passed_flags());
     }
 }

@@ -31,6 +31,9 @@ use std::time::Duration;
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
+    /// Instead of serving, check that this version accepts the other flags and reads the data of the server that runs at this URL
+    #[arg(long, hide = true, value_name = "URL")]
+    pub(crate) check_upgrade: Option<String>,
     #[command(flatten)]
     pub(crate) serve: Serve,
 }
@@ -114,6 +117,12 @@ pub(crate) struct Serve {
     /// Hardening level for machines that join the cluster; it does not harden this server
     #[arg(long, value_name = "LEVEL", value_parser = HARDENING_LEVELS)]
     pub(crate) joining_hardening: Option<String>,
+    /// Lifetime of an event after its last write; 0 for no limit
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
+    pub(crate) event_ttl: Duration,
+    /// Name of this server in admin.kubeconfig, in place of its address; it must be in tls-san
+    #[arg(long, hide = true, value_name = "NAME", value_parser = domain)]
+    pub(crate) kubeconfig_host: Option<String>,
     #[command(flatten)]
     pub(crate) capacity: CapacityFlags,
     #[command(flatten)]

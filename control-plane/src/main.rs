@@ -73,6 +73,9 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     if let Some(command) = cli.command {
         return command.run();
     }
+    if let Some(url) = cli.check_upgrade {
+        return commands::check_upgrade(&url, cli.serve.encryption.settings(&cli.serve.data_dir));
+    }
     init_logging(cli.serve.verbose);
     private::restrict_data_dir(&cli.serve.data_dir);
     capacity::raise_open_files();
@@ -124,16 +127,16 @@ mod tests {
 
     #[test]
     fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
-        let mut settings = skep::Settings::default();
+        let mut settings = skep_machine::Settings::default();
         settings.set("hardening", ["off"]).unwrap();
-        let arguments = skep::commands::server(std::path::Path::new("/d"), &settings);
+        let arguments = skep_machine::commands::server(std::path::Path::new("/d"), &settings);
         // Users pass these with the setting `server-args`.
         let exempt = ["audit-", "authentication-", "authorization-", "oidc-", "requestheader-", "shutdown-"];
         skep_reference::settings::check_command_line(
             Daemon::Server,
             &super::Cli::command(),
             &arguments,
-            &exempt,
+            &[&exempt[..], &["check-upgrade", "event-ttl", "kubeconfig-host", "proxy-client-", "token-auth-file"]].concat(),
         );
     }
 }

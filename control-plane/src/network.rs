@@ -84,7 +84,8 @@ impl Network {
     /// The administrator's kubeconfig, for a server with this port.
     pub(crate) fn admin_kubeconfig(&self, flags: &Serve, port: u16) -> AdminKubeconfig {
         let url = |ip| format!("https://{}", SocketAddr::new(ip, port));
-        let (path, own) = (flags.data_dir.join(KUBECONFIG), url(self.advertise));
+        let named = flags.kubeconfig_host.as_ref().map(|host| format!("https://{host}:{port}"));
+        let (path, own) = (flags.data_dir.join(KUBECONFIG), named.unwrap_or_else(|| url(self.advertise)));
         match flags.api_address.first() {
             Some(shared) => {
                 AdminKubeconfig::new(path, &url(*shared)).with_context(api_address::DIRECT_CONTEXT, &own)

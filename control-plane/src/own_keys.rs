@@ -20,6 +20,12 @@ pub(crate) struct OwnKeys {
     tls_cert_file: Option<PathBuf>,
     #[arg(long, requires = "tls_cert_file")]
     tls_private_key_file: Option<PathBuf>,
+    /// Client certificate for aggregated API servers, in PEM; they are told to trust --requestheader-client-ca-file. Default: the cluster's
+    #[arg(long, value_name = "FILE", requires = "proxy_client_key_file")]
+    proxy_client_cert_file: Option<PathBuf>,
+    /// Key of --proxy-client-cert-file, in PEM
+    #[arg(long, value_name = "FILE", requires = "proxy_client_cert_file")]
+    proxy_client_key_file: Option<PathBuf>,
     #[arg(long)]
     client_ca_file: Option<PathBuf>,
     #[arg(long, value_parser = issuer)]
@@ -70,36 +76,51 @@ impl OwnKeys {
         Ok(())
     }
 
-    /// The serving certificate, if there is one. It follows its files for as long as the runtime exists.
+    /// The serving certificate, if there is one.
     pub(crate) fn certificate(&self) -> anyhow::Result<Option<Arc<CurrentCertificate>>> {
-        const UNUSABLE: &str = "--tls-cert-file and --tls-private-key-file must be a certificate and its key, without a password";
-        let Some((chain, key)) = self.tls_cert_file.clone().zip(self.tls_private_key_file.clone()) else {
-            return Ok(None);
-        };
-        let read = move || {
-            let cert_pem = read_certificates("--tls-cert-file", &chain)?;
-            anyhow::Ok(Identity { cert_pem, key_pem: read_pem("--tls-private-key-file", &key)? })
-        };
-        let certificate = CurrentCertificate::new(&read()?).context(UNUSABLE)?;
-        let current = certificate.clone();
-        tokio::spawn(async move {
-            let mut failure = None;
-            loop {
-                tokio::time::sleep(RELOAD).await;
-                match read().and_then(|identity| current.replace(&identity).context(UNUSABLE)) {
-                    Ok(is_new) => {
-                        failure = None;
-                        is_new.then(|| tracing::info!("the certificate of --tls-cert-file was replaced"));
-                    }
-                    Err(error) => {
-                        let error = format!("{error:#}");
-                        if failure.replace(error.clone()).as_ref() != Some(&error) {
-                            tracing::warn!(error, "the previous serving certificate stays in use");
-                        }
+        let files = self.tls_cert_file.clone().zip(self.tls_private_key_file.clone());
+        files.map(|files| follow(["--tls-cert-file", "--tls-private-key-file"], files)).transpose()
+    }
+
+    /// The client certificate for aggregated servers, if there is one.
+    pub(crate) fn proxy_client(&self) -> anyhow::Result<Option<Arc<CurrentCertificate>>> {
+        let files = self.proxy_client_cert_file.clone().zip(self.proxy_client_key_file.clone());
+        files.map(|files| follow(["--proxy-client-cert-file", "--proxy-client-key-file"], files)).transpose()
+    }
+}
+
+/// The certificate in the files of two flags. It follows these files for as long as the runtime exists.
+fn follow(
+    [of_chain, of_key]: [&'static str; 2],
+    (chain, key): (PathBuf, PathBuf),
+) -> anyhow::Result<Arc<CurrentCertificate>> {
+    let unusable =
+        move || format!("{of_chain} and {of_key} must be a certificate and its key, without a password");
+    let read = move || {
+        anyhow::Ok(Identity {
+            cert_pem: read_certificates(of_chain, &chain)?,
+            key_pem: read_pem(of_key, &key)?,
+        })
+    };
+    let certificate = CurrentCertificate::new(&read()?).with_context(unusable)?;
+    let current = certificate.clone();
+    tokio::spawn(async move {
+        let mut failure = None;
+        loop {
+            tokio::time::sleep(RELOAD).await;
+            match read().and_then(|identity| current.replace(&identity).with_context(unusable)) {
+                Ok(is_new) => {
+                    failure = None;
+                    is_new.then(|| tracing::info!("the certificate of {of_chain} was replaced"));
+                }
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    if failure.replace(error.clone()).as_ref() != Some(&error) {
+                        tracing::warn!(error, "the previous certificate of {of_chain} stays in use");
                     }
                 }
             }
-        });
-        Ok(Some(certificate))
-    }
+        }
+    });
+    Ok(certificate)
 }

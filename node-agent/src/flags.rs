@@ -287,8 +287,8 @@ pub(crate) struct AssignmentFlags {
 }
 
 impl AssignmentFlags {
-    /// What this machine has to assign.
-    pub(crate) fn inventory(&self) -> Result<Inventory, String> {
+    /// What this machine has to assign, if the system reserves so many millicores.
+    pub(crate) fn inventory(&self, reserved_milli: i64) -> Result<Inventory, String> {
         let system = Path::new(topology::SYSTEM);
         let topology_options = self.topology_manager_policy_options.unwrap_or_default();
         let reserved = self.reserved_memory.clone().unwrap_or_default();
@@ -298,7 +298,7 @@ impl AssignmentFlags {
         } else {
             None
         };
-        let inventory = Inventory {
+        let mut inventory = Inventory {
             topology: topology::read(system),
             cpu_policy: self.cpu_manager_policy,
             cpu_options: self.cpu_manager_policy_options.unwrap_or_default(),
@@ -315,6 +315,7 @@ impl AssignmentFlags {
             reserved_memory: reserved.total(),
             ..Inventory::default()
         };
+        inventory.reserve(reserved_milli);
         inventory.check().map(|()| inventory)
     }
 }
@@ -386,13 +387,13 @@ mod tests {
 
     #[test]
     fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
-        let settings = skep::Settings::default();
-        let cluster = skep::Cluster::from_settings(&settings).unwrap();
-        let node = skep::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
-        let files = skep::Paths::below(Path::new("/")).node();
+        let settings = skep_machine::Settings::default();
+        let cluster = skep_machine::Cluster::from_settings(&settings).unwrap();
+        let node = skep_machine::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
+        let files = skep_machine::Paths::below(Path::new("/")).node();
         let (bpf_object, cgroup_root) = (Some("/o".into()), Some("/c".into()));
-        let files = skep::NodeFiles { bpf_object, cgroup_root, systemd_cgroup: true, ..files };
-        let arguments = skep::commands::agent(&cluster, &node, &files, &settings);
+        let files = skep_machine::NodeFiles { bpf_object, cgroup_root, systemd_cgroup: true, ..files };
+        let arguments = skep_machine::commands::agent(&cluster, &node, &files, &settings);
         // The first has the right default, and the others are for an agent beside a kubelet.
         let exempt = ["dns-kubeconfig", "role", "metrics-", "daemonset", "remove"];
         skep_reference::settings::check_command_line(Daemon::Agent, &Flags::command(), &arguments, &exempt);
@@ -476,11 +477,13 @@ mod tests {
         let parse = |more: &[&str]| {
             let least = ["skep-agent", "--role=network", "--node-name=a", "--data-dir=/d"];
             let flags = Flags::try_parse_from(least.iter().chain(more)).map_err(|error| error.to_string())?;
-            flags.assignment.inventory()
+            flags.assignment.inventory(flags.pods.reserved((1 << 40, 64), 1 << 20)?.cpu_milli)
         };
         assert!(parse(&[]).is_ok_and(|inventory| inventory.assignable().is_empty()));
         assert!(parse(&["--cpu-manager-policy=static"]).unwrap_err().contains("--reserved-cpus"));
         assert!(parse(&["--cpu-manager-policy=static", "--reserved-cpus=0"]).is_ok());
+        let chosen = parse(&["--cpu-manager-policy=static", "--kube-reserved=cpu=500m"]).unwrap();
+        assert_eq!((chosen.reserved.len(), chosen.is_chosen), (1, true));
         assert!(parse(&["--topology-manager-policy=strict"]).unwrap_err().contains("best-effort"));
         let options = "--cpu-manager-policy-options=full-pcpus-only=true";
         assert!(parse(&[options]).unwrap_err().contains("needs --cpu-manager-policy static"));
@@ -492,7 +495,7 @@ mod tests {
         let parse = |more: &[&str]| {
             let least = ["skep-agent", "--role=network", "--node-name=a", "--data-dir=/d"];
             let flags = Flags::try_parse_from(least.iter().chain(more)).map_err(|error| error.to_string())?;
-            flags.assignment.inventory()
+            flags.assignment.inventory(0)
         };
         assert!(
             parse(&["--memory-manager-policy=Static"]).unwrap_err().contains("set it with --reserved-memory")

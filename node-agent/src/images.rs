@@ -2,8 +2,8 @@
 
 use crate::flags::Flags;
 use crate::tasks;
+use skep_archives::{Error, Folders, import};
 use skep_client::Severity;
-use skep_import::{Error, Folders, import};
 use skep_pods::api::Api;
 use skep_pods::cri::Runtime;
 use skep_pods::images::podman;

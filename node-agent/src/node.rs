@@ -55,11 +55,11 @@ pub(crate) async fn run(
     let shutdown_policy = flags.shutdown.policy().map_err(anyhow::Error::msg)?;
     let garbage_collection = image_settings::garbage_collection(&flags)?;
     let pulls = image_settings::pulls(&flags.images)?;
-    let inventory = flags.assignment.inventory().map_err(anyhow::Error::msg)?;
     let reserved = flags
         .pods
         .reserved(skep_pods::machine::capacity(), skep_pods::machine::pid_capacity())
         .map_err(anyhow::Error::msg)?;
+    let inventory = flags.assignment.inventory(reserved.cpu_milli).map_err(anyhow::Error::msg)?;
     let pressure = NodePressure::default();
     let (shutdown, is_shutting_down) = watch::channel(false);
     let (client, servers) = api_client(&flags)?;

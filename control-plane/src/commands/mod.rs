@@ -9,6 +9,8 @@ mod recover;
 mod rotate;
 mod snapshot;
 
+pub(crate) use snapshot::upgrade::check_upgrade;
+
 use anyhow::Context;
 use clap::Subcommand;
 use skep_apiserver::administrators::KUBECONFIG;

@@ -16,8 +16,8 @@ use common::world::{NODE_PORT, Node, Plan, WAIT, ask, both, far_pod, node, servi
 use common::{Netns, Sandbox, wire};
 use rtnetlink::{LinkBridge, LinkUnspec};
 use skep_dataplane::Forwarding;
-use skep_dataplane::firewall::interface_of;
 use skep_dataplane::{Protocol, TcMode};
+use skep_firewall::interface_of;
 use skep_testing::skip;
 
 const BULK: usize = 300_000;

@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 
 use ipnet::IpNet;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use skep_dataplane::firewall::{ChainName, Effect, PodTraffic, Rules};
+use skep_firewall::{ChainName, Effect, PodTraffic, Rules};
 use skep_testing::Random;
 
 use crate::common::packet::{IcmpError, Ip, Packet};

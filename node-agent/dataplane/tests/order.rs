@@ -8,7 +8,7 @@ use aya::util::KernelVersion;
 use common::foreign::accept_everything;
 use common::world::{Node, ask, both, node, service, tcp_server};
 use nix::net::if_::if_indextoname;
-use skep_dataplane::firewall::ingress_programs;
+use skep_dataplane::ingress_programs;
 use skep_dataplane::{Dataplane, Protocol, TcMode};
 use skep_testing::skip;
 

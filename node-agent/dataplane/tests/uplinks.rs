@@ -19,10 +19,10 @@ use nix::sys::socket::{MsgFlags, recv, send};
 use rtnetlink::packet_route::route::RouteIpTunnel;
 use rtnetlink::{LinkMessageBuilder, LinkVxlan, RouteMessageBuilder};
 use skep_dataplane::Forwarding;
-use skep_dataplane::firewall::{Machine, Rules};
 use skep_dataplane::{
     Config, Dataplane, DropReason, Protocol, TcMode, Tunnel, TunnelSenders, Uplinks, uplinks_from_pins,
 };
+use skep_firewall::{Machine, Rules};
 use skep_testing::{skip, wait};
 
 /// The node's address on a second network, and that of another machine there.

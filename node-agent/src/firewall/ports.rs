@@ -1,7 +1,7 @@
 //! The ports at which clients outside the cluster reach Services.
 
 use skep_client::{Change, Informer};
-use skep_dataplane::firewall::ServicePorts;
+use skep_firewall::ServicePorts;
 use skep_object::json;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -2,8 +2,8 @@
 
 use super::{Tracer, text};
 use skep_dataplane::Forwarding;
-use skep_dataplane::firewall::{Connection, Rules};
 use skep_dataplane::trace::{FirstPacket, LiveMaps};
+use skep_firewall::{Connection, Rules};
 use skep_observe::TraceStep;
 
 const STAGE: &str = "firewall";

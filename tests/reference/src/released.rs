@@ -174,6 +174,7 @@ mod tests {
         "program",
         "setting",
         "test-group",
+        "variable",
     ];
 
     /// A literal without the names of variables in its placeholders: `{node}` becomes `{}`.

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use skep::containerd::Version;
+use skep_machine::containerd::Version;
 
 use crate::containers::unpacked;
 use crate::layout::Layout;

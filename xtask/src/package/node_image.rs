@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use skep::containerd::Version;
+use skep_machine::containerd::Version;
 
 use super::contents::{place, write};
 use super::{Package, VERSION, folder};
@@ -51,17 +51,21 @@ const LINKS: &[(&str, &str)] = &[
     // kind needs an object in each of its two manifests.
     ("kind/manifests/default-cni.yaml", "default-storage.yaml"),
 ];
+/// Scripts in `/usr/bin`, with their content.
+const SCRIPTS: &[(&str, &str)] = &[
+    ("bash", "#!/bin/sh\nexec sh \"$@\"\n"),
+    ("crictl", include_str!("../../../node-agent/install/packaging/node/crictl")),
+    ("k3s", include_str!("../../../node-agent/install/packaging/node/k3s")),
+    (
+        "update-ca-certificates",
+        include_str!("../../../node-agent/install/packaging/node/update-ca-certificates"),
+    ),
+];
 /// Small files, with their content.
 const FILES: &[(&str, &str)] = &[
     (
         "usr/lib/skep/node-image.yaml",
         include_str!("../../../node-agent/install/packaging/node/defaults.yaml"),
-    ),
-    ("usr/bin/bash", "#!/bin/sh\nexec sh \"$@\"\n"),
-    // `kind export logs` fails without the list of images.
-    (
-        "usr/bin/crictl",
-        "#!/bin/sh\n[ \"$1\" != images ] || exec ctr images list\necho 'only `crictl images` works here: use ctr or kubectl' >&2\nexit 1\n",
     ),
     (
         "etc/passwd",
@@ -92,13 +96,16 @@ pub(super) fn archive(layout: &Layout, package: &Package) -> Result<PathBuf> {
         write(&tree, path, content.as_bytes())?;
     }
     // A restore copies the volumes into `/var/lib/skep` before the first start.
-    for dir in ["root", "run", "tmp", "var/lib/skep", "var/log"] {
+    for dir in ["root", "run", "tmp", "usr/local/share/ca-certificates", "var/lib/skep", "var/log"] {
         fs::create_dir_all(tree.join(dir))?;
     }
     set_modes(&tree)?;
-    for (mode, path) in [("755", "usr/bin/bash"), ("755", "usr/bin/crictl"), ("1777", "tmp")] {
-        captured(command("chmod").arg(mode).arg(tree.join(path)))?;
+    for (name, content) in SCRIPTS {
+        let path = format!("usr/bin/{name}");
+        write(&tree, &path, content.as_bytes())?;
+        captured(command("chmod").arg("755").arg(tree.join(path)))?;
     }
+    captured(command("chmod").arg("1777").arg(tree.join("tmp")))?;
     let commands = COMMANDS.split(' ').map(|name| (format!("usr/bin/{name}"), "busybox"));
     for (link, target) in commands.chain(LINKS.iter().map(|(link, target)| ((*link).to_owned(), *target))) {
         symlink(target, place(&tree, &link)?).with_context(|| link.clone())?;

@@ -4,7 +4,6 @@ use crate::proxy::identity::{EXTRA, GROUP, UID, USER};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
 use skep_object::Status;
-use skep_pki::FRONT_PROXY_CLIENT;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +12,13 @@ const NAME: &str = "extension-apiserver-authentication";
 /// Delay before a retry.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The data of the ConfigMap, given the CAs in PEM: of clients and of the front proxy.
-pub(super) fn data(client_ca: &str, front_proxy_ca: &str) -> Value {
+/// The data of the ConfigMap, given the CAs of clients and of the front proxy in PEM, and the common names of the front proxy.
+pub(super) fn data(client_ca: &str, front_proxy_ca: &str, names: &[String]) -> Value {
     let list = |name: &str| json!([name]).to_string();
     json!({
         "client-ca-file": client_ca,
         "requestheader-client-ca-file": front_proxy_ca,
-        "requestheader-allowed-names": list(FRONT_PROXY_CLIENT),
+        "requestheader-allowed-names": json!(names).to_string(),
         "requestheader-username-headers": list(USER),
         "requestheader-uid-headers": list(UID),
         "requestheader-group-headers": list(GROUP),
@@ -74,7 +73,7 @@ mod tests {
 
     #[test]
     fn config_map_of_an_older_version_is_completed() {
-        let data = data("clients", "proxy");
+        let data = data("clients", "proxy", &[skep_pki::FRONT_PROXY_CLIENT.to_owned()]);
         assert_eq!(data["requestheader-allowed-names"], "[\"front-proxy-client\"]");
         assert_eq!(data["requestheader-extra-headers-prefix"], "[\"X-Remote-Extra-\"]");
         assert!(is_outdated(&json!({"data": {"client-ca-file": "clients"}}), &data));

@@ -36,7 +36,8 @@ use registration::{Registration, Registrations};
 use skep_client::Client;
 use skep_dial::{Dialer, Services};
 use skep_object::GroupVersion;
-use skep_pki::{Authorities, ServerCertificates};
+use skep_pki::tls::CurrentCertificate;
+use skep_pki::{Authorities, FRONT_PROXY_CLIENT, ServerCertificates};
 use skep_registry::cache::{CachedIndex, Caches};
 use skep_registry::request::{RequestInfo, UserInfo};
 use skep_store::Term;
@@ -58,18 +59,43 @@ pub struct Aggregator {
     resources: watch::Sender<Discovered>,
     /// The CAs in the ConfigMap for aggregated servers.
     authorities: watch::Receiver<Authorities>,
+    own_client: Option<ProxyClient>,
+}
+
+/// An administrator's client certificate for aggregated servers, in place of the cluster's.
+pub struct ProxyClient {
+    /// The certificate.
+    pub certificate: Arc<CurrentCertificate>,
+    /// The CAs that aggregated servers are told to trust, in PEM; empty if these servers know them.
+    pub ca_pem: String,
+    /// The common names that they are told to accept; empty for any.
+    pub allowed_names: Vec<String>,
 }
 
 impl Aggregator {
     /// Reads APIServices and Services from `caches`, and connects to aggregated servers through `dialer`.
     pub fn new(caches: Arc<Caches>, dialer: Dialer, certificates: &ServerCertificates) -> Arc<Self> {
+        Self::with_client(caches, dialer, certificates, None)
+    }
+
+    /// The same, with a client certificate that may be another than the cluster's.
+    pub fn with_client(
+        caches: Arc<Caches>,
+        dialer: Dialer,
+        certificates: &ServerCertificates,
+        own_client: Option<ProxyClient>,
+    ) -> Arc<Self> {
         let services = Services::new(caches.clone());
+        let client = own_client
+            .as_ref()
+            .map_or_else(|| certificates.front_proxy_client(), |own| own.certificate.clone());
         let this = Aggregator {
             registrations: CachedIndex::new(caches),
-            connections: Connections::new(services, dialer, certificates.front_proxy_client()),
+            connections: Connections::new(services, dialer, client),
             peers: watch::channel(Arc::default()).0,
             resources: watch::channel(Discovered::default()).0,
             authorities: certificates.authorities(),
+            own_client,
         };
         this.update(None);
         Arc::new(this)
@@ -88,10 +114,11 @@ impl Aggregator {
     /// dropped. `client` needs full permissions.
     pub async fn maintain(self: Arc<Self>, client: Arc<dyn Client>) {
         let Authorities { cluster, front_proxy } = self.authorities.borrow().clone();
-        tokio::join!(
-            authentication::run(client.clone(), authentication::data(&cluster, &front_proxy)),
-            availability::run(client, self.clone()),
-        );
+        let data = match self.own_client.as_ref().filter(|own| !own.ca_pem.is_empty()) {
+            Some(own) => authentication::data(&cluster, &own.ca_pem, &own.allowed_names),
+            None => authentication::data(&cluster, &front_proxy, &[FRONT_PROXY_CLIENT.to_owned()]),
+        };
+        tokio::join!(authentication::run(client.clone(), data), availability::run(client, self.clone()),);
     }
 
     /// A client in this process that acts as `user` and also reaches aggregated servers. With a term, it is that of an actor of the

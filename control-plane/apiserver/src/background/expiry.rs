@@ -1,4 +1,4 @@
-//! Deletes events that have not been written for an hour. This is an ordinary write, so replicas never consult their own clocks.
+//! Deletes events that have not been written for their lifetime. This is an ordinary write, so replicas never consult their own clocks.
 //!
 //! The wall clock of any server may be wrong, so the age of an event is the number of sweeps since its revision. A new leader counts from
 //! zero.
@@ -10,25 +10,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Lifetime of an event after its last write, in seconds (`--event-ttl` of kube-apiserver).
-const TTL: u64 = 3600;
-/// Interval between sweeps.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
-/// The lifetime in such intervals.
-const SWEEPS: usize = (TTL / SWEEP_INTERVAL.as_secs()) as usize;
+/// Number of sweeps in the lifetime of an event.
+const SWEEPS: u32 = 12;
 /// Events deleted per transaction.
 const BATCH: usize = 100;
 
 /// Deletes expired events. If one of them is updated meanwhile, its batch is left for the next sweep. `earlier` has the store's revision
-/// at each sweep of the last hour.
+/// at each sweep of the last lifetime.
 async fn sweep(caches: &Caches, resource: &GroupResource, earlier: &mut VecDeque<Revision>, term: Term) {
     earlier.push_back(caches.store().revision());
-    if earlier.len() <= SWEEPS {
+    if earlier.len() <= SWEEPS as usize {
         return;
     }
-    let Some(hour_ago) = earlier.pop_front() else { return };
+    let Some(oldest) = earlier.pop_front() else { return };
     let mut expired = caches.peek_all(resource, None);
-    expired.retain(|event| event.revision() <= hour_ago);
+    expired.retain(|event| event.revision() <= oldest);
     for batch in expired.chunks(BATCH) {
         let key = |event: &Object| store_key(resource, &event.meta().namespace, &event.meta().name);
         let unchanged = batch.iter().map(|e| Compare::ModRevision(key(e).into(), e.revision()));
@@ -43,13 +39,16 @@ async fn sweep(caches: &Caches, resource: &GroupResource, earlier: &mut VecDeque
     }
 }
 
-/// Sweeps periodically until it is dropped, as an actor of the leader in this term.
-pub(crate) async fn run(caches: Arc<Caches>, term: Term) {
+/// Sweeps periodically until it is dropped, as an actor of the leader in this term. With a lifetime of zero, events stay.
+pub(crate) async fn run(caches: Arc<Caches>, lifetime: Duration, term: Term) {
     let resource = GroupResource::new("", "events");
     let mut earlier = VecDeque::new();
+    if lifetime.is_zero() {
+        return;
+    }
     loop {
         sweep(&caches, &resource, &mut earlier, term).await;
-        tokio::time::sleep(SWEEP_INTERVAL).await;
+        tokio::time::sleep((lifetime / SWEEPS).max(Duration::from_millis(100))).await;
     }
 }
 

@@ -56,6 +56,8 @@ pub struct Background {
     pub token_uses: TokenUses,
     /// The servers of the cluster.
     pub servers: Arc<Servers>,
+    /// Lifetime of an event after its last write.
+    pub event_ttl: Duration,
 }
 
 /// The name of [`administrator`].
@@ -81,7 +83,7 @@ impl Background {
         let client = self.server.actor_client(administrator(), term);
         let caches = self.server.registry().caches().clone();
         tokio::spawn(compaction::run(caches.store().clone()));
-        tokio::spawn(expiry::run(caches.clone(), term));
+        tokio::spawn(expiry::run(caches.clone(), self.event_ttl, term));
         tokio::spawn(self.definitions.maintain(client.clone(), Some(term)));
         tokio::spawn(authz::aggregate_cluster_roles(client.clone()));
         let exempt = self.server.bootstrap_client(administrator(), term);

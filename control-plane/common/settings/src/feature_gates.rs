@@ -2,6 +2,18 @@
 
 /// The gates that are on by default in the version of Kubernetes that Skep serves.
 const ON: &str = include_str!("feature_gates.txt");
+/// Gates that change only how Kubernetes' programs work inside, so that either value is right.
+const INTERNAL: [&str; 9] = [
+    "APIServerIdentity",
+    "APIServerTracing",
+    "BtreeWatchCache",
+    "ConsistentListFromCache",
+    "ContextualLogging",
+    "KubeletTracing",
+    "NFTablesProxyMode",
+    "RotateKubeletServerCertificate",
+    "WatchListClient",
+];
 
 /// Accepts a list such as `A=true,B=false` if it asks for nothing but the defaults.
 ///
@@ -10,7 +22,12 @@ const ON: &str = include_str!("feature_gates.txt");
 pub fn check(list: &str) -> Result<(), String> {
     let differs = |entry: &&str| {
         let (name, value) = entry.split_once('=').unwrap_or_default();
-        value.trim().to_lowercase().parse() != Ok(ON.split_whitespace().any(|gate| gate == name.trim()))
+        let is_on = ON.split_whitespace().any(|gate| gate == name.trim());
+        !value
+            .trim()
+            .to_lowercase()
+            .parse()
+            .is_ok_and(|value: bool| value == is_on || INTERNAL.contains(&name.trim()))
     };
     let others: Vec<&str> =
         list.split(',').filter(|entry| !entry.trim().is_empty()).filter(differs).collect();
@@ -27,7 +44,10 @@ pub fn check(list: &str) -> Result<(), String> {
 mod tests {
     #[test]
     fn only_defaults_are_accepted() {
-        assert_eq!(super::check("DynamicResourceAllocation=true, AllAlpha=False,"), Ok(()));
+        assert_eq!(
+            super::check("DynamicResourceAllocation=true, AllAlpha=False,APIServerIdentity=false"),
+            Ok(())
+        );
         let error =
             super::check("DynamicResourceAllocation=false,AllAlpha=true,SidecarContainers").unwrap_err();
         assert!(

@@ -21,4 +21,7 @@ pub struct ImportFlags {
     /// Write a snapshot for `skep init --from`
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
+    /// Keep the old cluster's CNI plugin, such as Cilium, Calico or Flannel, in place of Skep's pod network
+    #[arg(long)]
+    pub keep_network: bool,
 }

@@ -21,6 +21,7 @@ pub mod feature_gates;
 pub mod import;
 mod key;
 mod kind;
+pub mod pod_network;
 mod table;
 pub mod value;
 

@@ -37,6 +37,11 @@ const fn agent(name: &'static str, kind: Kind) -> Key {
     machine(name, kind).passed_to(&[Agent])
 }
 
+/// A flag of the agent, whose default is the value of the cluster.
+const fn inherited(name: &'static str, kind: Kind) -> Key {
+    Key::new(name, kind, Scope::Inherited).passed_to(&[Agent])
+}
+
 /// A flag of the DNS server.
 const fn dns(name: &'static str, kind: Kind) -> Key {
     machine(name, kind).passed_to(&[Dns])
@@ -50,6 +55,10 @@ pub const KEYS: &[Key] = &[
     machine("node-ip", Kind::Addresses).also_flag_of(&[Agent]).help(
         "IP address of the node; for dual-stack, an IPv4 and then an IPv6 address. Beside a kubelet, \
          the default is the address in the Node object",
+    ),
+    machine("node-interface", Kind::Text).value("INTERFACE").help(
+        "Network interface whose addresses the node uses instead of node-ip, such as tailscale0. The \
+         node's programs wait for it at their start",
     ),
     server("advertise-address", Kind::Address).aliases(&["apiserver-advertise-address"]).help(
         "Address at which pods and nodes reach the server; default: the bind address, or the source \
@@ -122,6 +131,14 @@ pub const KEYS: &[Key] = &[
         .value("DOMAIN")
         .default("cluster.local")
         .help("DNS domain of the cluster; must be the same for all programs"),
+    inherited("pod-network", Kind::Choice(&["skep", "external"])).value("NETWORK").default("skep").help(
+        "Who connects pods and enforces network policies: \"skep\", or an \"external\" CNI plugin that you \
+         install. A machine that joins gets the value of the cluster",
+    ),
+    inherited("service-proxy", Kind::Choice(&["on", "off"])).value("MODE").default("on").help(
+        "Whether Skep serves Services; \"off\" leaves them to an external pod-network or to kube-proxy. A \
+         machine that joins gets the value of the cluster",
+    ),
     cluster("controllers", Kind::JoinedOrNone).value("LIST").default("*").help(
         "Controllers to run, by their names in kube-controller-manager: \"*\" for all, \
          \"*,-job-controller\" for all but one, empty for none",
@@ -527,7 +544,7 @@ pub const KEYS: &[Key] = &[
     ),
     agent("cpu-manager-policy", Kind::Choice(&["none", "static"])).value("POLICY").default("none").help(
         "\"static\" gives exclusive CPUs to containers of Guaranteed pods that request whole CPUs, and \
-         needs --reserved-cpus; with \"none\", all CPUs are shared",
+         needs --reserved-cpus or a reserved amount of CPU; with \"none\", all CPUs are shared",
     ),
     agent("cpu-manager-policy-options", Kind::Pairs).value("NAME=VALUE,…").help(
         "Options of --cpu-manager-policy static: full-pcpus-only=true assigns whole cores; \

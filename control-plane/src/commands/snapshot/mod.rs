@@ -3,6 +3,7 @@
 mod findings;
 mod rehearsal;
 mod scratch;
+pub(crate) mod upgrade;
 
 use super::progress::Progress;
 use crate::snapshot::AccessFlags;

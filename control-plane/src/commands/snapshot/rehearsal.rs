@@ -14,18 +14,24 @@ use skep_registry::cache::{Caches, REGISTRY};
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Rehearses the restore of a file. The temporary server is gone afterwards, also after an error or a signal.
+/// Rehearses the restore of a file.
 pub(super) fn rehearse(file: &Path, configuration: Option<PathBuf>) -> Result<(SnapshotInfo, Findings)> {
+    // The restore reports a file that cannot be read.
+    let size = file.metadata().map_or(0, |file| file.len());
+    in_scratch(size, async |scratch| restore_and_read(file, scratch.data_dir(), configuration).await)
+}
+
+/// Works in a directory with room for a snapshot of `size` bytes. The directory is gone afterwards, also after an error or a signal.
+pub(super) fn in_scratch<T>(size: u64, work: impl AsyncFnOnce(&Scratch) -> Result<T>) -> Result<T> {
     let runtime = crate::new_runtime()?;
     let (mut stop, mut hangup) = {
         let _within = runtime.enter();
         (StopSignals::new()?, signal(SignalKind::hangup())?)
     };
-    // The restore reports a file that cannot be read.
-    let scratch = Scratch::create(&scratch::parent(), file.metadata().map_or(0, |file| file.len()))?;
+    let scratch = Scratch::create(&scratch::parent(), size)?;
     let outcome = runtime.block_on(async {
         tokio::select! {
-            outcome = restore_and_read(file, scratch.data_dir(), configuration) => outcome,
+            outcome = work(&scratch) => outcome,
             () = stop.next() => bail!("interrupted"),
             _ = hangup.recv() => bail!("interrupted"),
         }
@@ -36,7 +42,7 @@ pub(super) fn rehearse(file: &Path, configuration: Option<PathBuf>) -> Result<(S
     outcome
 }
 
-async fn restore_and_read(
+pub(super) async fn restore_and_read(
     file: &Path,
     data_dir: PathBuf,
     configuration: Option<PathBuf>,

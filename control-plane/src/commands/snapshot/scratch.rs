@@ -45,6 +45,13 @@ impl Scratch {
                 let _ = fs::remove_dir_all(item.path());
             }
         }
+        let scratch = Scratch { dir, _lock: lock };
+        scratch.check_room(size).map(|()| scratch)
+    }
+
+    /// Fails if the disk has no room to restore a snapshot of `size` bytes.
+    pub(super) fn check_room(&self, size: u64) -> Result<()> {
+        let parent = self.dir.path().parent().unwrap_or(self.dir.path());
         let disk = nix::sys::statvfs::statvfs(parent)?;
         let needed = size.saturating_mul(4).saturating_add(SPARE);
         ensure!(
@@ -53,7 +60,12 @@ impl Scratch {
             needed >> 20,
             parent.display()
         );
-        Ok(Scratch { dir, _lock: lock })
+        Ok(())
+    }
+
+    /// The path for a snapshot that exists only for this rehearsal.
+    pub(super) fn snapshot(&self) -> PathBuf {
+        self.dir.path().join("copy")
     }
 
     pub(super) fn data_dir(&self) -> PathBuf {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_dataplane::firewall::{ChainName, DropRule, PodTraffic, Rules};
+use skep_firewall::{ChainName, DropRule, PodTraffic, Rules};
 use skep_testing::{Random, run};
 
 use super::{ACK, Addresses, FAMILIES, Router, SYN, condition, feed, lacks_programs};

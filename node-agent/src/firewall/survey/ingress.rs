@@ -5,7 +5,7 @@ use super::netlink::{bytes, dump, text, value};
 use nix::libc::{RTM_GETTFILTER, TCA_KIND, TCA_OPTIONS};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
-use skep_dataplane::firewall::ingress_programs;
+use skep_dataplane::ingress_programs;
 use std::io;
 
 /// Length of `struct tcmsg`.

@@ -11,7 +11,7 @@ mod routing_rules;
 use super::choice::{Finding, Kind};
 use crate::routes::TUNNEL_NAMES;
 use skep_base::cidr::IpNet;
-use skep_dataplane::firewall::{ChainName, IpFamily, PodTraffic, Rules, legacy_chains};
+use skep_firewall::{ChainName, IpFamily, PodTraffic, Rules, legacy_chains};
 use std::io;
 
 // Address families, which netfilter numbers alike.

@@ -6,7 +6,7 @@
 use super::netlink::{bytes, dump, text, value};
 use super::{IPV4, IPV6};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use skep_dataplane::firewall::ChainName;
+use skep_firewall::ChainName;
 use std::io;
 
 /// Type of the request for chains: `NFT_MSG_GETCHAIN` of the subsystem nftables.

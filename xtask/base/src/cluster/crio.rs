@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use skep::PAUSE_IMAGE;
+use skep_machine::PAUSE_IMAGE;
 
 use super::config::{Config, Node};
 use super::daemons;

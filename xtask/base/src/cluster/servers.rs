@@ -147,17 +147,17 @@ impl Config {
 pub fn command_line(config: &Config, server: &Server, layout: &Layout) -> Result<Command> {
     let mut settings = config.server_settings()?;
     settings.set("advertise-address", [server.ip.to_string()])?;
-    if skep::hardening::is_cis(&settings) {
+    if skep_machine::hardening::is_cis(&settings) {
         settings
             .set("audit-log-path", [config.server_dir(server).join("audit.log").display().to_string()])?;
     }
-    skep::hardening::prepare_server(&settings, &config.server_dir(server))?;
+    skep_machine::hardening::prepare_server(&settings, &config.server_dir(server))?;
     let mut program = command(layout.bin().join(SERVER));
     if let Some(lan) = config.lan.filter(|_| config.pebble) {
         settings.set("acme-directory", [pebble::directory(lan.external_client())])?;
         program.env("SSL_CERT_FILE", config.dir.join(pebble::CERTIFICATE));
     }
-    program.args(skep::commands::server(&config.server_dir(server), &settings));
+    program.args(skep_machine::commands::server(&config.server_dir(server), &settings));
     if config.servers > 1 {
         program.args(["--peer-address", &config.peer_address(server)]);
     }

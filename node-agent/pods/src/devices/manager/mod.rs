@@ -126,7 +126,10 @@ impl Assignments {
     /// Number of CPUs and sizes of memory that are kept for the system.
     pub fn reserved(&self) -> (usize, Sizes) {
         let state = self.0.state.lock();
-        (state.inventory.reserved.len(), state.inventory.reserved_memory.clone())
+        (
+            if state.inventory.is_chosen { 0 } else { state.inventory.reserved.len() },
+            state.inventory.reserved_memory.clone(),
+        )
     }
 
     /// Raises the allocatable devices to those that pods have.

@@ -21,6 +21,8 @@ pub struct Inventory {
     pub cpu_options: CpuOptions,
     /// CPUs that no container has for itself.
     pub reserved: CpuSet,
+    /// Whether these were chosen for a reserved amount of CPU, which then still counts for what pods can request.
+    pub is_chosen: bool,
     /// How the resources of a container are aligned.
     pub alignment: Alignment,
     /// Whether those of a pod are aligned together.
@@ -40,6 +42,16 @@ pub struct Inventory {
 }
 
 impl Inventory {
+    /// Chooses CPUs for the millicores that the system reserves, as the kubelet does, if the policy needs some and none are named.
+    pub fn reserve(&mut self, milli: i64) {
+        if self.cpu_policy == CpuPolicy::Static && self.reserved.is_empty() {
+            let count = usize::try_from(milli).unwrap_or(0).div_ceil(1000);
+            self.reserved =
+                self.topology.take(&self.topology.all(), count, CpuOptions::default()).unwrap_or_default();
+            self.is_chosen = true;
+        }
+    }
+
     /// Why the policies cannot be applied to this machine.
     pub fn check(&self) -> Result<(), String> {
         let unknown = self.reserved.difference(&self.topology.all());
@@ -49,7 +61,7 @@ impl Inventory {
         }
         if self.cpu_policy == CpuPolicy::Static && self.reserved.is_empty() {
             return Err("--cpu-manager-policy static needs CPUs that all containers share; name them with \
-                        --reserved-cpus, such as 0"
+                        --reserved-cpus, such as 0, or reserve an amount with --kube-reserved"
                 .into());
         }
         if self.cpu_policy == CpuPolicy::None && self.cpu_options != CpuOptions::default() {

@@ -1,0 +1,103 @@
+//! The settings `pod-network` and `service-proxy`: which parts of a node's network Skep provides, and which settings need them.
+
+use crate::default_of;
+
+/// Name of the setting that says who connects pods.
+pub const NETWORK: &str = "pod-network";
+/// Name of the setting that says whether Skep serves Services.
+pub const PROXY: &str = "service-proxy";
+
+/// The settings whose other values than the default need Skep's eBPF programs.
+const NEED_PROXY: [&str; 6] =
+    ["api-address", "lb-mode", "otlp-flows-url", "otlp-metrics-url", "request-metrics", "xdp"];
+
+/// What Skep does for the network of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum NetworkMode {
+    /// Skep connects pods, enforces network policies and serves Services.
+    #[default]
+    Skep,
+    /// Another CNI plugin connects pods, and Skep serves Services.
+    ServicesOnly,
+    /// Other programs do both, and the agent loads no eBPF program.
+    External,
+}
+
+impl NetworkMode {
+    /// The mode of a machine. `value` returns a setting, if it is set.
+    ///
+    /// # Errors
+    /// When a setting cannot work in that mode; with the remedy.
+    pub fn read(value: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        let changed = |name: &str| value(name).filter(|value| value != default_of(name));
+        let mode = match (changed(NETWORK), changed(PROXY)) {
+            (None, None) => return Ok(Self::Skep),
+            (None, Some(_)) => {
+                return Err(format!(
+                    "{PROXY} off needs {NETWORK} external: set that too, or set {PROXY} to on"
+                ));
+            }
+            (Some(_), None) => Self::ServicesOnly,
+            (Some(_), Some(_)) => Self::External,
+        };
+        if changed("pod-encryption").is_some() {
+            return Err(format!(
+                "pod-encryption needs {NETWORK} skep: remove pod-encryption, and turn on the encryption of the CNI plugin"
+            ));
+        }
+        match NEED_PROXY.iter().find(|name| mode == Self::External && changed(name).is_some()) {
+            Some(name) => {
+                Err(format!("{name} needs Skep's eBPF programs: remove {name}, or set {PROXY} to on"))
+            }
+            None => Ok(mode),
+        }
+    }
+
+    /// What Skep does not do in this mode.
+    #[must_use]
+    pub const fn limitation(self) -> Option<&'static str> {
+        match self {
+            Self::Skep => None,
+            Self::ServicesOnly => Some(
+                "pod-network is external: Skep enforces no network policies, does not check the routes between pods, and sees only \
+                 their TCP connections and DNS queries",
+            ),
+            Self::External => Some(
+                "service-proxy is off: Skep enforces no network policies, serves no Services, announces no addresses, and sees no \
+                 traffic of pods",
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> Result<NetworkMode, String> {
+        let pairs = || line.split(' ').filter_map(|pair| pair.split_once('='));
+        NetworkMode::read(|name| pairs().find(|(key, _)| *key == name).map(|(_, value)| value.to_owned()))
+    }
+
+    #[test]
+    fn settings_that_cannot_work_in_a_mode_are_refused() {
+        assert!(NEED_PROXY.iter().all(|name| crate::find(name).is_some()));
+        for (line, mode) in [
+            ("", NetworkMode::Skep),
+            ("pod-network=skep service-proxy=on pod-encryption=wireguard xdp=auto", NetworkMode::Skep),
+            ("pod-network=external api-address=192.0.2.9 pod-encryption=off", NetworkMode::ServicesOnly),
+            ("pod-network=external service-proxy=off xdp=off lb-mode=snat", NetworkMode::External),
+        ] {
+            assert_eq!(read(line), Ok(mode), "{line}");
+        }
+        for (line, cause) in [
+            ("service-proxy=off", "service-proxy off needs pod-network external"),
+            ("pod-network=external pod-encryption=wireguard", "pod-encryption needs"),
+            ("pod-network=external service-proxy=off pod-encryption=wireguard", "pod-encryption needs"),
+            ("pod-network=external service-proxy=off api-address=192.0.2.9", "api-address needs"),
+            ("pod-network=external service-proxy=off request-metrics=true", "request-metrics needs"),
+        ] {
+            assert!(read(line).unwrap_err().starts_with(cause), "{line}");
+        }
+    }
+}

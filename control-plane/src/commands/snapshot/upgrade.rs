@@ -1,0 +1,94 @@
+//! The check before a new version replaces a running server: it rehearses a snapshot of that server.
+//!
+//! The files of a running store change while they are read, so a snapshot is the only consistent copy. The check only reads the data
+//! directory. If disk space or memory is short, the check fails rather than the server.
+
+use super::rehearsal::{in_scratch, restore_and_read};
+use super::scratch::Scratch;
+use anyhow::{Context, Result, ensure};
+use http::Method;
+use http_body_util::BodyExt;
+use skep_apiserver::encryption::Settings;
+use skep_apiserver::snapshots;
+use skep_client::{Config, HttpClient};
+use skep_pki::Pki;
+use skep_store::DataFormat;
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::time::Duration;
+
+/// Longest duration. The server or a key management service may not answer, and the package manager waits meanwhile.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// Number of unreadable objects that an error names.
+const NAMED: usize = 3;
+
+/// Fails unless this version reads every object of the server that runs at `url` with these files.
+pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
+    // If memory runs out nevertheless, the kernel ends this process first. Without `/proc`, only that protection is missing.
+    let _ = fs::write("/proc/self/oom_score_adj", "1000");
+    DataFormat::of(&files.data_dir.join("store"))?;
+    let check = async |scratch: &Scratch| {
+        let file = scratch.snapshot();
+        let size = download(url, &files.data_dir, scratch).await?;
+        check_memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), size)?;
+        restore_and_read(&file, scratch.data_dir(), files.configuration).await
+    };
+    let (_, findings) = in_scratch(0, async |scratch| {
+        let checked = tokio::time::timeout(TIMEOUT, check(scratch)).await;
+        checked.context("the server or its key management service does not answer: see the server's log")?
+    })?;
+    let problems = &findings.problems;
+    ensure!(
+        problems.is_empty(),
+        "this version cannot read {} of the objects: {}",
+        problems.len(),
+        problems[..problems.len().min(NAMED)].join("; ").replace(char::is_control, "?")
+    );
+    println!("The new version has read all {} objects in a copy of the data.", findings.read);
+    Ok(())
+}
+
+/// Writes a snapshot of the server into the directory, as long as there is room for its rehearsal. Returns its size.
+async fn download(url: &str, data_dir: &Path, scratch: &Scratch) -> Result<u64> {
+    let pki = Pki::open(&data_dir.join("pki"))?;
+    let config = Config::new(url, pki.ca_pem(), pki.superuser(jiff::Timestamp::now())?.into());
+    let client = HttpClient::new(&config, "skep-server")?;
+    let failure =
+        || format!("the server at {url} sends no snapshot, for which it has to run and have a quorum");
+    let answer = client.send(Method::GET, snapshots::PATH, "", Default::default()).await;
+    let mut body = answer.with_context(failure)?.into_body();
+    let (mut file, mut size) = (File::create(scratch.snapshot())?, 0);
+    while let Some(frame) = body.frame().await {
+        let Ok(piece) = frame.map_err(|why| anyhow::anyhow!("{}: {why}", failure()))?.into_data() else {
+            continue;
+        };
+        size += piece.len() as u64;
+        scratch.check_room(size)?;
+        file.write_all(&piece).context("cannot write the snapshot: free disk space, or set TMPDIR")?;
+    }
+    Ok(size)
+}
+
+/// Fails if a second copy of the objects does not fit into the memory. `info` is the text of `/proc/meminfo`.
+fn check_memory(info: &str, size: u64) -> Result<()> {
+    let available = info.split_whitespace().skip_while(|word| *word != "MemAvailable:").nth(1);
+    let needed = (size >> 20) * 3 + 32;
+    ensure!(
+        available.and_then(|kib| kib.parse::<u64>().ok()).is_none_or(|kib| kib >> 10 >= needed),
+        "the check needs {needed} MiB of available memory: move pods to other nodes"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_that_does_not_fit_into_the_memory_is_refused() {
+        let info = "MemTotal: 999999 kB\nMemFree: 1 kB\nMemAvailable:  102400 kB\n";
+        check_memory(info, 20 << 20).unwrap();
+        assert!(check_memory(info, 30 << 20).unwrap_err().to_string().contains("needs 122 MiB"));
+    }
+}

@@ -1,0 +1,190 @@
+//! The flags, variables and files from which k3s takes its configuration.
+
+use crate::setup;
+use anyhow::{Context, Result};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use serde_json::Value;
+use skep_foreign::{K3S_SHORT, Translation, plain};
+use skep_host::entries;
+use skep_machine::settings::find;
+use skep_machine::{Paths, Settings, text};
+use skep_setup::flags::AllSettings;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// The flags of k3s, and Skep's settings.
+#[derive(Debug, Default)]
+pub struct Flags {
+    of_k3s: Vec<(&'static str, String)>,
+    settings: Settings,
+}
+
+fn names() -> impl Iterator<Item = &'static str> {
+    skep_foreign::k3s_flags().into_iter().filter(|name| find(name).is_none())
+}
+
+impl Args for Flags {
+    fn augment_args(command: Command) -> Command {
+        let flags = names().map(|name| {
+            let flag = Arg::new(name).long(name).hide(true).action(ArgAction::Append);
+            // The value of these is a flag itself.
+            if name.ends_with("-arg") {
+                flag.allow_hyphen_values(true)
+            } else {
+                flag.num_args(0..=1).default_missing_value("true")
+            }
+        });
+        let command = AllSettings::augment_args(command).args(flags).args_override_self(true);
+        K3S_SHORT
+            .iter()
+            .fold(command, |command, (short, name)| command.mut_arg(name, |flag| flag.short(*short)))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for Flags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let values = |name| {
+            matches.get_many::<String>(name).into_iter().flatten().map(move |value| (name, value.clone()))
+        };
+        Ok(Flags {
+            of_k3s: names().flat_map(values).collect(),
+            settings: AllSettings::from_arg_matches(matches)?.0,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|flags| *self = flags)
+    }
+}
+
+/// What all inputs mean together.
+pub(super) struct Inputs {
+    pub(super) translation: Translation,
+    /// The settings of the command line, which are saved.
+    pub(super) flags: Settings,
+    /// The others, which each start reads again.
+    pub(super) defaults: Settings,
+}
+
+impl Inputs {
+    /// As in k3s, flags take precedence over files, and files over variables.
+    pub(super) fn read(
+        paths: &Paths,
+        flags: &Flags,
+        variables: impl Iterator<Item = (String, String)>,
+    ) -> Result<Self> {
+        let with_flags = |mut translation: Translation| {
+            flags.of_k3s.iter().for_each(|(name, value)| translation.k3s_flag(name, value));
+            translation
+        };
+        let mut translation = Translation::default();
+        variables.for_each(|(name, value)| translation.k3s_variable(&name, &value));
+        let named = with_flags(translation.clone()).k3s_value("config").map(|file| paths.at(file));
+        let file = named.clone().unwrap_or_else(|| paths.at("/etc/rancher/k3s/config.yaml"));
+        for (name, values) in configuration(&file, named.is_some())? {
+            values.iter().for_each(|value| translation.k3s_flag(&name, value));
+        }
+        let translation = with_flags(translation);
+        let mut defaults = setup::settings(&translation)?;
+        let mut saved = Settings::default();
+        for name in with_flags(Translation::default()).settings().into_keys() {
+            saved.set(name, defaults.values(name))?;
+            defaults.remove(name);
+        }
+        saved.extend(flags.settings.clone());
+        Ok(Inputs { translation, flags: saved, defaults })
+    }
+}
+
+/// The keys of a file and of those in `FILE.d`. A later file replaces the values of a key, or adds to them with `KEY+`.
+fn configuration(file: &Path, must_exist: bool) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut more: Vec<_> = entries::paths(&file.with_added_extension("d")).collect();
+    more.retain(|file| file.extension().is_some_and(|end| end == "yaml" || end == "yml"));
+    more.sort();
+    let first = Some(file.to_owned()).filter(|file| file.exists() || (must_exist && more.is_empty()));
+    let mut all = BTreeMap::<String, Vec<String>>::new();
+    for file in first.into_iter().chain(more) {
+        // The parser's own messages quote the line, which may have the token.
+        let keys = skep_client::text::parse::<Option<BTreeMap<String, Value>>>(&text::read(&file)?);
+        let keys = keys.map_err(anyhow::Error::msg).with_context(|| format!("correct {}", file.display()))?;
+        for (name, value) in keys.into_iter().flatten() {
+            let values = all.entry(name.trim_end_matches('+').to_owned()).or_default();
+            values.retain(|_| name.ends_with('+'));
+            values.extend(
+                value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice).iter().map(plain),
+            );
+        }
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_machine::files;
+
+    fn read(line: &str, variables: &[(&str, &str)], files: &[(&str, &str)]) -> Result<Inputs, String> {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        for (file, text) in files {
+            files::replace(&paths.at(file), text.as_bytes(), 0o600).unwrap();
+        }
+        let command = Flags::augment_args(Command::new("server").no_binary_name(true));
+        let matches =
+            command.try_get_matches_from(line.split_whitespace()).map_err(|error| error.to_string())?;
+        let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+        Inputs::read(&paths, &Flags::from_arg_matches(&matches).unwrap(), variables)
+            .map_err(|error| format!("{error:#}"))
+    }
+
+    #[test]
+    fn flags_become_settings_have_no_effect_or_are_refused_by_name() {
+        let line = "--disable=traefik,servicelb --kubelet-arg=max-pods=7 --kube-apiserver-arg --service-node-port-range=80-90 --token a \
+                    --node-label a=b --snapshotter=native --disable-helm-controller --disable-network-policy --tls-san=a --cluster-init";
+        let yaml = read(line, &[], &[]).unwrap().flags.to_yaml();
+        for part in ["load-balancer: \"off\"", "max-pods: \"7\"", "80-90", "a=b", "tls-san"] {
+            assert!(yaml.contains(part), "{part}: {yaml}");
+        }
+        for (line, name) in [
+            ("--kubelet-arg=read-only-port=1", "read-only-port"),
+            ("--made-up", "--made-up"),
+            ("--docker", "--docker"),
+            ("-c /missing.yaml", "missing.yaml"),
+        ] {
+            assert!(read(line, &[], &[]).err().unwrap().contains(name), "{line}");
+        }
+    }
+
+    #[test]
+    fn flags_take_precedence_over_files_and_files_over_variables() {
+        let variables = [
+            ("K3S_NODE_NAME", "a"),
+            ("K3S_TOKEN", "a"),
+            ("K3S_KUBECONFIG_MODE", "644"),
+            ("K3S_CONFIG_FILE", "/k.yaml"),
+        ];
+        let files = [
+            ("/k.yaml", "token: b\nnode-label: [a=b]\ntls-san: [old]\nkubelet-arg: [max-pods=7]\n"),
+            ("/k.yaml.d/1.yaml", "node-label+: c=d\ntls-san: [new]\nnode-name: b\n"),
+            ("/k.yaml.d/2.yaml", "# empty\n"),
+        ];
+        let inputs = read("-t c --kubelet-arg max-pods=8", &variables, &files).unwrap();
+        assert_eq!(
+            ["token", "write-kubeconfig-mode"].map(|name| inputs.translation.k3s_value(name)),
+            [Some("c"), Some("644")]
+        );
+        assert_eq!(inputs.flags.to_yaml(), "max-pods: \"8\"\n");
+        assert_eq!(
+            inputs.defaults.to_yaml(),
+            "node-labels: [\"a=b\", \"c=d\"]\nnode-name: \"b\"\ntls-san: [\"new\"]\n"
+        );
+        for (text, cause) in [("made-up: 1", "--made-up"), ("token: [secret", "config.yaml")] {
+            let error = read("", &[], &[("/etc/rancher/k3s/config.yaml", text)]).err().unwrap();
+            assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+        }
+    }
+}

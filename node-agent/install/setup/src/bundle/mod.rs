@@ -1,0 +1,148 @@
+//! `skep support-bundle`: an archive with logs, settings and state, without secrets.
+
+use skep_host::secrets;
+
+use crate::status;
+use anyhow::{Context, Result};
+use flate2::{Compression, write::GzEncoder};
+use jiff::Timestamp;
+use secrets::redact;
+use serde_json::{Value, json};
+use skep_check::Part;
+use skep_host::api::Api;
+use skep_host::programs::output;
+use skep_host::{entries, units};
+use skep_machine::{Paths, Settings, text};
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Number of lines of each log.
+const LINES: usize = 20_000;
+
+/// Commands that show the state of the machine.
+const COMMANDS: &[(&str, &str, &[&str])] = &[
+    ("machine/kernel", "uname", &["-a"]),
+    ("machine/containerd-version", "containerd", &["--version"]),
+    ("machine/runc-version", "runc", &["--version"]),
+    ("machine/addresses", "ip", &["address"]),
+    ("machine/routes", "ip", &["route", "show", "table", "all"]),
+    ("machine/rules", "ip", &["rule"]),
+    ("machine/firewall", "nft", &["list", "chains"]),
+    ("machine/disks", "df", &["-h"]),
+    ("machine/memory", "free", &["-m"]),
+    ("machine/processes", "ps", &["-eo", "pid,ppid,rss,etime,comm"]),
+    ("machine/clock", "timedatectl", &[]),
+];
+
+/// Writes the archive and prints its path.
+pub fn bundle(paths: &Paths, out: Option<&Path>) -> Result<()> {
+    let now = Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
+    let name = format!("skep-support-{now}");
+    let file = out.map_or_else(|| PathBuf::from(format!("{name}.tar.gz")), Path::to_path_buf);
+    let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file);
+    let created = created
+        .with_context(|| format!("cannot create {}: choose another file with --output", file.display()))?;
+    let mut archive = tar::Builder::new(GzEncoder::new(created, Compression::default()));
+    for (path, text) in contents(paths) {
+        let text = redact(&text);
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(u64::try_from(Timestamp::now().as_second()).unwrap_or_default());
+        archive.append_data(&mut header, format!("{name}/{path}"), text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()?.flush()?;
+    println!(
+        "{} contains logs, settings and the state of this machine, without keys, tokens and Secrets.",
+        file.display()
+    );
+    Ok(())
+}
+
+fn contents(paths: &Paths) -> Vec<(String, String)> {
+    let mut all: Vec<(String, String)> = Vec::new();
+    let mut add = |path: &str, text: String| all.push((path.to_owned(), text));
+    add("version", format!("skep {}\n", env!("CARGO_PKG_VERSION")));
+    add("status", status::text(paths).unwrap_or_else(|error| format!("{error:#}\n")));
+    let settings = Settings::of_machine(paths);
+    let problems = settings.map(|settings| skep_check::run(paths, &settings, Part::Node));
+    add(
+        "check",
+        problems.map_or_else(
+            |error| format!("{error:#}\n"),
+            |problems| problems.iter().map(|problem| format!("{}\n", problem.message)).collect(),
+        ),
+    );
+    for (path, program, arguments) in COMMANDS {
+        add(
+            path,
+            output(paths, program, arguments)
+                .unwrap_or_else(|| format!("{program} is missing or has failed\n")),
+        );
+    }
+    for unit in units::ALL {
+        let log = units::journal(unit, LINES);
+        add(&format!("logs/{unit}"), log.unwrap_or_else(|| "there is no journal\n".to_owned()));
+    }
+    let mut files = vec![
+        paths.config(),
+        paths.record(),
+        paths.containerd_config(),
+        paths.machine_runtime(),
+        paths.at("/etc/os-release"),
+        paths.at("/proc/mounts"),
+        paths.at("/etc/resolv.conf"),
+    ];
+    for dir in [paths.at("/etc/skep/config.yaml.d"), paths.node().cni_conf] {
+        files.extend(entries::paths(&dir));
+    }
+    for file in files.into_iter().filter(|file| file.exists()) {
+        let name = file.display().to_string();
+        // Secrets are found in text alone.
+        let text = text::read(&file).unwrap_or_else(|error| format!("{error:#}\n"));
+        add(&format!("files/{}", name.trim_start_matches('/')), text);
+    }
+    let own = Api::open(&paths.node().credentials.join("kubeconfig"));
+    let api = skep_host::api::administrator(paths).or(own);
+    match api {
+        Ok(api) => objects(&api).into_iter().for_each(|(path, text)| add(path, text)),
+        Err(error) => add("cluster/error", format!("{error:#}\n")),
+    }
+    all
+}
+
+/// Nodes, pods and events. Only the status of pods, because their spec may contain passwords.
+fn objects(api: &Api) -> Vec<(&'static str, String)> {
+    let list = |path: &str, fields: fn(&Value) -> Value| match api.get(path) {
+        Ok(list) => {
+            let items = list["items"].as_array().into_iter().flatten();
+            items.map(|item| format!("{}\n", fields(item))).collect()
+        }
+        Err(refusal) => format!("{refusal}\n"),
+    };
+    vec![
+        (
+            "cluster/nodes",
+            list(
+                "/api/v1/nodes",
+                |node| json!({"name": node["metadata"]["name"], "spec": node["spec"], "status": node["status"]}),
+            ),
+        ),
+        (
+            "cluster/pods",
+            list(
+                "/api/v1/pods",
+                |pod| json!({"namespace": pod["metadata"]["namespace"], "name": pod["metadata"]["name"], "node": pod["spec"]["nodeName"], "status": pod["status"]}),
+            ),
+        ),
+        (
+            "cluster/events",
+            list(
+                "/api/v1/events",
+                |event| json!({"at": event["lastTimestamp"], "about": event["involvedObject"], "reason": event["reason"], "message": event["message"], "count": event["count"]}),
+            ),
+        ),
+    ]
+}

@@ -1,0 +1,23 @@
+//! `skep kubeconfig`: the administrator's kubeconfig for another machine.
+
+use anyhow::{Result, bail};
+use skep_host::record::{Record, Role};
+use skep_host::{api, kubeconfigs, own_node};
+use skep_machine::Paths;
+use std::time::Duration;
+
+/// Prints the kubeconfig. A container may still be starting.
+pub fn print(paths: &Paths, url: Option<&str>) -> Result<()> {
+    if paths.is_container() {
+        let is_set_up = || Record::read(paths).ok().flatten().filter(|record| record.complete);
+        api::wait("the node", Duration::from_secs(300), || {
+            is_set_up().ok_or("see the container's log".to_owned())
+        })?;
+    }
+    if Record::existing(paths)?.role == Role::Worker {
+        bail!("this is a worker, which has no administrator's kubeconfig: run this command on a server");
+    }
+    own_node::await_server(paths)?;
+    print!("{}", kubeconfigs::of_administrator(paths, url)?);
+    Ok(())
+}
