@@ -9,10 +9,10 @@ use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
 use crate::gateway;
 use crate::pod_interfaces::PodInterfaces;
-use crate::policies::{DOMAIN_FILE, DomainSettings, IsolatingPolicies, Policies};
+use crate::policies::{self, DOMAIN_FILE, DomainSettings, IsolatingPolicies, Policies};
 use crate::proxy_health::ProxyHealth;
 use crate::requests::{self, RequestMetrics};
-use crate::role::Role;
+use crate::role::{Role, empty_pod_ranges};
 use crate::service_translation::ServiceTranslation;
 use crate::services::{self, Informers};
 use crate::socket_scope::{self, PodSockets};
@@ -23,7 +23,9 @@ use crate::{api_address, connections, endpoint_removal, host, pod_cidrs, program
 use anyhow::Context as _;
 use skep_base::cidr::IpNet;
 use skep_client::{Client, Config, HttpClient, Informer, KnownServers, PodCidrs, Recorder, SERVICE_ACCOUNT};
-use skep_dataplane::{Config as DataplaneConfig, Dataplane, TcMode, uplinks_from_pins};
+use skep_dataplane::{
+    Config as DataplaneConfig, Dataplane, Forwarding, SocketScope, TcMode, uplinks_from_pins,
+};
 use skep_network::ipam::Ranges;
 use skep_network::veth::Sources;
 use skep_network::{Config as NetworkConfig, Network};
@@ -33,7 +35,50 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// The agent's shared parts.
+/// The parts of the agent that need no dataplane.
+#[derive(Clone)]
+pub(crate) struct Base {
+    pub(crate) flags: Flags,
+    /// Addresses of the node.
+    pub(crate) node_ip: NodeIps,
+    pub(crate) client: Arc<dyn Client>,
+    /// The same client, for paths without objects.
+    pub(crate) connection: HttpClient,
+    pub(crate) informers: Informers,
+    pub(crate) status: AgentStatus,
+    pub(crate) cgroups: Arc<Cgroups>,
+    /// The node's root cgroup, relative to the cgroup2 mount.
+    pub(crate) cgroup: String,
+    /// The directory of that cgroup.
+    cgroup_root: PathBuf,
+}
+
+impl Base {
+    /// Starts the informers. `connection` and `servers` are those of [`api_client`].
+    pub(crate) async fn start(
+        flags: Flags,
+        connection: HttpClient,
+        servers: KnownServers,
+    ) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(&flags.data_dir)?;
+        let cgroups = Arc::new(Cgroups::discover());
+        let (cgroup_root, cgroup) = cgroup_of(&flags, &cgroups)?;
+        if cgroup != "/" {
+            cgroups.ensure(&cgroup, None).context("cannot create the node's cgroup")?;
+        }
+        // The informers sync while the kernel verifies the eBPF programs.
+        let informers = Informers::start(&connection, &flags.node_name);
+        tasks::spawn(servers.follow(informers.slices.clone()));
+        let node_ip = match flags.node_ip {
+            Some(ip) => ip,
+            None => node_addresses(&informers.node, &flags.node_name).await?,
+        };
+        let (client, status) = (Arc::new(connection.clone()), AgentStatus::default());
+        Ok(Self { flags, node_ip, client, connection, informers, status, cgroups, cgroup, cgroup_root })
+    }
+}
+
+/// The agent's shared parts, with the dataplane.
 pub(crate) struct Agent {
     pub(crate) flags: Flags,
     /// Addresses of the node.
@@ -42,7 +87,7 @@ pub(crate) struct Agent {
     pub(crate) pod_cidrs: PodCidrs,
     pub(crate) client: Arc<dyn Client>,
     /// The same client, for paths without objects.
-    pub(crate) connection: HttpClient,
+    connection: HttpClient,
     pub(crate) informers: Informers,
     /// The revision up to which the Service maps contain all EndpointSlices.
     pub(crate) applied: watch::Sender<u64>,
@@ -56,40 +101,19 @@ pub(crate) struct Agent {
     pub(crate) events: NodeEvents,
     pub(crate) traffic: Traffic,
     pub(crate) requests: RequestMetrics,
-    pub(crate) cgroups: Arc<Cgroups>,
-    /// The node's root cgroup, relative to the cgroup2 mount.
-    pub(crate) cgroup: String,
+    cgroups: Arc<Cgroups>,
 }
 
 impl Agent {
-    /// Starts the informers and opens the dataplane. From then on it follows the host's interfaces. `client` and `servers` are those of
-    /// [`api_client`].
-    pub(crate) async fn start(
-        flags: Flags,
-        client: HttpClient,
-        servers: KnownServers,
-    ) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(&flags.data_dir)?;
-        let cgroups = Arc::new(Cgroups::discover());
-        let (cgroup_root, cgroup) = cgroup_of(&flags, &cgroups)?;
-        if cgroup != "/" {
-            cgroups.ensure(&cgroup, None).context("cannot create the node's cgroup")?;
-        }
-
-        let connection = client;
-        let client: Arc<dyn Client> = Arc::new(connection.clone());
-        // The informers sync while the kernel verifies the eBPF programs.
-        let informers = Informers::start(&connection, &flags.node_name);
-        tasks::spawn(servers.follow(informers.slices.clone()));
-        let pod_cidrs = match flags.role() {
-            Role::Services => pod_networks(&flags).into(),
-            Role::Node | Role::Network => {
-                PodCidrs::follow(client.clone(), pod_networks(&flags), &flags.data_dir)
-            }
-        };
-        let node_ip = match flags.node_ip {
-            Some(ip) => ip,
-            None => node_addresses(&informers.node, &flags.node_name).await?,
+    /// Opens the dataplane. From then on it follows the host's interfaces.
+    pub(crate) async fn start(base: Base) -> anyhow::Result<Self> {
+        let Base { mut flags, node_ip, client, connection, informers, status, cgroups, cgroup_root, .. } =
+            base;
+        let pod_cidrs = if flags.has_pod_network() {
+            PodCidrs::follow(client.clone(), pod_networks(&flags), &flags.data_dir)
+        } else {
+            flags.cluster_cidr = empty_pod_ranges(flags.service_cluster_ip_range);
+            pod_networks(&flags).into()
         };
         let settings =
             uplink::Settings { only: flags.uplink.clone(), node: node_ip, pods: pod_cidrs.clone() };
@@ -102,7 +126,6 @@ impl Agent {
         let dataplane = open_dataplane(&flags, node_ip, &found, cgroup_root).await?;
 
         let (publish_uplinks, uplinks) = watch::channel(found);
-        let status = AgentStatus::default();
         tasks::spawn(pod_cidrs::follow(
             pod_cidrs.clone(),
             pod_networks(&flags),
@@ -157,7 +180,6 @@ impl Agent {
             traffic,
             requests,
             cgroups,
-            cgroup,
         })
     }
 
@@ -169,7 +191,7 @@ impl Agent {
         tasks::spawn(services::follow(
             dataplane.clone(),
             self.informers.clone(),
-            services::Scope { node: name.clone(), host_ports: self.flags.role() != Role::Services },
+            services::Scope { node: name.clone(), host_ports: self.flags.has_pod_network() },
             status.clone(),
             services::Outputs {
                 synced: synced.clone(),
@@ -197,8 +219,31 @@ impl Agent {
     }
 
     /// How the agent knows the sockets of pods.
-    pub(crate) fn pod_sockets(&self) -> PodSockets {
-        socket_scope::pod_sockets(self.flags.role(), self.flags.cgroup_root.is_some(), &self.cgroups)
+    fn pod_sockets(&self) -> PodSockets {
+        let role = if self.flags.has_pod_network() { self.flags.role() } else { Role::Services };
+        socket_scope::pod_sockets(role, self.flags.cgroup_root.is_some(), &self.cgroups)
+    }
+
+    /// Translates Services for the sockets of all pods, also of those that another CNI plugin has connected.
+    pub(crate) async fn follow_pod_sockets(&self) {
+        let (dataplane, status) = (&self.dataplane, &self.status);
+        match self.pod_sockets() {
+            PodSockets::Attached => {}
+            PodSockets::Kubelet(mount) => {
+                tasks::spawn(socket_scope::follow_kubelet(dataplane.clone(), mount, status.clone()));
+            }
+            // An agent with another role may have limited the translation to its own pods.
+            PodSockets::Unknown => socket_scope::apply(dataplane, SocketScope::All, status).await,
+        }
+    }
+
+    /// Leaves the packets of pods and their policies to another CNI plugin.
+    pub(crate) async fn leave_network(&self) -> anyhow::Result<()> {
+        // The rules of that plugin must apply, also after an agent with another role.
+        self.dataplane.0.set_forwarding(Forwarding::Kernel)?;
+        routes::set_encryption(false, &self.dataplane).await?;
+        tasks::spawn(policies::count(self.client.clone(), Some(self.dataplane.clone()), self.status.clone()));
+        Ok(())
     }
 
     /// Opens the pod network, repairs existing pods, serves the CNI plugin, and spawns the enforcement of network policies and the checks
@@ -263,6 +308,7 @@ impl Agent {
             is_encrypted: flags.encrypts_pods(),
             tunnel_port: flags.tunnel_port,
             mtu: flags.mtu,
+            vpn: None,
         };
         tasks::spawn(routes::follow(
             (self.client.clone(), nodes.clone()),

@@ -5,9 +5,10 @@ use crate::firewall::HostRouting;
 use crate::otlp_flags::OtlpFlags;
 use crate::pod_flags::PodFlags;
 use crate::policies::AnySource;
-use crate::role::{Role, RoleFlags, empty_pod_ranges};
+use crate::role::{Role, RoleFlags};
 use crate::routes::{Encryption, TunnelMode};
-use clap::Parser;
+use clap::error::ErrorKind;
+use clap::{CommandFactory, FromArgMatches as _, Parser};
 use jiff::SignedDuration;
 use skep_dataplane::{LbMode, TunnelSenders, XdpMode};
 use skep_object::duration;
@@ -24,7 +25,9 @@ use skep_pods::pod::cgroups::Driver;
 use skep_pods::pod::sysctl::SysctlPattern;
 use skep_pods::shutdown::plan;
 use skep_pods::workers::log_rotation::LogSize;
+use skep_settings::pod_network::NetworkMode;
 use skep_settings::{Daemon, describe};
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -98,6 +101,13 @@ pub(crate) struct Flags {
     pub(crate) cluster_cidr: Ranges,
     #[arg(long)]
     pub(crate) service_cluster_ip_range: Ranges,
+    #[arg(long, value_parser = ["skep", "external"])]
+    pod_network: String,
+    #[arg(long, value_parser = ["on", "off"])]
+    service_proxy: String,
+    /// What those two mean.
+    #[arg(skip)]
+    pub(crate) network_mode: NetworkMode,
     /// Kubeconfig of the node's DNS server, whose certificate the agent renews; default: dns.kubeconfig next to --kubeconfig.
     #[arg(long)]
     pub(crate) dns_kubeconfig: Option<PathBuf>,
@@ -351,11 +361,26 @@ impl Flags {
 
     /// The flags of this process.
     pub(crate) fn read() -> Self {
-        let mut flags = Self::parse();
-        if flags.role() == Role::Services {
-            flags.cluster_cidr = empty_pod_ranges(flags.service_cluster_ip_range);
+        Self::of_line(std::env::args_os()).unwrap_or_else(|error| error.exit())
+    }
+
+    fn of_line(line: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
+        let matches = Self::command().try_get_matches_from(line)?;
+        let text = |name: &str| {
+            Some(matches.try_get_raw(&name.replace('-', "_")).ok()??.next()?.to_str()?.to_owned())
+        };
+        let refuse = |why: &str| Self::command().error(ErrorKind::ArgumentConflict, why);
+        let network_mode = NetworkMode::read(text).map_err(|why| refuse(&why))?;
+        let flags = Self { network_mode, ..Self::from_arg_matches(&matches)? };
+        if flags.role() != Role::Node && network_mode != NetworkMode::Skep {
+            return Err(refuse("--pod-network needs --role=node: beside a kubelet, use --role=services"));
         }
-        flags
+        Ok(flags)
+    }
+
+    /// Whether the agent connects the pods, and no other CNI plugin.
+    pub(crate) fn has_pod_network(&self) -> bool {
+        self.role() != Role::Services && self.network_mode == NetworkMode::Skep
     }
 
     /// The directory for local volumes, if the node has any.
@@ -378,7 +403,6 @@ impl Flags {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn released_flags_are_there_and_documented() {
@@ -420,6 +444,24 @@ mod tests {
             {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "ExternalIP", "address": "192.0.2.1"}]}});
         assert_eq!(NodeIps::of_node(&dual), "10.0.0.1,fd00::1".parse().ok());
         assert_eq!(NodeIps::of_node(&serde_json::Value::Null), None);
+    }
+
+    #[test]
+    fn flags_that_cannot_work_beside_another_plugin_are_refused() {
+        let read = |more: &str| {
+            let line = format!(
+                "skep-agent --node-name=a --data-dir=/d --kubeconfig=k --node-ip=192.0.2.1 --tls-cert-file=c --tls-private-key-file=k \
+                 --client-ca-file=c --pod-network=external {more}"
+            );
+            let flags = Flags::of_line(line.split_whitespace().map(OsString::from));
+            flags
+                .map(|flags| (flags.network_mode, flags.has_pod_network()))
+                .map_err(|error| error.to_string())
+        };
+        assert_eq!(read("--lb-mode=dsr"), Ok((NetworkMode::ServicesOnly, false)));
+        assert_eq!(read("--service-proxy=off"), Ok((NetworkMode::External, false)));
+        assert!(read("--service-proxy=off --lb-mode=dsr").unwrap_err().contains("lb-mode needs"));
+        assert!(read("--role=network").unwrap_err().contains("--role=services"));
     }
 
     #[test]

@@ -27,6 +27,7 @@ mod load_balancer_ports;
 mod node;
 mod node_report;
 mod optional;
+mod other_plugin;
 mod otlp;
 mod otlp_flags;
 mod plain_http;
@@ -49,6 +50,7 @@ mod status;
 mod tasks;
 mod trace;
 mod traffic;
+mod unobserved;
 mod uplink;
 
 use announce::Addresses;

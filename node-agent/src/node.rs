@@ -1,13 +1,16 @@
 //! The role `node`: the agent registers its node and runs the node's pods, as a kubelet does.
 
-use crate::agent::{Agent, api_client};
+use crate::agent::{Agent, Base, api_client};
 use crate::announce::Addresses;
 use crate::certificates::Certificates;
 use crate::endpoint_removal::EndpointRemoval;
 use crate::flags::Flags;
 use crate::node_report::NodeReporter;
-use crate::trace::Tracer;
-use crate::{bgp, dns_feed, host, image_settings, images, load_balancer_ports, plain_http, services, tasks};
+use crate::unobserved::Unobserved;
+use crate::{
+    bgp, dns_feed, host, image_settings, images, load_balancer_ports, other_plugin, plain_http, services,
+    tasks,
+};
 use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use skep_base::Backoff;
@@ -26,7 +29,7 @@ use skep_pods::pod::cgroups::{self, Driver};
 use skep_pods::pod::reserved::Reserved;
 use skep_pods::pod::sandbox::Node;
 use skep_pods::pressure::NodePressure;
-use skep_pods::server::{Server, pod_resources};
+use skep_pods::server::{AgentEndpoints, Server, pod_resources};
 use skep_pods::shutdown::ShutdownWatcher;
 use skep_pods::volumes::drivers::DriverRegistration;
 use skep_pods::volumes::local::LocalVolumeWorker;
@@ -36,6 +39,7 @@ use skep_pods::workers::context::Context;
 use skep_pods::workers::static_pods::Manifests;
 use skep_pods::workers::user_namespaces::UserNamespaces;
 use skep_pods::workers::{Pods, host_files, log_rotation};
+use skep_settings::pod_network::NetworkMode;
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -63,19 +67,21 @@ pub(crate) async fn run(
     let pressure = NodePressure::default();
     let (shutdown, is_shutting_down) = watch::channel(false);
     let (client, servers) = api_client(&flags)?;
-    let agent = Agent::start(flags, client, servers).await?;
-    addresses.get_or_init(|| agent.addresses.clone()).follow_shutdowns(is_shutting_down.clone());
-    let network = agent.open_network().await?;
+    let base = Base::start(flags, client, servers).await?;
+    let (agent, network) = open_network(&base).await?;
+    if let Some(agent) = &agent {
+        addresses.get_or_init(|| agent.addresses.clone()).follow_shutdowns(is_shutting_down.clone());
+    }
 
-    let flags = &agent.flags;
+    let flags = &base.flags;
     create_pods_directory(&flags.data_dir)
         .context("cannot create the directory of the pods in --data-dir")?;
     if let Err(error) = make_shared(&flags.data_dir) {
         tracing::warn!(%error, "cannot make --data-dir a shared mount: CSI drivers will not start on this node");
     }
-    let node = Arc::new(node_config(&agent, reserved));
+    let node = Arc::new(node_config(&base, reserved));
     let rt = Runtime::new(&flags.container_runtime_endpoint)?;
-    let api = Api::new(agent.client.clone(), &flags.node_name);
+    let api = Api::new(base.client.clone(), &flags.node_name);
     let address = (host::unspecified_address(), flags.port);
     let listener = TcpListener::bind(address).await.context("cannot listen on --port")?;
     let certificates = Arc::new(Certificates::new(flags, api.clocks().clone())?);
@@ -84,10 +90,12 @@ pub(crate) async fn run(
         .await
         .context("cannot listen on --healthz-port")?;
     tasks::spawn(plain_http::serve(health, plain_http::liveness));
-    agent.spawn_proxy();
-    bgp::spawn(&agent, exit);
+    if let Some(agent) = &agent {
+        agent.spawn_proxy();
+        bgp::spawn(agent, exit);
+    }
     if let Some(at) = flags.dns_http_address {
-        dns_feed::spawn(at, &agent.informers);
+        dns_feed::spawn(at, &base.informers);
     }
 
     let facts = Facts::gather(&rt, &flags.data_dir).await;
@@ -101,22 +109,22 @@ pub(crate) async fn run(
             .with_network(network.clone())
             .with_eviction(eviction.clone(), pressure.clone())
             .with_shutdown(is_shutting_down.clone());
-    certificates.spawn_renewal(Arc::new(agent.client.clone()), &agent.informers.node, &tls);
+    certificates.spawn_renewal(Arc::new(base.client.clone()), &base.informers.node, &tls);
     let archives = images::follow(flags, rt.clone(), api.clone());
     let local_view = object.local_view();
     let _ = node.allocatable.set(local_view.allocatable.clone());
 
-    let services = agent.informers.services.clone();
-    let (nodes, name) = (agent.informers.node.clone(), flags.node_name.clone());
+    let services = base.informers.services.clone();
+    let (nodes, name) = (base.informers.node.clone(), flags.node_name.clone());
     let volumes = Volumes::new(api.clone(), node.clone());
-    certificates.spawn_rotation(agent.client.clone(), &nodes, &tls, volumes.clone());
+    certificates.spawn_rotation(base.client.clone(), &nodes, &tls, volumes.clone());
     let directory = flags.local_volumes().context("invalid --local-volumes-dir")?;
     let local_volumes = LocalVolumeWorker::new(api.clone(), volumes.clone(), directory, &node.data_dir);
     local_volumes.spawn(nodes.clone());
     tasks::spawn(load_balancer_ports::follow(
-        agent.client.clone(),
+        base.client.clone(),
         flags.node_name.clone(),
-        agent.informers.clone(),
+        base.informers.clone(),
     ));
     let node_images = Images::new(rt.clone(), api.clone(), &node.data_dir, pulls);
     volumes.spawn_in_use_report(nodes.clone());
@@ -128,8 +136,16 @@ pub(crate) async fn run(
         [csi, Arc::new(assignments.clone()), Arc::new(device_claims.clone())];
     plugins::spawn(flags.data_dir.clone(), Arc::new(handlers));
     let kubeconfig = flags.kubeconfig.clone().context("--kubeconfig is required with --role node")?;
-    let (connection, applied) = (agent.connection.clone(), agent.applied());
-    let removal = EndpointRemoval::new(connection, &agent.informers, applied, &flags.node_name, kubeconfig);
+    // Other Service proxies do not tell when they have removed an endpoint.
+    let removal = agent.as_ref().map(|agent| {
+        EndpointRemoval::new(
+            base.connection.clone(),
+            &base.informers,
+            agent.applied(),
+            &flags.node_name,
+            kubeconfig,
+        )
+    });
     let pods = Pods::new(Context {
         rt: rt.clone(),
         api,
@@ -141,12 +157,13 @@ pub(crate) async fn run(
         host_files: host_files::Paths::new(flags.resolv_conf.clone()),
         node: node.clone(),
         network: network.clone(),
-        cgroups: agent.cgroups.clone(),
+        cgroups: base.cgroups.clone(),
         services: Arc::new(move |namespace| {
             services.is_synced().then(|| services::environment(&services, namespace))
         }),
-        endpoint_removal: Arc::new(move |namespace, uid| {
-            Box::pin(removal.clone().wait(namespace.to_owned(), uid.to_owned()))
+        endpoint_removal: Arc::new(move |namespace, uid| match removal.clone() {
+            Some(removal) => Box::pin(removal.wait(namespace.to_owned(), uid.to_owned())),
+            None => Box::pin(async {}),
         }),
         node_view: Arc::new(move || {
             nodes.get("", &name).map_or_else(|| local_view.clone(), |o| NodeView::read(&o.value()))
@@ -163,20 +180,18 @@ pub(crate) async fn run(
     if let Err(error) = pod_resources::serve(pods.clone(), &socket) {
         tracing::error!(%error, socket = %socket.display(), "cannot serve the pod resources API");
     }
-    let reporter = NodeReporter {
-        dataplane: agent.dataplane.clone(),
-        status: agent.status.clone(),
-        applied: agent.applied(),
-        addresses: agent.addresses.clone(),
-        traffic: agent.traffic.clone(),
-        requests: agent.requests.clone(),
-        node: flags.node_name.clone(),
-        certificates: Some(certificates.clone()),
-        tracer: Arc::new(Tracer::new(&agent, Some(network.clone()))),
+    let endpoints: Arc<dyn AgentEndpoints> = match &agent {
+        Some(agent) => {
+            let reporter = NodeReporter::new(agent, Some(certificates.clone()), network.clone());
+            crate::otlp::spawn(agent, &reporter);
+            Arc::new(reporter)
+        }
+        None => Arc::new(Unobserved::start(&base, certificates.clone())),
     };
-    crate::otlp::spawn(&agent, &reporter);
-    Server::new(pods.clone(), Arc::new(reporter)).spawn(listener, tls);
-    tasks::spawn(reconcile_network(network.clone(), rt.clone()));
+    Server::new(pods.clone(), endpoints).spawn(listener, tls);
+    if let Some(network) = &network {
+        tasks::spawn(reconcile_network(network.clone(), rt.clone()));
+    }
     let collector = ImageCollector::new(pods.clone(), garbage_collection);
     collector.spawn();
     let log_files = usize::from(flags.container_log_max_files);
@@ -185,13 +200,15 @@ pub(crate) async fn run(
     let (registered, is_registered) = oneshot::channel();
     let registration = async {
         register(&object).await;
-        agent.spawn_routes(&network);
-        object.spawn_updates(agent.informers.node.clone());
+        if let (Some(agent), Some(network)) = (&agent, &network) {
+            agent.spawn_routes(network);
+        }
+        object.spawn_updates(base.informers.node.clone());
         let _ = registered.send(());
         anyhow::Ok(())
     };
     // Containers get environment variables for Services, and admission needs the Node object.
-    let informers = &agent.informers;
+    let informers = &base.informers;
     let connected = async {
         let _ = is_registered.await;
         informers.services.synced().await;
@@ -213,6 +230,24 @@ pub(crate) async fn run(
     // Pods do not wait for the registration: without the API server, it takes as long as that is away.
     let credentials = async { Err::<(), _>(certificates.lost().await) };
     tokio::try_join!(registration, work, credentials).map(drop)
+}
+
+/// Starts the dataplane and the pod network, unless the settings leave them to other programs.
+async fn open_network(base: &Base) -> anyhow::Result<(Option<Agent>, Option<Network>)> {
+    if base.flags.has_pod_network() {
+        let agent = Agent::start(base.clone()).await?;
+        let network = agent.open_network().await?;
+        tasks::spawn(other_plugin::report_former_pods(base.clone(), network.clone()));
+        return Ok((Some(agent), Some(network)));
+    }
+    other_plugin::make_way(base).await.context("cannot remove Skep's pod network: restart the machine")?;
+    if base.flags.network_mode == NetworkMode::External {
+        return Ok((None, None));
+    }
+    let agent = Agent::start(base.clone()).await?;
+    agent.leave_network().await?;
+    agent.follow_pod_sockets().await;
+    Ok((Some(agent), None))
 }
 
 /// Waits for the container runtime to report its name and its cgroup driver, which determine the cgroups of pods.
@@ -237,12 +272,12 @@ async fn learn_cgroup_driver(rt: &Runtime, node: &Node, flag: Option<Driver>) ->
 }
 
 /// Configuration of the node for its pods.
-fn node_config(agent: &Agent, reserved: Reserved) -> Node {
-    let flags = &agent.flags;
+fn node_config(base: &Base, reserved: Reserved) -> Node {
+    let flags = &base.flags;
     let (memory, cores) = skep_pods::machine::capacity();
     let mut settings = flags.pods.settings();
     let own_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    if settings.swap.is_some() && !agent.cgroups.can_limit_swap(&own_cgroup) {
+    if settings.swap.is_some() && !base.cgroups.can_limit_swap(&own_cgroup) {
         tracing::warn!(
             "--swap-behavior has no effect: the kernel does not limit the swap space of containers; use cgroup v2, and boot without \
              swapaccount=0"
@@ -252,7 +287,7 @@ fn node_config(agent: &Agent, reserved: Reserved) -> Node {
     let huge_pages = skep_pods::machine::available_huge_pages().into_iter();
     Node {
         name: flags.node_name.clone(),
-        ips: agent.node_ip.to_strings(),
+        ips: base.node_ip.to_strings(),
         log_dir: flags.pod_log_dir.clone().unwrap_or_else(|| flags.data_dir.join("logs")),
         log_links: flags.container_log_link_dir.clone().filter(|dir| !dir.as_os_str().is_empty()),
         data_dir: flags.data_dir.clone(),
@@ -265,9 +300,9 @@ fn node_config(agent: &Agent, reserved: Reserved) -> Node {
         masked_paths: skep_pods::machine::thermal_directories(),
         max_pods: flags.max_pods,
         settings,
-        cgroup: agent.cgroup.clone(),
+        cgroup: base.cgroup.clone(),
         cgroup_driver: OnceLock::new(),
-        cgroup_v2: agent.cgroups.pure_v2(),
+        cgroup_v2: base.cgroups.pure_v2(),
         cluster_dns: flags.cluster_dns.clone(),
         cluster_domain: flags.cluster_domain.clone(),
         host: Arc::default(),

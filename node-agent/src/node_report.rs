@@ -1,5 +1,6 @@
 //! State of this node's dataplane for `kubectl skep status` and metrics.
 
+use crate::agent::Agent;
 use crate::announce::Addresses;
 use crate::certificates::Certificates;
 use crate::dataplane::DataplaneHandle;
@@ -8,10 +9,14 @@ use crate::requests::RequestMetrics;
 use crate::status::AgentStatus;
 use crate::trace::Tracer;
 use crate::traffic::Traffic;
+use hyper::header::HeaderValue;
 use serde_json::Value;
 use skep_dataplane::Status;
 use skep_macros::dyn_async;
-use skep_observe::{MapReport, NodeReport, PodRow, Problem, ProgramReport, SyncReport, node_metrics};
+use skep_network::Network;
+use skep_observe::{
+    LIMITATION_HEADER, MapReport, NodeReport, PodRow, Problem, ProgramReport, SyncReport, node_metrics,
+};
 use skep_pods::server::AgentEndpoints;
 use skep_pods::server::traffic::InterfaceTraffic;
 use std::collections::HashMap;
@@ -38,9 +43,39 @@ pub(crate) struct NodeReporter {
     pub(crate) certificates: Option<Arc<Certificates>>,
     /// Explains connections.
     pub(crate) tracer: Arc<Tracer>,
+    /// What the node leaves to another CNI plugin.
+    limitation: Option<&'static str>,
 }
 
 impl NodeReporter {
+    /// `network` is that of the pods, unless another CNI plugin has it.
+    pub(crate) fn new(
+        agent: &Agent,
+        certificates: Option<Arc<Certificates>>,
+        network: Option<Network>,
+    ) -> Self {
+        Self {
+            dataplane: agent.dataplane.clone(),
+            status: agent.status.clone(),
+            applied: agent.applied(),
+            addresses: agent.addresses.clone(),
+            traffic: agent.traffic.clone(),
+            requests: agent.requests.clone(),
+            node: agent.flags.node_name.clone(),
+            certificates,
+            tracer: Arc::new(Tracer::new(agent, network)),
+            limitation: agent.flags.network_mode.limitation(),
+        }
+    }
+
+    /// Adds to an answer about traffic what it cannot contain.
+    fn with_limitation(&self, mut answer: Answer) -> Answer {
+        if let Some(text) = self.limitation {
+            answer.headers_mut().insert(LIMITATION_HEADER, HeaderValue::from_static(text));
+        }
+        answer
+    }
+
     /// The report with this state of the dataplane.
     fn report(&self, dataplane: skep_dataplane::Result<Status>) -> NodeReport {
         let mut report = NodeReport {
@@ -48,6 +83,7 @@ impl NodeReporter {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             ends_sockets: self.dataplane.0.can_abort_sockets(),
             problems: self.status.problems(),
+            limitation: self.limitation.map(str::to_owned),
             last_sync: self.status.last().map(|done| SyncReport {
                 at: done.at.to_string(),
                 seconds: done.took.as_secs_f64(),
@@ -146,11 +182,11 @@ impl AgentEndpoints for NodeReporter {
     }
 
     async fn edges(&self) -> Answer {
-        self.traffic.edges().await
+        self.with_limitation(self.traffic.edges().await)
     }
 
     async fn flows(&self, query: &str) -> Answer {
-        self.traffic.flows(query).await
+        self.with_limitation(self.traffic.flows(query).await)
     }
 }
 

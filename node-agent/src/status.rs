@@ -66,6 +66,8 @@ pub(crate) enum Subject {
     Xdp,
     /// CNI configuration that the container runtime uses.
     PodNetwork,
+    /// Pods that are not in the network that the settings name.
+    StrayPods,
     /// IP forwarding of the host.
     Forwarding,
     /// Pod CIDRs that were added to the cluster.
@@ -102,7 +104,7 @@ impl Subject {
             Self::Uplinks => "uplinks",
             Self::Firewall => "firewall",
             Self::Xdp => "xdp",
-            Self::PodNetwork => "pod network",
+            Self::PodNetwork | Self::StrayPods => "pod network",
             Self::Forwarding => "forwarding",
             Self::PodCidrs => "pod cidrs",
             Self::ApiAddress => "api address",

@@ -160,6 +160,7 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
         Command::Status { nodes, output, details, codes } => {
             let responses = fetch_reports(client, nodes).await?;
             show_status(&responses, output, details)?;
+            render::limitations(&responses).iter().for_each(|text| eprintln!("{}", output::warning(text)));
             let (warnings, is_complete) = show_warnings(client).await;
             anyhow::ensure!(is_complete || !codes.are_detailed, exit::INCOMPLETE);
             status_result(&responses, warnings, codes)

@@ -3,6 +3,7 @@
 use crate::output::printable;
 use serde_json::{Value, json};
 use skep_observe::{NodeReport, PolicyReport};
+use std::collections::BTreeMap;
 
 /// Where the problems that nodes report are explained.
 const REMEDIES: &str = "/usr/share/skep/manual/troubleshooting.md in Skep's package";
@@ -107,6 +108,15 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool, details: boo
     }
     texts.extend(all.iter().map(|rows| lines(rows)));
     printable(&texts.join("\n"))
+}
+
+/// What Skep leaves to other programs, and on how many nodes.
+pub(crate) fn limitations(responses: &[NodeResponse]) -> Vec<String> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for text in responses.iter().filter_map(|one| one.report.as_ref().ok()?.limitation.as_deref()) {
+        *counts.entry(text).or_default() += 1;
+    }
+    counts.iter().map(|(text, count)| format!("On {count} of {} nodes, {text}.", responses.len())).collect()
 }
 
 /// These columns of a table.

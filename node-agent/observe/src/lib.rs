@@ -48,8 +48,8 @@ pub use prometheus::prometheus;
 #[cfg(feature = "kernel")]
 pub use recent::Recent;
 pub use report::{
-    AddressReport, BgpSession, EncryptionReport, MapReport, NodeReport, PolicyReport, Problem, ProgramReport,
-    RoutingReport, SyncReport,
+    AddressReport, BgpSession, EncryptionReport, LIMITATION_HEADER, MapReport, NodeReport, PolicyReport,
+    Problem, ProgramReport, RoutingReport, SyncReport,
 };
 #[cfg(feature = "kernel")]
 pub use requests::{Requests, ServerWorkload};

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The header in which answers about traffic have [`NodeReport::limitation`].
+pub const LIMITATION_HEADER: &str = "skep-limitation";
+
 /// The dataplane of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -36,6 +39,9 @@ pub struct NodeReport {
     pub addresses: Vec<AddressReport>,
     /// Whether the kernel can abort sockets of removed endpoints; absent before the first attempt.
     pub ends_sockets: Option<bool>,
+    /// What Skep does not do on the node, because its settings leave that to other programs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limitation: Option<String>,
     /// What is not working, and why; empty if the node is healthy.
     pub problems: Vec<Problem>,
 }

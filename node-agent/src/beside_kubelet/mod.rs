@@ -7,19 +7,16 @@ mod skep_node;
 mod token;
 
 use crate::addresses::NodeIps;
-use crate::agent::{Agent, api_client, network_config, pod_networks};
+use crate::agent::{Agent, Base, api_client, network_config, pod_networks};
 use crate::announce::Addresses;
 use crate::flags::Flags;
 use crate::node_report::NodeReporter;
 use crate::plain_http::{self, Answer};
 use crate::role::{DaemonSet, Role};
-use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
-use crate::trace::Tracer;
 use crate::{bgp, policies, qdiscs, routes, tasks, traffic};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
-use skep_dataplane::{Forwarding, SocketScope};
 use skep_network::Network;
 use skep_network::veth::Sources;
 use skep_pods::api::Api;
@@ -45,7 +42,7 @@ pub(crate) async fn run(
     );
     let (client, servers) = api_client(&flags)?;
     skep_node::wait_for_kubelet(&flags, &client).await;
-    let agent = Agent::start(flags, client, servers).await?;
+    let agent = Agent::start(Base::start(flags, client, servers).await?).await?;
     addresses.get_or_init(|| agent.addresses.clone());
     let flags = &agent.flags;
     if let Some(daemonset) = &flags.role.daemonset {
@@ -62,31 +59,10 @@ pub(crate) async fn run(
         let api = Api::new(agent.client.clone(), &flags.node_name);
         limiter::spawn(agent.informers.pods.clone(), network, api);
     } else {
-        // The rules of the other CNI plugin must apply, also after an agent with another role.
-        agent.dataplane.0.set_forwarding(Forwarding::Kernel)?;
-        routes::set_encryption(false, &agent.dataplane).await?;
-        let (client, dataplane) = (agent.client.clone(), agent.dataplane.clone());
-        tasks::spawn(policies::count(client, dataplane, agent.status.clone()));
+        agent.leave_network().await?;
     }
-    match agent.pod_sockets() {
-        PodSockets::Attached => {}
-        PodSockets::Kubelet(mount) => {
-            tasks::spawn(socket_scope::follow_kubelet(agent.dataplane.clone(), mount, agent.status.clone()));
-        }
-        // An agent with another role may have limited the translation to its own pods.
-        PodSockets::Unknown => socket_scope::apply(&agent.dataplane, SocketScope::All, &agent.status).await,
-    }
-    let reporter = NodeReporter {
-        dataplane: agent.dataplane.clone(),
-        status: agent.status.clone(),
-        applied: agent.applied(),
-        addresses: agent.addresses.clone(),
-        traffic: agent.traffic.clone(),
-        requests: agent.requests.clone(),
-        node: flags.node_name.clone(),
-        certificates: None,
-        tracer: Arc::new(Tracer::new(&agent, pod_network)),
-    };
+    agent.follow_pod_sockets().await;
+    let reporter = NodeReporter::new(&agent, None, pod_network);
     crate::otlp::spawn(&agent, &reporter);
     let listener = listen(flags, &agent.status).await;
     let (role, role_flags) = (flags.role(), flags.role.clone());

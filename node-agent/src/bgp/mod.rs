@@ -9,7 +9,6 @@ use crate::agent::Agent;
 use crate::announce::{ApiAddress, Served};
 use crate::dataplane::DataplaneHandle;
 use crate::optional::{self, Objects};
-use crate::role::Role;
 use crate::status::{AgentStatus, Subject};
 use crate::{host, tasks};
 use plan::{Destinations, Plan};
@@ -48,7 +47,7 @@ pub(crate) fn spawn(agent: &Agent, exit: &Exit) {
         speaker: Speaker::new(NextHops { ipv4: node.v4, ipv6: node.v6 }, is_forwarding_kept),
         client: agent.client.clone(),
         name: agent.flags.node_name.clone(),
-        has_pod_network: agent.flags.role() != Role::Services,
+        has_pod_network: agent.flags.has_pod_network(),
         node: agent.informers.node.clone(),
         peers: optional::follow(
             agent.client.clone(),

@@ -203,9 +203,10 @@ impl Shared {
 }
 
 /// Reports how many policies there are to a node on which another CNI plugin has the pods and enforces them. Runs until the agent exits.
-pub(crate) async fn count(client: Arc<dyn Client>, dataplane: DataplaneHandle, status: AgentStatus) {
+pub(crate) async fn count(client: Arc<dyn Client>, dataplane: Option<DataplaneHandle>, status: AgentStatus) {
     // An agent with another role may have enforced them.
-    let opened = move || dataplane.0.sync_policies(&PolicyTables::default(), false).map(|_| ());
+    let opened =
+        move || dataplane.map(|it| it.0.sync_policies(&PolicyTables::default(), false).map(drop)).transpose();
     let opened = tokio::task::spawn_blocking(opened).await.map_err(|error| error.to_string());
     if let Err(error) = opened.and_then(|opened| opened.map_err(|error| error.to_string())) {
         let problem = format!("cannot remove the rules of an agent with another role: {error}");

@@ -6,14 +6,20 @@ use super::request::Request;
 use super::route::{self, PeerNode, Reachability, Route};
 use super::translation::{self, Target};
 use super::{Endpoint, Tracer, lasting, text};
-use crate::addresses::subnet;
+use crate::addresses::{NodeIps, subnet};
 use crate::role::Role;
 use skep_dataplane::trace::{
     Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, planned_backends,
 };
 use skep_dataplane::{PodAttachment, Protocol};
+use skep_object::Object;
 use skep_observe::{TraceReport, TraceStep};
+use skep_settings::pod_network::NetworkMode;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// The remedy for a step that another CNI plugin decides.
+const ASK_PLUGIN: &str = "check that step with the tools of the plugin";
 
 impl Tracer {
     /// Adds what this node does with packets of a client to a name or address.
@@ -57,7 +63,7 @@ impl Tracer {
     /// The client's address as the server sees it: that of the node for a pod's connections to other machines.
     fn visible_source(&self, maps: &LiveMaps, client: &Client, to: IpAddr) -> Result<IpAddr, String> {
         let is_on_node = maps.interface_of(to).map_err(text)?.is_some() || maps.is_node(to).map_err(text)?;
-        if is_on_node || client.is_node || self.is_pod_address(to) || self.flags.role() == Role::Services {
+        if is_on_node || client.is_node || self.is_pod_address(to) || !self.flags.has_pod_network() {
             return Ok(client.address);
         }
         maps.node_client(to.is_ipv4()).map(|node| node.address).map_err(text)
@@ -184,11 +190,14 @@ impl Tracer {
     ) -> Result<TraceStep, String> {
         let (pod, node) = (subject.pod, subject.node);
         let Some(interface) = interface else {
-            return Ok(if self.flags.role() == Role::Services {
+            return Ok(if !self.flags.has_pod_network() {
                 let finding = format!(
                     "another CNI plugin has the network of pod {pod}, and may enforce network policies"
                 );
-                TraceStep::pass(subject.stage(), finding)
+                match self.flags.role() {
+                    Role::Node => TraceStep::unknown(subject.stage(), finding, ASK_PLUGIN),
+                    _ => TraceStep::pass(subject.stage(), finding),
+                }
             } else {
                 let finding = format!("{node} has no interface with the address of pod {pod}");
                 let remedy = format!(
@@ -234,9 +243,18 @@ impl Tracer {
             report.steps.extend(self.firewall_step(maps, packet, interfaces)?);
         }
         let nodes = self.informers.nodes.list();
+        // Another plugin need not follow the pod CIDRs of the nodes.
+        let has_address = |node: &Arc<Object>| {
+            NodeIps::of_node(&node.value()).is_some_and(|ips| ips.to_strings().contains(&to.to_string()))
+        };
+        if self.flags.network_mode != NetworkMode::Skep && !nodes.iter().any(has_address) {
+            let finding = format!("another CNI plugin decides the way to {to}");
+            report.steps.push(TraceStep::unknown("route", finding, ASK_PLUGIN));
+            return Ok(());
+        }
         let peer = nodes.iter().find_map(|node| PeerNode::with_address(&node.value(), to));
         let tunnel = maps.tunnel().map_err(text)?;
-        let is_pod = self.is_pod_address(to) && self.flags.role() != Role::Services;
+        let is_pod = self.is_pod_address(to) && self.flags.has_pod_network();
         let server_node = peer.as_ref().map(|peer| peer.name.clone());
         // A pod of this node would have been found above.
         report.server_node = server_node.filter(|name| !is_pod || name != node);

@@ -38,7 +38,8 @@ impl Tracer {
         let is_remote =
             maps.interface_of(from).map_err(text)?.is_none() && !maps.is_node(from).map_err(text)?;
         let uplink = self.uplinks.borrow().main_name();
-        if let (true, Some(input)) = (is_remote, &uplink) {
+        // Without the pod's interface, the rules for the node itself would be evaluated.
+        if let (true, Some(input)) = (is_remote && (endpoint.pod.is_none() || interface.is_some()), &uplink) {
             let output = interface.as_ref().and_then(|interface| interface_name(interface.ifindex));
             let interfaces = Interfaces { input, output: output.as_deref() };
             report.steps.extend(self.firewall_step(maps, &packet, interfaces)?);

@@ -7,6 +7,8 @@ pub const NETWORK: &str = "pod-network";
 /// Name of the setting that says whether Skep serves Services.
 pub const PROXY: &str = "service-proxy";
 
+/// The settings whose other values than the default need Skep's pod network.
+const NEED_NETWORK: [&str; 4] = ["host-routing", "mtu", "pod-encryption", "tunnel-port"];
 /// The settings whose other values than the default need Skep's eBPF programs.
 const NEED_PROXY: [&str; 6] =
     ["api-address", "lb-mode", "otlp-flows-url", "otlp-metrics-url", "request-metrics", "xdp"];
@@ -40,16 +42,15 @@ impl NetworkMode {
             (Some(_), None) => Self::ServicesOnly,
             (Some(_), Some(_)) => Self::External,
         };
-        if changed("pod-encryption").is_some() {
-            return Err(format!(
-                "pod-encryption needs {NETWORK} skep: remove pod-encryption, and turn on the encryption of the CNI plugin"
-            ));
-        }
-        match NEED_PROXY.iter().find(|name| mode == Self::External && changed(name).is_some()) {
-            Some(name) => {
+        let first = |names: &[&'static str]| names.iter().copied().find(|name| changed(name).is_some());
+        match (first(&NEED_NETWORK), first(&NEED_PROXY)) {
+            (Some(name), _) => Err(format!(
+                "{name} needs {NETWORK} skep: give {name} its default, and configure the CNI plugin instead"
+            )),
+            (None, Some(name)) if mode == Self::External => {
                 Err(format!("{name} needs Skep's eBPF programs: remove {name}, or set {PROXY} to on"))
             }
-            None => Ok(mode),
+            (None, _) => Ok(mode),
         }
     }
 
@@ -59,8 +60,8 @@ impl NetworkMode {
         match self {
             Self::Skep => None,
             Self::ServicesOnly => Some(
-                "pod-network is external: Skep enforces no network policies, does not check the routes between pods, and sees only \
-                 their TCP connections and DNS queries",
+                "pod-network is external: Skep enforces no network policies, does not check the routes between pods, and sees \
+                 neither their UDP traffic nor dropped packets",
             ),
             Self::External => Some(
                 "service-proxy is off: Skep enforces no network policies, serves no Services, announces no addresses, and sees no \
@@ -81,7 +82,7 @@ mod tests {
 
     #[test]
     fn settings_that_cannot_work_in_a_mode_are_refused() {
-        assert!(NEED_PROXY.iter().all(|name| crate::find(name).is_some()));
+        assert!(NEED_PROXY.iter().chain(&NEED_NETWORK).all(|name| crate::find(name).is_some()));
         for (line, mode) in [
             ("", NetworkMode::Skep),
             ("pod-network=skep service-proxy=on pod-encryption=wireguard xdp=auto", NetworkMode::Skep),
@@ -93,6 +94,7 @@ mod tests {
         for (line, cause) in [
             ("service-proxy=off", "service-proxy off needs pod-network external"),
             ("pod-network=external pod-encryption=wireguard", "pod-encryption needs"),
+            ("pod-network=external mtu=1400", "mtu needs"),
             ("pod-network=external service-proxy=off pod-encryption=wireguard", "pod-encryption needs"),
             ("pod-network=external service-proxy=off api-address=192.0.2.9", "api-address needs"),
             ("pod-network=external service-proxy=off request-metrics=true", "request-metrics needs"),

@@ -420,9 +420,10 @@ pub const KEYS: &[Key] = &[
          \"nodes\"; pods never may. With \"nodes\", pods also cannot send to --tunnel-port outside the \
          cluster",
     ),
-    agent("pod-encryption", Kind::Choice(&["off", "wireguard"])).value("MODE").default("off").help(
+    inherited("pod-encryption", Kind::Choice(&["off", "wireguard"])).value("MODE").default("off").help(
         "Encryption of pod traffic between nodes: \"wireguard\" replaces direct routes and VXLAN by the \
-         kernel's WireGuard on --tunnel-port. Must be the same on all nodes",
+         kernel's WireGuard on --tunnel-port. Must be the same on all nodes; a machine that joins gets the \
+         value of the cluster",
     ),
     agent("mtu", Kind::Number(576, 65535))
         .value("BYTES")

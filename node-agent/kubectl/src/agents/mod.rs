@@ -12,10 +12,15 @@ use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
 use skep_client::net::{LineStream, MAX_RESPONSE, collect, lines};
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
+use skep_observe::LIMITATION_HEADER;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// Port for metrics and status of an agent that runs beside a kubelet.
 const PORT_BESIDE_KUBELET: u16 = 10_246;
+
+/// The warning about what the answers of agents cannot contain, once it was printed.
+pub(crate) static LIMITATION: OnceLock<String> = OnceLock::new();
 
 /// Why an agent has not answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,7 +119,16 @@ async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<In
                 Failure { message, ..failure }
             })
         }
-        response => response,
+        response => response.inspect(|response| {
+            if let Some(text) = response.headers().get(LIMITATION_HEADER).and_then(|text| text.to_str().ok())
+            {
+                LIMITATION.get_or_init(|| {
+                    let warning = crate::output::warning(&format!("{text}.")) + "\n";
+                    eprint!("{warning}");
+                    warning
+                });
+            }
+        }),
     }
 }
 

@@ -4,6 +4,7 @@ use super::cluster::Cluster;
 use super::graph::joined;
 use super::traffic::Traffic;
 use super::vertex::Vertex;
+use crate::agents::LIMITATION;
 use crate::output::{self, WIDTH, fill, printable_line, warning};
 use crate::trace::namespace;
 use crate::{Output, agents, pods};
@@ -246,11 +247,13 @@ async fn show(cluster: &Cluster, options: &Options) -> Result<()> {
         ensure!(table.problems.is_empty(), "not all nodes have answered; the output has the reasons");
         return Ok(());
     }
+    let text = |table: &Table| {
+        let (note, (height, width)) =
+            (LIMITATION.get().cloned().unwrap_or_default(), size().unwrap_or((24, WIDTH)));
+        table.text((height.saturating_sub(note.lines().count()), width)) + &note
+    };
     // To the top left corner; each line and the rest of the screen are erased after the text, so that nothing flickers.
-    while output::write(
-        &mut stdout(),
-        &format!("\x1b[H{}\x1b[J", table.text(size().unwrap_or((24, WIDTH))).replace('\n', "\x1b[K\n")),
-    )? {
+    while output::write(&mut stdout(), &format!("\x1b[H{}\x1b[J", text(&table).replace('\n', "\x1b[K\n")))? {
         tokio::time::sleep(INTERVAL).await;
         table = read().await;
     }

@@ -186,9 +186,9 @@ impl NodeObject {
         }
     }
 
-    /// Makes readiness depend on the runtime using this pod network.
-    pub fn with_network(self, network: Network) -> Self {
-        Self { network: Some(network), ..self }
+    /// Makes readiness depend on the runtime using this pod network, if Skep provides it.
+    pub fn with_network(self, network: Option<Network>) -> Self {
+        Self { network, ..self }
     }
 
     /// Reports these shortages, and keeps what the policy's hard thresholds reserve from pods.

@@ -51,8 +51,8 @@ pub struct Context {
     pub host_files: Paths,
     /// Volumes.
     pub volumes: Volumes,
-    /// Pod network.
-    pub network: Network,
+    /// Pod network; `None` if another CNI plugin has it.
+    pub network: Option<Network>,
     /// Cgroups.
     pub cgroups: Arc<Cgroups>,
     /// Services for environment variables.

@@ -498,9 +498,12 @@ impl Worker {
         for name in &p.backing_off {
             self.record_backoff(name);
         }
-        if !terminates && let Some(sandbox) = self.observed.sandboxes.first().filter(|s| s.ready) {
+        if !terminates
+            && let Some(sandbox) = self.observed.sandboxes.first().filter(|s| s.ready)
+            && let Some(network) = &self.cx.network
+        {
             // The bandwidth limits must apply before any container runs.
-            self.limiter.apply(&self.cx.network, &self.cx.api, &self.pod, &sandbox.id, now).await;
+            self.limiter.apply(network, &self.cx.api, &self.pod, &sandbox.id, now).await;
         }
         let actions = p.actions.clone();
         for a in actions {
