@@ -117,6 +117,15 @@ pub(crate) struct Serve {
     /// Hardening level for machines that join the cluster; it does not harden this server
     #[arg(long, value_name = "LEVEL", value_parser = HARDENING_LEVELS)]
     pub(crate) joining_hardening: Option<String>,
+    /// The cluster's pod-network, which machines get when they join
+    #[arg(long, value_name = "NETWORK", value_parser = ["skep", "external"])]
+    joining_pod_network: Option<String>,
+    /// The cluster's service-proxy, which machines get when they join; with "off", AddressPools are not used
+    #[arg(long, value_name = "MODE", value_parser = ["on", "off"])]
+    pub(crate) joining_service_proxy: Option<String>,
+    /// The cluster's pod-encryption, which machines get when they join
+    #[arg(long, value_name = "MODE", value_parser = ["off", "wireguard"])]
+    joining_pod_encryption: Option<String>,
     /// Lifetime of an event after its last write; 0 for no limit
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
     pub(crate) event_ttl: Duration,

@@ -153,6 +153,7 @@ impl Leader {
             cluster_dns: network.cluster_dns.clone(),
             autoscaler_period: flags.horizontal_pod_autoscaler_sync_period,
             load_balancer: flags.load_balancer,
+            uses_pools: flags.joining_service_proxy.as_deref() != Some("off"),
             server_addresses: [&flags.api_address[..], &[network.advertise]].concat(),
             local_volumes: flags.local_volumes,
             gateway: flags.gateway,

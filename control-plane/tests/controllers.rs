@@ -114,6 +114,7 @@ async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
         cluster_dns: None,
         autoscaler_period: Duration::from_secs(15),
         load_balancer: LoadBalancer::Nodes,
+        uses_pools: true,
         server_addresses: Vec::new(),
         local_volumes: true,
         gateway: false,

@@ -18,6 +18,7 @@ mod namespace;
 mod node;
 mod noderestriction;
 mod owners;
+mod pod_network;
 mod podsecurity;
 mod policies;
 mod priority;
@@ -298,6 +299,7 @@ impl Admission for BuiltIn {
             self.authorizer.decide(request.user, access).is_ok()
         })?;
         load_balancers::check_pool(request, new, old, || self.all("", "services", None))?;
+        pod_network::check(request, || self.find("", "configmaps", "kube-system", "skep-config"), warnings)?;
         devices::check_status(request, new, old, &self.authorizer)?;
         let of_certificates = match request.subresource {
             "approval" => Plugin::CertificateApproval,

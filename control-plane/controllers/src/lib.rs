@@ -111,6 +111,8 @@ pub struct Config {
     pub autoscaler_period: Duration,
     /// Which addresses Services of type LoadBalancer get.
     pub load_balancer: LoadBalancer,
+    /// Whether they get addresses of pools, which only nodes with Skep's Service proxy announce.
+    pub uses_pools: bool,
     /// Addresses of the API servers, which no pool may assign.
     pub server_addresses: Vec<std::net::IpAddr>,
     /// Whether to create the StorageClass of local volumes.

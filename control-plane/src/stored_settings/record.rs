@@ -10,8 +10,8 @@ pub(crate) type Values = BTreeMap<String, String>;
 
 /// Version of the format of [`Record`].
 pub(super) const FORMAT: u32 = 1;
-/// What a leader of 0.3.0 publishes in the ConfigMap `skep-config`, besides the fixed settings.
-const PUBLISHED: [&str; 4] = ["acme-directory", "gateway", "hardening", "load-balancer"];
+/// What a leader of 0.3.0 publishes in the ConfigMap `skep-config`, besides the fixed and the inherited settings.
+const PUBLISHED: [&str; 3] = ["acme-directory", "gateway", "load-balancer"];
 
 /// What a server records at its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub(crate) fn keys(scope: Scope) -> impl Iterator<Item = &'static Key> {
 
 /// Whether nodes, and servers of 0.3.0, find a setting in the ConfigMap `skep-config`.
 pub(crate) fn is_published(key: &Key) -> bool {
-    key.scope == Scope::Fixed || PUBLISHED.contains(&key.name)
+    matches!(key.scope, Scope::Fixed | Scope::Inherited) || PUBLISHED.contains(&key.name)
 }
 
 fn shown(value: Option<&str>) -> &str {

@@ -63,6 +63,7 @@ struct Controller {
     pools: Informer,
     events: Recorder,
     mode: LoadBalancer,
+    uses_pools: bool,
     server_addresses: Vec<IpAddr>,
     known: Services,
     /// The problems that events name already.
@@ -114,6 +115,7 @@ pub(crate) fn start(context: &Context) {
         events: Recorder::start(client.clone(), crate::LOAD_BALANCER, ""),
         client,
         mode: context.config.load_balancer,
+        uses_pools: context.config.uses_pools,
         server_addresses: context.config.server_addresses.clone(),
         known: Services::default(),
         reported: Mutex::default(),
@@ -239,7 +241,8 @@ impl Controller {
     }
 
     fn cluster(&self, services: &BTreeMap<Key, Service>) -> Cluster {
-        let pools = self.pools.list().iter().filter_map(|pool| Pool::of(pool)).collect();
+        let pools =
+            self.pools.list().iter().filter(|_| self.uses_pools).filter_map(|pool| Pool::of(pool)).collect();
         let mut cluster = Cluster { pools, ..Cluster::default() };
         if !cluster.pools.is_empty() {
             for node in self.nodes.list() {

@@ -55,6 +55,7 @@ fn config(selection: &str) -> Config {
         cluster_dns: Some(ClusterDns { address: "10.96.0.10".parse().unwrap(), port: 10053 }),
         autoscaler_period: Duration::from_secs(15),
         load_balancer: LoadBalancer::Off,
+        uses_pools: true,
         server_addresses: Vec::new(),
         local_volumes: false,
         gateway: false,

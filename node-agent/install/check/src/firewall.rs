@@ -61,7 +61,10 @@ pub(super) fn check(
         cidrs: &cluster.cluster_cidr,
         uplinks: &settings.text("uplink").map_or_else(addressed_interfaces, |name| vec![name]),
     };
-    let all = blocked.chain(rules.explain_doubt(&flows)).chain(forwarding.problems(&rules, &machine));
+    // Another CNI plugin has rules of its own for pods.
+    let forwarded =
+        if settings.has_external_network() { Vec::new() } else { forwarding.problems(&rules, &machine) };
+    let all = blocked.chain(rules.explain_doubt(&flows)).chain(forwarded);
     all.for_each(|message| problems.warning(message));
 }
 

@@ -86,12 +86,18 @@ impl Problems {
 /// Runs all checks for a machine with this part.
 pub fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem> {
     let mut problems = Problems::default();
+    let record = Record::read(paths).ok().flatten();
+    let inherited = record.as_ref().and_then(|record| record.cluster.complete(settings).ok());
+    let settings = inherited.as_ref().unwrap_or(settings);
     machine::check(paths, settings, part.has_server(), &mut problems);
     others::check(paths, settings, &mut problems);
+    // A joining machine does not know the pod network of its cluster yet: see `joining`.
+    if part == Part::FirstServer || record.is_some() {
+        others::check_network(paths, settings, &mut problems);
+    }
     addresses::check(settings, part, &mut problems);
     files::check(paths, settings, part, &mut problems);
     ports::check(paths, settings, part, &mut problems);
-    let record = Record::read(paths).ok().flatten();
     problems.ok(skep_host::own_node::node_name(settings, record.as_ref()));
     if part == Part::FirstServer {
         problems.ok(address::of_node(paths, settings, Role::Server, &[], false));
@@ -105,6 +111,7 @@ pub fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem> {
     }
     let cluster = match &record {
         Some(record) => record.cluster(settings),
+        None if part == Part::FirstServer => settings.network_mode().and(Cluster::from_settings(settings)),
         None => Cluster::from_settings(settings),
     };
     if let Some(cluster) = problems.ok(cluster) {
@@ -114,7 +121,7 @@ pub fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem> {
         }
         // An existing node has its own routes to the cluster's ranges, which would be reported as overlaps.
         if part == Part::FirstServer && record.is_none() {
-            ranges::check(paths, &cluster, "choose another range with", &mut problems);
+            ranges::check(paths, settings, &cluster, "choose another range with", &mut problems);
             api_address::check(paths, settings, &cluster, Stage::Founding, &mut problems);
         } else if was_server {
             api_address::check(paths, settings, &cluster, Stage::Running, &mut problems);
@@ -128,7 +135,9 @@ pub fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem> {
 pub fn joining(paths: &Paths, settings: &Settings, cluster: &Cluster, part: Part) -> Vec<Problem> {
     let mut problems = Problems::default();
     let remedy = "change the addresses of that network, or create the cluster again with another";
-    ranges::check(paths, cluster, remedy, &mut problems);
+    ranges::check(paths, settings, cluster, remedy, &mut problems);
+    problems.ok(settings.network_mode());
+    others::check_network(paths, settings, &mut problems);
     ports::check_dns(paths, cluster.cluster_dns_port, &mut problems);
     // `run` has checked the firewall with the DNS port of this machine's settings.
     if Cluster::from_settings(settings)
@@ -170,8 +179,19 @@ pub fn command(paths: &Paths, join: bool, server: bool, cis: bool) -> Result<()>
         None => Part::FirstServer,
     };
     if !cis {
+        let mut problems = Problems(run(paths, &settings, part));
+        let settings = record.as_ref().map_or(Ok(settings), |record| record.settings(paths))?;
+        if part != Part::FirstServer && record.is_none() {
+            others::check_network(paths, &settings, &mut problems);
+        }
+        settings
+            .network_mode()
+            .unwrap_or_default()
+            .limitation()
+            .into_iter()
+            .for_each(|text| problems.warning(text));
         let (warnings, errors): (Vec<_>, Vec<_>) =
-            run(paths, &settings, part).into_iter().partition(|one| one.severity == Severity::Warning);
+            problems.0.into_iter().partition(|one| one.severity == Severity::Warning);
         // The warnings are this command's report, so they are wrapped in a pipe too, like that of `skep status`.
         for warning in warnings {
             eprint!("{}", terminal::wrap(&warning.message, "warning: ", "  "));
@@ -188,6 +208,7 @@ pub fn command(paths: &Paths, join: bool, server: bool, cis: bool) -> Result<()>
 pub fn conflicts(paths: &Paths, settings: &Settings, cluster: &Cluster, part: Part) -> Vec<Problem> {
     let mut problems = Problems::default();
     others::check(paths, settings, &mut problems);
+    others::check_network(paths, settings, &mut problems);
     addresses::check(settings, part, &mut problems);
     firewall::check(paths, settings, cluster, part, &mut problems);
     problems.0

@@ -39,6 +39,13 @@ pub(super) fn check(paths: &Paths, settings: &Settings, problems: &mut Problems)
     {
         problems.warning(text);
     }
+}
+
+/// Finds CNI configurations that would take the place of Skep's.
+pub(super) fn check_network(paths: &Paths, settings: &Settings, problems: &mut Problems) {
+    if settings.has_external_network() {
+        return;
+    }
     let dir = machine_runtime::node_files(paths).cni_conf;
     for name in preferred(entries::names(&dir).collect()) {
         let file = dir.join(name);
@@ -55,7 +62,8 @@ pub(super) fn check(paths: &Paths, settings: &Settings, problems: &mut Problems)
             continue;
         }
         problems.error(format!(
-            "{} configures another pod network, which the container runtime would use: remove it, or rename it with `mv {0} {0}.off`",
+            "{} configures another pod network, which the container runtime would use: rename it with `mv {0} {0}.off`, or \
+             keep that network with pod-network: external",
             file.display()
         ));
     }
@@ -127,7 +135,21 @@ mod tests {
         for (file, expected) in [(paths.node().cni_conf.join("00-multus.conf"), 1), (paths.record(), 0)] {
             skep_machine::files::replace(&file, br#"{"clusterNetwork": "skep"}"#, 0o644).unwrap();
             let mut problems = Problems::default();
-            check(&paths, &Settings::default(), &mut problems);
+            check_network(&paths, &Settings::default(), &mut problems);
+            assert_eq!(problems.0.len(), expected, "{problems:?}");
+        }
+    }
+
+    #[test]
+    fn another_network_is_an_error_unless_it_is_wanted() {
+        let root = tempfile::tempdir().unwrap();
+        let (paths, mut settings) = (Paths::below(root.path()), Settings::default());
+        skep_machine::files::replace(&paths.node().cni_conf.join("05-cilium.conflist"), b"{}", 0o644)
+            .unwrap();
+        for (network, expected) in [("skep", 1), ("external", 0)] {
+            settings.set("pod-network", [network]).unwrap();
+            let mut problems = Problems::default();
+            check_network(&paths, &settings, &mut problems);
             assert_eq!(problems.0.len(), expected, "{problems:?}");
         }
     }

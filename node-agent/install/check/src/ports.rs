@@ -66,13 +66,16 @@ impl Listeners {
 pub(super) fn check(paths: &Paths, settings: &Settings, part: Part, problems: &mut Problems) {
     let (tcp, tunnel) = (Listeners::tcp(paths), settings.port("tunnel-port"));
     let is_used = Listeners::udp(paths).sockets.iter().any(|(used, _)| *used == tunnel);
-    if is_used && !TUNNELS.iter().any(|own| paths.at(own).exists()) {
+    if is_used && !settings.has_external_network() && !TUNNELS.iter().any(|own| paths.at(own).exists()) {
         problems.warning(format!(
             "another program, such as Docker Swarm or another pod network, uses the UDP port {tunnel} of the tunnel to nodes on other \
              networks: if there are such nodes, or with pod-encryption, choose another port with tunnel-port on all nodes"
         ));
     }
-    for &(_, setting, user) in PORTS.iter().filter(|port| part.has_server() || !port.0) {
+    let has_proxy = settings.text_or_default(skep_settings::pod_network::PROXY) == "on";
+    let is_needed =
+        |port: &&Port| (part.has_server() || !port.0) && (has_proxy || port.1 != "proxy-healthz-port");
+    for &(_, setting, user) in PORTS.iter().filter(is_needed) {
         let remedy = format!("stop it, or choose another port with {setting}");
         tcp.check(paths, settings.port(setting), user, &remedy, problems);
     }

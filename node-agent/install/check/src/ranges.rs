@@ -2,7 +2,7 @@
 
 use crate::Problems;
 use skep_base::cidr::{self, IpNet};
-use skep_machine::{Cluster, Paths};
+use skep_machine::{Cluster, Paths, Settings};
 use std::net::Ipv4Addr;
 
 /// A route other than the default route.
@@ -34,7 +34,13 @@ fn routes(text: &str) -> Vec<Route> {
 }
 
 /// Checks the cluster's ranges. Each message about a network ends with `remedy` and the name of the setting.
-pub(super) fn check(paths: &Paths, cluster: &Cluster, remedy: &str, problems: &mut Problems) {
+pub(super) fn check(
+    paths: &Paths,
+    settings: &Settings,
+    cluster: &Cluster,
+    remedy: &str,
+    problems: &mut Problems,
+) {
     let parsed: Vec<(&str, IpNet)> =
         cluster.ranges().filter_map(|text| Some((text, cidr::parse(text)?))).collect();
     for (at, (text, range)) in parsed.iter().enumerate() {
@@ -53,7 +59,14 @@ pub(super) fn check(paths: &Paths, cluster: &Cluster, remedy: &str, problems: &m
             for route in found.iter().filter(|route| cidr::overlap(&route.to, &range)) {
                 let overlap =
                     format!("{text} of {key} overlaps the network {} at {}", route.to, route.interface);
-                if route.direct || !route.to.contains(&range) {
+                // The plugin of a former cluster leaves a route for each node or pod.
+                if settings.has_external_network() && !key.starts_with("service") && range.contains(&route.to)
+                {
+                    problems.warning(format!(
+                        "{overlap}: unless the CNI plugin has made that route, {remedy} {key}"
+                    ));
+                    break;
+                } else if route.direct || !route.to.contains(&range) {
                     problems.error(format!("{overlap}: {remedy} {key}"));
                 } else {
                     problems.warning(format!("{overlap}: addresses of that network in this range become unreachable; if they are used, {remedy} {key}"));

@@ -9,6 +9,7 @@ pub mod forwarding;
 pub mod kubeconfigs;
 pub mod machine_runtime;
 pub mod own_node;
+pub mod pod_network;
 pub mod programs;
 pub mod record;
 pub mod secrets;

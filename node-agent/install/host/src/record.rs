@@ -125,7 +125,7 @@ impl Record {
         self.role == Role::Server && self.joined.is_none()
     }
 
-    /// Reads the settings of this machine, whose default of `hardening` is the cluster's.
+    /// Reads the settings of this machine, with those that it has inherited from the cluster.
     pub fn settings(&self, paths: &Paths) -> Result<Settings> {
         let mut settings = Settings::default();
         if let Some(level) = &self.cluster.hardening {
@@ -133,12 +133,13 @@ impl Record {
                 .set(hardening::KEY, [level])
                 .context("the cluster has a level of hardening that this version does not know")?;
         }
-        settings.extend(Settings::of_machine(paths)?);
+        settings.extend(self.cluster.complete(&Settings::of_machine(paths)?)?);
         Ok(settings)
     }
 
     /// The cluster's settings for the daemons.
     pub fn cluster(&self, settings: &Settings) -> Result<Cluster> {
+        self.cluster.complete(settings)?.network_mode()?;
         let cluster =
             if self.is_founder() { Cluster::from_settings(settings)? } else { self.cluster.clone() };
         let name = [("node-name", self.node.name.clone())];

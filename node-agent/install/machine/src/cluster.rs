@@ -1,6 +1,6 @@
 //! Settings that all machines of a cluster share, and the identity of a node.
 
-use crate::settings::Settings;
+use crate::settings::{KEYS, Scope, Settings};
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use skep_base::cidr;
@@ -29,6 +29,9 @@ pub struct Cluster {
     /// The setting `hardening` of machines that do not have it themselves; none in clusters of earlier versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hardening: Option<String>,
+    /// The same for settings of the agent, unless they have their defaults. The machine of `skep init` has them in its files.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub inherited: BTreeMap<String, String>,
 }
 
 impl Cluster {
@@ -58,6 +61,7 @@ impl Cluster {
             cluster_dns_port: settings.port("cluster-dns-port"),
             cluster_domain: settings.text_or_default("cluster-domain"),
             hardening: None,
+            inherited: BTreeMap::new(),
         })
     }
 
@@ -67,6 +71,11 @@ impl Cluster {
     /// When a key is missing or malformed.
     pub fn from_config_map(data: &BTreeMap<String, String>) -> Result<Self> {
         let text = |name: &str| data.get(name).cloned().with_context(|| format!("the key {name} is missing"));
+        let inherited = KEYS.iter().filter(|key| key.scope == Scope::Inherited).filter_map(|key| {
+            let value =
+                data.get(key.name).filter(|value| key.default.is_some_and(|default| default != *value))?;
+            Some((key.name.to_owned(), value.clone()))
+        });
         Ok(Cluster {
             name: Self::NAME.to_owned(),
             cluster_cidr: text("cluster-cidr")?,
@@ -76,7 +85,23 @@ impl Cluster {
             cluster_dns_port: text("cluster-dns-port")?.parse().context("cluster-dns-port")?,
             cluster_domain: text("cluster-domain")?,
             hardening: data.get(crate::hardening::KEY).cloned(),
+            inherited: inherited.collect(),
         })
+    }
+
+    /// The settings of a machine, with the inherited values where it has none.
+    ///
+    /// # Errors
+    /// When this version does not know such a value.
+    pub fn complete(&self, own: &Settings) -> Result<Settings> {
+        let mut settings = Settings::default();
+        for (name, value) in &self.inherited {
+            settings
+                .set(name, [value])
+                .context("the cluster has a setting that this version does not know")?;
+        }
+        settings.extend(own.clone());
+        Ok(settings)
     }
 
     /// The values by the names of their settings.
@@ -131,6 +156,19 @@ mod tests {
         assert_eq!(tenth("fd00:10:96::/112, 10.96.0.0/16"), Some("fd00:10:96::a".parse().unwrap()));
         assert_eq!(tenth("10.96.3.7/12"), Some("10.96.0.10".parse().unwrap()));
         assert_eq!((tenth("10.96.0.0/29"), tenth("pods")), (None, None));
+    }
+
+    #[test]
+    fn a_machine_inherits_what_it_does_not_set() {
+        let mut own = Settings::default();
+        let published = [("pod-network", "external"), ("service-proxy", "off"), ("pod-encryption", "off")];
+        let fixed = Cluster::from_settings(&own).unwrap().by_setting();
+        let all = fixed.into_iter().chain(published.map(|(key, value)| (key, value.to_owned())));
+        let cluster =
+            Cluster::from_config_map(&all.map(|(key, value)| (key.to_owned(), value)).collect()).unwrap();
+        own.set("service-proxy", ["on"]).unwrap();
+        let settings = cluster.complete(&own).unwrap();
+        assert_eq!(settings.to_yaml(), "pod-network: \"external\"\nservice-proxy: \"on\"\n");
     }
 
     #[test]

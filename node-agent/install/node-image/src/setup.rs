@@ -29,7 +29,16 @@ pub(super) fn leave_network(paths: &Paths) -> Result<()> {
     flags.set("pod-network", ["external"])?;
     init::save_flags(paths, flags)?;
     units::starter(true)(&[units::SERVER, units::AGENT])?;
-    own_node::await_server(paths).map(drop)
+    let client = own_node::await_server(paths)?;
+    // Workers inherit the setting from there.
+    api::wait("the settings of the cluster", own_node::TIMEOUT, || {
+        let map = client.get(api::CLUSTER_SETTINGS).map_err(|refusal| refusal.message)?;
+        if map["data"]["pod-network"] == "external" {
+            Ok(())
+        } else {
+            Err("the server has not published them".to_owned())
+        }
+    })
 }
 
 /// Returns whether the volume already has a node. If so, moves the flags into the saved settings: `skep init` and `skep join` accept no

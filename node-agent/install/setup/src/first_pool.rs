@@ -7,6 +7,7 @@ use skep_base::cidr;
 use skep_host::api::Api;
 use skep_machine::{Cluster, Settings};
 use skep_pools::{Pool, Range};
+use skep_settings::pod_network::NetworkMode;
 use std::net::IpAddr;
 
 const NAME: &str = "default";
@@ -29,6 +30,11 @@ impl FirstPool {
     ) -> Result<Option<Self>> {
         if addresses.is_empty() {
             return Ok(None);
+        }
+        if settings.network_mode()? == NetworkMode::External {
+            bail!(
+                "{FLAG} needs service-proxy on: remove the flag, and use the load balancers of the CNI plugin"
+            );
         }
         let addresses: Vec<&str> = addresses.iter().map(|text| text.trim()).collect();
         let used = used(cluster, settings, own);

@@ -8,10 +8,10 @@ use http::Method;
 use serde_json::json;
 use skep_check::Part;
 use skep_host::api::Api;
-use skep_host::own_node::{self, await_server, issue_credentials, node_name, server_url, wait_for_node};
+use skep_host::own_node::{self, await_server, issue_credentials, node_name, server_url};
 use skep_host::record::{Record, Role};
 use skep_host::secrets;
-use skep_host::{address, api_address, kubeconfigs, machine_runtime, servers, units};
+use skep_host::{address, api_address, kubeconfigs, machine_runtime, pod_network, servers, units};
 use skep_machine::{Cluster, Node, Paths, Settings, files, hardening};
 use skep_object::well_known::CONTROL_PLANE;
 
@@ -42,6 +42,7 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
     }
     let mut settings = Settings::of_machine(paths)?;
     settings.extend(flags.clone());
+    address::await_interface(&settings, address::AT_SETUP)?;
     let restored = Restored::read(paths)?;
     if let Some(restored) = &restored {
         flags.extend(restored.adopted(&settings, &own_node::host_name()?)?);
@@ -96,7 +97,7 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
     issue_credentials(paths, &record)?;
     eprintln!("Starting the node {}", record.node.name);
     start(&[units::DNS, units::AGENT])?;
-    wait_for_node(&api, &record.node.name)?;
+    let is_ready = pod_network::await_node(&api, &record.node.name, &record.cluster, &settings)?;
     restored.map(|restored| restored.finish(paths, &api, &record.node.name, &settings)).transpose()?;
     mark_control_plane(&api, &record.node.name)?;
     pool.map(|pool| pool.create(&api)).transpose()?;
@@ -106,12 +107,13 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
     record.complete = true;
     record.write(paths)?;
     let _ = std::fs::remove_file(paths.restored());
+    let state = if is_ready { "is ready" } else { "awaits its CNI plugin" };
     let Some(join) = join else {
-        println!("The cluster is ready: `docker exec CONTAINER skep kubeconfig` prints its kubeconfig.");
+        println!("The cluster {state}: `docker exec CONTAINER skep kubeconfig` prints its kubeconfig.");
         return Ok(());
     };
     println!(
-        "\nThe cluster is ready. Use it with kubectl:\n\n  export KUBECONFIG={}\n  kubectl get nodes\n\n\
+        "\nThe cluster {state}. Use it with kubectl:\n\n  export KUBECONFIG={}\n  kubectl get nodes\n\n\
          Add other machines, as root, within 24 hours (later: `skep token create --print-join-command`):\n\n  {join}\n\n\
          Two more servers let the cluster survive the loss of one: `skep token create --server --print-join-command`.",
         paths.admin().display()

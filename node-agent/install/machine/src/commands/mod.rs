@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Node};
 use crate::hardening;
 use crate::paths::NodeFiles;
-use crate::settings::{Daemon, Settings};
+use crate::settings::{Daemon, KEYS, Scope, Settings};
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -29,8 +29,10 @@ impl Arguments {
 pub fn server(data: &Path, settings: &Settings) -> Vec<OsString> {
     let mut arguments = Arguments::default();
     arguments.flag("--data-dir", data);
-    if let Some(level) = settings.text(hardening::KEY) {
-        arguments.flag("--joining-hardening", level);
+    for key in KEYS.iter().filter(|key| key.scope == Scope::Inherited) {
+        if let Some(value) = settings.text(key.name) {
+            arguments.flag(&format!("--joining-{}", key.name), value);
+        }
     }
     let mut arguments = arguments.settings(&hardening::expand(settings, Some(data)), Daemon::Server);
     arguments.extend(settings.values("server-args").iter().map(OsString::from));

@@ -7,6 +7,7 @@ mod yaml;
 pub use skep_settings::{Daemon, KEYS, Key, Kind, Scope, find, value};
 
 use anyhow::{Result, anyhow, bail};
+use skep_settings::pod_network::{self, NetworkMode};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
@@ -131,6 +132,20 @@ impl Settings {
     #[must_use]
     pub fn encrypts_pods(&self) -> bool {
         self.text_or_default("pod-encryption") == "wireguard"
+    }
+
+    /// What Skep does for the network of this machine.
+    ///
+    /// # Errors
+    /// When a setting cannot work in that mode.
+    pub fn network_mode(&self) -> Result<NetworkMode> {
+        NetworkMode::read(|name| self.text(name).filter(|text| !text.is_empty())).map_err(anyhow::Error::msg)
+    }
+
+    /// Whether another CNI plugin connects the pods.
+    #[must_use]
+    pub fn has_external_network(&self) -> bool {
+        self.text_or_default(pod_network::NETWORK) == "external"
     }
 
     /// Whether `server-args` has the flag of a key. The server refuses a flag that it gets twice.

@@ -16,10 +16,11 @@ use serde_json::Value;
 use skep_check::Part;
 use skep_client::{Config, Credentials, release};
 use skep_host::api::{Api, CLUSTER_SETTINGS, readiness};
-use skep_host::own_node::{node_name, server_url, wait_for_node};
+use skep_host::own_node::{node_name, server_url};
 use skep_host::record::{Record, Role};
 use skep_host::{
-    address, api_address, cluster_settings, kubeconfigs, machine_runtime, servers, terminal, units,
+    address, api_address, cluster_settings, kubeconfigs, machine_runtime, pod_network, servers, terminal,
+    units,
 };
 use skep_machine::{Cluster, Node, Paths, Settings, files};
 use skep_object::well_known::REACH_PATH;
@@ -46,6 +47,7 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     let becomes_server = role == Role::Server && !was_server;
     let mut settings = Settings::of_machine(paths)?;
     settings.extend(flags.clone());
+    address::await_interface(&settings, address::AT_SETUP)?;
     if before.is_none() || becomes_server {
         eprintln!("Checking this machine");
         skep_check::report(&skep_check::run(paths, &settings, part))?;
@@ -59,6 +61,7 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     let api = contact.client(Credentials::Token(target.token.bearer()))?;
     let (cluster, published) =
         read_cluster(&api, if role == Role::Server { server::same_release } else { compatible })?;
+    let mut settings = cluster.complete(&settings)?;
     if before.is_none() {
         skep_check::report(&skep_check::joining(paths, &settings, &cluster, part))?;
     }
@@ -111,7 +114,7 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     eprintln!("Starting the node {name}");
     start(units::OF_WORKER)?;
     let api = own_server.map_or_else(|| Api::open(&credentials.join("kubeconfig")), Ok)?;
-    wait_for_node(&api, &name)?;
+    pod_network::await_node(&api, &name, &record.cluster, &settings)?;
     if role == Role::Server {
         mark_control_plane(&api, &name)?;
         skep_host::own_node::link_admin(paths)?;
@@ -137,7 +140,7 @@ fn unreachable(as_node: &Api) -> Option<String> {
     let cause = (0..ATTEMPTS).map(attempt).collect::<Option<Vec<_>>>()?.pop()?.message;
     Some(format!(
         "{cause}, so `kubectl logs`, `exec` and metrics will not work for this node: allow that port in the firewalls between \
-         the machines; behind NAT, connect them by a VPN, and set node-ip to this machine's address there. If the port is open, \
+         the machines; behind NAT, connect them by a VPN, and set node-interface to its interface. If the port is open, \
          look for a pending certificate with `kubectl get csr`"
     ))
 }
@@ -187,10 +190,7 @@ fn new_record(
     contact: &Contact,
     cluster: Cluster,
 ) -> Result<Record> {
-    let ips = match address::configured(settings, role)? {
-        Some(ips) => ips,
-        None => address::on_connection(contact.own, cluster.cluster_cidr.contains(','))?,
-    };
+    let ips = address::of_joining(settings, role, contact.own, cluster.cluster_cidr.contains(','))?;
     let node = Node { name: name.to_owned(), ips };
     let url = if role == Role::Server { server_url(settings, &node)? } else { contact.url.clone() };
     let mut record = Record::new(role, node, url, cluster);

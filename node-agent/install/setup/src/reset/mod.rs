@@ -108,6 +108,8 @@ pub fn reset(paths: &Paths, options: Options) -> Result<()> {
         // A full disk must not prevent the reset.
         let _ = std::fs::write(&unfinished, "left the cluster\n");
     }
+    let had_plugin =
+        record.as_ref().is_some_and(|it| it.settings(paths).is_ok_and(|all| all.has_external_network()));
     let local_volumes = volumes::directories(paths);
     let (backups, flags) = (kept::backups(paths), kept::flags_for_restore(paths));
     // A container runtime watches this directory, and would not notice a new one in its place.
@@ -126,6 +128,10 @@ pub fn reset(paths: &Paths, options: Options) -> Result<()> {
         );
     }
     println!("This machine is no longer a node.");
+    if had_plugin {
+        let text = "the interfaces, routes and rules of the CNI plugin remain: remove its files in /etc/cni/net.d, and restart the machine";
+        skep_host::terminal::report("warning", text);
+    }
     if !options.keep_data {
         print_kept([backups, Entries::read(paths, was_node).others].concat(), &local_volumes, &flags);
     } else if member::is_replicated(paths) {

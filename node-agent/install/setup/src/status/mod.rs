@@ -14,7 +14,7 @@ use skep_host::api::{Api, readiness};
 use skep_host::machine_runtime::MachineRuntime;
 use skep_host::record::{Record, Role};
 use skep_host::servers::{self, Server, member};
-use skep_host::{address, api_address, cluster_settings, kubeconfigs, terminal, units};
+use skep_host::{address, api_address, cluster_settings, kubeconfigs, pod_network, terminal, units};
 use skep_machine::{Node, Paths, Settings};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -110,11 +110,14 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
             Err(_) => {}
         }
     }
-    let settings = Settings::of_machine(paths);
+    let settings = Settings::of_machine(paths).and_then(|own| record.cluster.complete(&own));
     match settings.and_then(|settings| record.cluster(&settings).map(|cluster| (settings, cluster))) {
         Ok((settings, cluster)) => {
             let found = skep_check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
             report.problems.extend(found.into_iter().map(|problem| problem.message));
+            report
+                .warnings
+                .extend(settings.network_mode().unwrap_or_default().limitation().map(str::to_owned));
             report.warnings.extend(skep_launcher::lost_registries::warnings(paths, &settings));
             let map = answering.as_ref().and_then(|api| api.get(skep_host::api::CLUSTER_SETTINGS).ok());
             let published = map.and_then(|mut map| serde_json::from_value(map["data"].take()).ok());
@@ -123,6 +126,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Err(error) => report.problems.push(format!("{error:#}")),
     }
     report.warnings.extend(skep_launcher::containerd::findings(paths));
+    report.problems.extend(skep_launcher::upgrade::unfinished(paths));
     certificates(paths, record, &mut report);
     let known = servers::known(paths).into_iter().map(|at| format!("https://{at}"));
     report.warnings.extend(clock::warnings(&known.chain([record.server.clone()]).collect()));
@@ -209,6 +213,12 @@ fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &m
     let ready = readiness(&node);
     report.facts.push(("Node", if ready.is_ok() { "Ready" } else { "not Ready" }.to_owned()));
     if let Err(why) = ready {
+        let settings = record.settings(paths).unwrap_or_default();
+        let why = if pod_network::lacks_plugin(&why, &settings) {
+            pod_network::advice(&record.cluster, &settings)
+        } else {
+            why
+        };
         report.problems.push(format!("the node is not Ready: {why}"));
     }
     report.problems.extend(changed_address(machine, &node));

@@ -1,0 +1,72 @@
+//! A node with `pod-network: external`, which is not Ready until the user has installed a CNI plugin.
+
+use crate::api::{self, Api};
+use crate::{own_node, terminal, units};
+use anyhow::Result;
+use serde_json::Value;
+use skep_machine::{Cluster, Settings};
+use skep_settings::pod_network::NetworkMode;
+
+/// Whether the reason why a node is not Ready is the lack of a CNI plugin that the user has to install.
+pub fn lacks_plugin(why: &str, settings: &Settings) -> bool {
+    settings.has_external_network() && why.starts_with("container runtime network not ready")
+}
+
+/// As [`api::readiness`], but a node that only [lacks its plugin](lacks_plugin) passes.
+pub fn has_started(node: &Value, settings: &Settings) -> Result<(), String> {
+    api::readiness(node).or_else(|why| if lacks_plugin(&why, settings) { Ok(()) } else { Err(why) })
+}
+
+/// What the user has to install.
+pub fn advice(cluster: &Cluster, settings: &Settings) -> String {
+    let services = match settings.network_mode() {
+        Ok(NetworkMode::External) => {
+            "that also serves Services, such as Cilium with kubeProxyReplacement=true and the server's address as k8sServiceHost"
+        }
+        _ => "such as Flannel, Calico or Cilium",
+    };
+    format!("install a CNI plugin {services}, and give it the pod range {}", cluster.cluster_cidr)
+}
+
+/// Waits until a node [has started](has_started), and says what Skep leaves to a plugin. Returns whether the node is Ready.
+pub fn await_node(api: &Api, name: &str, cluster: &Cluster, settings: &Settings) -> Result<bool> {
+    let Some(limitation) = settings.network_mode()?.limitation() else {
+        return own_node::wait_for_node(api, name).map(|()| true);
+    };
+    let is_ready = api::wait(&format!("node {name}"), own_node::TIMEOUT, || {
+        let node = api.get(&format!("/api/v1/nodes/{name}")).map_err(|refusal| refusal.message);
+        node.and_then(|node| has_started(&node, settings).map(|()| api::readiness(&node).is_ok())).map_err(
+            |why| [units::CONTAINERD, units::AGENT].into_iter().find_map(units::trouble).unwrap_or(why),
+        )
+    })?;
+    terminal::report("warning", limitation);
+    if !is_ready {
+        let advice = advice(cluster, settings);
+        terminal::report(
+            "warning",
+            &format!(
+                "node {name} is NotReady until a CNI plugin runs on it: unless the cluster has one, {advice}"
+            ),
+        );
+    }
+    Ok(is_ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_an_external_plugin_may_be_missing() {
+        let node =
+            |why| json!({"status": {"conditions": [{"type": "Ready", "status": "False", "message": why}]}});
+        let without_plugin = node("container runtime network not ready: NetworkReady=false");
+        let mut settings = Settings::default();
+        assert!(has_started(&without_plugin, &settings).is_err());
+        settings.set("pod-network", ["external"]).unwrap();
+        assert_eq!(has_started(&without_plugin, &settings), Ok(()));
+        assert!(has_started(&node("container runtime is down: refused"), &settings).is_err());
+        assert!(has_started(&json!({}), &settings).is_err());
+    }
+}
