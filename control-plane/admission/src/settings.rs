@@ -26,7 +26,7 @@ plugins! {
         PersistentVolumeClaimResize RuntimeClass CertificateApproval CertificateSigning ClusterTrustBundleAttest
         CertificateSubjectRestriction DefaultIngressClass PodTopologyLabels NodeDeclaredFeatureValidator PodResizeValidator
         MutatingAdmissionPolicy MutatingAdmissionWebhook ValidatingAdmissionPolicy ValidatingAdmissionWebhook ResourceQuota;
-    off: AlwaysPullImages DenyServiceExternalIPs EventRateLimit OwnerReferencesPermissionEnforcement
+    off: AlwaysAdmit AlwaysPullImages DenyServiceExternalIPs EventRateLimit OwnerReferencesPermissionEnforcement
 }
 
 impl FromStr for Plugin {

@@ -3,6 +3,7 @@
 //! kind, the node image in place of k3s, envtest and `skep import` all ask this crate, whose knowledge is in `table.txt`. Each key gets a
 //! [`Verdict`]; one that the table does not know is refused.
 
+mod gates;
 mod keys;
 mod table;
 #[cfg(test)]
@@ -11,7 +12,7 @@ mod tests;
 pub use keys::{flags, plain};
 
 use serde_json::Value;
-use skep_settings::{feature_gates, value};
+use skep_settings::value;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The short flags of k3s, with their long names.
@@ -165,14 +166,14 @@ impl Translation {
     pub fn differences(&self) -> Result<Vec<String>, String> {
         let (mut differences, mut refused) = (Vec::new(), Vec::new());
         for Finding { key, verdict } in &self.findings {
-            // kind gives the same feature gates to each program.
-            let is_new = |lines: &[String], text: &str| {
-                !lines.iter().any(|line| text.contains("gates") && line.ends_with(text))
+            let (lines, text): (&mut Vec<String>, _) = match verdict {
+                Verdict::Differs(text) => (&mut differences, text),
+                Verdict::Refused(text) => (&mut refused, text),
+                _ => continue,
             };
-            match verdict {
-                Verdict::Differs(text) => differences.push(format!("{key}: {text}")),
-                Verdict::Refused(text) if is_new(&refused, text) => refused.push(format!("{key}: {text}")),
-                _ => {}
+            // kind gives the same feature gates to each program.
+            if !text.contains("feature gates") || !lines.iter().any(|line| line.ends_with(text)) {
+                lines.push(format!("{key}: {text}"));
             }
         }
         if refused.is_empty() { Ok(differences) } else { Err(refused.join("\n")) }
@@ -231,7 +232,7 @@ fn verdict(verb: &str, argument: &str, name: &str, value: &str) -> Verdict {
         "note" => Verdict::Differs(argument.to_owned()),
         "set" => argument.split_once('=').map_or_else(|| set(argument, value), |(name, value)| set(name, value)),
         "pass" => set("server-args", &format!("--{name}={value}")),
-        "gates" => feature_gates::check(value).map_or_else(Verdict::Refused, |()| Verdict::Harmless),
+        "gates" => gates::judge(value),
         "versions" => versions(value),
         "ranges" if value.split(',').next().is_some_and(|first| first.contains(':')) => Verdict::Refused(
             "Skep needs IPv4 as the first family: name an IPv4 range first; in kind, use `ipFamily: ipv4` or `dual`".to_owned(),

@@ -17,7 +17,6 @@
 //! ```
 
 pub mod api_address;
-pub mod feature_gates;
 pub mod import;
 mod key;
 mod kind;
