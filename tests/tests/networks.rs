@@ -1,5 +1,7 @@
 //! The tunnel between nodes on two networks, whose router has no routes to pods.
 
+mod other_plugin;
+
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};

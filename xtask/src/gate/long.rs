@@ -64,6 +64,7 @@ const TESTS: &[(&str, &str)] = &[
     ("tests/tests/matrix.rs", "direct_server_return_preserves_the_client_address"),
     ("tests/tests/metrics.rs", "usage_is_shown_and_scales_a_deployment_up_and_down"),
     ("tests/tests/network_policy.rs", "policies_hold_for_open_connections_restarts_and_new_pods"),
+    ("tests/tests/networks/other_plugin.rs", "a_node_changes_to_another_plugin_and_back"),
     ("tests/tests/pools.rs", "addresses_of_a_pool_have_one_holder_whatever_happens_to_nodes_and_servers"),
     ("tests/tests/pressure.rs", "node_recovers_by_evicting_only_the_pod_that_caused_a_shortage"),
     ("tests/tests/services.rs", "load_balancers_at_node_addresses_take_no_port_of_others"),
