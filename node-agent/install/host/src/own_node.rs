@@ -2,7 +2,7 @@
 
 use crate::api::{self, Api};
 use crate::record::Record;
-use crate::{kubeconfigs, programs, units};
+use crate::{kubeconfigs, pod_network, programs, units};
 use anyhow::{Context, Result, anyhow, bail};
 use skep_machine::settings::value::is_dns_name;
 use skep_machine::{Node, Paths, Settings, files};
@@ -49,12 +49,13 @@ pub fn await_server(paths: &Paths) -> Result<Api> {
     })
 }
 
-/// Waits until a node is Ready.
-pub fn wait_for_node(api: &Api, name: &str) -> Result<()> {
+/// Waits until a node is Ready, or [lacks only its plugin](pod_network::lacks_plugin). Returns whether it is Ready.
+pub fn wait_for_node(api: &Api, name: &str, settings: &Settings) -> Result<bool> {
     wait_unless_failing(&format!("node {name}"), units::OF_WORKER, || {
         let why = match api.get(&format!("/api/v1/nodes/{name}")) {
             Ok(node) => match api::readiness(&node) {
-                Ok(()) => return Ok(()),
+                Ok(()) => return Ok(true),
+                Err(why) if pod_network::lacks_plugin(&why, settings) => return Ok(false),
                 Err(why) => why,
             },
             Err(refusal) if refusal.code == 404 => "its agent has not registered it yet".to_owned(),

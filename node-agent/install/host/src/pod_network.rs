@@ -1,7 +1,7 @@
 //! A node with `pod-network: external`, which is not Ready until the user has installed a CNI plugin.
 
 use crate::api::{self, Api};
-use crate::{own_node, terminal, units};
+use crate::{own_node, terminal};
 use anyhow::Result;
 use serde_json::Value;
 use skep_machine::{Cluster, Settings};
@@ -30,16 +30,10 @@ pub fn advice(cluster: &Cluster, settings: &Settings) -> String {
 
 /// Waits until a node [has started](has_started), and says what Skep leaves to a plugin. Returns whether the node is Ready.
 pub fn await_node(api: &Api, name: &str, cluster: &Cluster, settings: &Settings) -> Result<bool> {
-    let Some(limitation) = settings.network_mode()?.limitation() else {
-        return own_node::wait_for_node(api, name).map(|()| true);
-    };
-    let is_ready = api::wait(&format!("node {name}"), own_node::TIMEOUT, || {
-        let node = api.get(&format!("/api/v1/nodes/{name}")).map_err(|refusal| refusal.message);
-        node.and_then(|node| has_started(&node, settings).map(|()| api::readiness(&node).is_ok())).map_err(
-            |why| [units::CONTAINERD, units::AGENT].into_iter().find_map(units::trouble).unwrap_or(why),
-        )
-    })?;
-    terminal::report("warning", limitation);
+    let is_ready = own_node::wait_for_node(api, name, settings)?;
+    if let Some(limitation) = settings.network_mode()?.limitation() {
+        terminal::report("warning", limitation);
+    }
     if !is_ready {
         let advice = advice(cluster, settings);
         terminal::report(
