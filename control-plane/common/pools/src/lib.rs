@@ -19,3 +19,5 @@ pub const VERSION: &str = "v1";
 pub const POOLS: &str = "addresspools";
 /// The resource of BGPPeers.
 pub const PEERS: &str = "bgppeers";
+/// The field manager for the addresses of pools in the status of Services. A leader of a version without pools leaves them alone.
+pub const POOL_MANAGER: &str = "address-pool-controller";

@@ -7,6 +7,7 @@ use skep_object::Object;
 use skep_object::json::{list, text, texts};
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
 use skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
+pub(super) use skep_pools::POOL_MANAGER;
 use skep_pools::Pool;
 use skep_routes::control::POOLS_ONLY;
 use skep_views::{ConditionStatus, EndpointSlice, View};
@@ -16,8 +17,6 @@ use std::sync::Arc;
 
 /// The field manager of this controller's writes: who wrote the addresses of a Service is known from `managedFields`.
 pub(super) const MANAGER: &str = crate::LOAD_BALANCER;
-/// The field manager for addresses of pools. It differs, so that a leader of an earlier version leaves them alone.
-pub(super) const POOL_MANAGER: &str = "address-pool-controller";
 
 /// The addresses in the status of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! What a Service asks of pools, in `spec` and in MetalLB's annotations, which many charts have. Pure: no clock or I/O.
+//! What a Service asks of pools, in `spec` and in the annotations of MetalLB and Cilium, which many charts have. Pure: no clock or I/O.
 
 use serde_json::Value;
 use skep_object::json::{annotation, text, texts};
@@ -6,6 +6,8 @@ use std::net::IpAddr;
 
 /// The prefixes of the annotations, of which the first takes precedence.
 const PREFIXES: [&str; 2] = ["metallb.io", "metallb.universe.tf"];
+/// Those of Cilium's annotations, which count if MetalLB's are missing.
+const OF_CILIUM: [&str; 2] = ["lbipam.cilium.io/", "io.cilium/lb-ipam-"];
 
 /// What a Service asks of pools.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,8 +31,29 @@ impl Request {
             let value = PREFIXES.iter().find_map(|prefix| annotation(service, &format!("{prefix}/{name}")));
             value.filter(|value| !value.is_empty())
         };
-        let addresses = addresses(service, annotated("loadBalancerIPs"));
-        let sharing_key = annotated("allow-shared-ip");
+        let of_cilium = |name: &str| {
+            let value = OF_CILIUM.iter().find_map(|prefix| annotation(service, &format!("{prefix}{name}")));
+            value.filter(|value| !value.is_empty())
+        };
+        let field = text(service, "/spec/loadBalancerIP");
+        let addresses = match (annotated("loadBalancerIPs"), of_cilium("ips")) {
+            (Some(_), _) if !field.is_empty() => {
+                Err("both spec.loadBalancerIP and the annotation loadBalancerIPs are set: remove one".into())
+            }
+            (Some(list), _) => addresses(service, "the annotation loadBalancerIPs", list),
+            // Cilium adds the field to the annotation.
+            (None, Some(list)) if !field.is_empty() && !list.split(',').any(|one| one.trim() == field) => {
+                addresses(
+                    service,
+                    "spec.loadBalancerIP with Cilium's annotation ips",
+                    &format!("{field},{list}"),
+                )
+            }
+            (None, Some(list)) => addresses(service, "Cilium's annotation ips", list),
+            (None, None) if field.is_empty() => Ok(Vec::new()),
+            (None, None) => addresses(service, "spec.loadBalancerIP", field),
+        };
+        let sharing_key = annotated("allow-shared-ip").or(of_cilium("sharing-key"));
         Request {
             malformed: addresses.clone().err(),
             addresses: addresses.unwrap_or_default(),
@@ -52,17 +75,7 @@ pub(super) fn family(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn addresses(service: &Value, annotated: Option<&str>) -> Result<Vec<IpAddr>, String> {
-    let (source, list) = match (annotated, text(service, "/spec/loadBalancerIP")) {
-        (None, "") => return Ok(Vec::new()),
-        (None, field) => ("spec.loadBalancerIP", field),
-        (Some(list), "") => ("the annotation loadBalancerIPs", list),
-        _ => {
-            return Err(
-                "both spec.loadBalancerIP and the annotation loadBalancerIPs are set: remove one".into()
-            );
-        }
-    };
+fn addresses(service: &Value, source: &str, list: &str) -> Result<Vec<IpAddr>, String> {
     let mut families = texts(service, "/spec/ipFamilies");
     let parse = |item: &str| {
         let ip: IpAddr = item.trim().parse().map_err(|_| {
@@ -99,6 +112,31 @@ mod tests {
         assert_eq!(format!("{:?}", request.addresses), "[10.0.0.1, fd00::1]");
         assert_eq!(read(json!({"metallb.io/allow-shared-ip": ""}), "", &[]), Request::default());
         assert_eq!(read(json!({}), "10.0.0.1", &["IPv4"]).addresses, [IpAddr::from([10, 0, 0, 1])]);
+    }
+
+    #[test]
+    fn ciliums_annotations_count_if_metallbs_are_missing() {
+        for (annotations, field, expected) in [
+            (
+                json!({"lbipam.cilium.io/ips": "10.0.0.1", "io.cilium/lb-ipam-ips": "10.0.0.2"}),
+                "",
+                "[10.0.0.1]",
+            ),
+            (json!({"io.cilium/lb-ipam-ips": "10.0.0.1, fd00::1"}), "10.0.0.1", "[10.0.0.1, fd00::1]"),
+            (json!({"lbipam.cilium.io/ips": "fd00::1"}), "10.0.0.1", "[10.0.0.1, fd00::1]"),
+            (
+                json!({"lbipam.cilium.io/ips": "10.0.0.1", "metallb.io/loadBalancerIPs": "10.0.0.2"}),
+                "",
+                "[10.0.0.2]",
+            ),
+        ] {
+            assert_eq!(format!("{:?}", read(annotations, field, &["IPv4", "IPv6"]).addresses), expected);
+        }
+        let two = read(json!({"lbipam.cilium.io/ips": "10.0.0.1,10.0.0.2"}), "", &["IPv4"]);
+        assert!(two.malformed.unwrap().starts_with("Cilium's annotation ips has one IPv4 address too many"));
+        for key in ["lbipam.cilium.io/sharing-key", "io.cilium/lb-ipam-sharing-key"] {
+            assert_eq!(read(json!({key: "k"}), "", &[]).sharing_key.as_deref(), Some("k"));
+        }
     }
 
     #[test]

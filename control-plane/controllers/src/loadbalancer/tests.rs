@@ -3,6 +3,7 @@ use crate::testing::Api;
 
 async fn controller(api: &Arc<Api>, mode: LoadBalancer) -> Controller {
     let controller = Controller {
+        uses_pools: true,
         client: api.clone(),
         services: api.informer("services").await,
         slices: api.informer("endpointslices").await,
