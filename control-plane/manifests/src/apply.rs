@@ -22,6 +22,9 @@ use tokio::time::Instant;
 const POLL: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 const MANAGER: &str = "skep-manifests";
+/// The API group of k3s' HelmCharts, whose definitions an import keeps.
+const HELM: &str = "helm.cattle.io";
+const NO_HELM: &str = "no controller acts on it, and Skep has none for HelmCharts: install the chart with helm, and remove this manifest";
 /// Maximum number of problems in the record, and their length in bytes.
 const PROBLEMS: (usize, usize) = (50, 1000);
 
@@ -167,7 +170,11 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
         places: &mut HashMap<Address, &'a Document>,
     ) -> Result<(u64, String, Address), String> {
         let table = (self.table)();
+        let is_for_helm = document.gvk.group == HELM;
         let row = table.by_kind(&document.gvk).ok_or_else(|| {
+            if is_for_helm {
+                return NO_HELM.to_owned();
+            }
             let version = document.gvk.api_version();
             format!(
                 "{version} has no such kind: correct apiVersion and kind, or add the CustomResourceDefinition"
@@ -209,6 +216,12 @@ impl<T: Fn() -> ResourceTable> Applier<T> {
                 .patch(&target, &patch, &WriteOptions::default())
                 .await
                 .map_err(|status| refusal(document, status))?;
+        }
+        if is_for_helm {
+            // A controller adds its finalizer to each chart. A HelmChartConfig belongs to the chart of its name.
+            let chart = Collection::of(HELM, "v1", "helmcharts").item(&address[3], &document.name);
+            let chart = self.client.find(&chart).await.map_err(|status| status.message)?;
+            chart.filter(|chart| !chart.meta().finalizers.is_empty()).ok_or(NO_HELM)?;
         }
         Ok((hash, written.meta().uid.to_string(), address))
     }

@@ -155,3 +155,28 @@ async fn pruning_deletes_only_what_the_folder_has_created_and_can_bring_back() {
     assert!(admin.get(&set).await.unwrap_err().is_not_found());
     assert!(admin.get(&claims.object("of-set")).await.unwrap().meta().owner_references.is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_helm_chart_is_a_problem_until_a_controller_has_taken_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let (folder, mut server) = (dir.path().join("manifests"), Server::new(dir.path().join("data")));
+    fs::create_dir(&folder).unwrap();
+    let definition = DEFINITION
+        .replace("example.com", "helm.cattle.io")
+        .replace("things", "helmcharts")
+        .replace("Thing", "HelmChart");
+    let chart = |metadata: &str| {
+        let text = format!(
+            "{definition}---\n{{apiVersion: helm.cattle.io/v1, kind: HelmChart, metadata: {{{metadata}}}}}"
+        );
+        fs::write(folder.join("a.yaml"), text).unwrap();
+    };
+    chart("name: web");
+    server.flags = vec![format!("--manifests-dir={}", folder.display())];
+    server.start().await;
+    let charts = Collection::of("helm.cattle.io", "v1", "helmcharts").within("default");
+    until("the chart exists", async || server.admin().get(&charts.object("web")).await.is_ok()).await;
+    says(&server, &["2 applied", "HelmChart web: no controller acts on it"]).await;
+    chart("name: web, finalizers: [wrangler.cattle.io/on-helm-chart-remove]");
+    says(&server, &["3 applied", "\"problems\":[]"]).await;
+}
