@@ -6,6 +6,8 @@
 //! Objects are read in pages, and each passes a plan, which is pure: it is left out, or adapted to Skep, with findings for the [`Report`].
 
 mod add_ons;
+mod balancers;
+mod flags;
 mod limits;
 mod network;
 mod plan;
@@ -18,11 +20,30 @@ mod tests;
 pub use report::Report;
 
 use anyhow::Result;
+use bytes::Bytes;
 use plan::Plan;
 use skep_client::HttpClient;
 use source::Source;
+use std::collections::BTreeMap;
 use std::path::Path;
 use target::Target;
+
+/// A key of the store, and its value.
+pub type Record = (Bytes, Bytes);
+
+/// Values by the names of their settings.
+type Settings = BTreeMap<&'static str, String>;
+
+/// The choices of the user, and what only the server knows of its settings.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Whether the old cluster's CNI plugin and load balancer stay.
+    pub keep_network: bool,
+    /// Says why a server would not start with this value of a setting.
+    pub check_setting: fn(&str, &str) -> Result<()>,
+    /// The stored form of the cluster's settings.
+    pub store_settings: fn(BTreeMap<String, String>) -> Result<Record>,
+}
 
 /// Reads a cluster, and writes a snapshot of it to `output` if there is one. `progress` gets the resource that is being read, and the number
 /// of objects so far.
@@ -32,10 +53,11 @@ use target::Target;
 pub async fn import(
     client: &HttpClient,
     output: Option<&Path>,
+    options: Options,
     progress: impl Fn(&str, usize),
 ) -> Result<Report> {
     let (source, table) = (Source(client), skep_kinds::table());
-    let mut plan = Plan::new(&source.version().await?);
+    let mut plan = Plan::new(&source.version().await?, options);
     let kinds = source.kinds(&table, &mut plan.report).await?;
     let mut target = match output {
         Some(file) => Some(Target::create(file).await?),
@@ -59,10 +81,12 @@ pub async fn import(
         }
         kinds.extend(plan.new_kinds());
     }
-    let (orphans, settings) = (plan.orphans(), plan.settings(jiff::Timestamp::now())?);
+    let (last, orphans) = (plan.finish(jiff::Timestamp::now())?, plan.orphans());
     if let Some(mut target) = target {
         progress("writing the snapshot", read);
-        target.put(vec![settings]).await?;
+        // A transaction may not have a key twice.
+        target.flush().await?;
+        target.put(last).await?;
         target.remove_owners(orphans).await?;
         target.finish().await?;
     }

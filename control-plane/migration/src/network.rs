@@ -1,19 +1,34 @@
-//! The address ranges and the DNS of the old cluster, as far as its objects show them.
+//! The network of the old cluster, as far as its objects show it.
 
+use crate::add_ons::{self, is_among};
+use crate::{Settings, limits};
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
-use skep_object::json::{text, texts};
+use skep_object::json::{list, text, texts};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// The annotations of nodes that encrypt the traffic of pods.
+const ENCRYPTED: &str = "flannel.*/backend-type=wireguard flannel.*/backend-type=ipsec projectcalico.org/WireguardPublicKey* \
+                         network.cilium.io/wg-pub-key=* node.antrea.io/wireguard-public-key=*";
 
 /// What was seen of the old network.
 #[derive(Debug, Default)]
 pub(crate) struct Network {
     /// Settings that an object states.
-    stated: BTreeMap<&'static str, String>,
+    stated: Settings,
     /// ClusterIPs; that of the Service `kubernetes` is the first.
     services: Vec<IpNet>,
     /// The pod CIDRs of nodes.
     pods: Vec<IpNet>,
+    /// The addresses of pods.
+    pub(crate) in_use: Vec<IpAddr>,
+    /// Whether the traffic of pods is encrypted.
+    pub(crate) is_encrypted: bool,
+    /// Whether a CNI plugin is kept.
+    pub(crate) has_plugin: bool,
+    /// Whether the CNI plugin does the work of kube-proxy.
+    pub(crate) serves_services: bool,
 }
 
 /// For each IP family, IPv4 first, the smallest CIDR with all of these and at most the given prefix length.
@@ -36,6 +51,31 @@ fn after<'a>(text: &'a str, word: &str) -> Option<&'a str> {
 }
 
 impl Network {
+    /// Notes what an object of any kind says about the CNI plugin.
+    pub(crate) fn see_plugin(&mut self, object: &Value) {
+        let (spec, data) = (&object["spec"], &object["data"]);
+        let mut containers = list(spec, "/template/spec/containers").iter();
+        let (is_encrypted, serves_services) = match [text(object, "kind"), text(object, "/metadata/name")] {
+            ["Node", _] => {
+                let mut notes = object["metadata"]["annotations"].as_object().into_iter().flatten();
+                (notes.any(|(key, value)| is_among(ENCRYPTED, &format!("{key}={}", text(value, "")))), false)
+            }
+            ["ConfigMap", "cilium-config"] => (
+                data["enable-wireguard"] == "true" || data["enable-ipsec"] == "true",
+                matches!(text(data, "kube-proxy-replacement"), "true" | "strict"),
+            ),
+            ["FelixConfiguration", _] => (spec["wireguardEnabled"] == true, spec["bpfEnabled"] == true),
+            ["DaemonSet", "weave-net"] => (limits::variable(object, "WEAVE_PASSWORD").is_some(), false),
+            ["DaemonSet", "antrea-agent"] => (containers.any(|one| one["name"] == "antrea-ipsec"), false),
+            ["DaemonSet", "kube-router"] => {
+                (false, containers.any(|one| texts(one, "args").contains(&"--run-service-proxy=true")))
+            }
+            _ => (false, false),
+        };
+        self.serves_services |= serves_services;
+        self.is_encrypted |= is_encrypted;
+    }
+
     /// Notes what an object of a built-in kind says.
     pub(crate) fn see(&mut self, object: &Value) {
         let mut state = |name, value: Option<&str>| {
@@ -45,25 +85,21 @@ impl Network {
             ["ServiceCIDR", _, "kubernetes"] => {
                 state("service-cluster-ip-range", Some(&texts(object, "/spec/cidrs").join(",")))
             }
-            ["ConfigMap", "kube-system", "kubeadm-config"] => {
-                let configuration = text(object, "/data/ClusterConfiguration");
-                state("cluster-cidr", after(configuration, "podSubnet:"));
-                state("service-cluster-ip-range", after(configuration, "serviceSubnet:"));
-                state("cluster-domain", after(configuration, "dnsDomain:"));
-            }
-            ["ConfigMap", "kube-system", "coredns"] => {
-                state("cluster-domain", after(text(object, "/data/Corefile"), "kubernetes"))
+            ["ConfigMap", ..] => {
+                state("cluster-domain", limits::corefile(object).and_then(|file| after(file, "kubernetes")))
             }
             ["Node", ..] => {
                 self.pods.extend(texts(object, "/spec/podCIDRs").into_iter().filter_map(cidr::parse))
             }
+            ["Pod", ..] if object["spec"]["hostNetwork"] != true => {
+                self.in_use.extend(text(object, "/status/podIP").parse::<IpAddr>())
+            }
             ["Service", namespace, name] => {
-                if (namespace, name) == ("kube-system", "kube-dns") {
+                if add_ons::replacement(object) == Some(add_ons::DNS) && !name.ends_with("-metrics") {
                     state("cluster-dns", Some(text(object, "/spec/clusterIP")).filter(|ip| *ip != "None"));
                 }
                 let addresses = texts(object, "/spec/clusterIPs").into_iter();
-                let addresses =
-                    addresses.filter_map(|ip| ip.parse::<std::net::IpAddr>().ok().map(IpNet::from));
+                let addresses = addresses.filter_map(|ip| ip.parse::<IpAddr>().ok().map(IpNet::from));
                 let at = if (namespace, name) == ("default", "kubernetes") { 0 } else { self.services.len() };
                 self.services.splice(at..at, addresses);
             }
@@ -71,8 +107,9 @@ impl Network {
         }
     }
 
-    /// The settings for the new cluster. Those that are unknown are missing, and so keep their defaults.
-    pub(crate) fn settings(&self) -> BTreeMap<&'static str, String> {
+    /// The settings for the new cluster. Those that are unknown are missing, and so keep their defaults. What objects state
+    /// counts more than flags, and these count more than what is inferred from addresses.
+    pub(crate) fn settings(&self, of_flags: Settings) -> Settings {
         // The Service `kubernetes` has the first address of its range, which is usually a /16.
         let host_bits = self
             .services
@@ -84,7 +121,7 @@ impl Network {
             ("cluster-cidr", covering(&self.pods, [16, 56])),
         ]);
         settings.retain(|_, value| !value.is_empty());
-        settings.extend(self.stated.clone());
+        settings.extend(of_flags.into_iter().chain(self.stated.clone()));
         settings
     }
 }

@@ -1,8 +1,11 @@
 //! Decides what becomes of each object; pure.
 
+use crate::add_ons::is_among;
+use crate::flags::Flags;
 use crate::network::Network;
+use crate::report::name_of;
 use crate::source::{Form, Kind};
-use crate::{Report, add_ons, limits};
+use crate::{Options, Record, Report, Settings, add_ons, balancers, limits};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -10,30 +13,24 @@ use skep_api::schema::{drop_unavailable, forget_empty_lists};
 use skep_api::{FieldValidation, Resource, ResourceTable};
 use skep_object::decode::{MAX_LEVELS, levels};
 use skep_object::json::{annotation, list, text};
-use skep_object::well_known::PROVISIONED_BY;
+use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS as EXCLUDED, PROVISIONED_BY};
 use skep_object::{GroupResource, GroupVersionKind, Object, Status, local_volumes, token_secret};
 use skep_registry::cache::store_key;
+use skep_settings::{default_of, pod_network};
 use std::collections::HashSet;
 
 const LOCAL_PATH: &str = "rancher.io/local-path";
-/// Beginnings of the annotations, taints and finalizers of a node that belong to the old cluster's programs.
-const OF_OLD_NODE: [&str; 12] = [
-    "alpha.kubernetes.io/",
-    "csi.volume.kubernetes.io/",
-    "etcd.k3s.cattle.io/",
-    "flannel.alpha.coreos.com/",
-    "k3s.io/",
-    "kubeadm.alpha.kubernetes.io/",
-    "network.cilium.io/",
-    "node.cilium.io/",
-    "node.kubernetes.io/",
-    "projectcalico.org/",
-    "skep.dev/",
-    "wrangler.cattle.io/",
-];
-
-/// A key of the store, and its value.
-pub(crate) type Record = (Bytes, Bytes);
+/// The annotations, taints and finalizers of a node that belong to the old cluster's programs, and to its pod network.
+const OF_OLD_NODE: &str = "alpha.kubernetes.io/* csi.volume.kubernetes.io/* etcd.*.cattle.io/* k3s.io/* kubeadm.alpha.kubernetes.io/* \
+                           node.kubernetes.io/* rke2.io/* skep.dev/* wrangler.cattle.io/*";
+const OF_OLD_NETWORK: &str = "flannel.alpha.coreos.com/* *.cilium.io/* node.antrea.io/* projectcalico.org/*";
+/// The taints that ServiceLB tolerates.
+const TOLERATED: &str =
+    "node-role.kubernetes.io/control-plane node-role.kubernetes.io/master CriticalAddonsOnly";
+/// The finalizers of k3s' controller for HelmCharts.
+const OF_HELM: &str = "wrangler.cattle.io/on-helm-chart-remove wrangler.cattle.io/helm-controller*";
+/// If any node has this label, ServiceLB uses only those with the value `true`.
+const ENABLE_LB: &str = "svccontroller.k3s.cattle.io/enablelb";
 
 /// An object that is kept and has owners.
 struct Dependent {
@@ -47,8 +44,14 @@ pub(crate) struct Plan {
     pub(crate) report: Report,
     table: ResourceTable,
     network: Network,
-    /// Whether the old cluster has k3s' load balancer.
-    has_service_lb: bool,
+    options: Options,
+    flags: Flags,
+    /// What replaces the add-ons that are left out.
+    add_ons: HashSet<&'static str>,
+    /// The objects on which the load balancers depend, as they are stored.
+    of_balancers: Vec<Value>,
+    /// The volumes of claims that were deleted.
+    endangered: HashSet<String>,
     /// UIDs of the objects that are kept.
     kept: HashSet<String>,
     /// UIDs of the objects of add-ons that Skep replaces.
@@ -60,15 +63,9 @@ pub(crate) struct Plan {
     new_kinds: Vec<Kind>,
 }
 
-fn remove(object: &mut Value, parent: &str, keys: &[&str]) {
-    if let Some(map) = object.pointer_mut(parent).and_then(Value::as_object_mut) {
-        map.retain(|key, _| !keys.contains(&key.as_str()));
-    }
-}
-
-/// Removes the keys of a map, or the items of a list, whose names begin in one of these ways.
-fn remove_beginning(object: &mut Value, path: &str, starts: &[&str]) {
-    let stays = |name: &str| !starts.iter().any(|start| name.starts_with(start));
+/// Removes the keys of a map, or the items of a list, whose names match one of these patterns.
+fn remove(object: &mut Value, path: &str, patterns: &str) {
+    let stays = |name: &str| !is_among(patterns, name);
     match object.pointer_mut(path) {
         Some(Value::Object(map)) => map.retain(|key, _| stays(key)),
         Some(Value::Array(items)) => items.retain(|item| stays(item.as_str().unwrap_or(text(item, "key")))),
@@ -98,12 +95,27 @@ fn without_positions(path: &str) -> String {
 }
 
 impl Plan {
-    pub(crate) fn new(version: &str) -> Plan {
+    pub(crate) fn new(version: &str, options: Options) -> Plan {
         let mut report = Report::default();
         version.clone_into(&mut report.version);
         let (network, kept, replaced, dependents, defined, new_kinds) = Default::default();
+        let (flags, add_ons, of_balancers, endangered) = Default::default();
         let table = skep_kinds::table();
-        Plan { report, table, network, has_service_lb: false, kept, replaced, dependents, defined, new_kinds }
+        Plan {
+            report,
+            table,
+            network,
+            options,
+            flags,
+            add_ons,
+            of_balancers,
+            endangered,
+            kept,
+            replaced,
+            dependents,
+            defined,
+            new_kinds,
+        }
     }
 
     /// The custom kinds that were defined since the last call.
@@ -120,8 +132,8 @@ impl Plan {
     pub(crate) async fn take(&mut self, kind: &Kind, mut object: Value) -> Result<Vec<Record>> {
         let [namespace, own_name, uid] =
             ["namespace", "name", "uid"].map(|key| text(&object["metadata"], key).to_owned());
-        let name =
-            format!("{} {namespace}{}{own_name}", kind.gvk.kind, if namespace.is_empty() { "" } else { "/" });
+        let (name, replaces_network) = (name_of(&object), !self.options.keep_network);
+        self.network.see_plugin(&object);
         let is_kept = match &kind.form {
             _ if levels(&object) > MAX_LEVELS - 3 => {
                 self.report.problem("These objects are nested too deeply for Skep, and are left out.", &name);
@@ -129,12 +141,12 @@ impl Plan {
             }
             Form::BuiltIn(row) => self.built_in(row, &mut object, &name),
             Form::Custom => {
-                limits::of_custom(&kind.gvk.group, &object, &name, &mut self.report);
-                remove_beginning(
-                    &mut object,
-                    "/metadata/finalizers",
-                    &["wrangler.cattle.io/on-helm-chart-remove", "wrangler.cattle.io/helm-controller"],
-                );
+                let gone = [replaces_network, self.add_ons.contains(add_ons::METALLB)];
+                // Nothing would remove them.
+                if limits::is_abandoned(&kind.gvk.group, &object, &name, gone, &mut self.report) {
+                    remove(&mut object, "/metadata", "finalizers");
+                }
+                remove(&mut object, "/metadata/finalizers", OF_HELM);
                 true
             }
             Form::Unknown => {
@@ -150,6 +162,12 @@ impl Plan {
         if !is_kept {
             self.report.left_out += 1;
             return Ok(Vec::new());
+        }
+        if replaces_network {
+            limits::without_network(&object, &name, &mut self.report);
+        }
+        if balancers::needs(&object) {
+            self.of_balancers.push(object.clone());
         }
         let (mut resource, mut records) = (kind.resource(), Vec::new());
         if let Form::BuiltIn(row) = &kind.form {
@@ -180,13 +198,22 @@ impl Plan {
     /// Adapts an object of a built-in kind. Returns whether it is kept.
     fn built_in(&mut self, row: &Resource, object: &mut Value, name: &str) -> bool {
         self.network.see(object);
-        let replacement = add_ons::replacement(object);
+        self.flags.see(object, name, &mut self.report);
+        let mut replacement = add_ons::replacement(object);
+        if self.options.keep_network {
+            let is_network = replacement.take_if(|by| [add_ons::NETWORK, add_ons::METALLB].contains(by))
+                == Some(add_ons::NETWORK);
+            if is_network || limits::writes_cni(object) {
+                self.network.has_plugin |= row.gvk.kind == "DaemonSet";
+                limits::of_kept_plugin(object, name, &mut self.report);
+            }
+        }
         let owners = list(object, "/metadata/ownerReferences");
         let is_part = matches!(&*row.gvk.kind, "ReplicaSet" | "ControllerRevision")
             && owners.iter().any(|owner| self.replaced.contains(text(owner, "uid")));
         if replacement.is_some() || is_part {
             self.replaced.insert(text(object, "/metadata/uid").to_owned());
-            self.has_service_lb |= replacement == Some(add_ons::SERVICE_LB);
+            self.add_ons.extend(replacement.filter(|_| row.gvk.group == "apps"));
             replacement.filter(|_| row.gvk.group == "apps").inspect(|text| self.report.change(text, name));
             return false;
         }
@@ -200,10 +227,8 @@ impl Plan {
         let unknown = match normalize(row, object) {
             Ok(unknown) => unknown,
             Err(_) => {
-                self.report.problem(
-                    "These objects have a field of another type than Skep expects, and are left out.",
-                    name,
-                );
+                let text = "These objects have a field of another type than Skep expects, and are left out.";
+                self.report.problem(text, name);
                 return false;
             }
         };
@@ -214,10 +239,8 @@ impl Plan {
         }
         for error in row.strategy.validate(object) {
             let field = without_positions(error.path.as_str());
-            self.report.problem(
-                &format!("These objects are kept, but Skep would refuse new ones with their {field}."),
-                name,
-            );
+            let text = format!("These objects are kept, but Skep would refuse new ones with their {field}.");
+            self.report.problem(&text, name);
         }
         limits::of_built_in(object, name, &mut self.report);
         true
@@ -243,10 +266,8 @@ impl Plan {
         let Some(version) =
             served.max_by_key(|version| version["storage"] == true).map(|version| version["name"].clone())
         else {
-            self.report.problem(
-                "These definitions serve no version, so their objects cannot be read. Serve one.",
-                name,
-            );
+            let text = "These definitions serve no version, so their objects cannot be read. Serve one.";
+            self.report.problem(text, name);
             return true;
         };
         let gvk = GroupVersionKind::new(group, text(&version, "").to_owned(), kind);
@@ -276,35 +297,36 @@ impl Plan {
             }
             // It keeps its labels and taints, and gets the rest from its new agent.
             "Node" => {
-                remove(object, "", &["status"]);
-                remove(object, "/metadata", &["managedFields"]);
-                remove(object, "/spec", &["podCIDR", "podCIDRs"]);
+                remove(object, "", "status");
+                remove(object, "/metadata", "managedFields");
                 if text(object, "/spec/providerID").starts_with("k3s://") {
-                    remove(object, "/spec", &["providerID"]);
+                    remove(object, "/spec", "providerID");
                 }
                 for path in ["/metadata/annotations", "/metadata/finalizers", "/spec/taints"] {
-                    remove_beginning(object, path, &OF_OLD_NODE);
+                    remove(object, path, OF_OLD_NODE);
+                    if !self.options.keep_network {
+                        remove(object, path, OF_OLD_NETWORK);
+                        remove(object, "/spec", "podCIDR podCIDRs");
+                    }
                 }
             }
             "Secret" if object["type"] == token_secret::TYPE => {
-                remove(object, "/data", &["token", "ca.crt"]);
-                self.report.change(
-                    "These Secrets get new tokens. Replace the copies that are used outside the cluster.",
-                    name,
-                );
+                remove(object, "/data", "token ca.crt");
+                let text =
+                    "These Secrets get new tokens. Replace the copies that are used outside the cluster.";
+                self.report.change(text, name);
             }
-            "Service" if self.has_service_lb && object["spec"]["loadBalancerClass"].is_null() => {
-                remove(object, "/status/loadBalancer", &["ingress"]);
-                remove_beginning(
-                    object,
-                    "/metadata/finalizers",
-                    &["service.kubernetes.io/load-balancer-cleanup"],
-                );
+            "Service"
+                if self.add_ons.contains(add_ons::SERVICE_LB)
+                    && object["spec"]["loadBalancerClass"].is_null() =>
+            {
+                remove(object, "/status/loadBalancer", "ingress");
+                remove(object, "/metadata/finalizers", "service.kubernetes.io/load-balancer-cleanup");
             }
             "StorageClass" if object["provisioner"] == LOCAL_PATH => {
                 (object["provisioner"], object["volumeBindingMode"]) =
                     (local_volumes::PROVISIONER.into(), "WaitForFirstConsumer".into());
-                remove(object, "", &["parameters"]);
+                remove(object, "", "parameters");
                 self.report.change("New volumes of these classes are Skep's local volumes.", name);
             }
             "PersistentVolume" if annotation(object, PROVISIONED_BY) == Some(LOCAL_PATH) => {
@@ -316,6 +338,12 @@ impl Plan {
                 let text = "These volumes stay in their directories, also after their claims are deleted. Do not run \
                             k3s-uninstall.sh, which deletes these directories.";
                 self.report.change(text, name);
+            }
+            "PersistentVolume" if self.endangered.contains(text(object, "/metadata/name")) => {
+                object["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
+            }
+            "PersistentVolumeClaim" if limits::is_held_back(object) => {
+                self.endangered.insert(text(object, "/spec/volumeName").to_owned());
             }
             "PersistentVolumeClaim" if object["spec"]["volumeName"].is_null() => {
                 if let Some(annotations) =
@@ -354,21 +382,91 @@ impl Plan {
         orphans
     }
 
-    /// The ConfigMap from which `skep init --from` takes the settings of the cluster.
-    pub(crate) fn settings(&mut self, now: jiff::Timestamp) -> Result<Record> {
-        let mut settings = self.network.settings();
-        settings.extend(self.has_service_lb.then(|| ("load-balancer", "nodes".to_owned())));
+    /// The records that depend on all objects: the settings, and the objects of load balancers. They replace earlier ones.
+    pub(crate) fn finish(&mut self, now: jiff::Timestamp) -> Result<Vec<Record>> {
+        let (mut objects, has_metallb) = (Vec::new(), self.add_ons.contains(add_ons::METALLB));
+        if !self.options.keep_network {
+            objects = balancers::translate(&self.of_balancers, has_metallb, &mut self.report);
+        }
+        let uses_nodes =
+            self.add_ons.contains(add_ons::SERVICE_LB) || self.flags.has_service_lb && objects.is_empty();
+        let nodes = self.of_balancers.iter().filter(|one| one["kind"] == "Node");
+        let is_excluded = |node: &Value| node["metadata"]["labels"][EXCLUDED].is_string();
+        if (uses_nodes || !objects.is_empty()) && nodes.clone().map(is_excluded).min() == Some(true) {
+            self.report.problem(&format!("All nodes have the label {EXCLUDED}, so none would serve a load balancer. Remove it from some."), "");
+        }
+        let are_chosen = nodes.clone().any(|node| node["metadata"]["labels"][ENABLE_LB].is_string());
+        let repels =
+            |one: &Value| one["effect"] != "PreferNoSchedule" && !is_among(TOLERATED, text(one, "key"));
+        let is_chosen = |node: &Value| !are_chosen || node["metadata"]["labels"][ENABLE_LB] == "true";
+        let is_unused = |node: &&Value| !is_chosen(node) || list(node, "/spec/taints").iter().any(repels);
+        for mut node in nodes.filter(is_unused).filter(|_| uses_nodes).cloned() {
+            node["metadata"]["labels"][EXCLUDED] = "".into();
+            let text = format!("ServiceLB did not use these nodes, so they get the label {EXCLUDED}.");
+            self.report.change(&text, &name_of(&node));
+            objects.push(node);
+        }
+        let settings = self.settings(uses_nodes);
+        // Nodes, and `skep init --from`, read the ConfigMap. Servers trust only their own record.
+        let metadata = json!({"namespace": "kube-system", "name": "skep-config"});
+        objects
+            .push(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": settings}));
+        let values = settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+        let mut records = vec![(self.options.store_settings)(values)?];
+        self.report.settings = settings;
+        for mut object in objects {
+            let row =
+                self.table.rows().find(|row| object["kind"] == *row.gvk.kind).context("a kind is missing")?;
+            if object["metadata"]["uid"].is_null() {
+                object["metadata"]["uid"] = uuid::Uuid::new_v4().to_string().into();
+                object["metadata"]["creationTimestamp"] = skep_object::time::rfc3339(now).into();
+                normalize(row, &mut object)?;
+            }
+            let [namespace, name] = ["namespace", "name"].map(|key| text(&object["metadata"], key));
+            let key = store_key(&row.stored_in(), namespace, name);
+            records.push((key.into(), Object::canonical(object)?));
+        }
+        Ok(records)
+    }
+
+    /// The settings of the new cluster.
+    fn settings(&mut self, uses_nodes: bool) -> Settings {
+        let mut settings = self.network.settings(self.flags.settings(&self.options, &mut self.report));
+        settings.extend(uses_nodes.then(|| ("load-balancer", "nodes".to_owned())));
+        // The flag turned off only k3s' own copy of the provisioner.
+        if self.add_ons.contains(add_ons::LOCAL_PATH) {
+            settings.remove("local-volumes");
+        }
+        if self.options.keep_network {
+            settings.remove("pod-encryption");
+            settings.insert(pod_network::NETWORK, "external".to_owned());
+            let has_proxy = self.flags.has_proxy || self.add_ons.contains(add_ons::PROXY);
+            if self.network.serves_services || !has_proxy {
+                settings.insert(pod_network::PROXY, "off".to_owned());
+            }
+            let mode = pod_network::NetworkMode::read(|name| settings.get(name).cloned());
+            mode.ok()
+                .and_then(|mode| mode.limitation())
+                .inspect(|text| self.report.change(&format!("{text}."), ""));
+            let ranges = settings.get("cluster-cidr").map_or(default_of("cluster-cidr"), String::as_str);
+            let is_in = |ip| ranges.split(',').filter_map(skep_base::cidr::parse).any(|net| net.contains(ip));
+            if let Some(ip) = self.network.in_use.iter().find(|ip| !is_in(*ip)) {
+                let text = "DNS would refuse pods with addresses outside cluster-cidr. After `skep init`, put the plugin's range into the \
+                            key added-cluster-cidrs of the ConfigMap kube-system/skep-config.";
+                self.report.problem(text, &ip.to_string());
+            }
+            if !self.network.has_plugin {
+                let text = "No DaemonSet installs a CNI plugin; the Flannel of k3s is part of k3s. Omit --keep-network, or install a plugin \
+                            after `skep init`.";
+                self.report.problem(text, "");
+            }
+        } else if self.network.is_encrypted {
+            settings.insert("pod-encryption", "wireguard".to_owned());
+        }
         let first = settings.get("service-cluster-ip-range").and_then(|ranges| ranges.split(',').next());
         if let Some(range) = first.filter(|range| range.contains(':')) {
             self.report.problem("Skep needs IPv4 as the first address family of Services.", range);
         }
-        let (namespace, name, now) = ("kube-system", "skep-config", skep_object::time::rfc3339(now));
-        let metadata = json!({"namespace": namespace, "name": name, "uid": uuid::Uuid::new_v4().to_string(), "creationTimestamp": now});
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": settings});
-        self.report.settings = settings;
-        Ok((
-            store_key(&GroupResource::new("", "configmaps"), namespace, name).into(),
-            Object::canonical(map)?,
-        ))
+        settings
     }
 }

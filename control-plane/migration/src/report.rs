@@ -1,7 +1,9 @@
 //! What an import has found, for people.
 
+use serde_json::Value;
+use skep_object::json::text;
 use std::collections::BTreeMap;
-use std::fmt::{self, Write};
+use std::fmt;
 
 /// Number of objects that a finding names.
 const NAMED: usize = 10;
@@ -26,9 +28,17 @@ pub struct Report {
     changes: BTreeMap<String, Objects>,
 }
 
+/// How the report calls an object.
+pub(crate) fn name_of(object: &Value) -> String {
+    match ["/kind", "/metadata/namespace", "/metadata/name"].map(|path| text(object, path)) {
+        [kind, "", name] => format!("{kind} {name}"),
+        [kind, namespace, name] => format!("{kind} {namespace}/{name}"),
+    }
+}
+
 fn add(findings: &mut BTreeMap<String, Objects>, text: &str, object: &str) {
     let objects = findings.entry(text.to_owned()).or_default();
-    if objects.first.iter().any(|known| known == object) {
+    if object.is_empty() || objects.first.iter().any(|known| known == object) {
         return;
     }
     objects.count += 1;
@@ -55,14 +65,14 @@ impl Report {
 }
 
 /// Writes an item of a list in 80 columns. Its words may be from the old cluster, so they get no control of the terminal.
-fn item(out: &mut fmt::Formatter<'_>, text: &str) -> fmt::Result {
-    let mut column = 1;
-    out.write_char('-')?;
+fn item(out: &mut fmt::Formatter<'_>, mark: &str, text: &str) -> fmt::Result {
+    let mut column = mark.len();
+    out.write_str(mark)?;
     for word in text.split_whitespace() {
         let length = word.chars().count() + 1;
-        if column + length > 80 {
-            out.write_str("\n ")?;
-            column = 1;
+        if column + length > 80 && column > mark.len() {
+            column = mark.len();
+            write!(out, "\n{:column$}", "")?;
         }
         write!(out, " {}", word.replace(char::is_control, "?"))?;
         column += length;
@@ -79,16 +89,14 @@ impl fmt::Display for Report {
             version.escape_default()
         )?;
         writeln!(out, "\nSETTINGS OF THE NEW CLUSTER")?;
-        self.settings.iter().try_for_each(|(name, value)| item(out, &format!("{name}: {value}")))?;
+        self.settings.iter().try_for_each(|(name, value)| item(out, "-", &format!("{name}: {value}")))?;
         for (title, findings) in [("CHANGES", &self.changes), ("PROBLEMS", &self.problems)] {
             if !findings.is_empty() {
                 writeln!(out, "\n{title}")?;
             }
             for (text, Objects { first, count }) in findings {
-                item(out, text)?;
-                first
-                    .iter()
-                    .try_for_each(|object| writeln!(out, "    {}", object.replace(char::is_control, "?")))?;
+                item(out, "-", text)?;
+                first.iter().try_for_each(|object| item(out, "   ", object))?;
                 if *count > first.len() {
                     writeln!(out, "    and {} more", count - first.len())?;
                 }

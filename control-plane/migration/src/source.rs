@@ -1,6 +1,7 @@
 //! Reads the old cluster.
 
 use crate::Report;
+use crate::add_ons::is_among;
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use http::Method;
@@ -16,16 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Resources that the new cluster makes anew, and that are not even read.
-const UNREAD: [&str; 6] = [
-    "events",
-    "events.events.k8s.io",
-    "leases.coordination.k8s.io",
-    "ipaddresses.networking.k8s.io",
-    "csinodes.storage.k8s.io",
-    "certificatesigningrequests.certificates.k8s.io",
-];
+const UNREAD: &str = "events events.events.k8s.io leases.coordination.k8s.io ipaddresses.networking.k8s.io csinodes.storage.k8s.io \
+                      certificatesigningrequests.certificates.k8s.io";
 /// Resources that are read first, in this order, since what happens to others depends on them.
-const FIRST: [&str; 5] = ["daemonsets", "deployments", "statefulsets", "replicasets", "services"];
+const FIRST: [&str; 6] =
+    ["daemonsets", "deployments", "statefulsets", "replicasets", "services", "persistentvolumeclaims"];
 /// The number of objects in a page follows their size, so that a page has about so many bytes.
 const PAGE: (RangeInclusive<usize>, usize) = (20..=500, 2 << 20);
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -126,7 +122,7 @@ impl Source<'_> {
                 let form = table.get(&group, &version, plural).cloned().map_or(Form::Unknown, Form::BuiltIn);
                 let kind = Kind { gvk, plural: plural.to_owned(), form };
                 let name = kind.resource().to_string();
-                if !UNREAD.contains(&&*name) && kinds.get(&name).is_none_or(|known| rank(&kind) < rank(known))
+                if !is_among(UNREAD, &name) && kinds.get(&name).is_none_or(|known| rank(&kind) < rank(known))
                 {
                     kinds.insert(name, kind);
                 }

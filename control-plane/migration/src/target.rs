@@ -1,6 +1,6 @@
 //! The new cluster: keys and a store in a temporary directory, from which the snapshot is written.
 
-use crate::plan::Record;
+use crate::Record;
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use serde_json::Value;
@@ -51,7 +51,7 @@ impl Target {
         if self.bytes >= BATCH { self.flush().await } else { Ok(()) }
     }
 
-    async fn flush(&mut self) -> Result<()> {
+    pub(crate) async fn flush(&mut self) -> Result<()> {
         self.bytes = 0;
         if !self.waiting.is_empty() {
             let ops = std::mem::take(&mut self.waiting);

@@ -1,10 +1,76 @@
 //! The plan, with objects in the form that k3s and kubeadm give them.
 
+use crate::Options;
 use crate::plan::Plan;
+use crate::report::name_of;
 use crate::source::{Form, Kind};
 use serde_json::{Value, json};
+use skep_object::decode::{Format, decode};
 use skep_object::json::text;
 use skep_object::{GroupVersion, GroupVersionKind};
+use std::collections::BTreeMap;
+
+fn new(keep_network: bool) -> Plan {
+    let check_setting = |_: &str, value: &str| match value.contains("Unknown") {
+        true => anyhow::bail!("no such plugin"),
+        false => Ok(()),
+    };
+    let store_settings =
+        |values| Ok(("settings".into(), json!({"kind": "Settings", "values": values}).to_string().into()));
+    Plan::new("", Options { keep_network, check_setting, store_settings })
+}
+
+/// What an import has stored, by the names in its report, and what it says.
+pub(crate) struct Imported {
+    pub(crate) objects: BTreeMap<String, Value>,
+    pub(crate) settings: BTreeMap<&'static str, String>,
+    pub(crate) changes: String,
+    pub(crate) problems: String,
+}
+
+/// The Node of a k3s server without flags.
+pub(crate) const K3S: &str = "v1 Node one {metadata: {annotations: {k3s.io/node-args: '[\"server\"]'}}}\n";
+
+/// Imports objects. Each begins a line with its API version, kind and name, and goes on as YAML.
+pub(crate) async fn import(keep_network: bool, objects: &str) -> Imported {
+    let (mut plan, mut stored) = (new(keep_network), Vec::new());
+    for line in objects.replace("\n ", " ").lines().filter(|line| !line.is_empty()) {
+        let [api_version, kind, name, rest] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else {
+            panic!("{line}")
+        };
+        let rest = decode(rest.as_bytes(), Format::Yaml).unwrap().value;
+        let one = match kind {
+            "DaemonSet" | "StatefulSet" | "Deployment" => {
+                let mut one = workload(kind, name, &rest["volumes"]);
+                one["status"] = rest["status"].clone();
+                one["spec"]["template"]["spec"]["containers"][0]["env"] = rest["env"].clone();
+                one
+            }
+            _ => object(api_version, kind, name, rest),
+        };
+        stored.extend(take(&mut plan, one).await);
+    }
+    let last = plan.finish(jiff::Timestamp::UNIX_EPOCH).unwrap();
+    stored.extend(last.iter().map(|(_, value)| serde_json::from_slice::<Value>(value).unwrap()));
+    assert!(plan.report.to_string().lines().all(|line| line.len() <= 80), "{}", plan.report);
+    let said = said(&plan);
+    let (changes, problems) = said.split_once("PROBLEMS").unwrap_or((&said, ""));
+    assert_eq!(problems.is_empty(), said.contains("No problem was found"));
+    let objects = stored.into_iter().map(|one| (name_of(&one), one)).collect();
+    Imported {
+        objects,
+        settings: plan.report.settings,
+        changes: changes.to_owned(),
+        problems: problems.to_owned(),
+    }
+}
+
+#[track_caller]
+pub(crate) fn assert_has(said: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+}
 
 /// An object with the UID of its name. `name` may begin with a namespace.
 fn object(api_version: &str, kind: &str, name: &str, mut rest: Value) -> Value {
@@ -26,9 +92,9 @@ async fn take(plan: &mut Plan, object: Value) -> Option<Value> {
     let GroupVersion { group, version } = GroupVersion::parse(text(&object, "apiVersion"));
     let gvk = GroupVersionKind::new(group, version, text(&object, "kind").to_owned());
     let row = skep_kinds::table().by_kind(&gvk).cloned();
+    let is_unknown = gvk.group == "future.k8s.io";
     let plural = row.as_ref().map_or("things".to_owned(), |row| row.plural.to_string());
-    let form =
-        row.map_or(if gvk.group.ends_with("k8s.io") { Form::Unknown } else { Form::Custom }, Form::BuiltIn);
+    let form = row.map_or(if is_unknown { Form::Unknown } else { Form::Custom }, Form::BuiltIn);
     let (_, value) = plan.take(&Kind { gvk, plural, form }, object).await.unwrap().pop()?;
     Some(serde_json::from_slice(&value).unwrap())
 }
@@ -61,7 +127,7 @@ fn said(plan: &Plan) -> String {
 
 #[tokio::test]
 async fn the_add_ons_of_k3s_are_replaced_and_its_volumes_stay() {
-    let plan = &mut Plan::new("v1.33.4+k3s1");
+    let plan = &mut new(false);
     for replaced in [
         workload("DaemonSet", "kube-system/svclb-traefik-1a2b", &json!([])),
         workload("Deployment", "kube-system/coredns", &json!([])),
@@ -87,7 +153,7 @@ async fn the_add_ons_of_k3s_are_replaced_and_its_volumes_stay() {
         (&json!("10.43.200.7"), &json!(31000))
     );
 
-    let metadata = json!({"labels": {"disk": "ssd"}, "annotations": {"k3s.io/node-args": "[]"}, "finalizers": ["wrangler.cattle.io/node"]});
+    let metadata = json!({"labels": {"disk": "ssd"}, "annotations": {"k3s.io/node-args": "[\"server\"]"}, "finalizers": ["wrangler.cattle.io/node"]});
     let taints = json!([{"key": "node.kubernetes.io/unreachable", "effect": "NoExecute"}, {"key": "db", "effect": "NoSchedule"}]);
     let spec = json!({"podCIDR": "10.42.3.0/24", "podCIDRs": ["10.42.3.0/24"], "providerID": "k3s://one", "taints": taints});
     let node =
@@ -115,7 +181,7 @@ async fn the_add_ons_of_k3s_are_replaced_and_its_volumes_stay() {
     assert_eq!(take(plan, class).await.unwrap()["provisioner"], "skep.dev/local");
 
     let settings: Value =
-        serde_json::from_slice(&plan.settings(jiff::Timestamp::UNIX_EPOCH).unwrap().1).unwrap();
+        serde_json::from_slice(&plan.finish(jiff::Timestamp::UNIX_EPOCH).unwrap().pop().unwrap().1).unwrap();
     let expected = json!({"cluster-cidr": "10.42.0.0/16", "cluster-dns": "10.43.0.10", "load-balancer": "nodes", "service-cluster-ip-range": "10.43.0.0/16"});
     assert_eq!(settings["data"], expected);
     assert!(!plan.report.has_problems() && said(plan).contains("k3s-uninstall.sh"), "{}", plan.report);
@@ -129,10 +195,10 @@ async fn the_service_range_has_all_addresses_and_begins_with_that_of_the_api() {
         ("10.152.183.1", "10.152.183.9", "10.152.183.0/24"),
         ("10.0.0.1", "fd00::5", "10.0.0.0/16,fd00::/112"),
     ] {
-        let plan = &mut Plan::new("");
+        let plan = &mut new(false);
         take(plan, service("a/other", other)).await;
         take(plan, service("default/kubernetes", api)).await;
-        plan.settings(jiff::Timestamp::UNIX_EPOCH).unwrap();
+        plan.finish(jiff::Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(plan.report.settings["service-cluster-ip-range"], expected);
     }
 }
@@ -140,7 +206,7 @@ async fn the_service_range_has_all_addresses_and_begins_with_that_of_the_api() {
 #[tokio::test]
 async fn a_revision_of_an_earlier_kubernetes_equals_the_template_of_its_owner() {
     for kind in ["StatefulSet", "DaemonSet"] {
-        let (plan, owner) = (&mut Plan::new(""), workload(kind, "a/db", &json!([])));
+        let (plan, owner) = (&mut new(false), workload(kind, "a/db", &json!([])));
         let mut template = owner["spec"]["template"].clone();
         template["$patch"] = "replace".into();
         let rest = json!({"metadata": owned_by("apps/v1", kind, "db"), "revision": 1, "data": {"spec": {"template": template}}});
@@ -165,7 +231,7 @@ async fn only_pods_that_nothing_would_replace_are_kept() {
         (json!({}), "Failed", Some("Failed")),
     ] {
         let rest = json!({"metadata": metadata, "spec": {"containers": [{"name": "a", "image": "a"}]}, "status": {"phase": phase}});
-        let kept = take(&mut Plan::new(""), object("v1", "Pod", "a/p", rest)).await;
+        let kept = take(&mut new(false), object("v1", "Pod", "a/p", rest)).await;
         assert_eq!(kept.as_ref().map(|pod| text(pod, "/status/phase")), expected, "{metadata}");
     }
 }
@@ -179,14 +245,14 @@ async fn the_old_clusters_root_certificate_requests_and_migrations_are_left_out(
         (certificates, "PodCertificateRequest", "a/r", false),
         ("storagemigration.k8s.io/v1", "StorageVersionMigration", "/m", false),
     ] {
-        let kept = take(&mut Plan::new(""), object(version, kind, name, json!({}))).await;
+        let kept = take(&mut new(false), object(version, kind, name, json!({}))).await;
         assert_eq!(kept.is_some(), is_kept, "{kind} {name}");
     }
 }
 
 #[tokio::test]
 async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
-    let plan = &mut Plan::new("");
+    let plan = &mut new(false);
     let mut later = workload(
         "Deployment",
         "a/later",
@@ -241,9 +307,200 @@ async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
         "hostPath volumes. Deployment a/later",
         "their pods run. ValidatingWebhookConfiguration services -",
         "things in future.k8s.io/v1alpha1",
-        "first. CiliumNetworkPolicy a/closed",
+        "--keep-network. CiliumNetworkPolicy a/closed",
         "no Corefile",
     ] {
         assert!(said.contains(expected) && !said.contains("hunter2"), "{expected}: {said}");
     }
+}
+
+#[tokio::test]
+async fn each_flag_of_k3s_is_carried_over_or_named() {
+    let imported = import(false, r#"
+v1 Node one {metadata: {annotations: {k3s.io/node-env: '{"K3S_SELINUX": "true", "K3S_DATA_DIR": "/var/lib/rancher/k3s/data/1"}',
+  k3s.io/node-args: '["server", "--cluster-cidr", "10.8.0.0/14", "--token", "********", "--future", "hunter2", "--disable", "servicelb",
+  "--kube-apiserver-arg", "admission-control-config-file=/etc/psa.yaml", "--kube-apiserver-arg", "audit-log-path=/var/log/audit",
+  "--kube-apiserver-arg", "service-node-port-range=80-9000", "--kube-apiserver-arg", "enable-admission-plugins=Unknown"]'}}}
+v1 Node two {metadata: {annotations: {k3s.io/node-args: '["server", "--node-ip", "192.0.2.2", "--kubelet-arg", "max-pods=250",
+  "--disable", "servicelb", "--kube-apiserver-arg", "service-node-port-range=90-9000"]'}}}
+v1 Node three {metadata: {annotations: {k3s.io/node-args: '['}}}"#).await;
+    let expected = json!({"cluster-cidr": "10.8.0.0/14", "service-node-port-range": "80-9000"});
+    assert_eq!(
+        (json!(imported.settings), &imported.objects["Settings "]["values"]),
+        (expected.clone(), &expected)
+    );
+    assert_has(
+        &imported.problems,
+        &[
+            "k3s --future is not carried over",
+            "K3S_SELINUX is not carried over",
+            "set pod-security-default",
+            "cannot carry audit-log-path",
+            "Node one: /var/log/audit",
+            "Node two: 250",
+            "enable-admission-plugins is not carried over: no such plugin. Node one",
+            "Node two: 90-9000",
+            "cannot be read. Compare it with `skep config`. Node three",
+        ],
+    );
+    assert!(
+        ["hunter2", "token", "DATA_DIR", "node-ip"].iter().all(|word| !imported.problems.contains(word)),
+        "{}",
+        imported.problems
+    );
+    assert_has(&imported.changes, &["To keep node-ip", "Node two: 192.0.2.2"]);
+    assert_has(
+        &import(false, "v1 Node one {}").await.problems,
+        &["does not show the flags of the old servers"],
+    );
+}
+
+#[tokio::test]
+async fn the_static_pods_and_documents_of_kubeadm_are_read() {
+    let plain = r#"
+v1 ConfigMap kube-system/kubeadm-config {data: {ClusterConfiguration: '{kind: ClusterConfiguration, networking: {dnsDomain: a.test}}'}}
+v1 Pod kube-system/kube-apiserver-one {metadata: {annotations: {kubernetes.io/config.mirror: a}}, spec: {nodeName: one, containers: [
+  {name: a, image: a, command: [kube-apiserver, --client-ca-file=/etc/kubernetes/pki/ca.crt, --requestheader-group-headers=X-Remote-Group,
+  --requestheader-client-ca-file=/etc/kubernetes/pki/front-proxy-ca.crt, --etcd-servers=a, --secure-port=6443]}]}}
+"#;
+    let imported = import(false, plain).await;
+    assert_eq!((&*imported.problems, &*imported.settings["cluster-domain"]), ("", "a.test"));
+    let changed = plain.replace("--etcd-servers=a", "--oidc-ca-file=/etc/kubernetes/pki/login.crt")
+        + "v1 ConfigMap kube-system/kubelet-config {data: {kubelet: '{kind: KubeletConfiguration, podPidsLimit: 99}'}}
+v1 Pod kube-system/kube-vip-one {metadata: {annotations: {kubernetes.io/config.mirror: a}}, spec: {containers: [{name: a, image: a}]}}";
+    assert_has(
+        &import(false, &changed).await.problems,
+        &[
+            "move its files. Node one: --oidc-ca-file=",
+            "ConfigMap kube-system/kubelet-config: 99",
+            "manifests. Pod kube-system/kube-vip-one",
+        ],
+    );
+}
+
+#[tokio::test]
+async fn the_encryption_of_each_pod_network_goes_on() {
+    for object in [
+        "v1 Node a {metadata: {annotations: {flannel.alpha.coreos.com/backend-type: wireguard}}}",
+        "v1 Node a {metadata: {annotations: {projectcalico.org/WireguardPublicKey: a}}}",
+        "v1 Node a {metadata: {annotations: {k3s.io/node-args: '[\"server\", \"--flannel-backend\", \"wireguard-native\"]'}}}",
+        "v1 ConfigMap kube-system/cilium-config {data: {enable-ipsec: 'true'}}",
+        "apps/v1 DaemonSet kube-system/weave-net {env: [{name: WEAVE_PASSWORD, value: a}]}",
+    ] {
+        let imported = import(false, &format!("{K3S}{object}")).await;
+        assert_eq!(imported.settings["pod-encryption"], "wireguard", "{object}");
+        assert!(!import(true, &format!("{K3S}{object}")).await.settings.contains_key("pod-encryption"));
+    }
+    assert!(!import(false, K3S).await.settings.contains_key("pod-encryption"));
+}
+
+#[tokio::test]
+async fn nodes_that_service_lb_left_out_serve_no_load_balancer() {
+    let others = "v1 Node tainted {spec: {taints: [{key: a, effect: NoSchedule}]}}
+v1 Node chosen {metadata: {labels: {svccontroller.k3s.cattle.io/enablelb: 'true'}}}";
+    for (others, expected) in
+        [(others, vec!["one", "tainted"]), (others.lines().next().unwrap(), vec!["tainted"])]
+    {
+        let objects = import(false, &format!("{K3S}{others}")).await.objects;
+        let label = skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
+        let excluded = objects.values().filter(|one| one["metadata"]["labels"][label].is_string());
+        assert_eq!(Vec::from_iter(excluded.map(|one| text(one, "/metadata/name"))), expected);
+    }
+}
+
+#[tokio::test]
+async fn what_only_running_pods_hold_back_is_named() {
+    let imported = import(false, "
+v1 PersistentVolumeClaim a/precious {metadata: {deletionTimestamp: '2020-01-01T00:00:00Z'}, spec: {volumeName: disk}}
+v1 PersistentVolume disk {spec: {persistentVolumeReclaimPolicy: Delete}}
+v1 PersistentVolume other {spec: {persistentVolumeReclaimPolicy: Delete}}
+apps/v1 StatefulSet a/held {status: {replicas: 2, updatedReplicas: 1}}
+apps/v1 StatefulSet a/done {status: {replicas: 2, updatedReplicas: 2}}
+apps/v1 DaemonSet a/held {status: {currentNumberScheduled: 2}}
+apps/v1 DaemonSet a/done {status: {currentNumberScheduled: 2, updatedNumberScheduled: 2}}").await;
+    let policy = |name| text(&imported.objects[name], "/spec/persistentVolumeReclaimPolicy");
+    assert_eq!(["PersistentVolume disk", "PersistentVolume other"].map(policy), ["Retain", "Delete"]);
+    assert_has(
+        &imported.problems,
+        &[
+            "to the volume. PersistentVolumeClaim a/precious",
+            "undo it. StatefulSet a/held DaemonSet a/held -",
+        ],
+    );
+}
+
+const NETWORKS: &str = "
+apps/v1 DaemonSet kube-system/kube-flannel {volumes: [{name: a, hostPath: {path: /etc/cni/net.d}}]}
+apps/v1 DaemonSet kube-system/kube-proxy {}
+apps/v1 DaemonSet a/novel {volumes: [{name: a, hostPath: {path: /etc/cni/net.d/}}]}
+v1 Service kube-system/rke2-coredns-rke2-coredns {spec: {clusterIP: 10.43.0.53}}
+v1 ConfigMap kube-system/rke2-coredns-rke2-coredns {data: {Corefile: \"kubernetes a.test\\nrewrite a b\"}}
+v1 Node two {metadata: {annotations: {flannel.alpha.coreos.com/public-ip: a}}, spec: {podCIDR: 10.42.1.0/24, podCIDRs: [10.42.1.0/24]}}
+networking.k8s.io/v1 Ingress a/web {metadata: {annotations: {nginx.ingress.kubernetes.io/auth-url: a}}, spec: {ingressClassName: cilium}}
+policy.networking.k8s.io/v1alpha1 AdminNetworkPolicy closed {}
+policy.networking.k8s.io/v1alpha2 ClusterNetworkPolicy enforced {}
+cilium.io/v2 CiliumFutureThing thing {metadata: {finalizers: [cilium.io/a]}}
+cilium.io/v2 CiliumIdentity state {}
+upgrade.cattle.io/v1 Plan a/servers {spec: {upgrade: {image: rancher/k3s-upgrade}}}
+";
+
+#[tokio::test]
+async fn each_network_add_on_and_each_kind_without_a_controller_is_named() {
+    let imported = import(false, &format!("{K3S}{NETWORKS}")).await;
+    assert_has(
+        &imported.changes,
+        &["NetworkPolicies. DaemonSet kube-system/kube-flannel", "check ingresses`. Ingress a/web"],
+    );
+    assert_has(
+        &imported.problems,
+        &[
+            "two networks. DaemonSet a/novel",
+            "settings. ConfigMap kube-system/rke2-coredns-rke2-coredns",
+            "class skep. Ingress a/web",
+            "AdminNetworkPolicy closed",
+            "CiliumFutureThing thing",
+            "Plan a/servers",
+        ],
+    );
+    assert!(!imported.problems.contains("enforced") && !imported.problems.contains("CiliumIdentity"));
+    assert!(imported.objects["CiliumFutureThing thing"]["metadata"]["finalizers"].is_null());
+    assert_eq!(
+        ["cluster-dns", "cluster-domain"].map(|name| &*imported.settings[name]),
+        ["10.43.0.53", "a.test"]
+    );
+}
+
+#[tokio::test]
+async fn a_kept_network_has_its_workloads_its_objects_and_the_ranges_of_its_nodes() {
+    let imported = import(true, &format!("{K3S}{NETWORKS}")).await;
+    let has = |name| imported.objects.contains_key(name);
+    assert!(has("DaemonSet kube-system/kube-flannel") && !has("DaemonSet kube-system/kube-proxy"));
+    let node = &imported.objects["Node two"];
+    assert!(
+        node["spec"]["podCIDR"] == "10.42.1.0/24" && node["metadata"]["annotations"].is_object(),
+        "{node}"
+    );
+    assert!(
+        ["Cilium", "closed", "novel"].iter().all(|word| !imported.problems.contains(word)),
+        "{}",
+        imported.problems
+    );
+    assert_eq!(
+        (&*imported.settings["pod-network"], imported.settings.get("service-proxy")),
+        ("external", None)
+    );
+    assert_has(&imported.changes, &["Skep enforces no network policies"]);
+
+    let cilium =
+        "apps/v1 DaemonSet kube-system/cilium {env: [{name: KUBERNETES_SERVICE_HOST, value: 127.0.0.1}]}\n";
+    let replacing = "v1 ConfigMap kube-system/cilium-config {data: {kube-proxy-replacement: 'true'}}";
+    for objects in [format!("{K3S}{cilium}{replacing}"), cilium.to_owned()] {
+        let imported = import(true, &objects).await;
+        assert_eq!(imported.settings["service-proxy"], "off");
+        assert_has(&imported.problems, &["address of a server. DaemonSet kube-system/cilium"]);
+    }
+    let pod = "v1 Pod a/b {spec: {containers: [{name: a, image: a}]}, status: {podIP: 10.0.0.7}}";
+    let problems = import(true, &format!("{K3S}{pod}")).await.problems;
+    assert_has(&problems, &["No DaemonSet installs a CNI plugin", "kube-system/skep-config. 10.0.0.7"]);
+    assert!(!import(true, &pod.replace("10.0.", "10.244.")).await.problems.contains("DNS"));
 }

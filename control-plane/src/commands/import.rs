@@ -1,12 +1,14 @@
 //! The command that reads a cluster of another distribution.
 
 use super::progress::Progress;
+use crate::flags::Cli;
 use crate::signals::StopSignals;
+use crate::stored_settings::{self, Record, Values};
 use anyhow::{Result, bail};
 use clap::Args;
 use skep_client::net::ProxyVariables;
 use skep_client::{Config, HttpClient, Overrides};
-use skep_migration::Report;
+use skep_migration::{Options, Report};
 use skep_settings::import::{ImportFlags, PROBLEMS_FOUND};
 
 /// Reads another cluster.
@@ -14,6 +16,16 @@ use skep_settings::import::{ImportFlags, PROBLEMS_FOUND};
 pub(crate) struct ImportCommand {
     #[command(flatten)]
     flags: ImportFlags,
+}
+
+fn check_setting(name: &str, value: &str) -> Result<()> {
+    Cli::read(["skep-server"])?.serve.with(&Values::from([(name.to_owned(), value.to_owned())])).map(drop)
+}
+
+fn store_settings(values: Values) -> Result<skep_migration::Record> {
+    let mut record = Record::new(&[]);
+    record.values = values;
+    Ok((stored_settings::KEY.into(), serde_json::to_vec(&record)?.into()))
 }
 
 impl ImportCommand {
@@ -37,7 +49,8 @@ impl ImportCommand {
     }
 
     async fn import(&self) -> Result<Report> {
-        let ImportFlags { kubeconfig, context, output, .. } = &self.flags;
+        let ImportFlags { kubeconfig, context, output, keep_network, .. } = &self.flags;
+        let options = Options { keep_network: *keep_network, check_setting, store_settings };
         let proxy_variables = ProxyVariables::read(|name| std::env::var(name).ok());
         let overrides = Overrides { context: context.clone(), proxy_variables, ..Overrides::default() };
         let config = Config::with_overrides(std::slice::from_ref(kubeconfig), overrides)?;
@@ -49,7 +62,7 @@ impl ImportCommand {
         let progress =
             |resource: &str, objects| progress.show(&format!("{objects} objects read: {resource}"));
         tokio::select! {
-            report = skep_migration::import(&client, output.as_deref(), progress) => report,
+            report = skep_migration::import(&client, output.as_deref(), options, progress) => report,
             // So that the temporary files are removed.
             () = signals.next() => bail!("interrupted; nothing was written"),
         }

@@ -93,3 +93,55 @@ async fn the_old_cluster_is_reached_through_the_proxy_of_the_environment() {
     process.wait().unwrap();
     assert_eq!(request.unwrap().unwrap().unwrap(), "CONNECT old.localhost:1 HTTP/1.1");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_new_cluster_has_the_old_flags_and_manages_the_old_addresses() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut old, mut new] = ["old", "new"].map(|name| Server::new(dir.path().join(name)));
+    old.start().await;
+    let (admin, services) = (old.admin(), Collection::core("services").within("default"));
+    let words = json!(["server", "--kube-apiserver-arg", "service-node-port-range=20000-32767"]).to_string();
+    create(
+        &admin,
+        &Collection::core("nodes"),
+        json!({"metadata": {"name": "one", "annotations": {"k3s.io/node-args": words}}}),
+    )
+    .await;
+    let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
+    let spec = json!({"group": "cilium.io", "scope": "Cluster", "names": {"plural": "pools", "kind": "CiliumLoadBalancerIPPool"},
+        "versions": [{"name": "v2", "served": true, "storage": true, "schema": schema}]});
+    let definitions = Collection::of("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+    create(&admin, &definitions, json!({"metadata": {"name": "pools.cilium.io"}, "spec": spec})).await;
+    let pool = json!({"apiVersion": "cilium.io/v2", "kind": "CiliumLoadBalancerIPPool", "metadata": {"name": "lan"},
+        "spec": {"blocks": [{"cidr": "192.0.2.0/28"}]}});
+    let (pools, options) = (Collection::of("cilium.io", "v2", "pools"), WriteOptions::default());
+    until("the kind is served", async || admin.create(&pools, pool.clone(), &options).await.is_ok()).await;
+    let service = |name: &str, port: u16| json!({"metadata": {"name": name}, "spec": {"type": "LoadBalancer", "ports": [{"port": 80, "nodePort": port}]}});
+    create(&admin, &services, service("web", 31000)).await;
+    let patch = async |server: &Server, path: &str, body: Value| {
+        let path = format!("{}/{path}", services.path());
+        server
+            .admin()
+            .send(http::Method::PATCH, &path, "application/merge-patch+json", body.to_string().into())
+            .await
+            .unwrap();
+    };
+    patch(&old, "web/status", json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}}})).await;
+
+    let file = dir.path().join("file").display().to_string();
+    let written = import(&old, &["--output", &file]).await;
+    assert!(String::from_utf8_lossy(&written.stdout).contains("No problem was found"), "{written:?}");
+    new.command(&["snapshot", "restore", &file]).ends(true).await;
+    new.flags = vec!["--controllers=load-balancer-controller".to_owned()];
+    new.start().await;
+    let address = async |name: &str| {
+        new.admin().get(&services.object(name)).await.unwrap().value()["status"]["loadBalancer"]["ingress"][0]
+            ["ip"]
+            .clone()
+    };
+    create(&new.admin(), &services, service("later", 20000)).await;
+    until("a new Service has an address of the pool", async || address("later").await == "192.0.2.0").await;
+    assert_eq!(address("web").await, "192.0.2.7");
+    patch(&new, "web", json!({"metadata": {"annotations": {"lbipam.cilium.io/ips": "192.0.2.9"}}})).await;
+    until("the imported Service follows its request", async || address("web").await == "192.0.2.9").await;
+}

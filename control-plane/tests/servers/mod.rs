@@ -85,10 +85,12 @@ impl Server {
             vec!["--bind-address", "127.0.0.1", "--secure-port", &port, "--peer-address", &peer];
         // A busy machine must not cause elections.
         arguments.extend(["--election-timeout", "5s", "--scheduler=false"]);
-        arguments.extend([
-            "--controllers",
-            "serviceaccount-token-controller,root-ca-certificate-publisher-controller",
-        ]);
+        if !self.flags.iter().any(|flag| flag.starts_with("--controllers=")) {
+            arguments.extend([
+                "--controllers",
+                "serviceaccount-token-controller,root-ca-certificate-publisher-controller",
+            ]);
+        }
         arguments.extend(self.flags.iter().map(String::as_str));
         self.process = Some(Process::start(&self.program, &self.dir, &arguments));
     }

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_host::api::{self, Api};
+use skep_host::pod_network::has_started;
 use skep_host::record::{Record, read_versioned};
 use skep_host::terminal;
 use skep_machine::{Paths, Settings, files, hardening};
@@ -183,7 +184,11 @@ impl Restored {
             let node = api.get(&format!("/api/v1/nodes/{name}")).map_err(|refusal| refusal.message)?;
             let is_own = node["status"]["nodeInfo"]["bootID"] == boot.trim()
                 && list(&node, "/status/conditions").iter().any(|one| is_new(text(one, "lastHeartbeatTime")));
-            if is_own { api::readiness(&node) } else { Err("its agent has not reported yet".to_owned()) }
+            if is_own {
+                has_started(&node, settings)
+            } else {
+                Err("its agent has not reported yet".to_owned())
+            }
         })?;
         let reported = api::wait("the status of pods", POD_TIMEOUT, || {
             let pods = api
