@@ -222,6 +222,8 @@ scenario_refusals() {
     expect --privileged docker run --rm --cap-add ALL $IMAGE
     expect '--network host' docker run --rm --privileged --network host $IMAGE
     expect --max-pods docker run --rm --privileged $IMAGE init --max-pods many
+    expect 'skep-agent keeps failing' docker run --rm --privileged $IMAGE init --cpu-manager-policy static
+    expect K3S_TOKEN docker run --rm --privileged --env K3S_URL=https://server $IMAGE
     expect 'could not be set up' docker run --rm --privileged $IMAGE init --node-name localhost
 }
 
@@ -260,6 +262,8 @@ containerdConfigPatches:
     expect registry:5000 docker exec kind-worker cat /etc/containerd/certs.d/localhost:5001/hosts.toml
     import_demo
     kind load docker-image loaded:1 || fail "kind load"
+    expect 'already present' kind load docker-image loaded:1
+    expect https://kind-control-plane:6443 kind get kubeconfig --internal
     web 2 loaded:1 | kubectl create --filename -
     serves 2
     kill "$DOCKERD" && wait "$DOCKERD"
@@ -273,6 +277,10 @@ containerdConfigPatches:
     web 1 | kubectl create --filename -
     await "the Service by its name" by_name
     expect skep.dev/local kubectl get storageclass standard
+    kind delete cluster
+    config 'nodes: [{role: control-plane}, {role: worker}]
+networking: {disableDefaultCNI: true}' | kind create cluster --image $IMAGE --config - || fail "kind without its CNI plugin"
+    for node in kind-control-plane kind-worker; do expect 'pod-network is external' docker exec $node skep status; done
 }
 
 scenario_kind() {
@@ -297,7 +305,38 @@ scenario_k3s() {
     expect '"pods": "7"' kubectl get nodes --output json
     expect skep.dev/local kubectl get storageclass local-path
     await "the load balancer" prints web- "$BIN/skep-demo" get 127.0.0.1:8080
-    expect "$DEMO" docker exec k3s ctr images list
+    expect "$DEMO" docker exec k3s ctr --address /run/k3s/containerd/containerd.sock images list
+    web 1 | sed 's/web/later/g; /nodePort/d' >manifests/later.yaml
+    await "a later manifest" kubectl get deployment later
+}
+
+scenario_k3s_agent() {
+    use_docker
+    docker network create k3s
+    printf 'node-label: [from=file]\n' >config.yaml
+    node() { docker run --detach --privileged --network k3s --env 'K3S_TOKEN=any words' --volume "$1:/var/lib/rancher/k3s" --name "$@"; }
+    start() {
+        node agent --env K3S_URL=https://alias:6443 --env K3S_NODE_NAME=agent $IMAGE
+        node server --network-alias alias --publish 127.0.0.1:6443:6443 --publish 127.0.0.1:30080:30080 --publish 127.0.0.1:8080:80 \
+            --volume "$PWD/config.yaml:/etc/rancher/k3s/config.yaml" $IMAGE server
+        await "the start" prints 'k3s is up and running' docker logs server
+        docker exec server cat /etc/rancher/k3s/k3s.yaml >"$KUBECONFIG"
+    }
+    start
+    web 2 | kubectl create --filename -
+    kubectl create ingress web --class traefik --rule '/*=web:80'
+    serves 2
+    await "the Ingress" prints web- "$BIN/skep-demo" get 127.0.0.1:8080
+    expect node/ docker exec server k3s kubectl get nodes --selector from=file --output name
+    expect 'another container uses' docker run --rm --privileged --volume server:/var/lib/rancher/k3s $IMAGE server
+    # New containers with the same volumes.
+    docker stop agent server
+    docker rm --volumes agent server
+    start
+    serves 2
+    docker exec agent systemctl is-active skep-agent || fail "systemctl is-active"
+    docker run --detach --name alone --volume alone:/var/lib/rancher/k3s $IMAGE server --disable-agent
+    await "a server without privileges" prints 'No resources' docker exec alone kubectl get nodes
 }
 
 # testcontainers DEPLOY PROGRAM…: the program starts a cluster, and runs its further arguments. DEPLOY is the first of these commands.

@@ -69,7 +69,10 @@ pub fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
         return set_up(paths, start);
     }
     ensure!(!control::is_served(), "this container runs a node already: see `skep status`");
-    prepare::container(paths)?;
+    match &start {
+        Some(Start::Server(flags)) if !flags.wants_node(paths) => prepare::for_server()?,
+        _ => prepare::container(paths)?,
+    }
     let _lock = k3s::volume::adopt(paths, matches!(start, Some(Start::Agent(_) | Start::Join { .. })))?;
     prepare::data(paths)?;
     let mut setup = Command::new(std::env::current_exe().context("cannot determine the path of skep")?);

@@ -39,6 +39,12 @@ pub(super) fn container(paths: &Paths) -> Result<()> {
     Ok(())
 }
 
+/// A server without a node needs no privileges, but must not find the sockets of its last run.
+pub(super) fn for_server() -> Result<()> {
+    let _ = fs::remove_dir_all("/run/skep");
+    fs::create_dir_all("/run/skep").context("cannot create /run/skep")
+}
+
 /// Creates what a container needs in its data directory.
 pub(super) fn data(paths: &Paths) -> Result<()> {
     files::private_dir(&paths.data())?;

@@ -73,6 +73,21 @@ pub(super) fn init(
     token.map_or(Ok(()), |(token, ttl)| token::replace(&api, &token, ttl))
 }
 
+/// Creates a cluster whose server is no node, and starts that server.
+pub(super) fn init_server(paths: &Paths, mut flags: Settings, token: &Token) -> Result<()> {
+    if !save_at_restart(paths, &mut flags)? {
+        init::save_flags(paths, flags)?;
+        init::first_record(paths, &Settings::of_machine(paths)?, Record::read(paths)?.as_ref())?
+            .write(paths)?;
+    }
+    units::start(&[units::SERVER])?;
+    token::replace(&own_node::await_server(paths)?, token, SignedDuration::ZERO)?;
+    own_node::link_admin(paths)?;
+    let mut record = Record::existing(paths)?;
+    record.complete = true;
+    record.write(paths)
+}
+
 /// Joins a cluster, whose container may have been started at the same time.
 pub(super) fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     if !save_at_restart(paths, &mut flags)? {

@@ -70,23 +70,14 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
         }
         Some(_) => {}
     }
-    let cluster =
-        Cluster { hardening: Some(hardening::BASIC.to_owned()), ..Cluster::from_settings(&settings)? };
-    let dual_stack = cluster.cluster_cidr.contains(',');
-    let ips = before.as_ref().map_or(&[][..], |record| &record.node.ips[..]);
-    let node = Node {
-        name: node_name(&settings, before.as_ref())?,
-        ips: address::of_node(paths, &settings, Role::Server, ips, dual_stack)?,
-    };
-    let server = server_url(&settings, &node)?;
-    let pool = FirstPool::new(pool_addresses, &cluster, &settings, &node.ips)?;
+    let mut record = first_record(paths, &settings, before.as_ref())?;
+    let pool = FirstPool::new(pool_addresses, &record.cluster, &settings, &record.node.ips)?;
 
     machine_runtime::adopt(paths, &settings)?;
     save_flags(paths, flags)?;
     if let Some(earlier) = &before {
-        kubeconfigs::set_server(paths, &earlier.server, &server)?;
+        kubeconfigs::set_server(paths, &earlier.server, &record.server)?;
     }
-    let mut record = Record::new(Role::Server, node, server, cluster);
     record.write(paths)?;
 
     system_files::write(paths, &system_files::own_program()?)?;
@@ -119,6 +110,20 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
         paths.admin().display()
     );
     Ok(())
+}
+
+/// The record of a cluster's first machine. `before` is that of an earlier attempt.
+pub fn first_record(paths: &Paths, settings: &Settings, before: Option<&Record>) -> Result<Record> {
+    let cluster =
+        Cluster { hardening: Some(hardening::BASIC.to_owned()), ..Cluster::from_settings(settings)? };
+    let dual_stack = cluster.cluster_cidr.contains(',');
+    let ips = before.map_or(&[][..], |record| &record.node.ips[..]);
+    let node = Node {
+        name: node_name(settings, before)?,
+        ips: address::of_node(paths, settings, Role::Server, ips, dual_stack)?,
+    };
+    let server = server_url(settings, &node)?;
+    Ok(Record::new(Role::Server, node, server, cluster))
 }
 
 /// Starts the programs of a machine that has a cluster already.

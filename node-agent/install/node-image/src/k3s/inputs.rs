@@ -61,6 +61,41 @@ impl FromArgMatches for Flags {
     }
 }
 
+impl Flags {
+    fn after(&self, mut translation: Translation) -> Translation {
+        self.of_k3s.iter().for_each(|(name, value)| translation.k3s_flag(name, value));
+        translation
+    }
+
+    /// As in k3s, flags take precedence over files, and files over variables.
+    fn translate(
+        &self,
+        paths: &Paths,
+        variables: impl Iterator<Item = (String, String)>,
+    ) -> Result<Translation> {
+        let mut translation = Translation::default();
+        variables.for_each(|(name, value)| translation.k3s_variable(&name, &value));
+        let named = self.after(translation.clone()).k3s_value("config").map(|file| paths.at(file));
+        let file = named.clone().unwrap_or_else(|| paths.at("/etc/rancher/k3s/config.yaml"));
+        for (name, values) in configuration(&file, named.is_some())? {
+            values.iter().for_each(|value| translation.k3s_flag(&name, value));
+        }
+        Ok(self.after(translation))
+    }
+
+    /// Whether a server is to be a node, too.
+    pub(crate) fn wants_node(&self, paths: &Paths) -> bool {
+        !self
+            .translate(paths, variables())
+            .is_ok_and(|all| all.k3s_value("disable-agent").is_some_and(|value| value != "false"))
+    }
+}
+
+/// The variables of this process.
+pub(super) fn variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+}
+
 /// What all inputs mean together.
 pub(super) struct Inputs {
     pub(super) translation: Translation,
@@ -71,27 +106,15 @@ pub(super) struct Inputs {
 }
 
 impl Inputs {
-    /// As in k3s, flags take precedence over files, and files over variables.
     pub(super) fn read(
         paths: &Paths,
         flags: &Flags,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<Self> {
-        let with_flags = |mut translation: Translation| {
-            flags.of_k3s.iter().for_each(|(name, value)| translation.k3s_flag(name, value));
-            translation
-        };
-        let mut translation = Translation::default();
-        variables.for_each(|(name, value)| translation.k3s_variable(&name, &value));
-        let named = with_flags(translation.clone()).k3s_value("config").map(|file| paths.at(file));
-        let file = named.clone().unwrap_or_else(|| paths.at("/etc/rancher/k3s/config.yaml"));
-        for (name, values) in configuration(&file, named.is_some())? {
-            values.iter().for_each(|value| translation.k3s_flag(&name, value));
-        }
-        let translation = with_flags(translation);
+        let translation = flags.translate(paths, variables)?;
         let mut defaults = setup::settings(&translation)?;
         let mut saved = Settings::default();
-        for name in with_flags(Translation::default()).settings().into_keys() {
+        for name in flags.after(Translation::default()).settings().into_keys() {
             saved.set(name, defaults.values(name))?;
             defaults.remove(name);
         }

@@ -23,9 +23,7 @@ const STORAGE: &str = "/var/lib/rancher/k3s/storage";
 
 /// Reads the inputs, and writes those that are not flags as defaults. Saved flags would take precedence over `config.yaml`.
 fn prepare(paths: &Paths, flags: &Flags, mut defaults: Settings) -> Result<Inputs> {
-    let variables =
-        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    let inputs = Inputs::read(paths, flags, variables)?;
+    let inputs = Inputs::read(paths, flags, inputs::variables())?;
     if volume::is_mounted(STORAGE) {
         defaults.set("local-volumes-dir", [STORAGE])?;
     }
@@ -73,6 +71,7 @@ fn file_mode(text: &str) -> Result<u32> {
 }
 
 pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
+    let wants_node = flags.wants_node(paths);
     let Inputs { translation, flags, .. } = prepare(paths, flags, server_defaults(paths)?)?;
     let mode = translation.k3s_value("write-kubeconfig-mode").map_or(Ok(0o600), file_mode)?;
     // Testcontainers gives a server the URL of its own published port, but no token.
@@ -83,7 +82,11 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
          `skep token create --server --print-join-command` prints on the first server"
     );
     let token = token::of_server(paths, &translation)?;
-    setup::init(paths, flags, &[], Some((token, SignedDuration::ZERO)))?;
+    if wants_node {
+        setup::init(paths, flags, &[], Some((token, SignedDuration::ZERO)))?;
+    } else {
+        setup::init_server(paths, flags, &token)?;
+    }
     let kubeconfig = kubeconfigs::of_administrator(paths, None)?;
     for file in translation.k3s_value("write-kubeconfig").into_iter().chain([KUBECONFIG]) {
         files::replace(&paths.at(file), kubeconfig.as_bytes(), mode)?;

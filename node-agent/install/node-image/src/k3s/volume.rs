@@ -1,6 +1,7 @@
 //! Keeps the node's data in a volume that is mounted where k3s has its own.
 
 use anyhow::{Context, Result, bail, ensure};
+use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use skep_host::terminal;
 use skep_machine::{Paths, files};
@@ -51,8 +52,14 @@ pub(crate) fn adopt(paths: &Paths, is_agent: bool) -> Result<Option<File>> {
         bail!("another container uses {folder}: give each node a volume of its own");
     }
     files::private_dir(&paths.data())?;
-    mount(Some(&dir), &paths.data(), None::<&str>, MsFlags::MS_BIND, None::<&str>)
-        .with_context(|| format!("cannot mount {folder} at {}", paths.data().display()))?;
+    match mount(Some(&dir), &paths.data(), None::<&str>, MsFlags::MS_BIND, None::<&str>) {
+        // A server without a node may lack the privilege, and does not mind a link.
+        Err(Errno::EPERM | Errno::EACCES) => {
+            let _ = fs::remove_dir(paths.data());
+            files::link(&paths.data(), &dir)?;
+        }
+        outcome => outcome.with_context(|| format!("cannot mount {folder} at {}", paths.data().display()))?,
+    }
     Ok(Some(lock))
 }
 

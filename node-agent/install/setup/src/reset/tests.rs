@@ -179,7 +179,7 @@ fn reset_that_keeps_data_removes_the_link_to_the_admin_kubeconfig_alone() {
     let machine = Machine::new("admin");
     let paths = machine.paths();
     let kubeconfig = machine.write("/var/lib/skep/admin.kubeconfig");
-    skep_launcher::link_admin(&paths).unwrap();
+    skep_host::own_node::link_admin(&paths).unwrap();
     let mut leftovers = Leftovers::default();
     files(&paths, true, true).iter().for_each(|path| trees::remove(&paths, path, &mut leftovers));
     assert_eq!(leftovers.0, Vec::<String>::new());
