@@ -363,6 +363,7 @@ fn next_hop(route: &RouteMessage, through: &Tunnel) -> Option<NextHop> {
         return Some(if is_last { NextHop::Unassigned } else { NextHop::Unreachable });
     }
     let (mut gateway, mut link, mut source, mut key) = (None, None, None, (None, None));
+    let mut from = None;
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::PrefSource(address) => source = ip_of(address),
@@ -371,6 +372,9 @@ fn next_hop(route: &RouteMessage, through: &Tunnel) -> Option<NextHop> {
                     match part {
                         RouteLwTunnelEncap::Ip(RouteIpTunnel::Id(id)) => key.0 = Some(*id),
                         RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(ip)) => key.1 = Some(*ip),
+                        RouteLwTunnelEncap::Ip(RouteIpTunnel::Source(ip)) if !ip.is_unspecified() => {
+                            from = Some(*ip)
+                        }
                         _ => {}
                     }
                 }
@@ -386,7 +390,7 @@ fn next_hop(route: &RouteMessage, through: &Tunnel) -> Option<NextHop> {
         (Some(gateway), (None, None)) => Some(NextHop::Node { gateway, link }),
         (Some(gateway), (Some(tunnel::VNI), Some(node))) => (whole
             && gateway == tunnel::next_hop(node, gateway.is_ipv6()))
-        .then_some(NextHop::Tunnel { node }),
+        .then_some(NextHop::Tunnel { node, from }),
         (None, (None, None)) => whole.then_some(NextHop::Encrypted),
         _ => None,
     }
@@ -418,12 +422,16 @@ fn route(net: IpNet, hop: Option<NextHop>, through: &Tunnel) -> RouteMessage {
             route.get_mut().attributes.push(RouteAttribute::Gateway(gateway.into()));
             route = route.output_interface(link);
         }
-        Some(NextHop::Tunnel { node }) => {
-            let key =
-                [RouteIpTunnel::Id(tunnel::VNI), RouteIpTunnel::Destination(node), RouteIpTunnel::Ttl(TTL)];
+        Some(NextHop::Tunnel { node, from }) => {
+            let mut key = vec![
+                RouteIpTunnel::Id(tunnel::VNI),
+                RouteIpTunnel::Destination(node),
+                RouteIpTunnel::Ttl(TTL),
+            ];
+            key.extend(from.map(RouteIpTunnel::Source));
             let hop = RouteAttribute::Gateway(tunnel::next_hop(node, v6).into());
             route.get_mut().attributes.extend(source.into_iter().chain([hop]));
-            route = route.output_interface(through.ifindex).onlink().encap_ip(key.to_vec());
+            route = route.output_interface(through.ifindex).onlink().encap_ip(key);
         }
         Some(NextHop::Encrypted) => {
             route.get_mut().attributes.extend(source);
@@ -468,6 +476,7 @@ mod tests {
             is_encrypted: false,
             tunnel_port: 4789,
             mtu: None,
+            vpn: None,
         }
     }
 
@@ -528,6 +537,43 @@ mod tests {
             let done = reconcile("a", &nodes(), &settings(), None, &programs).await.unwrap();
             assert!(done.errors.is_empty(), "{:?}", done.errors);
             assert_eq!(*attached.borrow(), [true, true]);
+        });
+    }
+
+    #[test]
+    fn packets_for_a_vpn_that_is_down_do_not_take_the_default_route() {
+        use super::super::isolated::{Namespace, address, connect, handle, route};
+        isolated(async || {
+            let provider = Namespace::new();
+            connect("eth0", "192.0.2.1/24", &provider, "192.0.2.254/24").await;
+            route("0.0.0.0/0", "192.0.2.254").await;
+            let listener = provider.run(async || {
+                address("eth0", "100.64.0.2/32").await;
+                UdpSocket::bind("100.64.0.2:4789").unwrap()
+            });
+            listener.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+            // Whether the provider gets a packet for a pod. The one after it always arrives.
+            let leaks = || {
+                let (sender, mut packet) = (UdpSocket::bind("0.0.0.0:0").unwrap(), [0; 200]);
+                sender.send_to(b"secret", "10.244.2.9:9").unwrap();
+                sender.send_to(b"last", "100.64.0.2:4789").unwrap();
+                let mut lengths = std::iter::repeat_with(|| listener.recv(&mut packet).unwrap());
+                lengths.position(|length| length == b"last".len()) != Some(0)
+            };
+            interface("vpn", "100.64.0.1/32").await;
+            let index = nix::net::if_::if_nametoindex("vpn").unwrap();
+            let without_arp = rtnetlink::LinkUnspec::new_with_index(index).arp(false).build();
+            handle().link().change(without_arp).execute().await.unwrap();
+            let nodes =
+                [node("a", "100.64.0.1", &["10.244.1.0/24"]), node("b", "100.64.0.2", &["10.244.2.0/24"])];
+            let look = async |vpn| {
+                let settings = Settings { vpn, ..settings() };
+                reconcile("a", &nodes, &settings, None, async |_| Ok(())).await.unwrap()
+            };
+            let vpn = look(None).await.plan.own.vpn;
+            handle().link().del(index).execute().await.unwrap();
+            assert_eq!((look(vpn).await.changed, leaks()), (0, false));
+            assert_eq!((look(None).await.changed, leaks()), (1, true), "without a source in the route");
         });
     }
 

@@ -151,7 +151,7 @@ pub(crate) async fn follow(
             Ok(done) => {
                 // Routes that were not planned before are new, not removed by another program.
                 let is_repair = done.changed > 0 && done.plan.routes == planned;
-                planned = done.plan.routes;
+                (planned, settings.vpn) = (done.plan.routes, done.plan.own.vpn);
                 if let Some(by) = removed_by.filter(|_| is_repair) {
                     backoff.repaired(Instant::now());
                     tracing::warn!(

@@ -43,6 +43,8 @@ pub(crate) struct Settings {
     pub(crate) tunnel_port: u16,
     /// MTU of the network between nodes; default: that of the interfaces.
     pub(crate) mtu: Option<u32>,
+    /// [`OwnNode::vpn`] of the last plan. It still applies while the VPN is down.
+    pub(crate) vpn: Option<LocalAddress>,
 }
 
 /// The fields of a Node object that matter for routes.
@@ -134,6 +136,9 @@ pub(crate) enum NextHop {
     Tunnel {
         /// The other node's IPv4 address.
         node: Ipv4Addr,
+        /// This node's address, if a VPN has it. While that is down, the kernel then drops the packets. Otherwise they would take the
+        /// default route, in plain text.
+        from: Option<Ipv4Addr>,
     },
     /// The WireGuard interface, which selects the node.
     Encrypted,
@@ -185,6 +190,8 @@ pub(crate) struct OwnNode {
     pub(crate) ip: Option<Ipv4Addr>,
     /// Its pod CIDRs.
     pub(crate) ranges: Vec<IpNet>,
+    /// That address, if a point-to-point interface has it, or had it last.
+    pub(crate) vpn: Option<LocalAddress>,
 }
 
 impl RoutePlan {
@@ -214,7 +221,7 @@ impl RoutePlan {
 
     /// The nodes that are reached through the VXLAN tunnel.
     pub(crate) fn tunnelled(&self) -> BTreeSet<Ipv4Addr> {
-        let node = |hop: &NextHop| if let NextHop::Tunnel { node } = hop { Some(*node) } else { None };
+        let node = |hop: &NextHop| if let NextHop::Tunnel { node, .. } = hop { Some(*node) } else { None };
         self.routes.values().filter_map(node).collect()
     }
 
@@ -223,7 +230,8 @@ impl RoutePlan {
     pub(crate) fn path_mtu(&self, locals: &[LocalAddress], uplink: u32, settings: &Settings) -> u32 {
         let own: Vec<IpAddr> = self.own.ip.into_iter().map(IpAddr::from).collect();
         // Nodes in no network of this one: on many VPNs each has a route, which may lead to the node's own interface.
-        let own_mtu = locals.iter().find(|local| own.contains(&local.ip)).map_or(uplink, |local| local.mtu);
+        let own_mtu = locals.iter().chain(&self.own.vpn).find(|local| own.contains(&local.ip));
+        let own_mtu = own_mtu.map_or(uplink, |local| local.mtu);
         let routed = uplink.min(own_mtu);
         let each = self.tunnelled().into_iter().chain(self.encrypted.iter().map(|node| node.address));
         let each = each.map(|end| nearest(locals, &own, end.into()).map_or(routed, |local| local.mtu));
@@ -253,8 +261,12 @@ const HAS_KEY: &str = "it has published a WireGuard key, so it accepts only encr
 pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], settings: &Settings) -> RoutePlan {
     let cluster = &settings.cluster;
     let mut out = RoutePlan::default();
-    let own_ips = nodes.iter().find(|node| node.name == own).map(|node| node.ips.as_slice());
-    let own_ips = own_ips.unwrap_or_default();
+    let own_node = nodes.iter().find(|node| node.name == own);
+    let own_ips = own_node.map(|node| node.ips.as_slice()).unwrap_or_default();
+    let own_ip = own_node.and_then(NodeView::ipv4);
+    let local = locals.iter().chain(&settings.vpn).find(|local| Some(local.ip) == own_ip.map(IpAddr::V4));
+    out.own.vpn = local.copied().filter(|local| !local.is_shared);
+    let from = own_ip.filter(|_| out.own.vpn.is_some());
     let mut sorted: Vec<&NodeView> = nodes.iter().collect();
     sorted.sort_by_key(|node| {
         (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
@@ -280,7 +292,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
                 out.routes.insert(net, NextHop::Unreachable);
                 continue;
             }
-            match next_hop(node, net, locals, own_ips, settings) {
+            match next_hop(node, net, locals, own_ips, from, settings) {
                 Ok(hop) => {
                     uses_host_routes |= hop.is_none();
                     out.add(node, net, hop);
@@ -305,6 +317,7 @@ fn next_hop(
     net: IpNet,
     locals: &[LocalAddress],
     own_ips: &[IpAddr],
+    from: Option<Ipv4Addr>,
     settings: &Settings,
 ) -> Result<Option<NextHop>, &'static str> {
     let gateway = node.ips.iter().copied().find(|ip| ip.is_ipv6() == net.addr().is_ipv6());
@@ -325,7 +338,7 @@ fn next_hop(
     if settings.cluster.iter().any(|all| all.contains(&IpAddr::from(end))) {
         return Err("its InternalIP is in the pod CIDR range of the cluster");
     }
-    Ok(Some(if settings.is_encrypted { NextHop::Encrypted } else { NextHop::Tunnel { node: end } }))
+    Ok(Some(if settings.is_encrypted { NextHop::Encrypted } else { NextHop::Tunnel { node: end, from } }))
 }
 
 /// A change to the kernel's routes.

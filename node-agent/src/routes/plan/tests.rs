@@ -44,7 +44,7 @@ fn through(gateway: &str, link: u32) -> NextHop {
 }
 
 fn tunnel(node: &str) -> NextHop {
-    NextHop::Tunnel { node: node.parse().unwrap() }
+    NextHop::Tunnel { node: node.parse().unwrap(), from: None }
 }
 
 fn settings(cluster: &[&str]) -> Settings {
@@ -53,6 +53,7 @@ fn settings(cluster: &[&str]) -> Settings {
         tunnel: TunnelMode::Auto,
         is_encrypted: false,
         tunnel_port: 4789,
+        vpn: None,
         mtu: None,
     }
 }
@@ -123,6 +124,7 @@ fn next_hops_have_the_same_address_family() {
     ]);
     assert_eq!((found.routes, found.unreachable), (expected, BTreeMap::new()));
     let own = OwnNode {
+        vpn: None,
         ip: Some("10.0.0.1".parse().unwrap()),
         ranges: vec![net("10.244.1.0/24"), net("fd00:10:244:1::/64")],
     };
@@ -245,8 +247,12 @@ fn tunnel_fits_a_vpn_with_a_route_for_each_node() {
     let (locals, settings) = ([here(), vec![vpn]].concat(), settings(&["10.244.0.0/16"]));
     let nodes = [node("a", "100.64.0.1", "10.244.1.0/24"), node("b", "100.64.0.2", "10.244.2.0/24")];
     let found = plan("a", &nodes, &locals, &settings);
-    assert_eq!(found.routes[&net("10.244.2.0/24")], tunnel("100.64.0.2"));
+    let hop = NextHop::Tunnel { node: [100, 64, 0, 2].into(), from: Some([100, 64, 0, 1].into()) };
+    assert_eq!(found.routes[&net("10.244.2.0/24")], hop);
     assert_eq!(found.path_mtu(&locals, 1500, &settings), 1280);
+    let settings = Settings { vpn: found.own.vpn, ..settings };
+    assert_eq!(plan("a", &nodes, &here(), &settings), found, "the VPN is down");
+    assert_eq!(found.path_mtu(&here(), 1500, &settings), 1280);
 }
 
 #[test]
