@@ -37,6 +37,13 @@ impl SigningKey {
         Ok(captured(export.arg(&self.name))?.stdout)
     }
 
+    /// The text of a file, with a signature around it.
+    pub(crate) fn clear_signed(&self, file: &Path) -> Result<Vec<u8>> {
+        let mut sign = self.gpg();
+        sign.args(["--local-user", &self.name, "--digest-algo=SHA512", "--clear-sign", "--output=-"]);
+        Ok(captured(sign.arg(file))?.stdout)
+    }
+
     fn gpg(&self) -> Command {
         let mut gpg = command("gpg");
         gpg.envs(self.home.iter().map(|home| ("GNUPGHOME", home)));

@@ -62,6 +62,7 @@ pub(super) fn packages(release: &Release<'_>) -> Result<()> {
 
 pub(super) fn sign(release: &Release<'_>) -> Result<()> {
     let key = release.key.as_ref().context("add --sign KEY")?;
+    installer::apt::write(&release.files(), package::time(release.layout), key)?;
     installer::sign(&release.layout.root, &release.files(), &release.addresses.folder(), key)
 }
 

@@ -255,7 +255,7 @@ fn finish_files(release: &Release<'_>, results: &Results<'_>) -> Result<()> {
         ensure_as_signed(release)?;
     } else {
         installer::leave_unsigned(&release.files())?;
-        println!("The signature and the install script are missing: add --sign KEY for them.");
+        println!("The signature, the install script and apt's index are missing: add --sign KEY for them.");
     }
     println!("No check has run. The files are in {}.", release.files().display());
     Ok(())
@@ -275,7 +275,10 @@ fn announce(release: &Release<'_>, results: &Results<'_>) -> Result<()> {
             "Before you publish it, replace the examples in {}, and release that commit.",
             publish::FILE
         ),
-        false => println!("Publish its files at {}.", release.addresses.folder()),
+        false => println!(
+            "Publish its files at {}, and copy Packages and InRelease to ../latest/.",
+            release.addresses.folder()
+        ),
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! The install script, and its trial with a server on the loopback interface.
 
+pub(super) mod apt;
+
 use std::fs::{self, File};
 use std::io::{self, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -11,6 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use skep_images::http::{read_request, write_response};
 
+use crate::architecture::Architecture;
 use crate::package::{self, SigningKey, signature};
 use crate::prereq;
 use crate::publish::VERSION;
@@ -27,16 +30,15 @@ pub(super) fn sign(root: &Path, folder: &Path, url: &str, key: &SigningKey) -> R
         .replace("@VERSION@", VERSION)
         .replace("@URL@", url)
         .replace("@KEY@", &STANDARD.encode(key.public(false)?))
-        .replace("@BEFORE@", read("deb/preinst")?.trim_end())
-        .replace("@AFTER@", read("rpm/post")?.trim_end());
+        .replace("@BEFORE@", read("deb/preinst")?.trim_end());
     fs::write(folder.join(SCRIPT), script)?;
     fs::write(folder.join(KEY), key.public(true)?)?;
     write_digests(folder, Some(key))
 }
 
-/// Writes only the digests, and removes what an earlier [`sign`] has added.
+/// Writes only the digests, and removes what an earlier [`sign`] and [`apt::write`] have added.
 pub(super) fn leave_unsigned(folder: &Path) -> Result<()> {
-    for name in [SCRIPT, KEY] {
+    for name in [SCRIPT, KEY].into_iter().chain(apt::FILES) {
         let _ = fs::remove_file(folder.join(name));
     }
     write_digests(folder, None)
@@ -59,9 +61,13 @@ mount --rbind /dev root/dev; mount -t proc none root/proc; mount -t tmpfs none r
 chroot root sh -ec 'rm -f /usr/bin/skep; curl -fsS "$0/install.sh" | sh -s -- --url "$0" "$@" >&2
 /usr/bin/skep --version; kubectl_complete-skep stat' "$url" "$@""#;
 
-/// Installs the Debian package and the archive of a release with its script, and runs the installed programs.
+/// Installs the Debian package and the archive of a release with its script, and runs the installed programs. Also gets the
+/// packages from the repository of apt.
 pub(super) fn try_packages(folder: &Path, scratch: &Path) -> Result<()> {
     prereq::ensure(&[prereq::RUN, prereq::TEST, &[prereq::GPGV]])?;
+    for architecture in [Architecture::AMD64, Architecture::ARM64] {
+        apt::download(folder, &folder.join(KEY), architecture, &scratch.with_file_name("apt"))?;
+    }
     fs::create_dir_all(scratch)?;
     let url = serve(folder.to_owned())?;
     for arguments in [&[][..], &["--format", "archive"]] {

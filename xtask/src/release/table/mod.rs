@@ -74,7 +74,7 @@ pub(super) const STEPS: &[Step] = &[
     step(Build, "chart", "the Helm chart", &[Everything], Call(artifacts::chart)),
     // Packages contain the manual. Cargo compiles nothing again unless the product has changed.
     step(Build, PACKAGES, "packages and images", &[Everything], Call(artifacts::packages)),
-    step(Build, "sign", "install script and signature", &[Everything], Call(artifacts::sign))
+    step(Build, "sign", "signatures and install script", &[Everything], Call(artifacts::sign))
         .with(&["sign"]).after(&["manual", "chart", PACKAGES]),
     step(Local, "install-script", "the script installs the packages", &[Everything], Call(artifacts::try_install_script))
         .after(&["sign"]),
