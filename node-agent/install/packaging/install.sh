@@ -130,7 +130,13 @@ deb)
     apt-get -qq update || echo "warning: apt-get update failed, so dependencies may be missing" >&2
     DEBIAN_FRONTEND=noninteractive apt-get install --yes -o Dpkg::Options::=--force-confold "$work/$file"
     ;;
-rpm) dnf install --assumeyes "$work/$file" ;;
+rpm)
+    dnf install --assumeyes "$work/$file"
+    # dnf only warns if the script of a package fails.
+    case $(readlink "/proc/$(systemctl show --value --property=MainPID skep-server)/exe" 2>/dev/null) in
+    *' (deleted)') fail "the server still runs the former program: see above, or run \`skep status\`." ;;
+    esac
+    ;;
 archive)
     [ -n "$root" ] || before_unpacking
     if [ -e "$root/etc/skep/config.yaml" ]; then set -- --exclude=etc/skep/config.yaml; fi

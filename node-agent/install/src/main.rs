@@ -78,6 +78,9 @@ enum Command {
         /// Report the controls of the CIS Kubernetes Benchmark instead; with the setting `hardening: cis` they are always reported
         #[arg(long, conflicts_with = "join")]
         cis: bool,
+        /// Check instead that the installed server reads a copy of the data of the running one, as packages do before a restart
+        #[arg(long, conflicts_with_all = ["join", "cis"])]
+        upgrade: bool,
     },
     /// Show or change the settings of the cluster
     Settings {
@@ -140,7 +143,8 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Status => status::status(&paths),
         Command::Reset(options) => reset::reset(&paths, options),
         Command::SupportBundle { output } => bundle::bundle(&paths, output.as_deref()),
-        Command::Check { join, server, cis } => skep_check::command(&paths, join, server, cis),
+        Command::Check { upgrade: true, .. } => skep_launcher::upgrade::check(&paths),
+        Command::Check { join, server, cis, .. } => skep_check::command(&paths, join, server, cis),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());
             Ok(())

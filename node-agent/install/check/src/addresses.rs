@@ -15,6 +15,10 @@ pub(super) fn check(settings: &Settings, part: Part, problems: &mut Problems) {
             "{origin}: with cloud-provider, the cloud sets the node's addresses: remove node-external-ip"
         ));
     }
+    if settings.text(address::INTERFACE).is_some() {
+        problems.ok(address::of_interface(settings, &[], false));
+        return;
+    }
     let role = if part.has_server() { Role::Server } else { Role::Worker };
     let key = if settings.origin("node-ip").is_some() { "node-ip" } else { "advertise-address" };
     let (Some(Some(ips)), Some(origin)) =
@@ -59,6 +63,7 @@ mod tests {
         let external = "node-external-ip: 192.0.2.77\n";
         assert_eq!(messages(external, Part::Node).len(), 0);
         assert!(messages(&format!("{external}cloud-provider: external\n"), Part::Node)[0].contains("remove"));
+        assert!(messages("node-interface: absent0\n", Part::Node)[0].contains("absent0 is missing"));
         assert_eq!(messages("", Part::FirstServer).len(), 0);
     }
 }

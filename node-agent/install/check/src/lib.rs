@@ -99,7 +99,7 @@ pub fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem> {
     files::check(paths, settings, part, &mut problems);
     ports::check(paths, settings, part, &mut problems);
     problems.ok(skep_host::own_node::node_name(settings, record.as_ref()));
-    if part == Part::FirstServer {
+    if part == Part::FirstServer && settings.text(address::INTERFACE).is_none() {
         problems.ok(address::of_node(paths, settings, Role::Server, &[], false));
     }
     let was_server = record.as_ref().is_some_and(|record| record.role == Role::Server);

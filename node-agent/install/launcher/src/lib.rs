@@ -8,6 +8,7 @@ mod dns_user;
 pub mod loopback;
 pub mod lost_registries;
 mod registries_yaml;
+pub mod upgrade;
 
 use anyhow::{Context, Result, bail};
 use skep_base::addresses;
@@ -40,11 +41,17 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
     let settings = record.settings(paths)?;
     let cluster = record.cluster(&settings)?;
     let dual_stack = cluster.cluster_cidr.contains(',');
-    record.node.ips = address::of_node(paths, &settings, record.role, &record.node.ips, dual_stack)?;
+    // containerd needs no address, and systemd waits for its start.
+    if program != Program::Containerd {
+        address::await_interface(&settings, Duration::MAX)?;
+    }
+    if program != Program::Containerd || settings.text(address::INTERFACE).is_none() {
+        record.node.ips = address::of_node(paths, &settings, record.role, &record.node.ips, dual_stack)?;
+    }
     let (node, mut node_files) = (&record.node, machine_runtime::node_files(paths));
     node_files.server_socket.take_if(|_| record.role == Role::Worker);
     let mut variables = Vec::new();
-    if address::configured(&settings, record.role)?.is_none() {
+    if settings.text(address::INTERFACE).is_none() && address::configured(&settings, record.role)?.is_none() {
         variables.push((addresses::CHOSEN, node.ip_list().into()));
     }
     match program {
