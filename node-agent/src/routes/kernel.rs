@@ -312,7 +312,7 @@ async fn interfaces(
     Ok((found, uplink_mtu))
 }
 
-/// Skep's routes to pods of this cluster in the main table. (Agents of other clusters may share the namespace.)
+/// Skep's routes to pods of this cluster, and to the node's address on a VPN, in the main table. (Agents of other clusters may share the namespace.)
 async fn existing_routes(
     handle: &Handle,
     cluster: &[IpNet],
@@ -327,10 +327,10 @@ async fn existing_routes(
             let header = &route.header;
             if header.protocol == OURS
                 && header.table == RouteHeader::RT_TABLE_MAIN
-                && let Some(net) =
-                    destination(&route).filter(|net| cluster.iter().any(|all| all.contains(net)))
+                && let (Some(net), hop) = (destination(&route), next_hop(&route, through))
+                && (cluster.iter().any(|all| all.contains(&net))
+                    || !v6 && net.prefix_len() == 32 && hop == Some(NextHop::Unassigned))
             {
-                let hop = next_hop(&route, through);
                 // An unreachable route of lowest precedence has no effect beside another route.
                 if hop != Some(NextHop::Unassigned) || !found.contains_key(&net) {
                     found.insert(net, hop);
@@ -573,7 +573,9 @@ mod tests {
             let vpn = look(None).await.plan.own.vpn;
             handle().link().del(index).execute().await.unwrap();
             assert_eq!((look(vpn).await.changed, leaks()), (0, false));
-            assert_eq!((look(None).await.changed, leaks()), (1, true), "without a source in the route");
+            assert_eq!(next_hops(["100.64.0.1"]).await, [None]);
+            assert_eq!((look(None).await.changed, leaks()), (2, true), "without a source in the route");
+            assert_eq!(next_hops(["100.64.0.1"]).await, [some("192.0.2.254")]);
         });
     }
 

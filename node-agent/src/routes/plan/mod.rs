@@ -267,6 +267,8 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
     let local = locals.iter().chain(&settings.vpn).find(|local| Some(local.ip) == own_ip.map(IpAddr::V4));
     out.own.vpn = local.copied().filter(|local| !local.is_shared);
     let from = own_ip.filter(|_| out.own.vpn.is_some());
+    // While the VPN is down, the DNS queries of pods to this address must not take the default route.
+    out.routes.extend(from.and_then(|ip| subnet(ip.into(), 32)).map(|net| (net, NextHop::Unassigned)));
     let mut sorted: Vec<&NodeView> = nodes.iter().collect();
     sorted.sort_by_key(|node| {
         (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
