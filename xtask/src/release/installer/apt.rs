@@ -35,9 +35,9 @@ pub(in crate::release) fn write(folder: &Path, time: u64, key: &SigningKey) -> R
     fs::write(&index, list)?;
     let (digest, size) = measure(&index)?;
     let date = text(command("date").args(["--utc", "--rfc-email", &format!("--date=@{time}")]))?;
-    // Without a suite, which would have to be the folder's name.
-    let release =
-        format!("Origin: Skep\nLabel: Skep\nDate: {}\nSHA256:\n {digest} {size} Packages\n", date.trim());
+    // apt warns unless the folder has one of the two names, and it refuses a repository whose codename changes.
+    let names = format!("Origin: Skep\nLabel: Skep\nSuite: v{VERSION}\nCodename: latest");
+    let release = format!("{names}\nDate: {}\nSHA256:\n {digest} {size} Packages\n", date.trim());
     fs::write(&signed, release)?;
     Ok(fs::write(&signed, key.clear_signed(&signed)?)?)
 }
@@ -71,7 +71,8 @@ pub(super) fn download(folder: &Path, key: &Path, architecture: Architecture, sc
         for arguments in [&["update"][..], &["download", &format!("skep={VERSION}")]] {
             let mut apt = command("apt-get");
             apt.current_dir(scratch).env("APT_CONFIG", scratch.join("apt.conf")).env("LC_ALL", "C");
-            captured(apt.args(arguments)).with_context(|| format!("apt refuses the folder {suite}/"))?;
+            let output = captured(apt.args(arguments)).with_context(|| format!("apt refuses {suite}/"))?;
+            ensure!(output.stderr.is_empty(), "apt warns: {}", String::from_utf8_lossy(&output.stderr));
         }
         let name = format!("skep_{VERSION}_{debian}.deb");
         ensure!(measure(&scratch.join(&name))? == measure(&folder.join(&name))?, "apt gets another {name}");
