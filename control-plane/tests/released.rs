@@ -169,6 +169,9 @@ async fn check(archive: &str, opening: Opening, count: usize) {
     }
     let (server, client) = start(&data_dir).await;
     assert_unchanged(&client, objects).await;
+    // Otherwise packages would not restart this server.
+    let url = Config::from_file(&server.kubeconfig).unwrap().server;
+    run(program(&["--check-upgrade", &url], &data_dir).env("TMPDIR", dir.path()));
     let manifests = dir.path().join("manifests");
     if manifests.exists() {
         let (namespace, name) = skep_manifests::RECORD;

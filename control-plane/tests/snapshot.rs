@@ -158,6 +158,36 @@ async fn clients_of_a_restored_server_see_its_objects_and_no_later_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_check_of_an_upgrade_fails_for_what_this_version_cannot_read() {
+    let (dir, scratch) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let data = dir.path().join("data");
+    let check = |port: &str, flags: &[&str], code: i32, text: &str| {
+        let mut command = program();
+        command.arg(format!("--check-upgrade=https://127.0.0.1:{port}")).arg("--data-dir").arg(&data);
+        let ended = command.args(flags).env("TMPDIR", scratch.path()).output().unwrap();
+        assert!(ended.status.code() == Some(code) && format!("{ended:?}").contains(text), "{ended:?}");
+        assert!(is_empty(scratch.path()));
+    };
+    let server = Server::start(&data, "0").await;
+    check(&server.port, &[], 0, "has read all");
+    check(&server.port, &["--former-flag"], 2, "--former-flag");
+    drop(server);
+
+    let settings = Settings { data_dir: data.clone(), configuration: None, reload: false };
+    let (store, _) = encryption::open(&settings, skep_store::Config::new(data.join("store"))).await.unwrap();
+    let value = r#"{"metadata":{"name":"a","namespace":"default"},"former":true}"#.into();
+    let put = skep_store::Op::Put { key: "/registry/core/configmaps/default/a".into(), value };
+    store.txn(skep_store::Txn { compare: Vec::new(), ops: vec![put] }).await.unwrap();
+    store.shutdown().await;
+    let server = Server::start(&data, "0").await;
+    check(&server.port, &[], 1, "cannot read 1 of the objects: core/configmaps/default/a");
+    create(&server.client, "afterwards").await;
+
+    std::fs::write(data.join("store/format"), "skep-store 99\n").unwrap();
+    check(&server.port, &[], 1, "99");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn data_of_the_first_release_is_saved_and_restored() {
     let dir = tempfile::tempdir().unwrap();
     let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released.tar.xz");

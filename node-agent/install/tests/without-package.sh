@@ -118,6 +118,8 @@ systemctl() {
             while [ -n "$pid" ] && [ -e "/proc/$pid/exe" ]; do sleep 0.1; done
             rm -f "/run/$unit.pid"
             ;;
+        *" --property=MainPID "*) echo "${pid:-0}" ;;
+        *" try-restart "*) echo "$unit" >>/run/restarts ;;
         *" show "*)
             echo LoadState=loaded
             [ -n "$pid" ] && [ -e "/proc/$pid/exe" ] && echo SubState=running || echo SubState=dead
@@ -161,8 +163,21 @@ own_containerd() {
     head -z -n 1 "/proc/$(cat /run/skep-agent.pid)/cmdline" | grep -zq '/kubelet$'
     [ "$(pidof skep-agent)" = "$(cat /run/skep-agent.pid)" ]
     dns_is_confined || { tail -n 30 /run/skep-dns.log && exit 1; }
+    package_restarts_only_after_its_check
     skep reset --force
     nothing_is_left /opt/cni
+}
+
+# The script of the packages, in $AFTER_INSTALLATION, finds other programs in /usr/bin than those that run.
+package_restarts_only_after_its_check() {
+    cp /usr/local/bin/skep /usr/bin/skep
+    printf '#!/bin/sh\nexec /usr/local/bin/skep-server "$@"\n' | install /dev/stdin /usr/bin/skep-server
+    echo 'server-args: [--former-flag]' >/etc/skep/config.yaml.d/former.yaml
+    refused "former-flag.*keeps running.*skep_$(skep --version | cut -d ' ' -f 2)_" sh -c "$AFTER_INSTALLATION"
+    [ ! -e /run/restarts ]
+    rm /etc/skep/config.yaml.d/former.yaml
+    sh -c "$AFTER_INSTALLATION" | grep 'has read all'
+    grep skep-server /run/restarts
 }
 
 eventually() {

@@ -40,8 +40,9 @@ fn run(scenario: &str) {
         assert!(programs.join(program).exists(), "{program} is missing: run `cargo build -p {program}`");
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without-package.sh");
-    let output =
-        Command::new("bash").arg(script).arg(programs).arg(scenario).env("SHARED", tools()).output().unwrap();
+    let mut bash = Command::new("bash");
+    bash.env("SHARED", tools()).env("AFTER_INSTALLATION", include_str!("../packaging/rpm/post"));
+    let output = bash.arg(script).arg(programs).arg(scenario).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{}\n{}", text(&output.stdout), text(&output.stderr));
 }

@@ -50,10 +50,11 @@ fn advice(old: &Path) -> String {
     let version = output.split_whitespace().nth(1).unwrap_or("VERSION");
     format!(
         "Nothing was restarted, and the data is unchanged. The old server keeps running, but its next start uses the new program.\n\
-         - To try again, remove the cause and repeat the installation.\n\
+         - To try again, remove the cause and run `skep check --upgrade`.\n\
+         - To go on after that, or in spite of the check, run `systemctl restart skep-server skep-dns skep-agent`, and with apt then \
+         `dpkg --configure skep`.\n\
          - To go back, install the former package, with\n  \
          `apt install --allow-downgrades ./skep_{version}_*.deb` or\n  \
-         `dnf downgrade ./skep-{version}-*.rpm`, or unpack the former archive.\n\
-         - To go on without the check, run `systemctl restart skep-server`, and repeat the installation."
+         `dnf downgrade ./skep-{version}-*.rpm`, or unpack the former archive."
     )
 }
