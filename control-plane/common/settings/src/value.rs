@@ -127,7 +127,7 @@ pub fn form(kind: Kind) -> String {
 fn choice(words: &[&'static str], value: &str) -> Option<&'static str> {
     let value = value.to_ascii_lowercase();
     let is_meant = |word: &str| match value.as_str() {
-        "yes" | "y" | "t" | "on" | "1" => word == "true",
+        "yes" | "y" | "t" | "on" | "1" | "true" => matches!(word, "true" | "on"),
         "no" | "n" | "f" | "off" | "0" | "false" => matches!(word, "false" | "off"),
         other => word.eq_ignore_ascii_case(other),
     };
@@ -244,6 +244,7 @@ mod tests {
             (SWITCH, &["false", "No", "off", "n", "0"], "false"),
             (XDP, &["off", "OFF", "false", "no"], "off"),
             (Kind::Choice(&["None", "Static"]), &["Static", "static"], "Static"),
+            (Kind::Choice(&["on", "off"]), &["on", "true"], "on"),
             (Kind::Number(1, 65535), &["6443", " 6443\t", "06443"], "6443"),
             (Kind::Address, &["2001:db8::1", "[2001:db8::1]"], "2001:db8::1"),
             (Kind::AddressWithPort, &["2001:db8::1", "[2001:db8::1]"], "2001:db8::1"),
