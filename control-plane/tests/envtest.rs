@@ -167,6 +167,33 @@ async fn own_certificate_is_served_for_its_names_and_follows_its_files() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn static_tokens_short_lived_events_and_an_own_proxy_client_are_honoured() {
+    const EVENTS: &str = "/api/v1/namespaces/default/events";
+    let folder = Folder::new();
+    fs::write(folder.dir.path().join("tokens.csv"), "words,ann,1\n").unwrap();
+    let flags = "--token-auth-file=tokens.csv --event-ttl=1s --proxy-client-cert-file=stranger.crt --proxy-client-key-file=stranger.key \
+                 --requestheader-client-ca-file=stranger.crt --requestheader-allowed-names=stranger --requestheader-username-headers=X-Remote-User";
+    let (_server, admin) = folder.start_for_tests(flags, "").await;
+    assert_eq!(folder.user(Credentials::Token("words".into())).await, Ok(json!("ann")));
+    assert_eq!(folder.user(Credentials::Token("word".into())).await, Err(401));
+    let trust = async || {
+        admin.get("/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication").await.ok()
+    };
+    let trust = wait::value("the ConfigMap for aggregated servers", trust).await["data"].take();
+    assert_eq!(trust["requestheader-allowed-names"], r#"["stranger"]"#);
+    assert_eq!(
+        trust["requestheader-client-ca-file"].as_str().unwrap().trim().as_bytes(),
+        folder.read("stranger.crt").trim_ascii()
+    );
+    admin
+        .create(EVENTS, json!({"metadata": {"name": "a"}, "involvedObject": {"namespace": "default"}}))
+        .await
+        .unwrap();
+    let gone = async || admin.get(&format!("{EVENTS}/a")).await.err().filter(|status| status.code == 404);
+    wait::value("the event expires", gone).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn orphans_are_collected_with_the_variable() {
     let folder = Folder::new();
     let (_server, admin) =
