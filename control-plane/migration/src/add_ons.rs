@@ -53,9 +53,7 @@ const OF_CONTROL_PLANE: &[(&str, &str)] = &[
         "kube-system/bootstrap-token-* kube-system/kubeadm-certs kube-system/k3s-serving kube-system/*.node-password.k3s \
          kube-system/rke2-serving kube-system/*.node-password.rke2",
     ),
-    ("Service", "default/kubernetes"),
-    ("Endpoints", "default/kubernetes"),
-    ("EndpointSlice", "default/kubernetes"),
+    ("Service Endpoints EndpointSlice", "default/kubernetes"),
     ("ServiceCIDR", "/kubernetes"),
     (
         "ClusterRoleBinding",
@@ -102,7 +100,7 @@ pub(crate) fn replacement(object: &Value) -> Option<&'static str> {
 /// Whether the new cluster makes an object of a built-in kind anew, or has no use for it.
 pub(crate) fn is_made_anew(object: &Value) -> bool {
     let (kind, key, labels) = (text(object, "kind"), key(object, "/metadata"), &object["metadata"]["labels"]);
-    let is_listed = |(of, patterns): &(&str, &str)| *of == kind && is_among(patterns, &key);
+    let is_listed = |(of, patterns): &(&str, &str)| is_among(of, kind) && is_among(patterns, &key);
     OF_CONTROL_PLANE.iter().any(is_listed)
         || match kind {
             // They name the old cluster's keys and resource versions.

@@ -36,9 +36,7 @@ impl Flags {
     pub(crate) fn see(&mut self, object: &Value, name: &str, report: &mut Report) {
         let is_readable = match ["/kind", "/metadata/namespace", "/metadata/name"].map(|at| text(object, at))
         {
-            ["Node", ..] => {
-                ["k3s", "rke2"].iter().all(|program| self.node(object, program, name, report).is_some())
-            }
+            ["Node", ..] => ["k3s", "rke2"].iter().all(|of| self.node(object, of, name, report).is_some()),
             ["ConfigMap", "kube-system", "kubeadm-config" | "kubelet-config" | "kube-proxy"] => {
                 self.documents(object, name, report).is_some()
             }
@@ -72,11 +70,9 @@ impl Flags {
             self.has_proxy |= is_k3s && !settings.contains_key(pod_network::PROXY);
             self.has_service_lb |= is_k3s && !settings.contains_key("load-balancer");
         }
-        let text = format!(
-            "The API does not show the files of {program}. Look on these machines for registries.yaml, a template for containerd, and \
-             your own manifests and images."
-        );
-        report.change(&text, name);
+        let text = "The API shows no files. Look on these machines for registries.yaml, a template for containerd, and your own manifests \
+                    and images.";
+        report.change(text, name);
         Some(())
     }
 
@@ -146,9 +142,8 @@ impl Flags {
                 } else if let Err(why) = (options.check_setting)(name, &value) {
                     report.problem(&format!("The setting {name} is not carried over: {why}."), origin);
                 } else if *carried.entry(name).or_insert(value.clone()) != value {
-                    let text = format!(
-                        "The cluster can have only one {name}. To get this one, set it before `skep init`."
-                    );
+                    let text =
+                        format!("Servers differ in {name}. To get this value, give it to `skep init`.");
                     report.problem(&text, &place);
                 }
             }

@@ -57,7 +57,7 @@ pub async fn import(
     progress: impl Fn(&str, usize),
 ) -> Result<Report> {
     let (source, table) = (Source(client), skep_kinds::table());
-    let mut plan = Plan::new(&source.version().await?, options);
+    let mut plan = Plan::new(&source.version().await?, options.keep_network);
     let kinds = source.kinds(&table, &mut plan.report).await?;
     let mut target = match output {
         Some(file) => Some(Target::create(file).await?),
@@ -81,7 +81,7 @@ pub async fn import(
         }
         kinds.extend(plan.new_kinds());
     }
-    let (last, orphans) = (plan.finish(jiff::Timestamp::now())?, plan.orphans());
+    let (last, orphans) = (plan.finish(&options, jiff::Timestamp::now())?, plan.orphans());
     if let Some(mut target) = target {
         progress("writing the snapshot", read);
         // A transaction may not have a key twice.

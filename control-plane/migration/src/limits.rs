@@ -44,10 +44,7 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
         pods.flat_map(|pod| list(pod, "volumes")).chain((kind == "PersistentVolume").then_some(spec));
     for source in volumes.filter_map(Value::as_object).flat_map(|fields| fields.keys()) {
         if !is_among(VOLUME_FIELDS, source) {
-            let text = format!(
-                "Skep cannot mount volumes of the type {source}. Move their data to a CSI driver first."
-            );
-            report.problem(&text, name);
+            report.problem(&format!("Skep cannot mount volumes of the type {source}. Move their data to the volumes of a CSI driver first."), name);
         }
     }
     for pod in POD_SPECS.iter().filter_map(|path| at(object, path)).filter(|_| is_first) {
@@ -61,13 +58,7 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
             report.change("These pods need a runtime handler, which Skep's containerd must be given in /etc/skep/containerd.d.", name);
         }
     }
-    let is_unusual =
-        |port: &Value| port["nodePort"].as_u64().is_some_and(|port| !(30_000..=32_767).contains(&port));
     match kind {
-        "Service" if list(spec, "ports").iter().any(is_unusual) => {
-            let text = "These Services keep node ports outside 30000-32767. For new ones, run `skep init` with --service-node-port-range.";
-            report.change(text, name);
-        }
         "Ingress" if has_annotations(object) => {
             let text = "The annotations of these Ingresses are left to their controller. Before you replace that with Skep's gateway, run \
                         `kubectl skep check ingresses`.";
@@ -99,9 +90,7 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
             report.problem(text, name);
         }
         "ConfigMap" if name.ends_with(" kube-system/coredns-custom") => report.problem(COREFILE, name),
-        "ConfigMap" if corefile(object).is_some_and(is_customized) => {
-            report.problem(COREFILE, name);
-        }
+        "ConfigMap" if corefile(object).is_some_and(is_customized) => report.problem(COREFILE, name),
         _ => {}
     }
 }
@@ -139,17 +128,19 @@ pub(crate) fn corefile(map: &Value) -> Option<&str> {
 pub(crate) fn without_network(object: &Value, name: &str, report: &mut Report) {
     let (kind, spec) = (text(object, "kind"), &object["spec"]);
     let class = spec["ingressClassName"].as_str().or(annotation(object, "kubernetes.io/ingress.class"));
-    let is_of_cilium =
-        ["controller", "controllerName"].iter().any(|field| text(spec, field).contains("cilium"));
+    let is_of_cilium = ["controller", "controllerName"].iter().any(|at| text(spec, at).contains("cilium"));
     match kind {
         "IngressClass" | "GatewayClass" if is_of_cilium => report.problem(CILIUM, name),
         "Ingress" if class == Some("cilium") => report.problem(CILIUM, name),
+        "ConfigMap" if name.ends_with("/cilium-config") && object["data"]["enable-policy"] == "always" => {
+            report.problem("Cilium refused what no policy allows. Add a ClusterNetworkPolicy for that.", name)
+        }
         "DaemonSet" if writes_cni(object) && is_among(CHAINED, name) => {
             report.change("These CNI plugins go on working beside Skep's pod network.", name);
         }
         "DaemonSet" if writes_cni(object) => {
             let text = "These DaemonSets are kept, and can write the configuration of CNI. If one is a pod network, use --keep-network, or \
-                        delete it before other nodes join: nodes are not ready with two networks.";
+                        delete it in the new cluster: nodes are not ready with two networks.";
             report.problem(text, name);
         }
         _ => {}
@@ -179,8 +170,7 @@ pub(crate) fn of_kept_plugin(workload: &Value, name: &str, report: &mut Report) 
     }
     let server = variable(workload, "KUBERNETES_SERVICE_HOST");
     if server.is_some_and(|host| is_among("127.0.0.1 localhost", host)) {
-        let text =
-            "Skep's nodes have no local proxy for the API. Give these workloads the address of a server.";
+        let text = "Nodes have no local proxy for the API. Give these the address of a server.";
         report.problem(text, name);
     }
 }
@@ -214,15 +204,10 @@ fn blocks_start(webhook: &Value) -> bool {
         && list(webhook, "rules").iter().any(blocks)
 }
 
-/// Reports a custom resource of this group that nothing will act on, and returns whether it is one. The flags say which add-ons are left out.
-pub(crate) fn is_abandoned(
-    group: &str,
-    object: &Value,
-    name: &str,
-    [network, metallb]: [bool; 2],
-    report: &mut Report,
-) -> bool {
-    let kind = text(object, "kind");
+/// Reports a custom resource of this group that nothing will act on, and returns whether it is one. `gone` says whether the pod
+/// network and MetalLB are left out.
+pub(crate) fn is_abandoned(group: &str, object: &Value, gone: [bool; 2], report: &mut Report) -> bool {
+    let (kind, name, [network, metallb]) = (text(object, "kind"), &name_of(object), gone);
     let is_translated = is_among(balancers::KINDS, kind) || (group, kind) == ("metallb.io", "BGPPeer");
     let is_gone = network && is_among(NETWORK_GROUPS, group) || metallb && group.ends_with("metallb.io");
     if group == "helm.cattle.io" {
@@ -240,10 +225,7 @@ pub(crate) fn is_abandoned(
     } else if is_among(CONFIGURATION, kind) {
         report.change("These objects configured the old pod network, and have no effect any more.", name);
     } else if !is_among(STATE, kind) && !is_translated {
-        let text = format!(
-            "Nothing acts on the kind {kind} any more. Replace these objects, or use --keep-network."
-        );
-        report.problem(&text, name);
+        report.problem(&format!("Nothing acts on a {kind} any more. Replace these objects, or keep their controller with --keep-network."), name);
     }
     is_gone
 }

@@ -67,9 +67,6 @@ impl Network {
             ["FelixConfiguration", _] => (spec["wireguardEnabled"] == true, spec["bpfEnabled"] == true),
             ["DaemonSet", "weave-net"] => (limits::variable(object, "WEAVE_PASSWORD").is_some(), false),
             ["DaemonSet", "antrea-agent"] => (containers.any(|one| one["name"] == "antrea-ipsec"), false),
-            ["DaemonSet", "kube-router"] => {
-                (false, containers.any(|one| texts(one, "args").contains(&"--run-service-proxy=true")))
-            }
             _ => (false, false),
         };
         self.serves_services |= serves_services;

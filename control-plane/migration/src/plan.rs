@@ -40,11 +40,12 @@ struct Dependent {
 }
 
 /// The state of an import.
+#[derive(Default)]
 pub(crate) struct Plan {
     pub(crate) report: Report,
     table: ResourceTable,
     network: Network,
-    options: Options,
+    keep_network: bool,
     flags: Flags,
     /// What replaces the add-ons that are left out.
     add_ons: HashSet<&'static str>,
@@ -95,27 +96,10 @@ fn without_positions(path: &str) -> String {
 }
 
 impl Plan {
-    pub(crate) fn new(version: &str, options: Options) -> Plan {
+    pub(crate) fn new(version: &str, keep_network: bool) -> Plan {
         let mut report = Report::default();
         version.clone_into(&mut report.version);
-        let (network, kept, replaced, dependents, defined, new_kinds) = Default::default();
-        let (flags, add_ons, of_balancers, endangered) = Default::default();
-        let table = skep_kinds::table();
-        Plan {
-            report,
-            table,
-            network,
-            options,
-            flags,
-            add_ons,
-            of_balancers,
-            endangered,
-            kept,
-            replaced,
-            dependents,
-            defined,
-            new_kinds,
-        }
+        Plan { report, table: skep_kinds::table(), keep_network, ..Plan::default() }
     }
 
     /// The custom kinds that were defined since the last call.
@@ -132,7 +116,7 @@ impl Plan {
     pub(crate) async fn take(&mut self, kind: &Kind, mut object: Value) -> Result<Vec<Record>> {
         let [namespace, own_name, uid] =
             ["namespace", "name", "uid"].map(|key| text(&object["metadata"], key).to_owned());
-        let (name, replaces_network) = (name_of(&object), !self.options.keep_network);
+        let (name, replaces_network) = (name_of(&object), !self.keep_network);
         self.network.see_plugin(&object);
         let is_kept = match &kind.form {
             _ if levels(&object) > MAX_LEVELS - 3 => {
@@ -143,7 +127,7 @@ impl Plan {
             Form::Custom => {
                 let gone = [replaces_network, self.add_ons.contains(add_ons::METALLB)];
                 // Nothing would remove them.
-                if limits::is_abandoned(&kind.gvk.group, &object, &name, gone, &mut self.report) {
+                if limits::is_abandoned(&kind.gvk.group, &object, gone, &mut self.report) {
                     remove(&mut object, "/metadata", "finalizers");
                 }
                 remove(&mut object, "/metadata/finalizers", OF_HELM);
@@ -200,7 +184,7 @@ impl Plan {
         self.network.see(object);
         self.flags.see(object, name, &mut self.report);
         let mut replacement = add_ons::replacement(object);
-        if self.options.keep_network {
+        if self.keep_network {
             let is_network = replacement.take_if(|by| [add_ons::NETWORK, add_ons::METALLB].contains(by))
                 == Some(add_ons::NETWORK);
             if is_network || limits::writes_cni(object) {
@@ -304,7 +288,7 @@ impl Plan {
                 }
                 for path in ["/metadata/annotations", "/metadata/finalizers", "/spec/taints"] {
                     remove(object, path, OF_OLD_NODE);
-                    if !self.options.keep_network {
+                    if !self.keep_network {
                         remove(object, path, OF_OLD_NETWORK);
                         remove(object, "/spec", "podCIDR podCIDRs");
                     }
@@ -383,9 +367,9 @@ impl Plan {
     }
 
     /// The records that depend on all objects: the settings, and the objects of load balancers. They replace earlier ones.
-    pub(crate) fn finish(&mut self, now: jiff::Timestamp) -> Result<Vec<Record>> {
+    pub(crate) fn finish(&mut self, options: &Options, now: jiff::Timestamp) -> Result<Vec<Record>> {
         let (mut objects, has_metallb) = (Vec::new(), self.add_ons.contains(add_ons::METALLB));
-        if !self.options.keep_network {
+        if !self.keep_network {
             objects = balancers::translate(&self.of_balancers, has_metallb, &mut self.report);
         }
         let uses_nodes =
@@ -406,17 +390,15 @@ impl Plan {
             self.report.change(&text, &name_of(&node));
             objects.push(node);
         }
-        let settings = self.settings(uses_nodes);
+        let settings = self.settings(options, uses_nodes);
         // Nodes, and `skep init --from`, read the ConfigMap. Servers trust only their own record.
-        let metadata = json!({"namespace": "kube-system", "name": "skep-config"});
-        objects
-            .push(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": settings}));
+        let meta = json!({"namespace": "kube-system", "name": "skep-config"});
+        objects.push(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta, "data": settings}));
         let values = settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
-        let mut records = vec![(self.options.store_settings)(values)?];
+        let mut records = vec![(options.store_settings)(values)?];
         self.report.settings = settings;
         for mut object in objects {
-            let row =
-                self.table.rows().find(|row| object["kind"] == *row.gvk.kind).context("a kind is missing")?;
+            let row = self.table.rows().find(|row| object["kind"] == *row.gvk.kind).context("no kind")?;
             if object["metadata"]["uid"].is_null() {
                 object["metadata"]["uid"] = uuid::Uuid::new_v4().to_string().into();
                 object["metadata"]["creationTimestamp"] = skep_object::time::rfc3339(now).into();
@@ -430,14 +412,14 @@ impl Plan {
     }
 
     /// The settings of the new cluster.
-    fn settings(&mut self, uses_nodes: bool) -> Settings {
-        let mut settings = self.network.settings(self.flags.settings(&self.options, &mut self.report));
+    fn settings(&mut self, options: &Options, uses_nodes: bool) -> Settings {
+        let mut settings = self.network.settings(self.flags.settings(options, &mut self.report));
         settings.extend(uses_nodes.then(|| ("load-balancer", "nodes".to_owned())));
         // The flag turned off only k3s' own copy of the provisioner.
         if self.add_ons.contains(add_ons::LOCAL_PATH) {
             settings.remove("local-volumes");
         }
-        if self.options.keep_network {
+        if self.keep_network {
             settings.remove("pod-encryption");
             settings.insert(pod_network::NETWORK, "external".to_owned());
             let has_proxy = self.flags.has_proxy || self.add_ons.contains(add_ons::PROXY);
@@ -445,9 +427,7 @@ impl Plan {
                 settings.insert(pod_network::PROXY, "off".to_owned());
             }
             let mode = pod_network::NetworkMode::read(|name| settings.get(name).cloned());
-            mode.ok()
-                .and_then(|mode| mode.limitation())
-                .inspect(|text| self.report.change(&format!("{text}."), ""));
+            mode.unwrap_or_default().limitation().inspect(|text| self.report.change(&format!("{text}."), ""));
             let ranges = settings.get("cluster-cidr").map_or(default_of("cluster-cidr"), String::as_str);
             let is_in = |ip| ranges.split(',').filter_map(skep_base::cidr::parse).any(|net| net.contains(ip));
             if let Some(ip) = self.network.in_use.iter().find(|ip| !is_in(*ip)) {
@@ -462,6 +442,9 @@ impl Plan {
             }
         } else if self.network.is_encrypted {
             settings.insert("pod-encryption", "wireguard".to_owned());
+        }
+        if settings.get("cluster-dns").is_some_and(String::is_empty) {
+            self.report.problem("The old cluster has a DNS server of your choice, or none. Pods get no cluster DNS, unless you set cluster-dns.", "");
         }
         let first = settings.get("service-cluster-ip-range").and_then(|ranges| ranges.split(',').next());
         if let Some(range) = first.filter(|range| range.contains(':')) {

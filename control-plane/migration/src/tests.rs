@@ -10,14 +10,14 @@ use skep_object::json::text;
 use skep_object::{GroupVersion, GroupVersionKind};
 use std::collections::BTreeMap;
 
-fn new(keep_network: bool) -> Plan {
+fn options() -> Options {
     let check_setting = |_: &str, value: &str| match value.contains("Unknown") {
         true => anyhow::bail!("no such plugin"),
         false => Ok(()),
     };
     let store_settings =
         |values| Ok(("settings".into(), json!({"kind": "Settings", "values": values}).to_string().into()));
-    Plan::new("", Options { keep_network, check_setting, store_settings })
+    Options { keep_network: false, check_setting, store_settings }
 }
 
 /// What an import has stored, by the names in its report, and what it says.
@@ -33,7 +33,7 @@ pub(crate) const K3S: &str = "v1 Node one {metadata: {annotations: {k3s.io/node-
 
 /// Imports objects. Each begins a line with its API version, kind and name, and goes on as YAML.
 pub(crate) async fn import(keep_network: bool, objects: &str) -> Imported {
-    let (mut plan, mut stored) = (new(keep_network), Vec::new());
+    let (mut plan, mut stored) = (Plan::new("", keep_network), Vec::new());
     for line in objects.replace("\n ", " ").lines().filter(|line| !line.is_empty()) {
         let [api_version, kind, name, rest] = line.splitn(4, ' ').collect::<Vec<_>>()[..] else {
             panic!("{line}")
@@ -50,7 +50,7 @@ pub(crate) async fn import(keep_network: bool, objects: &str) -> Imported {
         };
         stored.extend(take(&mut plan, one).await);
     }
-    let last = plan.finish(jiff::Timestamp::UNIX_EPOCH).unwrap();
+    let last = plan.finish(&options(), jiff::Timestamp::UNIX_EPOCH).unwrap();
     stored.extend(last.iter().map(|(_, value)| serde_json::from_slice::<Value>(value).unwrap()));
     assert!(plan.report.to_string().lines().all(|line| line.len() <= 80), "{}", plan.report);
     let said = said(&plan);
@@ -127,7 +127,7 @@ fn said(plan: &Plan) -> String {
 
 #[tokio::test]
 async fn the_add_ons_of_k3s_are_replaced_and_its_volumes_stay() {
-    let plan = &mut new(false);
+    let plan = &mut Plan::new("", false);
     for replaced in [
         workload("DaemonSet", "kube-system/svclb-traefik-1a2b", &json!([])),
         workload("Deployment", "kube-system/coredns", &json!([])),
@@ -180,8 +180,10 @@ async fn the_add_ons_of_k3s_are_replaced_and_its_volumes_stay() {
     );
     assert_eq!(take(plan, class).await.unwrap()["provisioner"], "skep.dev/local");
 
-    let settings: Value =
-        serde_json::from_slice(&plan.finish(jiff::Timestamp::UNIX_EPOCH).unwrap().pop().unwrap().1).unwrap();
+    let settings: Value = serde_json::from_slice(
+        &plan.finish(&options(), jiff::Timestamp::UNIX_EPOCH).unwrap().pop().unwrap().1,
+    )
+    .unwrap();
     let expected = json!({"cluster-cidr": "10.42.0.0/16", "cluster-dns": "10.43.0.10", "load-balancer": "nodes", "service-cluster-ip-range": "10.43.0.0/16"});
     assert_eq!(settings["data"], expected);
     assert!(!plan.report.has_problems() && said(plan).contains("k3s-uninstall.sh"), "{}", plan.report);
@@ -195,10 +197,10 @@ async fn the_service_range_has_all_addresses_and_begins_with_that_of_the_api() {
         ("10.152.183.1", "10.152.183.9", "10.152.183.0/24"),
         ("10.0.0.1", "fd00::5", "10.0.0.0/16,fd00::/112"),
     ] {
-        let plan = &mut new(false);
+        let plan = &mut Plan::new("", false);
         take(plan, service("a/other", other)).await;
         take(plan, service("default/kubernetes", api)).await;
-        plan.finish(jiff::Timestamp::UNIX_EPOCH).unwrap();
+        plan.finish(&options(), jiff::Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(plan.report.settings["service-cluster-ip-range"], expected);
     }
 }
@@ -206,7 +208,7 @@ async fn the_service_range_has_all_addresses_and_begins_with_that_of_the_api() {
 #[tokio::test]
 async fn a_revision_of_an_earlier_kubernetes_equals_the_template_of_its_owner() {
     for kind in ["StatefulSet", "DaemonSet"] {
-        let (plan, owner) = (&mut new(false), workload(kind, "a/db", &json!([])));
+        let (plan, owner) = (&mut Plan::new("", false), workload(kind, "a/db", &json!([])));
         let mut template = owner["spec"]["template"].clone();
         template["$patch"] = "replace".into();
         let rest = json!({"metadata": owned_by("apps/v1", kind, "db"), "revision": 1, "data": {"spec": {"template": template}}});
@@ -231,7 +233,7 @@ async fn only_pods_that_nothing_would_replace_are_kept() {
         (json!({}), "Failed", Some("Failed")),
     ] {
         let rest = json!({"metadata": metadata, "spec": {"containers": [{"name": "a", "image": "a"}]}, "status": {"phase": phase}});
-        let kept = take(&mut new(false), object("v1", "Pod", "a/p", rest)).await;
+        let kept = take(&mut Plan::new("", false), object("v1", "Pod", "a/p", rest)).await;
         assert_eq!(kept.as_ref().map(|pod| text(pod, "/status/phase")), expected, "{metadata}");
     }
 }
@@ -245,14 +247,14 @@ async fn the_old_clusters_root_certificate_requests_and_migrations_are_left_out(
         (certificates, "PodCertificateRequest", "a/r", false),
         ("storagemigration.k8s.io/v1", "StorageVersionMigration", "/m", false),
     ] {
-        let kept = take(&mut new(false), object(version, kind, name, json!({}))).await;
+        let kept = take(&mut Plan::new("", false), object(version, kind, name, json!({}))).await;
         assert_eq!(kept.is_some(), is_kept, "{kind} {name}");
     }
 }
 
 #[tokio::test]
 async fn what_would_not_work_is_named_and_no_dependent_is_lost() {
-    let plan = &mut new(false);
+    let plan = &mut Plan::new("", false);
     let mut later = workload(
         "Deployment",
         "a/later",
@@ -349,6 +351,8 @@ v1 Node three {metadata: {annotations: {k3s.io/node-args: '['}}}"#).await;
         imported.problems
     );
     assert_has(&imported.changes, &["To keep node-ip", "Node two: 192.0.2.2"]);
+    let without_dns = K3S.replace(']', r#", "--disable", "coredns"]"#);
+    assert_has(&import(false, &without_dns).await.problems, &["no cluster DNS"]);
     assert_has(
         &import(false, "v1 Node one {}").await.problems,
         &["does not show the flags of the old servers"],
@@ -441,6 +445,7 @@ policy.networking.k8s.io/v1alpha1 AdminNetworkPolicy closed {}
 policy.networking.k8s.io/v1alpha2 ClusterNetworkPolicy enforced {}
 cilium.io/v2 CiliumFutureThing thing {metadata: {finalizers: [cilium.io/a]}}
 cilium.io/v2 CiliumIdentity state {}
+v1 ConfigMap kube-system/cilium-config {data: {enable-policy: always}}
 upgrade.cattle.io/v1 Plan a/servers {spec: {upgrade: {image: rancher/k3s-upgrade}}}
 ";
 
@@ -460,6 +465,7 @@ async fn each_network_add_on_and_each_kind_without_a_controller_is_named() {
             "AdminNetworkPolicy closed",
             "CiliumFutureThing thing",
             "Plan a/servers",
+            "ConfigMap kube-system/cilium-config",
         ],
     );
     assert!(!imported.problems.contains("enforced") && !imported.problems.contains("CiliumIdentity"));

@@ -72,10 +72,8 @@ fn name(object: &Value) -> &str {
 fn selects(selector: &Value, object: &Value) -> bool {
     let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
     let labels = labels.map(|(key, value)| (key.as_str(), text(value, "")));
-    let own = [
-        (cilium::NAMESPACE, text(object, "/metadata/namespace")),
-        ("io.kubernetes.service.name", name(object)),
-    ];
+    let namespace = text(object, "/metadata/namespace");
+    let own = [(cilium::NAMESPACE, namespace), ("io.kubernetes.service.name", name(object))];
     let labels = labels.chain(own).map(|(key, value)| (key.into(), value.into())).collect();
     LabelSelector::from_structure(Some(selector)).is_some_and(|selector| selector.matches(&labels))
 }
@@ -86,12 +84,9 @@ fn is_set(value: &Value) -> bool {
 
 /// All addresses of a CIDR, or all but its ends. A CIDR in Skep's pools lacks `.0` and `.255`, which a Service may have.
 fn exact(entry: &str, has_ends: bool) -> String {
-    let Some(range) = cidr::parse(entry).filter(|_| entry.contains('/')).map(Range::from) else {
-        return entry.to_owned();
-    };
-    let inner =
-        range.nth(1).zip(range.nth(range.size().saturating_sub(2))).filter(|_| !has_ends && range.size() > 2);
-    let (first, last) = inner.unwrap_or((range.first, range.last));
+    let Some(all) = cidr::parse(entry).map(Range::from) else { return entry.to_owned() };
+    let inner = all.nth(1).zip(all.nth(all.size().saturating_sub(2))).filter(|_| !has_ends && all.size() > 2);
+    let (first, last) = inner.unwrap_or((all.first, all.last));
     format!("{first}-{last}")
 }
 
@@ -205,9 +200,7 @@ impl<'a> Translation<'a> {
             one.nodes != all[0].nodes || one.peers.is_some() && one.communities != bgp[0].communities
         };
         for one in all.iter().filter(differs) {
-            let text = format!(
-                "The announcements of the {pool} differ in nodes or communities, and it gets those of all. Check it."
-            );
+            let text = format!("The {pool} gets the nodes and communities of all announcements. Check it.");
             self.report.problem(&text, &one.origin);
         }
         if all.is_empty() {

@@ -119,7 +119,7 @@ async fn what_cannot_be_translated_is_a_problem() {
         (METALLB, "198.51.100.0/24", "198.51.100.0/23", "this avoidBuggyIPs."),
         (METALLB, "peerAddress: 10.0.0.2", "interface: eth0", "invalid and left out (spec.address"),
         (METALLB, "{name: router}", "{name: absent}", "password of these objects is missing"),
-        (METALLB, "ipAddressPools: [near], ", "", "AddressPool far differ in nodes"),
+        (METALLB, "ipAddressPools: [near], ", "", "AddressPool far gets the nodes"),
         (METALLB, "192.0.2.0/28", "192.0.2.0/30", "another controller. Service a/web"),
         (CILIUM, "io.kubernetes.service.namespace: b}}}}", "a: b}}}}", "`autoAssign: false`"),
         (CILIUM, "[LoadBalancerIP]", "[ClusterIP]", "announcement of ClusterIPs"),
