@@ -103,7 +103,10 @@ fn translated(mut flags: Flags, data_dir: Option<String>, controllers: &str) -> 
         ("local-volumes", "false".to_owned()),
         ("cluster-dns", String::new()),
     ] {
-        flags.entry(name.to_owned()).or_insert(vec![value]);
+        // Without these files, the server makes a certificate, as kube-apiserver does.
+        if !name.starts_with("tls-") || std::path::Path::new(&value).exists() {
+            flags.entry(name.to_owned()).or_insert(vec![value]);
+        }
     }
     let (command, mut translation) = (Cli::command(), Translation::default());
     let mut line = vec!["skep-server".to_owned()];

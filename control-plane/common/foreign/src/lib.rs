@@ -96,11 +96,16 @@ impl Translation {
         flags(words).iter().for_each(|(name, value)| self.k3s_flag(name, value));
     }
 
-    /// Adds a flag of k3s, or a key of its `config.yaml`.
+    /// Adds a flag of k3s.
     pub fn k3s_flag(&mut self, name: &str, value: &str) {
         let long = K3S_SHORT.iter().find(|(short, _)| name.chars().eq([*short]));
         let name = long.map_or(name, |(_, long)| long);
         self.judge(&format!("k3s --{name}"), "k3s", name, value);
+    }
+
+    /// Adds a key of one of k3s' files.
+    pub fn k3s_key(&mut self, file: &std::path::Path, name: &str, value: &str) {
+        self.judge(&format!("{}: {name}", file.display()), "k3s", name, value);
     }
 
     /// Adds a variable of k3s' environment.

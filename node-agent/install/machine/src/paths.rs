@@ -45,6 +45,18 @@ impl Paths {
         self.at("/run/skep/k3s-defaults.yaml")
     }
 
+    /// The flags of such a container. Each start writes them again, so that a removed flag has no effect.
+    #[must_use]
+    pub fn k3s_flags(&self) -> PathBuf {
+        self.at("/etc/skep/config.yaml.d/60-k3s.yaml")
+    }
+
+    /// A file that exists while a container runs a server without a node.
+    #[must_use]
+    pub fn without_node(&self) -> PathBuf {
+        self.at("/run/skep/without-node")
+    }
+
     /// The folder whose image archives k3s imports.
     #[must_use]
     pub fn k3s_images(&self) -> PathBuf {

@@ -66,11 +66,16 @@ pub fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
     let has_server = std::env::var_os("K3S_URL").is_some_and(|url| !url.is_empty());
     let start = start.or_else(|| has_server.then(|| Start::Agent(k3s::Flags::default())));
     if std::env::var_os(SETS_UP).is_some() {
-        return set_up(paths, start);
+        return set_up(paths, start).map_err(|error| match format!("{error:#}") {
+            text if text.contains("`skep reset`") || text.contains("change it back") => {
+                anyhow::anyhow!("{text}\nTo start afresh, remove this container and its volumes.")
+            }
+            _ => error,
+        });
     }
     ensure!(!control::is_served(), "this container runs a node already: see `skep status`");
     match &start {
-        Some(Start::Server(flags)) if !flags.wants_node(paths) => prepare::for_server()?,
+        Some(Start::Server(flags)) if !flags.wants_node(paths) => prepare::for_server(paths)?,
         _ => prepare::container(paths)?,
     }
     let _lock = k3s::volume::adopt(paths, matches!(start, Some(Start::Agent(_) | Start::Join { .. })))?;

@@ -40,9 +40,9 @@ pub(super) fn container(paths: &Paths) -> Result<()> {
 }
 
 /// A server without a node needs no privileges, but must not find the sockets of its last run.
-pub(super) fn for_server() -> Result<()> {
+pub(super) fn for_server(paths: &Paths) -> Result<()> {
     let _ = fs::remove_dir_all("/run/skep");
-    fs::create_dir_all("/run/skep").context("cannot create /run/skep")
+    files::replace(&paths.without_node(), b"", 0o644)
 }
 
 /// Creates what a container needs in its data directory.
@@ -77,7 +77,9 @@ fn check_engine() -> Result<()> {
 fn mount_new(kind: &str, at: &Path, options: &str) -> Result<()> {
     let mounted = fs::create_dir_all(at)
         .and_then(|()| Ok(mount(Some(kind), at, Some(kind), MsFlags::empty(), Some(options))?));
-    mounted.with_context(|| format!("cannot mount {kind} at {}", at.display()))
+    mounted.with_context(|| {
+        format!("cannot mount {kind} at {}, as in a container with --read-only", at.display())
+    })
 }
 
 /// Mounts the cgroups again, with those of the container as their roots.

@@ -74,9 +74,8 @@ pub(super) fn init(
 }
 
 /// Creates a cluster whose server is no node, and starts that server.
-pub(super) fn init_server(paths: &Paths, mut flags: Settings, token: &Token) -> Result<()> {
-    if !save_at_restart(paths, &mut flags)? {
-        init::save_flags(paths, flags)?;
+pub(super) fn init_server(paths: &Paths, token: &Token) -> Result<()> {
+    if !save_at_restart(paths, &mut Settings::default())? {
         init::first_record(paths, &Settings::of_machine(paths)?, Record::read(paths)?.as_ref())?
             .write(paths)?;
     }

@@ -10,7 +10,7 @@ use skep_machine::settings::find;
 use skep_machine::{Paths, Settings, text};
 use skep_setup::flags::AllSettings;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The flags of k3s, and Skep's settings.
 #[derive(Debug, Default)]
@@ -78,7 +78,7 @@ impl Flags {
         let named = self.after(translation.clone()).k3s_value("config").map(|file| paths.at(file));
         let file = named.clone().unwrap_or_else(|| paths.at("/etc/rancher/k3s/config.yaml"));
         for (name, values) in configuration(&file, named.is_some())? {
-            values.iter().for_each(|value| translation.k3s_flag(&name, value));
+            values.iter().for_each(|(file, value)| translation.k3s_key(file, &name, value));
         }
         Ok(self.after(translation))
     }
@@ -99,9 +99,9 @@ pub(super) fn variables() -> impl Iterator<Item = (String, String)> {
 /// What all inputs mean together.
 pub(super) struct Inputs {
     pub(super) translation: Translation,
-    /// The settings of the command line, which are saved.
+    /// The settings of the command line.
     pub(super) flags: Settings,
-    /// The others, which each start reads again.
+    /// The others.
     pub(super) defaults: Settings,
 }
 
@@ -123,13 +123,13 @@ impl Inputs {
     }
 }
 
-/// The keys of a file and of those in `FILE.d`. A later file replaces the values of a key, or adds to them with `KEY+`.
-fn configuration(file: &Path, must_exist: bool) -> Result<BTreeMap<String, Vec<String>>> {
+/// The keys of a file and of those in `FILE.d`, each value with its file. A later file replaces the values of a key, or adds to them with `KEY+`.
+fn configuration(file: &Path, must_exist: bool) -> Result<BTreeMap<String, Vec<(PathBuf, String)>>> {
     let mut more: Vec<_> = entries::paths(&file.with_added_extension("d")).collect();
     more.retain(|file| file.extension().is_some_and(|end| end == "yaml" || end == "yml"));
     more.sort();
     let first = Some(file.to_owned()).filter(|file| file.exists() || (must_exist && more.is_empty()));
-    let mut all = BTreeMap::<String, Vec<String>>::new();
+    let mut all = BTreeMap::<String, Vec<_>>::new();
     for file in first.into_iter().chain(more) {
         // The parser's own messages quote the line, which may have the token.
         let keys = skep_client::text::parse::<Option<BTreeMap<String, Value>>>(&text::read(&file)?);
@@ -138,7 +138,11 @@ fn configuration(file: &Path, must_exist: bool) -> Result<BTreeMap<String, Vec<S
             let values = all.entry(name.trim_end_matches('+').to_owned()).or_default();
             values.retain(|_| name.ends_with('+'));
             values.extend(
-                value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice).iter().map(plain),
+                value
+                    .as_array()
+                    .map_or(std::slice::from_ref(&value), Vec::as_slice)
+                    .iter()
+                    .map(|value| (file.clone(), plain(value))),
             );
         }
     }
@@ -205,7 +209,7 @@ mod tests {
             inputs.defaults.to_yaml(),
             "node-labels: [\"a=b\", \"c=d\"]\nnode-name: \"b\"\ntls-san: [\"new\"]\n"
         );
-        for (text, cause) in [("made-up: 1", "--made-up"), ("token: [secret", "config.yaml")] {
+        for (text, cause) in [("made-up: 1", "config.yaml: made-up"), ("token: [secret", "config.yaml")] {
             let error = read("", &[], &[("/etc/rancher/k3s/config.yaml", text)]).err().unwrap();
             assert!(error.contains(cause) && !error.contains("secret"), "{error}");
         }

@@ -12,22 +12,25 @@ use http::Method;
 use inputs::Inputs;
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use skep_host::{api, entries, kubeconfigs, terminal};
+use skep_foreign::Translation;
+use skep_host::{api, entries, kubeconfigs, servers, terminal};
 use skep_machine::{Paths, Settings, files};
 use skep_setup::join::{Target, discovery, parse_address};
 use std::net::{ToSocketAddrs, UdpSocket};
+use std::time::Duration;
 
 const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
 const MANIFESTS: &str = "/var/lib/rancher/k3s/server/manifests";
 const STORAGE: &str = "/var/lib/rancher/k3s/storage";
 
-/// Reads the inputs, and writes those that are not flags as defaults. Saved flags would take precedence over `config.yaml`.
-fn prepare(paths: &Paths, flags: &Flags, mut defaults: Settings) -> Result<Inputs> {
+/// Reads the inputs, and writes their settings. Only those of flags take precedence over Skep's `config.yaml`.
+fn prepare(paths: &Paths, flags: &Flags, mut defaults: Settings) -> Result<Translation> {
     let inputs = Inputs::read(paths, flags, inputs::variables())?;
     if volume::is_mounted(STORAGE) {
         defaults.set("local-volumes-dir", [STORAGE])?;
     }
-    defaults.extend(inputs.defaults.clone());
+    defaults.extend(inputs.defaults);
+    files::replace(&paths.k3s_flags(), inputs.flags.to_yaml().as_bytes(), 0o600)?;
     files::replace(&paths.k3s_defaults(), defaults.to_yaml().as_bytes(), 0o600)?;
     if let Some(file) = inputs.translation.k3s_value("private-registry").map(|file| paths.at(file))
         && file.exists()
@@ -43,7 +46,7 @@ fn prepare(paths: &Paths, flags: &Flags, mut defaults: Settings) -> Result<Input
             &format!("the images of {name} are not imported: make it a .tar or .tar.gz file"),
         );
     }
-    Ok(inputs)
+    Ok(inputs.translation)
 }
 
 /// The defaults in which a server of k3s differs.
@@ -72,7 +75,7 @@ fn file_mode(text: &str) -> Result<u32> {
 
 pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
     let wants_node = flags.wants_node(paths);
-    let Inputs { translation, flags, .. } = prepare(paths, flags, server_defaults(paths)?)?;
+    let translation = prepare(paths, flags, server_defaults(paths)?)?;
     let mode = translation.k3s_value("write-kubeconfig-mode").map_or(Ok(0o600), file_mode)?;
     // Testcontainers gives a server the URL of its own published port, but no token.
     let has_token = ["token", "token-file"].iter().any(|name| translation.k3s_value(name).is_some());
@@ -83,9 +86,9 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
     );
     let token = token::of_server(paths, &translation)?;
     if wants_node {
-        setup::init(paths, flags, &[], Some((token, SignedDuration::ZERO)))?;
+        setup::init(paths, Settings::default(), &[], Some((token, SignedDuration::ZERO)))?;
     } else {
-        setup::init_server(paths, flags, &token)?;
+        setup::init_server(paths, &token)?;
     }
     let kubeconfig = kubeconfigs::of_administrator(paths, None)?;
     for file in translation.k3s_value("write-kubeconfig").into_iter().chain([KUBECONFIG]) {
@@ -109,13 +112,21 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
 }
 
 pub(super) fn agent(paths: &Paths, flags: &Flags) -> Result<()> {
-    let Inputs { translation, flags, .. } = prepare(paths, flags, Settings::default())?;
+    let translation = prepare(paths, flags, Settings::default())?;
     let url = translation
         .k3s_value("server")
         .context("an agent needs its server: set K3S_URL, such as https://server:6443")?;
-    let mut address = parse_address(url).map_err(|error| anyhow!("K3S_URL: {error}"))?;
+    let mut address =
+        parse_address(url).map_err(|error| anyhow!("K3S_URL must begin with https://: {error}"))?;
     let token = token::of_agent(paths, &translation)?;
     setup::await_server(&address)?;
+    // A server replaces its token at the end of its start. A node that it still accepts needs none.
+    let is_accepted = || servers::any_answers(paths) || discovery::accepts(&address, &token);
+    api::wait("the server", Duration::from_secs(60), || {
+        is_accepted()
+            .then_some(())
+            .ok_or("its K3S_TOKEN differs from this container's: give both the same".to_owned())
+    })?;
     // A server cannot know its aliases in the engine's network, so its certificate may lack this one.
     if !discovery::has_certificate_for(&address)?
         && let Some(resolved) = address.to_socket_addrs()?.find(std::net::SocketAddr::is_ipv4)
@@ -125,7 +136,7 @@ pub(super) fn agent(paths: &Paths, flags: &Flags) -> Result<()> {
         );
         address = resolved.to_string();
     }
-    setup::join(paths, &Target { address, token, pins: Vec::new(), server: false }, flags)?;
+    setup::join(paths, &Target { address, token, pins: Vec::new(), server: false }, Settings::default())?;
     println!("k3s agent is up and running");
     Ok(())
 }
@@ -159,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn a_later_edit_of_the_settings_replaces_a_default_of_k3s() {
+    fn a_default_of_k3s_outlasts_a_removed_flag_but_not_an_edit_of_the_settings() {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::below(root.path());
         let write =
             |file: std::path::PathBuf, text: &str| files::replace(&file, text.as_bytes(), 0o644).unwrap();
         write(paths.image_defaults(), "tunnel: always");
-        let inputs = prepare(&paths, &Flags::default(), server_defaults(&paths).unwrap()).unwrap();
-        write(paths.flags_config(), &inputs.flags.to_yaml());
+        write(paths.k3s_flags(), "load-balancer: \"off\" # a flag of the last start");
+        prepare(&paths, &Flags::default(), server_defaults(&paths).unwrap()).unwrap();
         let mode = || Settings::of_machine(&paths).unwrap().text("load-balancer").unwrap();
         assert_eq!(mode(), "nodes");
         write(paths.config(), "load-balancer: \"off\"");

@@ -56,10 +56,15 @@ pub fn text(paths: &Paths) -> Result<String> {
 
 fn inspect(paths: &Paths, record: &Record) -> Report {
     let mut report = Report::default();
-    let role = if record.role == Role::Server { "server and node" } else { "node" };
+    let has_node = !paths.without_node().exists();
+    let role = match record.role {
+        Role::Server if has_node => "server and node",
+        Role::Server => "server",
+        Role::Worker => "node",
+    };
     let node = present_node(paths, record);
     report.facts.push(("Machine", format!("{} ({}), {role}", node.name, node.ip_list())));
-    report.units = units::states(record.units());
+    report.units = units::states(if has_node { record.units() } else { &[units::SERVER] });
     if let Ok(Some(runtime)) = MachineRuntime::recorded(paths) {
         report.facts.push(("Runtime", format!("{} at {}", runtime.name, runtime.socket.display())));
         report.units.retain(|unit| unit.name != units::CONTAINERD);
@@ -78,6 +83,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         }));
     }
     match Api::open(&paths.node().credentials.join("kubeconfig")) {
+        _ if !has_node => {}
         Ok(api) => {
             // That of a worker's kubeconfig may be gone while others serve the cluster.
             let others = if record.role == Role::Worker { servers::known(paths) } else { Vec::new() };
@@ -103,7 +109,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
                 report.problems.extend(servers::problems(&servers));
                 report.servers = servers;
             }
-            Err(error) if member::is_replicated(paths) => {
+            Err(error) if member::is_replicated(paths) || !has_node => {
                 report.problems.push(format!("no server lists the others: {error:#}"));
             }
             // There is no other one.

@@ -50,6 +50,14 @@ pub fn has_certificate_for(address: &str) -> Result<bool> {
     Ok(fetch(&base, verified(&ca)?).is_ok())
 }
 
+/// Whether the server at an address knows a token.
+pub fn accepts(address: &str, token: &Token) -> bool {
+    matches!(
+        fetch_unverified(&format!("https://{address}")).and_then(|answer| signed(&answer, token)),
+        Ok(Some(_))
+    )
+}
+
 /// Discovers the cluster. Waits up to `timeout` for the token's signature, because a new token signs `cluster-info` after a moment.
 pub(super) fn discover(address: &str, token: &Token, pins: &[Pin], timeout: Duration) -> Result<Discovered> {
     let base = format!("https://{address}");
@@ -192,7 +200,7 @@ fn fetch(base: &str, tls: ClientConfig) -> Result<Answer> {
     match status {
         200 => {}
         401 | 403 => bail!(
-            "{base} does not show its cluster-info to machines without credentials: is it a Skep server of at least this version?"
+            "{base} does not show its cluster-info to machines without credentials: it is starting, or is no Skep server of at least this version"
         ),
         404 => bail!(
             "{base} has no cluster-info yet: try again in a moment, or check that it is the server of a cluster"
