@@ -163,6 +163,11 @@ pub(crate) struct Serve {
     pub(crate) is_for_tests: bool,
 }
 
+/// Says why a server with the default flags would not start with this value of a stored setting.
+pub(crate) fn check_setting(name: &str, value: &str) -> anyhow::Result<()> {
+    Cli::read(["skep-server"])?.serve.with(&Values::from([(name.to_owned(), value.to_owned())])).map(drop)
+}
+
 impl Serve {
     /// The settings of the manifests folder. A server for tests has none: that of the machine belongs to another cluster.
     pub(crate) fn manifests(&self, store: &skep_store::Store) -> Option<skep_manifests::Config> {

@@ -71,7 +71,7 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> anyhow::Result<()> {
     if let Some(command) = cli.command {
-        return command.run();
+        return command.run(flags::check_setting);
     }
     if let Some(url) = cli.check_upgrade {
         return commands::check_upgrade(&url, cli.serve.encryption.settings(&cli.serve.data_dir));
@@ -136,7 +136,11 @@ mod tests {
             Daemon::Server,
             &super::Cli::command(),
             &arguments,
-            &[&exempt[..], &["check-upgrade", "event-ttl", "kubeconfig-host", "proxy-client-", "token-auth-file"]].concat(),
+            &[
+                &exempt[..],
+                &["check-upgrade", "event-ttl", "kubeconfig-host", "proxy-client-", "token-auth-file"],
+            ]
+            .concat(),
         );
     }
 }

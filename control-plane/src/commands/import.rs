@@ -1,7 +1,6 @@
 //! The command that reads a cluster of another distribution.
 
 use super::progress::Progress;
-use crate::flags::Cli;
 use crate::signals::StopSignals;
 use crate::stored_settings::{self, Record, Values};
 use anyhow::{Result, bail};
@@ -18,9 +17,8 @@ pub(crate) struct ImportCommand {
     flags: ImportFlags,
 }
 
-fn check_setting(name: &str, value: &str) -> Result<()> {
-    Cli::read(["skep-server"])?.serve.with(&Values::from([(name.to_owned(), value.to_owned())])).map(drop)
-}
+/// Says why a server would not start with a value of a setting.
+pub(crate) type Check = fn(&str, &str) -> Result<()>;
 
 fn store_settings(values: Values) -> Result<skep_migration::Record> {
     let mut record = Record::new(&[]);
@@ -30,8 +28,8 @@ fn store_settings(values: Values) -> Result<skep_migration::Record> {
 
 impl ImportCommand {
     /// Runs the command.
-    pub(crate) fn run(self) -> Result<()> {
-        let report = crate::new_runtime()?.block_on(self.import())?;
+    pub(crate) fn run(self, check_setting: Check) -> Result<()> {
+        let report = crate::new_runtime()?.block_on(self.import(check_setting))?;
         print!("{report}");
         if self.flags.output.is_some() && report.has_problems() {
             println!("\nSolve the problems above and import again, unless you can accept them.");
@@ -48,7 +46,7 @@ impl ImportCommand {
         Ok(())
     }
 
-    async fn import(&self) -> Result<Report> {
+    async fn import(&self, check_setting: Check) -> Result<Report> {
         let ImportFlags { kubeconfig, context, output, keep_network, .. } = &self.flags;
         let options = Options { keep_network: *keep_network, check_setting, store_settings };
         let proxy_variables = ProxyVariables::read(|name| std::env::var(name).ok());

@@ -76,7 +76,7 @@ pub(crate) enum Command {
 
 impl Command {
     /// Runs the command.
-    pub(crate) fn run(self) -> anyhow::Result<()> {
+    pub(crate) fn run(self, check_setting: import::Check) -> anyhow::Result<()> {
         let now = jiff::Timestamp::now();
         match self {
             Command::Kubeconfig { data_dir, user, groups, server } => {
@@ -95,7 +95,7 @@ impl Command {
             }
             Command::Envtest { dir } => envtest::install(&dir),
             Command::Snapshot(command) => command.run(),
-            Command::Import(command) => command.run(),
+            Command::Import(command) => command.run(check_setting),
             Command::Rotate(command) => command.run(),
             Command::Recover(command) => command.run(),
             Command::Encryption(command) => command.run(),
