@@ -43,11 +43,11 @@ impl Limits {
     }
 }
 
-/// Decodes an object with its envelope.
-pub(super) fn envelope(bytes: &[u8], limits: &mut Limits) -> Result<Decoded> {
+/// Decodes an object with its envelope. `default` has the version and the kind that it may lack.
+pub(super) fn envelope(bytes: &[u8], default: (&str, &str), limits: &mut Limits) -> Result<Decoded> {
     let read = Envelope::read(bytes)?;
-    let api_version = text(read.api_version);
-    let kind = text(read.kind);
+    let api_version = if read.api_version.is_empty() { default.0.to_owned() } else { text(read.api_version) };
+    let kind = if read.kind.is_empty() { default.1.to_owned() } else { text(read.kind) };
     let table = Table::get();
     let Some(message) = table.of_kind(&api_version, &kind) else {
         return Err(ProtobufError::UnknownKind { api_version, kind });
@@ -208,7 +208,7 @@ fn value(table: &Table, field: &Field, wire: Wire<'_>, limits: &mut Limits) -> R
         (Kind::Time | Kind::MicroTime, Wire::Bytes(bytes)) => time(field, bytes),
         (Kind::Raw, Wire::Bytes(bytes)) => limits.deeper(|limits| match single(field, bytes)? {
             [] => Ok(Value::Null),
-            raw if raw.starts_with(&MAGIC) => Ok(envelope(raw, limits)?.value),
+            raw if raw.starts_with(&MAGIC) => Ok(envelope(raw, ("", ""), limits)?.value),
             raw => json_field(field, raw, limits),
         }),
         (Kind::Strings, Wire::Bytes(bytes)) => {

@@ -95,7 +95,13 @@ pub fn is_known(api_version: &str, kind: &str) -> bool {
 
 /// Decodes an object with its envelope. Never panics; the tree's depth and size are limited.
 pub fn decode(bytes: &[u8]) -> Result<Decoded, ProtobufError> {
-    decode::envelope(bytes, &mut decode::Limits::new())
+    decode_as(bytes, "", "")
+}
+
+/// As [`decode`], with the version and the kind for an envelope that has none. Go writes such envelopes for types that are not in the
+/// client's scheme, as in Cilium's operator.
+pub fn decode_as(bytes: &[u8], api_version: &str, kind: &str) -> Result<Decoded, ProtobufError> {
+    decode::envelope(bytes, (api_version, kind), &mut decode::Limits::new())
 }
 
 /// Encodes a tree with its envelope as an object of this kind; ignores the tree's own `apiVersion` and `kind`.

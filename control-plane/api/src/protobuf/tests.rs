@@ -31,6 +31,15 @@ fn encode_kind(value: &Value, api_version: &str, kind: &str) -> Vec<u8> {
     body(api_version, kind, &raw)
 }
 
+#[test]
+fn an_envelope_without_a_kind_has_that_of_the_request() {
+    let (bare, named) = (body("", "", b"\x0a\x03\x0a\x01a"), body("v1", "Secret", b""));
+    let decoded = super::decode_as(&bare, "v1", "ConfigMap").unwrap();
+    assert_eq!((decoded.kind.as_str(), &decoded.value["metadata"]["name"]), ("ConfigMap", &json!("a")));
+    assert_eq!(super::decode_as(&named, "v1", "ConfigMap").unwrap().kind, "Secret");
+    assert!(matches!(decode(&bare), Err(ProtobufError::UnknownKind { .. })));
+}
+
 /// An object whose message is `raw`.
 fn body(api_version: &str, kind: &str, raw: &[u8]) -> Vec<u8> {
     let (mut out, after) = super::envelope(api_version, kind, raw.len());

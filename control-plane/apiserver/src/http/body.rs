@@ -52,11 +52,11 @@ pub(crate) fn work_size(headers: &HeaderMap, bytes: &[u8]) -> usize {
 }
 
 /// Converts a body to JSON if it is protobuf; 415 for kinds without a protobuf encoding, such as custom resources.
-pub(crate) fn textual(headers: &HeaderMap, bytes: Bytes) -> Result<Bytes, Status> {
+pub(crate) fn textual(gvk: &GroupVersionKind, headers: &HeaderMap, bytes: Bytes) -> Result<Bytes, Status> {
     if bytes.is_empty() || media_type(headers) != protobuf::MEDIA_TYPE {
         return Ok(bytes);
     }
-    match protobuf::decode(&bytes) {
+    match protobuf::decode_as(&bytes, &gvk.api_version(), &gvk.kind) {
         Err(ProtobufError::TooLarge) => Err(TooManyValues.into()),
         Ok(decoded) => Ok(decoded.value.to_string().into()),
         Err(ProtobufError::UnknownKind { .. }) => Err(Status::unsupported_media_type(&ACCEPTED[..2])),

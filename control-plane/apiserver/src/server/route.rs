@@ -322,8 +322,7 @@ impl ApiServer {
         let format = body::format(headers)?;
         let (bytes, size) = self.read_body(&call, headers, sent).await?;
         let work = pin!(async {
-            let (tree, mut warnings) =
-                decode_object(&call, &body::textual(headers, bytes)?, format, validation)?;
+            let (tree, mut warnings) = decode_object(&call, headers, bytes, format, validation)?;
             cx.record(&tree);
             match self.perform_action(&call, cx.info, &tree, &mut warnings).await {
                 Ok(Some(result)) => {
@@ -353,8 +352,7 @@ impl ApiServer {
         let format = body::format(headers)?;
         let (bytes, size) = self.read_body(&call, headers, sent).await?;
         let work = pin!(async {
-            let (tree, mut warnings) =
-                decode_object(&call, &body::textual(headers, bytes)?, format, validation)?;
+            let (tree, mut warnings) = decode_object(&call, headers, bytes, format, validation)?;
             cx.record(&tree);
             let written = self.update_object(&call, cx.info, tree, &mut warnings).await;
             cx.written(written, &warnings)
@@ -419,7 +417,7 @@ impl ApiServer {
         let size = body::work_size(headers, &bytes);
         let work = pin!(async {
             let gvk = GroupVersionKind::new("meta.k8s.io", "v1", "DeleteOptions");
-            let decoded = decode(&body::textual(headers, bytes)?, body::format(headers)?)
+            let decoded = decode(&body::textual(&gvk, headers, bytes)?, body::format(headers)?)
                 .map_err(|e| e.to_status(&gvk))?;
             cx.record(&decoded.value);
             options::delete(cx.query, Some(&decoded.value))
@@ -431,12 +429,13 @@ impl ApiServer {
 /// Decodes and validates the body of a create or update.
 fn decode_object(
     call: &Call<'_>,
-    bytes: &[u8],
+    headers: &HeaderMap,
+    bytes: Bytes,
     format: Format,
     validation: FieldValidation,
 ) -> Result<(Value, Vec<String>), Status> {
     let gvk = bodies::subresource_kind(call.row, call.subresource).unwrap_or(&call.row.gvk);
-    body::object(gvk, bytes, format, |tree, duplicates| {
+    body::object(gvk, &body::textual(gvk, headers, bytes)?, format, |tree, duplicates| {
         bodies::check(call.row, call.subresource, tree, duplicates, validation)
     })
 }
