@@ -120,7 +120,7 @@ pub(crate) struct Serve {
     /// The cluster's pod-network, which machines get when they join
     #[arg(long, value_name = "NETWORK", value_parser = ["skep", "external"])]
     joining_pod_network: Option<String>,
-    /// The cluster's service-proxy, which machines get when they join; with "off", AddressPools are not used
+    /// The cluster's service-proxy, which machines get when they join; with "off", load balancers get no addresses
     #[arg(long, value_name = "MODE", value_parser = ["on", "off"])]
     pub(crate) joining_service_proxy: Option<String>,
     /// The cluster's pod-encryption, which machines get when they join

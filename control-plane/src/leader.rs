@@ -16,7 +16,7 @@ use skep_apiserver::rotation::Rotation;
 use skep_apiserver::{bootstrap, discovery};
 use skep_client::election::{self, Candidate};
 use skep_client::{Client, Collection};
-use skep_controllers::{Controllers, ManagedResource, PolicyChecker};
+use skep_controllers::{Controllers, LoadBalancer, ManagedResource, PolicyChecker};
 use skep_registry::cache::Caches;
 use skep_registry::request::UserInfo;
 use skep_store::{Leadership, MemberId, Term};
@@ -147,13 +147,15 @@ impl Leader {
         }
         let types = caches.clone();
         let (resources, undiscovered) = managed_resources(caches.clone(), aggregator.clone());
+        // Cilium drops all other traffic to the address of a load balancer, so it would cut a node with that address off.
+        let has_proxy = flags.joining_service_proxy.as_deref() != Some("off");
         let config = skep_controllers::Config {
             cluster_cidr: flags.cluster_cidr.clone(),
             node_cidr_masks: (flags.node_cidr_mask_size_ipv4, flags.node_cidr_mask_size_ipv6),
             cluster_dns: network.cluster_dns.clone(),
             autoscaler_period: flags.horizontal_pod_autoscaler_sync_period,
-            load_balancer: flags.load_balancer,
-            uses_pools: flags.joining_service_proxy.as_deref() != Some("off"),
+            load_balancer: if has_proxy { flags.load_balancer } else { LoadBalancer::Off },
+            uses_pools: has_proxy,
             server_addresses: [&flags.api_address[..], &[network.advertise]].concat(),
             local_volumes: flags.local_volumes,
             gateway: flags.gateway,

@@ -64,7 +64,7 @@ impl NetworkMode {
                  neither their UDP traffic nor dropped packets",
             ),
             Self::External => Some(
-                "service-proxy is off: Skep enforces no network policies, serves no Services, announces no addresses, and sees no \
+                "service-proxy is off: Skep enforces no network policies, serves no Services, gives load balancers no addresses, and sees no \
                  traffic of pods",
             ),
         }

@@ -51,6 +51,7 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
     let has_gateway = settings.text_or_default("gateway") == "true";
     let has_addresses = !pool_addresses.is_empty()
         || restored.as_ref().is_some_and(Restored::has_gateway)
+        || settings.text_or_default("service-proxy") == "off"
         || settings.text_or_default("cloud-provider") == "external";
     if has_gateway && !has_addresses && settings.text("load-balancer").is_none() {
         eprintln!("The gateway will use the addresses of the nodes (load-balancer: nodes)");

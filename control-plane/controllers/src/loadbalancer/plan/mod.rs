@@ -57,7 +57,7 @@ impl fmt::Display for Problem {
             Problem::Off => f.write_str(
                 "this cluster assigns no addresses to Services of type LoadBalancer in this namespace: create an AddressPool, set \
                  load-balancer: nodes in /etc/skep/config.yaml of the servers to use the nodes' addresses, install a load balancer \
-                 controller, or use the Service's node port",
+                 controller, or use the Service's node port; the first two need service-proxy: on",
             ),
             Problem::Reserved(port) => {
                 write!(f, "the port {port} of the nodes is reserved for the nodes themselves: {REMEDY}")
