@@ -237,6 +237,7 @@ async fn open_network(base: &Base) -> anyhow::Result<(Option<Agent>, Option<Netw
     if base.flags.has_pod_network() {
         let agent = Agent::start(base.clone()).await?;
         let network = agent.open_network().await?;
+        tasks::spawn(other_plugin::clear_former_condition(base.clone()));
         tasks::spawn(other_plugin::report_former_pods(base.clone(), network.clone()));
         return Ok((Some(agent), Some(network)));
     }

@@ -3,8 +3,8 @@
 use crate::agent::{Base, network_config, pod_networks};
 use crate::status::Subject;
 use crate::{qdiscs, routes, tasks};
-use serde_json::Value;
-use skep_client::PodCidrs;
+use serde_json::{Value, json};
+use skep_client::{Collection, Patch, PodCidrs, WriteOptions};
 use skep_network::veth::Sources;
 use skep_network::{Network, precedence};
 use skep_object::json::list;
@@ -58,6 +58,24 @@ pub(crate) async fn make_way(base: &Base) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Removes the condition that Calico leaves when it is uninstalled, which keeps all new pods from the node.
+pub(crate) async fn clear_former_condition(base: Base) {
+    base.informers.node.synced().await;
+    let name = base.flags.node_name.as_str();
+    let is_left =
+        |node: Value| list(&node, "/status/conditions").iter().any(|one| one["reason"] == "CalicoIsDown");
+    let patch = Patch::Strategic(
+        json!({"status": {"conditions": [{"type": "NetworkUnavailable", "$patch": "delete"}]}}),
+    );
+    while base.informers.node.get("", name).is_some_and(|node| is_left(node.value())) {
+        let target = Collection::core("nodes").object(name).sub("status");
+        if let Err(status) = base.client.patch(&target, &patch, &WriteOptions::default()).await {
+            tracing::warn!(%status, "cannot remove the condition NetworkUnavailable; retrying");
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
 /// Reports the pods that a former plugin has connected, until there are none.
 pub(crate) async fn report_former_pods(base: Base, network: Network) {
     base.informers.pods.synced().await;
@@ -105,7 +123,6 @@ fn addresses(pod: &Value) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn only_pods_with_a_sandbox_of_their_own_have_addresses() {

@@ -5,6 +5,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
+use skep_object::load_balancer::PORTS;
 use skep_tests::connectivity::Server;
 use skep_tests::{Output, TestCluster, objects};
 use xtask::api::condition;
@@ -93,6 +94,10 @@ fn a_node_changes_to_another_plugin_and_back() -> Result<()> {
     cluster.kubectl(&["delete", "pod", "late"])?;
 
     fs::remove_file(file)?;
+    // What Calico leaves; no pod would be scheduled.
+    let down = json!({"type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown"});
+    let patch = json!({"status": {"conditions": [down]}}).to_string();
+    cluster.kubectl(&["patch", "node", "node-1", "--subresource=status", "--patch", &patch])?;
     restart_agent(&mut cluster, &[])?;
     says(&cluster, &["status"], "pod default/web is in the network of another CNI plugin")?;
     cluster.kubectl(&["delete", "pod", "web", "--now"])?;
@@ -113,6 +118,8 @@ fn nothing_looks_served_that_other_programs_must_serve() -> Result<()> {
     };
     let has_address =
         || get(&cluster, &format!("{SERVICES}/web"))["status"]["loadBalancer"]["ingress"].is_array();
+    cluster
+        .create("/api/v1/nodes", &json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}}))?;
     cluster.create(POOLS, &pool("first", "198.51.100.0/28"))?;
     let mut service = objects::service("web");
     service["spec"]["type"] = "LoadBalancer".into();
@@ -121,16 +128,35 @@ fn nothing_looks_served_that_other_programs_must_serve() -> Result<()> {
     assert_eq!(policy("first")?, "");
 
     cluster.restart_server_with(
-        &["--joining-pod-network=external", "--joining-service-proxy=off"].map(OsStr::new),
+        &["--joining-pod-network=external", "--joining-service-proxy=off", "--load-balancer=nodes"]
+            .map(OsStr::new),
     )?;
     cluster.wait("the settings for machines that join", || {
         get(&cluster, "/api/v1/namespaces/kube-system/configmaps/skep-config")["data"]["service-proxy"]
             == "off"
     })?;
     cluster.wait("the release of the address", || !has_address())?;
+    assert_eq!(
+        get(&cluster, "/api/v1/nodes/a")["metadata"]["annotations"][PORTS],
+        Value::Null,
+        "it is asked for its ports"
+    );
     assert!(policy("second")?.contains("only if the CNI plugin enforces it"));
     let refused = cluster.api.create(POOLS, &pool("second", "198.51.100.16/28"))?.json()?;
     assert!(refused["message"].as_str().is_some_and(|why| why.contains("service-proxy is off")), "{refused}");
+    assert_eq!(cluster.stop(), Vec::<String>::new());
+    Ok(())
+}
+
+/// Cilium's operator creates its CustomResourceDefinitions in this way.
+#[test]
+fn protobuf_without_a_kind_has_that_of_the_path() -> Result<()> {
+    let cluster = TestCluster::start_control_plane()?;
+    let (path, kind) = ("/api/v1/namespaces", "application/vnd.kubernetes.protobuf");
+    // An empty type, and an object with the name "a".
+    let body = b"k8s\0\x0a\0\x12\x05\x0a\x03\x0a\x01a".to_vec();
+    let created = cluster.api.request("POST".parse()?, path, kind, body)?.success()?;
+    assert_eq!([&created["kind"], &created["metadata"]["name"]], ["Namespace", "a"]);
     assert_eq!(cluster.stop(), Vec::<String>::new());
     Ok(())
 }

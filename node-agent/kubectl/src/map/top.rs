@@ -148,7 +148,11 @@ impl Table {
     fn text(&self, (height, width): (usize, usize)) -> String {
         let mut notes: String = self.problems.iter().take(3).map(|problem| warning(problem) + "\n").collect();
         if self.workloads.is_empty() {
-            notes += "No workload of these namespaces has traffic.\n";
+            notes += if self.problems.is_empty() {
+                "No workload of these namespaces has traffic.\n"
+            } else {
+                "No traffic is known.\n"
+            };
         } else if self.workloads.iter().all(|row| row.protocols.is_empty()) {
             let hint = "No workload counts its requests. Turn that on with `kubectl annotate namespace NAME skep.dev/request-metrics=true`";
             notes += &(fill("", hint) + "\n");
