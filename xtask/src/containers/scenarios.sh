@@ -306,6 +306,8 @@ scenario_k3s() {
     expect skep.dev/local kubectl get storageclass local-path
     await "the load balancer" prints web- "$BIN/skep-demo" get 127.0.0.1:8080
     expect "$DEMO" docker exec k3s ctr --address /run/k3s/containerd/containerd.sock images list
+    expect "$DEMO" docker exec k3s crictl inspecti "$DEMO"
+    [ -z "$(docker exec k3s crictl images -q absent)" ] || fail "crictl lists other images"
     web 1 | sed 's/web/later/g; /nodePort/d' >manifests/later.yaml
     await "a later manifest" kubectl get deployment later
 }
@@ -337,6 +339,7 @@ scenario_k3s_agent() {
     docker exec agent systemctl is-active skep-agent || fail "systemctl is-active"
     docker run --detach --name alone --volume alone:/var/lib/rancher/k3s $IMAGE server --disable-agent
     await "a server without privileges" prints 'No resources' docker exec alone kubectl get nodes
+    await "its state" docker exec alone skep status
 }
 
 # testcontainers DEPLOY PROGRAM…: the program starts a cluster, and runs its further arguments. DEPLOY is the first of these commands.
