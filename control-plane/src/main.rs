@@ -128,7 +128,10 @@ mod tests {
     #[test]
     fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
         let mut settings = skep_machine::Settings::default();
-        settings.set("hardening", ["off"]).unwrap();
+        for name in ["hardening", "pod-encryption", "service-proxy"] {
+            settings.set(name, ["off"]).unwrap();
+        }
+        settings.set("pod-network", ["external"]).unwrap();
         let arguments = skep_machine::commands::server(std::path::Path::new("/d"), &settings);
         // Users pass these with the setting `server-args`.
         let exempt = ["audit-", "authentication-", "authorization-", "oidc-", "requestheader-", "shutdown-"];
