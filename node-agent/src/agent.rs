@@ -109,14 +109,19 @@ impl Agent {
     pub(crate) async fn start(base: Base) -> anyhow::Result<Self> {
         let Base { mut flags, node_ip, client, connection, informers, status, cgroups, cgroup_root, .. } =
             base;
+        let other_pods = if flags.has_pod_network() { Vec::new() } else { pod_networks(&flags) };
         let pod_cidrs = if flags.has_pod_network() {
             PodCidrs::follow(client.clone(), pod_networks(&flags), &flags.data_dir)
         } else {
             flags.cluster_cidr = empty_pod_ranges(flags.service_cluster_ip_range);
             pod_networks(&flags).into()
         };
-        let settings =
-            uplink::Settings { only: flags.uplink.clone(), node: node_ip, pods: pod_cidrs.clone() };
+        let settings = uplink::Settings {
+            only: flags.uplink.clone(),
+            node: node_ip,
+            pods: pod_cidrs.clone(),
+            other_pods,
+        };
         let former =
             uplinks_from_pins(&flags.bpffs, &flags.cluster_name, &flags.node_name).unwrap_or_default();
         let former = Uplinks { all: former, ..Uplinks::default() };

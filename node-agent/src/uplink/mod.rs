@@ -31,6 +31,7 @@ struct Link {
     header: Header,
     /// Whether it is a port of a bridge or bond, which then has the addresses.
     is_port: bool,
+    is_bridge: bool,
     is_loopback: bool,
     /// Its MAC address, if it has one and carrier.
     mac: Option<[u8; 6]>,
@@ -73,6 +74,8 @@ pub(crate) struct Settings {
     pub(crate) node: NodeIps,
     /// Pod CIDRs of the cluster.
     pub(crate) pods: PodCidrs,
+    /// The pod CIDRs of another CNI plugin; empty without one.
+    pub(crate) other_pods: Vec<IpNet>,
 }
 
 /// An uplink on which the node can answer ARP and Neighbor Discovery.
@@ -151,7 +154,8 @@ fn choose(network: &Network, settings: &Settings, former: &Uplinks) -> Uplinks {
         |link: &&Link| network.defaults.iter().any(|route| route.v6 && route.link == link.index);
     let v6_defaults = network.links.iter().filter(has_v6_default).map(|link| link.name.clone()).collect();
     let mut uplinks = Uplinks { v6_defaults, ..Uplinks::default() };
-    for link in network.links.iter().filter(|link| named(link)) {
+    for link in network.links.iter().filter(|link| named(link) && !is_bridge_of_pods(network, settings, link))
+    {
         let is_main = settings.only.is_some() || main == Some(link.index);
         let has_default = network.defaults.iter().any(|route| route.link == link.index);
         let known = former.all.iter().find(|uplink| uplink.ifindex == link.index && !link.is_port);
@@ -186,6 +190,21 @@ fn choose(network: &Network, settings: &Settings, former: &Uplinks) -> Uplinks {
         });
     }
     uplinks
+}
+
+/// Whether another CNI plugin connects the node's pods to this bridge. As an uplink, it would give their clients SNAT. With `br_netfilter`,
+/// conntrack sees the replies before that is undone, and the plugin's masquerading then changes their ports.
+fn is_bridge_of_pods(network: &Network, settings: &Settings, link: &Link) -> bool {
+    let is_of_pods = |own: &Address| {
+        own.link == link.index && settings.other_pods.iter().any(|range| range.contains(&own.ip))
+    };
+    let has_node_ip = network
+        .addresses
+        .iter()
+        .any(|own| own.link == link.index && own.ip == IpAddr::from(settings.node.v4));
+    // Beside a kubelet, the ranges may be unknown; the name is the default of the plugin `bridge`.
+    let is_named = link.name == "cni0" && !settings.other_pods.is_empty();
+    link.is_bridge && !has_node_ip && (is_named || network.addresses.iter().any(is_of_pods))
 }
 
 /// The routable addresses of an interface.
@@ -247,6 +266,7 @@ mod tests {
             name: name.into(),
             header: Header::Ethernet,
             is_port: false,
+            is_bridge: false,
             is_loopback: name == "lo",
             mac: None,
         }
@@ -263,7 +283,12 @@ mod tests {
     fn settings(only: Option<&str>) -> Settings {
         let pods =
             ["10.244.0.0/16", "fd00:10:244::/56"].map(|net| parse_subnet(net).unwrap()).to_vec().into();
-        Settings { only: only.map(Into::into), node: "10.0.0.1,fd00::1".parse().unwrap(), pods }
+        Settings {
+            only: only.map(Into::into),
+            node: "10.0.0.1,fd00::1".parse().unwrap(),
+            pods,
+            other_pods: Vec::new(),
+        }
     }
 
     /// Index and addresses of each uplink, as text.
@@ -316,6 +341,25 @@ mod tests {
         assert_eq!(chosen(&found), expected, "neither bridge ports nor pod interfaces");
         assert_eq!(found.main, Some((2, "public".into())));
         assert_eq!(found.all.iter().filter(|u| !u.ethernet).map(|u| u.ifindex).collect::<Vec<_>>(), [4]);
+    }
+
+    #[test]
+    fn the_bridge_of_another_plugin_is_no_uplink_but_its_tunnel_is() {
+        let bridge = |index, name| Link { is_bridge: true, ..link(index, name) };
+        let links = vec![
+            bridge(2, "br0"),
+            bridge(3, "cni0"),
+            bridge(4, "pods"),
+            link(5, "flannel.1"),
+            bridge(6, "docker0"),
+        ];
+        let ips = ["10.0.0.1", "10.42.0.1", "10.0.1.1", "10.0.1.0", "172.17.0.1"];
+        let addresses = ips.iter().zip(2..).map(|(ip, index)| address(index, ip)).collect();
+        let network = Network { links, addresses, defaults: Vec::new() };
+        let former = choose(&network, &settings(None), &Uplinks::default());
+        assert_eq!(former.names.len(), 5);
+        let settings = Settings { other_pods: vec![parse_subnet("10.0.0.0/16").unwrap()], ..settings(None) };
+        assert_eq!(choose(&network, &settings, &former).names, ["br0", "flannel.1", "docker0"]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
 use futures::TryStreamExt as _;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
-use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, LinkMessage};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType, LinkMessage};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{Handle, MulticastGroup};
@@ -141,12 +141,15 @@ fn link(message: &LinkMessage) -> Option<Link> {
         _ => Header::Other,
     };
     let is_port = message.attributes.iter().any(|a| matches!(a, LinkAttribute::Controller(_)));
+    let is_bridge = message.attributes.iter().any(
+        |a| matches!(a, LinkAttribute::LinkInfo(all) if all.contains(&LinkInfo::Kind(InfoKind::Bridge))),
+    );
     let mac = message.attributes.iter().find_map(|a| match a {
         LinkAttribute::Address(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok(),
         _ => None,
     });
     let mac = mac.filter(|_| message.header.flags.contains(LinkFlags::LowerUp));
-    Some(Link { index: message.header.index, name: name?, header, is_port, is_loopback, mac })
+    Some(Link { index: message.header.index, name: name?, header, is_port, is_bridge, is_loopback, mac })
 }
 
 /// The local address in a message.
@@ -203,6 +206,7 @@ mod tests {
 
     fn settings() -> Settings {
         Settings {
+            other_pods: Vec::new(),
             only: None,
             node: "192.0.2.10".parse().unwrap(),
             pods: vec![parse_subnet("10.244.0.0/16").unwrap()].into(),
