@@ -2,10 +2,10 @@
 
 use crate::api::{self, Api};
 use crate::record::Record;
-use crate::{kubeconfigs, pod_network, programs, units};
+use crate::{kubeconfigs, pod_network, programs, terminal, units};
 use anyhow::{Context, Result, anyhow, bail};
 use skep_machine::settings::value::is_dns_name;
-use skep_machine::{Node, Paths, Settings, files};
+use skep_machine::{Cluster, Node, Paths, Settings, files};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -63,6 +63,24 @@ pub fn wait_for_node(api: &Api, name: &str, settings: &Settings) -> Result<bool>
         };
         Err([units::CONTAINERD, units::AGENT].into_iter().find_map(units::trouble).unwrap_or(why))
     })
+}
+
+/// Waits until a node [has started](pod_network::has_started), and says what Skep leaves to a plugin. Returns whether the node is Ready.
+pub fn await_node(api: &Api, name: &str, cluster: &Cluster, settings: &Settings) -> Result<bool> {
+    let is_ready = wait_for_node(api, name, settings)?;
+    if let Some(limitation) = settings.network_mode()?.limitation() {
+        terminal::report("warning", limitation);
+    }
+    if !is_ready {
+        let advice = pod_network::advice(cluster, settings);
+        terminal::report(
+            "warning",
+            &format!(
+                "node {name} is NotReady until a CNI plugin runs on it: unless the cluster has one, {advice}"
+            ),
+        );
+    }
+    Ok(is_ready)
 }
 
 /// The host name, in lowercase.
@@ -130,7 +148,6 @@ pub fn link_admin(paths: &Paths) -> Result<()> {
 mod tests {
     use super::*;
     use crate::record::Role;
-    use skep_machine::Cluster;
 
     #[test]
     fn an_existing_node_keeps_its_name_and_new_ones_need_a_valid_one() {

@@ -1,8 +1,6 @@
 //! A node with `pod-network: external`, which is not Ready until the user has installed a CNI plugin.
 
-use crate::api::{self, Api};
-use crate::{own_node, terminal};
-use anyhow::Result;
+use crate::api;
 use serde_json::Value;
 use skep_machine::{Cluster, Settings};
 use skep_settings::pod_network::NetworkMode;
@@ -26,24 +24,6 @@ pub fn advice(cluster: &Cluster, settings: &Settings) -> String {
         _ => "such as Flannel, Calico or Cilium",
     };
     format!("install a CNI plugin {services}, and give it the pod range {}", cluster.cluster_cidr)
-}
-
-/// Waits until a node [has started](has_started), and says what Skep leaves to a plugin. Returns whether the node is Ready.
-pub fn await_node(api: &Api, name: &str, cluster: &Cluster, settings: &Settings) -> Result<bool> {
-    let is_ready = own_node::wait_for_node(api, name, settings)?;
-    if let Some(limitation) = settings.network_mode()?.limitation() {
-        terminal::report("warning", limitation);
-    }
-    if !is_ready {
-        let advice = advice(cluster, settings);
-        terminal::report(
-            "warning",
-            &format!(
-                "node {name} is NotReady until a CNI plugin runs on it: unless the cluster has one, {advice}"
-            ),
-        );
-    }
-    Ok(is_ready)
 }
 
 #[cfg(test)]

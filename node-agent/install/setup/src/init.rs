@@ -11,7 +11,7 @@ use skep_host::api::Api;
 use skep_host::own_node::{self, await_server, issue_credentials, node_name, server_url};
 use skep_host::record::{Record, Role};
 use skep_host::secrets;
-use skep_host::{address, api_address, kubeconfigs, machine_runtime, pod_network, servers, units};
+use skep_host::{address, api_address, kubeconfigs, machine_runtime, servers, units};
 use skep_machine::{Cluster, Node, Paths, Settings, files, hardening};
 use skep_object::well_known::CONTROL_PLANE;
 
@@ -89,7 +89,7 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
     issue_credentials(paths, &record)?;
     eprintln!("Starting the node {}", record.node.name);
     start(&[units::DNS, units::AGENT])?;
-    let is_ready = pod_network::await_node(&api, &record.node.name, &record.cluster, &settings)?;
+    let is_ready = own_node::await_node(&api, &record.node.name, &record.cluster, &settings)?;
     restored.map(|restored| restored.finish(paths, &api, &record.node.name, &settings)).transpose()?;
     mark_control_plane(&api, &record.node.name)?;
     pool.map(|pool| pool.create(&api)).transpose()?;

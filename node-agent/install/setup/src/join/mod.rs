@@ -19,8 +19,7 @@ use skep_host::api::{Api, CLUSTER_SETTINGS, readiness};
 use skep_host::own_node::{node_name, server_url};
 use skep_host::record::{Record, Role};
 use skep_host::{
-    address, api_address, cluster_settings, kubeconfigs, machine_runtime, pod_network, servers, terminal,
-    units,
+    address, api_address, cluster_settings, kubeconfigs, machine_runtime, servers, terminal, units,
 };
 use skep_machine::{Cluster, Node, Paths, Settings, files};
 use skep_object::well_known::REACH_PATH;
@@ -114,7 +113,7 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     eprintln!("Starting the node {name}");
     start(units::OF_WORKER)?;
     let api = own_server.map_or_else(|| Api::open(&credentials.join("kubeconfig")), Ok)?;
-    pod_network::await_node(&api, &name, &record.cluster, &settings)?;
+    skep_host::own_node::await_node(&api, &name, &record.cluster, &settings)?;
     if role == Role::Server {
         mark_control_plane(&api, &name)?;
         skep_host::own_node::link_admin(paths)?;
