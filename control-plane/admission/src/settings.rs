@@ -26,7 +26,7 @@ plugins! {
         PersistentVolumeClaimResize RuntimeClass CertificateApproval CertificateSigning ClusterTrustBundleAttest
         CertificateSubjectRestriction DefaultIngressClass PodTopologyLabels NodeDeclaredFeatureValidator PodResizeValidator
         MutatingAdmissionPolicy MutatingAdmissionWebhook ValidatingAdmissionPolicy ValidatingAdmissionWebhook ResourceQuota;
-    off: AlwaysAdmit AlwaysPullImages DenyServiceExternalIPs EventRateLimit OwnerReferencesPermissionEnforcement
+    off: AlwaysPullImages DenyServiceExternalIPs EventRateLimit OwnerReferencesPermissionEnforcement AlwaysAdmit
 }
 
 impl FromStr for Plugin {
