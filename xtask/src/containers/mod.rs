@@ -31,7 +31,10 @@ const SCENARIOS: &[(&str, &str)] = &[
     ),
     ("older_kind", "the same with the kind of Debian 13"),
     ("k3s", "the flags and the manifests folder of k3s"),
-    ("k3s_agent", "a server and an agent in place of k3s, with an Ingress; then new containers with their volumes"),
+    (
+        "k3s_agent",
+        "a server and an agent in place of k3s, with an Ingress; then new containers with their volumes",
+    ),
     ("testcontainers", "the module k3s of Testcontainers for Python"),
     ("testcontainers_go", "the same for Go, with a manifest and a loaded image"),
     ("testcontainers_java", "the same for Java"),
