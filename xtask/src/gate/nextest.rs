@@ -159,7 +159,9 @@ mod tests {
         let folder = Layout::find().root.join("tests");
         let is_on = |list: &str, name: &str| list.split('|').any(|begin| name.starts_with(begin));
         let machine_is_node = |source: &str| {
-            source.contains("TestCluster::start(") || source.contains("TestCluster::start_with")
+            ["start(", "start_with(", "start_with_"]
+                .iter()
+                .any(|call| source.contains(&format!("TestCluster::{call}")))
         };
         let tests = tests_in(&folder.join("tests"), "");
         assert!(tests.len() > 40, "{}", tests.len());
