@@ -154,7 +154,6 @@ fn upgrade_from_and_downgrade_to_version_0_1_0_keep_connections_and_services() {
     sandboxed(|sandbox| {
         pin_map(sandbox, "SLOTS");
         let mut connected = Connected::new(sandbox);
-        connected.reserve_port();
         let veths = connected.veths;
         let before = links(sandbox, LAYOUT);
         start_released_agent(sandbox, veths);

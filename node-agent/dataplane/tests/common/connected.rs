@@ -17,6 +17,7 @@ const WORLD: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 const PODS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 244, 0, 5), Ipv4Addr::new(10, 244, 0, 6)];
 const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
 /// The maps that version 0.1.0 and older layouts lack.
@@ -176,17 +177,14 @@ impl Connected {
         dataplane.sync_services(&view()).unwrap();
         // Outside the cgroup, packets get DNAT; inside it, the socket hooks translate addresses.
         let mut open = pods[0].run(|| vec![Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
+        // Later sockets of the pod keep off this source port. The programs of version 0.1.0 cannot tell two connections from one port to
+        // one backend apart, and a closed connection would still hold the port when a test wants to share it.
+        let port = open[0].port().to_string();
+        pods[0].run(move || std::fs::write(RESERVED, port).unwrap());
         open.extend(pods[0].run(|| vec![Connection::tcp((WORLD, 8080)), Connection::udp((WORLD, 8080))]));
         sandbox.enter_cgroup();
         open.extend([Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
         Self { pods, veths, world, open, sent: 0 }
-    }
-
-    /// Keeps later sockets of the pod off the source port of its open connection with DNAT. The programs of version 0.1.0 cannot tell
-    /// two connections from one port to one backend apart.
-    pub fn reserve_port(&self) {
-        let port = self.open[0].port().to_string();
-        self.pods[0].run(move || std::fs::write("/proc/sys/net/ipv4/ip_local_reserved_ports", port).unwrap());
     }
 
     /// Asserts that the pod reaches the backend directly from the source port of its open connection with DNAT.
@@ -195,6 +193,7 @@ impl Connected {
         let port = self.open[0].port();
         let mut direct = self.pods[0].run(move || {
             let range = std::fs::read(RANGE).unwrap();
+            std::fs::write(RESERVED, "\n").unwrap();
             std::fs::write(RANGE, format!("{port} {port}")).unwrap();
             let direct = Connection::tcp((PODS[1], 8080));
             std::fs::write(RANGE, range).unwrap();
