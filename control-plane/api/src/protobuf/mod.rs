@@ -98,7 +98,7 @@ pub fn decode(bytes: &[u8]) -> Result<Decoded, ProtobufError> {
     decode_as(bytes, "", "")
 }
 
-/// As [`decode`], with the version and the kind for an envelope that has none. Go writes such envelopes for types that are not in the
+/// As [`decode()`], with the version and the kind for an envelope that has none. Go writes such envelopes for types that are not in the
 /// client's scheme, as in Cilium's operator.
 pub fn decode_as(bytes: &[u8], api_version: &str, kind: &str) -> Result<Decoded, ProtobufError> {
     decode::envelope(bytes, (api_version, kind), &mut decode::Limits::new())
