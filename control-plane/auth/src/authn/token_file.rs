@@ -1,12 +1,18 @@
 //! Static tokens, in the file format of kube-apiserver's `--token-auth-file`.
 
-use super::{same_secret, with_authenticated_group};
+use super::with_authenticated_group;
+use ring::digest::{SHA256, digest};
 use skep_registry::request::UserInfo;
+use std::collections::HashMap;
 use std::path::Path;
 
-/// The tokens with their users.
+/// The users by the digests of their tokens, so that the time of a lookup reveals nothing about a token.
 #[derive(Default)]
-pub(super) struct TokenFile(Vec<(String, UserInfo)>);
+pub(super) struct TokenFile(HashMap<Vec<u8>, UserInfo>);
+
+fn key(token: &str) -> Vec<u8> {
+    digest(&SHA256, token.as_bytes()).as_ref().to_vec()
+}
 
 impl TokenFile {
     pub(super) fn open(path: &Path) -> Result<Self, String> {
@@ -30,10 +36,7 @@ impl TokenFile {
             let groups =
                 rest.iter().take(1).flat_map(|list| list.split(',')).filter(|group| !group.is_empty());
             let (name, uid, groups) = ((*name).into(), (*uid).into(), groups.map(Into::into).collect());
-            Ok((
-                (*token).into(),
-                with_authenticated_group(UserInfo { name, uid, groups, ..UserInfo::default() }),
-            ))
+            Ok((key(token), with_authenticated_group(UserInfo { name, uid, groups, ..UserInfo::default() })))
         };
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
         lines.map(entry).collect::<Result<_, _>>().map(Self)
@@ -41,8 +44,7 @@ impl TokenFile {
 
     /// The user of a token. Of several lines with one token, the last one counts.
     pub(super) fn user(&self, token: &str) -> Option<UserInfo> {
-        let is_it = |known: &str| !known.is_empty() && same_secret(known.as_bytes(), token.as_bytes());
-        self.0.iter().rfind(|(known, _)| is_it(known)).map(|(_, user)| user.clone())
+        self.0.get(&key(token)).filter(|_| !token.is_empty()).cloned()
     }
 }
 
