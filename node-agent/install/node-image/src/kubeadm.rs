@@ -13,7 +13,7 @@ use std::os::unix::process::CommandExt;
 
 /// kind's token is the same in all clusters, and is needed only while it creates one.
 const TOKEN_TTL: SignedDuration = SignedDuration::from_mins(15);
-/// A link to `skep` that hides BusyBox's `cat` from `kubeadm init` until kind reads a manifest.
+/// A link to `skep` that replaces BusyBox's `cat` between the end of `kubeadm init` and the first manifest that kind reads.
 const CAT: &str = "/usr/sbin/cat";
 
 pub(super) fn run(paths: &Paths, arguments: &[String]) -> Result<()> {
@@ -40,7 +40,8 @@ pub(super) fn run(paths: &Paths, arguments: &[String]) -> Result<()> {
     files::link(&paths.at(CAT), "../bin/skep".as_ref())
 }
 
-/// kind tells a node nothing about `disableDefaultCNI`. It only goes on to the manifest for storage, without reading that of its plugin.
+/// Acts as `cat`, to detect `disableDefaultCNI`. kind does not pass that option to a node, but with it, kind skips the manifest of its CNI
+/// plugin and reads the manifest for storage first.
 pub(super) fn cat(paths: &Paths, arguments: &[String]) -> Result<()> {
     if let Some(manifest) = arguments.first().and_then(|file| file.strip_prefix("/kind/manifests/")) {
         std::fs::remove_file(paths.at(CAT))?;

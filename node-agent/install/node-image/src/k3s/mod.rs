@@ -43,7 +43,7 @@ fn prepare(paths: &Paths, flags: &Flags, mut defaults: Settings) -> Result<Trans
     {
         terminal::report(
             "warning",
-            &format!("the images of {name} are not imported: make it a .tar or .tar.gz file"),
+            &format!("{name} in agent/images is not imported: convert it to a .tar or .tar.gz archive"),
         );
     }
     Ok(inputs.translation)
@@ -74,7 +74,6 @@ fn file_mode(text: &str) -> Result<u32> {
 }
 
 pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
-    let wants_node = flags.wants_node(paths);
     let translation = prepare(paths, flags, server_defaults(paths)?)?;
     let mode = translation.k3s_value("write-kubeconfig-mode").map_or(Ok(0o600), file_mode)?;
     // Testcontainers gives a server the URL of its own published port, but no token.
@@ -85,10 +84,10 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
          `skep token create --server --print-join-command` prints on the first server"
     );
     let token = token::of_server(paths, &translation)?;
-    if wants_node {
-        setup::init(paths, Settings::default(), &[], Some((token, SignedDuration::ZERO)))?;
-    } else {
+    if paths.without_node().exists() {
         setup::init_server(paths, &token)?;
+    } else {
+        setup::init(paths, Settings::default(), &[], Some((token, SignedDuration::ZERO)))?;
     }
     let kubeconfig = kubeconfigs::of_administrator(paths, None)?;
     for file in translation.k3s_value("write-kubeconfig").into_iter().chain([KUBECONFIG]) {

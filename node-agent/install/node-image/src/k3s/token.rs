@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Where a server of k3s has its token.
 const FILES: [&str; 2] = ["/var/lib/rancher/k3s/server/token", "/var/lib/rancher/k3s/server/node-token"];
-/// Anybody can read a signature by the token, so each guess at the words has to take time.
+/// `cluster-info` shows a signature made with the token to anybody, so the derivation must be slow enough to hinder guessing.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 
 /// The ID is always the same, so that new words replace the former ones.

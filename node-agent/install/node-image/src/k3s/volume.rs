@@ -34,11 +34,11 @@ pub(crate) fn adopt(paths: &Paths, is_agent: bool) -> Result<Option<File>> {
     let dir = paths.at(&folder);
     if !dir.join("node.json").exists() {
         if paths.record().exists() {
-            let advice = "which an earlier version has put into the volume at /var: keep that volume, or move the data while no container runs";
-            terminal::report(
-                "warning",
-                &format!("{folder} lacks the node's data in /var/lib/skep, {advice}"),
+            let text = format!(
+                "the node's data is in the volume at /var, and not in {folder}: keep that volume, or move the content of /var/lib/skep \
+                 to that folder while no container runs"
             );
+            terminal::report("warning", &text);
             return Ok(None);
         }
         ensure!(
@@ -53,7 +53,7 @@ pub(crate) fn adopt(paths: &Paths, is_agent: bool) -> Result<Option<File>> {
     }
     files::private_dir(&paths.data())?;
     match mount(Some(&dir), &paths.data(), None::<&str>, MsFlags::MS_BIND, None::<&str>) {
-        // A server without a node may lack the privilege, and does not mind a link.
+        // A server without a node may lack the privilege to mount. A link is enough for its data.
         Err(Errno::EPERM | Errno::EACCES) => {
             let _ = fs::remove_dir(paths.data());
             files::link(&paths.data(), &dir)?;
