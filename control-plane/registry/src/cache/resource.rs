@@ -22,7 +22,7 @@ pub const RECENT: Duration = Duration::from_secs(75);
 const RING_BYTES: usize = 16 << 20;
 /// How long changes are kept at most: a client whose watch was interrupted for longer has to list the objects again. Without this limit, the
 /// memory would grow for days, since each resource that changes now and then would reach the other limit.
-const RING_AGE: Duration = Duration::from_secs(600);
+const RING_AGE: Duration = Duration::from_secs(300);
 /// Number of changes that are kept regardless of their age and of the limits above, within the [budget](super::budget) of all resources.
 const RING_LEAST: usize = 64;
 /// Maximum number of changes that are dropped at once, since readers wait for that.

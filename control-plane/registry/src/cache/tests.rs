@@ -144,7 +144,7 @@ fn a_watcher_only_falls_behind_if_a_change_that_concerns_it_is_dropped() {
 async fn old_changes_are_dropped_except_for_the_latest() {
     let mut pods = Pods::new();
     (0..100).for_each(|_| pods.put("a", "n1", ""));
-    tokio::time::advance(Duration::from_secs(601)).await;
+    tokio::time::advance(Duration::from_secs(301)).await;
     assert!(pods.cache.watch(0).is_some());
     pods.put("a", "n1", "");
     assert!(pods.cache.watch(36).is_none());

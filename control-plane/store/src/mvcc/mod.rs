@@ -319,6 +319,15 @@ impl Machine {
         }
     }
 
+    /// Frees a part of the history that was dropped, as each write does. Returns whether more is left.
+    pub(crate) fn free_dropped(&mut self) -> bool {
+        self.free_history();
+        if self.history.len() < self.history.capacity() / 4 {
+            self.history.shrink_to(2 * self.history.len());
+        }
+        self.freed < self.oldest
+    }
+
     /// Drops the versions that `event` replaced.
     fn drop_versions(&mut self, event: &Event) {
         let Some(versions) = self.keys.get_mut(&event.key) else { return };

@@ -173,6 +173,19 @@ fn a_long_history_is_dropped_at_once_and_freed_in_parts() {
 }
 
 #[test]
+fn dropped_history_is_freed_without_further_writes() {
+    let mut m = Machine::new(usize::MAX);
+    for n in 0..5000 {
+        commit(&mut m, vec![put(&n.to_string(), "x")]);
+        commit(&mut m, vec![delete(&n.to_string())]);
+    }
+    compact(&mut m, 9998);
+    assert_eq!((0..100).take_while(|_| m.free_dropped()).count(), 8);
+    assert_eq!((m.history.len(), m.keys.len()), (2, 1));
+    assert!(m.history.capacity() <= 8);
+}
+
+#[test]
 fn events_of_a_transaction_are_delivered_together() {
     let mut m = Machine::new(1 << 20);
     commit(&mut m, vec![put("p/a", "1"), put("p/b", "1")]);

@@ -22,12 +22,15 @@ use crate::{
     proposer::{self, Proposer},
     raft::{self, Raft},
     replica::{Follower, Parts, Replica},
+    shared::Shared,
     types::{Leadership, MemberId},
     wal,
 };
 
 /// Timeout for this member to become leader. It is the only voter, so only a very slow disk takes seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval at which compacted history is freed.
+const FREEING: Duration = Duration::from_secs(30);
 
 impl Store {
     /// Whether a directory has a log or a checkpoint, or is being restored.
@@ -116,7 +119,11 @@ impl Store {
             leadership: leadership.clone(),
             replica: replica.clone(),
         };
-        let tasks = vec![tokio::spawn(proposer.run(queued)), tokio::spawn(checkpointer.run(stopped.clone()))];
+        let tasks = vec![
+            tokio::spawn(proposer.run(queued)),
+            tokio::spawn(checkpointer.run(stopped.clone())),
+            tokio::spawn(free_history(shared.clone(), stopped.clone())),
+        ];
         let inner = Inner {
             id,
             shared,
@@ -149,6 +156,15 @@ impl Store {
             tasks.push(tokio::spawn(Follower::new(replica).run(stopped)));
         }
         Ok(store)
+    }
+}
+
+/// Frees compacted history until `stop` is true. Each write frees only a part, so an idle store would keep it for hours.
+async fn free_history(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
+    while tokio::time::timeout(FREEING, stop.wait_for(|stop| *stop)).await.is_err() {
+        while shared.state.write().machine.free_dropped() {
+            tokio::task::yield_now().await;
+        }
     }
 }
 
