@@ -22,6 +22,7 @@ use skep_registry::registry::{Listing, Token, status_value};
 use std::collections::HashSet;
 use std::io::Write;
 use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Chunk size of large responses.
 const PIECE: usize = 64 << 10;
@@ -292,11 +293,13 @@ fn list_metadata(listing: &Listing) -> Value {
     metadata
 }
 
-/// A response with a list, streamed from the shared object buffers.
+/// A response with a list, streamed from the shared object buffers. `budget` has a permit for each byte that all lists together may
+/// keep encoded.
 pub(crate) async fn list(
     accept: &Accept,
     shape: Shape<'_>,
     listing: Listing,
+    budget: &Arc<Semaphore>,
 ) -> Result<Response<Body>, Status> {
     let row = shape.row;
     let partial_form = matches!(accept.form, Form::Partial | Form::PartialList);
@@ -306,7 +309,7 @@ pub(crate) async fn list(
         (row.gvk.api_version(), row.list_kind().into_owned())
     };
     if accept.media == Media::Protobuf && accept.form != Form::Table {
-        return protobuf_list(accept, partial_form, (&api_version, &kind), listing, KEPT_MESSAGES).await;
+        return protobuf_list(accept, partial_form, (&api_version, &kind), listing, budget).await;
     }
     let metadata = list_metadata(&listing);
     let (columns, now) = (shape.columns(accept, true), jiff::Timestamp::now());
@@ -352,23 +355,20 @@ pub(crate) async fn list(
 
 /// A list in the negotiated representation, as compact JSON in memory.
 pub(crate) async fn list_bytes(accept: &Accept, shape: Shape<'_>, listing: Listing) -> Result<Bytes, Status> {
-    let body = list(&accept.line(), shape, listing).await?.into_body();
+    let body = list(&accept.line(), shape, listing, &Arc::new(Semaphore::new(0))).await?.into_body();
     Ok(body.collect().await.map_err(Status::internal)?.to_bytes())
 }
 
 /// Number of objects that are encoded before yielding to other tasks.
 const YIELD_INTERVAL: usize = 256;
 
-/// Maximum size of the encoded objects of a protobuf list in memory. Further ones are encoded again when they are sent, since the length
-/// of all is sent first.
-const KEPT_MESSAGES: usize = 64 << 20;
-
+/// The length of all objects is sent first, so all are encoded at once. Those beyond the budget are encoded again when they are sent.
 async fn protobuf_list(
     accept: &Accept,
     partial: bool,
     (api_version, kind): (&str, &str),
     listing: Listing,
-    kept: usize,
+    budget: &Arc<Semaphore>,
 ) -> Result<Response<Body>, Status> {
     let encode: Encode = if partial { Message::partial } else { Message::of };
     let mut items = Vec::with_capacity(listing.items.len());
@@ -377,7 +377,9 @@ async fn protobuf_list(
         let message = encode(&object).map_err(Status::internal)?;
         let own = message.len(object.revision());
         length += protobuf::item_head(own).len() + own;
-        items.push((object, (length <= kept).then_some(message)));
+        let permit =
+            u32::try_from(own).ok().and_then(|bytes| budget.clone().try_acquire_many_owned(bytes).ok());
+        items.push((object, permit.map(|permit| Box::new((message, permit)))));
         if at % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
             tokio::task::yield_now().await;
         }
@@ -401,10 +403,13 @@ async fn protobuf_list(
 
 type Encode = fn(&Object) -> Result<Message, protobuf::ProtobufError>;
 
+/// An encoded object, with its part of the budget. In a box, so that the other objects of a list take little space.
+type Kept = Box<(Message, OwnedSemaphorePermit)>;
+
 /// A protobuf list in chunks.
 struct MessagePieces {
     before: Option<Vec<u8>>,
-    items: std::vec::IntoIter<(Arc<Object>, Option<Message>)>,
+    items: std::vec::IntoIter<(Arc<Object>, Option<Kept>)>,
     encode: Encode,
     after: Option<&'static [u8]>,
 }
@@ -416,8 +421,8 @@ impl Iterator for MessagePieces {
         let after = self.after?;
         let mut out = BytesMut::with_capacity(PIECE + (PIECE >> 2));
         out.put_slice(&self.before.take().unwrap_or_default());
-        for (object, message) in self.items.by_ref() {
-            let Ok(message) = message.map_or_else(|| (self.encode)(&object), Ok) else {
+        for (object, kept) in self.items.by_ref() {
+            let Ok(message) = kept.map_or_else(|| (self.encode)(&object), |kept| Ok(kept.0)) else {
                 // Cannot happen, since it was encoded before. The client would notice that the end is missing.
                 self.after = None;
                 return None;
@@ -522,6 +527,10 @@ pub(crate) fn text_response(
 mod tests {
     use super::*;
 
+    fn budget(bytes: usize) -> Arc<Semaphore> {
+        Arc::new(Semaphore::new(bytes))
+    }
+
     #[test]
     fn list_chunks_form_valid_json() {
         let body = |n: usize| json!({"apiVersion": "v1", "kind": "X", "metadata": {"name": format!("n{n}")}, "d": "x".repeat(3000)});
@@ -557,7 +566,7 @@ mod tests {
             for pretty in [true, false] {
                 let accept = Accept { form: Form::Table, pretty, ..Accept::default() };
                 let listing = Listing { items: items.clone(), revision: 60, token: None, remaining: None };
-                let response = list(&accept, shape, listing).await.unwrap();
+                let response = list(&accept, shape, listing, &budget(0)).await.unwrap();
                 let text = response.into_body().collect().await.unwrap().to_bytes();
                 tables.push(serde_json::from_slice::<Value>(&text).unwrap());
             }
@@ -567,7 +576,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn protobuf_lists_do_not_depend_on_the_messages_in_memory() {
+    async fn protobuf_lists_share_a_budget_and_do_not_depend_on_it() {
         let body = |n: usize| {
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("n{n}")},
                 "data": {"d": "x".repeat(3000)}})
@@ -575,13 +584,21 @@ mod tests {
         let items: Vec<_> =
             (0..60).map(|n| Arc::new(Object::from_value(body(n), n as u64 + 1, &[]).unwrap())).collect();
         let accept = Accept { media: Media::Protobuf, ..Accept::default() };
-        let mut bodies = Vec::new();
-        for kept in [usize::MAX, 100_000, 0] {
+        // The budget suffices for the first list and a part of the second one.
+        let (shared, mut responses, mut bodies) = (budget(300_000), Vec::new(), Vec::new());
+        for _ in 0..30 {
             let listing = Listing { items: items.clone(), revision: 60, token: None, remaining: None };
             let names = ("v1", "ConfigMapList");
-            let response = protobuf_list(&accept, false, names, listing, kept).await.unwrap();
+            responses.push(protobuf_list(&accept, false, names, listing, &shared).await.unwrap());
+        }
+        assert!(shared.available_permits() < 3100);
+        // A client that leaves returns its part too.
+        drop(responses.remove(1));
+        assert!(shared.available_permits() > 100_000);
+        for response in responses {
             bodies.push(response.into_body().collect().await.unwrap().to_bytes());
         }
+        assert_eq!(shared.available_permits(), 300_000);
         let list = protobuf::decode(&bodies[0]).unwrap().value;
         assert_eq!(list["items"].as_array().unwrap().len(), 60);
         assert!(bodies.iter().all(|body| *body == bodies[0]));
@@ -629,8 +646,11 @@ mod tests {
                     let chunks = async |accept: Accept| {
                         let items = (0..count).map(object).collect();
                         let listing = Listing { items, revision: 60, token: None, remaining: None };
-                        let body =
-                            list(&accept, shape, listing).await.unwrap().into_body().into_data_stream();
+                        let body = list(&accept, shape, listing, &budget(0))
+                            .await
+                            .unwrap()
+                            .into_body()
+                            .into_data_stream();
                         futures::TryStreamExt::try_collect::<Vec<Bytes>>(body).await.unwrap()
                     };
                     let accept = Accept { form, media, pretty, ..Accept::default() };

@@ -23,6 +23,7 @@ use skep_registry::hooks::{Admission, Authenticator, Authorizer};
 use skep_registry::registry::Registry;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Limits of the server.
 #[derive(Clone, Debug)]
@@ -66,6 +67,8 @@ pub struct ApiServer {
     pub(crate) limits: Limits,
     pub(crate) flow_control: Arc<FlowControl>,
     pub(crate) metrics: Arc<Metrics>,
+    /// The bytes that all lists together may keep encoded: a quarter of the history, which follows the machine.
+    pub(crate) encoded_lists: Arc<Semaphore>,
     /// Reaches the webhooks of aggregated API servers, once the aggregator is attached.
     pub(crate) aggregator: OnceLock<Arc<dyn Aggregated>>,
     /// The audit log, if there is one.
@@ -94,6 +97,7 @@ impl ApiServer {
         crate::server::subresources::register(&mut handlers);
         let registry =
             Arc::new(Registry::new(parts.caches.clone(), parts.admission, handlers.extensions.clone()));
+        let encoded_lists = Arc::new(Semaphore::new(parts.caches.store().history_bytes() / 4));
         let gate = Gate {
             caches: parts.caches,
             handlers,
@@ -108,6 +112,7 @@ impl ApiServer {
             limits: parts.limits,
             flow_control,
             metrics,
+            encoded_lists,
             aggregator: OnceLock::new(),
             audit: OnceLock::new(),
             stopping: tokio::sync::watch::channel(false).0,

@@ -27,6 +27,7 @@ use skep_registry::registry::{Call, Configuration, Deleted, Listing, PatchBody, 
 use skep_registry::request::{RequestInfo, param};
 use std::pin::pin;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// A resource request and the negotiated response format.
 struct RequestContext<'a> {
@@ -40,6 +41,7 @@ struct RequestContext<'a> {
     error_format: Accept,
     /// Records the request, if the audit policy demands it.
     audit: Option<&'a Recorder>,
+    encoded_lists: &'a Arc<Semaphore>,
 }
 
 impl RequestContext<'_> {
@@ -90,7 +92,7 @@ impl RequestContext<'_> {
         if let Some(audit) = self.audit.filter(|audit| audit.wants_response()) {
             audit.response(response::list_bytes(&self.accept, self.shape(), listing.clone()).await?);
         }
-        response::list(&self.accept, self.shape(), listing).await
+        response::list(&self.accept, self.shape(), listing, self.encoded_lists).await
     }
 
     fn value(&self, code: u16, accept: &Accept, value: &Value) -> Response<Body> {
@@ -229,6 +231,7 @@ impl ApiServer {
             accept,
             include,
             error_format: accepted_formats.for_status(),
+            encoded_lists: &self.encoded_lists,
             audit,
         };
         // Writes are boxed, so that the compiler checks their large futures on their own and not as parts of all that contain them.
