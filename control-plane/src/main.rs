@@ -14,12 +14,12 @@ mod encryption;
 mod envtest;
 mod flags;
 mod health;
-mod huge_pages;
 mod identity;
 mod leader;
 mod listen;
 mod lists;
 mod manifests;
+mod memory;
 mod network;
 mod own_keys;
 mod peers;
@@ -53,7 +53,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 static THREADS: OnceLock<usize> = OnceLock::new();
 
 fn main() -> ExitCode {
-    huge_pages::disable();
+    memory::disable_huge_pages();
     let line: Vec<OsString> = std::env::args_os().collect();
     let outcome = match line.first().and_then(|program| Path::new(program).file_name()?.to_str()) {
         Some(commands::envtest::ETCD) => envtest::etcd(&line),
@@ -80,18 +80,18 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     private::restrict_data_dir(&cli.serve.data_dir);
     capacity::raise_open_files();
     THREADS.get_or_init(|| cli.serve.capacity.threads());
-    let runtime = new_runtime()?;
-    runtime.spawn(huge_pages::enable_when_large());
-    runtime.block_on(serve::run(cli.serve))
+    new_runtime()?.block_on(serve::run(cli.serve))
 }
 
 /// A runtime for a part of the server, or for a command on its data.
 fn new_runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(*THREADS.get_or_init(|| CapacityFlags::default().threads()))
         .max_blocking_threads(16)
         .enable_all()
-        .build()
+        .build()?;
+    runtime.spawn(memory::release_free_pages());
+    Ok(runtime)
 }
 
 /// Logs to standard error, filtered by `RUST_LOG` if it is set, otherwise by the number of `-v` flags.
