@@ -25,7 +25,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Chunk size of large responses.
-const PIECE: usize = 64 << 10;
+pub(crate) const PIECE: usize = 64 << 10;
 /// Minimum size of compressed responses, as upstream.
 const COMPRESS_FROM: usize = 128 << 10;
 /// Maximum number of warnings. Each is a header, and many clients accept only 100 of them.
@@ -377,8 +377,10 @@ async fn protobuf_list(
         let message = encode(&object).map_err(Status::internal)?;
         let own = message.len(object.revision());
         length += protobuf::item_head(own).len() + own;
-        let permit =
-            u32::try_from(own).ok().and_then(|bytes| budget.clone().try_acquire_many_owned(bytes).ok());
+        // The buffer of a message has the size of the object's JSON.
+        let permit = u32::try_from(own.max(object.body().len()))
+            .ok()
+            .and_then(|bytes| budget.clone().try_acquire_many_owned(bytes).ok());
         items.push((object, permit.map(|permit| Box::new((message, permit)))));
         if at % YIELD_INTERVAL == YIELD_INTERVAL - 1 {
             tokio::task::yield_now().await;
@@ -591,7 +593,7 @@ mod tests {
             let names = ("v1", "ConfigMapList");
             responses.push(protobuf_list(&accept, false, names, listing, &shared).await.unwrap());
         }
-        assert!(shared.available_permits() < 3100);
+        assert!(shared.available_permits() < 3200);
         // A client that leaves returns its part too.
         drop(responses.remove(1));
         assert!(shared.available_permits() > 100_000);

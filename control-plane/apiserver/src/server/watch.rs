@@ -5,7 +5,7 @@
 use super::metrics::Metrics;
 use crate::audit::Recorder;
 use crate::http::accept::{Accept, Form, Media};
-use crate::http::response::{Shape, object_bytes};
+use crate::http::response::{PIECE, Shape, object_bytes};
 use crate::http::table::IncludeObject;
 use crate::http::{Peer, websocket};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -40,6 +40,8 @@ const LONG_OUTAGE: Duration = Duration::from_secs(10);
 
 struct Events {
     watch: Watch,
+    /// Events of the last batch that are not written yet.
+    rest: Vec<WatchEvent>,
     accept: Accept,
     row: Arc<Resource>,
     include: IncludeObject,
@@ -138,7 +140,18 @@ pub(crate) fn body(
     guard: WatchGuard,
 ) -> Body {
     let accept = Accept { pretty: false, ..accept };
-    let events = Events { watch, accept, row, include, stop, outage, headers: true, over: false, guard };
+    let events = Events {
+        watch,
+        rest: Vec::new(),
+        accept,
+        row,
+        include,
+        stop,
+        outage,
+        headers: true,
+        over: false,
+        guard,
+    };
     let stream = futures::stream::unfold(events, |mut events| async move {
         events.next().await.map(|piece| (Ok::<_, BodyError>(Frame::data(piece)), events))
     });
@@ -184,21 +197,44 @@ fn messages(events: &[u8], is_json: bool) -> Vec<Message> {
     messages
 }
 
+/// The number of events that are written at a time. A client that does not read holds their text, but shares the objects of the others.
+fn first_piece(batch: &[WatchEvent]) -> usize {
+    let mut size = 0;
+    let begins_within = |event: &&WatchEvent| {
+        let fits = size < PIECE;
+        if let WatchEvent::Added(object, _)
+        | WatchEvent::Modified(object, _)
+        | WatchEvent::Deleted(object, _) = event
+        {
+            size += object.body().len();
+        }
+        fits
+    };
+    batch.iter().take_while(begins_within).count()
+}
+
 impl Events {
     async fn next(&mut self) -> Option<Bytes> {
         if self.over {
             return None;
         }
-        let batch = tokio::select! {
-            batch = self.watch.next() => batch?,
-            _ = self.stop.wait_for(|stop| *stop) => {
-                self.over = true;
-                Ok(vec![self.watch.last_bookmark()?])
+        let batch = if self.rest.is_empty() {
+            tokio::select! {
+                batch = self.watch.next() => batch?,
+                _ = self.stop.wait_for(|stop| *stop) => {
+                    self.over = true;
+                    Ok(vec![self.watch.last_bookmark()?])
+                }
+                status = self.outage.lasts(&self.guard.peer) => Err(status?),
             }
-            status = self.outage.lasts(&self.guard.peer) => Err(status?),
+        } else {
+            Ok(std::mem::take(&mut self.rest))
         };
         let written = match batch {
-            Ok(batch) => self.write(&batch),
+            Ok(mut batch) => {
+                self.rest = batch.split_off(first_piece(&batch));
+                self.write(&batch)
+            }
             Err(status) => Err(status),
         };
         Some(written.unwrap_or_else(|status| {

@@ -284,6 +284,29 @@ async fn bookmarks_of_a_watch_by_name_pass_the_changes_of_other_objects() {
     assert!(revision >= changed, "{revision}");
 }
 
+#[tokio::test]
+async fn a_watch_writes_large_objects_only_as_its_client_reads() {
+    let server = test_server().await;
+    let first = version(&server.config_map("first", json!({})).await.body);
+    for number in 0..20 {
+        let map =
+            json!({"metadata": {"name": format!("large-{number:02}")}, "data": {"key": "x".repeat(40_000)}});
+        assert_eq!(server.json("POST", MAPS, map).await.code, 201);
+    }
+    // Initial events, and changes.
+    for query in [String::new(), format!("resourceVersion={first}")] {
+        let mut watch = Lines::open(&server, &query).await;
+        for number in 0..20 {
+            let mut event = watch.next().await.unwrap();
+            if event["object"]["metadata"]["name"] == "first" {
+                event = watch.next().await.unwrap();
+            }
+            assert_eq!(event["object"]["metadata"]["name"], format!("large-{number:02}"));
+            assert!(watch.rest.len() < 50_000, "{query}: {} bytes were written ahead", watch.rest.len());
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn browsers_get_each_event_as_a_message() {
     let server = test_server().await;
