@@ -50,6 +50,7 @@ Test:
   conformance  run Kubernetes' conformance suite against a new cluster
   fuzz         coverage-guided fuzzing of all parsers
   bench        run benchmarks, which fail for a defect or a regression
+  chart        draw docs/comparison.svg from the recorded results of benchmarks
   docs         write the generated sections of docs/configuration.md
   facts        write the facts about Kubernetes' kinds from its Go types
 
@@ -96,6 +97,8 @@ enum Task {
     /// Check the repository's rules: dependencies between crates, I/O in pure code, names of kinds in generic code, names of
     /// types, file sizes, links in documents, length of the manual, tests of promises.
     Tidy,
+    /// Draw `docs/comparison.svg` from the results of `bench --json` in `xtask/src/bench/recorded`.
+    Chart,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
     /// Write the generated tables in `control-plane/api/facts` from the Go types of Kubernetes, and print the fields that are new.
@@ -125,7 +128,8 @@ enum Task {
         #[arg(long)]
         dir: Option<PathBuf>,
         /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, the whole control
-        /// plane for `scale`, and for `dataplane` also kubelet and kube-proxy.
+        /// plane for `scale`, and for `dataplane` also kubelet and kube-proxy. xtask/src/bench/README.md lists the files of k3s,
+        /// Cilium, kwok and kube-burner.
         #[arg(long)]
         against: Option<PathBuf>,
         /// The etcd that `store` is compared with [default: the one in --against, or on PATH, or else Debian's].
@@ -137,7 +141,7 @@ enum Task {
         /// In `scale`: fill a cluster of 5,000 nodes. The shorter run precedes that only with --against.
         #[arg(long)]
         long: bool,
-        /// In `scale`: a factor above 0 and up to 1 on the numbers of nodes and pods, for a trial.
+        /// In `scale`, `burner` and `churn`: a factor above 0 and up to 1 on the numbers of nodes and objects, for a trial.
         #[arg(long, value_parser = factor, default_value = "1")]
         factor: f64,
         #[command(flatten)]
@@ -200,6 +204,7 @@ fn run(task: Task) -> Result<ExitCode> {
             }
             println!("tidy");
         }
+        Task::Chart => bench::chart::write(&layout.root)?,
         Task::Docs => docs::write(&layout)?,
         Task::Facts { api } => facts::write(&layout.root, &api)?,
         Task::Conformance(args) => return conformance::run(&layout, &args),

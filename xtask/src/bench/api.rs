@@ -101,7 +101,7 @@ fn load(
 /// A `skep-server`, ended when this is dropped, or when SIGINT or SIGTERM ends this process.
 pub(super) struct SkepServer {
     pub(super) config: Config,
-    process: Process,
+    pub(super) process: Process,
     _end: AtEnd,
 }
 

@@ -1,7 +1,8 @@
 //! What a server keeps of objects that were created and deleted.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
@@ -11,11 +12,14 @@ use serde_json::json;
 use super::idle::mib;
 use super::scratch::{Scratch, kill_at_end};
 use super::{BenchContext, Figure, Goal, start};
-use crate::api::Api;
-use crate::cluster::{servers, status, up};
-use crate::prereq;
+use crate::api::{Api, ApiResponse};
+use crate::at_end::AtEnd;
+use crate::cluster::{Config, servers, status, up};
+use crate::kubernetes::kubelet::enable_controllers;
 use crate::proc::{self, Process, in_parallel};
+use crate::run::{command, wrapped};
 use crate::ui::Step;
+use crate::{kernel, prereq};
 
 /// The numbers of objects after which the server is measured.
 const POINTS: [usize; 2] = [100_000, 1_000_000];
@@ -24,6 +28,10 @@ const BATCH: usize = 500;
 const CLIENTS: usize = 20;
 /// Time after the last deletion in which the server writes a checkpoint and frees memory.
 const REST: Duration = Duration::from_secs(100);
+/// Time after the last deletion at which the memory has to be back, and the factor by which it may exceed that from before.
+const RECOVERY: (Duration, f64) = (Duration::from_secs(600), 2.0);
+/// The memory of a small machine, in bytes.
+const SMALL: u64 = 384 << 20;
 /// The default depends on the machine, and a larger history would still be filling in the second half of the run.
 const HISTORY: &str = "--history-mib=256";
 /// The bytes for each deleted object above which growth is a leak: a tenth of the server's memory for a million objects. Without a
@@ -32,41 +40,107 @@ const LEAK: f64 = 48.0;
 const MEASURES: [(&str, &str); 4] =
     [("memory", "MiB"), ("series", ""), ("descriptors", ""), ("disk use", "MiB")];
 
+/// The memory that the server has.
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Part {
+    /// That of this machine.
+    Large,
+    /// That of a small machine, in a cgroup. This needs root.
+    Small,
+}
+
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
+    let parts = context.selection.parts(|part| *part == Part::Large || nix::unistd::geteuid().is_root())?;
     prereq::ensure(&[prereq::BUILD])?;
     context.selection.build_binaries(context.layout)?;
-    let scratch = Scratch::new(context.layout, "churn")?;
-    let config = start::lone_server(&scratch.dir)?;
-    fs::create_dir_all(config.server_data())?;
-    let process =
-        proc::daemon(up::server_command(&config, context.layout)?.arg(HISTORY), &config.log(up::SERVER))?;
-    let _end = kill_at_end(process)?;
-    servers::await_ready(&config, &config.server(1), process)?;
+    for part in parts {
+        let scratch = Scratch::new(context.layout, "churn")?;
+        let config = start::lone_server(&scratch.dir)?;
+        fs::create_dir_all(config.server_data())?;
+        let mut server = up::server_command(&config, context.layout)?;
+        let (name, _cgroup) = match part {
+            Part::Large => {
+                server.arg(HISTORY);
+                ("large", None)
+            }
+            Part::Small => ("small", Some(limit_memory(&mut server)?)),
+        };
+        let process = proc::daemon(&server, &config.log(up::SERVER))?;
+        let _end = kill_at_end(process)?;
+        servers::await_ready(&config, &config.server(1), process)?;
+        let mut own = Vec::new();
+        let outcome = churn(&config, process, context.factor, &mut own);
+        figures.extend(
+            own.into_iter().map(|figure| Figure { name: format!("{name}, {}", figure.name), ..figure }),
+        );
+        outcome.with_context(|| {
+            format!("the server's last message: {}", proc::last_message(&config.log(up::SERVER)))
+        })?;
+    }
+    Ok(())
+}
+
+/// Makes a command run in a cgroup with [`SMALL`] bytes of memory, which is removed when the result is dropped.
+fn limit_memory(program: &mut Command) -> Result<AtEnd> {
+    let cgroup = PathBuf::from(format!("skep-bench-churn-{}", std::process::id()));
+    let dirs: Vec<_> = kernel::cgroup_roots().iter().map(|root| root.join(&cgroup)).collect();
+    let all = dirs.clone();
+    let removal = AtEnd::new(move || all.iter().for_each(|dir| drop(fs::remove_dir(dir))))?;
+    kernel::make_cgroup(&cgroup)?;
+    enable_controllers(&cgroup);
+    let mut files =
+        dirs.iter().flat_map(|dir| ["memory.max", "memory.limit_in_bytes"].map(|name| dir.join(name)));
+    let limit = files
+        .find(|file| file.exists())
+        .context("no cgroup has the controller `memory`: use `--only large`")?;
+    fs::write(&limit, SMALL.to_string())?;
+    let mut join = command("sh");
+    join.args(["-c", r#"echo 0 > "$0" && exec "$@""#])
+        .arg(limit.with_file_name("cgroup.procs"))
+        .arg(program.get_program());
+    *program = wrapped(join, program.get_args(), program);
+    Ok(removal)
+}
+
+fn churn(config: &Config, process: Process, factor: f64, figures: &mut Vec<Figure>) -> Result<()> {
+    let resident = || status::resident(process.pid).context("the server exited");
+    let read = || measure(&Api::open(&config.kubeconfig())?, process, &config.server_data());
+    // The controllers start after the server is ready.
+    thread::sleep(REST / 10);
+    let [before, ..] = read()?;
+    figures.push(Figure::new("memory before", before, "MiB", Goal::None));
     let (mut done, mut points, mut memory) = (0, Vec::new(), Vec::new());
-    for objects in POINTS {
+    for objects in POINTS.map(|objects| (objects as f64 * factor) as usize) {
         let step = Step::begin(format!("creating and deleting objects up to number {objects}"));
         while done < objects {
             let firsts: Vec<usize> = (0..CLIENTS).map(|client| done + client * BATCH).collect();
             in_parallel(&firsts, |first| create_and_delete(&Api::open(&config.kubeconfig())?, *first))?;
             done += CLIENTS * BATCH;
-            memory.push(status::resident(process.pid).context("the server exited")? as f64);
+            memory.push(resident()? as f64);
             step.note(&done.to_string());
         }
         thread::sleep(REST);
         step.done("");
-        let values = measure(&Api::open(&config.kubeconfig())?, process, &config.server_data())?;
+        let values = read()?;
         let figure =
             |((name, unit), value)| Figure::new(&format!("{name} after {objects}"), value, unit, Goal::None);
         figures.extend(MEASURES.into_iter().zip(values).map(figure));
         points.push(values);
     }
-    for (index, (name, _)) in MEASURES.into_iter().enumerate() {
+    // At the first point, the memory has not levelled off yet.
+    for (index, (name, _)) in MEASURES.into_iter().enumerate().skip(1) {
         let growth = (points[1][index] / points[0][index] - 1.0) * 100.0;
-        // At the first point, the memory has not levelled off yet.
-        let goal = if name == "memory" { Goal::None } else { Goal::AtMost(10.0) };
-        figures.push(Figure::new(&format!("growth of {name}"), growth, "%", goal));
+        figures.push(Figure::new(&format!("growth of {name}"), growth, "%", Goal::AtMost(10.0)));
     }
-    figures.push(leak(&memory));
+    let most = memory.iter().copied().fold(0.0, f64::max);
+    figures
+        .extend([leak(&memory), Figure::new("most memory under load", mib(most as u64), "MiB", Goal::None)]);
+    let step = Step::begin("waiting until ten minutes have passed");
+    thread::sleep(RECOVERY.0.saturating_sub(REST));
+    step.done("");
+    let after = mib(resident()?);
+    figures.push(Figure::new("memory ten minutes later", after, "MiB", Goal::None));
+    figures.push(Figure::new("memory later / before", after / before, "", Goal::AtMost(RECOVERY.1)));
     Ok(())
 }
 
@@ -84,14 +158,20 @@ fn leak(memory: &[f64]) -> Figure {
 fn create_and_delete(api: &Api, first: usize) -> Result<()> {
     let namespace = format!("/api/v1/namespaces/churn-{first}");
     api.create("/api/v1/namespaces", &json!({"metadata": {"name": format!("churn-{first}")}}))?.success()?;
+    let (maps, value) = (format!("{namespace}/configmaps"), "x".repeat(1024));
+    // Without JSON trees, for which this unoptimized program would need as much CPU time as the server.
     for number in first..first + BATCH {
-        let metadata = json!({"name": format!("map-{number}"), "labels": {"number": number.to_string()}});
-        let object = json!({"metadata": metadata, "data": {"key": "x".repeat(1024)}});
-        api.create(&format!("{namespace}/configmaps"), &object)?.success()?;
+        let metadata = format!(r#"{{"name":"map-{number}","labels":{{"number":"{number}"}}}}"#);
+        let object = format!(r#"{{"metadata":{metadata},"data":{{"key":"{value}"}}}}"#);
+        succeeded(&api.request("POST".parse()?, &maps, "application/json", object.into())?)?;
     }
     // Unlike the deletion of the namespace, this returns when the objects are gone.
-    api.delete(&format!("{namespace}/configmaps"))?.success()?;
+    succeeded(&api.delete(&maps)?)?;
     api.delete(&namespace)?.success().map(drop)
+}
+
+fn succeeded(response: &ApiResponse) -> Result<()> {
+    if response.status < 300 { Ok(()) } else { response.success().map(drop) }
 }
 
 /// The values of [`MEASURES`].

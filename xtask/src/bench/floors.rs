@@ -43,9 +43,11 @@ struct Floors {
 
 const ALL: &[Floors] = &[
     Floors { bench: "api", cpus: 2, is_ebpf: false, ratios: API },
+    Floors { bench: "burner", cpus: 2, is_ebpf: false, ratios: BURNER },
     Floors { bench: "dataplane", cpus: 2, is_ebpf: true, ratios: PATHS },
     Floors { bench: "dataplane", cpus: 1, is_ebpf: true, ratios: SERVICES },
     Floors { bench: "gateway", cpus: 2, is_ebpf: false, ratios: GATEWAY },
+    Floors { bench: "node", cpus: 2, is_ebpf: false, ratios: NODE },
     Floors { bench: "observe", cpus: 2, is_ebpf: false, ratios: OBSERVE },
     Floors { bench: "scale", cpus: 2, is_ebpf: false, ratios: SCALE },
     Floors { bench: "start", cpus: 2, is_ebpf: false, ratios: START },
@@ -63,6 +65,8 @@ const API: &[(&str, Recorded)] = &[
     ("create that a webhook allows, median: theirs", Cost(0.39)),
     ("resident memory with * pods: theirs", Cost(0.13)),
 ];
+
+const BURNER: &[(&str, Recorded)] = &[("kube-burner: CPU time: Kubernetes", Cost(0.09))];
 
 const PATHS: &[(&str, Recorded)] = &[
     ("same node: requests x1: kube-proxy", Interval(1.11)),
@@ -121,6 +125,15 @@ const GATEWAY: &[(&str, Recorded)] = &[
     ("HTTP/1.1: Skep / *", Interval(0.93)),
     ("HTTP/2: Skep / Traefik", Median(5.23)),
     ("HTTP/2: Skep / *", Interval(0.80)),
+];
+
+const NODE: &[(&str, Recorded)] = &[
+    ("node: start: k3s", Cost(0.08)),
+    ("node: restart: k3s", Cost(0.09)),
+    ("node: 50 pods: k3s", Cost(0.67)),
+    ("node: memory: k3s", Cost(0.31)),
+    ("node: idle CPU: k3s", Cost(0.11)),
+    ("node: writes: k3s", Cost(0.05)),
 ];
 
 const OBSERVE: &[(&str, Recorded)] = &[

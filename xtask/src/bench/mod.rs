@@ -3,14 +3,18 @@
 
 mod api;
 mod budget;
+mod burner;
+pub mod chart;
 mod churn;
 mod dataplane;
 mod definitions;
 pub mod failover;
 mod floors;
+mod footprint;
 mod gateway;
 mod idle;
 mod interval;
+mod node;
 mod observe;
 mod pause_pods;
 mod pods;
@@ -103,6 +107,19 @@ impl Figure {
             ..Self::new(name, median(ratios), "", Goal::None)
         }
     }
+
+    /// The median values of a peer and of Skep, and the median of their ratios. `rounds` has Skep's value first.
+    fn comparison(name: &str, peer: &str, unit: &str, rounds: &[[f64; 2]]) -> Vec<Self> {
+        if rounds.is_empty() {
+            return Vec::new();
+        }
+        let value = |of: &str, at: usize| {
+            let values = rounds.iter().map(|values| values[at]).collect();
+            Self::new(&format!("{name}: {of}"), median(values), unit, Goal::None)
+        };
+        let ratios = rounds.iter().map(|[ours, theirs]| ours / theirs).collect();
+        vec![value(peer, 1), value("ours", 0), Self::ratio(&format!("{name}: ratio"), ratios)]
+    }
 }
 
 /// Inputs of a benchmark.
@@ -153,13 +170,18 @@ const BENCHES: &[Bench] = &[
         run: budget::run,
     },
     Bench {
+        name: "burner",
+        about: "CPU time and failed requests under kube-burner with 1,000 nodes of kwok, compared with Kubernetes in --against DIR",
+        run: burner::run,
+    },
+    Bench {
         name: "churn",
-        about: "memory, series, descriptors and disk use of a server after 100,000 and a million deleted objects",
+        about: "memory of a server before and ten minutes after a million deleted objects, also within 384 MiB",
         run: churn::run,
     },
     Bench {
         name: "dataplane",
-        about: "with --against DIR nginx, wrk and iperf3 in pods, on five paths and on hosts with firewall rules, compared with kube-proxy; otherwise rates and an agent among many Services, and the delay of network policies",
+        about: "with --against DIR nginx, wrk and iperf3 in pods, on five paths and on hosts with firewall rules, compared with kube-proxy, Cilium and k3s; otherwise rates and an agent among many Services, and the delay of network policies",
         run: dataplane::run,
     },
     Bench {
@@ -181,6 +203,11 @@ const BENCHES: &[Bench] = &[
         name: "idle",
         about: "disk writes, CPU time and memory of a cluster with ten pods for ten minutes, after `up`",
         run: idle::run,
+    },
+    Bench {
+        name: "node",
+        about: "start, restart, 50 pods, and the memory, CPU time and writes of a whole idle node, compared with k3s in --against DIR",
+        run: node::run,
     },
     Bench {
         name: "node-port",

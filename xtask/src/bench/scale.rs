@@ -23,7 +23,7 @@ use crate::ui::Step;
 use crate::{kernel, prereq};
 
 /// Range of pods, for 8,192 nodes.
-const PODS: &str = "10.128.0.0/11";
+pub(super) const PODS: &str = "10.128.0.0/11";
 /// Numbers of simulated nodes, without and with `--long`.
 const NODES: f64 = 1_000.0;
 const MOST_NODES: f64 = 5_000.0;
@@ -53,9 +53,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     context.selection.build_generators(context.layout)?;
     let scratch = Scratch::new(context.layout, "scale")?;
     let (dir, mut ours, mut theirs, mut full) = (&scratch.dir, Vec::new(), Vec::new(), Vec::new());
-    // No namespace is mounted there, so this is a new one: the addresses of simulated nodes and pods lead nowhere.
-    let outcome = kernel::in_netns(Some(&dir.join("netns")), || {
-        captured(command(which("ip").unwrap_or_else(|| "ip".into())).args(["link", "set", "lo", "up"]))?;
+    let outcome = without_network(dir, || {
         // The failure of one part does not prevent the others.
         let has_shapes = !context.long || programs.is_some();
         let outcomes = [
@@ -67,7 +65,16 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     });
     figures.extend(compare(with_goals(ours, GOALS), theirs));
     figures.extend(with_goals(full, GOALS));
-    outcome?
+    outcome
+}
+
+/// Does work in a new network namespace, in which the addresses of simulated nodes and pods lead nowhere.
+pub(super) fn without_network<T: Send>(dir: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    // No namespace is mounted there.
+    kernel::in_netns(Some(&dir.join("netns")), || {
+        captured(command(which("ip").unwrap_or_else(|| "ip".into())).args(["link", "set", "lo", "up"]))?;
+        work()
+    })?
 }
 
 /// The rates side by side, then Skep's other results, then those of Kubernetes. Results of one kind follow each other.
@@ -93,7 +100,7 @@ fn by_kind(mut figures: Vec<Figure>) -> Vec<Figure> {
     figures
 }
 
-fn with_ranges(config: Config) -> Config {
+pub(super) fn with_ranges(config: Config) -> Config {
     Config { cluster_cidr: PODS.into(), ..config.ipv4_only() }
 }
 

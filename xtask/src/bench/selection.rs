@@ -16,7 +16,7 @@ pub struct Selection {
     /// the others].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     pub(super) only: Vec<String>,
-    /// Number of rounds [default: 20 on the paths of `dataplane` and in `observe`, 50 in `failover`].
+    /// Number of rounds [default: 20 on the paths of `dataplane` and in `observe`, 50 in `failover`, 6 in `node` and `burner`].
     #[arg(long, value_name = "N")]
     pub(super) rounds: Option<usize>,
     /// Use the binaries of the last build.

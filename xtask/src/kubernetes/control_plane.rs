@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 
-use super::READY_TIMEOUT;
 use super::apiserver::KubeApiserver;
+use super::{READY_TIMEOUT, has_default_account};
 use crate::api::Api;
 use crate::proc::{self, until};
 use crate::run::command;
@@ -38,7 +38,7 @@ pub(crate) fn start(programs: &Path, dir: &Path, pods: &str) -> Result<KubeApise
     server.spawn(&manager, &log)?;
     server.spawn(&component("kube-scheduler"), &dir.join("kube-scheduler.log"))?;
     ensure!(
-        has("/api/v1/namespaces/default/serviceaccounts/default"),
+        until(READY_TIMEOUT, || has_default_account(&api)),
         "kube-controller-manager created no ServiceAccount within {limit} s: {}",
         proc::last_message(&log)
     );

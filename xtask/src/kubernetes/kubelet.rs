@@ -1,7 +1,7 @@
 //! The kubelet and containerd of a node, which see directories of its own in place of this machine's.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -54,18 +54,23 @@ pub(super) fn command_line(
     config: &Config,
     node: &Node,
 ) -> Result<Command> {
-    let runtime = Process::read(&config.pid_file(&process_name(program::CONTAINERD.name, node)))?;
-    let runtime = runtime.context("containerd has no pid file")?;
-    let cgroup = config.cgroup(node).context("the node has no cgroup")?;
-    enable_controllers(&cgroup);
+    let cgroup = prepare_cgroup(config, node)?;
     let file = config.node_dir(node).join("kubelet.json");
     let dns = config.facts()?.cluster_dns;
     fs::write(&file, serde_json::to_vec_pretty(&settings(config, node, &cgroup, &dns))?)?;
-    let mut kubelet = command("nsenter");
-    kubelet.arg(format!("--mount=/proc/{}/ns/mnt", runtime.pid)).arg(program);
+    let mut kubelet = beside_runtime(config, node)?;
+    kubelet.arg(program);
     kubelet.arg("--kubeconfig").arg(kubeconfig).arg("--config").arg(file);
     kubelet.args([format!("--hostname-override={}", node.name), format!("--node-ip={}", node.ip)]);
     Ok(kubelet)
+}
+
+/// The start of a command line for a program that sees the same directories as a node's containerd, which runs.
+pub(super) fn beside_runtime(config: &Config, node: &Node) -> Result<Command> {
+    let runtime = Process::read(&config.pid_file(&process_name(program::CONTAINERD.name, node)))?;
+    let mut enter = command("nsenter");
+    enter.arg(format!("--mount=/proc/{}/ns/mnt", runtime.context("containerd has no pid file")?.pid));
+    Ok(enter)
 }
 
 fn settings(config: &Config, node: &Node, cgroup: &Path, dns: &str) -> Value {
@@ -87,8 +92,15 @@ fn settings(config: &Config, node: &Node, cgroup: &Path, dns: &str) -> Value {
     })
 }
 
-/// Enables the controllers that a kubelet needs in a cgroup of version 2. (In version 1, every cgroup has them.)
-fn enable_controllers(cgroup: &Path) {
+/// Returns the cgroup of a node, after enabling the controllers that a kubelet needs in version 2. (In version 1, every cgroup has them.)
+pub(super) fn prepare_cgroup(config: &Config, node: &Node) -> Result<PathBuf> {
+    let cgroup = config.cgroup(node).context("the node has no cgroup")?;
+    enable_controllers(&cgroup);
+    Ok(cgroup)
+}
+
+/// Enables those controllers in a cgroup and its ancestors.
+pub(crate) fn enable_controllers(cgroup: &Path) {
     for mut dir in kernel::cgroup_roots() {
         for part in cgroup {
             for controller in ["cpu", "cpuset", "hugetlb", "memory", "pids"] {

@@ -2,7 +2,9 @@
 //! in Skep's clusters, and the first one also runs the control plane. The caller chooses the network of pods and the proxy of Services.
 
 pub mod apiserver;
+pub(crate) mod cilium;
 pub(crate) mod control_plane;
+pub(crate) mod k3s;
 pub(crate) mod kubelet;
 mod plugin;
 
@@ -37,6 +39,24 @@ pub(crate) const PROXY_TOOLS: &[Prerequisite] = &[Prerequisite {
     package: "nftables",
     is_present: || which("nft").is_some(),
 }];
+/// What k3s and Cilium need.
+pub(crate) const IPTABLES: &[Prerequisite] = &[
+    Prerequisite {
+        name: "iptables",
+        why: "k3s and Cilium write their rules with it",
+        package: "iptables",
+        is_present: || which("iptables").is_some(),
+    },
+    Prerequisite {
+        name: "ipset",
+        why: "the network policies of k3s use it",
+        package: "ipset",
+        is_present: || which("ipset").is_some(),
+    },
+];
+/// The error of a benchmark that only compares.
+pub(crate) const NO_FOLDER: &str =
+    "name the folder with the peer's files in --against; xtask/src/bench/README.md lists them";
 /// Time limit for servers and nodes to be ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -53,6 +73,24 @@ pub(crate) fn programs(folder: &Path, names: &[&str]) -> Result<PathBuf> {
         })?;
     }
     Ok(folder)
+}
+
+/// The absolute path of the folder in `--against`, which must have these files of other projects.
+pub(crate) fn folder_with(folder: &Path, names: &[&str]) -> Result<PathBuf> {
+    let missing: Vec<&str> = names.iter().copied().filter(|name| !folder.join(name).exists()).collect();
+    ensure!(
+        missing.is_empty(),
+        "--against {}: this folder has no {}; xtask/src/bench/README.md says where to get each file",
+        folder.display(),
+        missing.join(", ")
+    );
+    fs::canonicalize(folder).with_context(|| format!("--against {}", folder.display()))
+}
+
+/// Prepares this machine for a cluster whose nodes may run kubelets.
+pub(crate) fn prepare(config: &Config) -> Result<()> {
+    up::prepare(config)?;
+    Undo::expect_kubelets(config, kubelet::SYSCTLS)
 }
 
 /// `PATH` with the directories of system programs, which that of a user may lack. kube-proxy runs `iptables` and `nft`.
@@ -87,8 +125,7 @@ impl Cluster {
             );
         }
         let removal = if keep { None } else { Some(down::at_end(&config)?) };
-        up::prepare(&config)?;
-        Undo::expect_kubelets(&config, kubelet::SYSCTLS)?;
+        prepare(&config)?;
         let step = Step::begin("starting a cluster of Kubernetes' own programs");
         in_parallel(&config.nodes, |node| start(&kubelet::CONTAINERD, &config, node, layout).map(drop))?;
         containerd::import_images(&config, layout)?;
@@ -163,10 +200,7 @@ impl Cluster {
         // There are none. By default, the directory is created in `/usr`.
         let plugins = self.config.node_run(node).join("volume-plugins");
         manager.arg(format!("--flex-volume-plugin-dir={}", plugins.display()));
-        // Pods cannot be created before it has created their service account.
-        let account = "/api/v1/namespaces/default/serviceaccounts/default";
-        let has_account = || self.api.get(account).is_ok_and(|found| found.status == 200);
-        self.run("kube-controller-manager", node, &manager, has_account)?;
+        self.run("kube-controller-manager", node, &manager, || has_default_account(&self.api))?;
         self.run("kube-scheduler", node, &self.component("kube-scheduler", &common), || true)?;
         Ok(())
     }
@@ -215,10 +249,8 @@ impl Cluster {
     pub(crate) fn await_nodes(&self) -> Result<()> {
         let step = Step::begin("waiting for the nodes to be Ready");
         for node in &self.config.nodes {
-            let is_ready =
-                || self.node_object(node).is_ok_and(|found| condition(&found, "Ready") == Some("True"));
             ensure!(
-                until(READY_TIMEOUT, is_ready),
+                until(READY_TIMEOUT, || is_ready(&self.api, node)),
                 "{} was not Ready within {} s\n{}",
                 node.name,
                 READY_TIMEOUT.as_secs(),
@@ -238,6 +270,16 @@ impl Cluster {
         let of = |log: PathBuf| format!("--- {}\n{}", log.display(), proc::tail(&log, 8));
         [self.server.log()].into_iter().chain(others).map(of).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Pods cannot be created before kube-controller-manager has created their service account.
+fn has_default_account(api: &Api) -> bool {
+    api.get("/api/v1/namespaces/default/serviceaccounts/default").is_ok_and(|found| found.status == 200)
+}
+
+fn is_ready(api: &Api, node: &Node) -> bool {
+    let found = api.get(&format!("/api/v1/nodes/{}", node.name)).and_then(|response| response.success());
+    found.is_ok_and(|found| condition(&found, "Ready") == Some("True"))
 }
 
 /// The command on a node. It connects to others without this machine's HTTP proxy, which does not reach the nodes.

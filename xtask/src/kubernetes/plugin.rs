@@ -11,16 +11,20 @@ use crate::cluster::{Config, Node, containerd};
 /// Programs, which the package containernetworking-plugins has.
 const PROGRAMS: [&str; 3] = ["ptp", "host-local", "portmap"];
 
-/// Installs the plugin on a node, for pods in the range `pods`.
-pub(super) fn install(config: &Config, node: &Node, pods: &str) -> Result<()> {
-    let dir = config.node_dir(node).join("cni");
+/// Gives a node's containerd these programs of that package.
+pub(super) fn copy_programs(config: &Config, node: &Node, names: &[&str]) -> Result<()> {
     let loopback = containerd::loopback_plugin().context("the CNI plugin `loopback` is missing")?;
-    for name in PROGRAMS {
-        let program = loopback.with_file_name(name);
-        crate::file::copy(&program, &dir.join("bin").join(name))
+    for name in names {
+        crate::file::copy(&loopback.with_file_name(name), &config.node_dir(node).join("cni/bin").join(name))
             .context("install containernetworking-plugins")?;
     }
-    let file = dir.join("net.d/10-ptp.conflist");
+    Ok(())
+}
+
+/// Installs the plugin on a node, for pods in the range `pods`.
+pub(super) fn install(config: &Config, node: &Node, pods: &str) -> Result<()> {
+    copy_programs(config, node, &PROGRAMS)?;
+    let file = config.node_dir(node).join("cni/net.d/10-ptp.conflist");
     // Pods behind the tunnel announce segments that fit into it.
     let mtu = if node.network == 0 { 1500 } else { 1450 };
     fs::write(&file, network(pods, mtu).to_string()).with_context(|| format!("{}", file.display()))

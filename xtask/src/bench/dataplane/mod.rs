@@ -1,4 +1,4 @@
-//! The dataplane: the paths of traffic compared with kube-proxy, rates and the agent among many Services, and the delay of network policies.
+//! The dataplane: the paths of traffic compared with kube-proxy, Cilium and k3s, rates and the agent among many Services, and the delay of network policies.
 
 mod agent;
 mod changes;
@@ -27,6 +27,9 @@ pub struct Options {
     /// Send only these loads on the paths.
     #[arg(long, value_delimiter = ',')]
     load: Vec<paths::Load>,
+    /// Compare the paths only with these peers [default: all whose programs are in --against].
+    #[arg(long, value_delimiter = ',')]
+    peer: Vec<paths::Peer>,
     /// After the rounds, measure the run time of each eBPF program on the paths.
     #[arg(long)]
     programs: bool,
@@ -46,7 +49,7 @@ enum Part {
     Tunnel,
     /// The path from outside to a pod of the node, and with a hop to one of another node.
     NodePort,
-    /// The path between isolated pods of one node.
+    /// The paths between isolated pods.
     Isolated,
     /// The path between nodes of one network, on hosts with a rule that matches no packet between pods.
     OtherRules,
@@ -87,7 +90,12 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     prereq::kernel_ready()?;
     prereq::ensure(&[prereq::RUN])?;
     if against.is_some() {
-        prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, kubernetes::PROXY_TOOLS])?;
+        prereq::ensure(&[
+            prereq::CERTIFICATES,
+            prereq::OTHER_PLUGIN,
+            kubernetes::PROXY_TOOLS,
+            kubernetes::IPTABLES,
+        ])?;
     }
     // The program of the part `services` contains the dataplane, and needs a server only for kube-proxy.
     if against.is_some() || others != [Part::Services] {

@@ -152,6 +152,9 @@ pub(super) const STEPS: &[Step] = &[
         .with(&["kubernetes"]),
     step(Figures, "bench-scale", "rollouts on thousands of nodes", CLUSTER_BENCH, measure!(r#"scale --long --against "$kubernetes""#))
         .with(&["kubernetes"]),
+    step(Figures, "bench-burner", "kube-burner on nodes of kwok", SERVER_BENCH, measure!(r#"burner --against "$kubernetes""#))
+        .with(&["kubernetes"]),
+    step(Figures, "bench-node", "comparison with k3s", CLUSTER_BENCH, measure!(r#"node --against "$kubernetes""#)).with(&["kubernetes"]),
     step(Figures, "bench-store", "comparison with etcd", &[BENCH], measure!(r#"store --against "$kubernetes""#)).with(&["kubernetes"]),
     step(Figures, "bench-definitions", "a server with many definitions", SERVER_BENCH, measure!("definitions")),
     step(Figures, "bench-churn", "a million deleted objects", SERVER_BENCH, measure!("churn")),

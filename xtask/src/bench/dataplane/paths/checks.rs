@@ -63,7 +63,11 @@ fn sent(route: &Route) -> Result<BTreeMap<String, f64>> {
         Ok(parse(&kernel::in_netns(netns.as_deref(), || fs::read_to_string("/proc/thread-self/net/dev"))??))
     };
     let node = read(route.config.netns(route.config.node("1")?))?;
-    let tunnel = node.iter().filter(|(name, _)| name.ends_with("vxlan")).map(|(_, bytes)| bytes).sum();
+    let tunnel = node
+        .iter()
+        .filter(|(name, _)| name.ends_with("vxlan") || name.starts_with("flannel"))
+        .map(|(_, bytes)| bytes)
+        .sum();
     let mut all = read(Some(lan::namespace(&route.config)))?;
     all.insert("vxlan".to_owned(), tunnel);
     Ok(all)

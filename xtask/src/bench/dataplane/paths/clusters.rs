@@ -1,4 +1,4 @@
-//! The two clusters, with the same nodes and links: nodes 1 and 3 share a network, and node 2 is behind a router without routes to pods.
+//! The clusters, with the same nodes and links: nodes 1 and 3 share a network, and node 2 is behind a router without routes to pods.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,21 +8,22 @@ use serde_json::{Value, json};
 
 use super::container::Container;
 use super::load::{IMAGE, PORTS, SERVERS};
+use super::peers::Peer;
 use super::routes::Target;
 use crate::api::{Api, condition};
 use crate::at_end::AtEnd;
 use crate::cluster::lan;
 use crate::cluster::{self, Config, containerd, down, new, up};
+use crate::kernel;
 use crate::layout::Layout;
 use crate::proc::until;
 use crate::run::text;
-use crate::{kernel, kubernetes};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
-/// Time limit for a pod to run.
-const POD_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time limit for a pod to run. Cilium compiles a program for its first pod.
+const POD_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A cluster, which is removed when this is dropped unless it is kept.
 pub(super) struct Cluster {
@@ -51,28 +52,32 @@ impl Cluster {
         Self::with(config, true, api, removal)
     }
 
-    /// Starts Kubernetes with the CNI plugin `ptp` and kube-proxy, unless that cluster was kept.
-    pub(super) fn kubernetes(layout: &Layout, programs: &Path, dir: &Path, keep: bool) -> Result<Self> {
+    /// Starts a peer in a folder below `parent`, unless that cluster was kept.
+    pub(super) fn of_peer(
+        layout: &Layout,
+        peer: Peer,
+        programs: &Path,
+        parent: &Path,
+        keep: bool,
+    ) -> Result<Self> {
+        let dir = &parent.join(peer.folder());
         let kept = cluster::find(dir)?;
         let config = kept.clone().map_or_else(|| configure(dir, "kube"), Ok)?;
         let removal = removal(&config, keep)?;
         if kept.is_none() {
-            let cluster = kubernetes::Cluster::start(layout, programs, config.clone(), true)?;
-            cluster.install_plugin()?;
-            cluster.start_proxies()?;
-            cluster.await_nodes()?;
+            peer.start(layout, programs, &config)?;
         }
         let api = Api::open(&config.kubeconfig()).and_then(|api| api.list(PODS).map(|_| api));
         let api =
             api.with_context(|| format!("remove the cluster: cargo xtask down --dir {}", dir.display()))?;
-        // Otherwise closed connections fill the table of conntrack, for two minutes each.
-        for node in &config.nodes {
-            set_sysctl(config.netns(node), "net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1")?;
-        }
         Self::with(config, false, api, removal)
     }
 
     fn with(config: Config, is_skep: bool, api: Api, removal: Option<AtEnd>) -> Result<Self> {
+        // Otherwise closed connections fill the table of conntrack, for two minutes each. Skep's nodes use it beside a stateful firewall.
+        for node in &config.nodes {
+            set_sysctl(config.netns(node), "net/netfilter/nf_conntrack_tcp_timeout_time_wait", "1")?;
+        }
         // The bridges stand for switches, which take no CPU time of the nodes for netfilter.
         if kernel::sysctl("net/bridge/bridge-nf-call-iptables").is_ok() {
             set_sysctl(Some(lan::namespace(&config)), "net/bridge/bridge-nf-call-iptables", "0")?;
@@ -101,18 +106,19 @@ impl Cluster {
         all.collect::<Result<Vec<_>>>()?.try_into().ok().context("a pod is missing")
     }
 
-    /// Isolates two pods in both directions, and lets only `client` connect to `server`.
-    pub(super) fn isolate(&self, client: &str, server: &str) -> Result<()> {
-        let selector = |app: &str| json!({"matchLabels": {"app": app}});
-        let ports = PORTS.map(|port| json!({"port": port}));
-        for (pod, rules, side, peer) in
-            [(client, "egress", "to", server), (server, "ingress", "from", client)]
+    /// Isolates pods in both directions, and lets only `client` connect to `servers`.
+    pub(super) fn isolate(&self, client: &str, servers: &[&str]) -> Result<()> {
+        let selector =
+            |apps: &[&str]| json!({"matchExpressions": [{"key": "app", "operator": "In", "values": apps}]});
+        let (clients, ports) = (&[client][..], PORTS.map(|port| json!({"port": port})));
+        for (pods, rules, side, peers) in
+            [(clients, "egress", "to", servers), (servers, "ingress", "from", clients)]
         {
             let spec = json!({
-                "podSelector": selector(pod), "policyTypes": ["Ingress", "Egress"],
-                rules: [{side: [{"podSelector": selector(peer)}], "ports": ports}],
+                "podSelector": selector(pods), "policyTypes": ["Ingress", "Egress"],
+                rules: [{side: [{"podSelector": selector(peers)}], "ports": ports}],
             });
-            self.create(POLICIES, pod, spec)?;
+            self.create(POLICIES, rules, spec)?;
         }
         Ok(())
     }

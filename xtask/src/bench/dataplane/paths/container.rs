@@ -1,7 +1,7 @@
 //! Runs programs in the containers of pods. Unlike `kubectl exec`, this takes hardly any time, and works with another network namespace.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -39,6 +39,15 @@ impl Container {
     /// The same container in another network namespace.
     pub(super) fn with_network(&self, netns: PathBuf) -> Self {
         Container { netns, ..self.clone() }
+    }
+
+    /// The same container in a new cgroup, relative to the root of each hierarchy.
+    pub(super) fn with_cgroup(&self, cgroup: &Path) -> Result<Self> {
+        kernel::make_cgroup(cgroup)?;
+        Ok(Container {
+            cgroups: kernel::cgroup_roots().iter().map(|root| root.join(cgroup)).collect(),
+            ..self.clone()
+        })
     }
 
     pub(super) fn netns(&self) -> PathBuf {

@@ -1,4 +1,4 @@
-//! The paths that traffic takes through a cluster, in Skep and in Kubernetes with kube-proxy, measured with real programs in real pods.
+//! The paths that traffic takes through a cluster, in Skep and in each peer, measured with real programs in real pods.
 //!
 //! Rates depend on the machine and on the moment. So the routes of a path take turns in many short rounds, and a result is the median of the
 //! rounds' ratios.
@@ -7,6 +7,7 @@ mod checks;
 mod clusters;
 mod container;
 mod load;
+mod peers;
 mod programs;
 mod routes;
 mod rules;
@@ -16,15 +17,17 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use super::{Figure, Goal, Options, Part};
-use crate::bench::median;
+use super::{Figure, Options, Part};
+use crate::bench::footprint::Footprint;
 use crate::layout::Layout;
 use clusters::Cluster;
 pub(super) use load::Load;
+pub(super) use peers::Peer;
 use routes::Comparison;
 use rules::Rules;
 
-/// Measures the paths among `parts`. `upstream` is the folder with Kubernetes' programs.
+/// Measures the paths among `parts`. `upstream` is the folder with the programs of the peers. Only one peer runs at a time, because an
+/// idle one takes CPU time too.
 pub(super) fn measure(
     layout: &Layout,
     upstream: &Path,
@@ -36,16 +39,28 @@ pub(super) fn measure(
     let image = load::image(layout)?;
     let dir = layout.target.join("bench-dataplane");
     let skep = Cluster::skep(layout, &dir.join("skep"), options.keep)?;
-    let kubernetes = Cluster::kubernetes(layout, upstream, &dir.join("kubernetes"), options.keep)?;
-    let mut comparisons = routes::deploy(&skep, &kubernetes, &image)?;
-    comparisons.retain(|comparison| parts.contains(&comparison.part));
-    for rules in Rules::ALL {
-        let now: Vec<_> =
-            comparisons.extract_if(.., |comparison| Rules::of(comparison.part) == rules).collect();
-        if !now.is_empty() {
-            rules.apply(&skep, &kubernetes)?;
-            measure_together(&now, rounds, options, figures)?;
+    for peer in Peer::selected(&options.peer, upstream) {
+        let other = Cluster::of_peer(layout, peer, upstream, &dir, options.keep)?;
+        let mut comparisons = routes::deploy(&skep, &other, peer, &image)?;
+        comparisons.retain(|comparison| parts.contains(&comparison.part));
+        for rules in Rules::ALL {
+            let now: Vec<_> =
+                comparisons.extract_if(.., |comparison| Rules::of(comparison.part) == rules).collect();
+            if !now.is_empty() {
+                rules.apply(&skep, &other)?;
+                measure_together(&now, rounds, options, figures)?;
+            }
         }
+        let memory = |cluster: &Cluster| -> Result<f64> {
+            let worker = Footprint::of(&cluster.config, cluster.config.node("3")?)?;
+            Ok(worker.memory_by_program()?.values().sum())
+        };
+        figures.extend(Figure::comparison(
+            "worker: memory",
+            peer.name(),
+            "MiB",
+            &[[memory(&skep)?, memory(&other)?]],
+        ));
     }
     Ok(())
 }
@@ -117,21 +132,8 @@ impl Series<'_> {
     fn figures(&self, other: usize) -> Vec<Figure> {
         let pairs: Vec<_> = self.rounds.iter().map(|rates| [rates[0], rates[1 + other]]).collect();
         let other = &self.comparison.others[other];
-        compare(&self.name(), other.name, self.load.unit(), &pairs)
+        Figure::comparison(&self.name(), other.name, self.load.unit(), &pairs)
     }
-}
-
-/// The median rates of the other and of Skep, and the median of their ratios. `rounds` has Skep's rate first.
-fn compare(name: &str, other: &str, unit: &str, rounds: &[[f64; 2]]) -> Vec<Figure> {
-    if rounds.is_empty() {
-        return Vec::new();
-    }
-    let rate = |of: &str, at: usize| {
-        let rates = rounds.iter().map(|rates| rates[at]).collect();
-        Figure::new(&format!("{name}: {of}"), median(rates), unit, Goal::None)
-    };
-    let ratios = rounds.iter().map(|[ours, theirs]| ours / theirs).collect();
-    vec![rate(other, 1), rate("ours", 0), Figure::ratio(&format!("{name}: ratio"), ratios)]
 }
 
 #[cfg(test)]
@@ -141,8 +143,8 @@ mod tests {
 
     #[test]
     fn each_peer_has_its_own_floor() {
-        let figures =
-            ["kube-proxy", "loopback"].map(|peer| compare("same node: bulk", peer, "MB/s", &[[9.0, 10.0]]));
+        let figures = ["kube-proxy", "loopback"]
+            .map(|peer| Figure::comparison("same node: bulk", peer, "MB/s", &[[9.0, 10.0]]));
         let met: Vec<_> =
             floors::applied("dataplane", figures.concat()).iter().map(|figure| figure.met).collect();
         assert_eq!(met, [None, None, Some(false), None, None, Some(true)]);
@@ -151,7 +153,7 @@ mod tests {
     #[test]
     fn ratios_are_those_of_the_same_round_and_fit_the_terminal() {
         let rounds = [[200e3, 100e3], [330e3, 300e3], [480e3, 400e3]];
-        let figures = compare("NodePort, hop: requests x32", "kube-proxy", "MB/s", &rounds);
+        let figures = Figure::comparison("NodePort, hop: requests x32", "kube-proxy", "MB/s", &rounds);
         let text = report::render(&floors::applied("dataplane", figures));
         assert_eq!(
             text.lines().collect::<Vec<_>>(),
@@ -160,6 +162,6 @@ mod tests {
                 "requests x32        300000   330000   MB/s   1.20 (1.10-2.00)   >= 0.99, met",
             ]
         );
-        assert_eq!(compare("a: b", "c", "", &[]), []);
+        assert_eq!(Figure::comparison("a: b", "c", "", &[]), []);
     }
 }

@@ -10,7 +10,7 @@ use aya::sys::{Stats, enable_stats};
 
 use super::load::Load;
 use super::routes::{Comparison, Route};
-use super::{Figure, Goal};
+use crate::bench::{Figure, Goal};
 use crate::kernel;
 
 /// Fewer runs for each request or megabyte are those of other traffic.

@@ -9,14 +9,15 @@ use super::Part;
 use super::clusters::{Cluster, Pod};
 use super::container::Container;
 use super::load::{PORTS, SERVERS};
+use super::peers::Peer;
 use crate::cluster::{Config, containerd, lan};
 use crate::proc::{self, Process};
 use crate::ui::Step;
 
 /// The pods of both clusters, with the numbers of their nodes.
 const PODS: [(&str, &str); 4] = [("client", "1"), ("local", "1"), ("routed", "3"), ("tunnel", "2")];
-/// Further pods of Skep.
-const ISOLATED: [(&str, &str); 2] = [("isolated-client", "1"), ("isolated", "1")];
+/// Further pods of the clusters that enforce network policies.
+const ISOLATED: [(&str, &str); 3] = [("isolated-client", "1"), ("isolated", "1"), ("isolated-routed", "3")];
 
 /// Where a client finds the [`SERVERS`].
 #[derive(Clone)]
@@ -33,7 +34,7 @@ pub(super) struct Route {
     /// The cluster on whose links the packets travel.
     pub(super) config: Config,
     /// The interfaces that send what the client sends, sorted: those of the networks between the nodes, and `vxlan` for the tunnel of node 1.
-    pub(super) links: &'static [&'static str],
+    pub(super) links: Vec<&'static str>,
     /// Whether Skep's programs run for it.
     pub(super) is_skep: bool,
 }
@@ -61,76 +62,112 @@ impl Comparison {
     }
 }
 
-/// Runs the pods with the image in the archive `image`, and returns all comparisons.
-pub(super) fn deploy(skep: &Cluster, kubernetes: &Cluster, image: &Path) -> Result<Vec<Comparison>> {
-    let step = Step::begin("starting pods with nginx, wrk and iperf3");
-    for cluster in [skep, kubernetes] {
+/// Runs the pods with the image in the archive `image`, and returns all comparisons with a peer, whose cluster is `other`.
+pub(super) fn deploy(skep: &Cluster, other: &Cluster, peer: Peer, image: &Path) -> Result<Vec<Comparison>> {
+    let step = Step::begin(format!("starting pods with nginx, wrk and iperf3 beside {}", peer.name()));
+    for cluster in [skep, other] {
         containerd::import(&cluster.config, &[image.to_owned()])?;
     }
-    skep.isolate(ISOLATED[0].0, ISOLATED[1].0)?;
-    let (our_pods, their_pods) = (skep.run(PODS)?, kubernetes.run(PODS)?);
-    let [isolated_client, isolated_server] = skep.run(ISOLATED)?;
-    // Programs outside the clusters run in containers of Kubernetes, whose cgroups are like those of Skep's pods, but without its programs.
+    let (our_pods, their_pods) = (skep.run(PODS)?, other.run(PODS)?);
+    // Programs outside the clusters run in containers of the peer, whose cgroups are like those of Skep's pods, but without its programs.
     let [client, local, routed, _] = &their_pods;
-    let loopback = Target { address: Ipv4Addr::LOCALHOST.to_string(), ports: PORTS };
-    let loopback = route(kubernetes, &client.container.with_network(local.container.netns()), &loopback, &[]);
-    let server = start_host(&kubernetes.config, &routed.container)?;
-    let hosts = route(kubernetes, &outside(kubernetes, &client.container)?, &server, &["to-server"]);
-    let ours = routes(skep, &our_pods, &client.container)?;
-    let theirs = routes(kubernetes, &their_pods, &client.container)?;
-    step.done("");
-
-    let paths = [
-        (Part::SameNode, "same node", Some(Other { name: "loopback", route: loopback })),
-        (Part::Routed, "routed", Some(Other { name: "two hosts", route: hosts })),
-        (Part::Tunnel, "tunnel", None),
-        (Part::NodePort, "NodePort", None),
-        (Part::NodePort, "NodePort, hop", None),
-    ];
-    let within_node = |from: &Pod, to: &Pod| route(skep, &from.container, &to.cluster_ip, &[]);
-    let [client, local, ..] = &our_pods;
-    let isolated = Comparison {
-        part: Part::Isolated,
-        name: "isolated pods",
-        ours: within_node(&isolated_client, &isolated_server),
-        others: vec![Other { name: "no policy", route: within_node(client, local) }],
-        closed: vec![within_node(client, &isolated_server), within_node(&isolated_client, local)],
+    let neutral = match peer {
+        // It has such programs too.
+        Peer::CiliumTuned => {
+            client.container.with_cgroup(&Path::new("skep").join(&other.config.name).join("outside"))?
+        }
+        _ => client.container.clone(),
     };
-    let with_rules = [(Part::OtherRules, "rules for others"), (Part::PodRules, "rules for pods")];
-    let with_rules = with_rules.map(|(part, name)| {
-        let others = vec![Other { name: "kube-proxy", route: theirs[1].clone() }];
-        Comparison { part, name, ours: ours[1].clone(), others, closed: Vec::new() }
-    });
-    let all = paths.into_iter().zip(ours).zip(theirs).map(|(((part, name, limit), ours), route)| {
-        let others = [Other { name: "kube-proxy", route }].into_iter().chain(limit).collect();
-        Comparison { part, name, ours, others, closed: Vec::new() }
-    });
-    Ok(all.chain([isolated]).chain(with_rules).collect())
+    let ours = routes(skep, &our_pods, &neutral, false)?;
+    let theirs = routes(other, &their_pods, &neutral, peer.always_tunnels())?;
+    let compare = |part, name, ours: &Route, theirs: &Route| {
+        let others = vec![Other { name: peer.name(), route: theirs.clone() }];
+        Comparison { part, name, ours: ours.clone(), others, closed: Vec::new() }
+    };
+    let paths = [
+        (Part::SameNode, "same node"),
+        (Part::Routed, "routed"),
+        (Part::Tunnel, "tunnel"),
+        (Part::NodePort, "NodePort"),
+        (Part::NodePort, "NodePort, hop"),
+    ];
+    let pairs = paths.into_iter().zip(ours.iter().zip(&theirs));
+    let mut all: Vec<_> =
+        pairs.map(|((part, name), (ours, theirs))| compare(part, name, ours, theirs)).collect();
+    let (our_isolated, mut closed) = isolated(skep, &our_pods, false)?;
+    if peer == Peer::KubeProxy {
+        let loopback = Target { address: Ipv4Addr::LOCALHOST.to_string(), ports: PORTS };
+        let loopback = route(other, &neutral.with_network(local.container.netns()), &loopback, &[], false);
+        all[0].others.push(Other { name: "loopback", route: loopback });
+        let server = start_host(&other.config, &routed.container)?;
+        let hosts = route(other, &outside(other, &neutral)?, &server, &["to-server"], false);
+        all[1].others.push(Other { name: "two hosts", route: hosts });
+        let ([isolated, _], others) =
+            (our_isolated, vec![Other { name: "no policy", route: ours[0].clone() }]);
+        all.push(Comparison { part: Part::Isolated, name: "isolated pods", ours: isolated, others, closed });
+        all.push(compare(Part::OtherRules, "rules for others", &ours[1], &theirs[1]));
+        all.push(compare(Part::PodRules, "rules for pods", &ours[1], &theirs[1]));
+    } else {
+        let (their_isolated, their_closed) = isolated(other, &their_pods, peer.always_tunnels())?;
+        closed.extend(their_closed);
+        all.push(Comparison {
+            closed,
+            ..compare(Part::Isolated, "isolated pods", &our_isolated[0], &their_isolated[0])
+        });
+        all.push(compare(Part::Isolated, "isolated, routed", &our_isolated[1], &their_isolated[1]));
+    }
+    // Without a tunnel, it does not reach the node behind the router.
+    all.retain(|comparison| peer != Peer::CiliumTuned || comparison.part != Part::Tunnel);
+    step.done("");
+    Ok(all)
 }
 
-/// The routes that both clusters have: to the same node, routed, by tunnel, and through a node port to a pod on that node and on another.
-/// `neutral` is the container of the client outside.
+/// The routes that all clusters have: to the same node, routed, by tunnel, and through a node port to a pod on that node and on another.
+/// `neutral` is the container of the client outside. With `tunnels`, the cluster also has a tunnel within a network.
 fn routes(
     cluster: &Cluster,
     [client, local, routed, tunnel]: &[Pod; 4],
     neutral: &Container,
+    tunnels: bool,
 ) -> Result<[Route; 5]> {
     let outside = outside(cluster, neutral)?;
     Ok([
-        route(cluster, &client.container, &local.cluster_ip, &[]),
-        route(cluster, &client.container, &routed.cluster_ip, &["to-node-3"]),
-        route(cluster, &client.container, &tunnel.cluster_ip, &["lan-1", "to-node-2", "vxlan"]),
-        route(cluster, &outside, &local.node_port, &["to-node-1"]),
-        route(cluster, &outside, &routed.node_port, &["to-node-1", "to-node-3"]),
+        route(cluster, &client.container, &local.cluster_ip, &[], false),
+        route(cluster, &client.container, &routed.cluster_ip, &["to-node-3"], tunnels),
+        route(cluster, &client.container, &tunnel.cluster_ip, &["lan-1", "to-node-2"], true),
+        route(cluster, &outside, &local.node_port, &["to-node-1"], false),
+        route(cluster, &outside, &routed.node_port, &["to-node-1", "to-node-3"], tunnels),
     ])
 }
 
-fn route(cluster: &Cluster, from: &Container, to: &Target, links: &'static [&'static str]) -> Route {
+/// Runs isolated pods. Returns the routes between them, on one node and between two, and the routes that their policies must close.
+fn isolated(
+    cluster: &Cluster,
+    [client, local, ..]: &[Pod; 4],
+    tunnels: bool,
+) -> Result<([Route; 2], Vec<Route>)> {
+    cluster.isolate(ISOLATED[0].0, &[ISOLATED[1].0, ISOLATED[2].0])?;
+    let [from, near, far] = cluster.run(ISOLATED)?;
+    let direct = |from: &Pod, to: &Pod| route(cluster, &from.container, &to.cluster_ip, &[], false);
+    let routed = route(cluster, &from.container, &far.cluster_ip, &["to-node-3"], tunnels);
+    Ok((
+        [direct(&from, &near), routed],
+        vec![direct(client, &near), direct(client, &far), direct(&from, local)],
+    ))
+}
+
+fn route(
+    cluster: &Cluster,
+    from: &Container,
+    to: &Target,
+    links: &[&'static str],
+    has_tunnel: bool,
+) -> Route {
     Route {
         from: from.clone(),
         to: to.clone(),
         config: cluster.config.clone(),
-        links,
+        links: links.iter().copied().chain(has_tunnel.then_some("vxlan")).collect(),
         is_skep: cluster.is_skep,
     }
 }

@@ -1,0 +1,6 @@
+apiVersion: v1
+kind: Secret
+metadata:
+  name: app-{{ .Replica }}
+stringData:
+  password: "{{ randAlphaNum 256 }}"
