@@ -133,7 +133,7 @@ const NODE: &[(&str, Recorded)] = &[
     ("node: 50 pods: k3s", Cost(0.67)),
     ("node: memory: k3s", Cost(0.31)),
     ("node: idle CPU: k3s", Cost(0.11)),
-    ("node: writes: k3s", Cost(0.05)),
+    ("node: writes: k3s", Cost(0.048)),
 ];
 
 const OBSERVE: &[(&str, Recorded)] = &[
