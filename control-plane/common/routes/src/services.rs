@@ -2,12 +2,16 @@
 
 use crate::controllers::is_of_controller;
 use crate::json::{Fields, list};
+use crate::table::Upstream;
 use crate::{Name, Problem};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The annotation of a Service with the namespaces whose Ingresses may send requests to it, or `*`.
 pub(crate) const SHARE_SERVICE: &str = "gateway.skep.dev/share-with";
+
+/// The annotation by which a Service keeps the endpoints of unreachable nodes, and its only value. The dataplane reads it, too.
+const KEEP_UNREACHABLE: (&str, &str) = ("skep.dev/unreachable-nodes", "keep");
 
 /// Traefik reads annotations of Services as well as of Ingresses.
 pub(crate) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
@@ -30,11 +34,17 @@ pub(crate) struct ServicePort {
     pub(crate) target: Option<u16>,
     protocol: String,
     application: String,
+    keeps_unreachable: bool,
 }
 
 impl ServicePort {
     pub(crate) fn is_http2(&self) -> bool {
         matches!(&*self.application, "kubernetes.io/h2c" | "h2c" | "grpc")
+    }
+
+    /// HTTP/1.1 to this port of its Service.
+    pub(crate) fn upstream(&self, service: Name) -> Upstream {
+        Upstream { keeps_unreachable: self.keeps_unreachable, ..Upstream::of(service, &self.name) }
     }
 }
 
@@ -60,13 +70,15 @@ impl Service {
         };
         let all = tree["metadata"]["annotations"].as_object().into_iter().flatten();
         let annotations: BTreeMap<_, _> = all.filter(|(key, _)| is_read(key)).collect();
-        json!([spec.items("ports").iter().map(port).collect::<Value>(), external_name, shares, annotations])
+        let keeps_unreachable = tree["metadata"]["annotations"][KEEP_UNREACHABLE.0] == KEEP_UNREACHABLE.1;
+        let ports: Value = spec.items("ports").iter().map(port).collect();
+        json!([ports, external_name, shares, annotations, keeps_unreachable])
     }
 
     /// From the text of that form.
     pub(crate) fn new(name: &Name, reduced: Option<&str>) -> Result<Self, Problem> {
-        let parsed: Option<(Vec<_>, _, _, _)> = reduced.and_then(|text| serde_json::from_str(text).ok());
-        let (ports, external_name, shares, annotations) = parsed.ok_or_else(|| {
+        let parsed: Option<(Vec<_>, _, _, _, _)> = reduced.and_then(|text| serde_json::from_str(text).ok());
+        let (ports, external_name, shares, annotations, keeps_unreachable) = parsed.ok_or_else(|| {
             Problem::new(
                 "BackendNotFound",
                 format!("The Service {name} does not exist; create it or correct the name"),
@@ -78,6 +90,7 @@ impl Service {
             target,
             protocol,
             application,
+            keeps_unreachable,
         };
         Ok(Service { ports: ports.into_iter().map(port).collect(), external_name, shares, annotations })
     }

@@ -183,6 +183,6 @@ impl Builder<'_, '_> {
                 .extend(names.iter().map(|name| Key { kind: Kind::ConfigMap, name: name.clone() }));
         }
         let is_http2 = kind == Kind::GrpcRoute || port.is_http2();
-        Ok(Upstream { is_http2, tls, ..Upstream::of(service, &port.name) })
+        Ok(Upstream { is_http2, tls, ..port.upstream(service) })
     }
 }

@@ -286,11 +286,10 @@ fn as_regex(path: &Path) -> Matched {
 /// The variants of a rule that has a canary, which has all settings of the rule but its Service.
 fn with_canary(rule: &Arc<Rule>, canary: &Canary, other: &Rule) -> Vec<(Option<Condition>, Arc<Rule>)> {
     let upstream = |rule: &Rule| rule.backends.first()?.upstream.clone();
-    let (Some(main), Some(Upstream { service, port, external, .. })) = (upstream(rule), upstream(other))
-    else {
+    let (Some(main), Some(other)) = (upstream(rule), upstream(other)) else {
         return vec![(None, rule.clone())];
     };
-    let alternative = Upstream { service, port, external, ..main.clone() };
+    let alternative = Upstream { is_http2: main.is_http2, tls: main.tls.clone(), ..other };
     let weighted = |weight: u32| {
         let shares = [(canary.total - weight, &main), (weight, &alternative)].into_iter();
         let backend = |(weight, upstream): (u32, &Upstream)| Backend {

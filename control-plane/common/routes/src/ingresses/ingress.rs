@@ -524,7 +524,7 @@ impl Builder<'_> {
         let port = service.port_or_target(&wanted).ok_or_else(|| no_port(&name, &wanted, "TCP"))?;
         let is_for_traefik = self.is_for_traefik || services.iter().any(|one| one.tls.is_some());
         let is_usual = is_for_traefik && (port.number == 443 || port.name.starts_with("https"));
-        let upstream = Upstream { is_http2: port.is_http2(), ..Upstream::of(name, &port.name) };
+        let upstream = Upstream { is_http2: port.is_http2(), ..port.upstream(name) };
         Ok(self.with_protocol(upstream, services, is_usual))
     }
 

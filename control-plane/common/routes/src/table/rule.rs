@@ -184,12 +184,21 @@ pub struct Upstream {
     pub tls: Option<Arc<BackendTls>>,
     /// For a Service of type ExternalName: the host and port that stand for its endpoints.
     pub external: Option<(Box<str>, u16)>,
+    /// Whether endpoints get requests even while their node is excluded as unreachable.
+    pub keeps_unreachable: bool,
 }
 
 impl Upstream {
     /// HTTP/1.1 to a port of a Service.
     pub fn of(service: Name, port: &str) -> Self {
-        Upstream { service, port: port.into(), is_http2: false, tls: None, external: None }
+        Upstream {
+            service,
+            port: port.into(),
+            is_http2: false,
+            tls: None,
+            external: None,
+            keeps_unreachable: false,
+        }
     }
 }
 

@@ -52,6 +52,26 @@ fn a_backend_in_another_namespace_needs_a_grant() {
 }
 
 #[test]
+fn routes_and_ingresses_follow_the_annotation_that_keeps_unreachable_nodes() {
+    let mut world = World::new();
+    gateway(&mut world, "a/main");
+    world.put(Kind::HttpRoute, "a/site", route("example.com", "/", "a/web"));
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+    let rules = json!([{"host": "example.com", "http": {"paths": paths}}]);
+    world.put(Kind::Ingress, "a/site", json!({"spec": {"ingressClassName": "skep", "rules": rules}}));
+    for (value, keeps) in [("keep", true), ("exclude", false)] {
+        let metadata = json!({"annotations": {"skep.dev/unreachable-nodes": value}});
+        world.put(Kind::Service, "a/web", json!({"metadata": metadata, "spec": {"ports": [{"port": 80}]}}));
+        for port in [PORT, crate::pod::HTTP_PORT] {
+            let listener = world.plan.table().ports[&port].listener("example.com").unwrap();
+            let entry = listener.hosts_for("example.com").next().unwrap().first().unwrap();
+            assert_eq!(entry.rule.backends[0].upstream.as_ref().unwrap().keeps_unreachable, keeps, "{port}");
+        }
+    }
+}
+
+#[test]
 fn an_unknown_filter_answers_500_and_entries_of_other_controllers_stay() {
     let mut world = World::new();
     gateway(&mut world, "a/main");

@@ -223,5 +223,5 @@ fn service(
              {SHARE_SERVICE} of that Service, or the host in {AUTH_SERVERS} of the IngressClass"
         ));
     }
-    Ok(named.and_then(|(service, name)| Some(Upstream::of(name, &service.port(&number.into(), "TCP")?.name))))
+    Ok(named.and_then(|(service, name)| Some(service.port(&number.into(), "TCP")?.upstream(name))))
 }
