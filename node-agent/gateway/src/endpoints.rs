@@ -1,11 +1,13 @@
 //! The endpoints of all Services, from their EndpointSlices, and the choice of one for a request.
 
+use crate::exclusion::{Answer, FRESH, Query};
 use parking_lot::{Mutex, RwLock};
 use serde::Deserialize;
 use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
 use skep_routes::Name;
 use skep_routes::table::Upstream;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::{IpAddr, SocketAddr};
@@ -34,14 +36,15 @@ pub(crate) struct Endpoint {
     /// When the last connection failed; read only if `has_failed`.
     failure: Mutex<Option<Instant>>,
     has_failed: AtomicBool,
+    exclusion: Answer,
 }
 
 impl Endpoint {
     pub(crate) fn new(address: SocketAddr) -> Arc<Self> {
         let sum = ring::digest::digest(&ring::digest::SHA256, address.to_string().as_bytes());
         let token = sum.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
-        let (active, is_removed, failure, has_failed) = Default::default();
-        Arc::new(Endpoint { address, token, active, is_removed, failure, has_failed })
+        let (active, is_removed, failure, has_failed, exclusion) = Default::default();
+        Arc::new(Endpoint { address, token, active, is_removed, failure, has_failed, exclusion })
     }
 
     pub(crate) fn is_removed(&self) -> bool {
@@ -82,60 +85,126 @@ struct Group {
     turn: AtomicUsize,
 }
 
+/// Tells whether an endpoint's node is excluded as unreachable. It may cost system calls, so it is used for few endpoints of a group.
+type IsExcluded<'a> = &'a dyn Fn(&Endpoint) -> bool;
+
 impl Group {
-    /// Takes turns, but passes over an endpoint with more requests than the next one, and over those that failed if there are others.
-    fn choose(&self, tried: &[SocketAddr]) -> Option<&Arc<Endpoint>> {
+    /// Whether an endpoint is excluded while another one is not.
+    fn is_replaced(&self, endpoint: &Endpoint, is_excluded: IsExcluded<'_>) -> bool {
+        is_excluded(endpoint) && self.endpoints.iter().any(|other| !is_excluded(other))
+    }
+
+    /// Takes turns, but passes over an endpoint with more requests than the next one, and over those that failed or are excluded if there
+    /// are others.
+    fn choose(&self, tried: &[SocketAddr], is_excluded: IsExcluded<'_>) -> Option<&Arc<Endpoint>> {
         let turn = self.turn.fetch_add(1, Relaxed).checked_rem(self.endpoints.len())?;
         let in_turn = self.endpoints[turn..].iter().chain(&self.endpoints[..turn]);
-        let mut untried = in_turn.filter(|endpoint| !tried.contains(&endpoint.address));
-        let healthy = untried.clone().filter(|endpoint| !endpoint.is_avoided()).take(2);
+        let is_untried = |endpoint: &&Arc<Endpoint>| !tried.contains(&endpoint.address);
+        let mut reachable = in_turn.clone().filter(|endpoint| !is_excluded(endpoint));
+        let healthy = reachable.clone().filter(is_untried).filter(|endpoint| !endpoint.is_avoided()).take(2);
         let best = healthy.min_by_key(|endpoint| endpoint.active.load(Relaxed));
-        best.or_else(|| untried.next()).or(self.endpoints.get(turn))
+        best.or_else(|| reachable.clone().find(is_untried))
+            .or_else(|| reachable.next())
+            .or_else(|| in_turn.clone().find(is_untried))
+            .or(self.endpoints.get(turn))
     }
 }
 
-/// The endpoints that requests may use.
-#[derive(Default)]
+/// The endpoints that requests may use. An argument `max_age` limits the age of the answers about their exclusion.
 pub(crate) struct Endpoints {
     services: RwLock<HashMap<Name, Box<[Group]>>>,
     /// Endpoints that had requests when they were removed, with the time of their removal.
     draining: Mutex<Vec<(Arc<Endpoint>, Instant)>>,
     /// The revision up to which all EndpointSlices are applied.
     reached: watch::Sender<u64>,
+    query: Query,
+    started: Instant,
 }
 
 impl Endpoints {
-    fn with<T>(&self, upstream: &Upstream, read: impl FnOnce(&Group) -> Option<T>) -> Option<T> {
-        let services = self.services.read();
-        read(services.get(&upstream.service)?.iter().find(|group| group.port == upstream.port)?)
+    pub(crate) fn new(query: Query) -> Self {
+        let (services, draining, reached) = Default::default();
+        Endpoints { services, draining, reached, query, started: Instant::now() }
+    }
+
+    /// Tells whether endpoints are excluded at present.
+    pub(crate) fn exclusion(&self, max_age: Duration) -> impl Fn(&Endpoint) -> bool {
+        let now = self.started.elapsed();
+        move |endpoint| {
+            endpoint.exclusion.get(now, max_age).unwrap_or_else(|| {
+                let is_excluded = (self.query)(endpoint.address);
+                if endpoint.exclusion.replace(now, is_excluded) && !is_excluded {
+                    // Connections that failed while the node was away say nothing about the endpoint now.
+                    endpoint.has_failed.store(false, Relaxed);
+                }
+                is_excluded
+            })
+        }
+    }
+
+    fn with<T>(
+        &self,
+        upstream: &Upstream,
+        max_age: Duration,
+        read: impl FnOnce(&Group, IsExcluded<'_>) -> Option<T>,
+    ) -> Option<T> {
+        let (is_excluded, services) = (self.exclusion(max_age), self.services.read());
+        let group = services.get(&upstream.service)?.iter().find(|group| group.port == upstream.port)?;
+        read(group, &|endpoint| !upstream.keeps_unreachable && is_excluded(endpoint))
     }
 
     /// An endpoint for a request that has `tried` some without success.
-    pub(crate) fn choose(&self, upstream: &Upstream, tried: &[SocketAddr]) -> Option<Lease> {
+    pub(crate) fn choose(
+        &self,
+        upstream: &Upstream,
+        tried: &[SocketAddr],
+        max_age: Duration,
+    ) -> Option<Lease> {
         // Under the lock, so that a removed endpoint gets no further lease.
-        self.with(upstream, |group| group.choose(tried).map(Lease::new))
+        self.with(upstream, max_age, |group, is_excluded| group.choose(tried, is_excluded).map(Lease::new))
     }
 
     /// The endpoint with this token.
-    pub(crate) fn find(&self, upstream: &Upstream, token: u64) -> Option<Lease> {
-        let is_it = |endpoint: &&Arc<Endpoint>| endpoint.token == token && !endpoint.is_avoided();
-        self.with(upstream, |group| group.endpoints.iter().find(is_it).map(Lease::new))
+    pub(crate) fn find(&self, upstream: &Upstream, token: u64, max_age: Duration) -> Option<Lease> {
+        self.with(upstream, max_age, |group, is_excluded| {
+            let found = group.endpoints.iter().find(|endpoint| endpoint.token == token)?;
+            (!group.is_replaced(found, is_excluded) && !found.is_avoided()).then(|| Lease::new(found))
+        })
     }
 
     /// The endpoint for a hash, which stays while others come and go.
-    pub(crate) fn by_hash(&self, upstream: &Upstream, hash: u64) -> Option<Lease> {
+    pub(crate) fn by_hash(&self, upstream: &Upstream, hash: u64, max_age: Duration) -> Option<Lease> {
         let score = |endpoint: &&Arc<Endpoint>| {
             (
                 !endpoint.is_avoided(),
                 BuildHasherDefault::<DefaultHasher>::new().hash_one((endpoint.token, hash)),
             )
         };
-        self.with(upstream, |group| group.endpoints.iter().max_by_key(score).map(Lease::new))
+        self.with(upstream, max_age, |group, is_excluded| {
+            let best = group.endpoints.iter().max_by_key(score)?;
+            let mut ranked = Vec::new();
+            if is_excluded(best) {
+                ranked.extend(&group.endpoints);
+                ranked.sort_by_cached_key(|endpoint| Reverse(score(endpoint)));
+            }
+            Some(Lease::new(ranked.into_iter().find(|endpoint| !is_excluded(endpoint)).unwrap_or(best)))
+        })
     }
 
-    pub(crate) fn addresses(&self, upstream: &Upstream) -> Vec<SocketAddr> {
-        let all = |group: &Group| Some(group.endpoints.iter().map(|endpoint| endpoint.address).collect());
-        self.with(upstream, all).unwrap_or_default()
+    /// Whether an endpoint is excluded while another one is not.
+    pub(crate) fn is_replaced(&self, upstream: &Upstream, endpoint: &Endpoint) -> bool {
+        self.with(upstream, FRESH, |group, is_excluded| Some(group.is_replaced(endpoint, is_excluded)))
+            == Some(true)
+    }
+
+    /// The addresses of the endpoints that are not excluded, and of those that are.
+    pub(crate) fn addresses(&self, upstream: &Upstream) -> [Vec<SocketAddr>; 2] {
+        let mut addresses: [Vec<_>; 2] = Default::default();
+        self.with(upstream, FRESH, |group, is_excluded| {
+            group.endpoints.iter().for_each(|one| addresses[usize::from(is_excluded(one))].push(one.address));
+            Some(())
+        });
+        addresses
     }
 
     /// Replaces the endpoints of a Service, by the names of its ports.
@@ -321,6 +390,7 @@ fn usable(slices: &[(Name, Slice)]) -> BTreeMap<&str, Vec<SocketAddr>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::exclusion::RECENT;
     use futures::FutureExt as _;
     use serde_json::{Value, json};
 
@@ -341,13 +411,13 @@ mod tests {
 
     #[test]
     fn ready_endpoints_of_one_family_are_preferred() {
-        let (endpoints, mut slices) = (Endpoints::default(), Slices::default());
+        let (endpoints, mut slices) = (Endpoints::new(Arc::new(|_| false)), Slices::default());
         let leaving = json!({"ready": false, "serving": true, "terminating": true});
         let mut after = |change: &dyn Fn(&mut Slices)| {
             change(&mut slices);
             slices.publish(&endpoints);
-            assert_eq!(endpoints.addresses(&port("dns")), []);
-            format!("{:?}", endpoints.addresses(&port("web")))
+            assert_eq!(endpoints.addresses(&port("dns"))[0], []);
+            format!("{:?}", endpoints.addresses(&port("web"))[0])
         };
         let first = slice("a", &[("10.0.0.1", leaving), ("10.0.0.2", json!({"ready": false}))]);
         assert_eq!(after(&|slices| slices.set(&first)), "[10.0.0.1:80]");
@@ -366,14 +436,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_revision_is_applied_when_the_requests_to_removed_endpoints_have_ended() {
-        let endpoints = Endpoints::default();
+        let endpoints = Endpoints::new(Arc::new(|_| false));
         let set = |last: u8| {
             let address = SocketAddr::from(([10, 0, 0, last], 80));
             endpoints.set(&Name::new("n", "s"), [("web", vec![address])].into());
             endpoints.reach(last.into());
         };
         set(1);
-        let request = endpoints.choose(&port("web"), &[]).unwrap();
+        let request = endpoints.choose(&port("web"), &[], FRESH).unwrap();
         assert_eq!(
             (endpoints.applied(1).now_or_never(), endpoints.applied(2).now_or_never()),
             (Some(1), None)
@@ -382,17 +452,17 @@ mod tests {
         assert_eq!(endpoints.applied(2).now_or_never(), None);
         drop(request);
         assert_eq!(endpoints.applied(2).now_or_never(), Some(2));
-        let _stream = endpoints.choose(&port("web"), &[]).unwrap();
+        let _stream = endpoints.choose(&port("web"), &[], FRESH).unwrap();
         set(3);
         assert_eq!(endpoints.applied(3).await, 3, "a stream is not waited for without end");
     }
 
     #[tokio::test(start_paused = true)]
     async fn endpoints_take_turns_unless_they_are_busy_or_have_failed() {
-        let endpoints = Endpoints::default();
+        let endpoints = Endpoints::new(Arc::new(|_| false));
         let all: Vec<SocketAddr> = (1..=3).map(|last| ([10, 0, 0, last], 80).into()).collect();
         endpoints.set(&Name::new("n", "s"), [("web", all.clone())].into());
-        let choose = |tried: &[SocketAddr]| endpoints.choose(&port("web"), tried).unwrap();
+        let choose = |tried: &[SocketAddr]| endpoints.choose(&port("web"), tried, FRESH).unwrap();
         let round = |tried: &[SocketAddr]| [(); 3].map(|()| choose(tried).0.address);
         assert_eq!(round(&[]), all[..]);
         assert_eq!((round(&all[..2]), round(&all)), ([all[2]; 3], [all[0], all[1], all[2]]));
@@ -403,5 +473,32 @@ mod tests {
         assert!(!round(&[]).contains(&all[0]));
         tokio::time::advance(AVOIDANCE).await;
         assert!(round(&[]).contains(&all[0]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_exclusion_and_its_end_take_effect_when_the_last_answer_is_too_old() {
+        let all: Vec<SocketAddr> = (1..=2).map(|last| ([10, 0, 0, last], 80).into()).collect();
+        let excluded = Arc::new(Mutex::new(Vec::new()));
+        let shared = excluded.clone();
+        let endpoints = Endpoints::new(Arc::new(move |address| shared.lock().contains(&address)));
+        endpoints.set(&Name::new("n", "s"), [("web", all.clone())].into());
+        let choose =
+            |tried: &[SocketAddr], age| endpoints.choose(&port("web"), tried, age).unwrap().0.clone();
+        let first = choose(&[], FRESH);
+        let is_used = |age| [(); 2].map(|()| choose(&[], age).address).contains(&first.address);
+        excluded.lock().push(first.address);
+        assert!(is_used(FRESH));
+        tokio::time::advance(FRESH * 2).await;
+        assert_eq!((is_used(RECENT), is_used(FRESH), is_used(RECENT)), (true, false, false));
+        assert_eq!(choose(&all[1..], FRESH).address, all[1], "rather the same one again");
+        first.connected(false);
+        excluded.lock().clear();
+        tokio::time::advance(FRESH).await;
+        assert!(is_used(RECENT));
+
+        excluded.lock().extend(&all);
+        tokio::time::advance(FRESH).await;
+        assert!(is_used(FRESH) && endpoints.find(&port("web"), first.token, FRESH).is_some());
+        assert!(endpoints.by_hash(&port("web"), 0, FRESH).is_some());
     }
 }

@@ -188,23 +188,37 @@ fn add_rule(shared: &Shared, rule: &Rule, report: &mut TraceReport) -> Result<()
             ));
             continue;
         }
-        let (service, endpoints) = (&upstream.service, shared.endpoints.addresses(upstream));
-        report.destination = report.destination.or(endpoints.first().copied());
-        report.steps.push(match endpoints.len() {
-            0 => {
+        let (service, [reachable, excluded]) = (&upstream.service, shared.endpoints.addresses(upstream));
+        report.destination = report.destination.or(reachable.first().or(excluded.first()).copied());
+        let gets = format!("Service {service} gets {share}");
+        let with = match reachable.len() + excluded.len() {
+            1 => format!("{gets}, with 1 endpoint"),
+            count => format!("{gets}, with {count} endpoints"),
+        };
+        report.steps.push(match (&*reachable, &*excluded) {
+            ([], []) => {
                 let Name { namespace, name } = service;
                 let remedy =
                     format!("find the cause with `kubectl skep trace node/NODE {namespace}/{name}:PORT`");
-                TraceStep::fail(
-                    "backend",
-                    format!("Service {service} gets {share}, but has no ready endpoint"),
-                    remedy,
-                )
+                TraceStep::fail("backend", format!("{gets}, but has no ready endpoint"), remedy)
             }
-            1 => TraceStep::pass("backend", format!("Service {service} gets {share}, with 1 endpoint")),
-            count => {
-                TraceStep::pass("backend", format!("Service {service} gets {share}, with {count} endpoints"))
-            }
+            (_, []) => TraceStep::pass("backend", with),
+            ([], _) => TraceStep::unknown(
+                "backend",
+                format!("{with}, but no node with an endpoint answers"),
+                "check these nodes and the network; `kubectl skep status` shows the exclusions",
+            ),
+            (_, [one]) => TraceStep::pass(
+                "backend",
+                format!("{with}, of which {one} is excluded: its node does not answer"),
+            ),
+            (_, [one, ..]) => TraceStep::pass(
+                "backend",
+                format!(
+                    "{with}, of which {} are excluded, such as {one}: their nodes do not answer",
+                    excluded.len()
+                ),
+            ),
         });
     }
     Ok(())

@@ -9,6 +9,7 @@ mod admin;
 mod client;
 mod connection;
 mod endpoints;
+mod exclusion;
 mod explain;
 mod follow;
 mod headers;
@@ -29,6 +30,7 @@ pub mod target;
 mod tests;
 mod upload;
 mod upstream;
+mod waiting;
 pub mod wire;
 mod worker;
 
@@ -98,6 +100,7 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         max_body_mib: flags.max_body_mib,
         client_timeout: Duration::from_secs(flags.client_timeout.into()),
         allows_local_servers: false,
+        is_excluded: Arc::new(exclusion::ask_dataplane),
     };
     let mut server =
         server::Server::start(options, flags.access_log.then(|| Box::new(std::io::stdout()) as _))?;

@@ -189,6 +189,8 @@ async fn work(
     mut arrivals: mpsc::UnboundedReceiver<Option<Arrival>>,
     connections: Arc<AtomicU32>,
 ) {
+    let watcher = worker.clone();
+    tokio::task::spawn_local(async move { watcher.waiting.watch(&watcher.shared.endpoints).await });
     let mut sweeps = tokio::time::interval(Duration::from_secs(1));
     sweeps.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {

@@ -100,6 +100,11 @@ impl Upload {
         Some(Upload { shared: Some(shared.clone()), position: 0, number: state.newest })
     }
 
+    /// Whether [`Upload::reader`] would succeed now.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.shared.as_ref().is_none_or(|shared| shared.borrow().pieces.is_some())
+    }
+
     /// The size in bytes, if the client has declared it.
     pub(crate) fn length(&self) -> Option<u64> {
         self.shared.as_ref().map_or(Some(0), |shared| shared.borrow().length)

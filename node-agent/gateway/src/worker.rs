@@ -2,6 +2,7 @@
 
 use crate::access_log::{self, Line};
 use crate::endpoints::Endpoints;
+use crate::exclusion::Query;
 use crate::limits::{Admission, Buckets};
 use crate::metrics::{Metrics, Tally};
 use crate::random::Random;
@@ -10,6 +11,7 @@ use crate::resolver::Resolver;
 use crate::routing::Routing;
 use crate::secrets::Secrets;
 use crate::upstream::Pools;
+use crate::waiting::Waiting;
 use std::cell::{Cell, Ref, RefCell};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -34,6 +36,7 @@ pub(crate) struct Options {
     pub(crate) client_timeout: Duration,
     /// Whether a name of a server may have a loopback or link-local address; for tests.
     pub(crate) allows_local_servers: bool,
+    pub(crate) is_excluded: Query,
 }
 
 pub(crate) struct Shared {
@@ -59,7 +62,7 @@ impl Shared {
     pub(crate) fn new(options: Options) -> anyhow::Result<Self> {
         Ok(Shared {
             routing: watch::Sender::default(),
-            endpoints: Endpoints::default(),
+            endpoints: Endpoints::new(options.is_excluded.clone()),
             secrets: Secrets::new()?,
             buckets: Buckets::default(),
             admission: Admission::new(options.max_connections),
@@ -78,6 +81,7 @@ impl Shared {
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) pools: Pools,
+    pub(crate) waiting: Waiting,
     pub(crate) tally: Arc<Tally>,
     pub(crate) random: Random,
     pub(crate) request_ids: RefCell<RequestIds>,
@@ -101,6 +105,7 @@ impl Worker {
             resolver: Resolver::new(shared.options.allows_local_servers),
             shared,
             pools: Pools::default(),
+            waiting: Waiting::default(),
             random: Random::seeded(RandomState::new().hash_one(())),
             request_ids: RefCell::default(),
             mirrors: Cell::new(0),
@@ -158,7 +163,8 @@ impl Worker {
     pub(crate) fn sweep(&self) {
         // Releases an old table.
         drop(self.routing());
-        self.pools.sweep();
+        // An endpoint that was not excluded at its last use is not asked about again.
+        self.pools.sweep(self.shared.endpoints.exclusion(Duration::MAX));
         self.resolver.sweep();
         self.flush_log();
     }

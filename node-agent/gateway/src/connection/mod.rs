@@ -4,10 +4,11 @@ mod http1;
 mod http2;
 
 use crate::client::{Certificate, Client};
+use crate::exclusion::RECENT;
 use crate::origin::Preamble;
 use crate::request;
 use crate::secrets::ClientChain;
-use crate::upstream::{CONNECT_TIMEOUT, Peer};
+use crate::upstream::Peer;
 use crate::wire::batch::Batched;
 use crate::wire::link::Link;
 use crate::wire::stream::Stream;
@@ -266,16 +267,13 @@ async fn relay(client: &Client, stream: Stream, first: &[u8], rule: &Arc<Rule>) 
         let tls =
             if first.is_empty() { request::connector(worker, upstream, own.as_ref()).ok()? } else { None };
         while tried.len() < 3 {
-            let lease = request::choose_endpoint(worker, upstream, &tried).await?;
+            let lease = request::choose_endpoint(worker, upstream, &tried, RECENT).await?;
             tried.push(lease.0.address);
-            let peer = Peer {
-                endpoint: &lease.0,
-                is_http2: false,
-                tls: tls.as_ref(),
-                connect_timeout: CONNECT_TIMEOUT,
-                is_retry: false,
-            };
-            if let Ok(backend) = peer.connect().await {
+            let peer = Peer::new(&lease.0, tls.as_ref());
+            let connect = pin!(peer.connect());
+            if let Some(Ok(backend)) =
+                request::unless_replaced(worker, upstream, &peer, || tried.len() < 3, connect).await
+            {
                 return Some(backend);
             }
         }

@@ -1,10 +1,11 @@
 //! Basic authentication, and authentication by another server.
 
 use super::filters::Call;
-use super::forward::choose_endpoint;
+use super::forward::{choose_endpoint, unless_replaced};
+use crate::exclusion::RECENT;
 use crate::refusal::Refusal;
 use crate::upload::Upload;
-use crate::upstream::{CONNECT_TIMEOUT, Outgoing, Peer, Reach};
+use crate::upstream::{Outgoing, Peer, Reach};
 use crate::{headers, target};
 use base64::Engine as _;
 use http::StatusCode;
@@ -13,6 +14,7 @@ use http::response::Parts;
 use http::uri::PathAndQuery;
 use skep_routes::Name;
 use skep_routes::table::{BackendTls, BasicAuth, ExternalAuth, Part, Upstream};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -128,28 +130,23 @@ async fn ask(call: &mut Call<'_>, policy: &ExternalAuth) -> Result<Parts, Refusa
     });
     let mut tried = Vec::new();
     while tried.len() < 3 {
-        let lease = choose_endpoint(worker, &upstream, &tried).await.ok_or(FAILED)?;
+        let lease = choose_endpoint(worker, &upstream, &tried, RECENT).await.ok_or(FAILED)?;
         if policy.service.is_none()
             && !policy.may_be_private
             && !ExternalAuth::is_public(lease.0.address.ip())
         {
             return Err(PRIVATE);
         }
-        let peer = Peer {
-            endpoint: &lease.0,
-            is_http2: false,
-            tls: tls.as_ref(),
-            connect_timeout: CONNECT_TIMEOUT,
-            is_retry: !tried.is_empty(),
-        };
-        match worker.pools.send(&peer, &request, Upload::default()).await {
-            Ok(response) => {
+        let peer = Peer { is_retry: !tried.is_empty(), ..Peer::new(&lease.0, tls.as_ref()) };
+        let send = pin!(worker.pools.send(&peer, &request, Upload::default()));
+        match unless_replaced(worker, &upstream, &peer, || tried.len() < 2, send).await {
+            Some(Ok(response)) => {
                 let (head, body) = response.into_parts();
                 body.discard();
                 return Ok(head);
             }
-            Err(failure) if failure.reach == Reach::Answered => break,
-            Err(_) => tried.push(lease.0.address),
+            Some(Err(failure)) if failure.reach == Reach::Answered => break,
+            _ => tried.push(lease.0.address),
         }
     }
     Err(FAILED)

@@ -3,6 +3,7 @@
 use super::filters::Call;
 use super::reply::{LATE, Record};
 use crate::endpoints::Lease;
+use crate::exclusion::{FRESH, RECENT};
 use crate::headers;
 use crate::refusal::Refusal;
 use crate::secrets::Connector;
@@ -14,9 +15,11 @@ use http::header::{SET_COOKIE, UPGRADE, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
 use skep_routes::Name;
 use skep_routes::table::{Affinity, Backend, Collection, Rule, Timeouts, Upstream};
+use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -34,6 +37,7 @@ const INVALID: Refusal = Refusal::new(
 );
 const NO_ENDPOINT: Refusal =
     Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "the route's Service has no ready endpoint");
+const UNREACHABLE: Refusal = Refusal::bad_gateway("the backend's node does not answer");
 const NO_TLS: Refusal =
     Refusal::bad_gateway("a certificate or CA for the connection to the backend is missing");
 
@@ -45,17 +49,50 @@ pub(crate) fn choose_backend<'a>(worker: &Worker, rule: &'a Rule) -> Option<&'a 
         .find(|backend| point.checked_sub(backend.weight.into()).map(|rest| point = rest).is_none())
 }
 
-/// An endpoint for a request that has `tried` some without success.
+/// An endpoint for a request that has `tried` some without success. `max_age` limits the age of answers about exclusions at first.
 pub(crate) async fn choose_endpoint(
     worker: &Worker,
     upstream: &Upstream,
     tried: &[SocketAddr],
+    max_age: Duration,
 ) -> Option<Lease> {
     let Some((host, port)) = &upstream.external else {
-        return worker.shared.endpoints.choose(upstream, tried);
+        return worker.shared.endpoints.choose(
+            upstream,
+            tried,
+            if tried.is_empty() { max_age } else { FRESH },
+        );
     };
     let all = Box::pin(worker.resolver.resolve(host, *port)).await;
     all.iter().find(|endpoint| !tried.contains(&endpoint.address)).or(all.first()).map(Lease::new)
+}
+
+/// Waits for an attempt, but gives it up if it `may_move`, and its endpoint is excluded while another one is not.
+pub(crate) fn unless_replaced<T>(
+    worker: &Worker,
+    upstream: &Upstream,
+    peer: &Peer<'_>,
+    may_move: impl Fn() -> bool + Unpin,
+    mut attempt: Pin<&mut impl Future<Output = T>>,
+) -> impl Future<Output = Option<T>> + Unpin {
+    let mut place = None;
+    poll_fn(move |context| {
+        let outcome = attempt.as_mut().poll(context);
+        if outcome.is_pending()
+            && upstream.external.is_none()
+            && !upstream.keeps_unreachable
+            && place
+                .get_or_insert_with(|| worker.waiting.enter(peer.endpoint, context.waker()))
+                .take_alarm(context.waker())
+            && worker.shared.endpoints.is_replaced(upstream, peer.endpoint)
+        {
+            worker.pools.forget(peer);
+            if may_move() {
+                return Poll::Ready(None);
+            }
+        }
+        outcome.map(Some)
+    })
 }
 
 /// TLS to the endpoints of a Service, with the gateway's certificate from a Secret.
@@ -72,13 +109,13 @@ pub(crate) fn connector(
 }
 
 /// The backend and the endpoint that the request's cookie names.
-fn sticky<'a>(call: &Call<'a>) -> Option<(&'a Backend, Lease)> {
+fn sticky<'a>(call: &Call<'a>, max_age: Duration) -> Option<(&'a Backend, Lease)> {
     let rule = &call.entry.rule;
     let cookie = headers::cookie(call.headers, &rule.affinity.as_ref()?.cookie)?;
     let token = u64::from_str_radix(str::from_utf8(cookie).ok()?, 16).ok()?;
     let endpoints = &call.client.worker.shared.endpoints;
     let mut backends = rule.backends.iter().filter(|backend| backend.weight > 0);
-    backends.find_map(|backend| Some((backend, endpoints.find(backend.upstream.as_ref()?, token)?)))
+    backends.find_map(|backend| Some((backend, endpoints.find(backend.upstream.as_ref()?, token, max_age)?)))
 }
 
 /// The value of `Set-Cookie` for an endpoint.
@@ -94,7 +131,8 @@ pub(super) async fn forward(
 ) -> Result<Response<Download>, Refusal> {
     let (worker, rule) = (&call.client.worker, &call.entry.rule);
     call.filter(&rule.filters).await?;
-    let (backend, lease) = sticky(call).unzip();
+    let max_age = if body.is_none() && call.method.is_idempotent() { RECENT } else { FRESH };
+    let (backend, lease) = sticky(call, max_age).unzip();
     let backend = backend.or_else(|| choose_backend(worker, rule)).ok_or(INVALID)?;
     let upstream = backend.upstream.as_ref().ok_or(INVALID)?;
     let token = lease.as_ref().map(|lease| lease.0.token);
@@ -119,14 +157,14 @@ pub(super) async fn forward(
         let is_required = collection == Collection::Required;
         let collected = Box::pin(spool::collect(&worker.shared, call.origin.address, upload, is_required));
         upload = Upload::new(collected.await?, bounds)?;
-        record.lease = token.and_then(|token| worker.shared.endpoints.find(upstream, token));
+        record.lease = token.and_then(|token| worker.shared.endpoints.find(upstream, token, max_age));
     }
     if let (None, Some(hash)) = (&record.lease, call.changes.hash) {
-        record.lease = worker.shared.endpoints.by_hash(upstream, hash);
+        record.lease = worker.shared.endpoints.by_hash(upstream, hash, max_age);
     }
     // Copies need the whole body, which arrives as fast as the backend takes it.
     mirror(call, &upload);
-    let outcome = attempts(call, record, upstream, &upload, is_stream).await;
+    let outcome = attempts(call, record, upstream, &upload, is_stream, max_age).await;
     mirror(call, &upload);
     if let (Some(affinity), Some(Lease(endpoint)), Ok(_)) = (&rule.affinity, &record.lease, &outcome)
         && token != Some(endpoint.token)
@@ -152,6 +190,7 @@ async fn attempts(
     upstream: &Upstream,
     upload: &Upload,
     is_stream: bool,
+    max_age: Duration,
 ) -> Result<Response<Download>, Refusal> {
     let (worker, rule) = (&call.client.worker, &call.entry.rule);
     let (request, timeouts) = (call.outgoing(), &rule.timeouts);
@@ -167,18 +206,19 @@ async fn attempts(
     let (mut safe, mut asked) =
         (SAFE_RETRIES, rule.retry.as_ref().filter(|_| call.may_multiply()).map_or(0, |retry| retry.attempts));
     let mut body = upload.reader().unwrap_or_default();
+    let is_repeatable =
+        |reach| reach == Reach::Unread || reach == Reach::Unanswered && call.method.is_idempotent();
     loop {
         let lease = match record.lease.take() {
-            None => choose_endpoint(worker, upstream, &tried).await,
+            None => choose_endpoint(worker, upstream, &tried, max_age).await,
             chosen => chosen,
         };
         let endpoint = &record.lease.insert(lease.ok_or(NO_ENDPOINT)?).0;
         let peer = Peer {
-            endpoint,
             is_http2: upstream.is_http2,
-            tls: tls.as_ref(),
             connect_timeout,
             is_retry: !tried.is_empty(),
+            ..Peer::new(endpoint, tls.as_ref())
         };
         let began = Instant::now();
         record.deadline =
@@ -188,8 +228,17 @@ async fn attempts(
                 .and_then(|silence| upload.progress().map_or(began, |at| at.max(began)).checked_add(silence));
             silent.into_iter().chain(record.deadline).min()
         };
-        let outcome = until(end, pin!(worker.pools.send(&peer, &request, body))).await;
-        let outcome = outcome.unwrap_or(Err(Failure { refusal: LATE, reach: Reach::Answered }));
+        let may_move = || safe > 0 && is_repeatable(peer.reach.get()) && upload.is_kept();
+        let outcome = {
+            let send = pin!(worker.pools.send(&peer, &request, body));
+            until(end, unless_replaced(worker, upstream, &peer, may_move, send)).await
+        };
+        let is_replaced = matches!(outcome, Some(None));
+        let outcome = match outcome {
+            Some(Some(outcome)) => outcome,
+            Some(None) => Err(Failure { refusal: UNREACHABLE, reach: peer.reach.get() }),
+            None => Err(Failure { refusal: LATE, reach: Reach::Answered }),
+        };
         if let (Err(_), Some(failure)) = (&outcome, upload.failure()) {
             return Err(failure);
         }
@@ -197,9 +246,7 @@ async fn attempts(
             Ok(response) => {
                 (false, rule.retry.as_ref().is_some_and(|retry| retry.codes.contains(&response.status())))
             }
-            Err(Failure { reach, .. }) => {
-                (*reach == Reach::Unread || *reach == Reach::Unanswered && call.method.is_idempotent(), true)
-            }
+            Err(Failure { reach, .. }) => (is_repeatable(*reach), true),
         };
         let (left, backoff) = match &rule.retry {
             Some(retry) if is_asked && !(is_safe && safe > 0) => (Some(&mut asked), retry.backoff),
@@ -215,7 +262,9 @@ async fn attempts(
         (*left, body) = (*left - 1, again);
         drop(outcome);
         tried.push(endpoint.address);
-        record.lease = None;
+        // The request goes where the next ones with its hash will go.
+        let hash = call.changes.hash.filter(|_| is_replaced);
+        record.lease = hash.and_then(|hash| worker.shared.endpoints.by_hash(upstream, hash, FRESH));
         worker.shared.metrics.retries.add([], 1);
         if !backoff.is_zero() {
             Box::pin(tokio::time::sleep(backoff)).await;
@@ -242,8 +291,11 @@ fn mirror(call: &mut Call<'_>, upload: &Upload) {
     }
     for upstream in std::mem::take(&mut call.changes.mirrors) {
         let (worker, request, is_http2) = (call.client.worker.clone(), call.outgoing(), upstream.is_http2);
-        let lease =
-            worker.shared.endpoints.choose(upstream, &[]).filter(|_| worker.mirrors.get() < MAX_MIRRORS);
+        let lease = worker
+            .shared
+            .endpoints
+            .choose(upstream, &[], RECENT)
+            .filter(|_| worker.mirrors.get() < MAX_MIRRORS);
         let (Some(lease), Some(body), Ok(tls)) =
             (lease, upload.reader(), connector(&worker, upstream, call.certificate.as_ref()))
         else {
@@ -255,13 +307,7 @@ fn mirror(call: &mut Call<'_>, upload: &Upload) {
         let (spelling, has_length) = (request.spelling.clone(), request.has_length);
         worker.mirrors.set(worker.mirrors.get() + 1);
         tokio::task::spawn_local(async move {
-            let peer = Peer {
-                endpoint: &lease.0,
-                is_http2,
-                tls: tls.as_ref(),
-                connect_timeout: CONNECT_TIMEOUT,
-                is_retry: false,
-            };
+            let peer = Peer { is_http2, ..Peer::new(&lease.0, tls.as_ref()) };
             let request = Outgoing {
                 method: &method,
                 authority: &authority,

@@ -10,7 +10,7 @@ mod rewrite;
 mod template;
 
 pub(crate) use filters::admits;
-pub(crate) use forward::{choose_backend, choose_endpoint, connector};
+pub(crate) use forward::{choose_backend, choose_endpoint, connector, unless_replaced};
 pub(crate) use reply::Reply;
 
 use crate::client::Client;

@@ -3,6 +3,7 @@
 mod api;
 mod bodies;
 mod classes;
+mod exclusion;
 mod filters;
 mod hostile;
 mod ingresses;
@@ -58,6 +59,7 @@ impl Gateway {
             max_body_mib: 4,
             client_timeout,
             allows_local_servers: true,
+            is_excluded: Arc::new(|_| false),
         };
         change(&mut options);
         Gateway { server: Server::start(options, log).unwrap(), address, _reserved }
@@ -148,7 +150,7 @@ fn port<const N: usize>(listeners: [(&str, Listener); N]) -> Port {
 }
 
 /// A backend that answers with the request as JSON, in HTTP/1.1 or HTTP/2. The header `x-status` chooses the status, and with `x-hang` it
-/// never answers.
+/// never answers. `x-hang-from` limits that to the connection from one address.
 struct Echo {
     address: SocketAddr,
     seen: Arc<Mutex<Vec<Value>>>,
@@ -199,7 +201,7 @@ impl Echo {
         let headers: Value = head.headers.keys().map(|name| (name.as_str(), joined(name))).collect();
         let seen = json!({"name": name, "from": from, "line": format!("{} {}", head.method, head.uri), "headers": headers, "body": String::from_utf8_lossy(&body)});
         all.lock().push(seen.clone());
-        if head.headers.contains_key("x-hang") {
+        if head.headers.contains_key("x-hang") || seen["headers"]["x-hang-from"] == seen["from"] {
             std::future::pending::<()>().await;
         }
         let status = seen["headers"]["x-status"].as_str().unwrap_or("200");

@@ -63,6 +63,7 @@ impl Multiplexed {
         let mut sender =
             self.sender.get_or_init(|| connect(peer, self.allowed.clone())).await.clone().map_err(unread)?;
         let request = message(request, peer.tls.is_some(), upload).ok_or(unread(FAILED))?;
+        peer.reach.set(Reach::Unanswered);
         sender.try_send_request(request).await.map_err(|mut failed| {
             let is_returned = failed.take_message().is_some();
             let error = failed.into_error();

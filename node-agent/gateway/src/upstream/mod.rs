@@ -70,9 +70,22 @@ pub(crate) struct Peer<'a> {
     pub(crate) connect_timeout: Duration,
     /// Whether idle connections of HTTP/1.1 are passed over: after one was closed, the others probably are, too.
     pub(crate) is_retry: bool,
+    /// How far the request has come, if it is given up now.
+    pub(crate) reach: Cell<Reach>,
 }
 
-impl Peer<'_> {
+impl<'a> Peer<'a> {
+    /// For a first attempt with HTTP/1.1.
+    pub(crate) fn new(endpoint: &'a Arc<Endpoint>, tls: Option<&'a Arc<Connector>>) -> Self {
+        let reach = Cell::new(Reach::Unread);
+        Peer { endpoint, is_http2: false, tls, connect_timeout: CONNECT_TIMEOUT, is_retry: false, reach }
+    }
+
+    /// The key of its pool.
+    fn key(&self) -> (SocketAddr, usize) {
+        (self.endpoint.address, self.tls.map_or(0, |tls| Arc::as_ptr(tls).addr()))
+    }
+
     pub(crate) async fn connect(&self) -> Result<Stream, Refusal> {
         let address = self.endpoint.address;
         let failed = |cause, error: std::io::Error| {
@@ -203,7 +216,6 @@ pub(crate) struct Pools(RefCell<HashMap<(SocketAddr, usize), Rc<Pool>>>);
 
 impl Pools {
     fn of(&self, peer: &Peer<'_>) -> Rc<Pool> {
-        let key = (peer.endpoint.address, peer.tls.map_or(0, |tls| Arc::as_ptr(tls).addr()));
         let new = || {
             let (idle, multiplexed, sweeps, used) = Default::default();
             Rc::new(Pool {
@@ -215,7 +227,7 @@ impl Pools {
                 used,
             })
         };
-        let pool = self.0.borrow_mut().entry(key).or_insert_with(new).clone();
+        let pool = self.0.borrow_mut().entry(peer.key()).or_insert_with(new).clone();
         pool.used.set(pool.sweeps.get());
         pool
     }
@@ -241,14 +253,21 @@ impl Pools {
                 Box::new(Link::new(stream.map_err(|refusal| Failure { refusal, reach: Reach::Unread })?))
             }
         };
+        peer.reach.set(Reach::Unanswered);
         let (head, exchange) = http1::send(link, pool, request, upload).await?;
         let mut response = Response::new(Download::Http1(exchange, head.spelling));
         (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
         Ok(response)
     }
 
-    /// Closes connections that were idle for long, and those to removed endpoints. To be called each second.
-    pub(crate) fn sweep(&self) {
-        self.0.borrow_mut().retain(|_, pool| pool.sweep());
+    /// Gives no further request to the present connections of an excluded endpoint. After its return, one with unacknowledged data would
+    /// stall until its next retransmission.
+    pub(crate) fn forget(&self, peer: &Peer<'_>) {
+        self.0.borrow_mut().remove(&peer.key());
+    }
+
+    /// Closes connections that were idle for long, and those to removed and excluded endpoints. To be called each second.
+    pub(crate) fn sweep(&self, is_excluded: impl Fn(&Endpoint) -> bool) {
+        self.0.borrow_mut().retain(|_, pool| pool.sweep() && !is_excluded(&pool.endpoint));
     }
 }
