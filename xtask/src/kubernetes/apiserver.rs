@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -32,15 +32,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// When one is missing; the message says where to get it.
 pub fn programs(folder: &Path, names: &[&str]) -> Result<PathBuf> {
-    let missing: Vec<&str> = names.iter().copied().filter(|name| !folder.join(name).is_file()).collect();
-    ensure!(
-        missing.is_empty(),
-        "--against {}: this folder has no {}. Get etcd 3.5.13 or later from https://github.com/etcd-io/etcd/releases, and each of the \
-         others from https://dl.k8s.io/v{VERSION}/bin/linux/amd64/NAME; make them executable",
-        folder.display(),
-        missing.join(", ")
+    let remedy = format!(
+        "get etcd 3.5.13 or later from https://github.com/etcd-io/etcd/releases, and each of the others from \
+         https://dl.k8s.io/v{VERSION}/bin/linux/amd64/NAME, and make them executable"
     );
-    fs::canonicalize(folder).with_context(|| format!("--against {}", folder.display()))
+    super::checked_folder(folder, names, &remedy)
 }
 
 /// etcd and kube-apiserver, ended when this is dropped, or when SIGINT or SIGTERM ends this process.
@@ -326,7 +322,7 @@ mod tests {
         fs::write(dir.join("etcd"), "").unwrap();
         let error = programs(&dir, &["etcd", "kubelet", "kube-proxy"]).unwrap_err().to_string();
         assert!(
-            error.contains("has no kubelet, kube-proxy.") && error.contains("https://dl.k8s.io/"),
+            error.contains("has no kubelet, kube-proxy;") && error.contains("https://dl.k8s.io/"),
             "{error}"
         );
         assert_eq!(programs(&dir, &["etcd"]).unwrap(), fs::canonicalize(&dir).unwrap());

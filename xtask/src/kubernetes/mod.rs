@@ -77,10 +77,14 @@ pub(crate) fn programs(folder: &Path, names: &[&str]) -> Result<PathBuf> {
 
 /// The absolute path of the folder in `--against`, which must have these files of other projects.
 pub(crate) fn folder_with(folder: &Path, names: &[&str]) -> Result<PathBuf> {
+    checked_folder(folder, names, "xtask/src/bench/README.md says where to get each file")
+}
+
+fn checked_folder(folder: &Path, names: &[&str], remedy: &str) -> Result<PathBuf> {
     let missing: Vec<&str> = names.iter().copied().filter(|name| !folder.join(name).exists()).collect();
     ensure!(
         missing.is_empty(),
-        "--against {}: this folder has no {}; xtask/src/bench/README.md says where to get each file",
+        "--against {}: this folder has no {}; {remedy}",
         folder.display(),
         missing.join(", ")
     );
@@ -319,6 +323,31 @@ mod tests {
         let error = format!("{:#}", programs(&dir, &["etcd", "kubelet"]).unwrap_err());
         assert!(error.contains("/kubelet must be executable"), "{error}");
         fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn missing_files_of_peers_are_refused_with_cause_and_remedy() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path();
+        fs::write(folder.join(k3s::PROGRAM), "").unwrap();
+        fs::create_dir(folder.join("cilium")).unwrap();
+        std::os::unix::fs::symlink(folder.join("gone"), folder.join(cilium::AGENT)).unwrap();
+        let layout = Layout { root: folder.to_owned(), target: folder.to_owned() };
+        for (error, missing) in [
+            (k3s::K3s::find(folder, false).err(), "flannel"),
+            (k3s::K3s::find(folder, true).err(), "flannel, k3s-images.tar"),
+            (
+                cilium::Cilium::find(&layout, folder, false).err(),
+                "cilium-agent, cilium-operator-generic, cilium-cni",
+            ),
+        ] {
+            let error = error.unwrap().to_string();
+            let cause = format!("--against {}: this folder has no {missing};", folder.display());
+            assert!(error.starts_with(&cause) && error.contains("xtask/src/bench/README.md"), "{error}");
+            for file in missing.split(", ") {
+                assert!(include_str!("../bench/README.md").contains(&format!("`{file}`")), "{file}");
+            }
+        }
     }
 
     #[test]
