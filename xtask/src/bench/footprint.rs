@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use super::idle::mib;
+use super::idle::{mib, written};
 use crate::cluster::program::cgroup_root;
 use crate::cluster::{Config, Node};
 use crate::kernel;
@@ -58,8 +58,7 @@ impl Footprint {
 
     /// Bytes that its processes have written to disks so far.
     pub(super) fn written(&self) -> Result<u64> {
-        let of = |pid: i32| number(Path::new(&format!("/proc/{pid}/io")), "write_bytes:");
-        let counts = kernel::cgroup_pids(&self.unified).into_iter().filter_map(of);
+        let counts = kernel::cgroup_pids(&self.unified).into_iter().filter_map(|pid| written(pid).ok());
         counts.reduce(|sum, bytes| sum + bytes).context("the kernel does not count the writes of processes")
     }
 }

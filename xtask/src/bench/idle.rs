@@ -42,7 +42,7 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
 
     let step = Step::begin(format!("measuring for {MINUTES} minutes"));
     let counters =
-        || processes.iter().map(|one| Ok([written(*one)?, ticks(*one)?])).collect::<Result<Vec<_>>>();
+        || processes.iter().map(|one| Ok([written(one.pid)?, ticks(*one)?])).collect::<Result<Vec<_>>>();
     let (before, begun) = (counters()?, Instant::now());
     for minute in 1..=MINUTES {
         step.note(&format!("{minute} of {MINUTES}"));
@@ -95,8 +95,8 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
 }
 
 /// The bytes of the pages of files that a process has changed.
-fn written(process: Process) -> Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{}/io", process.pid)).context("a daemon exited")?;
+pub(super) fn written(pid: i32) -> Result<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).context("a daemon exited")?;
     let bytes = text.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
     bytes.context("the kernel does not count the writes of processes")
 }
