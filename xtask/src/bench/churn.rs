@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::json;
 
+use super::container::in_cgroups;
 use super::idle::mib;
 use super::scratch::{Scratch, kill_at_end};
 use super::{BenchContext, Figure, Goal, start};
@@ -17,7 +18,7 @@ use crate::at_end::AtEnd;
 use crate::cluster::{Config, servers, status, up};
 use crate::kubernetes::kubelet::enable_controllers;
 use crate::proc::{self, Process, in_parallel};
-use crate::run::{command, wrapped};
+use crate::run::wrapped;
 use crate::ui::Step;
 use crate::{kernel, prereq};
 
@@ -94,10 +95,8 @@ fn limit_memory(program: &mut Command) -> Result<AtEnd> {
         .find(|file| file.exists())
         .context("no cgroup has the controller `memory`: use `--only large`")?;
     fs::write(&limit, SMALL.to_string())?;
-    let mut join = command("sh");
-    join.args(["-c", r#"echo 0 > "$0" && exec "$@""#])
-        .arg(limit.with_file_name("cgroup.procs"))
-        .arg(program.get_program());
+    let mut join = in_cgroups(&[limit.with_file_name("")]);
+    join.arg(program.get_program());
     *program = wrapped(join, program.get_args(), program);
     Ok(removal)
 }

@@ -6,6 +6,7 @@ mod budget;
 mod burner;
 pub mod chart;
 mod churn;
+mod container;
 mod dataplane;
 mod definitions;
 pub mod failover;

@@ -6,18 +6,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::container::Container;
 use super::load::{IMAGE, PORTS, SERVERS};
 use super::peers::Peer;
 use super::routes::Target;
 use crate::api::{Api, condition};
 use crate::at_end::AtEnd;
+use crate::bench::container::Container;
 use crate::cluster::lan;
-use crate::cluster::{self, Config, containerd, down, new, up};
+use crate::cluster::{self, Config, down, new, up};
 use crate::kernel;
 use crate::layout::Layout;
 use crate::proc::until;
-use crate::run::text;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
@@ -101,8 +100,7 @@ impl Cluster {
                 json!({"type": "NodePort", "selector": {"app": name}, "ports": ports}),
             )?;
         }
-        let all =
-            pods.iter().map(|(name, node)| self.await_pod(name, node).with_context(|| format!("pod {name}")));
+        let all = pods.iter().map(|(name, _)| self.await_pod(name).with_context(|| format!("pod {name}")));
         all.collect::<Result<Vec<_>>>()?.try_into().ok().context("a pod is missing")
     }
 
@@ -139,7 +137,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn await_pod(&self, name: &str, node: &str) -> Result<Pod> {
+    fn await_pod(&self, name: &str) -> Result<Pod> {
         let get = |collection: &str| self.api.get(&format!("{collection}/{name}"))?.success();
         let mut pod = Value::Null;
         let is_ready = until(POD_TIMEOUT, || {
@@ -147,10 +145,7 @@ impl Cluster {
             condition(&pod, "Ready") == Some("True")
         });
         ensure!(is_ready, "not Ready within {} s: {}", POD_TIMEOUT.as_secs(), pod["status"]);
-        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str().unwrap_or_default();
-        let tasks = text(containerd::ctr(&self.config, self.config.node(node)?).args(["tasks", "ls"]))?;
-        let pid = process_of(&tasks, id.trim_start_matches("containerd://"));
-        let container = Container::of(pid.context("containerd has no process of it")?)?;
+        let container = Container::of_pod(&self.config, &pod)?;
         container.set_up_tcp()?;
         let spec = &get(SERVICES)?["spec"];
         let address = spec["clusterIP"].as_str().context("its Service has no ClusterIP")?.to_owned();
@@ -177,24 +172,4 @@ fn removal(config: &Config, keep: bool) -> Result<Option<AtEnd>> {
 
 fn set_sysctl(netns: Option<PathBuf>, name: &str, value: &str) -> Result<()> {
     kernel::in_netns(netns.as_deref(), || kernel::set_sysctl(name, value))?
-}
-
-/// The process of a container in the output of `ctr tasks ls`: lines with its id, the process id and the state.
-fn process_of(tasks: &str, container: &str) -> Option<i32> {
-    let mut lines = tasks.lines().map(str::split_whitespace);
-    lines
-        .find_map(|mut words| (words.next() == Some(container)).then(|| words.next()?.parse().ok()).flatten())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn process_of_a_container_is_found_by_its_whole_id() {
-        let tasks = "TASK    PID     STATUS\nab1     41      RUNNING\nab      42      RUNNING\nac      -       STOPPED\n";
-        assert_eq!(process_of(tasks, "ab"), Some(42));
-        assert_eq!(process_of(tasks, "ac"), None);
-        assert_eq!(process_of(tasks, ""), None);
-    }
 }

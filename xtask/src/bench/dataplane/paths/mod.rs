@@ -5,7 +5,6 @@
 
 mod checks;
 mod clusters;
-mod container;
 mod load;
 mod peers;
 mod programs;

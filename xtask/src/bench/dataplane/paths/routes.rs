@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 
 use super::Part;
 use super::clusters::{Cluster, Pod};
-use super::container::Container;
 use super::load::{PORTS, SERVERS};
 use super::peers::Peer;
+use crate::bench::container::Container;
 use crate::cluster::{Config, containerd, lan};
 use crate::proc::{self, Process};
 use crate::ui::Step;

@@ -5,13 +5,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use serde_json::Value;
 
+use crate::cluster::{Config, containerd};
 use crate::kernel;
-use crate::run::{captured, command};
+use crate::run::{captured, command, text};
 
 /// Joins the cgroups and executes the program, with the same pid.
 const JOIN: &str =
     r#"while [ "$1" != -- ]; do echo 0 > "$1/cgroup.procs" || exit 1; shift; done; shift; exec "$@""#;
+
+/// The start of a command line for a program that runs in these cgroups.
+pub(super) fn in_cgroups(cgroups: &[PathBuf]) -> Command {
+    let mut join = command("sh");
+    join.args(["-c", JOIN, "sh"]).args(cgroups).arg("--");
+    join
+}
 
 /// The files and cgroups of a container, and a network namespace.
 #[derive(Clone)]
@@ -23,8 +32,13 @@ pub(super) struct Container {
 }
 
 impl Container {
-    /// The container of a process.
-    pub(super) fn of(pid: i32) -> Result<Self> {
+    /// The first container of a running pod.
+    pub(super) fn of_pod(config: &Config, pod: &Value) -> Result<Self> {
+        let node = config.node(pod["spec"]["nodeName"].as_str().unwrap_or_default())?;
+        let id = pod["status"]["containerStatuses"][0]["containerID"].as_str().unwrap_or_default();
+        let tasks = text(containerd::ctr(config, node).args(["tasks", "ls"]))?;
+        let pid = process_of(&tasks, id.trim_start_matches("containerd://"));
+        let pid = pid.context("containerd has no process of it")?;
         let listed = fs::read_to_string(format!("/proc/{pid}/cgroup")).context("the container has exited")?;
         let paths: Vec<&str> = listed.lines().filter_map(|line| Some(line.split_once(":/")?.1)).collect();
         let has_it = |dir: &PathBuf| {
@@ -54,13 +68,18 @@ impl Container {
         self.netns.clone()
     }
 
+    /// The start of a command line for a program of this machine, in the container's cgroups and network namespace.
+    pub(super) fn enter(&self) -> Command {
+        let mut enter = in_cgroups(&self.cgroups);
+        enter.args(["nsenter", &format!("--net={}", self.netns.display())]);
+        enter
+    }
+
     /// A program of the container's image.
     pub(super) fn command(&self, words: &[&str]) -> Command {
-        let mut join = command("sh");
-        join.args(["-c", JOIN, "sh"]).args(&self.cgroups).args(["--", "nsenter"]);
-        join.args([format!("--net={}", self.netns.display()), format!("--mount=/proc/{}/ns/mnt", self.pid)]);
-        join.args(words);
-        join
+        let mut program = self.enter();
+        program.arg(format!("--mount=/proc/{}/ns/mnt", self.pid)).args(words);
+        program
     }
 
     /// Sets up TCP in its network namespace. Closed connections leave no socket in TIME_WAIT, whose ports new ones would soon need; the long
@@ -80,5 +99,25 @@ impl Container {
         let dirs = self.cgroups.iter().flat_map(|cgroup| cgroup.ancestors());
         let files = dirs.flat_map(|dir| ["cpu.shares", "cpu.weight"].map(|name| dir.join(name)));
         files.filter_map(|file| Some(fs::read_to_string(file).ok()?.trim().to_owned())).collect()
+    }
+}
+
+/// The process of a container in the output of `ctr tasks ls`: lines with its id, the process id and the state.
+fn process_of(tasks: &str, container: &str) -> Option<i32> {
+    let mut lines = tasks.lines().map(str::split_whitespace);
+    lines
+        .find_map(|mut words| (words.next() == Some(container)).then(|| words.next()?.parse().ok()).flatten())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_of_a_container_is_found_by_its_whole_id() {
+        let tasks = "TASK    PID     STATUS\nab1     41      RUNNING\nab      42      RUNNING\nac      -       STOPPED\n";
+        assert_eq!(process_of(tasks, "ab"), Some(42));
+        assert_eq!(process_of(tasks, "ac"), None);
+        assert_eq!(process_of(tasks, ""), None);
     }
 }
