@@ -38,6 +38,8 @@ const HISTORY: &str = "--history-mib=256";
 /// The bytes for each deleted object above which growth is a leak: a tenth of the server's memory for a million objects. Without a
 /// leak, the memory still grows by about 13 bytes for each object in the second half, and levels off later.
 const LEAK: f64 = 48.0;
+/// The same for the store's files, which have no such growth.
+const DISK_LEAK: f64 = 24.0;
 const MEASURES: [(&str, &str); 4] =
     [("memory", "MiB"), ("series", ""), ("descriptors", ""), ("disk use", "MiB")];
 
@@ -108,7 +110,7 @@ fn churn(config: &Config, process: Process, factor: f64, figures: &mut Vec<Figur
     thread::sleep(REST / 10);
     let [before, ..] = read()?;
     figures.push(Figure::new("memory before", before, "MiB", Goal::None));
-    let (mut done, mut points, mut memory) = (0, Vec::new(), Vec::new());
+    let (mut done, mut points, mut memory, mut disk) = (0, Vec::new(), Vec::new(), Vec::new());
     for objects in POINTS.map(|objects| (objects as f64 * factor) as usize) {
         let step = Step::begin(format!("creating and deleting objects up to number {objects}"));
         while done < objects {
@@ -116,6 +118,7 @@ fn churn(config: &Config, process: Process, factor: f64, figures: &mut Vec<Figur
             in_parallel(&firsts, |first| create_and_delete(&Api::open(&config.kubeconfig())?, *first))?;
             done += CLIENTS * BATCH;
             memory.push(resident()? as f64);
+            disk.push(disk_use(&config.server_data())? as f64);
             step.note(&done.to_string());
         }
         thread::sleep(REST);
@@ -126,14 +129,17 @@ fn churn(config: &Config, process: Process, factor: f64, figures: &mut Vec<Figur
         figures.extend(MEASURES.into_iter().zip(values).map(figure));
         points.push(values);
     }
-    // At the first point, the memory has not levelled off yet.
-    for (index, (name, _)) in MEASURES.into_iter().enumerate().skip(1) {
+    // Memory and disk use are judged by their trends.
+    for (index, (name, _)) in MEASURES.into_iter().enumerate().filter(|(_, (_, unit))| unit.is_empty()) {
         let growth = (points[1][index] / points[0][index] - 1.0) * 100.0;
         figures.push(Figure::new(&format!("growth of {name}"), growth, "%", Goal::AtMost(10.0)));
     }
     let most = memory.iter().copied().fold(0.0, f64::max);
-    figures
-        .extend([leak(&memory), Figure::new("most memory under load", mib(most as u64), "MiB", Goal::None)]);
+    figures.extend([
+        disk_leak(&disk),
+        leak(&memory),
+        Figure::new("most memory under load", mib(most as u64), "MiB", Goal::None),
+    ]);
     let step = Step::begin("waiting until ten minutes have passed");
     thread::sleep(RECOVERY.0.saturating_sub(REST));
     step.done("");
@@ -152,6 +158,26 @@ fn leak(memory: &[f64]) -> Figure {
     let slopes = earlier.iter().zip(later).map(|(earlier, later)| (later - earlier) / objects).collect();
     Figure { unit: "B".to_owned(), ..Figure::ratio("memory kept for each object", slopes) }
         .with_goal(Goal::AtMost(LEAK))
+}
+
+/// The trend of the bytes on disk, which were read after each batch of all clients. The first tenth of the readings is the warm-up.
+///
+/// Every few batches, a checkpoint truncates the log and replaces the database. So this compares the means of two halves, each of which
+/// has many such cycles. The median of slopes would depend on how far apart in their cycles the readings of a pair are.
+fn disk_leak(disk: &[f64]) -> Figure {
+    let settled = &disk[disk.len() / 10..];
+    let (earlier, later) = settled.split_at(settled.len() / 2);
+    let objects = (settled.len() * CLIENTS * BATCH) as f64 / 2.0;
+    let [(before, first_variance), (after, second_variance)] = [earlier, later].map(|half| {
+        let count = half.len() as f64;
+        let mean = half.iter().sum::<f64>() / count;
+        let squares: f64 = half.iter().map(|reading| (reading - mean).powi(2)).sum();
+        (mean, squares / (count - 1.0) / count)
+    });
+    let (slope, error) = ((after - before) / objects, (first_variance + second_variance).sqrt() / objects);
+    let interval = Some([slope - 2.0 * error, slope + 2.0 * error]);
+    Figure { interval, ..Figure::new("disk use kept for each object", slope, "B", Goal::None) }
+        .with_goal(Goal::AtMost(DISK_LEAK))
 }
 
 fn create_and_delete(api: &Api, first: usize) -> Result<()> {
@@ -176,13 +202,21 @@ fn succeeded(response: &ApiResponse) -> Result<()> {
 /// The values of [`MEASURES`].
 fn measure(api: &Api, process: Process, data: &Path) -> Result<[f64; 4]> {
     let metrics = String::from_utf8(api.get("/metrics")?.body)?;
-    let files = skep_testing::damage::files(data)?;
     Ok([
         mib(status::resident(process.pid).context("the server exited")?),
         metrics.lines().filter(|line| !line.starts_with('#')).count() as f64,
         fs::read_dir(format!("/proc/{}/fd", process.pid))?.count() as f64,
-        mib(files.iter().filter_map(|file| Some(fs::metadata(data.join(file)).ok()?.len())).sum()),
+        mib(disk_use(data)?),
     ])
+}
+
+/// The bytes of the files in a directory. The server may remove files and directories meanwhile.
+fn disk_use(data: &Path) -> Result<u64> {
+    let of = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => disk_use(&entry.path()).unwrap_or(0),
+        metadata => metadata.map_or(0, |metadata| metadata.len()),
+    };
+    Ok(fs::read_dir(data).with_context(|| data.display().to_string())?.flatten().map(of).sum())
 }
 
 #[cfg(test)]
@@ -222,8 +256,33 @@ mod tests {
         }
     }
 
+    /// Readings of a log that grows by 32 MiB within two to six batches and is then truncated, beside a checkpoint of up to 24 MiB that is
+    /// replaced at these moments, plus a leak of bytes for each object.
+    fn sawtooth(seed: u64, leaked: f64) -> Vec<f64> {
+        let mut random = Random::new(seed);
+        let period = 2.0 + f64::from(random.below(200_u8)) / 50.0;
+        let (mut phase, mut checkpoint) = (0.0, 0.0);
+        let reading = |batch: usize| {
+            phase += (0.9 + f64::from(random.below(21_u8)) / 100.0) / period;
+            if phase >= 1.0 {
+                (phase, checkpoint) = (phase - 1.0, f64::from(random.below(25_u8)));
+            }
+            (24.0 + 32.0 * phase + checkpoint) * 1_048_576.0 + leaked * (batch * CLIENTS * BATCH) as f64
+        };
+        (1..=POINTS[1] / (CLIENTS * BATCH)).map(reading).collect()
+    }
+
+    #[test]
+    fn leaks_on_disk_fail_whereas_cycles_pass() {
+        for seed in 1..=500 {
+            let met = [0.0, 64.0, 1024.0].map(|leaked| disk_leak(&sawtooth(seed, leaked)).met);
+            assert_eq!(met, [Some(true), Some(false), Some(false)], "seed {seed}");
+        }
+    }
+
     #[test]
     fn missing_readings_do_not_pass() {
+        assert_eq!(disk_leak(&[1.0]).met, Some(false));
         assert_eq!(leak(&[1.0]).met, Some(false));
     }
 }
