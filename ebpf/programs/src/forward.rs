@@ -9,21 +9,48 @@
 //!
 //! In all modes the kernel gets the packets that need an ICMP error: those with an expired TTL, and those that exceed the MTU.
 
-use core::ptr::{from_ref, null_mut};
+use core::ptr::{from_mut, from_ref, null_mut};
 
-use aya_ebpf::helpers::{bpf_redirect_neigh, bpf_skb_change_head};
+use aya_ebpf::bindings::bpf_hdr_start_off::BPF_HDR_START_NET;
+use aya_ebpf::helpers::{bpf_redirect_neigh, bpf_skb_change_head, bpf_skb_load_bytes_relative};
 use aya_ebpf::programs::TcContext;
-use skep_abi::packet::ETH_LEN;
+use skep_abi::packet::{ETH_LEN, Ipv4Header};
 use skep_abi::pod::endpoint_flags;
 use skep_abi::{Config, config::flags};
 
 use crate::family::Family;
+use crate::ipv4::V4;
 use crate::maps::{ENDPOINTS, TUNNEL};
 use crate::packet::Packet;
 use crate::route::NextHop;
 use crate::route_cache::{self, Entry};
 use crate::skb::{self, NEXT};
 use crate::{stack, to_pod};
+
+/// Whether the programs of an uplink have nothing to do for a packet: it is an unfragmented IPv4 packet between pods, and the kernel
+/// forwards it. The function needs neither a lookup nor the length of the link-layer header.
+#[inline(always)]
+pub(crate) fn is_left_to_kernel(ctx: &TcContext, config: &Config) -> bool {
+    const WORK: u32 =
+        flags::HOST_ROUTING | flags::ROUTING_BETWEEN_PODS | flags::BYPASS_FORWARD | flags::ENCRYPTED;
+    config.flags & WORK == 0 && ctx.skb.protocol() == V4::ETHERTYPE && is_whole_between_pods(ctx, config) != 0
+}
+
+#[inline(never)]
+fn is_whole_between_pods(ctx: &TcContext, config: &Config) -> u32 {
+    let mut header = Ipv4Header::default();
+    let (to, len) = (from_mut(&mut header).cast(), size_of::<Ipv4Header>() as u32);
+    // SAFETY: the helper writes as many bytes as it is given.
+    let is_read =
+        unsafe { bpf_skb_load_bytes_relative(ctx.skb.skb.cast(), 0, to, len, BPF_HDR_START_NET) } == 0;
+    let is_whole = !header.has_more_fragments() && !header.is_later_fragment();
+    u32::from(
+        is_read
+            && is_whole
+            && config.cluster_cidr.contains(header.src)
+            && config.cluster_cidr.contains(header.dst),
+    )
+}
 
 /// Redirects a packet to the interface of a pod on this node, through its qdisc and tc program, as the stack would.
 #[inline(always)]

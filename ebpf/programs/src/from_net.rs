@@ -23,9 +23,13 @@ const TRANSLATED: u32 = 0x5300;
 
 /// Ingress of an uplink.
 #[classifier]
+#[inline(always)] // A frame of its own would exceed the stack.
 fn skep_from_net(ctx: TcContext) -> i32 {
     record!(&ctx, "from_net: interface {} {} bytes", skb::ifindex(&ctx), skb::len(&ctx));
-    let (Some(config), Some(uplink)) = (config(), skb::uplink(&ctx)) else { return NEXT };
+    let Some(config) = config().filter(|config| !forward::is_left_to_kernel(&ctx, config)) else {
+        return NEXT;
+    };
+    let Some(uplink) = skb::uplink(&ctx) else { return NEXT };
     if tunnel::is_bypassed(&ctx, config, DIR_RX) {
         return DROP;
     }

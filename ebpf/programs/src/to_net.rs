@@ -15,7 +15,9 @@ use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, SERVICES, config};
 use crate::packet::{End, Packet};
 use crate::skb::{self, DROP, NEXT};
-use crate::{balance, direct_return, dnat, drops, fragment, pool, record, rewrite, snat, stack, tunnel};
+use crate::{
+    balance, direct_return, dnat, drops, forward, fragment, pool, record, rewrite, snat, stack, tunnel,
+};
 
 /// Egress of an uplink.
 #[classifier]
@@ -25,7 +27,7 @@ fn skep_to_net(ctx: TcContext) -> i32 {
     if tunnel::is_bypassed(&ctx, config, DIR_TX) {
         return DROP;
     }
-    if stack::is_between_pods(&ctx) || tunnel::take_mark(&ctx) {
+    if stack::is_between_pods(&ctx) || tunnel::take_mark(&ctx) || forward::is_left_to_kernel(&ctx, config) {
         return NEXT;
     }
     let Some(uplink) = skb::uplink(&ctx) else { return NEXT };
