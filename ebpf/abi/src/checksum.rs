@@ -6,7 +6,7 @@ use crate::{Addr, proto};
 
 /// Folds a sum of words to 16 bits. The result does not depend on byte order, so words are added as they are in the
 /// packet.
-pub(crate) const fn fold(sum: u64) -> u16 {
+pub const fn fold(sum: u64) -> u16 {
     let sum = (sum & 0xffff_ffff) + (sum >> 32);
     let sum = (sum & 0xffff) + (sum >> 16);
     let sum = (sum & 0xffff) + (sum >> 16);

@@ -31,6 +31,7 @@ pub mod pool;
 pub mod quota;
 pub mod reject;
 pub mod reject6;
+pub mod remote;
 pub mod sctp;
 pub mod segment;
 pub mod service;
@@ -47,6 +48,7 @@ pub use http::HttpMessage;
 pub use pod::{DropCount, DropKey, DropReason, LocalEndpoint, PodRecord, Traffic};
 pub use policy::{Flow, FlowKey, PodPolicies, PolicyState, VerdictKey};
 pub use pool::{PoolAddress, Sighting};
+pub use remote::Remote;
 pub use service::{Affinity, AffinityKey, Backend, NodeAddr, Range, Service, ServiceKey, SlotKey};
 pub use socket::{Frontend, SocketKey, StickyBackend, TcpPeer};
 pub use stream::Stream;
@@ -161,6 +163,7 @@ plain! {
     HeldFragment = 9272,
     PoolAddress = 16,
     Sighting = 28,
+    Remote = 40,
     pool::Mark = 16,
     neighbor::Arp = 28,
     neighbor::Discovery = 64,

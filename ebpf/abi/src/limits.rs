@@ -62,6 +62,10 @@ pub const NO_SNAT: u32 = 256;
 pub const POOL_ADDRESSES: u32 = 16_384;
 /// `SIGHTINGS`: bytes of the ring buffer, for about 6,500 records.
 pub const SIGHTINGS: u32 = 1 << 18;
+/// `REMOTES`: pod CIDRs and addresses of other machines, or single endpoints beside another CNI plugin.
+pub const REMOTES: u32 = 262_144;
+/// `DOUBTS`: bytes of the ring buffer, for 4,096 records; a multiple of the largest page size.
+pub const DOUBTS: u32 = 1 << 16;
 /// `STREAMS`: TCP connections that are being opened, or are open through a Service; a power of two.
 pub const STREAMS: u32 = 32_768;
 /// `EDGES`: (client, server, port, Service).

@@ -145,6 +145,8 @@ impl Backend {
 pub mod backend_flags {
     /// The backend runs on this node.
     pub const LOCAL: u16 = 1;
+    /// Its Service uses it also while its machine is excluded ([`crate::remote`]).
+    pub const NEVER_EXCLUDED: u16 = 2;
 }
 
 /// Key of `AFFINITY`: a client of a Service port.
@@ -231,7 +233,7 @@ pub const fn client_hash(client: &Addr) -> u32 {
 }
 
 #[inline(always)]
-const fn mix(seed: u32, word: u32) -> u32 {
+pub(crate) const fn mix(seed: u32, word: u32) -> u32 {
     let mut h = seed ^ u32::from_be(word);
     h = (h ^ h >> 16).wrapping_mul(0x85eb_ca6b);
     h = (h ^ h >> 13).wrapping_mul(0xc2b2_ae35);

@@ -5,11 +5,12 @@ use aya_ebpf::helpers::bpf_get_prandom_u32;
 use aya_ebpf::maps::lpm_trie::Key;
 use skep_abi::addr::V4_MAPPED_WORD;
 use skep_abi::policy::is_on_link;
+use skep_abi::remote::{ALTERNATIVES, alternative};
 use skep_abi::service::{Origin, backend_flags, client_hash, flags, select};
 use skep_abi::{Addr, Affinity, AffinityKey, Backend, Range, Service, ServiceKey, SlotKey};
 
 use crate::maps::{AFFINITY, BACKENDS, LOCAL_BACKENDS, NO_SNAT, NODE_ADDRS, NODES, RANGES, SERVICES, SLOTS};
-use crate::skb;
+use crate::{remote, skb};
 
 /// Result of looking up an address.
 pub(crate) enum Selection {
@@ -26,7 +27,7 @@ pub(crate) enum Selection {
 }
 
 /// A selected backend.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct SelectedBackend {
     /// Its key in `BACKENDS`.
     pub(crate) id: u32,
@@ -104,7 +105,7 @@ pub(crate) fn shared_front_end(addr: &Addr, port: u16, protocol: u8) -> u32 {
         return 0;
     }
     let mut key = ServiceKey::new(*addr, port, protocol);
-    // SAFETY: as in `service_at`.
+    // SAFETY: as in `front_end_at`.
     let mut found = unsafe { SERVICES.get(&key) };
     if found.is_none() && is_listed_node(addr) {
         key = node_port_key(key);
@@ -117,7 +118,7 @@ pub(crate) fn shared_front_end(addr: &Addr, port: u16, protocol: u8) -> u32 {
 /// Whether a pod of this node is a backend of a Service, with this port (network byte order).
 #[inline(always)]
 pub(crate) fn is_local_backend(service: u32, addr: &Addr, port: u16) -> bool {
-    // SAFETY: as in `service_at`.
+    // SAFETY: as in `front_end_at`.
     let id = unsafe { LOCAL_BACKENDS.get(Backend::local_key(*addr, port, service)) };
     // Older agents leave that map as it is.
     id.is_some_and(|id| backend(*id, service).is_some())
@@ -133,6 +134,11 @@ pub(crate) fn has_address(addr: &Addr) -> u32 {
 /// [`Service::id`] of the front end at an address, or else of the NodePort with this port; zero if there is neither.
 #[inline(always)]
 pub(crate) fn service_at(addr: &Addr, port: u16, protocol: u8) -> u32 {
+    front_end_at(addr, port, protocol).map_or(0, |service| service.id)
+}
+
+#[inline(always)]
+fn front_end_at(addr: &Addr, port: u16, protocol: u8) -> Option<&'static Service> {
     let mut key = ServiceKey::new(*addr, port, protocol);
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period, and replaced whole.
     let mut found = unsafe { SERVICES.get(&key) };
@@ -141,24 +147,25 @@ pub(crate) fn service_at(addr: &Addr, port: u16, protocol: u8) -> u32 {
         // SAFETY: as above.
         found = unsafe { SERVICES.get(&key) };
     }
-    found.map_or(0, |service| service.id)
+    found
 }
 
-/// Selects a backend for a new connection to an address. `port` is in network byte order.
+/// Selects a backend for a new connection to an address. `port` is in network byte order. Unless [`remote::admits`] the backend, call
+/// [`replace_excluded`] next: one function would need too much stack.
 #[inline(always)]
-pub(crate) fn select_backend(addr: Addr, port: u16, protocol: u8, client: &impl Client) -> Selection {
-    let mut key = ServiceKey::new(addr, port, protocol);
-    // SAFETY: as in `service_at`.
-    let mut found = unsafe { SERVICES.get(key) };
+pub(crate) fn select_backend(addr: &Addr, port: u16, protocol: u8, client: &impl Client) -> Selection {
+    let mut key = ServiceKey::new(*addr, port, protocol);
+    // SAFETY: as in `front_end_at`.
+    let mut found = unsafe { SERVICES.get(&key) };
     if found.is_none() {
-        if !client.is_node(&addr) {
+        if !client.is_node(addr) {
             return Selection::NotAService;
         }
         key = node_port_key(key);
         // SAFETY: as above.
-        found = unsafe { SERVICES.get(key) };
+        found = unsafe { SERVICES.get(&key) };
     }
-    if found.is_some() && !client.has_service_at(&addr) {
+    if found.is_some() && !client.has_service_at(addr) {
         return Selection::NotAService;
     }
     for _ in 0..READS {
@@ -176,7 +183,7 @@ pub(crate) fn select_backend(addr: Addr, port: u16, protocol: u8, client: &impl 
             return Selection::NoLocalBackend;
         }
         // SAFETY: as above.
-        found = unsafe { SERVICES.get(key) };
+        found = unsafe { SERVICES.get(&key) };
     }
     Selection::NoBackend
 }
@@ -186,7 +193,7 @@ fn in_range(service: &Service, client: &impl Client) -> bool {
     match client.addr() {
         Some(addr) => {
             let key = Key::new(Range::FULL, Range { service: service.id, addr });
-            RANGES.get(key).is_some()
+            RANGES.get(&key).is_some()
         }
         None => false,
     }
@@ -200,7 +207,7 @@ fn try_select(service: &Service, client: &impl Client) -> Option<SelectedBackend
     if service.affinity_seconds != 0 {
         let key = AffinityKey { client: client.key(), service: service.id };
         let now = skb::now();
-        match AFFINITY.get_ptr_mut(key) {
+        match AFFINITY.get_ptr_mut(&key) {
             // SAFETY: an LRU element may be reused while it is read; then `BACKENDS` shows that the backend is not one
             // of this Service. Two CPUs may write the time, and either value is right.
             Some(kept) => unsafe {
@@ -215,27 +222,74 @@ fn try_select(service: &Service, client: &impl Client) -> Option<SelectedBackend
             None => write = BPF_NOEXIST,
         }
     }
-    let word = if service.flags & flags::CONSISTENT != 0 {
-        client_hash(&client.key())
-    } else {
-        // SAFETY: the helper has no precondition.
-        unsafe { bpf_get_prandom_u32() }
-    };
     let (first, count) = service.eligible(origin);
-    let index = first + select(word, count)?;
+    let index = first + select(word(service, client), count)?;
     let slot = SlotKey { service: service.id, generation: service.generation, index };
     // SAFETY: as in `select_backend`.
-    let id = *unsafe { SLOTS.get(slot) }?;
+    let id = *unsafe { SLOTS.get(&slot) }?;
     let chosen = backend(id, service.id)?;
     if service.affinity_seconds != 0 {
         let key = AffinityKey { client: client.key(), service: service.id };
         let kept = Affinity { backend: id, last_seen: skb::now() };
         // Another connection of this client has stored a backend in the meantime: the next attempt uses that one.
-        if AFFINITY.insert(key, kept, u64::from(write)).is_err() && write == BPF_NOEXIST {
+        if AFFINITY.insert(&key, &kept, u64::from(write)).is_err() && write == BPF_NOEXIST {
             return None;
         }
     }
     Some(chosen)
+}
+
+/// The number by which a slot is selected.
+#[inline(always)]
+fn word(service: &Service, client: &impl Client) -> u32 {
+    if service.flags & flags::CONSISTENT != 0 {
+        client_hash(&client.key())
+    } else {
+        // SAFETY: the helper has no precondition.
+        unsafe { bpf_get_prandom_u32() }
+    }
+}
+
+/// Replaces the result of [`select_backend`] by a backend that is not excluded, if there is one. With session affinity, the client then keeps
+/// that one.
+#[inline(always)]
+pub(crate) fn replace_excluded(
+    addr: &Addr,
+    port: u16,
+    protocol: u8,
+    client: &impl Client,
+    chosen: &mut SelectedBackend,
+) {
+    let Some(service) = front_end_at(addr, port, protocol) else { return };
+    let ((first, count), word) = (service.eligible(client.origin()), word(service, client));
+    let mut slot = SlotKey { service: service.id, generation: service.generation, index: 0 };
+    for attempt in 0..ALTERNATIVES {
+        let Some(index) = alternative(word, attempt, count) else { return };
+        slot.index = first + index;
+        // SAFETY: as in `front_end_at`.
+        let Some(id) = (unsafe { SLOTS.get(&slot) }) else { return };
+        // SAFETY: as above.
+        let Some(other) = (unsafe { BACKENDS.get(id) }) else { return };
+        if other.service == chosen.backend.service && remote::admits(other) {
+            *chosen = SelectedBackend { id: *id, backend: *other };
+            if service.affinity_seconds != 0 {
+                let key = AffinityKey { client: client.key(), service: service.id };
+                let _ = AFFINITY.insert(
+                    &key,
+                    &Affinity { backend: *id, last_seen: skb::now() },
+                    u64::from(BPF_ANY),
+                );
+            }
+            return;
+        }
+    }
+}
+
+/// Whether a client keeps the backend with this number for another datagram or a repeated SYN: it is still the Service's, and not excluded.
+#[inline(always)]
+pub(crate) fn is_kept(id: u32, service: u32) -> bool {
+    // SAFETY: as in `front_end_at`.
+    unsafe { BACKENDS.get(id) }.is_some_and(|backend| backend.service == service && remote::admits(backend))
 }
 
 /// The backend with this number, if it still belongs to the Service.

@@ -4,11 +4,12 @@
 use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
+use skep_abi::remote::QUERY_PORT;
 use skep_abi::{Frontend, SocketKey, StickyBackend, TcpPeer, proto};
 
 use crate::maps::{TCP_PEERS, UDP_REVERSE, UDP_STICKY};
 use crate::sock::{self, ALLOW, Family, Verdict};
-use crate::{edge, record};
+use crate::{edge, record, remote};
 
 /// TCP and UDP over IPv4.
 #[cgroup_sock_addr(connect4)]
@@ -27,6 +28,9 @@ fn connect(ctx: &SockAddrContext, family: Family) -> i32 {
     let Some(protocol) = sock::protocol(ctx) else { return ALLOW };
     let (addr, port) = sock::read(ctx, family);
     record!(ctx, "connect: protocol {} port {}", protocol, u16::from_be(port));
+    if protocol == proto::UDP && port == QUERY_PORT && remote::is_excluded(&addr) != 0 {
+        return sock::fail(sock::EHOSTUNREACH);
+    }
     let chosen = match sock::choose(ctx, addr, port, protocol, true) {
         Verdict::LeaveAlone => {
             if protocol == proto::UDP {
@@ -46,8 +50,8 @@ fn connect(ctx: &SockAddrContext, family: Family) -> i32 {
     let peer = SocketKey::new(cookie, backend.addr, backend.port);
     if protocol == proto::UDP {
         let sticky = StickyBackend { backend: chosen.id, service: backend.service };
-        let _ = UDP_STICKY.insert(SocketKey::new(cookie, addr, port), sticky, u64::from(BPF_ANY));
-        let _ = UDP_REVERSE.insert(&peer, frontend, u64::from(BPF_ANY));
+        let _ = UDP_STICKY.insert(&SocketKey::new(cookie, addr, port), &sticky, u64::from(BPF_ANY));
+        let _ = UDP_REVERSE.insert(&peer, &frontend, u64::from(BPF_ANY));
         edge::udp(sock::netns(ctx), &peer, backend.service);
     } else if let Some(element) = TCP_PEERS.get_ptr_mut(TcpPeer::index(cookie)) {
         // SAFETY: no other live socket has this index, except one created after as many others as the array has

@@ -8,14 +8,14 @@ use skep_abi::conntrack::{Sender, state, tcp_flags};
 use skep_abi::packet::Tuple;
 use skep_abi::pod::endpoint_flags;
 use skep_abi::service::Origin;
-use skep_abi::{Addr, Backend, Config, CtEntry, CtKey, CtKind, DropReason, proto};
+use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason, proto};
 
 use crate::balance::{self, Selection};
 use crate::dnat_entries::{belongs_to, client_key, other_connection, reply_entry, reply_key};
 use crate::family::Family;
 use crate::maps::{CONNTRACK, ENDPOINTS};
 use crate::packet::{End, Packed, Packet};
-use crate::{fragment, icmp_error, ports, rewrite, shared_port, skb};
+use crate::{fragment, icmp_error, ports, remote, rewrite, shared_port, skb};
 
 /// Where a packet enters the node.
 #[derive(Clone, Copy)]
@@ -95,8 +95,12 @@ pub(crate) fn find_backend(config: &Config, packet: &mut Packet, ingress: Ingres
         return Packed::ok(1);
     }
     let origin = if let Ingress::Uplink(origin) = ingress { origin } else { Origin::Cluster };
-    let mut chosen = balance::SelectedBackend { id: 0, backend: Backend::default() };
-    let shares_port = match (choose(packet, origin, &mut chosen), ingress) {
+    let mut chosen = balance::SelectedBackend::default();
+    let choice = choose(packet, origin, &mut chosen);
+    if choice == choice::BACKEND && !remote::admits(&chosen.backend) {
+        choose_other(packet, origin, &mut chosen);
+    }
+    let shares_port = match (choice, ingress) {
         (choice::BACKEND, Ingress::Pod(ctx)) => {
             shared_port::with_direct_connection(ctx, packet, &chosen.backend)
         }
@@ -133,7 +137,7 @@ const fn refusal(result: u32) -> DropReason {
 #[inline(never)]
 fn choose(packet: &Packet, origin: Origin, chosen: &mut balance::SelectedBackend) -> u32 {
     let (tuple, client) = (&packet.tuple, Client { packet, origin });
-    match balance::select_backend(tuple.dst, tuple.dport, tuple.proto, &client) {
+    match balance::select_backend(&tuple.dst, tuple.dport, tuple.proto, &client) {
         Selection::NotAService => choice::NOT_A_SERVICE,
         Selection::NoBackend => choice::NO_BACKEND,
         Selection::NoLocalBackend => choice::NO_LOCAL_BACKEND,
@@ -143,6 +147,13 @@ fn choose(packet: &Packet, origin: Origin, chosen: &mut balance::SelectedBackend
             choice::BACKEND
         }
     }
+}
+
+/// [`balance::replace_excluded`] with a stack frame of its own.
+#[inline(never)]
+fn choose_other(packet: &Packet, origin: Origin, chosen: &mut balance::SelectedBackend) {
+    let tuple = &packet.tuple;
+    balance::replace_excluded(&tuple.dst, tuple.dport, tuple.proto, &Client { packet, origin }, chosen);
 }
 
 /// DNAT of packets without ports: later fragments, and ICMP errors about replies.
@@ -158,7 +169,7 @@ pub(crate) fn to_backend_without_ports<F: Family>(ctx: &TcContext, packet: &mut 
 }
 
 /// Looks up the backend of an existing connection. An established connection keeps its backend when the Service loses
-/// it; datagrams, and new connections that reuse the ports of an old one, do not.
+/// or excludes it; datagrams, and new connections that reuse the ports of an old one, do not.
 ///
 /// Returns 1 and sets [`Packet::new_addr`] and its port, or 0 if the connection is not tracked.
 #[inline(never)]
@@ -171,7 +182,7 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
             return 0;
         }
         let is_direct = (*entry).service == 0 && (*entry).other_port != 0;
-        if packet.opens() && !is_direct && balance::backend((*entry).backend, (*entry).service).is_none() {
+        if packet.opens() && !is_direct && !balance::is_kept((*entry).backend, (*entry).service) {
             return 0;
         }
         packet.new_addr = (*entry).addr;
@@ -304,6 +315,10 @@ fn update(packet: &mut Packet, key: CtKey, sender: Sender, now: u32) -> bool {
                 let _ = CONNTRACK.remove(client);
                 let _ = CONNTRACK.remove(key);
                 return false;
+            }
+            let is_awaited = tuple.proto == proto::UDP || (*forward).state & state::REPLIED == 0;
+            if matches!(sender, Sender::Server) && is_awaited {
+                remote::heard(&tuple.src);
             }
             (*forward).record(tuple.proto, packet.tcp_flags, sender, now);
         }

@@ -46,6 +46,7 @@ mod pool;
 mod ports;
 mod recvmsg;
 mod reject;
+mod remote;
 mod reorder;
 mod rewrite;
 mod route;

@@ -8,8 +8,8 @@ use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHas
 use skep_abi::{
     Addr, Affinity, AffinityKey, Backend, Config, CtEntry, CtKey, DropCount, DropKey, Edge, EdgeKey, Flow,
     FlowKey, Frontend, HeldFragment, LocalEndpoint, Meta, NodeAddr, PodPolicies, PodRecord, PolicyState,
-    PoolAddress, Range, Service, ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer, Traffic,
-    Tunnel, Uplink, VerdictKey, limits,
+    PoolAddress, Range, Remote, Service, ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer,
+    Traffic, Tunnel, Uplink, VerdictKey, limits,
 };
 
 use skep_abi::quota::Quotas;
@@ -171,6 +171,13 @@ pub(crate) static POOL_ADDRESSES: HashMap<Addr, PoolAddress> =
 /// Which other hosts have the addresses in [`POOL_ADDRESSES`].
 #[map]
 pub(crate) static SIGHTINGS: RingBuf = RingBuf::with_byte_size(limits::SIGHTINGS, 0);
+
+#[map]
+pub(crate) static REMOTES: LpmTrie<Addr, Remote> = LpmTrie::with_max_entries(limits::REMOTES, 0);
+
+/// [`Remote::probe`] of ranges whose traffic is not answered.
+#[map]
+pub(crate) static DOUBTS: RingBuf = RingBuf::with_byte_size(limits::DOUBTS, 0);
 
 #[map]
 pub(crate) static STREAMS: Array<Stream> = Array::with_max_entries(limits::STREAMS, 0);

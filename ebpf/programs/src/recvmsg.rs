@@ -6,6 +6,7 @@ use aya_ebpf::programs::SockAddrContext;
 use skep_abi::SocketKey;
 
 use crate::maps::UDP_REVERSE;
+use crate::remote;
 use crate::sock::{self, ALLOW, Family};
 
 /// UDP over IPv4.
@@ -27,6 +28,7 @@ fn recvmsg(ctx: &SockAddrContext, family: Family) -> i32 {
     // SAFETY: this socket uses the element, so the LRU does not evict it now.
     if let Some(frontend) = unsafe { UDP_REVERSE.get(key) } {
         sock::write(ctx, family, &frontend.addr, frontend.port);
+        remote::heard(&addr);
     }
     ALLOW
 }

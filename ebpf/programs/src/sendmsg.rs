@@ -1,5 +1,5 @@
 //! `sendto(2)` and `sendmsg(2)` on UDP sockets with a destination: replaces the Service's address by a backend's. A
-//! socket keeps its backend as long as the Service has it, so that all datagrams of an exchange reach the same one.
+//! socket keeps its backend as long as the Service has it and does not exclude it, so that all datagrams of an exchange reach the same one.
 
 use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::macros::cgroup_sock_addr;
@@ -8,7 +8,7 @@ use skep_abi::{Frontend, SocketKey, StickyBackend, proto};
 
 use crate::maps::{UDP_REVERSE, UDP_STICKY};
 use crate::sock::{self, ALLOW, Family, Verdict};
-use crate::{balance, edge, record};
+use crate::{balance, edge, record, remote};
 
 /// UDP over IPv4, also from dual-stack sockets.
 #[cgroup_sock_addr(sendmsg4)]
@@ -30,7 +30,8 @@ fn sendmsg(ctx: &SockAddrContext, family: Family) -> i32 {
     let sticky_key = SocketKey::new(cookie, addr, port);
     // SAFETY: an LRU element that is reused while it is read shows other numbers, and `BACKENDS` tells whether they
     // belong together.
-    let kept = unsafe { UDP_STICKY.get(sticky_key) }.and_then(|s| balance::backend(s.backend, s.service));
+    let kept = unsafe { UDP_STICKY.get(&sticky_key) }.and_then(|s| balance::backend(s.backend, s.service));
+    let kept = kept.filter(|kept| remote::admits(&kept.backend));
     let chosen = match kept {
         Some(chosen) => chosen,
         None => {
@@ -49,7 +50,7 @@ fn sendmsg(ctx: &SockAddrContext, family: Family) -> i32 {
                 Verdict::To(chosen) => chosen,
             };
             let sticky = StickyBackend { backend: chosen.id, service: chosen.backend.service };
-            let _ = UDP_STICKY.insert(sticky_key, sticky, u64::from(BPF_ANY));
+            let _ = UDP_STICKY.insert(&sticky_key, &sticky, u64::from(BPF_ANY));
             record!(ctx, "sendmsg: service {} to backend {}", chosen.backend.service, chosen.id);
             chosen
         }
@@ -68,7 +69,7 @@ fn sendmsg(ctx: &SockAddrContext, family: Family) -> i32 {
     };
     if !known {
         let frontend = Frontend::new(addr, port, backend.service);
-        let _ = UDP_REVERSE.insert(&peer, frontend, u64::from(BPF_ANY));
+        let _ = UDP_REVERSE.insert(&peer, &frontend, u64::from(BPF_ANY));
     }
     sock::write(ctx, family, &backend.addr, backend.port);
     ALLOW

@@ -12,7 +12,7 @@ use skep_abi::service::Origin;
 use skep_abi::{Addr, AffinityKey, SocketKey, proto};
 
 use crate::balance::{self, SelectedBackend, Selection};
-use crate::{drops, edge, maps};
+use crate::{drops, edge, maps, remote};
 
 /// Hook result: the call continues.
 pub(crate) const ALLOW: i32 = 1;
@@ -226,6 +226,21 @@ pub(crate) enum Verdict {
     To(SelectedBackend),
 }
 
+/// The destination of a call.
+struct Call {
+    addr: Addr,
+    port: u16,
+    protocol: u8,
+    is_connected: bool,
+}
+
+/// Results of [`select`].
+mod selected {
+    pub(super) const NOTHING: u32 = 0;
+    pub(super) const REFUSAL: u32 = 1;
+    pub(super) const BACKEND: u32 = 2;
+}
+
 /// Selects a backend for a call. Where the Service would drop packets, the call continues, and they are dropped at tc.
 /// Loopback addresses in a pod are the pod's own.
 #[inline(always)]
@@ -236,43 +251,72 @@ pub(crate) fn choose(
     protocol: u8,
     is_connected: bool,
 ) -> Verdict {
+    let (call, mut chosen) = (Call { addr, port, protocol, is_connected }, SelectedBackend::default());
+    match select(ctx, &call, &mut chosen) {
+        selected::BACKEND => {
+            if !remote::admits(&chosen.backend) {
+                select_other(ctx, &call, &mut chosen);
+            }
+            Verdict::To(chosen)
+        }
+        selected::REFUSAL => Verdict::Refuse,
+        _ => Verdict::LeaveAlone,
+    }
+}
+
+/// [`balance::select_backend`] with a stack frame of its own.
+#[inline(never)]
+fn select(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) -> u32 {
     let node_netns = maps::config().map_or(0, |config| config.netns_cookie);
-    let loopback = addr.as_v4().is_some_and(is_loopback);
+    let loopback = call.addr.as_v4().is_some_and(is_loopback);
     let of_node = node_netns != 0 && netns(ctx) == node_netns;
     if loopback && !of_node {
-        return Verdict::LeaveAlone;
+        return selected::NOTHING;
     }
     // A socket cannot be connected to another backend later. Resolvers use a new one for each query, and would fill the table.
-    let outlasts_backend = is_connected && port != DNS_PORT;
-    let is_left_to_tc = protocol == proto::UDP
+    let outlasts_backend = call.is_connected && call.port != DNS_PORT;
+    let is_left_to_tc = call.protocol == proto::UDP
         && (outlasts_backend
             || maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0));
-    match balance::select_backend(
-        addr,
-        port,
-        protocol,
-        &Client { ctx, of_node, v4: addr.is_v4(), is_left_to_tc },
-    ) {
-        Selection::Backend(chosen) => Verdict::To(chosen),
-        Selection::NoBackend => Verdict::Refuse,
-        Selection::NotAService | Selection::NoLocalBackend | Selection::SourceNotAllowed => {
-            Verdict::LeaveAlone
+    let client = Client { ctx, of_node, v4: call.addr.is_v4(), is_left_to_tc };
+    match balance::select_backend(&call.addr, call.port, call.protocol, &client) {
+        Selection::Backend(found) => {
+            *chosen = found;
+            selected::BACKEND
         }
+        Selection::NoBackend => selected::REFUSAL,
+        Selection::NotAService | Selection::NoLocalBackend | Selection::SourceNotAllowed => selected::NOTHING,
     }
+}
+
+/// [`balance::replace_excluded`] likewise.
+#[inline(never)]
+fn select_other(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) {
+    // The other fields only decide whether an address is a Service's.
+    let client = Client { ctx, of_node: false, v4: false, is_left_to_tc: false };
+    balance::replace_excluded(&call.addr, call.port, call.protocol, &client, chosen);
 }
 
 /// `ECONNREFUSED` (the same on every Linux architecture except Alpha, MIPS, PA-RISC and SPARC).
 const ECONNREFUSED: i32 = 111;
+/// `EHOSTUNREACH`, likewise.
+pub(crate) const EHOSTUNREACH: i32 = 113;
 
-/// Refuses the call to this address like a closed port; without `bpf_set_retval` the caller gets `EPERM`.
+/// Refuses the call to this address like a closed port.
 #[inline(always)]
 pub(crate) fn refuse(ctx: &SockAddrContext, addr: &Addr, port: u16, protocol: u8) -> i32 {
     let netns = netns(ctx);
     drops::call(netns, addr, port, protocol);
     edge::refused(netns, addr, port, protocol);
+    fail(ECONNREFUSED)
+}
+
+/// Fails the call with this error; without `bpf_set_retval` the caller gets `EPERM`.
+#[inline(always)]
+pub(crate) fn fail(error: i32) -> i32 {
     if maps::has_set_retval() {
         // SAFETY: the helper has no precondition.
-        let _ = unsafe { bpf_set_retval(-ECONNREFUSED) };
+        let _ = unsafe { bpf_set_retval(-error) };
     }
     DENY
 }

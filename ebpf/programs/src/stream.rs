@@ -5,9 +5,9 @@
 //! The program asks the kernel for the end of these connections only, with flags that the kernel keeps for each socket.
 
 use aya_ebpf::bindings::{
-    BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB_FLAG,
-    BPF_SOCK_OPS_RTO_CB_FLAG, BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB,
-    bpf_sock_ops,
+    BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB, BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB, BPF_SOCK_OPS_RETRANS_CB,
+    BPF_SOCK_OPS_RETRANS_CB_FLAG, BPF_SOCK_OPS_RTO_CB_FLAG, BPF_SOCK_OPS_STATE_CB,
+    BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, bpf_sock_ops,
 };
 use aya_ebpf::helpers::{bpf_get_netns_cookie, bpf_get_socket_cookie, bpf_sock_ops_cb_flags_set};
 use aya_ebpf::macros::sock_ops;
@@ -23,13 +23,13 @@ use crate::maps::{
     CONNTRACK, ENDPOINTS, NAMESPACES, NODE_ADDRS, NODES, PODS_CGROUP, STREAMS, TCP_PEERS, config,
     has_netns_cookie,
 };
-use crate::{edge, event, pod_ranges, ports};
+use crate::{edge, event, pod_ranges, ports, remote};
 
 /// Result of the program: the kernel continues with its own defaults.
 const CONTINUE: u32 = 1;
 
-/// Flags of a socket that has opened a connection which is counted. The second one is only a mark, because other programs
-/// may ask for the states of any socket: it asks for a callback when a segment is sent again, which is rare.
+/// Flags of a socket that has opened a connection which is counted. The second one asks for a callback when a segment is sent
+/// again. It is also a mark, because other programs may ask for the states of any socket.
 const CLIENT: u32 = BPF_SOCK_OPS_STATE_CB_FLAG | BPF_SOCK_OPS_RETRANS_CB_FLAG;
 /// Flags of one that has accepted such a connection. Its mark asks for a callback at each retransmission timeout.
 const SERVER: u32 = BPF_SOCK_OPS_STATE_CB_FLAG | BPF_SOCK_OPS_RTO_CB_FLAG;
@@ -52,6 +52,7 @@ fn skep_stream(ctx: SockOpsContext) -> u32 {
         BPF_SOCK_OPS_ACTIVE_ESTABLISHED_CB => connected(ops),
         BPF_SOCK_OPS_PASSIVE_ESTABLISHED_CB => accepted(ops),
         BPF_SOCK_OPS_STATE_CB => state_changed(ops),
+        BPF_SOCK_OPS_RETRANS_CB => retransmitting(ops),
         _ => {}
     }
     CONTINUE
@@ -124,6 +125,9 @@ fn connecting(ops: *mut bpf_sock_ops) {
     if service == 0 && (is_internal(config, &ends) || !is_in_scope(ops, config)) {
         return;
     }
+    if service == 0 {
+        remote::send_unless_excluded(&ends.remote);
+    }
     remember(Stream { cookie, service, began: micros(event::now()) });
     // SAFETY: the helper takes the context.
     unsafe { bpf_sock_ops_cb_flags_set(ops, (flags | CLIENT) as i32) };
@@ -138,6 +142,7 @@ fn connected(ops: *mut bpf_sock_ops) {
     if flags & CLIENT != CLIENT {
         return;
     }
+    remote::heard(&ends.remote);
     // SAFETY: the helper takes the context.
     let Some(element) = find(unsafe { bpf_get_socket_cookie(ops.cast()) }) else { return };
     // SAFETY: the element belongs to this socket, whose callbacks do not run at the same time.
@@ -155,6 +160,12 @@ fn connected(ops: *mut bpf_sock_ops) {
         find_backend(&mut opened, stream.cookie);
     }
     edge::record(&opened);
+}
+
+/// The local socket sends a segment again.
+#[inline(never)]
+fn retransmitting(ops: *mut bpf_sock_ops) {
+    remote::missed(&Ends::read(ops).remote);
 }
 
 /// The local socket has accepted a connection.

@@ -128,6 +128,6 @@ pub(crate) fn now() -> Result<u32> {
     Ok(monotonic()?.as_secs() as u32)
 }
 
-fn monotonic() -> Result<Duration> {
+pub(crate) fn monotonic() -> Result<Duration> {
     sys::monotonic().map_err(syscall("clock_gettime", "the monotonic clock"))
 }

@@ -55,6 +55,7 @@ mod policy_tables;
 mod pool_addresses;
 mod programs;
 mod raw_map;
+mod remotes;
 mod report;
 mod room;
 mod route_netlink;
@@ -88,6 +89,7 @@ pub use model::{Endpoint, Hint, HostPort, Network, PortSpec, Protocol, ServiceSp
 pub use open_connections::OpenConnection;
 pub use policy_tables::PolicyTables;
 pub use pool_addresses::{PoolAddresses, Sightings};
+pub use remotes::{Doubts, Remotes};
 pub use report::{
     AttachedPod, Counters, Drops, MapStatus, OpenReport, PodAttachment, PodTraffic, PolicyReport,
     ProgramStatus, Shortage, Status, SyncReport,

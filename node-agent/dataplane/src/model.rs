@@ -118,6 +118,23 @@ impl Network {
     pub fn parse(text: &str) -> Option<Self> {
         skep_abi::cidr::network(text).map(|(addr, prefix)| Self { addr, prefix })
     }
+
+    /// The network with this address alone.
+    #[must_use]
+    pub const fn host(addr: IpAddr) -> Self {
+        Self { addr, prefix: if addr.is_ipv4() { 32 } else { 128 } }
+    }
+
+    /// The prefix length in maps. They compare 128 bits, and an IPv4 address is the last quarter of them.
+    pub(crate) const fn bits(&self) -> u8 {
+        if self.addr.is_ipv4() { 96 + self.prefix } else { self.prefix }
+    }
+}
+
+impl std::fmt::Display for Network {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.addr, self.prefix)
+    }
 }
 
 /// A Service with ClusterIPs.
@@ -146,6 +163,8 @@ pub struct ServiceSpec {
     pub affinity_seconds: Option<u32>,
     /// Consistent hashing: the client's address determines its backend, on all nodes alike.
     pub consistent: bool,
+    /// Whether its backends are used also while their machines are excluded ([`crate::Remotes`]).
+    pub keeps_unreachable: bool,
     /// `internalTrafficPolicy: Local`.
     pub internal_local: bool,
     /// `externalTrafficPolicy: Local`.

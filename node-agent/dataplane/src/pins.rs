@@ -50,6 +50,8 @@ pub(crate) const MAPS: &[&str] = &[
     "NO_SNAT",
     "POOL_ADDRESSES",
     "SIGHTINGS",
+    "REMOTES",
+    "DOUBTS",
     "STREAMS",
     "EDGES",
     "EVENTS",

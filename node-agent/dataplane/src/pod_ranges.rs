@@ -29,9 +29,7 @@ fn replace(
     mut ranges: LpmTrie<MapData, Raw<Addr>, u8>,
     networks: &[Network],
 ) -> Result<()> {
-    let entry = |net: &Network| {
-        (Addr::from(net.addr), u32::from(net.prefix) + if net.addr.is_ipv4() { 96 } else { 0 })
-    };
+    let entry = |net: &Network| (Addr::from(net.addr), u32::from(net.bits()));
     let desired: BTreeSet<(Addr, u32)> = networks.iter().map(entry).collect();
     let keys =
         ranges.keys().map(|key| key.map(|key| (key.data().0, key.prefix_len())).map_err(map_error(name)));

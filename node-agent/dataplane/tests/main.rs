@@ -8,6 +8,7 @@ mod direct_return;
 mod drain;
 mod edges;
 mod events;
+mod exclusion;
 mod exposed;
 mod firewall;
 mod full;

@@ -3,6 +3,7 @@
 mod connections;
 mod growth;
 mod pools;
+mod remotes;
 mod traffic;
 
 use std::collections::BTreeSet;

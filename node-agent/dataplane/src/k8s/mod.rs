@@ -25,6 +25,8 @@ const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 pub const SELECTION_ANNOTATION: &str = "skep.dev/backend-selection";
 /// Its only value, consistent hashing: the client's address determines the backend, on all nodes alike.
 pub const CONSISTENT_HASH: &str = "consistent-hash";
+/// The annotation by which a Service keeps the backends of excluded machines, and its only value.
+pub const KEEP_UNREACHABLE: (&str, &str) = ("skep.dev/unreachable-nodes", "keep");
 /// The default timeout of ClientIP affinity (core/v1 `DefaultClientIPServiceAffinitySeconds`).
 const AFFINITY_SECONDS: u32 = 10_800;
 /// Ranges of both IP versions without any client: packets do not come from broadcast and multicast addresses.
@@ -246,6 +248,8 @@ pub fn service_spec(
     let cluster_ips = service.addresses();
     let labels = service.metadata.labels.as_ref();
     let annotations = service.metadata.annotations.as_ref();
+    let has =
+        |(key, value): (&str, &str)| annotations.and_then(|all| all.get(key)).is_some_and(|is| is == value);
     if cluster_ips.is_empty() || labels.is_some_and(|l| l.contains_key(OTHER_PROXY_LABEL)) {
         return None;
     }
@@ -270,9 +274,8 @@ pub fn service_spec(
         source_ranges: service.source_ranges(),
         ports: exact(service.ports().filter_map(|p| port(p, slices, node))),
         affinity_seconds,
-        consistent: annotations
-            .and_then(|a| a.get(SELECTION_ANNOTATION))
-            .is_some_and(|value| value == CONSISTENT_HASH),
+        consistent: has((SELECTION_ANNOTATION, CONSISTENT_HASH)),
+        keeps_unreachable: has(KEEP_UNREACHABLE),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local,
         health_check_port: spec

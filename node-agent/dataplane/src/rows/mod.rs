@@ -32,6 +32,8 @@ pub struct Front {
 pub struct Set {
     pub(crate) fronts: Vec<(ServiceKey, Front)>,
     pub(crate) affinity_seconds: u32,
+    /// See [`ServiceSpec::keeps_unreachable`].
+    pub(crate) keeps_unreachable: bool,
     /// Ordered by slot, see [`skep_abi::Service`].
     pub(crate) targets: Vec<Target>,
     /// Endpoints that get no new connections, but the datagrams of clients that know them already, as with kube-proxy:
@@ -169,7 +171,9 @@ fn unspecified(v4: bool) -> IpAddr {
 }
 
 fn of_port(service: &ServiceSpec, port: &PortSpec, v4: bool) -> Set {
-    let mut set = Set { affinity_seconds: service.affinity_seconds.unwrap_or(0), ..Set::default() };
+    let (affinity_seconds, keeps_unreachable) =
+        (service.affinity_seconds.unwrap_or(0), service.keeps_unreachable);
+    let mut set = Set { affinity_seconds, keeps_unreachable, ..Set::default() };
     let key = |ip: IpAddr, port: u16, protocol: Protocol| {
         ServiceKey::new(Addr::from(ip), port.to_be(), protocol.number())
     };
@@ -256,10 +260,7 @@ fn kept(port: &PortSpec, v4: bool) -> KeptEndpoints {
 }
 
 fn range(network: &Network) -> (Addr, u8) {
-    let addr = Addr::from(network.addr);
-    // The map compares 128 bits, and an IPv4 address is the last quarter of them.
-    let bits = if network.addr.is_ipv4() { 96 + network.prefix } else { network.prefix };
-    (addr, bits)
+    (Addr::from(network.addr), network.bits())
 }
 
 fn of_host_port(port: &HostPort) -> Set {

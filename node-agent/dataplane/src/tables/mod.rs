@@ -259,7 +259,8 @@ impl<'a> Planner<'a> {
     fn plan_set(&mut self, set: &Set, id: u32) {
         // The programs know backends of earlier datagrams by their number, and do not look for their slots.
         let targets = set.targets.iter().chain(&set.retained);
-        let members: Vec<u32> = targets.map(|target| self.backend(id, target)).collect();
+        let flags = if set.keeps_unreachable { backend_flags::NEVER_EXCLUDED } else { 0 };
+        let members: Vec<u32> = targets.map(|target| self.backend(id, target, flags)).collect();
         let rows = set.keys().filter_map(|key| self.current.services.get(&key)).filter(|s| s.id == id);
         let (mut latest, mut same) = (0, None);
         for row in rows {
@@ -292,11 +293,11 @@ impl<'a> Planner<'a> {
     }
 
     /// The number of a backend of a set; plans a write if it is new or changed.
-    fn backend(&mut self, service: u32, target: &Target) -> u32 {
+    fn backend(&mut self, service: u32, target: &Target, flags: u16) -> u32 {
         let backend = Backend {
             addr: target.addr,
             port: target.port,
-            flags: if target.local { backend_flags::LOCAL } else { 0 },
+            flags: if target.local { flags | backend_flags::LOCAL } else { flags },
             service,
             reserved: 0,
         };

@@ -21,7 +21,7 @@ const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
 /// The maps that version 0.1.0 and older layouts lack.
-pub const LATER_MAPS: [&str; 24] = [
+pub const LATER_MAPS: [&str; 26] = [
     "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
     "UPLINKS",
@@ -40,6 +40,8 @@ pub const LATER_MAPS: [&str; 24] = [
     "NO_SNAT",
     "POOL_ADDRESSES",
     "SIGHTINGS",
+    "REMOTES",
+    "DOUBTS",
     "STREAMS",
     "EDGES",
     "EVENTS",

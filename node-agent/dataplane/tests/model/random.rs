@@ -118,6 +118,7 @@ fn services(r: &mut Random, p: &Plan) -> ServiceView {
             ports,
             affinity_seconds: r.percent(25).then_some(3600),
             consistent: r.percent(20),
+            keeps_unreachable: false,
             internal_local: r.percent(20),
             external_local: r.percent(25),
             ..ServiceSpec::default()
