@@ -65,7 +65,8 @@ fn load(program: &mut Program, hook: &Hook) -> Result<OwnedFd> {
     let explain = |error: ProgramError| match error {
         ProgramError::LoadError { io_error, verifier_log } => {
             let log = verifier_log.to_string();
-            let lines: Vec<&str> = log.lines().collect();
+            // Newer kernels add the statistics of each function, which would displace the cause.
+            let lines: Vec<&str> = log.lines().filter(|line| !line.starts_with("subprog ")).collect();
             refused(hook, format!("{io_error}\n{}", lines[lines.len().saturating_sub(40)..].join("\n")))
         }
         other => refused(hook, other.to_string()),

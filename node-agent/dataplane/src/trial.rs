@@ -267,7 +267,7 @@ fn statistics(log: &str) -> (Option<u32>, String) {
         log[at..].split_whitespace().next()
     };
     let processed = after("processed ").and_then(|n| n.parse().ok());
-    (processed, after("stack depth ").unwrap_or("?").to_owned())
+    (processed, after("stack depth max ").or_else(|| after("stack depth ")).unwrap_or("?").to_owned())
 }
 
 #[cfg(test)]
@@ -278,6 +278,7 @@ mod tests {
     fn verifier_statistics_are_parsed() {
         let log = "verification time 211 usec\nstack depth 136+64\nprocessed 1442 insns (limit 1000000) max_states_per_insn 4";
         assert_eq!(statistics(log), (Some(1442), "136+64".to_owned()));
+        assert_eq!(statistics("stack depth max 480\n").1, "480");
         assert_eq!(statistics(""), (None, "?".to_owned()));
     }
 }
