@@ -1,7 +1,8 @@
-//! Removes expired conntrack entries, and aborts sockets connected to removed endpoints.
+//! Removes expired conntrack entries, and ends or moves connections to removed and unreachable endpoints.
 
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
+use skep_dataplane::SocketCleanup;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -56,7 +57,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Delay after a failure.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Aborts sockets connected to removed endpoints whenever the Service maps have changed.
+/// Ends or moves connections to removed and unreachable endpoints whenever the Service maps or the exclusions have changed.
 pub(crate) async fn abort_orphaned_sockets(
     dataplane: DataplaneHandle,
     status: AgentStatus,
@@ -73,10 +74,13 @@ pub(crate) async fn abort_orphaned_sockets(
                 .and_then(|r| r.map_err(|e| e.to_string()))
             {
                 Ok(cleanup) => {
-                    if cleanup.aborted > 0 {
+                    let SocketCleanup { aborted, reconnected, forgotten, .. } = cleanup;
+                    if aborted + reconnected + forgotten > 0 {
                         tracing::info!(
-                            sockets = cleanup.aborted,
-                            "aborted sockets connected to removed endpoints"
+                            aborted,
+                            reconnected,
+                            forgotten,
+                            "ended or moved connections to removed or unreachable endpoints"
                         );
                     }
                     // Not a problem of the node: only another kernel would change it.

@@ -1,11 +1,12 @@
-//! Removes entries from the conntrack table: those that the [`ConntrackCleaner`] asks for, and before the programs are removed
-//! those of all ended connections.
+//! Removes entries from the conntrack table: those that the [`ConntrackCleaner`] asks for, those of lost endpoints, and before the
+//! programs are removed those of all ended connections.
 
+use std::collections::HashSet;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use aya::maps::{HashMap, IterableMap as _, Map, MapData};
-use skep_abi::{CtEntry, CtKey, CtKind, limits};
+use skep_abi::{CtEntry, CtKey, CtKind, limits, proto};
 
 use crate::batch::{self, Batch, Cursor};
 use crate::conntrack_cleaner::{
@@ -15,6 +16,8 @@ use crate::error::Result;
 use crate::expiry::{Removal, Verdict, other_direction, verdict};
 use crate::maps::{Raw, map_error, optional, removed};
 use crate::pins::{Pins, open_pin, syscall};
+use crate::sock_diag::Ends;
+use crate::stale_peers::AddrPort;
 use crate::sys;
 
 const MAP: &str = "CONNTRACK";
@@ -91,6 +94,48 @@ pub(crate) fn remove_ended(pins: &Pins) -> Result<usize> {
         }
         at = next;
     }
+}
+
+/// The server of a connection with NAT, as the packets reach it.
+fn server(key: &CtKey, entry: &CtEntry) -> Option<AddrPort> {
+    match key.kind {
+        k if k == CtKind::Service as u8 => Some((entry.addr, entry.port)),
+        k if k == CtKind::Snat as u8 => Some((key.dst, key.dport)),
+        k if k == CtKind::ServiceReply as u8 || k == CtKind::SnatReply as u8 => Some((key.src, key.sport)),
+        _ => None,
+    }
+}
+
+/// Removes the entries of all TCP connections to these endpoints, so that another backend or the node resets them. Returns those with DNAT,
+/// as their clients see them.
+pub(crate) fn remove_to(pins: &Pins, endpoints: &HashSet<AddrPort>) -> Result<HashSet<Ends>> {
+    let mut clients = HashSet::new();
+    if endpoints.is_empty() {
+        return Ok(clients);
+    }
+    let Some(mut table) = Pinned::open(pins)? else { return Ok(clients) };
+    let is_due = |key: &CtKey, entry: &CtEntry| {
+        key.proto == proto::TCP && server(key, entry).is_some_and(|server| endpoints.contains(&server))
+    };
+    let mut keys = Vec::new();
+    batch::for_each::<CtKey, CtEntry>(pins, MAP, |key, entry| {
+        keys.extend(is_due(key, entry).then_some(*key))
+    })?;
+    for key in keys {
+        // A repeated SYN may have got another backend since the entry was read.
+        if optional(MAP, table.entries.get(&Raw(key), 0))?.is_some_and(|fresh| is_due(&key, &fresh.0))
+            && removed(MAP, table.entries.remove(&Raw(key)))?
+            && key.kind == CtKind::Service as u8
+        {
+            clients.insert(Ends {
+                local: key.src,
+                local_port: key.sport,
+                remote: key.dst,
+                remote_port: key.dport,
+            });
+        }
+    }
+    Ok(clients)
 }
 
 /// Delay before the next call; none if the table is nearly full, estimated from a small part of it.

@@ -7,12 +7,18 @@
 //! when the peer stops responding: a deleted pod does not even send a reset, while a pod that only left the Service,
 //! because its labels changed, continues to respond.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use skep_abi::socket::frontend_flags;
 use skep_abi::{Addr, Frontend, SocketKey, proto};
 
 use crate::model::{Endpoint, Protocol};
+
+/// How often a change is handled: a socket may just be connecting to the endpoint.
+pub(crate) const RUNS: u8 = 2;
+
+/// An address, and a port in network byte order.
+pub(crate) type AddrPort = (Addr, u16);
 
 /// A peer of a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,11 +48,20 @@ impl Peer {
     }
 }
 
-/// The endpoints of a backend set whose sockets are kept, sorted: address, and port in network byte order.
-pub(crate) type KeptEndpoints = Vec<(Addr, u16)>;
+/// The endpoints of a backend set whose sockets are kept, sorted.
+pub(crate) type KeptEndpoints = Vec<AddrPort>;
 
-/// The kept endpoints and their protocol, by the number of the backend set ([`skep_abi::Service::id`]).
-pub(crate) type LiveEndpoints = HashMap<u32, (u8, KeptEndpoints)>;
+/// What a backend set means for connected sockets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Live {
+    pub(crate) protocol: u8,
+    pub(crate) kept: KeptEndpoints,
+    /// The addresses of the backends to which UDP sockets can move from an excluded one.
+    pub(crate) substitutes: Box<[Addr]>,
+}
+
+/// The backend sets, by their numbers ([`skep_abi::Service::id`]).
+pub(crate) type LiveEndpoints = HashMap<u32, Live>;
 
 /// Whether sockets that are connected to an endpoint are kept while any endpoint serves.
 pub(crate) const fn keeps(protocol: Protocol, endpoint: &Endpoint) -> bool {
@@ -58,8 +73,8 @@ pub(crate) const fn keeps(protocol: Protocol, endpoint: &Endpoint) -> bool {
 
 /// Whether an endpoint in `old` is missing in `new`.
 pub(crate) fn has_removed(old: &LiveEndpoints, new: &LiveEndpoints) -> bool {
-    old.iter().any(|(id, (_, kept))| match new.get(id) {
-        Some((_, still)) => kept.iter().any(|endpoint| still.binary_search(endpoint).is_err()),
+    old.iter().any(|(id, Live { kept, .. })| match new.get(id) {
+        Some(still) => kept.iter().any(|endpoint| still.kept.binary_search(endpoint).is_err()),
         None => true,
     })
 }
@@ -67,12 +82,23 @@ pub(crate) fn has_removed(old: &LiveEndpoints, new: &LiveEndpoints) -> bool {
 /// Whether a peer belongs to a removed endpoint.
 pub(crate) fn is_stale(peer: &Peer, frontend: &Frontend, endpoints: &LiveEndpoints) -> bool {
     match endpoints.get(&frontend.service) {
-        Some((protocol, kept)) => {
+        Some(Live { protocol, kept, .. }) => {
             *protocol == peer.protocol && kept.binary_search(&(peer.addr, peer.port)).is_err()
         }
         // The Service or its port was deleted: TCP connections end with their pods, as with other proxies.
         None => peer.protocol == proto::UDP,
     }
+}
+
+/// Whether a UDP peer is excluded, and its Service has a backend that is not.
+pub(crate) fn is_avoided(
+    peer: &Peer,
+    frontend: &Frontend,
+    endpoints: &LiveEndpoints,
+    excluded: &HashSet<Addr>,
+) -> bool {
+    let has_substitute = |live: &Live| live.substitutes.iter().any(|addr| !excluded.contains(addr));
+    excluded.contains(&peer.addr) && endpoints.get(&frontend.service).is_some_and(has_substitute)
 }
 
 /// Stale peers that were handled already. Each is handled twice, since a socket hook records the peer just before the
@@ -82,23 +108,19 @@ pub(crate) struct Handled(HashMap<Peer, u8>);
 
 impl Handled {
     /// Selects the stale peers to handle now, and forgets those that do not exist any more.
-    pub(crate) fn due(&mut self, stale: &[Peer]) -> Vec<Peer> {
-        let mut now = HashMap::with_capacity(stale.len());
-        let mut due = Vec::new();
-        for peer in stale {
-            let times = self.0.get(peer).copied().unwrap_or(0);
-            if times < 2 {
-                due.push(*peer);
-            }
-            now.insert(*peer, (times + 1).min(2));
-        }
-        self.0 = now;
-        due
+    pub(crate) fn due<T>(&mut self, mut stale: HashMap<Peer, T>) -> HashMap<Peer, T> {
+        let before = std::mem::take(&mut self.0);
+        stale.retain(|peer, _| {
+            let times = before.get(peer).copied().unwrap_or(0);
+            self.0.insert(*peer, (times + 1).min(RUNS));
+            times < RUNS
+        });
+        stale
     }
 
     /// Handles these peers again: their sockets still exist.
     pub(crate) fn repeat(&mut self, peers: &[Peer]) {
-        self.0.extend(peers.iter().map(|peer| (*peer, 1)));
+        self.0.extend(peers.iter().map(|peer| (*peer, RUNS - 1)));
     }
 }
 
@@ -119,6 +141,10 @@ mod tests {
         Frontend::new(addr(200), 80, service)
     }
 
+    fn live(protocol: u8, kept: &[u8]) -> Live {
+        Live { protocol, kept: kept.iter().map(|n| (addr(*n), 53)).collect(), substitutes: Box::default() }
+    }
+
     #[test]
     fn udp_sockets_lose_only_endpoints_that_end() {
         let endpoint = Endpoint::ready(Ipv4Addr::LOCALHOST.into(), 53, true);
@@ -132,10 +158,7 @@ mod tests {
 
     #[test]
     fn only_peers_of_removed_endpoints_are_stale() {
-        let endpoints = LiveEndpoints::from([
-            (1, (proto::UDP, vec![(addr(1), 53)])),
-            (2, (proto::TCP, vec![(addr(1), 53)])),
-        ]);
+        let endpoints = LiveEndpoints::from([(1, live(proto::UDP, &[1])), (2, live(proto::TCP, &[1]))]);
         for (protocol, service) in [(proto::UDP, 1), (proto::TCP, 2)] {
             assert!(!is_stale(&peer(protocol, 1), &frontend_of(service), &endpoints));
             assert!(is_stale(&peer(protocol, 2), &frontend_of(service), &endpoints));
@@ -159,9 +182,7 @@ mod tests {
 
     #[test]
     fn only_removed_endpoints_count_as_lost() {
-        let of = |list: &[u8]| {
-            LiveEndpoints::from([(1, (proto::UDP, list.iter().map(|n| (addr(*n), 53)).collect()))])
-        };
+        let of = |list: &[u8]| LiveEndpoints::from([(1, live(proto::UDP, list))]);
         assert!(!has_removed(&of(&[1]), &of(&[1, 2])));
         assert!(!has_removed(&LiveEndpoints::new(), &of(&[1])));
         assert!(has_removed(&of(&[1, 2]), &of(&[2])));
@@ -172,15 +193,19 @@ mod tests {
     fn stale_peers_are_handled_twice() {
         let (a, b) = (peer(proto::UDP, 1), peer(proto::UDP, 2));
         let mut handled = Handled::default();
-        assert_eq!(handled.due(&[a]), [a]);
-        assert_eq!(handled.due(&[a, b]), [a, b]);
-        assert_eq!(handled.due(&[a, b]), [b]);
-        assert_eq!(handled.due(&[]), []);
-        assert_eq!(handled.due(&[a]), [a], "stale again");
+        let due = |handled: &mut Handled, stale: &[Peer]| {
+            let due = handled.due(stale.iter().map(|peer| (*peer, ())).collect());
+            Vec::from_iter(stale.iter().copied().filter(|peer| due.contains_key(peer)))
+        };
+        assert_eq!(due(&mut handled, &[a]), [a]);
+        assert_eq!(due(&mut handled, &[a, b]), [a, b]);
+        assert_eq!(due(&mut handled, &[a, b]), [b]);
+        assert_eq!(due(&mut handled, &[]), []);
+        assert_eq!(due(&mut handled, &[a]), [a], "stale again");
         for _ in 0..5 {
             handled.repeat(&[a]);
-            assert_eq!(handled.due(&[a]), [a], "as long as its socket exists");
+            assert_eq!(due(&mut handled, &[a]), [a], "as long as its socket exists");
         }
-        assert_eq!(handled.due(&[a]), []);
+        assert_eq!(due(&mut handled, &[a]), []);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
@@ -236,7 +236,15 @@ fn info_of(fd: BorrowedFd<'_>, len: u32, info: u64) -> io::Result<()> {
 /// The cookie of the calling thread's network namespace (`SO_NETNS_COOKIE`, Linux 5.14).
 pub(crate) fn netns_cookie() -> io::Result<u64> {
     // Any socket will do.
-    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    cookie(std::os::unix::net::UnixDatagram::unbound()?.as_fd(), libc::SO_NETNS_COOKIE)
+}
+
+/// The cookie of a socket.
+pub(crate) fn socket_cookie(socket: BorrowedFd<'_>) -> io::Result<u64> {
+    cookie(socket, libc::SO_COOKIE)
+}
+
+fn cookie(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<u64> {
     let (mut cookie, mut len) = (0_u64, size_of::<u64>() as libc::socklen_t);
     // SAFETY: both pointers are to live values of these sizes.
     #[allow(unsafe_code)]
@@ -244,12 +252,24 @@ pub(crate) fn netns_cookie() -> io::Result<u64> {
         libc::getsockopt(
             socket.as_raw_fd(),
             libc::SOL_SOCKET,
-            libc::SO_NETNS_COOKIE,
+            option,
             std::ptr::from_mut(&mut cookie).cast(),
             &raw mut len,
         )
     };
     if ret == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
+}
+
+/// A duplicate of another process's descriptor (`pidfd_getfd`, Linux 5.6). Needs the right to trace that process.
+pub(crate) fn duplicate(process: u32, fd: RawFd) -> io::Result<OwnedFd> {
+    let open = |call, first: libc::c_long, second: libc::c_long| {
+        // SAFETY: both calls take only numbers, and return a new descriptor.
+        #[allow(unsafe_code)]
+        let ret = unsafe { libc::syscall(call, first, second, 0_u32) };
+        if ret < 0 { Err(io::Error::last_os_error()) } else { Ok(owned(ret as i32)) }
+    };
+    let process = open(libc::SYS_pidfd_open, process.into(), 0)?;
+    open(libc::SYS_pidfd_getfd, process.as_raw_fd().into(), fd.into())
 }
 
 /// Reads up to `count` entries of a map from `at` on; returns their number and where to continue, `None` at the end.

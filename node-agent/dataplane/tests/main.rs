@@ -19,6 +19,7 @@ mod host_routing;
 mod http;
 mod ipv6;
 mod isolation;
+mod lost_endpoints;
 mod model;
 mod namespaces;
 mod order;

@@ -201,7 +201,7 @@ fn assert_aborted(socket: &UdpSocket) {
 }
 
 #[test]
-fn connected_udp_sockets_of_removed_backends_are_aborted() {
+fn connected_udp_sockets_of_removed_backends_follow_the_service() {
     preloaded(|sandbox| {
         let dataplane = sandbox.open();
         sandbox.enter_cgroup();
@@ -228,17 +228,21 @@ fn connected_udp_sockets_of_removed_backends_are_aborted() {
             let endpoint = &mut Arc::make_mut(&mut leaving.services[0]).ports[0].endpoints[0];
             (endpoint.ready, endpoint.serving, endpoint.terminating) = (false, serving, terminating);
             dataplane.sync_services(&leaving).unwrap();
-            let aborted = dataplane.abort_stale_sockets().unwrap().aborted;
-            assert_eq!(aborted, 0, "unready and terminating endpoints keep their connections");
+            let cleanup = dataplane.abort_stale_sockets().unwrap();
+            assert_eq!(
+                cleanup.aborted + cleanup.reconnected,
+                0,
+                "unready and terminating endpoints keep their connections"
+            );
         }
         dataplane.sync_services(&view(Protocol::Udp, &[stays])).unwrap();
         let cleanup = dataplane.abort_stale_sockets().unwrap();
         assert!(cleanup.supported, "this kernel cannot abort sockets (CONFIG_INET_DIAG_DESTROY)");
-        assert_eq!((cleanup.aborted, cleanup.retry_after), (2, Some(Duration::from_secs(1))));
-        for [orphan, other] in [&here, &in_pod] {
-            assert_aborted(orphan);
-            other.send(b"?").unwrap();
-            assert_eq!(receive(other), (stays.to_string(), vip()));
+        assert_eq!((cleanup.reconnected, cleanup.aborted), (2, 0));
+        assert_eq!(cleanup.retry_after, Some(Duration::from_secs(1)));
+        for socket in here.iter().chain(&in_pod) {
+            socket.send(b"?").unwrap();
+            assert_eq!(receive(socket), (stays.to_string(), vip()));
         }
         direct.send(b"?").unwrap();
         assert_eq!(
@@ -255,7 +259,7 @@ fn connected_udp_sockets_of_removed_backends_are_aborted() {
         drop(dataplane);
         let dataplane = sandbox.open();
         dataplane.sync_services(&ServiceView::default()).unwrap();
-        assert_eq!(dataplane.abort_stale_sockets().unwrap().aborted, 3, "the Service was deleted");
+        assert_eq!(dataplane.abort_stale_sockets().unwrap().aborted, 5, "the Service was deleted");
         assert_aborted(&late);
         process.kill().unwrap();
         process.wait().unwrap();
@@ -287,8 +291,9 @@ fn udp_sockets_keep_an_endpoint_that_stops_serving_until_another_one_serves() {
         new.send_to(b"?", vip()).unwrap_err();
 
         dataplane.sync_services(&without_first(&[first, second])).unwrap();
-        assert_eq!(dataplane.abort_stale_sockets().unwrap().aborted, 1);
-        assert_aborted(&connected);
+        assert_eq!(dataplane.abort_stale_sockets().unwrap().reconnected, 1);
+        connected.send(b"?").unwrap();
+        assert_eq!(receive(&connected).0, second.to_string());
         assert_eq!(ask_udp(&unconnected, vip()).0, second.to_string());
     });
 }

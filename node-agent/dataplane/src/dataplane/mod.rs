@@ -50,7 +50,7 @@ pub struct Dataplane {
     pins: Pins,
     inner: Mutex<Inner>,
     conntrack: Mutex<ConntrackCleaner>,
-    stale_sockets: Mutex<StaleSockets>,
+    stale_sockets: StaleSockets,
     counted_sockets: Mutex<CountedSockets>,
     map_counts: Mutex<MapCounts>,
     /// Whether somebody reads [`crate::Events`].
@@ -121,7 +121,7 @@ impl Dataplane {
             pins,
             inner,
             conntrack,
-            stale_sockets: Mutex::default(),
+            stale_sockets: StaleSockets::default(),
             counted_sockets: Mutex::default(),
             map_counts: Mutex::default(),
             events_are_read: Arc::default(),
@@ -192,7 +192,7 @@ impl Dataplane {
         let conflicts = plan.conflicts().map(str::to_owned).collect();
         let shortage = plan.shortage.clone();
         if inner.services.applied(view, plan) {
-            self.stale_sockets.lock().endpoint_removed();
+            self.stale_sockets.endpoint_removed();
         }
         let tables = inner.services.tables();
         let (services, backends) = (tables.services.len(), tables.backends.len());

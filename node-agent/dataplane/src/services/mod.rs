@@ -4,13 +4,13 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use skep_abi::{Addr, ServiceKey};
+use skep_abi::{Addr, ServiceKey, proto};
 
 use crate::model::{HostPort, ServiceSpec, ServiceView};
 use crate::report::Shortage;
 use crate::room::{Entries, reduce};
 use crate::rows::{Conflict, Set, sets, sets_beside};
-use crate::stale_peers::{LiveEndpoints, has_removed};
+use crate::stale_peers::{Live, LiveEndpoints, has_removed};
 use crate::tables::{self, Allocator, Tables, Write, plan_part};
 
 /// The copy of the maps, and the view that they were updated to.
@@ -22,6 +22,8 @@ pub(crate) struct Services {
     room: Entries,
     /// None before the first view and during an update: if that fails, the next plan compares everything.
     last: Option<AppliedView>,
+    /// The last view that was applied completely; none before the first one.
+    view: Option<Arc<ServiceView>>,
     /// The endpoints whose sockets are kept, according to the last view; none before the first one.
     endpoints: Option<Arc<LiveEndpoints>>,
     /// The Service of each backend set, by the set's number; computed when a name is asked for.
@@ -32,7 +34,7 @@ pub(crate) struct Services {
 
 #[derive(Debug)]
 struct AppliedView {
-    view: ServiceView,
+    view: Arc<ServiceView>,
     conflicts: Vec<Conflict>,
     /// Whether everything fitted.
     is_complete: bool,
@@ -62,7 +64,16 @@ impl Services {
     /// Starts with the entries of the maps. New numbers start after `start`, see [`Allocator::starting_after`].
     pub(crate) fn new(tables: Tables, start: u32) -> Self {
         let ids = Allocator::starting_after(start);
-        Self { tables, ids, room: Entries::ROOM, last: None, endpoints: None, owners: None, api: Vec::new() }
+        Self {
+            tables,
+            ids,
+            room: Entries::ROOM,
+            last: None,
+            view: None,
+            endpoints: None,
+            owners: None,
+            api: Vec::new(),
+        }
     }
 
     /// The same for maps with this room.
@@ -75,9 +86,9 @@ impl Services {
         &self.tables
     }
 
-    /// The endpoints whose sockets are kept; none before the first view.
-    pub(crate) fn endpoints(&self) -> Option<Arc<LiveEndpoints>> {
-        self.endpoints.clone()
+    /// The last view, and its endpoints whose sockets are kept; none before the first view.
+    pub(crate) fn endpoints(&self) -> Option<(Arc<ServiceView>, Arc<LiveEndpoints>)> {
+        self.view.clone().zip(self.endpoints.clone())
     }
 
     /// Namespace and name of the Service that a backend set belongs to, according to the last view. None for a host port.
@@ -108,7 +119,7 @@ impl Services {
     }
 
     /// The last view, if there is one. The next plan compares everything.
-    pub(crate) fn take_view(&mut self) -> Option<ServiceView> {
+    pub(crate) fn take_view(&mut self) -> Option<Arc<ServiceView>> {
         self.last.take().map(|last| last.view)
     }
 
@@ -158,9 +169,10 @@ impl Services {
     pub(crate) fn applied(&mut self, view: &ServiceView, plan: Plan) -> bool {
         let id = |set: &Set| set.keys().find_map(|key| self.tables.services.get(&key)).map(|row| row.id);
         let now: LiveEndpoints =
-            plan.sets.into_iter().filter_map(|set| Some((id(&set)?, set.kept))).collect();
+            plan.sets.into_iter().filter_map(|set| Some((id(&set)?, live(set)))).collect();
         let is_complete = plan.shortage == Shortage::default();
-        self.last = Some(AppliedView { view: view.clone(), conflicts: plan.conflicts, is_complete });
+        let view = self.view.insert(Arc::new(view.clone())).clone();
+        self.last = Some(AppliedView { view, conflicts: plan.conflicts, is_complete });
         self.owners = None;
         if let (Some(endpoints), Some(old_ids)) = (&mut self.endpoints, plan.old_ids) {
             let endpoints = Arc::make_mut(endpoints);
@@ -173,6 +185,15 @@ impl Services {
         self.endpoints = Some(Arc::new(now));
         lost
     }
+}
+
+fn live(set: Set) -> Live {
+    let (protocol, kept) = set.kept;
+    let can_move = protocol == proto::UDP && !set.keeps_unreachable;
+    let targets = if can_move { &set.targets[set.cluster_start as usize..] } else { &[] };
+    // With consistent hashing, a backend has many slots.
+    let substitutes: BTreeSet<Addr> = targets.iter().map(|target| target.addr).collect();
+    Live { protocol, kept, substitutes: substitutes.into_iter().collect() }
 }
 
 /// The Service of each backend set. All front ends of a Service port lead to the set of its ClusterIP.
@@ -193,7 +214,7 @@ fn owners(view: &ServiceView, tables: &Tables) -> HashMap<u32, Arc<ServiceSpec>>
 
 /// The Services and host ports that are only in the old view, and those that are only in the new one. A changed Service
 /// is in both results.
-fn difference(old: &ServiceView, new: &ServiceView) -> [ServiceView; 2] {
+pub(crate) fn difference(old: &ServiceView, new: &ServiceView) -> [ServiceView; 2] {
     let same = |(a, b): &(&Arc<ServiceSpec>, &Arc<ServiceSpec>)| Arc::ptr_eq(a, b);
     let (mut before, mut after) = (&old.services[..], &new.services[..]);
     // Usually one Service changed: skips the equal ones before and after it.

@@ -14,7 +14,7 @@ use nix::sys::time::TimeVal;
 use skep_abi::Addr;
 
 use crate::stale_peers::Peer;
-pub(crate) use tcp::{Ends, TcpSocket};
+pub(crate) use tcp::TcpSocket;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
@@ -32,6 +32,8 @@ const ID: usize = 48;
 /// timer and retransmissions).
 const ID_IN_REQUEST: usize = 8;
 const ID_IN_ANSWER: usize = 4;
+/// Offset of the inode in an answer: the fifth word after the ID.
+const INODE: usize = ID_IN_ANSWER + ID + 16;
 
 const AF_INET: u8 = 2;
 const AF_INET6: u8 = 10;
@@ -44,6 +46,15 @@ const CONNECTED: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5 | 1 << 8;
 /// interval each time, starting at 200 ms.
 const UNRESPONSIVE: u8 = 3;
 
+/// The two ends of a connection. Ports are in network byte order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Ends {
+    pub(crate) local: Addr,
+    pub(crate) local_port: u16,
+    pub(crate) remote: Addr,
+    pub(crate) remote_port: u16,
+}
+
 /// A socket as the kernel lists it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SocketInfo {
@@ -52,6 +63,8 @@ pub(crate) struct SocketInfo {
     id: [u8; ID],
     /// Whether the peer does not acknowledge data, in spite of retransmissions.
     pub(crate) unresponsive: bool,
+    /// The inode of its descriptors.
+    pub(crate) inode: u32,
 }
 
 impl SocketInfo {
@@ -59,7 +72,8 @@ impl SocketInfo {
     fn read(message: &[u8]) -> Option<Self> {
         let [family, _, timer, retransmissions] = *message.first_chunk::<4>()?;
         let id: [u8; ID] = message.get(ID_IN_ANSWER..ID_IN_ANSWER + ID)?.try_into().ok()?;
-        Some(Self { family, id, unresponsive: timer != 0 && retransmissions >= UNRESPONSIVE })
+        let inode = u32::from_ne_bytes(*message.get(INODE..)?.first_chunk()?);
+        Some(Self { family, id, inode, unresponsive: timer != 0 && retransmissions >= UNRESPONSIVE })
     }
 
     fn word(&self, at: usize) -> u32 {
@@ -79,10 +93,15 @@ impl SocketInfo {
         u64::from(self.word(40)) | u64::from(self.word(44)) << 32
     }
 
+    pub(crate) fn ends(&self) -> Ends {
+        let port = |at: usize| u16::from_ne_bytes([self.id[at], self.id[at + 1]]);
+        Ends { local: self.addr(4), local_port: port(0), remote: self.addr(20), remote_port: port(2) }
+    }
+
     /// The peer that it is connected to.
     pub(crate) fn peer(&self, protocol: u8) -> Peer {
-        let port = u16::from_ne_bytes([self.id[2], self.id[3]]);
-        Peer { protocol, cookie: self.cookie(), addr: self.addr(20), port }
+        let Ends { remote: addr, remote_port: port, .. } = self.ends();
+        Peer { protocol, cookie: self.cookie(), addr, port }
     }
 }
 
@@ -190,7 +209,7 @@ impl SockDiag {
 
     /// Whether this kernel supports aborting sockets of a protocol: tries it with one that cannot exist.
     pub(crate) fn can_abort(&self, protocol: u8) -> io::Result<bool> {
-        let none = SocketInfo { family: AF_INET, id: [0; ID], unresponsive: false };
+        let none = SocketInfo { family: AF_INET, id: [0; ID], unresponsive: false, inode: 0 };
         // If the protocol's module is missing, the attempt fails as for a missing socket, but so does a list.
         match self.connected_to(protocol, 1).and_then(|_| self.abort(protocol, &none)) {
             Ok(_) => Ok(true),

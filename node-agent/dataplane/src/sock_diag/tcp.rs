@@ -4,11 +4,11 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 
 use nix::sys::socket::{MsgFlags, recv, send};
+use skep_abi::proto;
 use skep_abi::stream::{payload, tcp_state};
-use skep_abi::{Addr, proto};
 
 use super::{
-    AF_INET, AF_INET6, HEADER, ID, ID_IN_ANSWER, ID_IN_REQUEST, NLM_F_DUMP, NLMSG_DONE, NLMSG_ERROR,
+    AF_INET, AF_INET6, Ends, HEADER, ID, ID_IN_ANSWER, ID_IN_REQUEST, NLM_F_DUMP, NLMSG_DONE, NLMSG_ERROR,
     SOCK_DIAG_BY_FAMILY, SockDiag, SocketInfo, error_number, next_message,
 };
 
@@ -37,15 +37,6 @@ const BYTES_RECEIVED: usize = 128;
 
 /// Requests that are sent at once. Their answers have to fit into the receive buffer of a socket.
 const BATCH: usize = 32;
-
-/// The two ends of a connection. Ports are in network byte order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ends {
-    pub(crate) local: Addr,
-    pub(crate) local_port: u16,
-    pub(crate) remote: Addr,
-    pub(crate) remote_port: u16,
-}
 
 /// A socket with a TCP connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,13 +88,7 @@ impl TcpSocket {
     }
 
     pub(crate) fn ends(&self) -> Ends {
-        let id = &self.socket.id;
-        Ends {
-            local: self.socket.addr(4),
-            local_port: u16::from_ne_bytes([id[0], id[1]]),
-            remote: self.socket.addr(20),
-            remote_port: u16::from_ne_bytes([id[2], id[3]]),
-        }
+        self.socket.ends()
     }
 
     /// Whether the connection had not ended when the socket was last read.
@@ -194,6 +179,7 @@ impl SockDiag {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_abi::Addr;
     use std::net::IpAddr;
 
     const ESTABLISHED: u8 = 1;
