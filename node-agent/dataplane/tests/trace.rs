@@ -8,15 +8,17 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use common::exposed::{NODE_PORT, exposed, sync};
-use common::node::{Node, both, run};
+use common::node::{Node, Plan, both, run};
 use common::packet::{Ip, Packet};
 use common::policies::{Policies, enforce, entries, ports};
 use common::{object, sandboxed};
+use skep_abi::Remote;
 use skep_abi::proto::TCP;
 use skep_dataplane::trace::{
-    Choice, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, Ruling, TestVerdict, planned_backends,
+    Avoidance, Choice, Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, Ruling, TestVerdict,
+    planned_backends,
 };
-use skep_dataplane::{DropReason, Protocol};
+use skep_dataplane::{DropReason, Network, Protocol, ServiceSpec};
 
 const FRIEND: u64 = 1;
 
@@ -126,6 +128,83 @@ fn translation_of_the_maps_is_that_of_the_programs() {
         assert!(matches!(verdict, TestVerdict::Drop { reason: DropReason::NoBackend, .. }), "{verdict:?}");
         let node_client = maps.node_client(p.node.is_ipv4()).unwrap();
         assert_eq!((node_client.address, node_client.is_node), (p.node, true));
+    });
+}
+
+/// Addresses of pods on other machines.
+fn remote_pods(p: &Plan, count: u8) -> Vec<IpAddr> {
+    let pod = |last| match p.elsewhere {
+        IpAddr::V4(_) => IpAddr::from([10, 244, 9, last]),
+        IpAddr::V6(_) => IpAddr::from([0xfd00, 0x10, 0x244, 9, 0, 0, 0, u16::from(last)]),
+    };
+    (1..=count).map(pod).collect()
+}
+
+/// Gives each pod a range of its own, and excludes those whose bit is set in `mask`.
+fn exclude(node: &Node, pods: &[IpAddr], mask: u32) {
+    let mut remotes = node.dataplane.remotes().unwrap();
+    for (index, pod) in pods.iter().enumerate() {
+        let excluded_until = if mask >> index & 1 == 1 { u64::MAX } else { 1 };
+        remotes.set(&Network::host(*pod), Remote { excluded_until, ..Remote::new(1) }).unwrap();
+    }
+}
+
+#[test]
+fn predictions_with_excluded_backends_are_what_the_programs_do() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        let (maps, mut dry_run) = (maps(&node), dry_run(&node));
+        let client = Client { by_packet: true, ..maps.pod_client(p.pod_a).unwrap() };
+        let (packet, pods) = (tcp(p.pod_a, p.vip, 80), remote_pods(p, 20));
+        let all = (1 << pods.len()) - 1;
+        let (mut port, mut seen) = (10_000, BTreeSet::new());
+        for variant in 0..8 {
+            let [consistent, has_affinity, keeps_unreachable] = [1, 2, 4].map(|bit| variant & bit != 0);
+            let affinity_seconds = has_affinity.then_some(600);
+            sync(&node, ServiceSpec { consistent, affinity_seconds, keeps_unreachable, ..exposed(p, &pods) });
+            let all_but_one = (0..pods.len()).map(|index| all ^ 1 << index);
+            for mask in [0, 0x5_5555, 0xa_aaaa, 0x3_3333, 0xc_cccc, all].into_iter().chain(all_but_one) {
+                exclude(&node, &pods, mask);
+                let found = maps.translation(&client, &packet).unwrap().unwrap();
+                assert_eq!(found.excluded.len() as u32, mask.count_ones());
+                let is_possible = |to: IpAddr| {
+                    found.avoidance == Avoidance::Partial || found.candidates().any(|one| one.ip() == to)
+                };
+                port += 1;
+                let syn = Packet::tcp(Ip::new(p.pod_a, p.vip), port, 80, 0x02);
+                let to = run(sandbox, "skep_from_pod", node.a, &syn).1.dst();
+                match found.choice {
+                    Choice::Random => assert!(is_possible(to), "{to} {found:?}"),
+                    Choice::Affinity(backend) | Choice::Hash(backend) => {
+                        assert_eq!(to, backend.ip(), "{found:?}")
+                    }
+                    Choice::Refusal(_) => panic!("{found:?}"),
+                }
+                dry_run.renew(node.dataplane.config()).unwrap();
+                let verdict = dry_run.from_pod(node.a, &packet).unwrap();
+                assert!(
+                    matches!(verdict, TestVerdict::Pass(to) if is_possible(to.ip())),
+                    "{verdict:?} {found:?}"
+                );
+                seen.insert(format!("{:?}", found.avoidance));
+            }
+        }
+        assert_eq!(Vec::from_iter(seen), ["Complete", "Disabled", "Impossible", "Partial"]);
+    });
+}
+
+#[test]
+fn test_packets_raise_no_doubt_about_other_machines() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        sync(&node, exposed(p, &[p.elsewhere]));
+        exclude(&node, &[p.elsewhere], 0);
+        let (remotes, mut doubts) = (node.dataplane.remotes().unwrap(), node.dataplane.doubts().unwrap());
+        let before = remotes.all().unwrap();
+        dry_run(&node).from_pod(node.a, &tcp(p.pod_a, p.vip, 80)).unwrap();
+        assert_eq!((remotes.all().unwrap(), doubts.take().len()), (before, 0));
+        run(sandbox, "skep_from_pod", node.a, &Packet::tcp(Ip::new(p.pod_a, p.vip), 40_000, 80, 0x02));
+        assert_eq!(doubts.take().len(), 1, "a real packet does");
     });
 }
 

@@ -2,31 +2,32 @@
 //!
 //! They are loaded once more for that: with the node's configuration, Services and rules, but with counters and tables of
 //! connections of their own. So a test packet is not counted, leaves no connection behind, and does not depend on
-//! existing ones.
+//! existing ones. Nor does it count as unanswered traffic to another machine.
 
 use std::fs;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
+use aya::maps::lpm_trie::LpmTrie;
 use aya::maps::{HashMap, Map, MapData, PerCpuHashMap};
 use aya::programs::{Program, TestRun as _, TestRunOptions};
 use aya::{Ebpf, EbpfLoader};
 use skep_abi::config::stage;
 use skep_abi::pod::DIR_RX;
-use skep_abi::{Addr, DropCount, DropKey, DropReason, LocalEndpoint};
+use skep_abi::{Addr, DropCount, DropKey, DropReason, LocalEndpoint, Remote};
 
 use super::FirstPacket;
 use super::packet;
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::maps::{Maps, Raw, map_error};
+use crate::maps::{Maps, Raw, map_error, open};
 use crate::pins::{HOOKS, MAPS, Pins, syscall};
 use crate::raw_map::RawMap;
 use crate::{load, programs};
 
 /// The maps that the programs write to.
-const OWN_MAPS: [&str; 10] = [
+const OWN_MAPS: [&str; 12] = [
     "AFFINITY",
     "CONNTRACK",
     "FRAGMENTS",
@@ -37,9 +38,11 @@ const OWN_MAPS: [&str; 10] = [
     "EDGES",
     "EVENTS",
     "OMITTED",
+    "REMOTES",
+    "DOUBTS",
 ];
 /// The maps that keep their size: copied entries must fit, and a ring buffer has whole pages.
-const FULL_SIZE: [&str; 3] = ["ENDPOINTS", "EVENTS", "OMITTED"];
+const FULL_SIZE: [&str; 5] = ["ENDPOINTS", "EVENTS", "OMITTED", "REMOTES", "DOUBTS"];
 
 /// Number of entries of the other maps.
 const ENTRIES: u32 = 1_024;
@@ -51,9 +54,18 @@ const FROM_POD: &str = "skep_from_pod";
 const TO_POD: &str = "skep_to_pod";
 
 /// The programs of pods' interfaces, loaded for test packets.
-#[derive(Debug)]
 pub struct DryRun {
     ebpf: Ebpf,
+    /// The node's own `REMOTES`.
+    remotes: RemoteMap<MapData>,
+}
+
+type RemoteMap<T> = LpmTrie<T, Raw<Addr>, Raw<Remote>>;
+
+impl std::fmt::Debug for DryRun {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("DryRun")
+    }
 }
 
 /// What a program did with a test packet.
@@ -107,7 +119,7 @@ impl DryRun {
             program?;
         }
         copy_endpoints(&maps, &mut ebpf)?;
-        Ok(Self { ebpf })
+        Ok(Self { ebpf, remotes: open!(pins, "REMOTES", LpmTrie) })
     }
 
     /// Prepares the programs for another trace, as if they had just been loaded: forgets earlier test packets, and reads
@@ -134,6 +146,7 @@ impl DryRun {
     /// # Errors
     /// When the kernel cannot run the program.
     pub fn from_pod(&mut self, ifindex: u32, packet: &FirstPacket) -> Result<TestVerdict> {
+        self.copy_remotes()?;
         self.run(FROM_POD, ifindex, packet)
     }
 
@@ -170,6 +183,19 @@ impl DryRun {
         let changed = out.get(..result.data_size_out as usize).unwrap_or_default();
         let to = packet::destination(changed).ok_or_else(|| failed("it destroyed the packet".to_owned()))?;
         Ok(TestVerdict::Pass(to))
+    }
+
+    /// Copies the exclusions. They last only seconds, so each packet needs the present ones.
+    fn copy_remotes(&mut self) -> Result<()> {
+        let map = self.ebpf.map_mut("REMOTES").ok_or_else(|| missing("REMOTES"))?;
+        let mut copy = RemoteMap::try_from(map).map_err(map_error("REMOTES"))?;
+        let copied = copy.keys().collect::<Result<Vec<_>, _>>().and_then(|old| {
+            old.iter().try_for_each(|key| copy.remove(key))?;
+            self.remotes
+                .iter()
+                .try_for_each(|entry| entry.and_then(|(key, remote)| copy.insert(&key, remote, 0)))
+        });
+        copied.map_err(map_error("REMOTES"))
     }
 
     /// Removes the record of a dropped packet.

@@ -20,6 +20,7 @@ use crate::kernel_config;
 use crate::maps::{Maps, Raw, ScopeMaps, map_error, open, optional};
 use crate::pins::Pins;
 use crate::policy_maps::PolicyMaps;
+use crate::remotes::Remotes;
 
 /// The maps of a node.
 pub struct LiveMaps {
@@ -32,6 +33,7 @@ pub struct LiveMaps {
     ranges: LpmTrie<MapData, Raw<Range>, u8>,
     affinity: HashMap<MapData, Raw<AffinityKey>, Raw<Affinity>>,
     node_addrs: HashMap<MapData, Raw<Addr>, Raw<NodeAddr>>,
+    remotes: Remotes,
 }
 
 impl std::fmt::Debug for LiveMaps {
@@ -57,6 +59,7 @@ impl LiveMaps {
             ranges: open!(pins, "RANGES", LpmTrie),
             affinity: open!(pins, "AFFINITY", HashMap),
             node_addrs: open!(pins, "NODE_ADDRS", HashMap),
+            remotes: Remotes::open(&pins)?,
         })
     }
 
@@ -171,6 +174,10 @@ impl ServiceMaps for LiveMaps {
 
     fn has_node_addr(&self, addr: Addr) -> Result<bool> {
         Ok(optional("NODE_ADDRS", self.node_addrs.get(&Raw(addr), 0))?.is_some())
+    }
+
+    fn excludes(&self, addr: IpAddr) -> Result<bool> {
+        self.remotes.excludes(addr)
     }
 }
 

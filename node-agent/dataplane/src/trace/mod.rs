@@ -14,7 +14,7 @@ use crate::model::Protocol;
 pub use dry_run::{DryRun, TestVerdict};
 pub use live::LiveMaps;
 pub use rules::{Direction, PodConnection, Ruling, table_ruling};
-pub use selection::{Choice, Client, Translation, planned_backends};
+pub use selection::{Avoidance, Choice, Client, Translation, planned_backends};
 
 /// The first packet of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use skep_abi::packet::is_loopback;
+use skep_abi::remote::{ALTERNATIVES, alternative};
 use skep_abi::service::{Origin, backend_flags, client_hash, flags, select};
 use skep_abi::{Addr, Affinity, AffinityKey, Backend, DropReason, Service, ServiceKey, SlotKey};
 
@@ -13,6 +14,9 @@ use crate::rows::sets;
 
 /// How often a Service is read when its slots were removed between two lookups, as in the programs.
 const READS: u32 = 3;
+
+/// Number of consecutive slots with which the search for an [`alternative`] ends.
+const CONSECUTIVE: usize = 12;
 
 /// The maps that a selection reads.
 pub(super) trait ServiceMaps {
@@ -28,6 +32,8 @@ pub(super) trait ServiceMaps {
     fn has_source(&self, service: u32, addr: Addr) -> Result<bool>;
     /// Whether the node has this address.
     fn has_node_addr(&self, addr: Addr) -> Result<bool>;
+    /// Whether `REMOTES` excludes this address now.
+    fn excludes(&self, addr: IpAddr) -> Result<bool>;
 }
 
 /// A client on this node.
@@ -58,14 +64,40 @@ pub struct Translation {
     pub affinity_seconds: u32,
     /// The backends for new connections.
     pub backends: Vec<SocketAddr>,
-    /// Which of them the client gets.
+    /// The backends on excluded machines, also one that the client only has by session affinity.
+    pub excluded: BTreeSet<SocketAddr>,
+    /// Whether new connections avoid those.
+    pub avoidance: Avoidance,
+    /// Which backend the client gets.
     pub choice: Choice,
+}
+
+impl Translation {
+    /// The backends among which [`Choice::Random`] selects, apart from the rare cases of [`Avoidance::Partial`].
+    pub fn candidates(&self) -> impl Iterator<Item = SocketAddr> {
+        let avoids = matches!(self.avoidance, Avoidance::Complete | Avoidance::Partial);
+        self.backends.iter().copied().filter(move |backend| !avoids || !self.excluded.contains(backend))
+    }
+}
+
+/// Whether the new connections to a Service avoid its backends on excluded machines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Avoidance {
+    /// All do.
+    #[default]
+    Complete,
+    /// So many backends are excluded that the search for another one may fail.
+    Partial,
+    /// None does, because the Service has no other backend.
+    Impossible,
+    /// None does, because the Service keeps unreachable backends.
+    Disabled,
 }
 
 /// The selection among the backends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Choice {
-    /// Any, at random.
+    /// One of [`Translation::candidates`], at random.
     #[default]
     Random,
     /// This backend, because an earlier connection of the client used it.
@@ -134,6 +166,44 @@ fn by_packet(service: &Service, client: &Client, protocol: Protocol) -> bool {
     client.by_packet || protocol == Protocol::Sctp || has_ranges && !client.is_node
 }
 
+/// A backend as the selection sees it.
+#[derive(Clone, Copy)]
+struct Candidate {
+    address: SocketAddr,
+    /// Whether its machine is excluded.
+    is_excluded: bool,
+    /// Whether the programs look for another one.
+    is_avoided: bool,
+}
+
+fn avoidance(slots: &[Candidate], kept: Option<Candidate>) -> Avoidance {
+    let all = || slots.iter().chain(&kept);
+    let has_only_avoided =
+        |start| slots.iter().skip(start).chain(slots).take(CONSECUTIVE).all(|slot| slot.is_avoided);
+    if !all().any(|one| one.is_excluded) {
+        Avoidance::Complete
+    } else if !all().any(|one| one.is_avoided) {
+        Avoidance::Disabled
+    } else if slots.iter().all(|slot| slot.is_avoided) {
+        Avoidance::Impossible
+    } else if (0..slots.len()).any(has_only_avoided) {
+        Avoidance::Partial
+    } else {
+        Avoidance::Complete
+    }
+}
+
+/// What a client gets instead of an avoided backend; `None` if it gets that one nevertheless. `hash` is the client's, with consistent
+/// hashing.
+fn replacement(slots: &[Candidate], hash: Option<u32>) -> Option<Choice> {
+    if slots.iter().all(|slot| slot.is_avoided) {
+        return None;
+    }
+    let Some(hash) = hash else { return Some(Choice::Random) };
+    let slot = |attempt| slots.get(alternative(hash, attempt, slots.len() as u32)? as usize);
+    (0..ALTERNATIVES).filter_map(slot).find(|slot| !slot.is_avoided).map(|slot| Choice::Hash(slot.address))
+}
+
 /// The selection of a backend for one client.
 struct Selection<'a, M> {
     maps: &'a M,
@@ -154,17 +224,20 @@ impl<M: ServiceMaps> Selection<'_, M> {
                 return Ok(None);
             };
             // With consistent hashing, each backend has many slots.
-            let address = match known.get(&slot) {
-                Some(address) => *address,
+            let candidate = match known.get(&slot) {
+                Some(candidate) => *candidate,
                 None => {
                     let Some(backend) = self.backend(slot)? else { return Ok(None) };
-                    backends.push(address(&backend));
-                    known.insert(slot, address(&backend));
-                    address(&backend)
+                    let candidate = self.candidate(&backend)?;
+                    backends.push(candidate.address);
+                    known.insert(slot, candidate);
+                    candidate
                 }
             };
-            slots.push(address);
+            slots.push(candidate);
         }
+        let kept = self.kept_backend(now)?;
+        let excluded = known.values().chain(&kept).filter(|one| one.is_excluded);
         Ok(Some(Translation {
             is_node_port: false,
             only_local: self.service.only_local(Origin::Cluster),
@@ -172,24 +245,25 @@ impl<M: ServiceMaps> Selection<'_, M> {
             by_packet: self.by_packet,
             affinity_seconds: self.service.affinity_seconds,
             backends,
-            choice: self.choice(&slots, now)?,
+            excluded: excluded.map(|one| one.address).collect(),
+            avoidance: avoidance(&slots, kept),
+            choice: self.choice(&slots, kept)?,
         }))
     }
 
-    fn choice(&self, slots: &[SocketAddr], now: u32) -> Result<Choice> {
+    fn choice(&self, slots: &[Candidate], kept: Option<Candidate>) -> Result<Choice> {
         let addr = self.client.address.into();
         if self.service.flags & flags::RESTRICTED != 0 && !self.maps.has_source(self.service.id, addr)? {
             return Ok(Choice::Refusal(DropReason::SourceRange));
         }
-        let key = match (self.by_packet, self.client.netns_cookie) {
-            (true, _) => Some(addr),
-            (false, 0) => None,
-            (false, cookie) => Some(AffinityKey::netns(cookie)),
+        let hash =
+            self.key().filter(|_| self.service.flags & flags::CONSISTENT != 0).map(|key| client_hash(&key));
+        let unless_avoided = |first: Candidate, choice: fn(SocketAddr) -> Choice| {
+            let other = if first.is_avoided { replacement(slots, hash) } else { None };
+            other.unwrap_or(choice(first.address))
         };
-        if let Some(key) = key
-            && let Some(kept) = self.kept_backend(key, now)?
-        {
-            return Ok(Choice::Affinity(kept));
+        if let Some(kept) = kept {
+            return Ok(unless_avoided(kept, Choice::Affinity));
         }
         if self.service.count == 0 {
             return Ok(Choice::Refusal(DropReason::NoBackend));
@@ -197,17 +271,30 @@ impl<M: ServiceMaps> Selection<'_, M> {
         if slots.is_empty() {
             return Ok(Choice::Refusal(DropReason::NoLocalBackend));
         }
-        let hash = key.filter(|_| self.service.flags & flags::CONSISTENT != 0).map(|key| client_hash(&key));
         let index = hash.and_then(|hash| select(hash, slots.len() as u32));
         let slot = index.and_then(|index| slots.get(index as usize));
-        Ok(slot.map_or(Choice::Random, |slot| Choice::Hash(*slot)))
+        Ok(slot.map_or(Choice::Random, |slot| unless_avoided(*slot, Choice::Hash)))
+    }
+
+    /// What identifies the client for session affinity and consistent hashing, if that is known.
+    fn key(&self) -> Option<Addr> {
+        match (self.by_packet, self.client.netns_cookie) {
+            (true, _) => Some(self.client.address.into()),
+            (false, 0) => None,
+            (false, cookie) => Some(AffinityKey::netns(cookie)),
+        }
+    }
+
+    fn candidate(&self, backend: &Backend) -> Result<Candidate> {
+        let address = address(backend);
+        let is_excluded = backend.flags & backend_flags::LOCAL == 0 && self.maps.excludes(address.ip())?;
+        let is_avoided = is_excluded && backend.flags & backend_flags::NEVER_EXCLUDED == 0;
+        Ok(Candidate { address, is_excluded, is_avoided })
     }
 
     /// The backend of the client's earlier connections, if session affinity still holds.
-    fn kept_backend(&self, client: Addr, now: u32) -> Result<Option<SocketAddr>> {
-        if self.service.affinity_seconds == 0 {
-            return Ok(None);
-        }
+    fn kept_backend(&self, now: u32) -> Result<Option<Candidate>> {
+        let Some(client) = self.key().filter(|_| self.service.affinity_seconds != 0) else { return Ok(None) };
         let kept = self.maps.affinity(AffinityKey { client, service: self.service.id })?;
         let Some(kept) = kept.filter(|kept| kept.holds(self.service.affinity_seconds, now)) else {
             return Ok(None);
@@ -215,7 +302,7 @@ impl<M: ServiceMaps> Selection<'_, M> {
         let only_local = self.service.only_local(Origin::Cluster);
         let backend = self.backend(kept.backend)?;
         let backend = backend.filter(|it| !only_local || it.flags & backend_flags::LOCAL != 0);
-        Ok(backend.map(|backend| address(&backend)))
+        backend.map(|backend| self.candidate(&backend)).transpose()
     }
 
     /// A backend, if it still belongs to the Service.

@@ -14,6 +14,8 @@ const COOKIE: u64 = 7;
 struct Memory {
     tables: Tables,
     affinity: Vec<(AffinityKey, Affinity)>,
+    /// The last bytes of the excluded addresses.
+    excluded: Vec<u8>,
 }
 
 impl ServiceMaps for Memory {
@@ -42,6 +44,10 @@ impl ServiceMaps for Memory {
 
     fn has_node_addr(&self, addr: Addr) -> Result<bool> {
         Ok(IpAddr::from(addr).to_string() == NODE)
+    }
+
+    fn excludes(&self, addr: IpAddr) -> Result<bool> {
+        Ok(self.excluded.iter().any(|last| addr == IpAddr::from([10, 244, 0, *last])))
     }
 }
 
@@ -169,6 +175,57 @@ fn consistent_hashing_selects_one_backend_for_a_client() {
     assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), Choice::Hash(selected));
     let unknown = Client { netns_cookie: 0, ..pod() };
     assert_eq!(choice(&memory, &unknown, "10.96.0.10:80"), Choice::Random, "its hash is not known");
+}
+
+#[test]
+fn excluded_backends_are_avoided_where_the_service_has_and_wants_others() {
+    let kept = ServiceSpec { keeps_unreachable: true, ..web(&[1, 3]) };
+    for (service, excluded, expected) in [
+        (web(&[1, 3]), vec![], (Avoidance::Complete, 0, 2)),
+        (web(&[1, 3]), vec![1], (Avoidance::Complete, 1, 1)),
+        (web(&[1, 3]), vec![1, 3], (Avoidance::Impossible, 2, 2)),
+        // A backend on this node is never excluded.
+        (web(&[1, 2]), vec![1, 2], (Avoidance::Complete, 1, 1)),
+        (kept, vec![1], (Avoidance::Disabled, 1, 2)),
+    ] {
+        let found = found(&Memory { excluded, ..memory(&service) }, &pod(), "10.96.0.10:80").unwrap();
+        assert_eq!(
+            (found.avoidance, found.excluded.len(), found.candidates().count()),
+            expected,
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn avoidance_is_partial_exactly_if_the_search_fails_for_some_client() {
+    for count in 2..20 {
+        let slot = |index| Candidate {
+            address: at("10.244.0.1:80"),
+            is_excluded: index != 1,
+            is_avoided: index != 1,
+        };
+        let slots: Vec<Candidate> = (0..count).map(slot).collect();
+        let fails = (0..1000).any(|hash| replacement(&slots, Some(hash)).is_none());
+        let expected = if fails { Avoidance::Partial } else { Avoidance::Complete };
+        assert_eq!(avoidance(&slots, None), expected, "{count} slots");
+    }
+}
+
+#[test]
+fn session_affinity_to_an_excluded_backend_holds_only_without_another_one() {
+    let mut memory = memory(&ServiceSpec { affinity_seconds: Some(60), ..web(&[1, 3]) });
+    let kept = at("10.244.0.1:8080");
+    let (&backend, &Backend { service, .. }) =
+        memory.tables.backends.iter().find(|(_, backend)| address(backend) == kept).unwrap();
+    let key = AffinityKey { client: AffinityKey::netns(COOKIE), service };
+    memory.affinity.push((key, Affinity { backend, last_seen: 50 }));
+    for (excluded, expected) in
+        [(vec![3], Choice::Affinity(kept)), (vec![1], Choice::Random), (vec![1, 3], Choice::Affinity(kept))]
+    {
+        memory.excluded = excluded;
+        assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), expected, "{:?}", memory.excluded);
+    }
 }
 
 #[test]
