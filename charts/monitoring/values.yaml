@@ -103,6 +103,12 @@ additionalPrometheusRulesMap:
         labels: {severity: warning}
         annotations:
           description: 'The dataplane of {{ $labels.instance }} has a problem. Run kubectl skep status.'
+      - alert: SkepNodeExcluded
+        expr: 'count(sum by (instance) (skep_peers_excluded) > 0)'
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          description: '{{ $value }} nodes exclude the backends of a machine that does not answer their probes. Run kubectl skep status.'
       - alert: SkepMapAlmostFull
         expr: 'skep_dataplane_map_entries / skep_dataplane_map_max_entries > 0.9 and skep_dataplane_map_max_entries > 1000'
         for: 15m

@@ -96,6 +96,7 @@ impl NodeReporter {
             bgp_sessions: self.status.bgp(),
             encryption: self.status.encryption(),
             addresses: self.addresses.report(),
+            unreachable: self.status.unreachable(),
             ..NodeReport::default()
         };
         match dataplane {

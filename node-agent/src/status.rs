@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use skep_dataplane::SyncReport;
 use skep_observe::{
     BgpSession, EncryptionReport, Histogram, PolicyReport, Problem, ProxyFigures, RoutingReport,
+    UnreachablePeer,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ pub(crate) enum Subject {
     Routes,
     /// Whether packets between pods on different nodes arrive.
     Reachability,
+    /// The mechanism that excludes the backends of unreachable nodes.
+    Exclusions,
     /// The interfaces to networks outside the cluster.
     Uplinks,
     /// The host's firewall.
@@ -101,6 +104,7 @@ impl Subject {
             Self::OtlpFlows => "otlp flows",
             Self::Routes => "routes",
             Self::Reachability => "reachability",
+            Self::Exclusions => "exclusions",
             Self::Uplinks => "uplinks",
             Self::Firewall => "firewall",
             Self::Xdp => "xdp",
@@ -136,6 +140,7 @@ struct Inner {
     host_routing: Option<RoutingReport>,
     bgp: Vec<BgpSession>,
     encryption: Option<EncryptionReport>,
+    unreachable: Vec<UnreachablePeer>,
 }
 
 /// Shared status; clones refer to the same one.
@@ -276,6 +281,26 @@ impl AgentStatus {
     /// The BGP sessions.
     pub(crate) fn bgp(&self) -> Vec<BgpSession> {
         self.0.lock().bgp.clone()
+    }
+
+    /// Replaces what is reported about machines that do not answer probes.
+    pub(crate) fn set_unreachable(&self, peers: Vec<UnreachablePeer>) {
+        self.0.lock().unreachable = peers;
+    }
+
+    /// The machines that do not answer probes.
+    pub(crate) fn unreachable(&self) -> Vec<UnreachablePeer> {
+        self.0.lock().unreachable.clone()
+    }
+
+    /// Counts an exclusion of a machine's backends.
+    pub(crate) fn count_exclusion(&self) {
+        self.0.lock().proxy_metrics.exclusions += 1;
+    }
+
+    /// Counts probes that were sent to other machines.
+    pub(crate) fn count_probes(&self, sent: u64) {
+        self.0.lock().proxy_metrics.probes += sent;
     }
 
     /// Counters for metrics.

@@ -63,6 +63,8 @@ struct State {
     nodes: Mutex<(Vec<String>, BTreeSet<String>)>,
     /// Number of reports of each node.
     reports: Mutex<BTreeMap<String, u64>>,
+    /// The name of a machine that all nodes exclude.
+    excluded: Mutex<Option<String>>,
     is_stopped: AtomicBool,
 }
 
@@ -129,6 +131,11 @@ impl MadeUpCluster {
         let names = nodes.iter().map(|&name| name.to_owned()).collect();
         let silent = silent.iter().map(|&name| name.to_owned()).collect();
         *self.state.nodes.lock().unwrap_or_else(PoisonError::into_inner) = (names, silent);
+    }
+
+    /// Lets all nodes exclude a machine with this name, which has the second pod of every third workload.
+    pub fn exclude(&self, name: &str) {
+        *self.state.excluded.lock().unwrap_or_else(PoisonError::into_inner) = Some(name.to_owned());
     }
 
     /// Closes the port of the API server.
@@ -271,7 +278,18 @@ impl State {
                     "responses": {"NOERROR": seconds, "NXDOMAIN": 3 * seconds}}));
             }
         }
-        json!({"node": node, "at": time(seconds), "edges": edges, "dns": dns, "http": http, "refusals": refusals})
+        json!({"node": node, "at": time(seconds), "edges": edges, "dns": dns, "http": http, "refusals": refusals,
+            "excluded": self.exclusions()})
+    }
+
+    fn exclusions(&self) -> Vec<Value> {
+        let lost = self.workloads.iter().skip(1).step_by(3);
+        let ranges: Vec<String> = lost.map(|workload| format!("{}/32", workload.address(1))).collect();
+        let excluded = self.excluded.lock().unwrap_or_else(PoisonError::into_inner);
+        excluded
+            .iter()
+            .map(|name| json!({"node": name, "ranges": ranges, "excludedSince": time(1)}))
+            .collect()
     }
 
     /// Sends an event of the first workload at intervals, until the client leaves.

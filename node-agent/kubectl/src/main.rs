@@ -14,6 +14,7 @@ mod pods;
 mod policy;
 mod render;
 mod trace;
+mod unreachable;
 mod why;
 
 use anyhow::{Result, bail};
@@ -49,7 +50,8 @@ struct Flags {
 enum Command {
     /// Show the state of the dataplane on each node, and its problems.
     ///
-    /// Lists the problems first. Exits with code 1 if a node does not answer; problems change the code only with --detailed-exit-code.
+    /// Lists excluded nodes and problems first; they change the exit code only with --detailed-exit-code. Exits with code 1 if a node does
+    /// not answer.
     /// Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. On other Kubernetes distributions, all commands
     /// need nodes/proxy instead of nodes/traffic.
     Status {
@@ -161,6 +163,9 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
             let responses = fetch_reports(client, nodes).await?;
             show_status(&responses, output, details)?;
             render::limitations(&responses).iter().for_each(|text| eprintln!("{}", output::warning(text)));
+            if let Some(note) = unreachable::never_answered(render::findings(&responses)) {
+                eprintln!("{}", output::fill("Note: ", &output::printable_line(&note)));
+            }
             let (warnings, is_complete) = show_warnings(client).await;
             anyhow::ensure!(is_complete || !codes.are_detailed, exit::INCOMPLETE);
             status_result(&responses, warnings, codes)
@@ -207,7 +212,8 @@ fn status_result(responses: &[NodeResponse], warnings: usize, codes: ExitCodes) 
         bail!("no report from {failed} of {} nodes; the output has the reasons", responses.len());
     }
     let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
-    if codes.are_detailed && (warnings > 0 || reports.any(|report| !report.problems.is_empty())) {
+    let excludes = render::findings(responses).any(|(_, peer)| peer.is_excluded());
+    if codes.are_detailed && (warnings > 0 || excludes || reports.any(|report| !report.problems.is_empty())) {
         return Err(codes.problem("the cluster has problems; the output lists them".to_owned()));
     }
     Ok(())
@@ -310,10 +316,16 @@ mod tests {
 
     #[test]
     fn problems_change_the_exit_code_of_status_only_on_request() {
-        use skep_observe::{NodeReport, Problem};
+        use skep_observe::{NodeReport, Problem, UnreachablePeer};
         let problems = vec![Problem { subject: "maps".into(), message: "full".into() }];
         let (healthy, troubled) = (NodeReport::default(), NodeReport { problems, ..NodeReport::default() });
+        let probing = |excluded_since| NodeReport {
+            unreachable: vec![UnreachablePeer { excluded_since, ..UnreachablePeer::default() }],
+            ..NodeReport::default()
+        };
         for (reports, warnings, expected) in [
+            (vec![Ok(probing(None))], 0, [0, 0]),
+            (vec![Ok(probing(Some(String::new())))], 0, [0, 3]),
             (vec![Ok(healthy.clone())], 0, [0, 0]),
             (vec![Ok(healthy.clone())], 1, [0, 3]),
             (vec![Ok(healthy), Ok(troubled.clone())], 0, [0, 3]),

@@ -1,6 +1,7 @@
 //! Formats the reports of nodes as tables or JSON.
 
 use crate::output::printable;
+use crate::unreachable::{self, Finding};
 use serde_json::{Value, json};
 use skep_observe::{NodeReport, PolicyReport};
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ pub(crate) fn json(responses: &[NodeResponse]) -> Value {
     json!({"items": responses.iter().map(one).collect::<Vec<_>>()})
 }
 
-/// Tables of problems, nodes, network policies and host routing; with `details`, also of programs and maps. On a terminal, the table of
+/// Tables of exclusions, problems, nodes, network policies and host routing; with `details`, also of programs and maps. On a terminal, the table of
 /// nodes is split in two to fit the width.
 pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool, details: bool) -> String {
     let mut nodes = table(&[
@@ -102,12 +103,21 @@ pub(crate) fn tables(responses: &[NodeResponse], is_terminal: bool, details: boo
     if details {
         all.extend([programs, maps]);
     }
-    let mut texts = Vec::new();
-    if has_rows(&problems) {
-        texts.extend([lines(&problems), format!("Causes and remedies: {REMEDIES}\n")]);
+    let excluded = unreachable::rows(&unreachable::exclusions(findings(responses)));
+    let mut texts: Vec<_> =
+        [excluded, problems].into_iter().filter(has_rows).map(|rows| lines(&rows)).collect();
+    if !texts.is_empty() {
+        texts.push(format!("Causes and remedies: {REMEDIES}\n"));
     }
     texts.extend(all.iter().map(|rows| lines(rows)));
     printable(&texts.join("\n"))
+}
+
+/// What the nodes say about machines that do not answer their probes.
+pub(crate) fn findings(responses: &[NodeResponse]) -> impl Iterator<Item = Finding<'_>> {
+    responses.iter().flat_map(|NodeResponse { node, report }| {
+        report.iter().flat_map(|report| &report.unreachable).map(|peer| (node.as_str(), peer))
+    })
 }
 
 /// What Skep leaves to other programs, and on how many nodes.
@@ -318,6 +328,21 @@ mod tests {
             "node-1   rack-2     down          0        -\n",
         ];
         assert!(tables(&responses, true, false).contains(&expected.join("\n")));
+    }
+
+    #[test]
+    fn exclusions_come_before_problems() {
+        let mut responses = responses();
+        assert_eq!(json(&responses)["items"][0].get("unreachable"), None);
+        let peers = json!([{"node": "node-2", "excludedSince": "2026-01-01T00:00:09Z", "ofLaterVersion": 1}]);
+        responses[0].report.as_mut().unwrap().unreachable = serde_json::from_value(peers).unwrap();
+        let expected = [
+            "UNREACHABLE   BACKENDS   SINCE                  EXCLUDED BY",
+            "node-2        pods       2026-01-01T00:00:09Z   node-1",
+            "",
+            "NODE     SUBJECT     PROBLEM",
+        ];
+        assert_eq!(Vec::from_iter(tables(&responses, true, false).lines().take(4)), expected);
     }
 
     #[test]

@@ -49,7 +49,7 @@ pub use prometheus::prometheus;
 pub use recent::Recent;
 pub use report::{
     AddressReport, BgpSession, EncryptionReport, LIMITATION_HEADER, MapReport, NodeReport, PolicyReport,
-    Problem, ProgramReport, RoutingReport, SyncReport,
+    Problem, ProgramReport, RoutingReport, SyncReport, UnreachablePeer,
 };
 #[cfg(feature = "kernel")]
 pub use requests::{Requests, ServerWorkload};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_metrics::{Exposition, Kind};
 
-use crate::report::NodeReport;
+use crate::report::{NodeReport, UnreachablePeer};
 
 /// A histogram of durations, with kube-proxy's buckets: 1 ms, doubled up to 16 s.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,7 +45,7 @@ impl Histogram {
     }
 }
 
-/// Values for kube-proxy's metrics.
+/// Values for the metrics of the Service proxy, most of which are kube-proxy's.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProxyFigures {
     /// Durations of synchronizations.
@@ -58,6 +58,10 @@ pub struct ProxyFigures {
     pub healthz: [u64; 2],
     /// Responses of `/livez` with status 200 and 503.
     pub livez: [u64; 2],
+    /// How often the backends of an unreachable machine were excluded.
+    pub exclusions: u64,
+    /// Probes that were sent to other machines.
+    pub probes: u64,
 }
 
 /// All metrics of a node. `policy_syncs` are the durations of updates of network policies.
@@ -97,6 +101,7 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
             family.sample(&[("address", &address.address)], 1);
         }
     }
+    write_exclusions(&mut out, &report.unreachable, proxy);
     let help = "Places where an eBPF program is attached.";
     let mut family = out.family("skep_dataplane_program_attachments", Kind::Gauge, help);
     for program in &report.programs {
@@ -146,6 +151,39 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
     out.into_text()
 }
 
+/// No label names a machine, because a node that is cut off would have a series for each of the others.
+fn write_exclusions(out: &mut Exposition, peers: &[UnreachablePeer], proxy: &ProxyFigures) {
+    for (name, help, is_excluded) in [
+        (
+            "skep_peers_excluded",
+            "Machines whose backends the node excludes; kubectl skep status names them.",
+            true,
+        ),
+        (
+            "skep_peers_never_answered",
+            "Machines that cannot be excluded, because they never answered a probe.",
+            false,
+        ),
+    ] {
+        let mut family = out.family(name, Kind::Gauge, help);
+        for backends in UnreachablePeer::BACKENDS {
+            let found =
+                peers.iter().filter(|peer| peer.is_excluded() == is_excluded && peer.backends() == backends);
+            family.sample(&[("backends", backends)], found.count());
+        }
+    }
+    for (name, help, count) in [
+        (
+            "skep_peer_exclusions_total",
+            "Exclusions of the backends of an unreachable machine.",
+            proxy.exclusions,
+        ),
+        ("skep_peer_probes_total", "Probes that the node has sent to other machines.", proxy.probes),
+    ] {
+        out.family(name, Kind::Counter, help).sample(&[], count);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +209,29 @@ mod tests {
         ] {
             assert!(out.lines().any(|l| l == line), "{line} is not in\n{out}");
         }
+    }
+
+    #[test]
+    fn unreachable_machines_are_counted_without_their_names() {
+        let peer = |is_host, is_excluded: bool| UnreachablePeer {
+            node: "node-3".into(),
+            is_host,
+            excluded_since: is_excluded.then(String::new),
+            ..UnreachablePeer::default()
+        };
+        let unreachable = vec![peer(false, true), peer(false, true), peer(true, false)];
+        let proxy = ProxyFigures { exclusions: 5, probes: 70, ..ProxyFigures::default() };
+        let text =
+            node_metrics(&NodeReport { unreachable, ..NodeReport::default() }, &proxy, &Histogram::default());
+        let expected = [
+            "skep_peers_excluded{backends=\"pods\"} 2",
+            "skep_peers_excluded{backends=\"host\"} 0",
+            "skep_peers_never_answered{backends=\"pods\"} 0",
+            "skep_peers_never_answered{backends=\"host\"} 1",
+            "skep_peer_exclusions_total 5",
+            "skep_peer_probes_total 70",
+        ];
+        assert_eq!(Vec::from_iter(text.lines().filter(|line| line.starts_with("skep_peer"))), expected);
     }
 
     #[test]

@@ -37,6 +37,9 @@ pub struct NodeReport {
     /// The addresses of pools and of the API servers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<AddressReport>,
+    /// The machines that do not answer the node's probes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<UnreachablePeer>,
     /// Whether the kernel can abort sockets of removed endpoints; absent before the first attempt.
     pub ends_sockets: Option<bool>,
     /// What Skep does not do on the node, because its settings leave that to other programs.
@@ -179,6 +182,41 @@ pub struct AddressReport {
     pub holder: Option<String>,
     /// The MAC address of a host that answers and is no node.
     pub stranger: Option<String>,
+}
+
+/// The pods or the own address of another machine, if they do not answer a node's probes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct UnreachablePeer {
+    /// Name of its node; the address while the name is unknown, and for an API server that is no node.
+    pub node: String,
+    /// The probed address.
+    pub probe: String,
+    /// Whether this is about the machine's own address, rather than its pods.
+    pub is_host: bool,
+    /// The addresses of the affected backends, as CIDRs.
+    pub ranges: Vec<String>,
+    /// Since when these backends are excluded (RFC 3339). If absent, they are not excluded: no probe has ever been answered, so
+    /// the node cannot notice the loss of the machine.
+    pub excluded_since: Option<String>,
+}
+
+impl UnreachablePeer {
+    /// The values of [`Self::backends`].
+    pub const BACKENDS: [&str; 2] = ["pods", "host"];
+
+    /// Which backends of the machine are affected: its pods, or those at its own address.
+    #[must_use]
+    pub const fn backends(&self) -> &'static str {
+        let [pods, host] = Self::BACKENDS;
+        if self.is_host { host } else { pods }
+    }
+
+    /// Whether they are excluded.
+    #[must_use]
+    pub const fn is_excluded(&self) -> bool {
+        self.excluded_since.is_some()
+    }
 }
 
 /// A problem of the node.

@@ -4,6 +4,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::report::UnreachablePeer;
+
 /// One side of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -109,6 +111,9 @@ pub struct TrafficReport {
     pub routes: Vec<RouteReport>,
     /// The endpoints of the Service `default/kubernetes`.
     pub api_servers: Vec<SocketAddr>,
+    /// The machines whose backends this node excludes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<UnreachablePeer>,
 }
 
 /// Calls of one client to one pod in one protocol.

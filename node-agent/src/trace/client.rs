@@ -114,7 +114,8 @@ impl Tracer {
             });
             report.contradictions.extend(contradiction?);
         }
-        let target = Target { node, client: client.address, to, service, planned };
+        let unreachable = &self.status.unreachable();
+        let target = Target { node, client: client.address, to, service, planned, unreachable };
         let (step, backend) = translation::explain(&target, &found);
         report.steps.push(step);
         Ok(backend)
@@ -242,6 +243,7 @@ impl Tracer {
             let interfaces = Interfaces { input, output: Some(&output) };
             report.steps.extend(self.firewall_step(maps, packet, interfaces)?);
         }
+        let with_exclusion = |step| route::with_exclusion(step, &self.status.unreachable(), to);
         let nodes = self.informers.nodes.list();
         // Another plugin need not follow the pod CIDRs of the nodes.
         let has_address = |node: &Arc<Object>| {
@@ -249,7 +251,7 @@ impl Tracer {
         };
         if self.flags.network_mode != NetworkMode::Skep && !nodes.iter().any(has_address) {
             let finding = format!("another CNI plugin decides the way to {to}");
-            report.steps.push(TraceStep::unknown("route", finding, ASK_PLUGIN));
+            report.steps.push(with_exclusion(TraceStep::unknown("route", finding, ASK_PLUGIN)));
             return Ok(());
         }
         let peer = nodes.iter().find_map(|node| PeerNode::with_address(&node.value(), to));
@@ -260,7 +262,7 @@ impl Tracer {
         report.server_node = server_node.filter(|name| !is_pod || name != node);
         let is_encrypted = self.flags.encrypts_pods();
         let way = Reachability { node, to, route, tunnel, is_encrypted, peer, is_pod };
-        report.steps.push(route::explain(&way, &self.status.problems()));
+        report.steps.push(with_exclusion(route::explain(&way, &self.status.problems())));
         Ok(())
     }
 }

@@ -5,10 +5,14 @@ use futures::TryStreamExt as _;
 use netlink_packet_route::route::{RouteAttribute, RouteType};
 use rtnetlink::RouteMessageBuilder;
 use serde_json::Value;
-use skep_observe::{Problem, TraceStep};
+use skep_observe::{Problem, TraceOutcome, TraceStep, UnreachablePeer};
 use std::net::IpAddr;
 
 const STAGE: &str = "route";
+
+/// The remedy for a connection to an excluded machine.
+pub(super) const EXCLUSION_REMEDY: &str =
+    "check the excluded machine and its network; `kubectl skep status` shows which nodes exclude it";
 
 /// The kernel's route to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,6 +165,29 @@ pub(super) fn explain(way: &Reachability<'_>, problems: &[Problem]) -> TraceStep
     }
 }
 
+/// The excluded machine that has this address.
+pub(super) fn exclusion(peers: &[UnreachablePeer], address: IpAddr) -> Option<&UnreachablePeer> {
+    let has_address = |range: &String| parse_subnet(range).is_some_and(|range| range.contains(&address));
+    peers.iter().find(|peer| peer.is_excluded() && peer.ranges.iter().any(has_address))
+}
+
+/// The step of the way to an address, with the exclusion of its machine unless the step fails anyway.
+pub(super) fn with_exclusion(step: TraceStep, peers: &[UnreachablePeer], to: IpAddr) -> TraceStep {
+    match exclusion(peers, to) {
+        Some(UnreachablePeer { node, probe, excluded_since: Some(since), .. })
+            if step.outcome != TraceOutcome::Fail =>
+        {
+            let since = since.parse().map_or(since.clone(), |at: jiff::Timestamp| format!("{at:.0}"));
+            let finding = format!(
+                "{}; {node} is excluded since {since}, as {probe} does not answer probes",
+                step.finding
+            );
+            TraceStep::unknown(STAGE, finding, EXCLUSION_REMEDY)
+        }
+        _ => step,
+    }
+}
+
 /// The step for an address in the pod CIDR of a node that none of its pods has.
 pub(super) fn missing_pod(node: &str, address: IpAddr) -> TraceStep {
     let finding = format!("{node} has no pod with the address {address}");
@@ -178,7 +205,6 @@ fn concerns(problem: &Problem, node: &str) -> bool {
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_observe::TraceOutcome;
 
     fn node(ready: &str) -> Value {
         json!({
@@ -245,6 +271,26 @@ mod tests {
         assert_eq!(explain(&foreign, &[]).outcome, TraceOutcome::Pass, "another CNI plugin connects it");
         let outside = Reachability { is_pod: false, ..way(Route::Interface(2), None) };
         assert_eq!(explain(&outside, &[]).outcome, TraceOutcome::Pass);
+    }
+
+    #[test]
+    fn way_to_an_excluded_machine_may_fail() {
+        let peer = |range: &str, since: Option<&str>| UnreachablePeer {
+            node: "node-2".into(),
+            probe: "10.244.2.1".into(),
+            ranges: vec![range.into()],
+            excluded_since: since.map(str::to_owned),
+            ..UnreachablePeer::default()
+        };
+        let peers = [peer("10.244.2.0/24", Some("2026-01-01T12:00:00.25Z")), peer("10.244.3.0/24", None)];
+        let to =
+            |step: &TraceStep, third| with_exclusion(step.clone(), &peers, IpAddr::from([10, 244, third, 5]));
+        let (direct, missing) =
+            (TraceStep::pass(STAGE, "directly"), TraceStep::fail(STAGE, "no route", "add one"));
+        let finding =
+            "directly; node-2 is excluded since 2026-01-01T12:00:00Z, as 10.244.2.1 does not answer probes";
+        assert_eq!(to(&direct, 2), TraceStep::unknown(STAGE, finding, EXCLUSION_REMEDY));
+        assert_eq!([to(&direct, 3), to(&direct, 4), to(&missing, 2)], [direct.clone(), direct, missing]);
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Explains the translation of a Service's address.
 
+use super::route::{EXCLUSION_REMEDY, exclusion};
 use skep_dataplane::DropReason;
-use skep_dataplane::trace::{Choice, TestVerdict, Translation};
-use skep_observe::TraceStep;
+use skep_dataplane::trace::{Avoidance, Choice, TestVerdict, Translation};
+use skep_observe::{TraceStep, UnreachablePeer};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,6 +24,8 @@ pub(super) struct Target<'a> {
     pub(super) service: Option<String>,
     /// The backends that the node should have.
     pub(super) planned: Option<BTreeSet<SocketAddr>>,
+    /// The machines that do not answer the node's probes.
+    pub(super) unreachable: &'a [UnreachablePeer],
 }
 
 /// The step, and the backend with which the connection continues.
@@ -35,12 +38,12 @@ pub(super) fn explain(target: &Target<'_>, translation: &Translation) -> (TraceS
     let selected = match translation.choice {
         Choice::Refusal(reason) => return (refusal(target, &service, reason, is_outdated), None),
         Choice::Affinity(backend) | Choice::Hash(backend) => Some(backend),
-        Choice::Random => translation.backends.first().copied(),
+        Choice::Random => translation.candidates().next(),
     };
     let Some(backend) = selected else {
         return (refusal(target, &service, DropReason::NoBackend, is_outdated), None);
     };
-    let how = match (translation.choice, translation.backends.len()) {
+    let how = match (translation.choice, translation.candidates().count()) {
         (Choice::Affinity(_), _) => {
             let seconds = translation.affinity_seconds;
             format!(
@@ -50,6 +53,7 @@ pub(super) fn explain(target: &Target<'_>, translation: &Translation) -> (TraceS
         (Choice::Hash(_), count) => {
             format!("{backend}, which consistent hashing selects for this client among {count}")
         }
+        (_, 1) if translation.backends.len() > 1 => format!("{backend}, its only reachable backend"),
         (_, 1) => format!("{backend}, its only backend"),
         (_, count) => format!("one of {count} backends at random, here {backend}"),
     };
@@ -58,16 +62,41 @@ pub(super) fn explain(target: &Target<'_>, translation: &Translation) -> (TraceS
     let ranges =
         if translation.is_restricted { format!("; {client} is in its source ranges") } else { String::new() };
     let packets = if translation.by_packet { "; packet by packet, not in the socket" } else { "" };
-    let finding = format!("{node} translates {to} of {service} to {how}{local}{ranges}{packets}");
+    let excluded = excluded_backends(target, translation);
+    let may_get_excluded = match translation.choice {
+        Choice::Random => translation.avoidance != Avoidance::Complete,
+        _ => translation.excluded.contains(&backend),
+    };
+    let finding = format!("{node} translates {to} of {service} to {how}{local}{ranges}{packets}{excluded}");
     let step = match &target.planned {
         Some(planned) if is_outdated => TraceStep::unknown(
             STAGE,
-            format!("{finding}, but according to the API the backends are {}", listed(planned)),
+            format!("{finding}, but according to the API the backends are {}", listed(planned.iter())),
             status(node),
         ),
+        _ if may_get_excluded => TraceStep::unknown(STAGE, finding, EXCLUSION_REMEDY),
         _ => TraceStep::pass(STAGE, finding),
     };
     (step, Some(backend))
+}
+
+/// The end of the finding that names the backends on excluded machines; empty if there are none.
+fn excluded_backends(target: &Target<'_>, translation: &Translation) -> String {
+    if translation.excluded.is_empty() {
+        return String::new();
+    }
+    let with_node = |backend: &SocketAddr| match exclusion(target.unreachable, backend.ip()) {
+        Some(peer) => format!("{backend} on {}", peer.node),
+        None => backend.to_string(),
+    };
+    let backends = listed(translation.excluded.iter().map(with_node));
+    let effect = match translation.avoidance {
+        Avoidance::Complete => "",
+        Avoidance::Partial => ", but so many that some connections still go there",
+        Avoidance::Impossible => ", but used since there is no other backend",
+        Avoidance::Disabled => ", but used because of the annotation skep.dev/unreachable-nodes",
+    };
+    format!("; excluded as unreachable{effect} ({backends})")
 }
 
 fn refusal(target: &Target<'_>, service: &str, reason: DropReason, is_outdated: bool) -> TraceStep {
@@ -79,7 +108,7 @@ fn refusal(target: &Target<'_>, service: &str, reason: DropReason, is_outdated: 
             "connect to its ClusterIP, or add the address to the ranges",
         ),
         _ if is_outdated => {
-            let planned = planned.as_ref().map(listed).unwrap_or_default();
+            let planned = planned.as_ref().map(|planned| listed(planned.iter())).unwrap_or_default();
             let finding =
                 format!("{node} has no backend for {to} of {service}, although the API has {planned}");
             TraceStep::fail(STAGE, finding, status(node))
@@ -101,9 +130,10 @@ fn status(node: &str) -> String {
     format!("if that lasts longer than a few seconds, look for the cause in `kubectl skep status {node}`")
 }
 
-fn listed(addresses: &BTreeSet<SocketAddr>) -> String {
-    let first: Vec<String> = addresses.iter().take(MAX_LISTED).map(ToString::to_string).collect();
-    match addresses.len() {
+fn listed(addresses: impl ExactSizeIterator<Item: ToString>) -> String {
+    let count = addresses.len();
+    let first: Vec<String> = addresses.take(MAX_LISTED).map(|address| address.to_string()).collect();
+    match count {
         0 => "none".to_owned(),
         count if count > MAX_LISTED => format!("{} and {} more", first.join(", "), count - MAX_LISTED),
         _ => first.join(", "),
@@ -127,7 +157,11 @@ pub(super) fn contradiction(
         ) => true,
         (Choice::Refusal(expected), TestVerdict::Drop { reason, .. }) => expected == *reason,
         (Choice::Refusal(_), TestVerdict::Pass(_)) | (_, TestVerdict::Drop { .. }) => false,
-        (_, TestVerdict::Pass(backend)) => translation.backends.contains(backend),
+        (_, TestVerdict::Pass(backend)) => {
+            let is_avoided =
+                translation.avoidance == Avoidance::Complete && translation.excluded.contains(backend);
+            translation.backends.contains(backend) && !is_avoided
+        }
     };
     let found = match verdict {
         TestVerdict::Pass(backend) => format!("sends packets to {backend}"),
@@ -158,6 +192,7 @@ mod tests {
             to: at("10.96.0.10:80"),
             service: Some("default/web".into()),
             planned: Some(backends(planned).into_iter().collect()),
+            unreachable: &[],
         }
     }
 
@@ -180,6 +215,40 @@ mod tests {
         let by_packet = Translation { by_packet: true, ..translation(&[1], Choice::Random) };
         let (step, _) = explain(&target(&[1]), &by_packet);
         assert!(step.finding.contains("its only backend; packet by packet"), "{step:?}");
+    }
+
+    #[test]
+    fn excluded_backends_are_named_and_doubtful_only_if_the_client_may_get_one() {
+        let unreachable = &[UnreachablePeer {
+            node: "node-3".into(),
+            ranges: vec!["10.244.0.0/31".into()],
+            excluded_since: Some(String::new()),
+            ..UnreachablePeer::default()
+        }];
+        let (lost, other) = (at("10.244.0.1:8080"), at("10.244.0.2:8080"));
+        for (avoidance, choice, outcome, selected, words) in [
+            (
+                Avoidance::Complete,
+                Choice::Random,
+                TraceOutcome::Pass,
+                other,
+                "its only reachable backend; excluded",
+            ),
+            (Avoidance::Partial, Choice::Random, TraceOutcome::Unknown, other, "some connections"),
+            (Avoidance::Partial, Choice::Hash(other), TraceOutcome::Pass, other, "some connections"),
+            (Avoidance::Impossible, Choice::Affinity(lost), TraceOutcome::Unknown, lost, "no other backend"),
+            (Avoidance::Disabled, Choice::Random, TraceOutcome::Unknown, lost, "annotation"),
+        ] {
+            let found = Translation { excluded: [lost].into(), avoidance, ..translation(&[1, 2], choice) };
+            let (step, backend) = explain(&Target { unreachable, ..target(&[1, 2]) }, &found);
+            assert_eq!((step.outcome, backend), (outcome, Some(selected)), "{step:?}");
+            assert!(
+                step.finding.contains(words) && step.finding.ends_with("(10.244.0.1:8080 on node-3)"),
+                "{step:?}"
+            );
+            let defect = contradiction(at("10.96.0.10:80"), &found, &TestVerdict::Pass(lost));
+            assert_eq!(defect.is_some(), avoidance == Avoidance::Complete, "{avoidance:?}");
+        }
     }
 
     #[test]

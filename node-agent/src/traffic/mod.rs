@@ -48,7 +48,7 @@ use skep_client::PodCidrs;
 use skep_dataplane::trace::Direction;
 use skep_observe::{
     CallReport, DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport,
-    dns_metrics, workload_metrics,
+    UnreachablePeer, dns_metrics, workload_metrics,
 };
 use source::ConnectionSource;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -122,6 +122,7 @@ struct Shared {
     gateways: Gateways,
     domains: Mutex<Domains>,
     seen: Mutex<SeenRecords>,
+    status: AgentStatus,
 }
 
 /// What was read of the connections.
@@ -158,8 +159,8 @@ impl Traffic {
         informers: Informers,
         status: AgentStatus,
     ) -> Self {
-        let shared = Arc::new(Shared::new(settings, dataplane.0.clone()));
-        tasks::spawn(shared.clone().follow(informers, status));
+        let shared = Arc::new(Shared::new(settings, dataplane.0.clone(), status));
+        tasks::spawn(shared.clone().follow(informers));
         tasks::spawn(shared.clone().publish());
         Traffic(shared)
     }
@@ -218,7 +219,7 @@ fn unavailable(why: &str) -> Answer {
 }
 
 impl Shared {
-    fn new(settings: Settings, source: Arc<dyn ConnectionSource>) -> Self {
+    fn new(settings: Settings, source: Arc<dyn ConnectionSource>, status: AgentStatus) -> Self {
         let Settings { node, pods, dns, policies, requests, data_dir, gateways } = settings;
         let mut domains = Domains::default();
         let seen = SeenRecords::open(&data_dir, pods.clone(), &mut domains, Timestamp::now().as_second());
@@ -237,6 +238,7 @@ impl Shared {
             gateways,
             domains: Mutex::new(domains),
             seen: Mutex::new(seen),
+            status,
         }
     }
 
@@ -373,6 +375,7 @@ impl Shared {
         refusals
             .iter_mut()
             .for_each(|refusal| self.domains.lock().complete(&refusal.client, &mut refusal.server));
+        let excluded = self.status.unreachable().into_iter().filter(UnreachablePeer::is_excluded).collect();
         let mut report = self.read(max_age, |readings| TrafficReport {
             node: self.flows.node().to_owned(),
             at: readings.last.map(|last| format!("{:.6}", last.now)).unwrap_or_default(),
@@ -384,6 +387,7 @@ impl Shared {
             calls,
             routes: Vec::new(),
             api_servers,
+            excluded,
         })?;
         let domains = self.domains.lock();
         report.edges.iter_mut().for_each(|edge| domains.complete(&edge.client, &mut edge.server));
@@ -460,7 +464,7 @@ impl Shared {
     }
 
     /// Follows the names of the cluster, and reads connections at least every 15 seconds once they are known.
-    async fn follow(self: Arc<Self>, informers: Informers, status: AgentStatus) {
+    async fn follow(self: Arc<Self>, informers: Informers) {
         let kinds = [&informers.pods, &informers.nodes, &informers.slices, &informers.services];
         let [mut pods, mut nodes, mut slices, mut services] = kinds.map(Informer::subscribe);
         informers.synced().await;
@@ -480,7 +484,7 @@ impl Shared {
         }
         // At once, because the tunnel and direct server return accept only known nodes. The regular readings report a failure.
         let _ = self.sync_nodes();
-        tasks::spawn(self.clone().read_regularly(status));
+        tasks::spawn(self.clone().read_regularly());
         let mut cidrs = self.names.lock().ranges.clone();
         loop {
             tokio::select! {
@@ -506,7 +510,7 @@ impl Shared {
         }
     }
 
-    async fn read_regularly(self: Arc<Self>, status: AgentStatus) {
+    async fn read_regularly(self: Arc<Self>) {
         let _ = tokio::time::timeout(ADOPTION, async {
             while matches!(self.source.knows_namespaces(), Ok(false)) {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -530,7 +534,7 @@ impl Shared {
             if let Some(problem) = &problem {
                 tracing::debug!("{problem}");
             }
-            status.set_problems(Subject::Traffic, problem.into_iter().collect());
+            self.status.set_problems(Subject::Traffic, problem.into_iter().collect());
             // Nobody has asked for it for a while.
             drop(self.response.lock().await.take_if(|(at, _)| at.elapsed() >= PERIOD));
             tokio::time::sleep(PERIOD).await;

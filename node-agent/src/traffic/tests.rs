@@ -164,7 +164,7 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
         data_dir: "/nonexistent".into(),
         gateways: Arc::new(Vec::new),
     };
-    let shared = Shared::new(settings, maps.clone());
+    let shared = Shared::new(settings, maps.clone(), AgentStatus::default());
     *shared.names.lock() = cluster();
     (maps, Traffic(Arc::new(shared)))
 }
@@ -300,11 +300,14 @@ async fn report_has_edges_and_dns_clients_with_names() {
     *traffic.0.readings.lock() = Some(Readings::default());
     let key = record(EventKind::Opened, 1).edge;
     maps.edges.lock().push((key, Edge { opened: 3, ..Edge::default() }));
+    let lost = UnreachablePeer { excluded_since: Some(String::new()), ..UnreachablePeer::default() };
+    traffic.0.status.set_unreachable(vec![UnreachablePeer::default(), lost.clone()]);
     let response = traffic.edges().await;
     assert_eq!(response.status(), StatusCode::OK);
     let body = response.into_body().collect().await.unwrap().to_bytes();
     let report: TrafficReport = serde_json::from_slice(&body).unwrap();
     assert_eq!((report.node.as_str(), report.edges.len(), report.dns.len()), ("n1", 1, 1));
+    assert_eq!(report.excluded, [lost]);
     assert_eq!((report.edges[0].opened, report.edges[0].client.pod.as_str()), (3, "db-0"));
     assert_eq!((&*report.dns[0].client.pod, &*report.http[0].client.workload), ("db-0", "api"));
     assert!(maps.nodes.lock().contains(&IpAddr::from([192, 0, 2, 1])), "the programs know the other nodes");

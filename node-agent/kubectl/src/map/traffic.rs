@@ -5,7 +5,7 @@ use super::vertex::{End, Known, Side, Vertex};
 use jiff::Timestamp;
 use skep_observe::{
     CallReport, DnsReport, EdgeReport, HttpReport, Peer, RefusalReport, RouteReport, ServiceName,
-    TrafficReport,
+    TrafficReport, UnreachablePeer,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -41,7 +41,8 @@ fn http_sums_of(http: &HttpReport) -> [f64; HTTP_FIGURES] {
 /// The addresses of a client and a server. By them, an edge finds its refusals and HTTP requests, which another node may report.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Pair {
-    client: String,
+    /// The client's address.
+    pub(super) client: String,
     /// The server's address.
     pub(super) server: String,
     /// The server's port.
@@ -231,6 +232,8 @@ pub(super) struct NodeTraffic {
     pub(super) dns: HashMap<String, DnsClient>,
     /// Connections that are in no edge, because the node's map is full.
     pub(super) omitted: Option<Meter<1>>,
+    /// The machines whose backends it excludes.
+    pub(super) excluded: Vec<UnreachablePeer>,
     /// Why the node does not answer.
     pub(super) problem: Option<String>,
 }
@@ -246,6 +249,7 @@ impl NodeTraffic {
             }
         };
         self.problem = None;
+        self.excluded.clone_from(&report.excluded);
         if self.at == Some(at) {
             // The agent has not read its counters again.
             return;

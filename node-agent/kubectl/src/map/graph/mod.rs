@@ -1,9 +1,11 @@
 //! The page's data: vertices and links with their figures, and the pods behind the selected vertex. Pure: no clock or I/O.
 
+mod excluded;
 pub(super) mod joined;
 
 use super::traffic::{Edge, NodeTraffic, Traffic};
 use super::vertex::{End, Side, Vertex};
+use excluded::{Excluded, Exclusion};
 use joined::{Joined, Totals};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +27,8 @@ pub(super) struct Graph {
     nodes: usize,
     /// Why nodes do not answer.
     problems: Vec<Problem>,
+    /// The machines whose backends nodes exclude.
+    exclusions: Vec<Exclusion>,
     /// Why the nodes are not known.
     error: Option<String>,
     /// New connections per second that are in no link, because the map of a node is full.
@@ -52,6 +56,8 @@ struct VertexRow {
     name: String,
     /// Number of pods, nodes or addresses behind it.
     members: usize,
+    /// For each of those that is on an excluded machine, the name of that machine.
+    excluded: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -112,6 +118,8 @@ struct Selected {
 #[derive(Debug, Serialize)]
 struct Member {
     name: String,
+    /// Whether it is on an excluded machine.
+    excluded: bool,
     /// Connections that it opens.
     client: Option<Figures>,
     /// Connections that it accepts.
@@ -166,6 +174,8 @@ fn is_dns(Joined { pair, edge, .. }: &Joined<'_>) -> bool {
 struct Members<'a> {
     kind: &'a str,
     names: BTreeSet<&'a str>,
+    /// The excluded machines of those that are on one.
+    excluded: BTreeMap<&'a str, &'a str>,
 }
 
 /// What a member does as a client and as a server.
@@ -183,7 +193,7 @@ impl Graph {
         let mut links: BTreeMap<(&Vertex, &Vertex), LinkTotals<'_>> = BTreeMap::new();
         let mut roles: BTreeMap<&str, Roles> = BTreeMap::new();
         let edges = joined::edges(traffic, now);
-        let domains = busiest_domains(&edges);
+        let (domains, excluded) = (busiest_domains(&edges), Excluded::of(traffic));
         for joined in edges {
             let (path, at_server) = (path_of(joined.edge, &domains), joined.at_server());
             // A refusal belongs to the client and its link alone.
@@ -210,6 +220,8 @@ impl Graph {
                 let members = vertices.entry(vertex).or_default();
                 let Some(end) = end else { continue };
                 members.names.insert(&end.name);
+                let address = if index == 0 { &joined.pair.client } else { &joined.pair.server };
+                members.excluded.extend(excluded.node_of(address).map(|node| (end.name.as_str(), node)));
                 if end.vertex == *vertex && !end.kind.is_empty() {
                     members.kind = &end.kind;
                 }
@@ -220,7 +232,8 @@ impl Graph {
                 }
             }
         }
-        let selected = selected.filter(|selected| vertices.contains_key(selected));
+        let selected =
+            selected.and_then(|selected| Some(details(traffic, &selected, vertices.get(&selected)?, roles)));
         let problem = |(node, traffic): (&String, &NodeTraffic)| {
             Some(Problem { node: node.clone(), message: traffic.problem.clone()? })
         };
@@ -231,11 +244,12 @@ impl Graph {
         Graph {
             nodes: traffic.nodes.len(),
             problems: traffic.nodes.iter().filter_map(problem).collect(),
+            exclusions: excluded.rows,
             error: traffic.error.clone(),
             omitted: traffic.nodes.values().map(omitted).sum(),
             vertices: vertices.iter().map(|(vertex, members)| vertex_row(vertex, members)).collect(),
             links: links.into_iter().map(link_row).collect(),
-            selected: selected.map(|selected| details(traffic, &selected, roles)),
+            selected,
         }
     }
 }
@@ -275,7 +289,15 @@ fn vertex_row(vertex: &Vertex, members: &Members<'_>) -> VertexRow {
         }
     };
     let kind = if let Vertex::Route { kind, .. } = vertex { kind } else { members.kind };
-    VertexRow { id: vertex.to_string(), kind: kind.to_owned(), namespace, name, members: members.names.len() }
+    let excluded = members.excluded.values().map(|&node| node.to_owned()).collect();
+    VertexRow {
+        id: vertex.to_string(),
+        kind: kind.to_owned(),
+        namespace,
+        name,
+        members: members.names.len(),
+        excluded,
+    }
 }
 
 fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {
@@ -294,7 +316,12 @@ fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {
     }
 }
 
-fn details(traffic: &Traffic, selected: &Vertex, roles: BTreeMap<&str, Roles>) -> Selected {
+fn details(
+    traffic: &Traffic,
+    selected: &Vertex,
+    behind: &Members<'_>,
+    roles: BTreeMap<&str, Roles>,
+) -> Selected {
     let rate = |totals: &Option<Totals>| totals.as_ref().map_or(0.0, |totals| totals.rates[0]);
     let mut members: Vec<(&str, Roles)> = roles.into_iter().collect();
     let busyness = |(_, roles): &(&str, Roles)| rate(&roles.client) + rate(&roles.server);
@@ -318,6 +345,7 @@ fn details(traffic: &Traffic, selected: &Vertex, roles: BTreeMap<&str, Roles>) -
             .into_iter()
             .map(|(name, roles)| Member {
                 name: name.to_owned(),
+                excluded: behind.excluded.contains_key(name),
                 client: roles.client.as_ref().map(Figures::of),
                 server: roles.server.as_ref().map(Figures::of),
             })

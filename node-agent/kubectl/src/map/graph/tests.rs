@@ -101,6 +101,31 @@ fn pods_are_added_up_to_workloads_on_both_sides_of_a_service() {
 }
 
 #[test]
+fn pods_on_excluded_nodes_are_marked_while_a_node_that_answers_excludes_them() {
+    let mut cluster = Cluster::default();
+    let lost = json!([{"node": "c", "ranges": ["fd00:3::/64", "10.0.3.0/24"], "excludedSince": "2026-01-01T00:00:01Z"}]);
+    let edges = [edge(1), EdgeReport { server: pod("api", "api-2", "10.0.3.2"), ..edge(1) }];
+    let excluding =
+        |edges| TrafficReport { excluded: serde_json::from_value(lost.clone()).unwrap(), ..report(0, edges) };
+    cluster.add("a", Ok(&excluding(&edges)), 0.0);
+    cluster.add("b", Ok(&excluding(&[])), 0.0);
+    let marks = |graph: &Value| {
+        let vertex =
+            |id| graph["vertices"].as_array().unwrap().iter().find(|vertex| vertex["id"] == id).unwrap();
+        json!([WEB, SERVICE, API].map(|id| &vertex(id)["excluded"]))
+    };
+    let graph = cluster.graph_with(SERVICE, 0.0);
+    assert_eq!(graph["exclusions"], json!([{"node": "c", "by": "a and b", "since": "2026-01-01T00:00:01Z"}]));
+    assert_eq!(marks(&graph), json!([[], ["c"], ["c"]]));
+    assert_eq!([0, 1].map(|at| graph["selected"]["members"][at]["excluded"] == true), [false, true]);
+
+    cluster.report("a", 0, &edges);
+    cluster.add("b", Err("refused".into()), 0.0);
+    let graph = cluster.graph(0.0);
+    assert_eq!((marks(&graph), &graph["exclusions"]), (json!([[], [], []]), &json!([])));
+}
+
+#[test]
 fn round_trip_times_are_those_of_open_and_ended_connections() {
     let ended = |count: u64| EdgeReport { rtt_seconds: count as f64 / 100.0, ..edge(count) };
     let with_open = EdgeReport { open_rtt_seconds: 0.15, open_rtts: 5, ..ended(10) };

@@ -160,6 +160,7 @@ function showState() {
   const silent = problems.length === nodes ? "No node answers" : `${countText(problems.length, "node does", "nodes do")} not answer`;
   const problem = problems.length > 0 ? `${silent}. ${[...named, ...more].join("; ")}` : "";
   showText(byId("problem"), error ? `The connection to the cluster is broken. ${error}` : problem);
+  showText(byId("exclusions"), exclusionsText(data.exclusions));
   const missing = omitted >= NONE ? `, ${rateText(omitted)} not shown because the table of a node is full` : "";
   setText(byId("state"), countText(nodes - problems.length, "node", "nodes") + missing);
 }

@@ -184,9 +184,13 @@ function createScene(select, toggle) {
     const { name, detail } = wordsFor(vertex);
     const [nameNode, detailNode] = node.children;
     setText(nameNode, names.get(vertex.id));
-    setText(detailNode, detail);
+    setText(detailNode, excludedText(vertex) || detail);
+    const exclusions = exclusionsOf(vertex, graph.exclusions);
+    const withExclusions = (text) => `${text}\n${exclusions}`.trim();
     const label = `${fullName(vertex)}, ${detail}: is called ${rateText(called)}, calls ${rateText(calls)}`;
-    setAttributes(node, { "aria-label": label, title: vertex.namespace ? `${vertex.namespace}/${name}` : name });
+    const title = vertex.namespace ? `${vertex.namespace}/${name}` : name;
+    setAttributes(node, { "aria-label": withExclusions(label), title: withExclusions(title) });
+    node.classList.toggle("excluded", exclusions !== "");
     const { x, y } = layout.boxes.get(vertex.id);
     node.style.transform = `translate(${x}px, ${y}px)`;
     node.style.setProperty("--life", life);

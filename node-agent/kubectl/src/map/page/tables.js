@@ -26,13 +26,14 @@ function nameCell(select) {
   const button = element("button", "name");
   button.type = "button";
   button.addEventListener("click", () => select(button.dataset.id));
-  const cell = element("th", "", [button]);
+  const cell = element("th", "", [button, element("span", "exclusion")]);
   cell.scope = "row";
   return cell;
 }
 
 function updateName(cell, vertex) {
   setText(cell.firstChild, fullName(vertex));
+  showText(cell.lastChild, excludedText(vertex));
   cell.firstChild.dataset.id = vertex.id;
 }
 
@@ -147,13 +148,14 @@ function createDetails(select) {
       return element("tr", "", [name, ...figureCells([0, 1, 2])]);
     };
     const members = [...(selected?.members ?? [])].sort((a, b) => compare(a.name, b.name));
-    showItems(byId("members"), members, ({ name }) => name, create, (row, { name, client, server }) => {
+    showItems(byId("members"), members, ({ name }) => name, create, (row, { name, excluded, client, server }) => {
       const both = { opened: 0, failed: 0 };
       for (const figures of [client, server].filter((one) => one !== null)) {
         both.opened += figures.opened;
         both.failed += figures.failed;
       }
-      const texts = [name, server ? rateText(server.opened) : "–", client ? rateText(client.opened) : "–"];
+      row.firstElementChild.classList.toggle("exclusion", excluded);
+      const texts = [excluded ? `${name} (excluded)` : name, server ? rateText(server.opened) : "–", client ? rateText(client.opened) : "–"];
       [...texts, shareText(failedShare(both)) || "–"].forEach((text, index) => setText(row.children[index], text));
     });
     byId("members").parentElement.classList.toggle("without-rows", selected?.members.length === 0);
@@ -177,7 +179,7 @@ function createDetails(select) {
      * @param {ShownGraph} shown
      * @param {Selected | undefined} selected what the server says about it; missing until its next answer
      */
-    show(vertex, { vertices, links }, selected) {
+    show(vertex, { vertices, links, exclusions }, selected) {
       byId("details").hidden = vertex === undefined;
       if (vertex === undefined) {
         return;
@@ -186,6 +188,7 @@ function createDetails(select) {
       const { name, detail } = wordsFor(vertex);
       setText(byId("details-title"), name);
       setText(byId("details-kind"), vertex.namespace ? `${detail}, namespace ${vertex.namespace}` : detail);
+      showText(byId("details-exclusions"), exclusionsOf(vertex, exclusions));
       showText(byId("details-dns"), dnsText(selected));
       const policies = new Set(links.filter(({ from, to }) => from === vertex.id || to === vertex.id).flatMap((link) => link.policies));
       showText(byId("details-policies"), policies.size > 0 ? `Connections are refused by ${[...policies].join(", ")}` : "");

@@ -8,16 +8,17 @@
  *   requestSeconds: number | null}} Figures
  * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number, policies: string[],
  *   protocols?: string[]}} Link
- * @typedef {{id: string, kind: string, namespace: string, name: string, members: number}} VertexRow
- * @typedef {{name: string, client: Figures | null, server: Figures | null}} Member
+ * @typedef {{id: string, kind: string, namespace: string, name: string, members: number, excluded?: string[]}} VertexRow
+ * @typedef {{name: string, excluded: boolean, client: Figures | null, server: Figures | null}} Member
  * @typedef {{id: string, members: Member[], more: number, dns: Record<string, number>, dnsSeconds: number | null}} Selected
+ * @typedef {{node: string, by: string, since: string}} Exclusion
  * @typedef {{nodes: number, problems: {node: string, message: string}[], error: string | null, omitted: number,
- *   vertices: VertexRow[], links: Link[], selected: Selected | null}} Graph
+ *   exclusions: Exclusion[], vertices: VertexRow[], links: Link[], selected: Selected | null}} Graph
  */
 
 /**
  * @typedef {VertexRow & {group: string, inside?: VertexRow[]}} ShownVertex `inside` has the vertices of a folded namespace
- * @typedef {{vertices: ShownVertex[], links: Link[]}} ShownGraph
+ * @typedef {{vertices: ShownVertex[], links: Link[], exclusions?: Exclusion[]}} ShownGraph
  */
 
 /** Rates below this one count as zero: an average never reaches it. */
@@ -175,6 +176,34 @@ function wordsFor({ id, kind, name, members }) {
 }
 
 /**
+ * How much of a vertex is on excluded nodes, such as `1 of 2 excluded`; empty if nothing is.
+ * @param {VertexRow} vertex
+ */
+function excludedText({ id, members, excluded = [] }) {
+  if (excluded.length === 0) {
+    return "";
+  }
+  return typeOf(id) === "namespace" ? "partly excluded" : `${excluded.length} of ${members} excluded`;
+}
+
+/**
+ * Which nodes exclude which, in a few sentences.
+ * @param {Exclusion[]} exclusions
+ */
+function exclusionsText(exclusions = []) {
+  const named = exclusions.slice(0, 3).map(({ node, by, since }) => `Backends on ${node} are excluded by ${by} since ${since}.`);
+  const more = exclusions.length - named.length;
+  return [...named, ...(more > 0 ? [`${countText(more, "more node is", "more nodes are")} excluded.`] : [])].join(" ");
+}
+
+/**
+ * The same for the nodes of a vertex.
+ * @param {VertexRow} vertex
+ * @param {Exclusion[]} exclusions
+ */
+const exclusionsOf = ({ excluded = [] }, exclusions = []) => exclusionsText(exclusions.filter(({ node }) => excluded.includes(node)));
+
+/**
  * A vertex in a table: `shop/web`.
  * @param {VertexRow} vertex
  */
@@ -205,7 +234,7 @@ function shownGraph(graph, { namespaces, dns }) {
   const ends = new Set(links.flatMap(({ from, to }) => [from, to]));
   // What is in no namespace is a group of its own.
   const vertices = graph.vertices.filter(({ id }) => ends.has(id)).map((vertex) => ({ ...vertex, group: vertex.namespace || vertex.id }));
-  return { vertices, links };
+  return { vertices, links, exclusions: graph.exclusions };
 }
 
 /** @param {ShownGraph} shown */
@@ -246,10 +275,12 @@ function foldedGraph(shown, isFolded) {
   const ids = new Map(shown.vertices.map(({ id, namespace }) => [id, namespace && isFolded(namespace) ? `namespace/${namespace}` : id]));
   const vertices = [...groupedBy(shown.vertices, ({ id }) => ids.get(id))].map(([id, inside]) => {
     const members = inside.filter((vertex) => typeOf(vertex.id) === "workload").length;
-    return id === inside[0].id ? inside[0] : { id, group: id, kind: "", namespace: "", name: inside[0].namespace, members, inside };
+    const excluded = inside.flatMap((vertex) => vertex.excluded ?? []);
+    const name = inside[0].namespace;
+    return id === inside[0].id ? inside[0] : { id, group: id, kind: "", namespace: "", name, members, excluded, inside };
   });
   const links = groupedBy(shown.links.map((link) => ({ ...link, from: ids.get(link.from), to: ids.get(link.to) })), linkKey);
-  return { vertices, links: [...links.values()].map((same) => (same.length > 1 ? mergedLink(same) : same[0])) };
+  return { ...shown, vertices, links: [...links.values()].map((same) => (same.length > 1 ? mergedLink(same) : same[0])) };
 }
 
 /**
