@@ -1,8 +1,8 @@
 //! Finds nodes that are up but whose pods cannot be reached: many networks drop packets with addresses that
 //! they did not assign.
 //!
-//! Each agent owns the first address of the node's pod CIDR, which no pod gets, on a dedicated interface that
-//! disappears with the agent. From this address it connects to the agents on other nodes at theirs: these
+//! Each agent owns the first address of the node's pod CIDR, which no pod gets, on a dedicated interface. It outlasts the
+//! agent, because other nodes exclude this one if the address does not answer. From this address it connects to the agents on other nodes at theirs: these
 //! packets take the same path as pod traffic. A refused connection counts as success. If there is no response,
 //! a connection between the nodes' own addresses tells whether the node is up.
 //!
@@ -13,20 +13,21 @@ use crate::capacity::NodeEvents;
 use crate::status::{AgentStatus, Subject};
 use futures::future::join_all;
 use netlink_packet_route::address::AddressScope;
-use netlink_packet_route::link::{InfoData, InfoVeth};
-use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth};
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::{InterfaceFlags, if_nametoindex};
+use rtnetlink::LinkVeth;
 use skep_base::cidr::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsRawFd as _;
 use std::time::{Duration, Instant};
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 
 /// Interface with the address for the checks.
-const NAME: &str = "skep-node";
+pub(super) const NAME: &str = "skep-node";
+/// The other end of its veth pair, which stays down. Not all kernels have dummy interfaces.
+const PEER: &str = "skep-node-peer";
 /// Interval between rounds of checks.
 const PERIOD: Duration = Duration::from_secs(10);
 /// How long a successful check stays valid.
@@ -158,25 +159,27 @@ impl Checks {
     }
 }
 
-/// Assigns an address to the node until the returned namespace is dropped: it holds the other end of the veth
-/// pair. The address has link scope, so that the kernel never selects it as source address.
-async fn create_probe_interface(ip: Ipv4Addr) -> io::Result<File> {
+/// Assigns an address to the node, unless it has it already. The address has link scope, so that the kernel never selects it as source
+/// address.
+async fn create_probe_interface(ip: Ipv4Addr) -> io::Result<()> {
+    let has_address = |one: InterfaceAddress| {
+        let address = one.address.and_then(|address| Some(address.as_sockaddr_in()?.ip()));
+        one.interface_name == NAME && address == Some(ip) && one.flags.contains(InterfaceFlags::IFF_UP)
+    };
+    if if_nametoindex(PEER).is_ok() && getifaddrs()?.any(has_address) {
+        return Ok(());
+    }
     let other = |e: rtnetlink::Error| io::Error::other(format!("interface {NAME}: {e}"));
     let (connection, handle, _) = rtnetlink::new_connection()?;
     tokio::spawn(connection);
-    let namespace = skep_network::netns::create()?;
-    if let Ok(of_former_agent) = nix::net::if_::if_nametoindex(NAME) {
-        // The kernel may remove it at any moment.
-        let _ = handle.link().del(of_former_agent).execute().await;
+    if let Ok(former) = if_nametoindex(NAME) {
+        // The kernel may remove that of an older version at any moment: it ends with its agent.
+        let _ = handle.link().del(former).execute().await;
     }
-    let peer = LinkMessageBuilder::<LinkUnspec>::new().name(NAME).setns_by_fd(namespace.as_raw_fd()).build();
-    let pair = LinkVeth::new(NAME, NAME).set_info_data(InfoData::Veth(InfoVeth::Peer(peer))).up();
-    handle.link().add(pair.build()).execute().await.map_err(other)?;
-    let index = nix::net::if_::if_nametoindex(NAME)?;
-    let mut add = handle.address().add(index, ip.into(), 32);
+    handle.link().add(LinkVeth::new(NAME, PEER).up().build()).execute().await.map_err(other)?;
+    let mut add = handle.address().add(if_nametoindex(NAME)?, ip.into(), 32);
     add.message_mut().header.scope = AddressScope::Link;
-    add.execute().await.map_err(other)?;
-    Ok(namespace)
+    add.execute().await.map_err(other)
 }
 
 /// Checks the nodes in `peers` until its sender is dropped, and reports those that node `own` cannot reach.
@@ -190,16 +193,16 @@ pub(super) async fn check(
     let (mut checks, mut known, mut held) = (Checks::default(), BTreeSet::new(), None);
     loop {
         let Peers { own: range, others } = peers.borrow_and_update().clone();
-        if held.as_ref().map(|(of, _)| *of) != range {
+        if held != range || if_nametoindex(NAME).is_err() {
             held = None;
             if let Some(range) = range {
                 match create_probe_interface(address(&range)).await {
-                    Ok(namespace) => held = Some((range, namespace)),
+                    Ok(()) => held = Some(range),
                     Err(error) => tracing::debug!(%error, "cannot check whether pods reach other nodes"),
                 }
             }
         }
-        if let Some((range, _)) = &held {
+        if let Some(range) = &held {
             let names: BTreeSet<&str> = others.iter().map(|peer| peer.name.as_str()).collect();
             checks.0.retain(|name, _| names.contains(name.as_str()));
             let due = checks.due(&others, Instant::now());
@@ -276,9 +279,12 @@ mod tests {
             join("eth0", "192.0.2.1/24", &other, "192.0.2.2/24").await;
             route("10.244.2.0/24", "192.0.2.2").await;
             let own = parse_subnet("10.244.1.0/24").unwrap();
-            let _held = create_probe_interface(address(&own)).await.unwrap();
-            let _held_there =
-                other.run(async || create_probe_interface("10.244.2.0".parse().unwrap()).await.unwrap());
+            create_probe_interface(Ipv4Addr::new(10, 244, 9, 0)).await.unwrap();
+            create_probe_interface(address(&own)).await.unwrap();
+            let index = if_nametoindex(NAME).unwrap();
+            create_probe_interface(address(&own)).await.unwrap();
+            assert_eq!(if_nametoindex(NAME), Ok(index), "the next agent keeps the address");
+            other.run(async || create_probe_interface("10.244.2.0".parse().unwrap()).await.unwrap());
             let peer = peer("b", false);
             assert_eq!(can_reach_pods(&own, &peer).await, Some(false), "no response from the pod address");
             other.run(async || route("10.244.1.0/24", "192.0.2.1").await);
