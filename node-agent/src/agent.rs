@@ -5,6 +5,7 @@ use crate::addresses::subnet;
 use crate::announce::{Addresses, Cluster};
 use crate::capacity::{self, NodeEvents};
 use crate::dataplane::DataplaneHandle;
+use crate::exclusion::Exclusion;
 use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
 use crate::gateway;
@@ -91,6 +92,8 @@ pub(crate) struct Agent {
     pub(crate) informers: Informers,
     /// The revision up to which the Service maps contain all EndpointSlices.
     pub(crate) applied: watch::Sender<u64>,
+    /// The pod CIDRs of other nodes, once the routes to them are planned.
+    routed: watch::Sender<Option<routes::PodRanges>>,
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) uplinks: watch::Receiver<Uplinks>,
     /// The addresses of load balancers and of the API servers.
@@ -176,6 +179,7 @@ impl Agent {
             connection,
             informers,
             applied: watch::Sender::default(),
+            routed: watch::Sender::default(),
             dataplane,
             uplinks,
             addresses,
@@ -188,7 +192,7 @@ impl Agent {
         })
     }
 
-    /// Spawns the Service proxy: it applies Services to the dataplane and removes old connections.
+    /// Spawns the Service proxy: it applies Services to the dataplane, excludes unreachable nodes and removes old connections.
     pub(crate) fn spawn_proxy(&self) {
         let (dataplane, status, name) = (&self.dataplane, &self.status, &self.flags.node_name);
         status.set_problems(Subject::Xdp, dataplane.0.opened().xdp_unavailable.iter().cloned().collect());
@@ -205,6 +209,17 @@ impl Agent {
             },
             self.events.clone(),
         ));
+        let exclusion = Exclusion {
+            setting: self.flags.unreachable_nodes,
+            node: name.clone(),
+            informers: self.informers.clone(),
+            pods: self.flags.has_pod_network().then(|| self.routed.subscribe()),
+            dataplane: dataplane.clone(),
+            status: status.clone(),
+            events: self.events.clone(),
+            changed: synced.clone(),
+        };
+        tasks::spawn(exclusion.run());
         tasks::spawn(connections::remove_expired(dataplane.clone(), status.clone()));
         tasks::spawn(connections::abort_orphaned_sockets(dataplane.clone(), status.clone(), synced));
         tasks::spawn(capacity::watch(dataplane.clone(), status.clone(), self.events.clone()));
@@ -320,7 +335,7 @@ impl Agent {
             flags.node_name.clone(),
             (settings, self.pod_cidrs.clone()),
             self.uplinks.clone(),
-            self.dataplane.clone(),
+            (self.dataplane.clone(), self.routed.clone()),
             self.status.clone(),
             self.events.clone(),
         ));

@@ -49,6 +49,11 @@ impl NodeEvents {
         self.recorder.warning(&self.node, reason, message);
     }
 
+    /// Records a normal event of the node.
+    pub(crate) fn note(&self, reason: &'static str, message: String) {
+        self.recorder.normal(&self.node, reason, message);
+    }
+
     /// Reports that Service maps are full, and what that means.
     pub(crate) fn services_full(&self, message: String) {
         let mut last = self.services.lock();

@@ -1,6 +1,7 @@
 //! Command-line flags of the agent. Flags without a comment are settings, which [`skep_settings::KEYS`] describes.
 
 use crate::addresses::{NodeIps, Ranges};
+use crate::exclusion::UnreachableNodes;
 use crate::firewall::HostRouting;
 use crate::otlp_flags::OtlpFlags;
 use crate::pod_flags::PodFlags;
@@ -158,6 +159,8 @@ pub(crate) struct Flags {
     pub(crate) xdp: XdpMode,
     #[arg(long)]
     pub(crate) lb_mode: LbMode,
+    #[arg(long, value_enum)]
+    pub(crate) unreachable_nodes: UnreachableNodes,
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16))]
     pub(crate) ebpf_map_scale: u32,
     #[arg(long, value_enum)]

@@ -16,6 +16,7 @@ mod dataplane;
 mod dns_feed;
 mod dns_http;
 mod endpoint_removal;
+mod exclusion;
 mod firewall;
 mod flags;
 mod gateway;

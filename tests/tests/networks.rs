@@ -1,5 +1,6 @@
 //! The tunnel between nodes on two networks, whose router has no routes to pods.
 
+mod lost_node;
 mod other_plugin;
 
 use std::net::{IpAddr, SocketAddr};

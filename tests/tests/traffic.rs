@@ -142,6 +142,9 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
     )?;
     assert!(!table.contains("Service shop/db"), "{table}");
 
+    cluster.exclude("<b>lost</b>");
+    page_with(browser, &url, &["1 of 2 excluded", "Backends on &lt;b&gt;lost&lt;/b&gt; are excluded"])?;
+
     cluster.set_nodes(&["node-1", "node-2", "node-3"], &["node-2"]);
     page_with(browser, &url, &["1 node does not answer", "node-2 is switched off"])?;
     cluster.stop();

@@ -58,8 +58,11 @@ fn new_connections_avoid_excluded_backends_unless_they_are_the_last_ones() {
                 port += 1;
                 let ip = Ip::new(p.outside, [p.node, p.balancer][usize::from(n % 2)]);
                 let to = [NODE_PORT, 80][usize::from(n % 2)];
-                let packet =
-                    if n.is_multiple_of(3) { Packet::udp(ip, port, to, true) } else { Packet::tcp(ip, port, to, SYN) };
+                let packet = if n.is_multiple_of(3) {
+                    Packet::udp(ip, port, to, true)
+                } else {
+                    Packet::tcp(ip, port, to, SYN)
+                };
                 inbound(sandbox, &node, &packet).dst()
             };
             (0..250).map(one).collect()

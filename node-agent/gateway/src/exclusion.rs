@@ -1,5 +1,6 @@
 //! Whether the node's dataplane has excluded an address, because its machine does not answer.
 
+use skep_abi::remote::QUERY_PORT;
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::SocketAddr;
@@ -13,8 +14,6 @@ pub(crate) const FRESH: Duration = Duration::from_millis(100);
 /// The same where an old answer only delays a request. With many endpoints, [`FRESH`] would cost most requests a query.
 pub(crate) const RECENT: Duration = Duration::from_secs(1);
 
-/// `skep_abi::remote::QUERY_PORT`.
-const QUERY_PORT: u16 = 0;
 const EPERM: i32 = 1;
 
 /// Finds out whether an endpoint is excluded now.

@@ -14,7 +14,7 @@ mod plan;
 mod reach;
 mod tunnel;
 
-pub(crate) use plan::{Encryption, Settings, TunnelMode};
+pub(crate) use plan::{Encryption, PodRanges, Settings, TunnelMode};
 pub(crate) use tunnel::own_address as tunnel_address;
 
 use crate::capacity::NodeEvents;
@@ -81,7 +81,7 @@ pub(crate) async fn set_encryption(is_encrypted: bool, dataplane: &DataplaneHand
     Ok(dataplane.0.require_encryption(is_encrypted)?)
 }
 
-/// Removes all routes to pods in these ranges, and the tunnel.
+/// Removes all routes to pods in these ranges, the tunnel and the interface for probes.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -118,13 +118,14 @@ async fn publish(state: Option<&State>, publisher: &mut Publisher, status: &Agen
     duplicates.chain(publisher.reconcile(state.map(|state| state.key)).await).collect()
 }
 
-/// Reconciles the routes of node `own` until the informer ends, and reports nodes whose pods cannot be reached.
+/// Reconciles the routes of node `own` until the informer ends, and reports nodes whose pods cannot be reached. `routed` gets the pod
+/// CIDRs of the other nodes.
 pub(crate) async fn follow(
     (client, nodes): (Arc<dyn Client>, Informer),
     own: String,
     (mut settings, mut cidrs): (Settings, PodCidrs),
     uplinks: watch::Receiver<Uplinks>,
-    dataplane: DataplaneHandle,
+    (dataplane, routed): (DataplaneHandle, watch::Sender<Option<PodRanges>>),
     status: AgentStatus,
     events: NodeEvents,
 ) {
@@ -178,6 +179,10 @@ pub(crate) async fn follow(
                         true
                     }
                 });
+                let pods = Some(done.plan.pods);
+                if *routed.borrow() != pods {
+                    routed.send_replace(pods);
+                }
                 (problems, pause)
             }
             Err(error) => (vec![format!("cannot update routes to pods on other nodes: {error}")], RETRY),

@@ -445,6 +445,9 @@ pub const KEYS: &[Key] = &[
          IPs. With \"dsr\", the network must pass packets with an unknown IP option and let nodes send \
          packets with each other's source address",
     ),
+    agent("unreachable-nodes", Kind::Choice(&["exclude", "keep"])).value("MODE").default("exclude").help(
+        "Whether Services avoid the backends on nodes that this node cannot reach",
+    ),
     agent("ebpf-map-scale", Kind::Number(1, 16)).value("FACTOR").default("1").help(
         "Factor for the sizes of the eBPF maps of Services, network policies and nodes. Each unit has \
          room for 229,376 endpoints (counted for each port), 131,072 pod addresses in policies and 4,096 \

@@ -144,6 +144,9 @@ pub(crate) enum NextHop {
     Encrypted,
 }
 
+/// The pod CIDRs of other nodes, by their names.
+pub(crate) type PodRanges = BTreeMap<String, Vec<IpNet>>;
+
 /// The routes of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RoutePlan {
@@ -155,6 +158,8 @@ pub(crate) struct RoutePlan {
     pub(crate) own: OwnNode,
     /// Other nodes with IPv4 pods and a route to them.
     pub(crate) peers: Vec<Peer>,
+    /// The pod CIDRs that lead to other nodes.
+    pub(crate) pods: PodRanges,
     /// The nodes that are reached through WireGuard.
     pub(crate) encrypted: Vec<skep_wireguard::Node>,
 }
@@ -198,6 +203,7 @@ impl RoutePlan {
     /// Adds the way to a pod CIDR of another node. The CIDRs of a node are added one after the other.
     fn add(&mut self, node: &NodeView, net: IpNet, hop: Option<NextHop>) {
         self.routes.extend(hop.map(|hop| (net, hop)));
+        self.pods.entry(node.name.clone()).or_default().push(net);
         let path = match hop {
             Some(NextHop::Encrypted) => Path::Wireguard,
             Some(NextHop::Tunnel { .. }) => Path::Vxlan,

@@ -1,0 +1,301 @@
+//! Decides which machines are probed when, and which are excluded. Pure: no clock or I/O.
+//!
+//! A verdict counts unanswered probes and not elapsed time, so an agent that gets no CPU time only decides later.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+/// A reading of a monotonic clock.
+pub(super) type Time = Duration;
+
+/// Number of consecutive probes without an answer that exclude a machine. With 5 % loss in each direction, that happens by chance once in
+/// 10¹⁴ doubts.
+const MISSES: u8 = 14;
+/// Interval between those probes.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// How long the answer to the last one is awaited, beyond twice the usual round trip.
+const GRACE: Duration = Duration::from_millis(150);
+/// A machine is not excluded if real traffic has been answered this recently: then only its probes are lost.
+const RECENT: Duration = Duration::from_millis(500);
+/// The longest round trip that delays a verdict.
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(400);
+/// Interval between the probes of an excluded machine that does not answer, and of one that does.
+const RECHECK: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
+/// Number of consecutive probes without an answer after which such a machine has to begin again.
+const GAP: u8 = 4;
+/// How long it has to answer steadily; the second time if it had returned less than [`RELAPSE`] before.
+const STEADY: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(6));
+const RELAPSE: Duration = Duration::from_secs(60);
+/// The first and the longest interval between the probes of a machine that has never answered.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// Number of such probes after which it is reported.
+const TRIES: u8 = 4;
+/// So many machines get their first probe at once, and all others when traffic is sent to them.
+const SURVEYED: usize = 128;
+
+/// What is known about a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// No probe has been answered yet, so probes say nothing about it.
+    Untested,
+    /// The same after several probes.
+    Silent,
+    Reachable,
+    Excluded,
+}
+
+/// Why a probe is sent. Each purpose has a rate of its own, so that none delays another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// To learn whether a machine answers probes at all.
+    Survey,
+    /// The first one after a doubt.
+    Doubt,
+    /// Further ones until a verdict changes.
+    Confirmation,
+    /// To notice that an excluded machine has returned.
+    Recheck,
+}
+
+impl Purpose {
+    const ALL: [Self; 4] = [Self::Survey, Self::Doubt, Self::Confirmation, Self::Recheck];
+
+    /// The minimum interval between probes, and how much of an unused time may be caught up with. Only the first two purposes occur while
+    /// all is well, with 8 and 12 probes a second.
+    const fn pace(self) -> (Duration, Duration) {
+        match self {
+            Self::Survey => (Duration::from_millis(125), Duration::ZERO),
+            Self::Doubt => (Duration::from_millis(84), Duration::ZERO),
+            Self::Confirmation | Self::Recheck => (Duration::from_millis(5), INTERVAL),
+        }
+    }
+}
+
+/// The purpose and the earliest time of a machine's next step.
+type Turn = (Purpose, Time);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Untested {
+        probes: u8,
+    },
+    Reachable,
+    /// Waits for its first probe.
+    Doubted {
+        since: Time,
+    },
+    Probed {
+        misses: u8,
+    },
+    Excluded {
+        answers_since: Option<Time>,
+        misses: u8,
+        steady: Duration,
+    },
+}
+
+#[derive(Debug)]
+struct Machine {
+    state: State,
+    turn: Option<Turn>,
+    probed_at: Option<Time>,
+    returned_at: Option<Time>,
+    round_trip: Option<Duration>,
+}
+
+impl Machine {
+    fn verdict(&self) -> Verdict {
+        match self.state {
+            State::Untested { probes } if probes > TRIES => Verdict::Silent,
+            State::Untested { .. } => Verdict::Untested,
+            State::Reachable | State::Doubted { .. } | State::Probed { .. } => Verdict::Reachable,
+            State::Excluded { .. } => Verdict::Excluded,
+        }
+    }
+
+    /// The machine whose last probe is the oldest comes first. Traffic that is never answered, such as logs over UDP, raises doubts all
+    /// the time, and must not delay a new one.
+    fn doubt(&mut self, now: Time) {
+        match self.state {
+            State::Untested { .. } => {
+                self.turn = Some((Purpose::Survey, self.probed_at.map_or(Time::ZERO, |at| at + RETRY.0)));
+            }
+            State::Reachable => {
+                self.state = State::Doubted { since: now };
+                self.turn = Some((Purpose::Doubt, self.probed_at.unwrap_or_default()));
+            }
+            State::Doubted { .. } | State::Probed { .. } | State::Excluded { .. } => {}
+        }
+    }
+
+    fn answered(&mut self, round_trip: Duration, now: Time) {
+        // A single late answer has little effect.
+        let most = self.round_trip.map_or(MAX_ROUND_TRIP, |usual| (usual + INTERVAL).min(MAX_ROUND_TRIP));
+        self.round_trip = Some(round_trip.min(most));
+        if let State::Excluded { answers_since, steady, .. } = self.state {
+            let since = answers_since.unwrap_or(now);
+            if now < since + steady {
+                self.state = State::Excluded { answers_since: Some(since), misses: 0, steady };
+                if answers_since.is_none() {
+                    self.turn = Some((Purpose::Confirmation, now + RECHECK.1));
+                }
+                return;
+            }
+            self.returned_at = Some(now);
+        }
+        (self.state, self.turn) = (State::Reachable, None);
+    }
+
+    /// Takes the machine's turn. Returns whether to send a probe.
+    fn step(&mut self, now: Time, heard_at: impl FnOnce() -> Time) -> bool {
+        let wait = 2 * self.round_trip.unwrap_or_default();
+        let probed = |misses, delay| (State::Probed { misses }, Some((Purpose::Confirmation, delay)));
+        let (state, next) = match self.state {
+            State::Untested { probes } => {
+                let delay = RETRY.0.saturating_mul(2_u32.saturating_pow(probes.into())).min(RETRY.1);
+                (State::Untested { probes: probes.saturating_add(1) }, Some((Purpose::Survey, delay)))
+            }
+            State::Reachable => (State::Reachable, None),
+            State::Doubted { since } => {
+                if heard_at() > since {
+                    (State::Reachable, None)
+                } else {
+                    probed(1, INTERVAL + wait)
+                }
+            }
+            State::Probed { misses } if misses + 1 < MISSES => probed(misses + 1, INTERVAL),
+            State::Probed { misses } if misses < MISSES => probed(MISSES, GRACE + wait),
+            State::Probed { .. } => {
+                if now < heard_at() + RECENT {
+                    (State::Reachable, None)
+                } else {
+                    let is_relapse = self.returned_at.is_some_and(|at| now < at + RELAPSE);
+                    excluded(if is_relapse { STEADY.1 } else { STEADY.0 })
+                }
+            }
+            State::Excluded { answers_since: since @ Some(_), misses, steady } if misses < GAP => {
+                let state = State::Excluded { answers_since: since, misses: misses + 1, steady };
+                (state, Some((Purpose::Confirmation, RECHECK.1)))
+            }
+            State::Excluded { steady, .. } => excluded(steady),
+        };
+        (self.state, self.turn) = (state, next.map(|(purpose, delay)| (purpose, now + delay)));
+        if next.is_some() {
+            self.probed_at = Some(now);
+        }
+        next.is_some()
+    }
+}
+
+/// The state of an excluded machine that does not answer, and the delay of its next probe.
+fn excluded(steady: Duration) -> (State, Option<(Purpose, Duration)>) {
+    (State::Excluded { answers_since: None, misses: 0, steady }, Some((Purpose::Recheck, RECHECK.0)))
+}
+
+/// The machines that wait for a probe with one purpose.
+#[derive(Debug, Default)]
+struct Queue {
+    waiting: BTreeSet<(Time, Ipv4Addr)>,
+    /// When the next probe may be sent.
+    free_at: Time,
+}
+
+impl Queue {
+    fn next(&self) -> Option<(Time, Ipv4Addr)> {
+        self.waiting.first().map(|(due, machine)| (self.free_at.max(*due), *machine))
+    }
+}
+
+/// All other machines, by the addresses of their probes.
+#[derive(Debug, Default)]
+pub(super) struct Judge {
+    machines: BTreeMap<Ipv4Addr, Machine>,
+    queues: [Queue; Purpose::ALL.len()],
+    changed: BTreeSet<Ipv4Addr>,
+}
+
+impl Judge {
+    /// Adds a machine, unless it is known. The verdict may be that of an earlier agent.
+    pub(super) fn add(&mut self, address: Ipv4Addr, verdict: Verdict, now: Time) {
+        if self.machines.contains_key(&address) {
+            return;
+        }
+        let (state, purpose) = match verdict {
+            Verdict::Untested | Verdict::Silent => {
+                (State::Untested { probes: 0 }, (self.machines.len() < SURVEYED).then_some(Purpose::Survey))
+            }
+            Verdict::Reachable => (State::Reachable, None),
+            Verdict::Excluded => (excluded(STEADY.0).0, Some(Purpose::Recheck)),
+        };
+        let machine = Machine { state, turn: None, probed_at: None, returned_at: None, round_trip: None };
+        self.machines.insert(address, machine);
+        self.update(address, |machine| machine.turn = purpose.map(|purpose| (purpose, now)));
+    }
+
+    pub(super) fn remove(&mut self, address: Ipv4Addr) {
+        self.update(address, |machine| machine.turn = None);
+        self.machines.remove(&address);
+    }
+
+    pub(super) fn verdict(&self, address: Ipv4Addr) -> Verdict {
+        self.machines.get(&address).map_or(Verdict::Untested, Machine::verdict)
+    }
+
+    /// Notes that traffic to a machine is not answered.
+    pub(super) fn doubt(&mut self, address: Ipv4Addr, now: Time) {
+        self.update(address, |machine| machine.doubt(now));
+    }
+
+    /// Notes the answer to a probe.
+    pub(super) fn answered(&mut self, address: Ipv4Addr, sent: Time, now: Time) {
+        self.update(address, |machine| machine.answered(now.saturating_sub(sent), now));
+    }
+
+    /// The machines to probe now. All answers that had arrived at `now` must have been noted. `heard_at` tells when a machine has last
+    /// answered real traffic.
+    pub(super) fn step(&mut self, now: Time, heard_at: impl Fn(Ipv4Addr) -> Time) -> Vec<Ipv4Addr> {
+        let mut probes = Vec::new();
+        for purpose in Purpose::ALL {
+            let (interval, unused) = purpose.pace();
+            while let Some((_, address)) = self.queues[purpose as usize].next().filter(|(at, _)| *at <= now) {
+                if self.update(address, |machine| machine.step(now, || heard_at(address))) == Some(true) {
+                    let free_at = &mut self.queues[purpose as usize].free_at;
+                    *free_at = now.saturating_sub(unused).max(*free_at) + interval;
+                    probes.push(address);
+                }
+            }
+        }
+        probes
+    }
+
+    /// When [`Judge::step`] has something to do; never while no machine is in doubt.
+    pub(super) fn next_step(&self) -> Option<Time> {
+        self.queues.iter().filter_map(|queue| Some(queue.next()?.0)).min()
+    }
+
+    /// The machines whose verdict may have changed since the last call.
+    pub(super) fn take_changed(&mut self) -> BTreeSet<Ipv4Addr> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Changes a machine, and its place in the queues.
+    fn update<T>(&mut self, address: Ipv4Addr, change: impl FnOnce(&mut Machine) -> T) -> Option<T> {
+        let machine = self.machines.get_mut(&address)?;
+        let (turn, verdict) = (machine.turn, machine.verdict());
+        let result = change(machine);
+        if let Some((purpose, due)) = turn {
+            self.queues[purpose as usize].waiting.remove(&(due, address));
+        }
+        if let Some((purpose, due)) = machine.turn {
+            self.queues[purpose as usize].waiting.insert((due, address));
+        }
+        if machine.verdict() != verdict {
+            self.changed.insert(address);
+        }
+        Some(result)
+    }
+}
+
+#[cfg(test)]
+mod tests;

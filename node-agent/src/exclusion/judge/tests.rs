@@ -1,0 +1,251 @@
+//! A seeded simulation of one node: its programs ([`Remote`]), its [`Judge`], and a network to other machines.
+
+use super::*;
+use skep_abi::Remote;
+use skep_testing::Random;
+use std::ops::Range;
+
+/// The simulated time passes in steps of this many milliseconds. The clock begins at [`BOOT`].
+const TICK: u64 = 10;
+const BOOT: u64 = 100_000;
+const SECOND: u64 = 1000;
+const SEEDS: Range<u64> = 1..11;
+
+/// Whether something holds for a machine at a time in milliseconds.
+type When = fn(usize, u64) -> bool;
+
+#[derive(Clone, Copy)]
+struct World {
+    machines: usize,
+    seconds: u64,
+    /// New connections in each tick.
+    rate: u64,
+    /// Percentage of lost packets in each direction.
+    loss: u64,
+    round_trip: u64,
+    is_down: When,
+    drops_probes: When,
+    /// Its kernel answers, but its pods do not, as under a policy that denies all.
+    is_mute: When,
+    /// Whether the agent gets no CPU time.
+    is_stalled: fn(u64) -> bool,
+}
+
+/// Two other nodes, and 100 connections a second.
+const WORLD: World = World {
+    machines: 2,
+    seconds: 30,
+    rate: 1,
+    loss: 0,
+    round_trip: 0,
+    is_down: |_, _| false,
+    drops_probes: |_, _| false,
+    is_mute: |_, _| false,
+    is_stalled: |_| false,
+};
+
+enum Packet {
+    Answer,
+    Retransmission,
+    Echo(Time),
+}
+
+#[derive(Default)]
+struct Outcome {
+    /// The times of all probes.
+    probes: Vec<u64>,
+    /// When a machine was excluded (true) or taken back.
+    changes: Vec<(u64, usize, bool)>,
+    judge: Judge,
+}
+
+impl Outcome {
+    fn most_probes_in_a_second(&self) -> usize {
+        let from =
+            |(at, time): (usize, &u64)| self.probes.partition_point(|later| *later < time + SECOND) - at;
+        self.probes.iter().enumerate().map(from).max().unwrap_or(0)
+    }
+
+    /// The times of the changes, which must be the exclusion and the return of machine 0.
+    fn loss_and_return(&self) -> (u64, u64) {
+        let [(lost, 0, true), (returned, 0, false)] = self.changes[..] else { panic!("{:?}", self.changes) };
+        (lost, returned)
+    }
+}
+
+fn address(machine: usize) -> Ipv4Addr {
+    Ipv4Addr::from_bits(machine as u32)
+}
+
+fn clock(millis: u64) -> Time {
+    Time::from_millis(BOOT + millis)
+}
+
+impl World {
+    fn run(self, seed: u64) -> Outcome {
+        let (mut random, mut out) = (Random::new(seed), Outcome::default());
+        let mut remotes = vec![Remote::new(0); self.machines];
+        (0..self.machines).for_each(|machine| out.judge.add(address(machine), Verdict::Untested, clock(0)));
+        let mut in_flight: BTreeMap<u64, Vec<(usize, Packet)>> = BTreeMap::new();
+        let (mut doubts, mut echoes) = (Vec::new(), Vec::new());
+        for at in (0..self.seconds * SECOND).step_by(TICK as usize) {
+            let (now, nanos, back) = (clock(at), clock(at).as_nanos() as u64, at + self.round_trip + TICK);
+            let passes = |random: &mut Random, machine| {
+                !(self.is_down)(machine, at) && !random.percent(self.loss) && !random.percent(self.loss)
+            };
+            for (machine, packet) in in_flight.remove(&at).unwrap_or_default() {
+                match packet {
+                    Packet::Answer => remotes[machine].heard(nanos),
+                    Packet::Retransmission => {
+                        doubts.extend(remotes[machine].missed(nanos).then_some(machine))
+                    }
+                    Packet::Echo(sent) => echoes.push((machine, sent)),
+                }
+            }
+            for _ in 0..self.rate {
+                let machine = random.below(self.machines);
+                if !remotes[machine].is_excluded(nanos) {
+                    doubts.extend(remotes[machine].sent(nanos).then_some(machine));
+                    let is_answered = passes(&mut random, machine) && !(self.is_mute)(machine, at);
+                    let (due, packet) = if is_answered {
+                        (back, Packet::Answer)
+                    } else {
+                        (at + SECOND, Packet::Retransmission)
+                    };
+                    in_flight.entry(due).or_default().push((machine, packet));
+                }
+            }
+            if (self.is_stalled)(at) {
+                continue;
+            }
+            doubts.drain(..).for_each(|machine| out.judge.doubt(address(machine), now));
+            echoes.drain(..).for_each(|(machine, sent)| out.judge.answered(address(machine), sent, now));
+            let heard_at = |address: Ipv4Addr| Time::from_nanos(remotes[address.to_bits() as usize].heard_at);
+            for machine in out.judge.step(now, heard_at).into_iter().map(|address| address.to_bits() as usize)
+            {
+                out.probes.push(at);
+                if passes(&mut random, machine) && !(self.drops_probes)(machine, at) {
+                    in_flight.entry(back).or_default().push((machine, Packet::Echo(now)));
+                }
+            }
+            assert!(out.judge.next_step().is_none_or(|next| next > now), "the agent would not sleep");
+            for changed in out.judge.take_changed() {
+                let (machine, is_excluded) =
+                    (changed.to_bits() as usize, out.judge.verdict(changed) == Verdict::Excluded);
+                if is_excluded != remotes[machine].is_excluded(nanos) {
+                    remotes[machine].excluded_until = if is_excluded { u64::MAX } else { 0 };
+                    out.changes.push((at, machine, is_excluded));
+                }
+            }
+        }
+        out
+    }
+}
+
+#[test]
+fn a_lost_machine_is_excluded_after_a_second_and_taken_back_when_it_answers_steadily() {
+    let is_down: When = |machine, at| machine == 0 && (5000..15_000).contains(&at);
+    for seed in SEEDS {
+        let (lost, returned) = World { is_down, ..WORLD }.run(seed).loss_and_return();
+        assert!((5900..6300).contains(&lost) && (18_000..19_300).contains(&returned), "{lost} {returned}");
+        let (lost, returned) =
+            World { is_down, loss: 5, round_trip: 80, ..WORLD }.run(seed).loss_and_return();
+        assert!(lost < 7000 && returned < 25_000, "seed {seed}: {lost} {returned}");
+    }
+}
+
+#[test]
+fn loss_delay_policies_and_a_starved_agent_exclude_nothing() {
+    let world = World { seconds: 240, loss: 5, ..WORLD };
+    let worlds = [
+        world,
+        World { round_trip: 700, ..world },
+        World { is_mute: |_, _| true, ..world },
+        World { is_mute: |_, _| true, is_stalled: |at| at % 3000 > 20, ..world },
+        World { is_down: |_, at| at % 5000 < 400, ..world },
+        World { drops_probes: |_, at| at > 5000, ..world },
+    ];
+    for (seed, world) in SEEDS.flat_map(|seed| worlds.map(|world| (seed, world))) {
+        let outcome = world.run(seed);
+        assert_eq!(outcome.changes, [], "seed {seed}");
+        assert_eq!(outcome.judge.verdict(address(0)), Verdict::Reachable, "it could have been excluded");
+    }
+}
+
+#[test]
+fn a_machine_that_has_never_answered_a_probe_is_reported_but_not_judged() {
+    let outcome = World { drops_probes: |_, _| true, is_down: |_, at| at > 5000, ..WORLD }.run(1);
+    assert_eq!((outcome.judge.verdict(address(0)), &outcome.changes[..]), (Verdict::Silent, &[][..]));
+    let later = World { drops_probes: |_, at| at < 20_000, seconds: 90, ..WORLD }.run(1);
+    assert_eq!(later.judge.verdict(address(0)), Verdict::Reachable);
+}
+
+#[test]
+fn a_flapping_link_causes_few_changes() {
+    let flaps: [(When, usize); 3] = [
+        (|machine, at| machine == 0 && at > 5000 && at % 2000 < 1000, 1),
+        (|machine, at| machine == 0 && at > 5000 && at % 2600 < 1300, 1),
+        (|machine, at| machine == 0 && at > 5000 && at % 8000 < 2000, 3),
+    ];
+    for (seed, (is_down, most)) in SEEDS.flat_map(|seed| flaps.map(|flap| (seed, flap))) {
+        let changes = World { is_down, seconds: 120, ..WORLD }.run(seed).changes;
+        assert!(changes.len() <= most, "seed {seed}: {changes:?}");
+    }
+}
+
+#[test]
+fn an_idle_node_probes_a_bounded_number_of_machines_once_and_then_sleeps() {
+    for (machines, probes) in [(4, 4), (5000, SURVEYED)] {
+        let outcome = World { machines, rate: 0, ..WORLD }.run(1);
+        assert_eq!((outcome.probes.len(), outcome.judge.next_step()), (probes, None));
+    }
+}
+
+#[test]
+fn among_5000_machines_at_most_20_probes_are_sent_in_a_second_and_a_lost_one_is_found() {
+    let world = World { machines: 5000, rate: 20, seconds: 90, ..WORLD };
+    for world in
+        [world, World { is_mute: |machine, _| machine > 0, ..world }, World { round_trip: 300, ..world }]
+    {
+        let outcome = world.run(1);
+        assert!(
+            (8..=20).contains(&outcome.most_probes_in_a_second()),
+            "{}",
+            outcome.most_probes_in_a_second()
+        );
+        assert_eq!(outcome.changes, []);
+    }
+    // The others get traffic that is never answered.
+    let is_down: When = |machine, at| machine == 0 && (40_000..70_000).contains(&at);
+    let (lost, returned) =
+        World { is_down, is_mute: |machine, _| machine > 0, ..world }.run(1).loss_and_return();
+    assert!(lost < 55_000 && returned < 75_000, "{lost} {returned}");
+}
+
+#[test]
+fn a_node_that_loses_its_own_link_takes_all_machines_back() {
+    let world = World {
+        machines: 40,
+        rate: 5,
+        seconds: 40,
+        is_down: |_, at| (10_000..25_000).contains(&at),
+        ..WORLD
+    };
+    let changes = world.run(1).changes;
+    assert_eq!(changes.iter().filter(|(.., is_excluded)| *is_excluded).count(), 40);
+    assert!(changes.len() == 80 && changes.iter().all(|(at, ..)| *at < 35_000), "{changes:?}");
+}
+
+#[test]
+fn verdicts_of_an_earlier_agent_hold_and_removed_machines_are_forgotten() {
+    let mut judge = Judge::default();
+    judge.add(address(0), Verdict::Excluded, clock(0));
+    judge.add(address(1), Verdict::Reachable, clock(0));
+    judge.add(address(0), Verdict::Untested, clock(0));
+    assert_eq!(judge.step(clock(0), |_| Time::ZERO), [address(0)]);
+    judge.answered(address(0), clock(0), clock(1));
+    assert_eq!(judge.verdict(address(0)), Verdict::Excluded, "one answer is not enough");
+    judge.remove(address(0));
+    judge.doubt(address(0), clock(2));
+    assert_eq!(judge.next_step(), None);
+}
