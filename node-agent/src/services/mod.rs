@@ -87,7 +87,7 @@ impl Informers {
         let service: Service = self.services.get(namespace, name)?.decode().ok()?;
         let slices = self.slices.labelled(namespace, SERVICE_NAME_LABEL, name);
         let slices: Vec<EndpointSlice> = slices.iter().filter_map(|slice| slice.decode().ok()).collect();
-        k8s::service_spec(&service, &slices, node)
+        k8s::service_spec(&service, &slices, node).or_else(|| k8s::headless_spec(&service, &slices, node))
     }
 }
 

@@ -231,6 +231,11 @@ impl Service {
         all.into_iter().filter(|n| if n.addr.is_ipv4() { !v4 } else { !v6 }).collect()
     }
 
+    /// Whether it has an annotation with this value.
+    fn has(&self, (key, value): (&str, &str)) -> bool {
+        self.metadata.annotations.as_ref().and_then(|all| all.get(key)).is_some_and(|found| found == value)
+    }
+
     /// Its ports.
     pub fn ports(&self) -> impl Iterator<Item = &Port> {
         self.spec.ports.iter().flatten()
@@ -247,9 +252,6 @@ pub fn service_spec(
 ) -> Option<ServiceSpec> {
     let cluster_ips = service.addresses();
     let labels = service.metadata.labels.as_ref();
-    let annotations = service.metadata.annotations.as_ref();
-    let has =
-        |(key, value): (&str, &str)| annotations.and_then(|all| all.get(key)).is_some_and(|is| is == value);
     if cluster_ips.is_empty() || labels.is_some_and(|l| l.contains_key(OTHER_PROXY_LABEL)) {
         return None;
     }
@@ -272,10 +274,14 @@ pub fn service_spec(
         withheld: Vec::new(),
         load_balancer_ips: service.load_balancer_ips(),
         source_ranges: service.source_ranges(),
-        ports: exact(service.ports().filter_map(|p| port(p, slices, node))),
+        ports: exact(
+            service
+                .ports()
+                .filter_map(|p| port(p, slices.iter().filter(|slice| slice.takes_traffic()), node)),
+        ),
         affinity_seconds,
-        consistent: has((SELECTION_ANNOTATION, CONSISTENT_HASH)),
-        keeps_unreachable: has(KEEP_UNREACHABLE),
+        consistent: service.has((SELECTION_ANNOTATION, CONSISTENT_HASH)),
+        keeps_unreachable: service.has(KEEP_UNREACHABLE),
         internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
         external_local,
         health_check_port: spec
@@ -283,6 +289,21 @@ pub fn service_spec(
             .and_then(|p| u16::try_from(p).ok())
             .filter(|p| *p != 0 && is_load_balancer && external_local),
         is_refused: false,
+    })
+}
+
+/// The spec of a headless Service; `None` for all others. It has no front end, and only tells which connections end when a node is lost.
+pub fn headless_spec(
+    service: &Service,
+    slices: &[EndpointSlice],
+    node: NodeTopology<'_>,
+) -> Option<ServiceSpec> {
+    (service.spec.cluster_ip.as_deref() == Some("None")).then(|| ServiceSpec {
+        namespace: service.metadata.namespace.clone(),
+        name: service.metadata.name.clone(),
+        ports: exact(service.ports().filter_map(|p| port(p, slices.iter(), node))),
+        keeps_unreachable: service.has(KEEP_UNREACHABLE),
+        ..ServiceSpec::default()
     })
 }
 
@@ -308,11 +329,15 @@ fn exact<T>(items: impl Iterator<Item = T>) -> Vec<T> {
     list
 }
 
-fn port(port: &Port, slices: &[EndpointSlice], node: NodeTopology<'_>) -> Option<PortSpec> {
+fn port<'a>(
+    port: &Port,
+    slices: impl Iterator<Item = &'a EndpointSlice>,
+    node: NodeTopology<'_>,
+) -> Option<PortSpec> {
     let protocol = Protocol::from_api(port.protocol.as_deref())?;
     let number = port.number()?;
     let mut found: BTreeMap<(IpAddr, u16), Endpoint> = BTreeMap::new();
-    for slice in slices.iter().filter(|slice| slice.takes_traffic()) {
+    for slice in slices {
         let same = |p: &&Port| {
             p.name() == port.name() && Protocol::from_api(p.protocol.as_deref()) == Some(protocol)
         };

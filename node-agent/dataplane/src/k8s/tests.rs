@@ -138,6 +138,20 @@ fn headless_and_external_name_services_have_no_spec() {
 }
 
 #[test]
+fn headless_services_list_their_endpoints_without_a_front_end() {
+    let mut slice = slice(json!([{"port": 5432}]), json!([{"addresses": ["10.244.0.5"]}]));
+    slice.metadata.labels.as_mut().unwrap().insert(HEADLESS_LABEL.into(), String::new());
+    let mut headless =
+        service(json!({"clusterIP": "None", "externalIPs": ["192.0.2.9"], "ports": [{"port": 80}]}));
+    let spec = headless_spec(&headless, &[slice], AT).unwrap();
+    assert_eq!((spec.ports[0].endpoints[0].port, spec.keeps_unreachable), (5432, false));
+    assert_eq!(crate::rows::sets(&[spec].into_iter().collect()).0, []);
+    headless.metadata.annotations = Some([("skep.dev/unreachable-nodes".into(), "keep".into())].into());
+    assert!(headless_spec(&headless, &[], AT).unwrap().keeps_unreachable);
+    assert_eq!(headless_spec(&with_ports(json!([{"port": 80}])), &[], AT), None);
+}
+
+#[test]
 fn invalid_ports_do_not_affect_others() {
     let svc = with_ports(json!([{"name": "a", "port": 70000}, {"name": "b", "port": 80}]));
     assert_eq!(spec_of(&svc, &[]).ports.iter().map(|p| p.port).collect::<Vec<_>>(), [80]);
