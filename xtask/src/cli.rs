@@ -128,7 +128,7 @@ enum Task {
         #[arg(long)]
         dir: Option<PathBuf>,
         /// Folder with the programs to compare with: kube-apiserver and etcd for `api`, etcd for `store`, the whole control
-        /// plane for `scale`, and for `dataplane` also kubelet and kube-proxy. xtask/src/bench/README.md lists the files of k3s,
+        /// plane for `scale`, and for `dataplane` and `failover` also kubelet and kube-proxy. xtask/src/bench/README.md lists the files of k3s,
         /// Cilium, kwok and kube-burner.
         #[arg(long)]
         against: Option<PathBuf>,
@@ -141,7 +141,8 @@ enum Task {
         /// In `scale`: fill a cluster of 5,000 nodes. The shorter run precedes that only with --against.
         #[arg(long)]
         long: bool,
-        /// In `scale`, `burner` and `churn`: a factor above 0 and up to 1 on the numbers of nodes and objects, for a trial.
+        /// In `scale`, `burner` and `churn`: a factor above 0 and up to 1 on the numbers of nodes and objects, for a trial; in `failover`
+        /// on the durations of the parts about lost nodes.
         #[arg(long, value_parser = factor, default_value = "1")]
         factor: f64,
         #[command(flatten)]

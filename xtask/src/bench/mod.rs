@@ -137,7 +137,7 @@ pub struct BenchContext<'a> {
     pub churn: Duration,
     /// Whether `scale` fills the largest cluster.
     pub long: bool,
-    /// Factor on the numbers of nodes and pods in `scale`.
+    /// Factor on the numbers of nodes and pods in `scale`, and on durations in `failover`.
     pub factor: f64,
     /// Options of benchmarks with parts.
     pub selection: &'a Selection,
@@ -192,7 +192,7 @@ const BENCHES: &[Bench] = &[
     },
     Bench {
         name: "failover",
-        about: "gaps at the address of a load balancer when its holder loses power, link or agent, or hands over; compared with keepalived",
+        about: "gaps at the address of a load balancer when its holder loses power, link or agent, or hands over, compared with keepalived; with --against DIR failed requests when a node with a backend is lost, compared with kube-proxy, and exclusions of nodes that are only disturbed",
         run: failover::run,
     },
     Bench {

@@ -13,10 +13,10 @@ use crate::layout::Layout;
 #[command(next_help_heading = "Parts, rounds and programs")]
 pub struct Selection {
     /// Measure only these parts; an unknown name lists them [default: all; in `dataplane` with --against the paths, without it
-    /// the others].
+    /// the others; in `failover` with --against those about lost nodes, without it the others].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     pub(super) only: Vec<String>,
-    /// Number of rounds [default: 20 on the paths of `dataplane` and in `observe`, 50 in `failover`, 6 in `node` and `burner`].
+    /// Number of rounds [default: 20 on the paths of `dataplane` and in `observe`, 50 in `failover` (3 for a lost node), 6 in `node` and `burner`].
     #[arg(long, value_name = "N")]
     pub(super) rounds: Option<usize>,
     /// Use the binaries of the last build.

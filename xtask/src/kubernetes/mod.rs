@@ -23,7 +23,7 @@ use crate::cluster::program::{self, await_process, process_name, start};
 use crate::cluster::undo::Undo;
 use crate::cluster::{Config, Node, containerd, down, lan, up};
 use crate::layout::Layout;
-use crate::prereq::Prerequisite;
+use crate::prereq::{self, Prerequisite};
 use crate::proc::{self, Process, in_parallel, until};
 use crate::run::{captured, command, text, which};
 use crate::ui::Step;
@@ -72,6 +72,13 @@ pub(crate) fn programs(folder: &Path, names: &[&str]) -> Result<PathBuf> {
             format!("{} must be executable, and built for {architecture}", program.display())
         })?;
     }
+    Ok(folder)
+}
+
+/// As [`programs`], for a cluster with kube-proxy. Also installs the tools that this cluster needs.
+pub(crate) fn programs_with_proxy(folder: &Path) -> Result<PathBuf> {
+    let folder = programs(folder, &[PROGRAMS, &["kube-proxy"]].concat())?;
+    prereq::ensure(&[prereq::CERTIFICATES, prereq::OTHER_PLUGIN, PROXY_TOOLS])?;
     Ok(folder)
 }
 

@@ -83,19 +83,13 @@ fn program(layout: &Layout) -> PathBuf {
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let (layout, selection) = (context.layout, context.selection);
     let (paths, others) = parts(selection, context.against.is_some())?;
-    let needed = [kubernetes::PROGRAMS, &["kube-proxy"]].concat();
-    let against = context.against.map(|folder| kubernetes::programs(folder, &needed)).transpose()?;
+    let against = context.against.map(kubernetes::programs_with_proxy).transpose()?;
     let missing = "the paths are compared with Kubernetes: name the folder of its programs with --against";
     let upstream = (!paths.is_empty()).then(|| against.as_deref().context(missing)).transpose()?;
     prereq::kernel_ready()?;
     prereq::ensure(&[prereq::RUN])?;
     if against.is_some() {
-        prereq::ensure(&[
-            prereq::CERTIFICATES,
-            prereq::OTHER_PLUGIN,
-            kubernetes::PROXY_TOOLS,
-            kubernetes::IPTABLES,
-        ])?;
+        prereq::ensure(&[kubernetes::IPTABLES])?;
     }
     // The program of the part `services` contains the dataplane, and needs a server only for kube-proxy.
     if against.is_some() || others != [Part::Services] {

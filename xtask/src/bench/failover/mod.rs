@@ -1,9 +1,10 @@
 //! How long an address of a load balancer is out of reach when something happens to its holder, beside keepalived on the same network.
 //!
-//! The end-to-end tests run the same rounds, without the goals.
+//! The end-to-end tests run the same rounds, without the goals. The module `lost` measures the loss of a node with backends.
 
 pub mod api;
 mod keepalived;
+mod lost;
 pub mod neighbours;
 pub mod nodes;
 pub mod round;
@@ -22,6 +23,7 @@ use crate::prereq;
 use crate::proc::in_parallel;
 use crate::ui::Step;
 use keepalived::{Keepalived, Tuning};
+use lost::Fault;
 use nodes::Nodes;
 use round::{Event, Group, Round};
 use watch::Watcher;
@@ -31,17 +33,34 @@ const ROUNDS: usize = 50;
 /// Number of groups that share the rounds of keepalived with its default timers, which last several times as long as the others.
 const SLOW_GROUPS: u8 = 4;
 
-/// What `--only` selects: an event at an address of a pool, or the losses of servers at the API address.
+/// What `--only` selects.
 #[derive(Clone, Copy, PartialEq)]
 enum Part {
+    /// An event at an address of a pool.
     Pool(Event),
+    /// The losses of servers at the API address.
     Api,
+    /// The loss of a node with a backend.
+    Lost(Fault),
+    /// Disturbances that are no such loss.
+    Calm,
+    /// A link that goes down and up.
+    Flapping,
+}
+
+impl Part {
+    fn is_about_addresses(self) -> bool {
+        matches!(self, Part::Pool(_) | Part::Api)
+    }
 }
 
 impl ValueEnum for Part {
     fn value_variants<'a>() -> &'a [Self] {
-        static ALL: LazyLock<Vec<Part>> =
-            LazyLock::new(|| Event::all().iter().copied().map(Part::Pool).chain([Part::Api]).collect());
+        static ALL: LazyLock<Vec<Part>> = LazyLock::new(|| {
+            let events = Event::all().iter().copied().map(Part::Pool);
+            let faults = Fault::value_variants().iter().copied().map(Part::Lost);
+            events.chain([Part::Api]).chain(faults).chain([Part::Calm, Part::Flapping]).collect()
+        });
         &ALL
     }
 
@@ -49,13 +68,17 @@ impl ValueEnum for Part {
         match self {
             Part::Pool(event) => event.to_possible_value(),
             Part::Api => Some(PossibleValue::new("api")),
+            Part::Lost(fault) => fault.to_possible_value(),
+            Part::Calm => Some(PossibleValue::new("calm")),
+            Part::Flapping => Some(PossibleValue::new("flapping")),
         }
     }
 }
 
 pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Result<()> {
     let (layout, selection) = (context.layout, context.selection);
-    let (parts, rounds) = (selection.parts(|_: &Part| true)?, selection.rounds.unwrap_or(ROUNDS));
+    let parts = selection.parts(|part: &Part| part.is_about_addresses() == context.against.is_none())?;
+    let rounds = selection.rounds.unwrap_or(ROUNDS);
     prereq::kernel_ready()?;
     prereq::ensure(&[prereq::RUN])?;
     selection.build(layout)?;
@@ -66,6 +89,9 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     }
     if parts.contains(&Part::Api) {
         api::measure(layout, rounds, figures)?;
+    }
+    if !parts.iter().all(|part| part.is_about_addresses()) {
+        lost::measure(context, &parts, figures)?;
     }
     Ok(())
 }
@@ -88,7 +114,7 @@ fn measure(layout: &Layout, events: &[Event], rounds: usize, figures: &mut Vec<F
         if Keepalived::knows(event) {
             groups.extend([slow.iter().map(|group| group as _).collect(), vec![&fast as _]]);
         }
-        let step = Step::begin(format!("{}: {rounds} rounds", name(event)));
+        let step = Step::begin(format!("{}: {rounds} rounds", name(&event)));
         let of_groups = |groups: &Vec<&dyn Group>| share(groups, &watcher, event, rounds);
         let results = nodes.amid(event, || in_parallel(&groups, of_groups))?;
         step.done("");
@@ -107,9 +133,9 @@ fn share(groups: &[&dyn Group], watcher: &Watcher, event: Event, rounds: usize) 
     Ok(shares.into_iter().flatten().collect())
 }
 
-/// The name of an event in `--only`.
-fn name(event: Event) -> String {
-    event.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+/// The name of an event or a fault in `--only`.
+fn name(part: &impl ValueEnum) -> String {
+    part.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 /// The figures of an event. `results` has the rounds of Skep, then those of keepalived with its defaults and tuned.
@@ -118,7 +144,7 @@ fn summary(event: Event, results: &[Vec<Round>]) -> Vec<Figure> {
     let mut add = |what: &str, unit: &str, goal: Goal, value: &dyn Fn(&[Round]) -> f64| {
         let who = [("", goal), (", keepalived", Goal::None), (", keepalived at 100 ms", Goal::None)];
         for (rounds, (who, goal)) in results.iter().zip(who) {
-            figures.push(Figure::new(&format!("{}: {what}{who}", name(event)), value(rounds), unit, goal));
+            figures.push(Figure::new(&format!("{}: {what}{who}", name(&event)), value(rounds), unit, goal));
         }
     };
     let each = |rounds: &[Round], value: fn(&Round) -> f64| rounds.iter().map(value).collect::<Vec<_>>();

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::round::{Event, Group, Machine};
 use crate::api::{Api, condition, elements};
+use crate::at_end::AtEnd;
 use crate::bench::scratch::kill_at_end;
 use crate::cluster::containerd::DEMO_IMAGE;
 use crate::cluster::program::{self, AGENT, START_TIMEOUT, on_node, process_name};
@@ -23,9 +24,9 @@ use crate::run::command;
 /// Port of both Services.
 pub const PORT: u16 = 443;
 /// Port of the pods.
-const POD_PORT: u16 = 8080;
-const PODS: &str = "/api/v1/namespaces/default/pods";
-const SERVICES: &str = "/api/v1/namespaces/default/services";
+pub(super) const POD_PORT: u16 = 8080;
+pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
+pub(super) const SERVICES: &str = "/api/v1/namespaces/default/services";
 
 /// The nodes of a cluster with one network. Each pod has the name of its node.
 pub struct Nodes<'a> {
@@ -70,17 +71,7 @@ impl<'a> Nodes<'a> {
     pub fn amid<T>(&self, event: Event, work: impl FnOnce() -> Result<T>) -> Result<T> {
         match event {
             Event::Load => {
-                // The loops also end with this process.
-                let mut busy = command("sh");
-                busy.args(["-c", &format!("while kill -0 {}; do :; done", std::process::id())]);
-                // In the cgroups of the agents and in that of this process, since the kernel divides the CPUs among cgroups first.
-                let mut places: Vec<_> =
-                    self.config.nodes.iter().map(|node| on_node(self.config, node, &busy)).collect();
-                places.push(busy);
-                let all =
-                    places.iter().cycle().take(places.len() * 2 * thread::available_parallelism()?.get());
-                let start = |busy| kill_at_end(daemon(busy, &self.config.log("load"))?);
-                let _loops = all.map(start).collect::<Result<Vec<_>>>()?;
+                let _loops = saturate(self.config)?;
                 work()
             }
             Event::NoServers => {
@@ -94,11 +85,7 @@ impl<'a> Nodes<'a> {
     }
 
     fn kill(&self, name: &str) -> Result<()> {
-        let process = Process::read(&self.config.pid_file(name))?
-            .with_context(|| format!("{name} was never started"))?;
-        process.signal(Signal::SIGKILL);
-        ensure!(process.wait_gone(START_TIMEOUT), "{name} survived SIGKILL");
-        Ok(())
+        end_process(self.config, name, Signal::SIGKILL)
     }
 
     fn kill_servers(&self) -> Result<()> {
@@ -187,6 +174,27 @@ impl Group for Nodes<'_> {
     }
 }
 
+/// Starts busy loops on all CPUs, which end when the result is dropped.
+pub(super) fn saturate(config: &Config) -> Result<Vec<AtEnd>> {
+    // The loops also end with this process.
+    let mut busy = command("sh");
+    busy.args(["-c", &format!("while kill -0 {}; do :; done", std::process::id())]);
+    // In the cgroups of the agents and in that of this process, since the kernel divides the CPUs among cgroups first.
+    let mut places: Vec<_> = config.nodes.iter().map(|node| on_node(config, node, &busy)).collect();
+    places.push(busy);
+    let all = places.iter().cycle().take(places.len() * 2 * thread::available_parallelism()?.get());
+    all.map(|busy| kill_at_end(daemon(busy, &config.log("load"))?)).collect()
+}
+
+/// Sends a signal to the cluster's process with this name, and waits until it is gone.
+pub(super) fn end_process(config: &Config, name: &str, signal: Signal) -> Result<()> {
+    let process =
+        Process::read(&config.pid_file(name))?.with_context(|| format!("{name} was never started"))?;
+    process.signal(signal);
+    ensure!(process.wait_gone(START_TIMEOUT), "{name} survived {signal}");
+    Ok(())
+}
+
 /// Creates a Service that is named after its `externalTrafficPolicy`; returns its addresses.
 fn create_service(api: &Api, policy: &str) -> Result<Vec<IpAddr>> {
     let name = policy.to_lowercase();
@@ -210,7 +218,7 @@ pub fn addresses(service: &Value) -> Vec<IpAddr> {
 }
 
 /// Reads an object until it is as expected.
-fn await_object(api: &Api, path: &str, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
+pub(super) fn await_object(api: &Api, path: &str, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
     let mut object = Ok(Value::Null);
     let in_time = until(START_TIMEOUT, || {
         object = api.get(path).and_then(|response| response.success());

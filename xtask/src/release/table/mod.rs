@@ -161,6 +161,8 @@ pub(super) const STEPS: &[Step] = &[
     step(Figures, "bench-gateway", "comparison with other proxies", CLUSTER_BENCH, measure!("gateway")),
     step(Figures, "bench-dataplane", "comparison with kube-proxy", CLUSTER_BENCH, measure!(r#"dataplane --against "$kubernetes""#))
         .with(&["kubernetes"]),
+    step(Figures, "bench-lost-node", "a lost node, beside kube-proxy", CLUSTER_BENCH, measure!(r#"failover --against "$kubernetes""#))
+        .with(&["kubernetes"]),
     step(Figures, "bench-services", "connections among 30,000 Services", &[BENCH, SERVER, EBPF],
         Shell("taskset -c 1 xtask bench dataplane --only services --release")),
     step(Figures, "bench-node-port", "a busy node port", CLUSTER_BENCH, measure!("node-port --churn 10")),
