@@ -10,6 +10,7 @@ pub(crate) mod options;
 pub(crate) mod order;
 mod peer;
 pub(crate) mod response;
+mod stalled;
 pub(crate) mod table;
 pub(crate) mod websocket;
 

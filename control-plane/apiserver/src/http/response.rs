@@ -2,6 +2,7 @@
 
 use super::accept::{Accept, Form, Media};
 use super::indented;
+use super::stalled::{Pieces, UntilStalled};
 use crate::http::order::Ordered;
 use crate::http::table::{self, Columns, IncludeObject, partial, table, write_partial};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -17,7 +18,7 @@ use skep_api::protobuf::{self, ListMeta, Message};
 use skep_api::{Resource, Strategy};
 use skep_kinds::scale::Scale;
 use skep_object::{Object, Status, yaml};
-use skep_registry::hooks::{Body, BodyError, full};
+use skep_registry::hooks::{Body, full};
 use skep_registry::registry::{Listing, Token, status_value};
 use std::collections::HashSet;
 use std::io::Write;
@@ -53,12 +54,10 @@ fn head(response: &mut Response<Body>, code: u16, accept: &Accept) {
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(accept.media.name()));
 }
 
-type Pieces = Box<dyn Iterator<Item = Bytes> + Send>;
-
 fn streamed(code: u16, accept: &Accept, pieces: Pieces, size: usize) -> Response<Body> {
     let zip = accept.gzip && size >= COMPRESS_FROM;
     let pieces: Pieces = if zip { Box::new(Zipped::new(pieces)) } else { pieces };
-    let frames = pieces.map(|piece| Ok::<_, BodyError>(Frame::data(piece)));
+    let frames = UntilStalled::new(pieces).map(|piece| piece.map(Frame::data));
     let mut response = Response::new(StreamBody::new(futures::stream::iter(frames)).boxed_unsync());
     head(&mut response, code, accept);
     if zip {
