@@ -1,7 +1,8 @@
 //! Finds lost TCP endpoints: the cluster has withdrawn them, and their address is excluded. Pure: decides by views of the Services, the
 //! excluded addresses and the time.
 //!
-//! An endpoint is withdrawn if it is neither ready nor serving, or has recently left the view. It is not lost while any Service uses it,
+//! An endpoint is withdrawn if it does not serve, even if its Service publishes it as ready, or if it has recently left the view.
+//! It is not lost while any Service uses it,
 //! or lists it with [`ServiceSpec::keeps_unreachable`].
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -33,7 +34,7 @@ pub(crate) struct LostEndpoints {
 fn endpoints(service: &ServiceSpec) -> impl Iterator<Item = (AddrPort, bool)> {
     let ports = service.ports.iter().filter(|port| port.protocol == Protocol::Tcp);
     let remote = ports.flat_map(|port| &port.endpoints).filter(|e| !e.local);
-    remote.map(|e| ((e.addr.into(), e.port.to_be()), e.ready || e.serving))
+    remote.map(|e| ((e.addr.into(), e.port.to_be()), e.serving))
 }
 
 /// The same for all Services that give up unreachable endpoints.
@@ -144,7 +145,7 @@ mod tests {
             (&kept, vec![service(&[UNREADY])], 1),
             (&used, vec![service(&[READY])], 0),
             (&used, vec![service(&[leaving])], 0),
-            (&used, vec![service(&[published])], 0),
+            (&used, vec![service(&[published])], 1),
             (&used, vec![service(&[UNREADY]), service(&[READY])], 0),
             (&used, vec![service(&[UNREADY]), keeping(&[UNREADY])], 0),
             (&kept, vec![keeping(&[UNREADY])], 0),
