@@ -212,6 +212,7 @@ impl Agent {
         let exclusion = Exclusion {
             setting: self.flags.unreachable_nodes,
             node: name.clone(),
+            port: self.flags.port,
             informers: self.informers.clone(),
             pods: self.flags.has_pod_network().then(|| self.routed.subscribe()),
             dataplane: dataplane.clone(),

@@ -10,17 +10,18 @@ mod table;
 
 use crate::capacity::NodeEvents;
 use crate::dataplane::DataplaneHandle;
-use crate::routes::PodRanges;
+use crate::routes::{self, PodRanges};
 use crate::services::Informers;
 use crate::status::{AgentStatus, Subject};
 use crate::tasks;
 use anyhow::Context as _;
 use echo::Echo;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use ranges::{Owner, Ranges};
 use skep_client::servers;
 use skep_dataplane::{Network, Remotes};
 use skep_object::well_known::SERVICE_NAME;
-use std::collections::BTreeMap;
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub(crate) struct Exclusion {
     pub(crate) setting: UnreachableNodes,
     /// Name of this node.
     pub(crate) node: String,
+    /// The port of agents and kubelets, which firewalls leave open.
+    pub(crate) port: u16,
     pub(crate) informers: Informers,
     /// The pod CIDRs to which this node has routes, once they are known. `None` beside another CNI plugin.
     pub(crate) pods: Option<watch::Receiver<Option<PodRanges>>>,
@@ -72,7 +75,7 @@ impl Exclusion {
     async fn follow(&self) -> anyhow::Result<()> {
         let mut table = Table::open(self.dataplane.0.remotes()?, Remotes::now()?)?;
         if self.setting == UnreachableNodes::Keep {
-            return Ok(table.set_all(BTreeMap::new(), Remotes::now()?)?);
+            return Ok(table.clear()?);
         }
         let echo = Echo::open().context("cannot open a raw socket for probes, which needs CAP_NET_RAW")?;
         let mut doubts = self.dataplane.0.doubts()?;
@@ -84,6 +87,7 @@ impl Exclusion {
         let mut known = std::pin::pin!(self.ranges_known());
         let (mut is_known, mut is_stale) = (false, true);
         let (mut next_sync, mut next_doubts) = (Instant::now(), Instant::now());
+        let mut connections = FuturesUnordered::new();
         self.status.set_problems(Subject::Exclusions, Vec::new());
         loop {
             // Before the answers are read, so that none is missing at this time.
@@ -91,7 +95,14 @@ impl Exclusion {
             echo.answers().into_iter().for_each(|(machine, sent)| table.judge.answered(machine, sent, now));
             doubts.take().into_iter().for_each(|machine| table.judge.doubt(machine, now));
             let probes = table.step(now);
-            probes.iter().for_each(|machine| echo.send(*machine, now));
+            for probe in &probes {
+                echo.send(probe.address, now);
+                if probe.connects {
+                    let to = (probe.address, self.port);
+                    let answers = routes::kernel_answers(to, table.is_host(to.0));
+                    connections.push(async move { answers.await.then_some((to.0, now)) });
+                }
+            }
             self.status.count_probes(probes.len() as u64);
             table.write(now)?.iter().for_each(|(owner, is_excluded)| self.announce(owner, *is_excluded));
             if std::mem::take(&mut table.is_changed) {
@@ -108,6 +119,9 @@ impl Exclusion {
             };
             tokio::select! {
                 ready = has_answers.readable() => ready?.clear_ready(),
+                Some(answer) = connections.next() => if let Some((machine, sent)) = answer {
+                    table.judge.answered(machine, sent, Remotes::now()?);
+                },
                 ready = doubted => {
                     ready?.clear_ready();
                     next_doubts = Instant::now() + PAUSE;
@@ -151,12 +165,16 @@ impl Exclusion {
     }
 
     fn announce(&self, Owner { probe, name, is_host }: &Owner, is_excluded: bool) {
-        let what = if *is_host { format!("the address of {name}") } else { format!("the pods on {name}") };
+        let what = match is_host {
+            _ if *name == probe.to_string() => format!("the machine at {name}"),
+            true => format!("the address of {name}"),
+            false => format!("the pods on {name}"),
+        };
         if is_excluded {
             tracing::warn!(node = name, %probe, "excluded an unreachable node");
             self.status.count_exclusion();
             let message = format!(
-                "cannot reach {what}, so Services use other backends: check that machine, and the network to {probe}"
+                "cannot reach {what}, so Services use other backends: if that machine runs, check the network, and let it answer pings to {probe}"
             );
             self.events.warn("PeerExcluded", message);
         } else {

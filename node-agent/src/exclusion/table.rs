@@ -1,6 +1,6 @@
 //! Keeps the map `REMOTES` equal to the ranges and the verdicts.
 
-use super::judge::{Judge, Time, Verdict};
+use super::judge::{Judge, Probe, Time, Verdict};
 use super::ranges::Owner;
 use jiff::Timestamp;
 use skep_abi::Remote;
@@ -15,6 +15,9 @@ const LIFETIME: Duration = Duration::from_secs(10);
 /// Interval at which it is renewed.
 const RENEWAL: Duration = Duration::from_secs(3);
 
+/// How long a range stays after the API has stopped listing it. The endpoints of a deleted Node object remain for about a minute.
+const AFTERLIFE: Duration = Duration::from_secs(120);
+
 struct Machine {
     owner: Owner,
     ranges: BTreeSet<Network>,
@@ -26,6 +29,8 @@ pub(super) struct Table {
     pub(super) judge: Judge,
     probes: BTreeMap<Network, Ipv4Addr>,
     machines: BTreeMap<Ipv4Addr, Machine>,
+    /// The ranges that the API no longer lists, and when they are removed.
+    unlisted: BTreeMap<Network, Time>,
     /// Since when machines are excluded; `None` for silent ones.
     unreachable: BTreeMap<Ipv4Addr, Option<Timestamp>>,
     /// When the exclusions have to be renewed, if there are any.
@@ -38,9 +43,17 @@ impl Table {
     /// Continues with the entries of an earlier agent, which needs no API server.
     pub(super) fn open(map: Remotes, now: Time) -> Result<Self> {
         let entries = map.all()?;
-        let (judge, probes, machines, unreachable) = Default::default();
-        let mut table =
-            Self { map, judge, probes, machines, unreachable, renewal: Some(now), is_changed: true };
+        let (judge, probes, machines, unlisted, unreachable) = Default::default();
+        let mut table = Self {
+            map,
+            judge,
+            probes,
+            machines,
+            unlisted,
+            unreachable,
+            renewal: Some(now),
+            is_changed: true,
+        };
         for (range, remote) in entries {
             let probe = Ipv4Addr::from(remote.probe.to_ne_bytes());
             let verdict = match remote.has_answered {
@@ -52,7 +65,7 @@ impl Table {
             if table.judge.verdict(probe) == Verdict::Excluded {
                 table.unreachable.insert(probe, Some(Timestamp::now()));
             }
-            table.insert(range, Owner::at(probe));
+            table.insert(range, Owner { is_host: range == Network::host(range.addr), ..Owner::at(probe) });
         }
         Ok(table)
     }
@@ -73,6 +86,10 @@ impl Table {
 
     /// Sets or removes the owner of a range.
     pub(super) fn set(&mut self, range: Network, owner: Option<Owner>, now: Time) -> Result<()> {
+        if self.unlisted.remove(&range).is_some() && owner.is_some() {
+            // The range may belong to another machine now.
+            self.set(range, None, now)?;
+        }
         let (was, probe) = (self.probe_of(&range), owner.as_ref().map(|owner| owner.probe));
         if let Some(was) = was.filter(|was| Some(*was) != probe) {
             self.map.remove(&range)?;
@@ -95,16 +112,26 @@ impl Table {
         Ok(())
     }
 
-    /// Replaces all ranges. A machine that keeps any range keeps its verdict.
+    /// Replaces all ranges; those that are left out stay for [`AFTERLIFE`]. A machine that keeps any range keeps its verdict.
     pub(super) fn set_all(&mut self, all: BTreeMap<Network, Owner>, now: Time) -> Result<()> {
-        let gone: Vec<Network> =
-            self.probes.keys().filter(|range| !all.contains_key(range)).copied().collect();
-        all.into_iter().try_for_each(|(range, owner)| self.set(range, Some(owner), now))?;
-        gone.into_iter().try_for_each(|range| self.set(range, None, now))
+        for range in self.probes.keys().filter(|range| !all.contains_key(range)) {
+            self.unlisted.entry(*range).or_insert(now + AFTERLIFE);
+        }
+        all.into_iter().try_for_each(|(range, owner)| self.set(range, Some(owner), now))
     }
 
-    /// The machines to probe now.
-    pub(super) fn step(&mut self, now: Time) -> Vec<Ipv4Addr> {
+    /// Removes all ranges at once.
+    pub(super) fn clear(mut self) -> Result<()> {
+        self.probes.keys().try_for_each(|range| self.map.remove(range))
+    }
+
+    /// Whether a machine is probed at its own address.
+    pub(super) fn is_host(&self, probe: Ipv4Addr) -> bool {
+        self.machines.get(&probe).is_some_and(|machine| machine.owner.is_host)
+    }
+
+    /// The probes to send now.
+    pub(super) fn step(&mut self, now: Time) -> Vec<Probe> {
         self.judge.step(now, |probe| {
             let ranges = self.machines.get(&probe).into_iter().flat_map(|machine| &machine.ranges);
             let times = ranges.filter_map(|range| Some(self.map.get(range).ok()??.heard_at));
@@ -114,11 +141,13 @@ impl Table {
 
     /// When [`Table::step`] or [`Table::write`] has something to do.
     pub(super) fn next_step(&self) -> Option<Time> {
-        self.judge.next_step().into_iter().chain(self.renewal).min()
+        self.judge.next_step().into_iter().chain(self.renewal).chain(self.unlisted.values().copied()).min()
     }
 
-    /// Writes new verdicts, and renews exclusions. Returns the machines that were excluded (true) or taken back.
+    /// Writes new verdicts, renews exclusions and removes old ranges. Returns the machines that were excluded (true) or taken back.
     pub(super) fn write(&mut self, now: Time) -> Result<Vec<(Owner, bool)>> {
+        let ended: Vec<_> = self.unlisted.extract_if(.., |_, end| *end <= now).collect();
+        ended.into_iter().try_for_each(|(range, _)| self.set(range, None, now))?;
         let (mut due, mut changes) = (self.judge.take_changed(), Vec::new());
         if self.renewal.take_if(|at| *at <= now).is_some() {
             due.extend(self.unreachable.iter().filter(|(_, since)| since.is_some()).map(|(probe, _)| probe));

@@ -15,6 +15,7 @@ mod reach;
 mod tunnel;
 
 pub(crate) use plan::{Encryption, PodRanges, Settings, TunnelMode};
+pub(crate) use reach::kernel_answers;
 pub(crate) use tunnel::own_address as tunnel_address;
 
 use crate::capacity::NodeEvents;

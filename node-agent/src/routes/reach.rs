@@ -13,7 +13,7 @@ use crate::capacity::NodeEvents;
 use crate::status::{AgentStatus, Subject};
 use futures::future::join_all;
 use netlink_packet_route::address::AddressScope;
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::ifaddrs::getifaddrs;
 use nix::net::if_::{InterfaceFlags, if_nametoindex};
 use rtnetlink::LinkVeth;
 use skep_base::cidr::IpNet;
@@ -36,6 +36,8 @@ const FRESH: Duration = Duration::from_secs(300);
 const AT_ONCE: usize = 8;
 /// Timeout of a connection; long enough for two retransmitted SYNs.
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout that ends before the first of them.
+const FIRST_PACKET: Duration = Duration::from_millis(900);
 /// Failed rounds after which a node counts as unreachable.
 const ROUNDS: u8 = 2;
 
@@ -159,14 +161,25 @@ impl Checks {
     }
 }
 
+/// The address of [`NAME`], if that is up.
+fn own_address() -> Option<Ipv4Addr> {
+    let mut all = getifaddrs()
+        .ok()?
+        .filter(|one| one.interface_name == NAME && one.flags.contains(InterfaceFlags::IFF_UP));
+    all.find_map(|one| Some(one.address?.as_sockaddr_in()?.ip()))
+}
+
+/// Whether the first packet of a connection gets any response, from a machine's own address or from the first one of its pod CIDR.
+pub(crate) async fn kernel_answers(to: (Ipv4Addr, u16), is_host: bool) -> bool {
+    let from = if is_host { None } else { own_address() };
+    let attempt = tokio::time::timeout(FIRST_PACKET, connect(from.unwrap_or(Ipv4Addr::UNSPECIFIED), to));
+    attempt.await == Ok(ProbeResult::Received)
+}
+
 /// Assigns an address to the node, unless it has it already. The address has link scope, so that the kernel never selects it as source
 /// address.
 async fn create_probe_interface(ip: Ipv4Addr) -> io::Result<()> {
-    let has_address = |one: InterfaceAddress| {
-        let address = one.address.and_then(|address| Some(address.as_sockaddr_in()?.ip()));
-        one.interface_name == NAME && address == Some(ip) && one.flags.contains(InterfaceFlags::IFF_UP)
-    };
-    if if_nametoindex(PEER).is_ok() && getifaddrs()?.any(has_address) {
+    if if_nametoindex(PEER).is_ok() && own_address() == Some(ip) {
         return Ok(());
     }
     let other = |e: rtnetlink::Error| io::Error::other(format!("interface {NAME}: {e}"));
@@ -288,6 +301,10 @@ mod tests {
             let peer = peer("b", false);
             assert_eq!(can_reach_pods(&own, &peer).await, Some(false), "no response from the pod address");
             other.run(async || route("10.244.1.0/24", "192.0.2.1").await);
+            assert!(
+                kernel_answers((address(&peer.pods), 9), false).await
+                    && kernel_answers((peer.node, 9), true).await
+            );
             assert_eq!(can_reach_pods(&own, &peer).await, Some(true), "a refused connection is a response");
             let down = Peer {
                 node: "192.0.2.3".parse().unwrap(),
@@ -296,6 +313,7 @@ mod tests {
             };
             route("10.244.3.0/24", "192.0.2.3").await;
             assert_eq!(can_reach_pods(&own, &down).await, None);
+            assert!(!kernel_answers((address(&down.pods), 9), false).await);
         });
     }
 }

@@ -7,9 +7,11 @@ use aya::maps::lpm_trie::LpmTrie;
 use aya::maps::{Map, MapData};
 use serde_json::{Value, json};
 use skep_images::load::Outcome;
-use skep_tests::connectivity::{Server, strings};
+use skep_tests::connectivity::{Server, node_reaches, on, strings};
 use skep_tests::{TestCluster, objects};
 use xtask::cluster::lan;
+use xtask::cluster::program::on_node;
+use xtask::run::{command, text};
 
 const NAMES: [&str; 3] = ["on-1", "on-2", "on-3"];
 
@@ -31,27 +33,31 @@ fn services_avoid_the_backends_of_a_lost_node() -> Result<()> {
     let lab = Lab { cluster, client, service };
     lab.await_only(&NAMES)?;
     lab.cluster.wait("answers to the probes", || lab.have_all_answered().unwrap_or(false))?;
-    a_node_without_its_agent_answers(&lab)?;
+    a_node_without_its_agent_answers_also_without_pings(&lab)?;
     for node in [2, 3] {
         a_lost_node_is_excluded_and_taken_back(&lab, node).with_context(|| format!("node {node}"))?;
     }
-    exclusions_need_no_server_and_end_without_the_agent(&lab)
+    exclusions_need_no_server_and_end_without_the_agent(&lab)?;
+    the_endpoints_of_a_deleted_node_stay_excluded(&lab)
 }
 
 /// Refused connections are no answers, so they raise doubts.
-fn a_node_without_its_agent_answers(lab: &Lab) -> Result<()> {
-    let closed = SocketAddr::new(
-        lab.cluster.pods_of("web")?[1]["status"]["podIP"].as_str().context("no IP")?.parse()?,
-        9,
-    );
-    lab.cluster.kill_on(2, "skep-agent")?;
-    let before = lab.metric("skep_peer_probes_total")?;
-    lab.cluster.wait("more probes than an exclusion takes", || {
-        let _ = lab.cluster.load_from_node(1, &[&closed.to_string(), "--requests", "20", "--rate", "20"]);
-        lab.metric("skep_peer_probes_total").is_ok_and(|probes| probes > before + 20)
-    })?;
+fn a_node_without_its_agent_answers_also_without_pings(lab: &Lab) -> Result<()> {
+    let cluster = &lab.cluster;
+    let closed = format!("{}:9", cluster.pods_of("web")?[1]["status"]["podIP"].as_str().context("no IP")?);
+    cluster.kill_on(2, "skep-agent")?;
+    for ignores_pings in [0, 1] {
+        let mut write = command("sh");
+        write.args(["-c", &format!("echo {ignores_pings} > /proc/sys/net/ipv4/icmp_echo_ignore_all")]);
+        text(&mut on_node(&cluster.config, cluster.node(2)?, &write))?;
+        let before = lab.metric("skep_peer_probes_total")?;
+        cluster.wait("more probes than an exclusion takes", || {
+            let _ = cluster.load_from_node(1, &[&closed, "--requests", "20", "--rate", "20"]);
+            lab.metric("skep_peer_probes_total").is_ok_and(|probes| probes > before + 15)
+        })?;
+    }
     assert_eq!(lab.metric("skep_peer_exclusions_total")?, 0);
-    lab.cluster.start_agent_on(2)
+    cluster.start_agent_on(2)
 }
 
 fn a_lost_node_is_excluded_and_taken_back(lab: &Lab, node: usize) -> Result<()> {
@@ -82,6 +88,22 @@ fn exclusions_need_no_server_and_end_without_the_agent(lab: &Lab) -> Result<()> 
     cluster.wait("the exclusion to expire", || lab.load().is_ok_and(|outcome| outcome.failed > 0))?;
     cluster.start_agent_on(1)?;
     lab.await_only(&NAMES[..2])
+}
+
+/// The pod keeps its endpoint for some time, and the node loses its route at once.
+fn the_endpoints_of_a_deleted_node_stay_excluded(lab: &Lab) -> Result<()> {
+    let (cluster, name) = (&lab.cluster, &lab.cluster.node(3)?.name);
+    cluster.start_server()?;
+    let route =
+        format!("route show {}", cluster.kubectl(&["get", "node", name, "-o", "jsonpath={.spec.podCIDR}"])?);
+    cluster.kubectl(&["delete", "node", name])?;
+    cluster.wait("the end of the route", || {
+        on(cluster, 1, "ip", &route).is_ok_and(|routes| routes.trim().is_empty())
+    })?;
+    node_reaches(cluster, 1, lab.service, &NAMES[..2])?;
+    let status: Value = serde_json::from_str(&lab.of_agent("skep/status")?)?;
+    ensure!(!strings(&status["unreachable"], "excludedSince").is_empty(), "{}", status["unreachable"]);
+    Ok(())
 }
 
 impl Lab {

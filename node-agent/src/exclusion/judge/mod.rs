@@ -34,6 +34,14 @@ const TRIES: u8 = 4;
 /// So many machines get their first probe at once, and all others when traffic is sent to them.
 const SURVEYED: usize = 128;
 
+/// A probe to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Probe {
+    pub(super) address: Ipv4Addr,
+    /// Whether a TCP connection accompanies the ping, since a firewall may have begun to drop pings. Any response to it is an answer.
+    pub(super) connects: bool,
+}
+
 /// What is known about a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -114,6 +122,16 @@ impl Machine {
         }
     }
 
+    /// See [`Probe::connects`]. Connections cost more than pings, and the failed ones appear among the node's flows.
+    fn needs_connection(&self) -> bool {
+        match self.state {
+            State::Probed { misses } => misses % 3 == 0,
+            State::Excluded { answers_since: Some(_), misses, .. } => misses > 1,
+            State::Excluded { misses, .. } => misses % 16 == 1,
+            State::Untested { .. } | State::Reachable | State::Doubted { .. } => false,
+        }
+    }
+
     /// The machine whose last probe is the oldest comes first. Traffic that is never answered, such as logs over UDP, raises doubts all
     /// the time, and must not delay a new one.
     fn doubt(&mut self, now: Time) {
@@ -171,14 +189,14 @@ impl Machine {
                     (State::Reachable, None)
                 } else {
                     let is_relapse = self.returned_at.is_some_and(|at| now < at + RELAPSE);
-                    excluded(if is_relapse { STEADY.1 } else { STEADY.0 })
+                    excluded(0, if is_relapse { STEADY.1 } else { STEADY.0 })
                 }
             }
             State::Excluded { answers_since: since @ Some(_), misses, steady } if misses < GAP => {
                 let state = State::Excluded { answers_since: since, misses: misses + 1, steady };
                 (state, Some((Purpose::Confirmation, RECHECK.1)))
             }
-            State::Excluded { steady, .. } => excluded(steady),
+            State::Excluded { misses, steady, .. } => excluded(misses.wrapping_add(1), steady),
         };
         (self.state, self.turn) = (state, next.map(|(purpose, delay)| (purpose, now + delay)));
         if next.is_some() {
@@ -189,8 +207,8 @@ impl Machine {
 }
 
 /// The state of an excluded machine that does not answer, and the delay of its next probe.
-fn excluded(steady: Duration) -> (State, Option<(Purpose, Duration)>) {
-    (State::Excluded { answers_since: None, misses: 0, steady }, Some((Purpose::Recheck, RECHECK.0)))
+fn excluded(misses: u8, steady: Duration) -> (State, Option<(Purpose, Duration)>) {
+    (State::Excluded { answers_since: None, misses, steady }, Some((Purpose::Recheck, RECHECK.0)))
 }
 
 /// The machines that wait for a probe with one purpose.
@@ -226,7 +244,7 @@ impl Judge {
                 (State::Untested { probes: 0 }, (self.machines.len() < SURVEYED).then_some(Purpose::Survey))
             }
             Verdict::Reachable => (State::Reachable, None),
-            Verdict::Excluded => (excluded(STEADY.0).0, Some(Purpose::Recheck)),
+            Verdict::Excluded => (excluded(0, STEADY.0).0, Some(Purpose::Recheck)),
         };
         let machine = Machine { state, turn: None, probed_at: None, returned_at: None, round_trip: None };
         self.machines.insert(address, machine);
@@ -252,17 +270,20 @@ impl Judge {
         self.update(address, |machine| machine.answered(now.saturating_sub(sent), now));
     }
 
-    /// The machines to probe now. All answers that had arrived at `now` must have been noted. `heard_at` tells when a machine has last
+    /// The probes to send now. All answers that had arrived at `now` must have been noted. `heard_at` tells when a machine has last
     /// answered real traffic.
-    pub(super) fn step(&mut self, now: Time, heard_at: impl Fn(Ipv4Addr) -> Time) -> Vec<Ipv4Addr> {
+    pub(super) fn step(&mut self, now: Time, heard_at: impl Fn(Ipv4Addr) -> Time) -> Vec<Probe> {
         let mut probes = Vec::new();
         for purpose in Purpose::ALL {
             let (interval, unused) = purpose.pace();
             while let Some((_, address)) = self.queues[purpose as usize].next().filter(|(at, _)| *at <= now) {
-                if self.update(address, |machine| machine.step(now, || heard_at(address))) == Some(true) {
+                let step = |machine: &mut Machine| {
+                    machine.step(now, || heard_at(address)).then(|| machine.needs_connection())
+                };
+                if let Some(connects) = self.update(address, step).flatten() {
                     let free_at = &mut self.queues[purpose as usize].free_at;
                     *free_at = now.saturating_sub(unused).max(*free_at) + interval;
-                    probes.push(address);
+                    probes.push(Probe { address, connects });
                 }
             }
         }

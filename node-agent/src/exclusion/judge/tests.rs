@@ -24,7 +24,7 @@ struct World {
     loss: u64,
     round_trip: u64,
     is_down: When,
-    drops_probes: When,
+    drops_pings: When,
     /// Its kernel answers, but its pods do not, as under a policy that denies all.
     is_mute: When,
     /// Whether the agent gets no CPU time.
@@ -39,7 +39,7 @@ const WORLD: World = World {
     loss: 0,
     round_trip: 0,
     is_down: |_, _| false,
-    drops_probes: |_, _| false,
+    drops_pings: |_, _| false,
     is_mute: |_, _| false,
     is_stalled: |_| false,
 };
@@ -121,10 +121,10 @@ impl World {
             doubts.drain(..).for_each(|machine| out.judge.doubt(address(machine), now));
             echoes.drain(..).for_each(|(machine, sent)| out.judge.answered(address(machine), sent, now));
             let heard_at = |address: Ipv4Addr| Time::from_nanos(remotes[address.to_bits() as usize].heard_at);
-            for machine in out.judge.step(now, heard_at).into_iter().map(|address| address.to_bits() as usize)
-            {
+            for probe in out.judge.step(now, heard_at) {
+                let machine = probe.address.to_bits() as usize;
                 out.probes.push(at);
-                if passes(&mut random, machine) && !(self.drops_probes)(machine, at) {
+                if passes(&mut random, machine) && (probe.connects || !(self.drops_pings)(machine, at)) {
                     in_flight.entry(back).or_default().push((machine, Packet::Echo(now)));
                 }
             }
@@ -163,7 +163,8 @@ fn loss_delay_policies_and_a_starved_agent_exclude_nothing() {
         World { is_mute: |_, _| true, ..world },
         World { is_mute: |_, _| true, is_stalled: |at| at % 3000 > 20, ..world },
         World { is_down: |_, at| at % 5000 < 400, ..world },
-        World { drops_probes: |_, at| at > 5000, ..world },
+        World { drops_pings: |_, at| at > 5000, ..world },
+        World { drops_pings: |_, at| at > 5000, is_mute: |_, _| true, loss: 0, ..world },
     ];
     for (seed, world) in SEEDS.flat_map(|seed| worlds.map(|world| (seed, world))) {
         let outcome = world.run(seed);
@@ -174,10 +175,17 @@ fn loss_delay_policies_and_a_starved_agent_exclude_nothing() {
 
 #[test]
 fn a_machine_that_has_never_answered_a_probe_is_reported_but_not_judged() {
-    let outcome = World { drops_probes: |_, _| true, is_down: |_, at| at > 5000, ..WORLD }.run(1);
+    let outcome = World { drops_pings: |_, _| true, is_down: |_, at| at > 5000, ..WORLD }.run(1);
     assert_eq!((outcome.judge.verdict(address(0)), &outcome.changes[..]), (Verdict::Silent, &[][..]));
-    let later = World { drops_probes: |_, at| at < 20_000, seconds: 90, ..WORLD }.run(1);
+    let later = World { drops_pings: |_, at| at < 20_000, seconds: 90, ..WORLD }.run(1);
     assert_eq!(later.judge.verdict(address(0)), Verdict::Reachable);
+}
+
+#[test]
+fn a_machine_that_returns_behind_a_firewall_against_pings_is_taken_back() {
+    let is_down: When = |machine, at| machine == 0 && (5000..15_000).contains(&at);
+    let world = World { is_down, drops_pings: |_, at| at > 5000, seconds: 40, ..WORLD };
+    assert!(world.run(1).loss_and_return().1 < 35_000);
 }
 
 #[test]
@@ -242,7 +250,7 @@ fn verdicts_of_an_earlier_agent_hold_and_removed_machines_are_forgotten() {
     judge.add(address(0), Verdict::Excluded, clock(0));
     judge.add(address(1), Verdict::Reachable, clock(0));
     judge.add(address(0), Verdict::Untested, clock(0));
-    assert_eq!(judge.step(clock(0), |_| Time::ZERO), [address(0)]);
+    assert_eq!(judge.step(clock(0), |_| Time::ZERO), [Probe { address: address(0), connects: true }]);
     judge.answered(address(0), clock(0), clock(1));
     assert_eq!(judge.verdict(address(0)), Verdict::Excluded, "one answer is not enough");
     judge.remove(address(0));
