@@ -35,7 +35,7 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    pub(crate) fn enter(&self, endpoint: &Arc<Endpoint>, waker: &Waker) -> Place<'_> {
+    pub(crate) fn enter(&self, endpoint: &Arc<Endpoint>, waker: &Waker) -> WaitingSlot<'_> {
         let Places { all, free } = &mut *self.places.borrow_mut();
         if all.is_empty() {
             self.first.notify_one();
@@ -46,7 +46,7 @@ impl Waiting {
         });
         let (endpoint, waker) = (endpoint.clone(), waker.clone());
         all[index] = Some(Attempt { endpoint, waker, quiet_rounds: QUIET_ROUNDS, is_alarmed: false });
-        Place { waiting: self, index }
+        WaitingSlot { waiting: self, index }
     }
 
     /// Runs rounds while there are attempts, and never returns.
@@ -79,12 +79,12 @@ impl Waiting {
 }
 
 /// Keeps an attempt among those that wait.
-pub(crate) struct Place<'a> {
+pub(crate) struct WaitingSlot<'a> {
     waiting: &'a Waiting,
     index: usize,
 }
 
-impl Place<'_> {
+impl WaitingSlot<'_> {
     /// Whether the endpoint was found excluded since the last call. The next such finding wakes the `waker`.
     pub(crate) fn take_alarm(&self, waker: &Waker) -> bool {
         self.waiting.places.borrow_mut().all[self.index].as_mut().is_some_and(|attempt| {
@@ -94,7 +94,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for WaitingSlot<'_> {
     fn drop(&mut self) {
         let Places { all, free } = &mut *self.waiting.places.borrow_mut();
         all[self.index] = None;
@@ -122,7 +122,8 @@ mod tests {
             let _ = tokio::time::timeout(FRESH * rounds + FRESH / 2, waiting.watch(&endpoints)).await;
             waiting.first.notify_one();
         };
-        let places: Vec<Place<'_>> = (0..1000).map(|_| waiting.enter(&endpoint, Waker::noop())).collect();
+        let places: Vec<WaitingSlot<'_>> =
+            (0..1000).map(|_| waiting.enter(&endpoint, Waker::noop())).collect();
         let alarms = || places.iter().filter(|place| place.take_alarm(Waker::noop())).count();
         pass(2).await;
         assert_eq!(queries.load(Relaxed), 0);
