@@ -115,7 +115,8 @@ mod tests {
     fn alternatives_cover_small_services_and_share_the_load_evenly() {
         for count in 1..=ALTERNATIVES - DRAWS {
             for word in 0..100 {
-                let seen = (0..ALTERNATIVES).fold(0, |seen, at| seen | 1 << alternative(word, at, count).unwrap());
+                let seen =
+                    (0..ALTERNATIVES).fold(0, |seen, at| seen | 1 << alternative(word, at, count).unwrap());
                 assert_eq!(seen, (1 << count) - 1, "{count} slots");
             }
         }
