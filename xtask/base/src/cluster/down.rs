@@ -236,7 +236,7 @@ fn shim_sockets(config: &Config) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Removes the interfaces of pods. The kernel would do that with their network namespaces, but on a busy machine only much later.
+/// Removes interfaces. The kernel would remove those of pods with their network namespaces, but on a busy machine only much later.
 fn remove_interfaces(indexes: &BTreeSet<u32>, left: &mut Vec<String>) {
     let remaining = || -> Vec<String> {
         let Ok(entries) = fs::read_dir("/sys/class/net") else { return Vec::new() };
@@ -262,8 +262,12 @@ fn remove_from_kernel(config: &Config, node: &Node) -> Vec<String> {
     let mut left = Vec::new();
     // The pinned maps contain the pods' interfaces, so they are read before they are removed.
     let known = skep_dataplane::status_from_pins(Path::new(BPFFS), &config.name, &node.name);
-    let indexes =
-        known.map(|status| status.pods.iter().map(|pod| pod.pod.ifindex).collect()).unwrap_or_default();
+    let known = known.unwrap_or_default();
+    // It outlasts the agent. Without programs of this cluster, it belongs to another one.
+    let probed =
+        fs::read_to_string("/sys/class/net/skep-node/ifindex").ok().filter(|_| !known.programs.is_empty());
+    let probed = probed.and_then(|index| index.trim().parse().ok());
+    let indexes = known.pods.iter().map(|pod| pod.pod.ifindex).chain(probed).collect();
     // Interfaces in a node's own network namespace are removed with the namespace.
     if config.lan.is_none() {
         remove_interfaces(&indexes, &mut left);
