@@ -1,12 +1,17 @@
 //! Work that must be done before this process ends, also if SIGINT or SIGTERM ends it.
 
+use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use anyhow::{Context, Result};
+use nix::sys::signal::Signal;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
+
+use crate::proc::Process;
+use crate::run::describe;
 
 type Work = Box<dyn FnOnce() + Send>;
 
@@ -59,6 +64,18 @@ pub fn or_else<T>(work: impl FnOnce() -> Result<T>, otherwise: impl FnOnce() + S
     Ok(result)
 }
 
+/// Starts a program that is killed at the end, unless it has exited.
+///
+/// # Errors
+/// When it cannot start, or the signals cannot be handled.
+pub fn spawn(command: &mut Command) -> Result<(Child, AtEnd)> {
+    handle_signals()?;
+    let child = command.spawn().with_context(|| format!("cannot start {}", describe(command)))?;
+    let process = Process::now(child.id().cast_signed());
+    let end = AtEnd::new(move || process.iter().for_each(|process| process.signal(Signal::SIGKILL)))?;
+    Ok((child, end))
+}
+
 fn pending() -> MutexGuard<'static, Vec<(u64, Work)>> {
     PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -106,6 +123,13 @@ mod tests {
         assert_eq!(failures.load(Ordering::Relaxed), 0);
         assert!(or_else(|| Err::<(), _>(anyhow::anyhow!("no disk")), count()).is_err());
         assert_eq!(failures.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn a_program_is_killed_at_the_end() {
+        let (mut child, end) = spawn(Command::new("sleep").arg("60")).unwrap();
+        drop(end);
+        assert_eq!(child.wait().unwrap().code(), None);
     }
 
     #[test]

@@ -14,13 +14,13 @@ use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 
 use crate::architecture::Architecture;
+use crate::at_end;
 use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
-use crate::run::describe;
 use crate::ui::{Step, Table};
 use fetch::{Emulator, KernelFiles};
 use guest::Guest;
@@ -156,7 +156,7 @@ fn boot(layout: &Layout, emulator: &Emulator, guest: &Guest, kernel: &KernelFile
     qemu.args(["-append", "console=ttyS0 quiet loglevel=1 panic=-1 no_timer_check mitigations=off"]);
     let log = fs::File::create(&console)?;
     qemu.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    let mut child = qemu.spawn().with_context(|| describe(&qemu))?;
+    let (mut child, _end) = at_end::spawn(&mut qemu)?;
     let (mut written, mut since) = (0, Instant::now());
     while child.try_wait()?.is_none() {
         let length = fs::metadata(&console).map_or(written, |file| file.len());

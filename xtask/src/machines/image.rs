@@ -15,12 +15,13 @@ use super::sharing;
 use super::table::{Computer, ENABLED, FILES, HARDWARE, LINKS, MASKED, PACKAGES, Suite};
 use crate::apt;
 use crate::architecture::Architecture;
+use crate::at_end;
 use crate::cannot_run::CannotRun;
 use crate::kernels::fetch::Emulator;
 use crate::kernels::initramfs::Archive;
 use crate::layout::Layout;
 use crate::proc::{tail, until};
-use crate::run::{captured, command, describe, text};
+use crate::run::{captured, command, text};
 use crate::ui::Step;
 
 /// Longest time that a machine may take to boot.
@@ -236,7 +237,7 @@ impl Image {
         qemu.args(["-chardev", "file,id=steps,path=steps", "-monitor", "stdio"]);
         let log = fs::File::create(run.join("emulator"))?;
         qemu.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
-        let mut child = qemu.spawn().with_context(|| format!("cannot start {}", describe(&qemu)))?;
+        let (mut child, _end) = at_end::spawn(&mut qemu)?;
         let mut ended = None;
         let started = until(START, || {
             ended = child.try_wait().ok().flatten();

@@ -12,9 +12,10 @@ use anyhow::{Context, Result, bail};
 
 use super::image::{FILES_DISK, Image, START, run_dir};
 use super::network::Card;
+use crate::at_end::{self, AtEnd};
 use crate::layout::Layout;
 use crate::proc::tail;
-use crate::run::{captured, command, describe};
+use crate::run::{captured, command};
 
 /// Time to wait for the response to a step after its time limit.
 const GRACE: Duration = Duration::from_secs(30);
@@ -27,6 +28,8 @@ const CAPTURE: &str = "capture.pcap";
 pub struct Machine {
     name: String,
     child: Child,
+    /// Ends the emulator after a signal.
+    _end: AtEnd,
     /// The machine's second serial port, for steps and their output.
     port: UnixStream,
     /// Received part of a line whose end is still missing.
@@ -68,13 +71,13 @@ impl Machine {
         qemu.stdin(Stdio::from(OwnedFd::from(emulator_port.try_clone()?)))
             .stdout(Stdio::from(OwnedFd::from(emulator_port)));
         qemu.stderr(fs::File::create(dir.join("emulator"))?);
-        let child = qemu.spawn().with_context(|| format!("cannot start {}", describe(&qemu)))?;
+        let (child, end) = at_end::spawn(&mut qemu)?;
         // Closes this process's copy of the emulator's socket, so that the connection closes when the emulator ends.
         drop(qemu);
         let log = fs::File::create(dir.join("steps"))?;
         let name = name.to_owned();
         let start = Instant::now();
-        let mut machine = Self { name, child, port, partial_line: Vec::new(), log, start, dir };
+        let mut machine = Self { name, child, _end: end, port, partial_line: Vec::new(), log, start, dir };
         machine.await_start()?;
         Ok(machine)
     }
