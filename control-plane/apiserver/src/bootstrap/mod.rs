@@ -13,7 +13,8 @@ use futures::future::try_join_all;
 use futures::{TryStreamExt, stream};
 use serde_json::Value;
 use skep_auth::authz::defaults;
-use skep_client::{Client, ClientExt, Collection, DeleteOptions, ListOptions, WriteOptions};
+use skep_client::{Client, ClientExt, Collection, DeleteOptions, ListOptions, Target, WriteOptions};
+use skep_object::json::text;
 use skep_object::{GroupResource, Status};
 use skep_registry::cache::{Caches, store_key};
 use skep_store::Store;
@@ -156,15 +157,16 @@ async fn service_range(client: &Arc<dyn Client>, cidrs: &[String]) -> Result<(),
     }
 }
 
+fn target_of(collection: &Collection, object: &Value) -> Target {
+    collection.item(text(object, "/metadata/namespace"), text(object, "/metadata/name"))
+}
+
 async fn find(
     client: &Arc<dyn Client>,
     collection: &Collection,
     object: &Value,
 ) -> Result<Option<Value>, Status> {
-    let text =
-        |key: &str| object.pointer(&format!("/metadata/{key}")).and_then(Value::as_str).unwrap_or_default();
-    let target = collection.item(text("namespace"), text("name"));
-    Ok(client.find(&target).await?.map(|found| found.value()))
+    Ok(client.find(&target_of(collection, object)).await?.map(|found| found.value()))
 }
 
 /// Creates the object if it does not exist; otherwise updates it if `change` returns a new version.
@@ -174,26 +176,14 @@ async fn ensure(
     desired: Value,
     change: impl Fn(Value) -> Option<Value>,
 ) -> Result<(), Status> {
-    let text =
-        |key: &str| desired.pointer(&format!("/metadata/{key}")).and_then(Value::as_str).unwrap_or_default();
-    let (namespace, name) = (text("namespace").to_owned(), text("name").to_owned());
+    let (target, options) = (target_of(collection, &desired), WriteOptions::default());
     // Retried after concurrent writes.
     for _ in 0..5 {
         let done = match find(client, collection, &desired).await? {
-            None => {
-                let place = if namespace.is_empty() {
-                    collection.clone()
-                } else {
-                    collection.within(namespace.clone())
-                };
-                client.create(&place, desired.clone(), &WriteOptions::default()).await.map(drop)
-            }
+            None => client.create(&target.collection, desired.clone(), &options).await.map(drop),
             Some(have) => match change(have) {
                 None => return Ok(()),
-                Some(changed) => {
-                    let target = collection.item(&namespace, &name);
-                    client.update(&target, changed, &WriteOptions::default()).await.map(drop)
-                }
+                Some(changed) => client.update(&target, changed, &options).await.map(drop),
             },
         };
         match done {
@@ -202,8 +192,8 @@ async fn ensure(
         }
     }
     Err(Status::internal(format!(
-        "cannot update {} {name}, because other clients change it at the same time",
-        collection.resource
+        "cannot update {} {}, because other clients change it at the same time",
+        collection.resource, target.name
     )))
 }
 
@@ -215,9 +205,7 @@ async fn update_or_recreate(
     change: fn(Value, &Value) -> Option<Value>,
 ) -> Result<(), Status> {
     if reconcile::needs_recreation(&find(client, collection, desired).await?, desired) {
-        let text = |key: &str| desired["metadata"][key].as_str().unwrap_or_default();
-        let target = collection.item(text("namespace"), text("name"));
-        match client.delete(&target, &DeleteOptions::default()).await {
+        match client.delete(&target_of(collection, desired), &DeleteOptions::default()).await {
             Err(status) if !status.is_not_found() => return Err(status),
             _ => {}
         }
