@@ -141,7 +141,7 @@ pub type ClientFor = Arc<dyn Fn(&'static str) -> Arc<dyn Client> + Send + Sync>;
 /// The shared informers, one per resource.
 pub(crate) struct Informers {
     client: Arc<dyn Client>,
-    by_collection: Mutex<HashMap<Collection, Informer>>,
+    by_collection: Arc<Mutex<HashMap<Collection, Informer>>>,
     pub(crate) pods: Informer,
     pub(crate) nodes: Informer,
     pub(crate) namespaces: Informer,
@@ -161,7 +161,7 @@ impl Informers {
             by_collection.insert(collection, informer.clone());
             informer
         };
-        Informers {
+        let informers = Informers {
             pods: all(PODS),
             nodes: all(NODES),
             namespaces: all(NAMESPACES),
@@ -171,12 +171,19 @@ impl Informers {
             replica_sets: all(REPLICA_SETS),
             deployments: all(DEPLOYMENTS),
             service_accounts: all(SERVICE_ACCOUNTS),
-            by_collection: Mutex::new(by_collection),
+            by_collection: Arc::new(Mutex::new(by_collection)),
             client,
-        }
+        };
+        // An informer stops with its last clone, which a controller that only adds a handler does not keep.
+        let kept = informers.by_collection.clone();
+        tokio::spawn(async move {
+            let _kept = kept;
+            std::future::pending::<()>().await;
+        });
+        informers
     }
 
-    /// The informer of a collection, started on first use.
+    /// The informer of a collection, which runs from its first use until the runtime ends.
     pub(crate) fn of(&self, collection: &Collection) -> Informer {
         let mut all = self.by_collection.lock();
         let start = || Informer::all(self.client.clone(), collection.clone());

@@ -1,4 +1,4 @@
-//! The condition `Unused` of claims.
+//! The protection of claims and volumes, and the condition `Unused`.
 
 use super::{settle, start};
 use crate::testing::Api;
@@ -32,4 +32,13 @@ async fn a_claim_is_unused_while_it_has_no_pod_that_may_still_run() {
     assert_eq!((unused().await, api.last(CLAIMS)), (json!("False"), written));
     api.remove("pods", &other);
     assert_eq!(unused().await, "True");
+}
+
+#[tokio::test(start_paused = true)]
+async fn volumes_are_protected_without_any_other_controller() {
+    let api = Api::start();
+    start(&api, "pv-protection").await;
+    api.put("persistentvolumes", json!({"metadata": {"name": "v"}}));
+    settle().await;
+    assert_eq!(api.named("persistentvolumes", "v").meta().finalizers.len(), 1);
 }
