@@ -4,7 +4,11 @@
 use super::forbidden;
 use bytes::Bytes;
 use serde_json::Value;
+use skep_object::device_claims::GROUP;
+use skep_object::pod::amounts::Amounts;
 use skep_object::quota::charge::Change;
+use skep_object::quota::devices::Related;
+use skep_object::quota::usage::has_devices;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::{Caches, local_key, prefix_of, store_status};
 use skep_registry::hooks::{TxnExtras, WriteRequest};
@@ -19,6 +23,14 @@ fn of_namespace(caches: &Caches, namespace: &str) -> Result<Vec<KeyValue>, Statu
     let prefix = format!("{}{namespace}/", prefix_of(&quotas()));
     let (from, to) = (prefix.as_bytes(), prefix_end(prefix.as_bytes()));
     Ok(caches.store().range(from, &to, 0, None).map_err(store_status)?.kvs)
+}
+
+/// The extended resources that a new ResourceClaim uses.
+fn extended(caches: &Caches, namespace: &str, claim: &Value, now: jiff::Timestamp) -> Amounts {
+    let classes = caches.peek_all(&GroupResource::new(GROUP, "deviceclasses"), None);
+    let pod = |name: &str| caches.peek(&GroupResource::new("", "pods"), namespace, name);
+    let present = caches.peek_all(&GroupResource::new(GROUP, "resourceclaims"), Some(namespace));
+    Related { classes: &classes, pod: &pod, now }.added(claim, &present)
 }
 
 /// The quota updates for the object's transaction; 403 if a quota would be exceeded.
@@ -46,13 +58,15 @@ pub(crate) fn charge(
         .map(|kv| serde_json::from_slice(&kv.value))
         .collect::<Result<_, _>>()
         .map_err(Status::internal)?;
-    let old = old.map(Object::value);
+    let (old, now) = (old.map(Object::value), jiff::Timestamp::now());
+    let new_claim = new.filter(|_| old.is_none() && has_devices(&resource));
     let change = Change {
         resource: &resource,
         subresource: request.subresource,
         old: old.as_ref(),
         new,
-        now: jiff::Timestamp::now(),
+        extended: &new_claim.map(|claim| extended(caches, request.namespace, claim, now)).unwrap_or_default(),
+        now,
     };
     let charged =
         skep_object::quota::charge::charge(&trees, &change).map_err(|refusal| forbidden(request, refusal))?;

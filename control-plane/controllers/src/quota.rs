@@ -7,10 +7,14 @@ use crate::runtime::{self, Key, Outcome, Queue};
 use crate::{Context, ManagedResource};
 use serde_json::Value;
 use skep_client::{Client, Collection, Informer, ListOptions, WriteOptions};
+use skep_object::json::text;
+use skep_object::pod::amounts::Amounts;
 use skep_object::quota::charge::recount;
+use skep_object::quota::devices::{Related, requester};
 use skep_object::quota::usage;
-use skep_object::{GroupResource, Object};
-use skep_views::collections::RESOURCE_QUOTAS;
+use skep_object::{GroupResource, Object, Status};
+use skep_views::collections::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -48,7 +52,51 @@ fn group_resource(managed: &ManagedResource) -> GroupResource {
     GroupResource { group: managed.kind.group.clone(), resource: managed.collection.resource.clone() }
 }
 
+/// Those of these quotas that limit an extended resource.
+fn of_extended(quotas: &[Arc<Object>]) -> Vec<Key> {
+    let limits = |quota: &&Arc<Object>| {
+        quota.value()["spec"]["hard"]
+            .as_object()
+            .is_some_and(|hard| hard.keys().any(|name| usage::limits_extended(name)))
+    };
+    quotas.iter().filter(limits).map(|quota| Key::of(quota)).collect()
+}
+
+/// Follows the changes after which claims may count as other extended resources than they were charged for.
+fn follow_devices(context: &Context, quotas: &Informer, queue: &Queue) {
+    let all = quotas.clone();
+    runtime::enqueue(&context.informers.of(&DEVICE_CLASSES), queue, move |change| {
+        let name = |class: &Object| text(&class.value(), "/spec/extendedResourceName").to_owned();
+        if runtime::concerns(change, name) { of_extended(&all.list()) } else { Vec::new() }
+    });
+    let all = quotas.clone();
+    runtime::enqueue(&context.informers.of(&RESOURCE_CLAIMS), queue, move |change| {
+        let Some(claim) = change.latest() else { return Vec::new() };
+        let keys = of_extended(&all.namespace(&claim.meta().namespace));
+        let pod = |claim: &Object| requester(&claim.value()).map(|(_, uid)| uid.to_owned());
+        if !keys.is_empty() && runtime::concerns(change, pod) { keys } else { Vec::new() }
+    });
+}
+
 impl Controller {
+    /// The extended resources that the ResourceClaims among these lists use.
+    async fn extended(&self, lists: &[(&GroupResource, Vec<Arc<Object>>)]) -> Result<Amounts, Status> {
+        let of = |wanted: Collection| {
+            let found = lists.iter().filter(move |(of, _)| {
+                of.group == wanted.group_version.group && of.resource == wanted.resource
+            });
+            found.flat_map(|(_, objects)| objects)
+        };
+        if of(RESOURCE_CLAIMS).next().is_none() {
+            return Ok(Amounts::new());
+        }
+        let classes = self.client.list(&DEVICE_CLASSES, &ListOptions::default()).await?.items;
+        let pods: HashMap<&str, &Arc<Object>> = of(PODS).map(|pod| (&*pod.meta().name, pod)).collect();
+        let pod = |name: &str| pods.get(name).copied().cloned();
+        let related = Related { classes: &classes, pod: &pod, now: jiff::Timestamp::now() };
+        Ok(related.usage(of(RESOURCE_CLAIMS).map(|claim| claim.value())))
+    }
+
     async fn recalculate(&self, key: Key) -> Outcome {
         let target = RESOURCE_QUOTAS.item(&key.namespace, &key.name);
         let Some(found) = self.quotas.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -71,11 +119,12 @@ impl Controller {
             }
         }
         let resources: Vec<GroupResource> = known.iter().map(|(resource, _)| resource.clone()).collect();
+        let extended = self.extended(&lists).await?;
         // One decoded object at a time is in memory.
         let all = lists.iter().flat_map(|(resource, objects)| {
             objects.iter().map(move |object| (*resource, counted(resource, object)))
         });
-        let mut status = recount(&quota, &resources, all, jiff::Timestamp::now());
+        let mut status = recount(&quota, &resources, all, &extended, jiff::Timestamp::now());
         // The usage of a resource that cannot be listed stays as it is, or unknown. The other limits must still take effect.
         for name in hard.keys().filter(|name| unlisted.iter().any(|(of, _)| usage::tracks(of, name))) {
             let Some(used) = status["used"].as_object_mut() else { break };
@@ -100,6 +149,7 @@ pub(crate) fn start(context: &Context) {
         Some(new) if needs_recalculation(change.old.as_deref(), new) => vec![Key::of(new)],
         _ => Vec::new(),
     });
+    follow_devices(context, &informer, &queue);
     let (all, later, quotas) = (informer.clone(), queue.clone(), informer);
     tokio::spawn(async move {
         loop {

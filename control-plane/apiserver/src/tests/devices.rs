@@ -2,6 +2,7 @@
 
 use super::secure::{ROOT, secure};
 use serde_json::{Value, json};
+use skep_object::device_claims::EXTENDED_CLAIM;
 
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/d/resourceclaims";
 const TEMPLATES: &str = "/apis/resource.k8s.io/v1/namespaces/d/resourceclaimtemplates";
@@ -55,4 +56,40 @@ async fn quotas_limit_the_devices_of_a_class() {
     let refused = test_server.write(ROOT, "POST", CLAIMS, claim("b")).await;
     let why = format!("exceeded quota: q, requested: {NAME}=2, used: {NAME}=2, limited: {NAME}=3");
     assert_eq!(refused, (403, format!("resourceclaims.resource.k8s.io \"b\" is forbidden: {why}")));
+}
+
+#[tokio::test]
+async fn no_claim_gets_around_the_quota_of_an_extended_resource() {
+    const CLASSES: &str = "/apis/resource.k8s.io/v1/deviceclasses";
+    for resource in ["example.com/gpu", "deviceclass.resource.kubernetes.io/gpu"] {
+        let (test_server, name) = (secure().await, format!("requests.{resource}"));
+        let class = json!({"metadata": {"name": "gpu"}, "spec": {"extendedResourceName": "example.com/gpu"}});
+        test_server.make(CLASSES, class).await;
+        let (quotas, hard) = ("/api/v1/namespaces/d/resourcequotas", json!({&name: "3"}));
+        let mut quota =
+            test_server.make(quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": hard}})).await;
+        quota["status"] = json!({"hard": hard, "used": {&name: "0"}});
+        assert_eq!(test_server.write(ROOT, "PUT", &format!("{quotas}/q/status"), quota).await.0, 200);
+        let container = json!({"name": "c", "image": "i", "resources": {"limits": {resource: "2"}}});
+        let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [container]}});
+        let uid = test_server.make("/api/v1/namespaces/d/pods", pod).await["metadata"]["uid"].take();
+
+        let claim = |name: &str, is_extended: bool, uid: &Value| {
+            let owner =
+                json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": true});
+            let annotations = json!({EXTENDED_CLAIM: is_extended.to_string()});
+            let metadata = json!({"name": name, "annotations": annotations, "ownerReferences": [owner]});
+            json!({"metadata": metadata, "spec": spec(false, 2)})
+        };
+        let refuses = async |claim: Value| {
+            let (code, message) = test_server.write(ROOT, "POST", CLAIMS, claim).await;
+            let why = format!("requested: {name}=2, used: {name}=2, limited: {name}=3");
+            assert!(code == 403 && message.ends_with(&why), "{code} {message}");
+        };
+        refuses(claim("plain", false, &uid)).await;
+        refuses(claim("of-another-pod", true, &json!("other"))).await;
+        // The pod is charged for these devices.
+        test_server.make(CLAIMS, claim("own", true, &uid)).await;
+        refuses(claim("second", true, &uid)).await;
+    }
 }

@@ -1,6 +1,6 @@
 //! Which ResourceClaims a pod uses, and who uses a ResourceClaim (`k8s.io/dynamic-resource-allocation/resourceclaim`).
 
-use crate::json::list;
+use crate::json::{annotation, list};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -70,6 +70,11 @@ pub fn pod_claims(spec: &Value, status: &Value) -> Vec<PodClaim> {
         ..PodClaim::default()
     });
     list(spec, "/resourceClaims").iter().filter_map(read).chain(extended).collect()
+}
+
+/// Whether a claim is for the extended resources of a pod.
+pub fn is_extended_claim(claim: &Value) -> bool {
+    annotation(claim, EXTENDED_CLAIM) == Some("true")
 }
 
 /// The allocated devices of a claim; none if it has no allocation.

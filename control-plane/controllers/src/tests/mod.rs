@@ -1,5 +1,6 @@
 //! Tests of running controllers, with their informers, handlers and queues, against the in-memory API.
 
+mod device_quotas;
 mod gateway;
 mod later_kinds;
 mod random;

@@ -24,7 +24,8 @@ fn text(amounts: &Amounts) -> String {
 }
 
 fn change<'a>(resource: &'a GroupResource, old: Option<&'a Value>, new: Option<&'a Value>) -> Change<'a> {
-    Change { resource, subresource: "", old, new, now: now() }
+    static NONE: Amounts = Amounts::new();
+    Change { resource, subresource: "", old, new, extended: &NONE, now: now() }
 }
 
 #[test]
@@ -170,7 +171,7 @@ fn usage_can_be_recalculated() {
     let known = [pods.clone(), maps.clone(), events.clone()];
     let objects = [json!({}), pod(json!({})), json!({}), json!({})];
     let all = [(&maps, &objects[0]), (&pods, &objects[1]), (&maps, &objects[2]), (&events, &objects[3])];
-    let status = recount(&quota, &known, all, now());
+    let status = recount(&quota, &known, all, &Amounts::new(), now());
     assert_eq!(status["used"], json!({"pods": "1", "count/configmaps": "2"}));
     assert_eq!(status["hard"]["example.com/unknown"], "1");
 }

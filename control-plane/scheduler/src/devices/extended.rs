@@ -1,13 +1,11 @@
 //! Claims for the extended resources of pods: the scheduler creates them before it binds a pod, and deletes them if that fails.
 
 use crate::Scheduler;
-use crate::core::devices::{
-    Allocation, Definitions, DeviceNeeds, ExtendedClaim, ExtendedResource, is_extended_claim, reserve,
-};
+use crate::core::devices::{Allocation, Definitions, DeviceNeeds, ExtendedClaim, ExtendedResource, reserve};
 use crate::core::model::Pod;
 use serde_json::{Value, json};
 use skep_client::{DeleteOptions, Patch, WriteOptions};
-use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED};
+use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, is_extended_claim};
 use skep_object::{Object, Status};
 use skep_views::collections::{PODS, RESOURCE_CLAIMS};
 use std::cmp::Reverse;

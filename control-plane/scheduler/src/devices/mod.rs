@@ -5,7 +5,7 @@ mod readiness;
 
 use crate::core::devices::{
     AllocatedClaim, AllocatedDevice, Allocation, ClaimRequest, Definitions, DeviceNeeds, DevicesInUse, Pools,
-    allocated_devices, is_extended_claim, release, reserve,
+    allocated_devices, release, reserve,
 };
 use crate::core::model::Pod;
 use crate::core::plugins::filter::Plugin;
@@ -16,7 +16,9 @@ use skep_api::compiling::{self, MAX_COMPILED};
 use skep_api::expressions::devices::{Compilation, DeviceCompiler};
 use skep_client::follow::BACKOFF;
 use skep_client::{Change, Client, Informer, ListOptions, Patch, Target, WriteOptions};
-use skep_object::device_claims::{ADMIN_ACCESS, FINALIZER, PodClaim, allocation, has_room, is_reserved_for};
+use skep_object::device_claims::{
+    ADMIN_ACCESS, FINALIZER, PodClaim, allocation, has_room, is_extended_claim, is_reserved_for,
+};
 use skep_object::{Meta, Object, Status};
 use skep_views::collections::{DEVICE_CLASSES, DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES};
 use skep_views::{DeviceTaintRule, View};

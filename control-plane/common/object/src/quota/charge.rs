@@ -2,6 +2,7 @@
 
 use super::scope::scopes_match;
 use super::usage::{is_ignored, missing_resources, tracks, usage};
+use crate::device_claims::GROUP;
 use crate::group::GroupResource;
 use crate::json::text;
 use crate::pod::amounts::{Amounts, add, amounts};
@@ -20,6 +21,8 @@ pub struct Change<'a> {
     pub old: Option<&'a Value>,
     /// The new object; `None` for a delete.
     pub new: Option<&'a Value>,
+    /// The [usage of a new claim](super::devices) as extended resources.
+    pub extended: &'a Amounts,
     /// The current time.
     pub now: jiff::Timestamp,
 }
@@ -115,7 +118,9 @@ pub fn charge(quotas: &[Value], change: &Change<'_>) -> Result<Vec<Charged>, Ref
         let usage_of = |object: Option<&Value>| {
             object.map(|o| usage(change.resource, o, change.now)).unwrap_or_default()
         };
-        if let Some(quota) = apply(quota, &names, &usage_of(old), &usage_of(new), strict)? {
+        let mut after = usage_of(new);
+        add(&mut after, change.extended);
+        if let Some(quota) = apply(quota, &names, &usage_of(old), &after, strict)? {
             charged.push(Charged { index, quota });
         }
     }
@@ -208,15 +213,19 @@ fn to_json(amounts: &Amounts) -> Value {
 }
 
 /// The status that a quota should have, given all objects of its namespace: `hard` is copied from its spec, and `used` contains
-/// the names in `hard` that apply to `known` resources.
+/// the names in `hard` that apply to `known` resources. `extended` is the [usage of the claims](super::devices) as extended resources.
 pub fn recount<'a, O: Borrow<Value>>(
     quota: &Value,
     known: &[GroupResource],
     objects: impl IntoIterator<Item = (&'a GroupResource, O)>,
+    extended: &Amounts,
     now: jiff::Timestamp,
 ) -> Value {
     let hard = amounts(quota.pointer("/spec/hard"));
     let mut sum = Amounts::new();
+    if scopes_match(quota, &GroupResource::new(GROUP, "resourceclaims"), &Value::Null) {
+        add(&mut sum, extended);
+    }
     for (resource, object) in objects {
         let object: &Value = object.borrow();
         if !is_ignored(resource) && scopes_match(quota, resource, object) {

@@ -1,6 +1,6 @@
 //! The usage of objects that quotas count (`pkg/quota/v1/evaluator/core`).
 
-use crate::device_claims::{GROUP, requested_devices};
+use crate::device_claims::{CLASS_RESOURCE, GROUP, requested_devices};
 use crate::group::GroupResource;
 use crate::pod::amounts::{Amounts, Part, effective};
 use crate::quantity::{Quantity, QuantityFormat};
@@ -14,7 +14,7 @@ const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
 const OF_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
 const COMPUTE: &[&str] = &["cpu", "memory", "ephemeral-storage"];
 
-fn count(number: i64) -> Quantity {
+pub(super) fn count(number: i64) -> Quantity {
     Quantity::new(number, QuantityFormat::DecimalSi)
 }
 
@@ -29,8 +29,17 @@ fn core(resource: &GroupResource) -> &str {
 }
 
 /// Whether objects of a resource ask for devices.
-fn has_devices(resource: &GroupResource) -> bool {
+pub fn has_devices(resource: &GroupResource) -> bool {
     resource.group == GROUP && resource.resource == "resourceclaims"
+}
+
+/// Whether an entry of a quota limits an extended resource, which may have the name of a DeviceClass.
+pub fn limits_extended(name: &str) -> bool {
+    name.strip_prefix("requests.").is_some_and(is_device)
+}
+
+fn is_device(resource: &str) -> bool {
+    resource.starts_with(CLASS_RESOURCE) || is_extended(resource)
 }
 
 /// Whether quotas do not apply to a resource.
@@ -40,18 +49,19 @@ pub fn is_ignored(resource: &GroupResource) -> bool {
 
 /// Whether an entry of a quota applies to objects of a resource.
 pub fn tracks(resource: &GroupResource, name: &str) -> bool {
-    if name == count_name(resource) || has_devices(resource) && name.ends_with(OF_DEVICE_CLASS) {
+    if name == count_name(resource) {
         return true;
+    }
+    if has_devices(resource) {
+        return name.ends_with(OF_DEVICE_CLASS) || limits_extended(name);
     }
     match core(resource) {
         "pods" => {
             let compute = |name: &str| COMPUTE.contains(&name);
             let prefixed =
                 ["requests.", "limits."].iter().any(|prefix| name.strip_prefix(prefix).is_some_and(compute));
-            let device =
-                name.starts_with("requests.") && name.contains('/') && !name.contains("kubernetes.io/");
             let pages = name.starts_with("hugepages-") || name.starts_with("requests.hugepages-");
-            name == "pods" || compute(name) || prefixed || device || pages
+            name == "pods" || compute(name) || prefixed || limits_extended(name) || pages
         }
         "services" => matches!(name, "services" | "services.nodeports" | "services.loadbalancers"),
         "persistentvolumeclaims" => {
@@ -115,7 +125,7 @@ fn compute(requests: &Amounts, limits: &Amounts) -> Amounts {
         if plain {
             used.insert(name.clone(), *amount);
         }
-        if plain || is_extended(name) {
+        if plain || is_device(name) {
             used.insert(format!("requests.{name}"), *amount);
         }
     }

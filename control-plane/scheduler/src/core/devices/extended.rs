@@ -179,15 +179,10 @@ impl ExtendedClaim {
     }
 }
 
-/// Whether a claim is for the extended resources of a pod.
-pub fn is_extended_claim(claim: &Value) -> bool {
-    let annotations = claim.pointer("/metadata/annotations");
-    annotations.and_then(|all| all.get(EXTENDED_CLAIM)).is_some_and(|value| value == "true")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_object::device_claims::is_extended_claim;
 
     #[test]
     fn brief_containers_use_the_devices_of_later_ones() {

@@ -13,9 +13,7 @@ mod usage;
 
 pub use allocation::Allocation;
 pub use binding::{Readiness, has_binding_conditions, readiness};
-pub use extended::{
-    ContainerRequest, ExtendedClaim, ExtendedResource, container_requests, is_extended_claim,
-};
+pub use extended::{ContainerRequest, ExtendedClaim, ExtendedResource, container_requests};
 pub use inventory::{DeviceId, Inventory};
 pub use pools::Pools;
 pub use request::{ClaimRequest, Definitions};
