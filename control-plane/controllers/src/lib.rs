@@ -62,7 +62,7 @@ pub use policies::PolicyChecker;
 use selection::{CONTROLLERS, GARBAGE_COLLECTOR, OWN};
 pub use selection::{Selection, is_own};
 use skep_client::{Client, Collection, Informer};
-use skep_object::GroupVersionKind;
+use skep_object::{GroupResource, GroupVersionKind};
 use skep_views::collections::{
     DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, NAMESPACES, NODES, PODS, REPLICA_SETS, SECRETS,
     SERVICE_ACCOUNTS, SERVICES,
@@ -92,6 +92,13 @@ pub struct ManagedResource {
     pub kind: GroupVersionKind,
     /// Whether it is namespaced.
     pub namespaced: bool,
+}
+
+impl ManagedResource {
+    /// Its name in all versions.
+    fn group_resource(&self) -> GroupResource {
+        GroupResource::new(self.kind.group.clone(), self.collection.resource.clone())
+    }
 }
 
 /// Configuration of the controllers.

@@ -48,10 +48,6 @@ struct Controller {
     resources: watch::Receiver<Vec<ManagedResource>>,
 }
 
-fn group_resource(managed: &ManagedResource) -> GroupResource {
-    GroupResource { group: managed.kind.group.clone(), resource: managed.collection.resource.clone() }
-}
-
 /// Those of these quotas that limit an extended resource.
 fn of_extended(quotas: &[Arc<Object>]) -> Vec<Key> {
     let limits = |quota: &&Arc<Object>| {
@@ -104,7 +100,7 @@ impl Controller {
         let known: Vec<(GroupResource, Collection)> = {
             let resources = self.resources.borrow();
             let namespaced = resources.iter().filter(|managed| managed.namespaced);
-            namespaced.map(|managed| (group_resource(managed), managed.collection.clone())).collect()
+            namespaced.map(|managed| (managed.group_resource(), managed.collection.clone())).collect()
         };
         let hard = part(&quota, "/spec/hard").and_then(Value::as_object).cloned().unwrap_or_default();
         let (mut lists, mut unlisted) = (Vec::new(), Vec::new());

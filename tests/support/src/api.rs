@@ -64,6 +64,8 @@ struct State {
     stalled: BTreeSet<(&'static str, ObjectKey)>,
     /// The errors of lists, by API version.
     failing: BTreeMap<&'static str, Status>,
+    /// See [`Api::set_served`].
+    unserved: BTreeSet<&'static str>,
     /// See [`Api::refuse_reads`].
     unreadable: BTreeMap<&'static str, Reason>,
     /// See [`Api::lists`].
@@ -222,6 +224,13 @@ impl Api {
         self.change(|state| state.failing.insert(version, status));
     }
 
+    /// Answers reads of single objects in this version of any group as for an unknown path, or serves them again.
+    pub fn set_served(&self, version: &'static str, is_served: bool) {
+        self.change(
+            |state| if is_served { state.unserved.remove(version) } else { state.unserved.insert(version) },
+        );
+    }
+
     /// Never answers these requests.
     pub fn stall(&self, verb: &'static str, resource: &str, name: &str) {
         self.change(|state| state.stalled.insert((verb, (resource.into(), "d".into(), name.into()))));
@@ -290,6 +299,9 @@ impl Client for Api {
         let overlaps = self.state.lock().script.reads_overlap;
         if overlaps {
             tokio::task::yield_now().await;
+        }
+        if self.state.lock().unserved.contains(&*target.collection.group_version.version) {
+            return Err(Status::unknown_path());
         }
         self.state.lock().writable("get", &key(target), None, None)
     }

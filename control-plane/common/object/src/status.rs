@@ -290,6 +290,11 @@ impl Status {
         self.reason == Reason::NotFound
     }
 
+    /// Whether the object of this name does not exist. Another 404 may only mean that its resource is not served in this version.
+    pub fn is_missing(&self, name: &str) -> bool {
+        self.is_not_found() && self.details.as_ref().is_some_and(|details| details.name == name)
+    }
+
     /// Whether a retry with the latest version may succeed.
     pub fn is_conflict(&self) -> bool {
         self.reason == Reason::Conflict

@@ -1,4 +1,4 @@
-//! The graph of owners and dependents, and what to do with each object; no I/O. Pure: no clock or I/O.
+//! The graph of owners and dependents, and what to do with each object. Pure: no clock or I/O.
 
 use skep_object::meta::OwnerReference;
 use skep_object::{Meta, Object};
@@ -140,24 +140,25 @@ impl Graph {
         affected
     }
 
-    /// Removes the objects of a resource that is no longer watched. They are not treated as deleted, so their dependents are not
-    /// affected.
-    pub(super) fn forget(&mut self, resource: usize) {
+    /// Removes the objects of a resource, except some. They are not treated as deleted: their dependents are returned, and have to
+    /// check their owners.
+    pub(super) fn forget(&mut self, resource: usize, kept: &HashSet<Uid>) -> Vec<Uid> {
         let known: Vec<Uid> = self
             .nodes
             .iter()
-            .filter(|(_, node)| node.resource == resource)
+            .filter(|(uid, node)| node.resource == resource && !kept.contains(*uid))
             .map(|(uid, _)| uid.clone())
             .collect();
-        for uid in known {
-            let Some(node) = self.nodes.remove(&uid) else { continue };
+        for uid in &known {
+            let Some(node) = self.nodes.remove(uid) else { continue };
             for owner in &node.meta().owner_references {
                 if let Some(set) = self.dependents.get_mut(&owner.uid) {
-                    set.remove(&uid);
+                    set.remove(uid);
                 }
             }
         }
         self.dependents.retain(|_, set| !set.is_empty());
+        known.iter().filter_map(|uid| self.dependents.get(uid)).flatten().cloned().collect()
     }
 
     /// Removes a deleted object, and returns the objects whose next action may have changed.
@@ -448,9 +449,10 @@ mod tests {
         graph.upsert(0, &object("a", &[], None));
         graph.upsert(1, &object("b", &[("a", true)], None));
         assert_eq!(graph.next_action("b"), Action::Keep);
-        graph.forget(0);
+        assert_eq!(graph.forget(0, &HashSet::from(["a".into()])), [] as [Uid; 0]);
+        assert_eq!(graph.forget(0, &HashSet::new()), ["b".into()] as [Uid; 1]);
         assert!(matches!(graph.next_action("b"), Action::CheckOwners(_)));
-        graph.forget(1);
+        graph.forget(1, &HashSet::new());
         assert!(graph.nodes.is_empty() && graph.dependents.is_empty());
     }
 }

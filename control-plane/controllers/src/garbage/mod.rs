@@ -1,23 +1,27 @@
 //! The garbage collector: deletes objects whose owners are deleted.
 
 mod graph;
+mod watches;
 
-use crate::runtime::{Key, Outcome, Queue, work};
+use crate::runtime::{Outcome, Queue, work};
 use crate::{Context, ManagedResource};
 use futures::StreamExt;
 use graph::{Action, Graph, Node, Uid};
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 use skep_client::{
-    Change, Client, Collection, DeleteOptions, Informer, Patch, Propagation, Recorder, Reference, Target,
+    Change, Client, ClientExt, DeleteOptions, Informer, Patch, Propagation, Recorder, Reference, Target,
     WriteOptions,
 };
 use skep_object::meta::OwnerReference;
 use skep_object::{GroupResource, GroupVersion, Meta, Status};
+use skep_views::collections::CUSTOM_RESOURCE_DEFINITIONS;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
+use watches::Watches;
 
 /// Delay before an owner that waits for its dependents is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -28,9 +32,6 @@ const WORKERS: usize = 20;
 /// Number of an owner's dependents that are changed at the same time.
 const CONCURRENT_CHANGES: usize = 16;
 
-/// How long a removed resource is still watched, so that its last deletions are seen.
-const UNWATCH_DELAY: Duration = Duration::from_secs(30);
-
 /// How long the first list of a resource may take. A custom resource cannot be listed while its conversion webhook is down.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,18 +39,13 @@ struct Collector {
     client: Arc<dyn Client>,
     events: Recorder,
     graph: Mutex<Graph>,
-    /// All resources ever watched; graph nodes refer to them by index, so none is removed.
+    /// All resources ever watched, each in its latest version; graph nodes refer to them by index, so none is removed.
     resources: RwLock<Vec<ManagedResource>>,
+    served: watch::Receiver<Vec<ManagedResource>>,
+    /// The names of the CustomResourceDefinitions whose deletion was seen.
+    deleted_definitions: Mutex<HashSet<Box<str>>>,
     /// The resources whose objects are not in the graph yet, and since when they are watched.
     unlisted: Mutex<HashMap<usize, Instant>>,
-}
-
-/// The watched resources.
-struct WatchedResources {
-    collector: Arc<Collector>,
-    queue: Queue,
-    /// Index and task of each.
-    tasks: HashMap<Collection, (usize, tokio::task::JoinHandle<()>)>,
 }
 
 /// Starts the collector once all resources have been listed, or after [`LIST_TIMEOUT`].
@@ -60,16 +56,17 @@ pub(crate) async fn start(context: &Context) {
         client,
         graph: Mutex::default(),
         resources: RwLock::default(),
+        served: context.config.resources.clone(),
+        deleted_definitions: Mutex::default(),
         unlisted: Mutex::default(),
     });
     let queue = Queue::default();
     let mut resources = context.config.resources.clone();
-    let mut watched =
-        WatchedResources { collector: collector.clone(), queue: queue.clone(), tasks: HashMap::new() };
+    let mut watched = Watches::new(collector.clone(), queue.clone());
     let first = resources.borrow_and_update().clone();
     let informers: Vec<Informer> = first.iter().map(|r| context.informers.of(&r.collection)).collect();
     for (resource, informer) in first.iter().zip(&informers) {
-        watched.watch(resource.clone(), informer.clone());
+        watched.watch(resource.clone(), informer.clone()).await;
     }
     let deadline = Instant::now() + LIST_TIMEOUT;
     for (resource, informer) in first.iter().zip(&informers) {
@@ -81,7 +78,7 @@ pub(crate) async fn start(context: &Context) {
     tokio::spawn(async move {
         while resources.changed().await.is_ok() {
             let now = resources.borrow_and_update().clone();
-            watched.change(now, &client);
+            watched.change(now, &client).await;
         }
     });
     work("garbage", &queue, WORKERS, move |key| {
@@ -90,68 +87,14 @@ pub(crate) async fn start(context: &Context) {
     });
 }
 
-impl WatchedResources {
-    /// Starts to watch a resource.
-    fn watch(&mut self, resource: ManagedResource, informer: Informer) {
-        let collection = resource.collection.clone();
-        let index = {
-            let mut all = self.collector.resources.write();
-            all.push(resource);
-            all.len() - 1
-        };
-        self.collector.unlisted.lock().insert(index, Instant::now());
-        let (collector, queue) = (self.collector.clone(), self.queue.clone());
-        let task = tokio::spawn(async move {
-            // Holding the informer keeps it running.
-            let mut changes = informer.subscribe();
-            let apply = |change: Change| {
-                for uid in collector.update_graph(index, &change) {
-                    queue.add(Key::new("", &uid));
-                }
-            };
-            informer.synced().await;
-            let mut listed = changes.len();
-            while listed > 0
-                && let Some(change) = changes.recv().await
-            {
-                apply(change);
-                listed -= 1;
-            }
-            collector.unlisted.lock().remove(&index);
-            while let Some(change) = changes.recv().await {
-                apply(change);
-            }
-        });
-        self.tasks.insert(collection, (index, task));
-    }
-
-    /// Watches new resources and stops watching removed ones.
-    fn change(&mut self, now: Vec<ManagedResource>, client: &Arc<dyn Client>) {
-        let wanted: HashSet<&Collection> = now.iter().map(|resource| &resource.collection).collect();
-        let gone: Vec<Collection> =
-            self.tasks.keys().filter(|watched| !wanted.contains(watched)).cloned().collect();
-        for resource in now {
-            if !self.tasks.contains_key(&resource.collection) {
-                let informer = Informer::all(client.clone(), resource.collection.clone());
-                self.watch(resource, informer);
-            }
-        }
-        for collection in gone {
-            let Some((index, task)) = self.tasks.remove(&collection) else { continue };
-            let collector = self.collector.clone();
-            collector.unlisted.lock().remove(&index);
-            tokio::spawn(async move {
-                tokio::time::sleep(UNWATCH_DELAY).await;
-                task.abort();
-                collector.graph.lock().forget(index);
-            });
-        }
-    }
-}
-
 impl Collector {
     /// Updates the graph, and returns the objects to reconcile.
     fn update_graph(&self, resource: usize, change: &Change) -> Vec<Uid> {
+        if let (Some(old), None) = (&change.old, &change.new)
+            && self.resources.read()[resource].collection == CUSTOM_RESOURCE_DEFINITIONS
+        {
+            self.deleted_definitions.lock().insert(old.meta().name.clone());
+        }
         let mut graph = self.graph.lock();
         let mut affected = Vec::new();
         match (&change.old, &change.new) {
@@ -159,7 +102,14 @@ impl Collector {
                 affected.extend(graph.remove(&old.meta().uid));
                 affected.extend(graph.upsert(resource, new));
             }
-            (_, Some(new)) => affected.extend(graph.upsert(resource, new)),
+            (Some(_), Some(new)) => affected.extend(graph.upsert(resource, new)),
+            (None, Some(new)) => {
+                affected.extend(graph.upsert(resource, new));
+                // A former watch has added the object, and its deletion may have failed while its version was not served.
+                if affected.is_empty() {
+                    affected.push(new.meta().uid.clone());
+                }
+            }
             (Some(old), None) => affected.extend(graph.remove(&old.meta().uid)),
             (None, None) => {}
         }
@@ -270,12 +220,12 @@ impl Collector {
         self.events.warning(&about, "OwnerRefInvalidNamespace", message);
     }
 
-    /// The resource of an owner.
+    /// The resource of an owner, even if it is no longer served.
     fn resource_of(&self, owner: &OwnerReference) -> Option<ManagedResource> {
         let version = GroupVersion::parse(&owner.api_version);
-        // The latest one, since a custom resource may have been removed and created again.
         let wanted = |r: &&ManagedResource| r.kind.kind == *owner.kind && r.kind.group == version.group;
-        self.resources.read().iter().rfind(wanted).cloned()
+        let served = self.served.borrow().iter().find(wanted).cloned();
+        served.or_else(|| self.resources.read().iter().rfind(wanted).cloned())
     }
 
     /// Whether an owner does not exist or is another object with the same name.
@@ -288,9 +238,20 @@ impl Collector {
         let namespace = if resource.namespaced { &*dependent.meta().namespace } else { "" };
         match self.client.get(&resource.collection.item(namespace, &owner.name)).await {
             Ok(found) => Ok(found.meta().uid != owner.uid),
-            Err(status) if status.is_not_found() => Ok(true),
+            Err(status) if status.is_missing(&owner.name) => Ok(true),
+            // The objects of a resource that is not served may still exist.
+            Err(status) if status.is_not_found() => self.is_undefined(resource).await,
             Err(status) => Err(status),
         }
+    }
+
+    /// Whether the definition of a resource was deleted, and with it all objects.
+    async fn is_undefined(&self, resource: &ManagedResource) -> Result<bool, Status> {
+        let name = resource.group_resource().to_string();
+        if !self.deleted_definitions.lock().contains(name.as_str()) {
+            return Ok(false);
+        }
+        Ok(self.client.find(&CUSTOM_RESOURCE_DEFINITIONS.object(name)).await?.is_none())
     }
 
     /// Deletes the dependents of an owner, or removes it from them if it orphans them. Returns the first error: one dependent that
@@ -400,7 +361,7 @@ impl Collector {
 }
 
 fn cannot_list(resource: &ManagedResource) -> String {
-    let name = GroupResource::new(resource.kind.group.clone(), resource.collection.resource.clone());
+    let name = resource.group_resource();
     format!("{name} cannot be listed: `kubectl get {name} -A` shows the cause")
 }
 

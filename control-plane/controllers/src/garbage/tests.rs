@@ -1,5 +1,6 @@
 use super::*;
 use crate::testing::Api;
+use skep_client::Collection;
 use skep_object::{GroupVersionKind, Object};
 use skep_views::collections::{CONFIG_MAPS, SERVICES};
 
@@ -17,6 +18,8 @@ fn collector(api: &Arc<Api>) -> Collector {
         events: Recorder::start(api.clone(), "test", ""),
         graph: Mutex::default(),
         unlisted: Mutex::default(),
+        served: watch::channel(Vec::new()).1,
+        deleted_definitions: Mutex::default(),
         resources: RwLock::new(vec![resource("services", "Service"), resource("configmaps", "ConfigMap")]),
     }
 }

@@ -233,7 +233,7 @@ impl Controller {
     async fn rewrite(&self, collection: &Collection, object: &Key) -> Result<(), Status> {
         let target = collection.item(&object.namespace, &object.name);
         match self.client.patch(&target, &Patch::Merge(json!({})), &WriteOptions::default()).await {
-            Err(status) if !plan::is_deleted(&status, &object.name) => {
+            Err(status) if !status.is_missing(&object.name) => {
                 Err(Status { message: format!("{}: {status}", target.path()), ..status })
             }
             _ => Ok(()),

@@ -114,11 +114,6 @@ pub(super) fn definition_ended(mut definition: Value, is_success: bool, now: Tim
     Some(status_patch(&definition))
 }
 
-/// Whether a write has failed because its object was deleted, rather than because the resource is no longer served in this version.
-pub(super) fn is_deleted(status: &Status, name: &str) -> bool {
-    status.is_not_found() && status.details.as_ref().is_some_and(|details| details.name == name)
-}
-
 /// Whether the same request may succeed later.
 pub(super) fn is_temporary(status: &Status) -> bool {
     matches!(status.code, 404 | 409 | 410 | 429 | 500..)
@@ -177,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_version_that_is_no_longer_served_is_not_taken_for_a_deleted_object() {
-        assert!(is_deleted(&Status::not_found(&GroupResource::new("", "pods"), "a"), "a"));
-        assert!(!is_deleted(&Status::unknown_path(), "a") && is_temporary(&Status::unknown_path()));
+        assert!(Status::not_found(&GroupResource::new("", "pods"), "a").is_missing("a"));
+        assert!(!Status::unknown_path().is_missing("a") && is_temporary(&Status::unknown_path()));
     }
 }

@@ -7,6 +7,7 @@ mod random;
 mod scale_to_zero;
 mod unlisted;
 mod unused_claims;
+mod versions;
 mod work;
 
 use crate::testing::Api;
