@@ -25,6 +25,9 @@ const RING_BYTES: usize = 16 << 20;
 const RING_AGE: Duration = Duration::from_secs(300);
 /// Number of changes that are kept regardless of their age and of the limits above, within the [budget](super::budget) of all resources.
 const RING_LEAST: usize = 64;
+/// A ring that has had room for more changes keeps none beyond [`RING_AGE`]. The last changes of a burst are spread over the heap, and each
+/// would keep several of the allocator's pages.
+const RING_BURST: usize = 4 * RING_LEAST;
 /// Maximum number of changes that are dropped at once, since readers wait for that.
 const DROPPED_AT_ONCE: usize = 256;
 /// For how many changes a change keeps its frames, and a replaced version its decoded views. Informers in this process need them while they
@@ -329,10 +332,13 @@ impl State {
     /// Drops some of the changes that are beyond a limit. Returns whether there may be more.
     fn drop_old(&mut self, now: Instant) -> bool {
         for _ in 0..DROPPED_AT_ONCE {
-            let Some(oldest) = self.ring.front().filter(|_| self.ring.len() > RING_LEAST) else {
+            let Some(oldest) = self.ring.front() else {
+                self.ring.shrink_to_fit();
                 return false;
             };
             let max_bytes = match now.duration_since(oldest.at) {
+                age if age > RING_AGE && self.ring.capacity() > RING_BURST => 0,
+                _ if self.ring.len() <= RING_LEAST => return false,
                 age if age <= RECENT => self.max_bytes,
                 age if age <= RING_AGE => RING_BYTES,
                 _ => 0,

@@ -153,6 +153,23 @@ async fn old_changes_are_dropped_except_for_the_latest() {
     assert_eq!(pods.cache.watch(101).unwrap().take(1000).unwrap().len(), 100, "new changes are kept");
 }
 
+#[tokio::test(start_paused = true)]
+async fn no_old_change_of_a_burst_is_kept() {
+    let mut pods = Pods::new();
+    (0..1000).for_each(|_| pods.put("a", "n1", ""));
+    let mut current = pods.cache.watch(1000).unwrap();
+    let wait = async |pods: &Pods| {
+        tokio::time::advance(Duration::from_secs(301)).await;
+        pods.cache.drop_old_changes();
+    };
+    wait(&pods).await;
+    assert!(pods.cache.watch(999).is_none() && pods.cache.watch(1000).is_some());
+    pods.put("b", "n1", "");
+    assert_eq!(taken(&mut current), ["ADDED b"]);
+    wait(&pods).await;
+    assert!(pods.cache.watch(1000).is_some(), "the resource is quiet again");
+}
+
 #[test]
 fn objects_are_found_by_name_and_by_a_field_that_many_watch() {
     let mut pods = Pods::new();
