@@ -1,4 +1,4 @@
-//! Writes checkpoints periodically and when the log has grown, and truncates the log afterwards.
+//! Writes checkpoints periodically, when the log has grown and after many deletions, and truncates the log afterwards.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,6 +16,8 @@ const MAX_KEPT: u64 = 16;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// On shutdown, a checkpoint is written if the log has grown by this fraction of [`Checkpointer::bytes`].
 const FINAL_CHECKPOINT_FRACTION: u64 = 8;
+/// Interval at which the deleted keys are counted.
+const DELETIONS_CHECK: Duration = Duration::from_secs(120);
 
 /// The task that writes checkpoints.
 pub(crate) struct Checkpointer {
@@ -48,6 +50,7 @@ impl Checkpointer {
                 }
                 () = self.log.wait_for_written_bytes(written + self.bytes) => false,
                 () = tokio::time::sleep(self.interval) => true,
+                () = self.many_deleted() => true,
             };
             // Commands that change no key take space, too.
             if idle && !self.shared.state.read().machine.is_dirty() {
@@ -75,6 +78,16 @@ impl Checkpointer {
             && let Err(error) = self.checkpoint(true).await
         {
             tracing::warn!(%error, "cannot write the final checkpoint; the next start replays the log");
+        }
+    }
+
+    /// Waits until a checkpoint is worth the memory of the deleted keys, which an idle store would keep for hours.
+    async fn many_deleted(&self) {
+        loop {
+            tokio::time::sleep(DELETIONS_CHECK).await;
+            if self.shared.state.read().machine.holds_many_deleted() {
+                return;
+            }
         }
     }
 

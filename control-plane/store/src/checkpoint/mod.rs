@@ -58,6 +58,9 @@ fn stored_value(kv: &KeyValue, values: &Values) -> Result<Vec<u8>, CipherError> 
     Ok(out)
 }
 
+/// Rounds in which the deferred work of a closed database is done; each does up to 500 pieces.
+const FLUSHES: usize = 256;
+
 /// The state for a checkpoint.
 #[derive(Debug)]
 struct Chosen {
@@ -344,6 +347,8 @@ impl Checkpoints {
     /// Frees the database's cache until the next checkpoint. The seven threads for sled's I/O belong to the process and stay.
     pub(crate) fn close_database(&mut self) {
         self.db = None;
+        // sled frees its pages and buffers during later operations, a few with each one.
+        (0..FLUSHES).for_each(|_| sled::crossbeam_pin().flush());
     }
 
     fn needs_rewrite(&self, max_bytes: u64) -> bool {

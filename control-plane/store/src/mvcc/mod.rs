@@ -103,6 +103,9 @@ pub(crate) struct Fingerprint {
 /// Revisions whose history is freed at once. The state is locked meanwhile, and a compaction can concern millions.
 const FREED_AT_ONCE: usize = 1024;
 
+/// By how many keys the changed ones have to outnumber the live ones for [`Machine::holds_many_deleted`].
+const MANY_DELETED: u64 = 1000;
+
 /// The state machine.
 #[derive(Debug)]
 pub(crate) struct Machine {
@@ -518,6 +521,11 @@ impl Machine {
 
     pub(crate) fn is_dirty(&self) -> bool {
         !self.dirty.is_empty()
+    }
+
+    /// Whether the next checkpoint would free more keys than it has to store.
+    pub(crate) fn holds_many_deleted(&self) -> bool {
+        self.dirty.len() as u64 > self.live + MANY_DELETED
     }
 }
 

@@ -34,6 +34,18 @@ fn names(result: &RangeResult) -> Vec<String> {
 }
 
 #[test]
+fn deleted_keys_are_held_until_a_checkpoint() {
+    let mut m = Machine::new(1 << 20);
+    let all = |op: fn(&str) -> Op| Vec::from_iter((0..1500).map(|number| op(&number.to_string())));
+    commit(&mut m, all(|name| put(name, "v")));
+    assert!(!m.holds_many_deleted());
+    commit(&mut m, all(delete));
+    assert!(m.holds_many_deleted());
+    m.take_dirty();
+    assert!(!m.holds_many_deleted());
+}
+
+#[test]
 fn each_revision_has_its_own_versions() {
     let mut m = Machine::new(1 << 20);
     assert_eq!(commit(&mut m, vec![put("a", "1"), put("b", "1")]), 1);
