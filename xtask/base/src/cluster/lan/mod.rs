@@ -106,7 +106,8 @@ pub fn create(config: &Config) -> Result<()> {
     for network in 0..config.networks {
         let name = bridge_of(network);
         if captured(&mut ip_in(&bridge, &format!("link show {name}"))).is_err() {
-            captured(&mut ip_in(&bridge, &format!("link add {name} type bridge")))?;
+            // Even without STP, the default delay starts a timer for each new port, which would undo `set_forwarding` within 30 s.
+            captured(&mut ip_in(&bridge, &format!("link add {name} type bridge forward_delay 0")))?;
         }
         let addresses = lan.nth(network).addresses(config, Lan::GATEWAY);
         configure(&|words| ip_in(&bridge, words), &name, &addresses)?;
