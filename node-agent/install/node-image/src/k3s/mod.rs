@@ -105,9 +105,24 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
         create(paths, "/apis/networking.k8s.io/v1/ingressclasses", &class)?;
         println!("Skep's gateway serves the Ingresses in place of Traefik; --disable=traefik turns it off.");
     }
+    if let Err(error) = await_manifests(paths) {
+        terminal::report("warning", &format!("{error:#}; `skep status` shows the state of the manifests"));
+    }
     // Tests wait for these lines of k3s.
     println!("Running kube-apiserver\nk3s is up and running\nNode controller sync successful");
     Ok(())
+}
+
+/// Waits until the server has tried each manifest once. k3s has done that long before its last line, so tests use the objects at once.
+fn await_manifests(paths: &Paths) -> Result<()> {
+    let server = api::administrator(paths)?;
+    api::wait("the folder of manifests", Duration::from_secs(30), || {
+        let status = server.get("/skep/v1/status").map_err(|refusal| refusal.message)?;
+        match status["manifests"].as_str() {
+            Some(summary) if summary.ends_with("changes are being applied") => Err(summary.to_owned()),
+            _ => Ok(()),
+        }
+    })
 }
 
 pub(super) fn agent(paths: &Paths, flags: &Flags) -> Result<()> {
