@@ -8,7 +8,7 @@ items:
   kind: Plan
   metadata: {name: skep-servers, namespace: system-upgrade}
   spec:
-    version: &version 0.4.0
+    version: &version 0.5.0
     concurrency: 1
     nodeSelector:
       matchExpressions: [{key: node-role.kubernetes.io/control-plane, operator: Exists}]
