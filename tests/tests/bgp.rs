@@ -34,7 +34,7 @@ fn frr_spreads_clients_over_nodes_and_carries_pods() -> Result<()> {
 
 fn run(software: Software) -> Result<()> {
     let cluster = TestCluster::start_in_namespaces(2, 2, &["--tunnel=never"])?;
-    xtask::gate::routers::install(&cluster.layout)?;
+    xtask::routers::install(&cluster.layout)?;
     let neighbor = |node: &Node| Neighbor { address: node.ip.into(), asn: OWN_AS, password: Some("secret") };
     let neighbors: Vec<Neighbor> = cluster.config.nodes.iter().map(neighbor).collect();
     let mut router = Router::start(software, &lan::namespace(&cluster.config), &neighbors)?;

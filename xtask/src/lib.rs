@@ -4,11 +4,9 @@
 
 pub mod bench;
 pub mod calls;
-pub mod cannot_run;
 pub mod cli;
 pub mod clients;
 mod commit;
-mod conda;
 pub mod conformance;
 pub mod containers;
 pub mod cross;
@@ -16,7 +14,6 @@ pub mod docs;
 mod facts;
 pub mod fuzz;
 pub mod gate;
-pub mod helm;
 pub mod kernels;
 pub mod kubernetes;
 pub mod load;
@@ -26,13 +23,13 @@ pub mod manual;
 mod markdown;
 pub mod package;
 mod publish;
-pub mod python;
 pub mod release;
 mod released;
 pub mod tidy;
 pub mod webhooks;
 
-pub use xtask_base::{
-    api, apt, architecture, at_end, builder, cluster, ebpf, file, json, kernel, kubectl, layout, oci, pebble,
-    prefixes, prereq, proc, repository, run, tools, ui,
+pub use xtask_base::{api, cluster, oci, pebble};
+pub use xtask_tools::{
+    apt, architecture, at_end, builder, cannot_run, conda, ebpf, file, helm, json, kernel, kubectl, layout,
+    prefixes, prereq, proc, python, repository, routers, run, tools, ui,
 };

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use xtask_base::cli::{ClusterTask, exit_code, run};
-use xtask_base::layout::Layout;
-use xtask_base::run::cargo;
+use xtask_tools::layout::Layout;
+use xtask_tools::run::cargo;
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();

@@ -211,7 +211,7 @@ pub(super) fn install_servers(layout: &Layout) -> Result<()> {
     for error in [registry.err(), conda::backup_programs(layout).err()].into_iter().flatten() {
         eprintln!("warning: {error:#}");
     }
-    super::routers::install(layout)?;
+    crate::routers::install(layout)?;
     crate::apt::unpack_with_libraries("nginx", &layout.tools().join("nginx"))
 }
 

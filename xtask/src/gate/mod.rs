@@ -8,7 +8,6 @@ mod groups;
 mod long;
 mod nextest;
 mod report;
-pub mod routers;
 mod scripts;
 pub mod soak;
 

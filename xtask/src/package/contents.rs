@@ -107,7 +107,7 @@ fn no_foreign_paths(folder: &Path, prefixes: &Prefixes) -> Result<()> {
         if let Some(path) = prefixes.find_in(&file) {
             bail!(
                 "{} contains the path {} of this machine, so a build on another machine would differ: find the build script or \
-                 library that wrote it (`strings`), and map it in xtask/base/src/prefixes.rs",
+                 library that wrote it (`strings`), and map it in xtask/tools/src/prefixes.rs",
                 file.display(),
                 path.display()
             );

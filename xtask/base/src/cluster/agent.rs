@@ -54,3 +54,14 @@ pub fn command_line(config: &Config, node: &Node, layout: &Layout) -> Result<Com
     agent.args(&config.agent_args);
     Ok(agent)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::prereq::EVICTION_GIB;
+
+    #[test]
+    fn nodes_evict_at_the_free_space_that_is_checked_before_their_start() {
+        assert!(EVICTION_HARD.contains(&format!("nodefs.available<{EVICTION_GIB}Gi,")));
+    }
+}

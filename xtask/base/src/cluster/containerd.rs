@@ -12,6 +12,7 @@ use super::{crio, daemons};
 use crate::file;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
+pub use crate::prereq::loopback_plugin;
 use crate::proc::in_parallel;
 use crate::run::{captured, command, text, which};
 
@@ -48,15 +49,6 @@ pub fn config_toml(config: &Config, node: &Node, version: Version) -> String {
         ..Containerd::of(&daemons::paths(config, node))
     };
     settings.config(version)
-}
-
-/// The CNI plugin `loopback`, which containerd 1 needs beside skep-cni.
-#[must_use]
-pub fn loopback_plugin() -> Option<PathBuf> {
-    ["/usr/lib/cni/loopback", "/opt/cni/bin/loopback"]
-        .into_iter()
-        .map(PathBuf::from)
-        .find(|file| file.exists())
 }
 
 /// Writes containerd's configuration and returns its command line. The agent writes the network configuration when it is ready.

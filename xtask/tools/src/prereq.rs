@@ -1,11 +1,10 @@
 //! Prerequisites: programs and packages that the machine needs. Missing ones are installed with apt-get where possible.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use crate::cluster::containerd::loopback_plugin;
 use crate::kernel;
 use crate::run::{command, passthrough, text, which};
 use crate::ui::Step;
@@ -57,6 +56,15 @@ pub const CROSS: &[Prerequisite] = &[
 fn has_c_library(compiler: &str) -> bool {
     let archive = text(command(compiler).arg("-print-file-name=libc.a"));
     archive.is_ok_and(|archive| Path::new(archive.trim()).is_absolute())
+}
+
+/// The CNI plugin `loopback`, which containerd 1 needs beside skep-cni.
+#[must_use]
+pub fn loopback_plugin() -> Option<PathBuf> {
+    ["/usr/lib/cni/loopback", "/opt/cni/bin/loopback"]
+        .into_iter()
+        .map(PathBuf::from)
+        .find(|file| file.exists())
 }
 
 /// For clusters.
@@ -326,8 +334,8 @@ fn version(release: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// Free space in GiB below which nodes evict pods (`nodefs.available` in [`crate::cluster::agent::EVICTION_HARD`]).
-const EVICTION_GIB: u64 = 1;
+/// Free space in GiB below which nodes evict pods.
+pub const EVICTION_GIB: u64 = 1;
 /// Space in GiB for images, logs and data of a cluster and its tests.
 const CLUSTER_GIB: u64 = 1;
 
@@ -365,8 +373,6 @@ mod tests {
         assert!(enough_space(2 << 30, 1).is_ok());
         assert!(enough_space((2 << 30) - 1, 1).unwrap_err().to_string().contains("only 2047 MiB"));
         assert!(enough_space(2 << 30, 2).is_err(), "each cluster needs space of its own");
-        let threshold = format!("nodefs.available<{EVICTION_GIB}Gi,");
-        assert!(crate::cluster::agent::EVICTION_HARD.contains(&threshold));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::tools::Tool;
 use crate::ui::Step;
 
 /// Installs packages of conda-forge in a folder, unless they are there.
-pub(crate) fn install(dir: &Path, name: &str, packages: &[&str]) -> Result<PathBuf> {
+pub fn install(dir: &Path, name: &str, packages: &[&str]) -> Result<PathBuf> {
     once(dir, name, |to| {
         let micromamba =
             which("micromamba").context("the programs of conda-forge need micromamba: install it")?;
@@ -23,7 +23,7 @@ pub(crate) fn install(dir: &Path, name: &str, packages: &[&str]) -> Result<PathB
 }
 
 /// A tool in `target/tools/bin`. Only a machine that cannot get the package compiles the tool.
-pub(crate) fn tool(layout: &Layout, tool: &Tool) -> Result<PathBuf> {
+pub fn tool(layout: &Layout, tool: &Tool) -> Result<PathBuf> {
     let tools = layout.tools();
     if tool.installed(&tools).is_none() {
         let Tool { name, version, .. } = tool;
@@ -45,12 +45,12 @@ pub(crate) fn tool(layout: &Layout, tool: &Tool) -> Result<PathBuf> {
 ///
 /// # Errors
 /// Without micromamba, and when a download fails.
-pub(crate) fn backup_programs(layout: &Layout) -> Result<PathBuf> {
+pub fn backup_programs(layout: &Layout) -> Result<PathBuf> {
     Ok(install(&layout.tools(), "backup", &["rclone=1.73.3", "restic=0.18.1"])?.join("bin"))
 }
 
 /// A folder that `fill` makes, unless it has done so completely before.
-pub(crate) fn once(dir: &Path, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+pub fn once(dir: &Path, name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let (folder, mark) = (dir.join(name), dir.join(format!("{name}.complete")));
     if !mark.exists() {
         let step = Step::begin(format!("downloading into {}", folder.display()));
