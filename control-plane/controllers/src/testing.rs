@@ -1,8 +1,8 @@
 //! Objects and an API server for tests of controllers.
 
 use serde_json::{Value, json};
+pub(crate) use skep_memory_api::Api;
 use skep_object::Object;
-pub(crate) use skep_testing::api::Api;
 use skep_views::{Decoded, View};
 use std::sync::Arc;
 

@@ -394,7 +394,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_damaged_file_is_replaced_within_40_seconds_also_after_a_long_outage() {
         const LIMIT: Duration = Duration::from_secs(40);
-        let (dir, api) = (tempfile::tempdir().unwrap(), skep_testing::api::Api::start());
+        let (dir, api) = (tempfile::tempdir().unwrap(), skep_memory_api::Api::start());
         let (it, signer) = (Arc::new(node(dir.path(), "system:node:n1")), Arc::new(Signer::new(false)));
         let addresses = json!([{"type": "InternalIP", "address": "10.0.0.1"}]);
         api.put("nodes", json!({"metadata": {"name": "n1"}, "status": {"addresses": addresses}}));

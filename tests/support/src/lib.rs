@@ -2,8 +2,6 @@
 
 #![allow(clippy::panic, reason = "a panic is how a test fails")]
 
-#[cfg(feature = "api")]
-pub mod api;
 pub mod damage;
 pub mod port;
 mod random;

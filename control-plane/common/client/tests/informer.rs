@@ -8,8 +8,8 @@ use skep_client::follow::BACKOFF;
 use skep_client::{
     Change, Collection, CollectionUpdate, Follower, Informer, ListOptions, ObjectList, WatchEvent,
 };
+use skep_memory_api::{Api, Script};
 use skep_object::{Object, Status};
-use skep_testing::api::{Api, Script};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,9 +3,9 @@
 use super::*;
 use crate::testing::Api;
 use skep_client::ObjectList;
+use skep_memory_api::Script;
 use skep_object::conditions::{find, is_true};
 use skep_object::{GroupVersionKind, Reason};
-use skep_testing::api::Script;
 
 const MIGRATIONS: &str = "storageversionmigrations";
 const DEFINITIONS: &str = "customresourcedefinitions";

@@ -501,7 +501,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_scheduler_waits_for_rules_unless_they_are_not_served() {
-        let (api, minute) = (skep_testing::api::Api::start(), std::time::Duration::from_secs(60));
+        let (api, minute) = (skep_memory_api::Api::start(), std::time::Duration::from_secs(60));
         api.refuse_reads("devicetaintrules", Some(skep_object::Reason::ServiceUnavailable));
         let client: Arc<dyn Client> = api.clone();
         let sources = DeviceSources::start(&client, Arc::new(Costly));

@@ -99,8 +99,8 @@ fn merge(bundles: &[Value]) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_memory_api::Api as Server;
     use skep_object::{Object, Reason};
-    use skep_testing::api::Api as Server;
     use skep_testing::wait;
 
     const RESOURCE: &str = "clustertrustbundles";

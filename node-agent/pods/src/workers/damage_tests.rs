@@ -51,7 +51,7 @@ async fn no_record_stops_the_agent_or_affects_another_pod() {
         let dir = temporary.path();
         admit(dir, "b");
         damage.apply(&dir.join(file)).unwrap();
-        let api = Api::new(skep_testing::api::Api::start(), "n");
+        let api = Api::new(skep_memory_api::Api::start(), "n");
         assert!(Assignments::open(dir, Inventory::default()).pods().is_empty());
         assert!(DeviceClaims::open(dir, api.clone()).pods().is_empty());
         let volumes = Volumes::new(api, Arc::new(Node { data_dir: dir.into(), ..Node::default() }));

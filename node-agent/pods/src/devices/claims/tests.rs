@@ -10,7 +10,7 @@ const SLICES: &str = "resourceslices";
 #[tokio::test]
 async fn slices_remain_only_while_their_driver_runs() {
     let dir = tempfile::tempdir().unwrap();
-    let api = skep_testing::api::Api::start();
+    let api = skep_memory_api::Api::start();
     for driver in ["runs", "killed", "missing"] {
         api.put(SLICES, json!({"metadata": {"name": driver}, "spec": {"driver": driver, "nodeName": "n"}}));
     }

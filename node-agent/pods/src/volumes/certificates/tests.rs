@@ -8,8 +8,8 @@ use crate::volumes::atomic::{self, Payload};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, CertificateSigningRequestParams, Issuer, KeyPair, PublicKeyData};
 use serde_json::{Value, json};
+use skep_memory_api::Api as Server;
 use skep_object::Object;
-use skep_testing::api::Api as Server;
 use skep_testing::wait;
 use tempfile::TempDir;
 

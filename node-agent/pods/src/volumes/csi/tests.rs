@@ -15,7 +15,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Container, EmptyDirVolumeSource};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use skep_testing::api::{Api as Server, Script};
+use skep_memory_api::{Api as Server, Script};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::sync::Arc;

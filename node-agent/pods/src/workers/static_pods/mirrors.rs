@@ -140,7 +140,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_sandbox_waits_for_the_mirror_of_the_present_manifest_but_not_forever() {
-        let server = skep_testing::api::Api::start();
+        let server = skep_memory_api::Api::start();
         let api = Api::new(server.clone(), "n");
         let pod = |uid: &str| -> Pod {
             serde_json::from_value(json!({"metadata": {"namespace": "d", "name": "a", "uid": uid}})).unwrap()

@@ -22,7 +22,7 @@ use std::path::Path;
 /// The dependencies of a node in this directory, whose runtime has the socket `cri.sock` there.
 fn context(dir: &Path) -> Context {
     let rt = Runtime::new(dir.join("cri.sock").to_str().unwrap()).unwrap();
-    let api = Api::new(skep_testing::api::Api::start(), "n");
+    let api = Api::new(skep_memory_api::Api::start(), "n");
     let node = Arc::new(Node { data_dir: dir.into(), log_dir: dir.join("logs"), ..Node::default() });
     Context {
         images: Images::new(rt.clone(), api.clone(), dir, PullSettings::default()),
