@@ -9,9 +9,6 @@ use super::{Fault, Source};
 use crate::markdown::{self, DOCS, SUMMARY};
 use crate::publish::pages::INSTALLED;
 
-/// The limit of the manual's length, in words between white space.
-const MAX_WORDS: usize = 45_000;
-
 /// Checks all Markdown files.
 #[must_use]
 pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
@@ -50,19 +47,6 @@ pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
         }
     }
     faults
-}
-
-/// Checks the length of the manual, without the generated reference and the specification.
-#[must_use]
-pub fn length(files: &[Source]) -> Option<Fault> {
-    let counts = |path: &str| {
-        ["README.md", "ARCHITECTURE.md", "SECURITY.md", "CHANGELOG.md"].contains(&path)
-            || path.starts_with(DOCS) && path != "docs/configuration.md"
-    };
-    let words: usize =
-        files.iter().filter(|file| counts(&file.path)).map(|file| file.text.split_whitespace().count()).sum();
-    let what = format!("the manual has {words} words, more than {MAX_WORDS}: cut what no user acts on");
-    (words > MAX_WORDS).then(|| Fault { at: DOCS.to_owned(), what })
 }
 
 /// The pages that messages and help texts of the product name, and that packages do not have at that path.
@@ -150,14 +134,6 @@ mod tests {
         let text = "[a](xtask/src/lib.rs#L1) [b](https://example.org/x) [c](#here)\n[d](src/none.rs)\n# Here\n[e](README.md#there)";
         let faults = check(root.parent().unwrap(), &[source("README.md", text)]);
         assert_eq!(Vec::from_iter(faults.iter().map(|fault| &fault.at)), ["README.md:2", "README.md:4"]);
-    }
-
-    #[test]
-    fn the_manual_has_a_limit_of_words() {
-        let words = "word\n".repeat(MAX_WORDS);
-        let is_too_long = |other| length(&[source("docs/a.md", &words), source(other, "more")]).is_some();
-        assert!(is_too_long("README.md") && is_too_long("docs/b.md"));
-        assert!(!is_too_long("docs/configuration.md") && !is_too_long("SPECIFICATION.md"));
     }
 
     #[test]

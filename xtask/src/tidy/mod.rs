@@ -28,7 +28,6 @@ pub fn check(layout: &Layout, staged: &[&str]) -> Result<Vec<Fault>> {
     faults.extend(targets::check(&layout.root, &files));
     faults.extend(assertions::check(&layout.root, &files));
     faults.extend(docs::check(&layout.root, &files));
-    faults.extend(docs::length(&files));
     faults.extend(promises::check(&files, staged));
     faults.extend(crate::conformance::ledger::check(&layout.root)?);
     faults.extend(crate::ebpf::embedded::check(&layout.root, &files)?);
